@@ -98,7 +98,7 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
     let mut ours: Vec<_> =
         inventory.services.iter().filter(|(_, service)| service.is_ours()).collect();
     // If two Services have the same address, the one that had it before the other keeps it. An
-    // address that was chosen but isn't in a status yet counts less.
+    // address that was chosen but isn't in a status yet counts less, and is kept in a second round.
     ours.sort_by_cached_key(|(key, service)| {
         let assigned = previous.assigned.get(*key).into_iter().flatten();
         match assigned.copied().any(|address| previous.addresses.contains_key(&address)) {
@@ -107,16 +107,19 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
             false => 2,
         }
     });
-    let ours: Vec<_> = ours
-        .into_iter()
-        .map(|(key, service)| {
-            let assigned = previous.assigned.get(key).into_iter().flatten().copied();
-            let mut known: Vec<IpAddr> = service.status_addresses();
-            known.extend(assigned.filter(|address| !known.contains(address)).collect::<Vec<_>>());
-            known.retain(|address| allocations.keep(service, *address));
-            (key, service, known)
-        })
-        .collect();
+    let mut ours: Vec<_> = ours.into_iter().map(|(key, service)| (key, service, vec![])).collect();
+    for is_first_round in [true, false] {
+        for (key, service, kept) in &mut ours {
+            let assigned = previous.assigned.get(*key).into_iter().flatten().copied();
+            let assigned =
+                assigned.filter(|ip| !is_first_round || previous.addresses.contains_key(ip));
+            for address in service.status_addresses().into_iter().chain(assigned) {
+                if !kept.contains(&address) && allocations.keep(service, address) {
+                    kept.push(address);
+                }
+            }
+        }
+    }
     for (key, service, kept) in ours {
         let in_status = service.status_addresses();
         // An address that was chosen a moment ago is held once its Service has it.

@@ -115,6 +115,18 @@ fn a_choice_stays_the_same_until_it_is_written() {
     assert!(second.addresses.is_empty(), "no node holds an address before its Service has it");
 }
 
+/// Every node plans, but only the choice of one is written.
+#[test]
+fn what_another_node_has_written_replaces_the_own_choice() {
+    let mut cluster =
+        TestCluster::new("10.0.0.200-10.0.0.202", &[("x/a", "", ""), ("x/b", "", "")]);
+    let own_choice = plan_allocation(&cluster.inventory, &cluster.plan);
+    cluster.set("x/a", "", "", &["10.0.0.201"]);
+    cluster.set("x/b", "", "", &["10.0.0.200"]);
+    let plan = plan_allocation(&cluster.inventory, &own_choice);
+    assert_eq!((plan.addresses.len(), plan.updates), (2, Vec::new()));
+}
+
 #[test]
 fn ip_family_policies() {
     let both = |policy| format!(r#"{BOTH}, "ipFamilyPolicy": "{policy}""#);
