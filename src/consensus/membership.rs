@@ -1,5 +1,6 @@
 //! Creates the list of members, and adapts it to the configuration.
 
+use super::faults::{VoterFault, has_fault};
 use super::membership_rules::{self, MembershipChange};
 use super::raft_supervisor::{RaftSupervisor, run_to_completion};
 use super::recovery::RecoveryAction;
@@ -57,6 +58,7 @@ impl MembershipHistory {
 
     /// Returns the nodes that have been silent for `timeout`.
     fn silent_nodes(&self, ids: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
+        let timeout = if has_fault(VoterFault::ReplaceAtOnce) { timeout / 100 } else { timeout };
         let last_answer = |id| *self.last_answers.get(id).unwrap_or(&self.term_start);
         ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().collect()
     }
@@ -184,6 +186,7 @@ impl RaftSupervisor {
             // soon as it has a vote.
             MembershipChange::AddVoter(id)
                 if configured.voter_choice().is_some()
+                    && !has_fault(VoterFault::VoteDuringQuietStart)
                     && history.answering_since.get(id).is_none_or(|at| now() < *at + min_pause) =>
             {
                 return BUSY_MEMBERSHIP_INTERVAL;

@@ -4,6 +4,7 @@
 //! If the nodes are listed in the configuration, all of them vote. If they find each other, 1, 3 or
 //! 5 of them vote, and the others only have the log.
 
+use super::faults::{VoterFault, has_fault};
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
 use crate::hold::fingerprint;
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,6 +131,10 @@ impl VoterFacts<'_> {
     fn next_chosen_voter(&self, choice: &VoterChoice) -> Option<MembershipChange> {
         let chosen = self.choose_voters(choice);
         let is_silent = |id: &NodeId| !self.answers.contains_key(id);
+        let addition = chosen.difference(self.voters).next().cloned();
+        if addition.is_some() && has_fault(VoterFault::SuccessorFirst) {
+            return addition.map(MembershipChange::AddVoter);
+        }
         // A voter that can't make promises goes before its successor comes. Otherwise, a majority
         // would need the successor in between.
         let is_useless = |id: &&NodeId| {
@@ -142,7 +147,6 @@ impl VoterFacts<'_> {
         if chosen.is_empty() || self.voters.iter().any(is_silent) {
             return None;
         }
-        let addition = chosen.difference(self.voters).next().cloned();
         let removal = || self.voters.difference(&chosen).next().cloned();
         addition
             .map(MembershipChange::AddVoter)
@@ -153,9 +157,8 @@ impl VoterFacts<'_> {
     /// accepts no leader until it has lost its vote.
     fn has_lost_state(&self, voter: &NodeId) -> bool {
         let voters = || node_set_fingerprint(self.voters.iter().cloned());
-        self.answers
-            .get(voter)
-            .is_some_and(|info| !info.caught_up && info.accepted_voters() != voters())
+        let info = self.answers.get(voter).filter(|_| !has_fault(VoterFault::VoteWithoutLog));
+        info.is_some_and(|info| !info.caught_up && info.accepted_voters() != voters())
     }
 
     /// Returns the nodes that should vote: an odd number of those that have a vote or could get one
@@ -170,6 +173,7 @@ impl VoterFacts<'_> {
         let mut candidates: Vec<&NodeId> = self.ids.iter().filter(is_candidate).collect();
         let ready_count = candidates.iter().filter(|id| !self.lost.contains(**id)).count();
         let voter_count = candidates.iter().filter(|id| self.voters.contains(**id)).count();
+        let voter_count = if has_fault(VoterFault::ShrinkBySilence) { 0 } else { voter_count };
         let count =
             voter_count.clamp(odd_voter_count(ready_count), odd_voter_count(self.ids.len()));
         candidates.sort_by_key(|id| {
@@ -205,6 +209,7 @@ fn has_majority_same_config(
             == answers.get(me).map(|info| info.configured_fingerprint)
     };
     voters.iter().filter(is_same).count() * 2 > voters.len()
+        || has_fault(VoterFault::LeaderDecidesAlone)
 }
 
 /// Returns the fingerprint of all voters, for a request to member `id`. Returns `None` if that

@@ -15,6 +15,7 @@
 //! ```
 
 pub mod cluster_state; // the result of all log entries
+pub mod faults; // rules that tests break on purpose
 mod membership; // creates and updates the list of members
 mod membership_rules; // decides how that list changes (pure)
 pub mod placement; // decides which node should have each address (pure)

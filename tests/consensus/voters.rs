@@ -2,6 +2,7 @@
 
 use crate::cluster::assign;
 use crate::world::{LOST_VOTER_TIMEOUT, World, ids};
+use kube_vip::consensus::faults::{VoterFault, inject_fault};
 use kube_vip::consensus::{AssignmentReason, ConfiguredNodes, VoterChoice};
 use std::time::Duration;
 
@@ -62,6 +63,8 @@ fn a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote() {
     world.run(LOST_VOTER_TIMEOUT / 2);
     world.until_leader();
     assert_eq!(world.members("a"), "abc", "it may only restart");
+    world.until("the list changes", |w| w.members("a") != "abc");
+    assert_eq!(world.members("a"), "abc+ac", "no majority needs the successor");
     world.until_members("acd", "acd");
     world.kill("c");
     let (leader, _) = world.until_leader();
@@ -82,7 +85,7 @@ fn a_new_voter_has_run_for_longer_than_any_promise_lasts() {
     world.run(Duration::from_secs(20));
     world.start_with("bc", &nodes);
     let took = world.until("another node votes", |w| w.members("a") != "a");
-    assert!(took >= Duration::from_secs(5), "{took:?}");
+    assert!(took >= Duration::from_secs(5), "it votes after {took:?}");
     world.until_members("abc", "abc");
 }
 
@@ -92,13 +95,20 @@ fn silence_alone_never_reduces_the_number_of_votes() {
     world.run(Duration::from_secs(20));
     world.kill("c");
     world.run(LONG_SILENCE * 2);
-    assert_eq!(world.members("a"), "abc");
-    let two = found("ab", "abc", "ab");
-    world.configure("a", &two);
-    world.run(Duration::from_secs(60));
-    assert_eq!(world.members("a"), "abc", "b still has c in its configuration");
-    world.configure("b", &two);
+    assert_eq!(world.members("a"), "abc", "c is only silent");
+    world.configure("ab", &found("ab", "abc", "ab"));
     world.until("only one node votes", |w| w.members("a").len() == 1);
+}
+
+/// The leader's API server is outdated or broken.
+#[test]
+fn what_only_the_leader_has_found_changes_nothing() {
+    let mut world = cluster("abcde", "abc");
+    world.until_members("abcde", "abcde");
+    let (leader, _) = world.until_leader();
+    world.configure(&leader, &found(&leader, "abc", &leader));
+    world.run(Duration::from_secs(60));
+    assert_eq!(world.members("a"), "abcde", "the others have found all nodes");
 }
 
 /// b missed that d has replaced it. Together with c, which was in the first list too, it would be a
@@ -123,4 +133,31 @@ fn a_founder_that_lost_its_state_elects_no_outdated_leader() {
             world.until_members("abcd", "abd");
         }
     }
+}
+
+/// Each of these tests breaks one rule, and passes if a test above then fails with this text.
+macro_rules! needed {
+    ($($name:ident: $fault:ident, $test:ident, $text:literal;)*) => {$(
+        #[test]
+        #[should_panic(expected = $text)]
+        fn $name() {
+            inject_fault(Some(VoterFault::$fault));
+            $test();
+        }
+    )*};
+}
+
+needed! {
+    rule_most_voters_decide: LeaderDecidesAlone,
+        what_only_the_leader_has_found_changes_nothing, "the others have found all nodes";
+    rule_a_silent_voter_goes_first: SuccessorFirst,
+        a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote, "needs the successor";
+    rule_a_voter_may_restart: ReplaceAtOnce,
+        a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote, "it may only restart";
+    rule_silence_removes_no_vote: ShrinkBySilence,
+        silence_alone_never_reduces_the_number_of_votes, "c is only silent";
+    rule_a_new_voter_can_promise: VoteDuringQuietStart,
+        a_new_voter_has_run_for_longer_than_any_promise_lasts, "it votes after";
+    rule_a_vote_needs_the_log: VoteWithoutLog,
+        a_founder_that_lost_its_state_elects_no_outdated_leader, "abd";
 }
