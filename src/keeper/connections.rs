@@ -140,6 +140,21 @@ impl ConnectionCloser {
         }
     }
 
+    /// Calls `each` with the local address of every connection, and with the address that its client
+    /// used. Returns false if some may be missing.
+    pub fn list_addresses(&mut self, mut each: impl FnMut(IpAddr)) -> bool {
+        let end = clock::now() + MAX_CLOSING_TIME;
+        let mut visit = |connection: &Connection, conntrack: Option<&mut ConntrackClient>| {
+            each(connection.local.ip());
+            let conntrack = conntrack.filter(|_| clock::now() < end);
+            conntrack.and_then(|table| table.requested_address(connection)).map(&mut each);
+            false
+        };
+        let families = [AF_INET, AF_INET6];
+        families.into_iter().all(|family| self.close_chosen(family, None, &mut visit).is_ok())
+            && clock::now() < end
+    }
+
     /// Lists the connections and closes them, until there are none or it doesn't help.
     ///
     /// One time isn't always enough: the kernel can skip connections in a list that gets shorter.
@@ -163,6 +178,25 @@ impl ConnectionCloser {
         (address, own_address, lasting_ports): ClosedConnections<'_>,
         end: Instant,
     ) -> io::Result<usize> {
+        self.close_chosen(family, Some((address, own_address)), &mut |connection, conntrack| {
+            // This host may have thousands of other connections.
+            let is_redirected = |conntrack: &mut ConntrackClient| {
+                clock::now() < end
+                    && !lasting_ports.iter().any(|port| port.port == connection.local.port())
+                    && conntrack.requested_address(connection) == Some(address)
+            };
+            connection.local.ip() == address || conntrack.is_some_and(is_redirected)
+        })
+    }
+
+    /// Lists all connections, or those with one of two local addresses. Closes those for which `choose`
+    /// returns true, and returns their number.
+    fn close_chosen(
+        &mut self,
+        family: u8,
+        addresses: Option<(IpAddr, Option<IpAddr>)>,
+        choose: &mut dyn FnMut(&Connection, Option<&mut ConntrackClient>) -> bool,
+    ) -> io::Result<usize> {
         let NetlinkClient { socket, batch, buffer } = &mut self.netlink;
         write_request(
             batch.clear(),
@@ -170,7 +204,9 @@ impl ConnectionCloser {
             NLM_F_DUMP,
             family,
             &[0; SOCKET_ID_LEN],
-            |b| add_address_filter(b, address, own_address),
+            |b| {
+                addresses.into_iter().for_each(|(first, other)| add_address_filter(b, first, other))
+            },
         );
         socket.send(batch.as_bytes()?)?;
         let mut count = 0;
@@ -187,15 +223,7 @@ impl ConnectionCloser {
                 let id = message.get(SOCKET_ID_OFFSET..SOCKET_ID_OFFSET + SOCKET_ID_LEN);
                 let Some(id) = id.filter(|_| !is_last) else { continue };
                 let connection = parse_connection(family, id);
-                // This host may have thousands of other connections.
-                let is_redirected = |conntrack: &mut ConntrackClient| {
-                    clock::now() < end
-                        && !lasting_ports.iter().any(|port| port.port == connection.local.port())
-                        && conntrack.requested_address(&connection) == Some(address)
-                };
-                if connection.local.ip() != address
-                    && !self.conntrack.as_mut().is_some_and(is_redirected)
-                {
+                if !choose(&connection, self.conntrack.as_mut()) {
                     continue;
                 }
                 match &self.resets {

@@ -110,6 +110,8 @@ pub struct AddressKeeper {
     watching: Option<FrameSchedule>,
     /// No frames before this time.
     frames_from: Instant,
+    /// No changes of the address or its connections before this time.
+    changes_from: Instant,
     claims: AddressClaims,
     fence: FenceState,
     proofs: PendingProofs,
@@ -150,6 +152,12 @@ impl AddressKeeper {
     /// Raises the maximum duration of a hold.
     pub fn raise_max_hold(&mut self, max_hold: Duration) {
         self.config.max_hold = self.config.max_hold.max(max_hold);
+    }
+
+    /// Doesn't add, renew or remove the address before this time, because many others were changed.
+    /// Until then, only the fence ends its hold.
+    pub fn delay_changes(&mut self, until: Instant) {
+        self.changes_from = until;
     }
 
     pub fn current_hold(&self) -> Option<Hold> {
@@ -228,7 +236,7 @@ impl AddressKeeper {
             return KeeperAction::Wait(Some(self.idle_until));
         }
         self.expire_hold(now);
-        if std::mem::take(&mut self.must_close_connections) {
+        if now >= self.changes_from && std::mem::take(&mut self.must_close_connections) {
             return KeeperAction::CloseConnections; // while the address is still there
         }
         self.next_fence_action(now)
@@ -260,6 +268,7 @@ impl AddressKeeper {
             self.on_address_removed(ended.is_some(), now);
         }
         match self.hold {
+            _ if now < self.changes_from => None,
             Some(current) if self.ending.is_none() => self.next_hold_action(current, seen, now),
             None if !seen.ours => None,
             _ => Some(self.request_change(AddressChange::Remove)),
@@ -461,6 +470,7 @@ impl AddressKeeper {
             held.map(|_| self.renew_at + renewal_slack),
             held.map(|_| self.restore_at),
             Some(self.retry_at),
+            Some(self.changes_from),
             Some(self.dump_at),
             self.next_frame_time(),
             self.next_fence_time(),

@@ -54,11 +54,11 @@ pub use redirect::LocalRedirect;
 pub(super) use reset_rules::{STRAY_SEGMENT_ACK, add_reset_table, delete_reset_table};
 pub use spread::{SPREAD_SUFFIX, SpreadRules, SpreadTables, spread_table_name};
 pub use table::{
-    FenceTable, FencedAddress, MIN_FENCE_TIMEOUT_MS, RESETS_SUFFIX, TABLE_NAME_PREFIX,
+    FenceChange, FenceTable, FencedAddress, MIN_FENCE_TIMEOUT_MS, RESETS_SUFFIX, TABLE_NAME_PREFIX,
     table_address, table_name,
 };
 
-use super::decisions::{FenceDeadline, common_fence_timeouts};
+use super::decisions::common_fence_timeouts;
 use super::frames::build_renewals;
 use super::netlink::{NetlinkBatch, NetlinkClient, errno_of};
 use super::route_messages::{NetlinkEvent, NetlinkMessages};
@@ -70,7 +70,6 @@ use nft_messages::{
 };
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 use table::ALIVE_PROTOCOLS;
@@ -234,7 +233,7 @@ impl KernelFence {
     pub fn write(
         &mut self,
         guards: impl Iterator<Item = FencedAddress> + Clone,
-        changes: impl Iterator<Item = (IpAddr, Option<FenceDeadline>)> + Clone,
+        changes: impl Iterator<Item = FenceChange> + Clone,
         must_start: bool,
     ) {
         let Ok(transactions) = &mut self.transactions else { return };
@@ -251,9 +250,7 @@ impl KernelFence {
             if must_start {
                 table.start_common_deadline(b);
             }
-            // A change needs three times as much as a new element. With a thousand addresses, writing
-            // all takes so long that the deadlines are too late.
-            if is_installed && changes.clone().count() * 3 <= guards.clone().count() {
+            if is_installed {
                 table.change_elements(b, changes, clock::now());
             } else {
                 table.add_elements(b, guards, clock::now());
@@ -273,7 +270,7 @@ impl KernelFence {
             Err(errno) => *errno,
         };
         let recreated = errno == 0 && self.state == TableState::Outdated && self.has_written_tables;
-        let were_deleted = errno == libc::ENOENT && !self.has_written_tables;
+        let were_deleted = matches!(errno, libc::ENOENT | libc::EEXIST) && !self.has_written_tables;
         let is_too_much =
             errno == libc::EPERM && std::mem::replace(&mut self.can_change_packets, false);
         if were_deleted {

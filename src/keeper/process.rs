@@ -173,6 +173,8 @@ struct AddressRow {
     in_kernel: KernelDeadline,
     /// `address_keeper` waits for the result of the transaction that is in progress.
     is_in_transaction: bool,
+    /// It had TCP connections when those of all addresses were listed last.
+    has_connections: bool,
     /// `None` if only the holder serves the address.
     spread: Option<Box<RowSpread>>,
 }

@@ -7,7 +7,8 @@ use crate::lab::{
     wait_until,
 };
 use nix::sys::signal::Signal;
-use std::net::Ipv4Addr;
+use std::io::{ErrorKind, Read};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
 
 const MOVE: Duration = secs(40);
@@ -239,5 +240,40 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
         assert!(cluster.nodes[to].stop(Signal::SIGTERM).success());
         assert!(!wait_holders(&cluster).contains(&to));
         watches.iter().for_each(ArpWatch::assert_one_holder);
+    });
+}
+
+/// The keeper searches the connections of many addresses together, and removes them in several turns.
+#[test]
+fn a_node_with_many_addresses_stops_and_ends_their_connections() {
+    isolated("a_node_with_many_addresses_stops_and_ends_their_connections", || {
+        let addresses: Vec<Ipv4Addr> = (100..250).map(|n| Ipv4Addr::new(10, 99, 0, n)).collect();
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            config.timing = STEADY.into();
+            config.vips =
+                addresses.iter().map(|ip| format!("{{address: {ip}, prefer: n1}}")).collect();
+        });
+        let held = |node: &Node| node.host.sh("ip -o -4 addr | grep /32 || true").lines().count();
+        let (first, others) = cluster.nodes.split_first().expect("three nodes");
+        wait_until("n1 has all", secs(60), || held(first) == addresses.len());
+        let listener = first.host.enter(|| TcpListener::bind("0.0.0.0:80").expect("a free port"));
+        let connect = |address: &Ipv4Addr| {
+            let client =
+                cluster.client.enter(|| TcpStream::connect((*address, 80)).expect("it answers"));
+            client.set_read_timeout(Some(secs(20))).expect("a socket");
+            (client, listener.accept().expect("a client"))
+        };
+        let connections: Vec<_> = addresses.iter().step_by(37).map(connect).collect();
+        assert!(first.stop(Signal::SIGTERM).success());
+        for (mut client, _server) in connections {
+            assert_eq!(
+                client.read(&mut [0]).map_err(|e| e.kind()),
+                Err(ErrorKind::ConnectionReset)
+            );
+        }
+        wait_until("others have all", MOVE, || {
+            others.iter().map(held).sum::<usize>() == addresses.len()
+        });
+        assert!(!first.log().contains("the keeper process doesn't respond"), "{}", first.log());
     });
 }

@@ -102,6 +102,11 @@ impl KernelDeadline {
         self.next != self.current
     }
 
+    /// Returns the deadline before the transaction that is in progress.
+    pub fn current(&self) -> Option<FenceDeadline> {
+        self.current
+    }
+
     /// Returns the deadline after the transaction that is in progress.
     pub fn next(&self) -> Option<FenceDeadline> {
         self.next

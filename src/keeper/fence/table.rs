@@ -42,6 +42,18 @@ pub struct FencedAddress {
     pub deadline: FenceDeadline,
 }
 
+/// The deadline that the kernel has for an address, and the next one. `None`: it is never blocked.
+#[derive(Clone, Copy, Debug)]
+pub struct FenceChange {
+    pub address: IpAddr,
+    pub old: Option<FenceDeadline>,
+    pub new: Option<FenceDeadline>,
+}
+
+/// Gets an address before and after a change. Returns an element of a set, with its timeout in ms.
+type ElementChoice<'a> =
+    &'a dyn Fn(Option<FencedAddress>, Option<FencedAddress>) -> Option<(IpAddr, Option<u64>)>;
+
 /// Returns the timeout in whole milliseconds, or 0 if it would be too short.
 fn remaining_ms(until: Instant, now: Instant) -> u64 {
     let remaining = timeout_ms(until - now);
@@ -125,7 +137,7 @@ impl<'a> FenceTable<'a> {
     /// Returns the maximum length of a transaction with this number of addresses. A test verifies
     /// it.
     pub fn max_batch_bytes(addresses: usize) -> usize {
-        10240 + 96 * addresses
+        10240 + 132 * addresses
     }
 
     /// Creates the tables without addresses. Replaces existing tables with the same name.
@@ -151,51 +163,66 @@ impl<'a> FenceTable<'a> {
         self.add_drop_rules(b, NFPROTO_INET, "leaving", &sources);
     }
 
-    /// Replaces the guarded addresses and their deadlines.
+    /// Adds the guarded addresses and their deadlines to new tables.
     pub fn add_elements(
         &self,
         b: &mut NetlinkBatch,
         guards: impl Iterator<Item = FencedAddress> + Clone,
         now: Instant,
     ) {
+        let add = (NftRequest::NewElement, CREATE | EXCL);
         for sets in &AddressSets::ALL {
             let own = guards.clone().filter(|guard| sets.contains(guard));
             let guarded = own.clone().map(|guard| (guard.address, None));
-            self.replace_elements(b, sets.table, sets.guarded, guarded);
+            self.send_elements(b, add, sets.table, sets.guarded, guarded);
             let held = own.filter_map(|guard| guard.held_element(now));
-            self.replace_elements(b, sets.table, sets.held, held);
+            self.send_elements(b, add, sets.table, sets.held, held);
         }
     }
 
-    /// Changes the deadlines of some addresses, and leaves the others as they are. `None` means that
-    /// the address is no longer guarded.
+    /// Changes the deadlines of some addresses, and leaves the others as they are.
+    ///
+    /// Touches as few elements as possible, because the kernel sends an event for each.
     pub fn change_elements(
         &self,
         b: &mut NetlinkBatch,
-        changes: impl Iterator<Item = (IpAddr, Option<FenceDeadline>)> + Clone,
+        changes: impl Iterator<Item = FenceChange> + Clone,
         now: Instant,
     ) {
+        // Adds nothing. Kernels before 6.10 don't answer a transaction without a request.
+        b.add_nft_message((NFPROTO_ARP, self.name), NftRequest::NewElement, CREATE, |b| {
+            b.add_text(2, ALIVE_SET); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
+            b.add_nested(3, |_| {});
+        });
         for sets in &AddressSets::ALL {
-            let own = || changes.clone().filter(|(address, _)| sets.has_family(*address));
-            let all = || own().map(|(address, _)| (address, None));
-            let guards = || {
-                own()
-                    .filter_map(|(address, deadline)| {
-                        Some(FencedAddress { address, deadline: deadline? })
-                    })
-                    .filter(|guard| sets.contains(guard))
+            let mut send = |request, set, choose: ElementChoice| {
+                let elements = changes.clone().filter_map(|FenceChange { address, old, new }| {
+                    let guard = |deadline| FencedAddress { address, deadline };
+                    let own =
+                        |deadline: Option<_>| deadline.map(guard).filter(|g| sets.contains(g));
+                    choose(own(old), own(new))
+                });
+                self.send_elements(b, request, sets.table, set, elements);
             };
-            for set in [sets.guarded, sets.held] {
-                // The kernel may already have removed an element at the end of its time. Deleting it
-                // would then be an error, so it is added first.
-                self.send_elements(b, (NftRequest::NewElement, CREATE), sets.table, set, all());
-                self.send_elements(b, (NftRequest::DelElement, 0), sets.table, set, all());
-            }
-            let add = (NftRequest::NewElement, CREATE | EXCL);
-            let guarded = guards().map(|guard| (guard.address, None));
-            self.send_elements(b, add, sets.table, sets.guarded, guarded);
-            let held = guards().filter_map(|guard| guard.held_element(now));
-            self.send_elements(b, add, sets.table, sets.held, held);
+            let (add, delete) = ((NftRequest::NewElement, CREATE), (NftRequest::DelElement, 0));
+            let add_new = (NftRequest::NewElement, CREATE | EXCL);
+            send(delete, sets.guarded, &|old, new| {
+                Some((old.filter(|_| new.is_none())?.address, None))
+            });
+            send(add, sets.guarded, &|old, new| {
+                Some((new.filter(|_| old.is_none())?.address, None))
+            });
+            let was_held = |old: Option<FencedAddress>| {
+                old.filter(|old| old.deadline.until != FenceTime::At(Instant::default()))
+            };
+            // The kernel may already have removed an element at the end of its time. Deleting it
+            // would then be an error, so it is added first.
+            send(add, sets.held, &|old, _| {
+                let timed = was_held(old).filter(|old| old.deadline.until != FenceTime::Common);
+                Some((timed?.address, None))
+            });
+            send(delete, sets.held, &|old, _| Some((was_held(old)?.address, None)));
+            send(add_new, sets.held, &|_, new| new?.held_element(now));
         }
     }
 
@@ -333,20 +360,6 @@ impl<'a> FenceTable<'a> {
             b.store_payload(PacketHeader::Network, 14, 4); // the sender
             b.accept_packet();
         });
-    }
-
-    /// Replaces all elements of a set. Adding an existing element again would not change its
-    /// timeout.
-    fn replace_elements(
-        &self,
-        b: &mut NetlinkBatch,
-        family: u8,
-        set: &str,
-        elements: impl Iterator<Item = (IpAddr, Option<u64>)>,
-    ) {
-        // Without a list of elements, this deletes all. An empty set is no error.
-        b.add_nft_message((family, self.name), NftRequest::DelElement, 0, |b| b.add_text(2, set));
-        self.send_elements(b, (NftRequest::NewElement, CREATE | EXCL), family, set, elements);
     }
 
     /// Adds or deletes elements of a set. `request` has its flags.

@@ -74,12 +74,23 @@ impl FrameBudget {
     }
 }
 
+/// Once changes of addresses have taken this fraction of the longest hold, further ones wait for the
+/// next turn. A thousand would take longer than the holds of the others last.
+const CHANGE_TIME_FRACTION: u32 = 16;
+/// The keeper pauses after each turn for twice as long as that took, but at most for this time. It has
+/// a higher priority than the daemon, and would look at all addresses after each single order.
+const MAX_PAUSE: Duration = Duration::from_millis(3);
+/// With so few addresses, turns are short enough without these limits.
+const MAX_QUICK_ADDRESSES: usize = 16;
+
 /// Requests to the kernel that are combined for all addresses.
 #[derive(Clone, Copy, Debug, Default)]
 struct BatchedWork {
     fence: bool,
     /// For IPv4 and IPv6.
     dump: [bool; 2],
+    /// How many addresses had to close their connections.
+    closed_count: u32,
 }
 
 impl Keeper {
@@ -130,10 +141,15 @@ impl KeeperLoop {
     fn run_until_exit(&mut self) -> KeeperExit {
         let mut error = None;
         let addresses_removed = loop {
-            let wake = match self.run_actions() {
+            let (started, is_quick) = (clock::now(), self.keeper.rows.len() <= MAX_QUICK_ADDRESSES);
+            let change_time = self.keeper.config.max_hold / CHANGE_TIME_FRACTION;
+            let wake = match self.run_actions(if is_quick { Duration::MAX } else { change_time }) {
                 ControlFlow::Break(addresses_removed) => break addresses_removed,
                 ControlFlow::Continue(wake) => wake,
             };
+            if !is_quick {
+                std::thread::sleep(MAX_PAUSE.min((clock::now() - started) * 2));
+            }
             if let Err(e) = self.keeper.timer.arm(Some(wake)).and_then(|()| self.wait_for_events())
             {
                 // Without poll or timer, no deadline can be kept. The loop continues without
@@ -165,14 +181,14 @@ impl KeeperLoop {
     }
 
     /// Carries out all actions that are due. Returns when the next one is, or at the end whether
-    /// all addresses are gone.
-    fn run_actions(&mut self) -> ControlFlow<bool, Instant> {
+    /// all addresses are gone. `change_time`: how long changes of addresses may take.
+    fn run_actions(&mut self, mut change_time: Duration) -> ControlFlow<bool, Instant> {
         loop {
             let mut wake_at = None;
             let mut batch = BatchedWork::default();
             let (count, first) = (self.keeper.rows.len(), self.frame_budget.first_row);
             for row in (0..count).map(|n| (first + n) % count) {
-                let at = self.run_row_actions(row, &mut batch);
+                let at = self.run_row_actions(row, &mut change_time, &mut batch);
                 wake_at = wake_at.into_iter().chain(at).min();
             }
             if self.run_batched_work(batch) {
@@ -207,17 +223,26 @@ impl KeeperLoop {
 
     /// Carries out the actions for one address until it waits, and adds its batched work. Returns
     /// when its next action is due.
-    fn run_row_actions(&mut self, row: usize, batch: &mut BatchedWork) -> Option<Instant> {
+    fn run_row_actions(
+        &mut self,
+        row: usize,
+        change_time: &mut Duration,
+        batch: &mut BatchedWork,
+    ) -> Option<Instant> {
+        let mut now = clock::now();
+        if change_time.is_zero() {
+            self.keeper.rows[row].address_keeper.delay_changes(now + MAX_PAUSE);
+        }
         loop {
             // A system call may have taken longer than what was left of the hold. So the deadline
             // is read again before each action.
             self.read_renewal(row);
             let address_row = &mut self.keeper.rows[row];
             let address = address_row.place.address;
-            if let Some(at) = self.frame_budget.wait_time(clock::now()) {
+            if let Some(at) = self.frame_budget.wait_time(now) {
                 address_row.address_keeper.delay_frames(at);
             }
-            match address_row.address_keeper.next_action(clock::now()) {
+            match address_row.address_keeper.next_action(now) {
                 KeeperAction::ChangeAddress(change) => {
                     let interface_index = address_row.interface_index_for(change);
                     let lifetime = address_row.address_keeper.address_lifetime();
@@ -230,16 +255,12 @@ impl KeeperLoop {
                     self.handle_input(row, KeeperInput::KernelAnswer(errno));
                     // Reads the event about this change, which would end the next wait immediately.
                     self.read_event();
+                    *change_time = change_time.saturating_sub(clock::now() - now);
                 }
                 KeeperAction::CloseConnections => {
-                    let own_address = address_row.dumped.own_address.map(|(_, address)| address);
-                    let redirected_to = own_address.filter(|_| self.keeper.redirect.is_some());
-                    let has_address = address_row.address_keeper.has_address();
-                    if let Some(connections) = &mut self.keeper.connections
-                        && (has_address || !connections.needs_address())
-                    {
-                        connections.close_all(address, redirected_to, address_row.lasting_ports());
-                    }
+                    batch.closed_count += 1;
+                    self.keeper.close_connections(row, batch.closed_count);
+                    *change_time = change_time.saturating_sub(clock::now() - now);
                 }
                 KeeperAction::WriteFence => batch.fence = true,
                 KeeperAction::DumpAddresses => batch.dump[usize::from(address.is_ipv6())] = true,
@@ -256,6 +277,7 @@ impl KeeperLoop {
                 KeeperAction::Wait(at) => return at,
                 KeeperAction::KillDaemon | KeeperAction::Exit { .. } => return None, // impossible
             }
+            now = clock::now();
         }
     }
 
@@ -284,7 +306,7 @@ impl KeeperLoop {
     }
 
     /// Returns false if there was nothing to do.
-    fn run_batched_work(&mut self, BatchedWork { fence, dump }: BatchedWork) -> bool {
+    fn run_batched_work(&mut self, BatchedWork { fence, dump, .. }: BatchedWork) -> bool {
         if fence {
             // This comes first, because the result of a dump ends any other wait of an address.
             self.keeper.write_fence();
@@ -384,6 +406,28 @@ impl KeeperLoop {
 }
 
 impl Keeper {
+    /// Closes the connections to an address. `count`: how many addresses have done that in this turn,
+    /// including this one.
+    fn close_connections(&mut self, row: usize, count: u32) {
+        let Self { connections: Some(connections), rows, .. } = self else { return };
+        // Each search takes a millisecond or two. Most of many addresses have no connection.
+        if count == 2 {
+            rows.iter_mut().for_each(|row| row.has_connections = false);
+            let is_complete = connections.list_addresses(|address| {
+                find_row(rows, address).into_iter().for_each(|n| rows[n].has_connections = true)
+            });
+            rows.iter_mut().for_each(|row| row.has_connections |= !is_complete);
+        }
+        let row = &rows[row];
+        let own_address = row.dumped.own_address.map(|(_, address)| address);
+        let redirected_to = own_address.filter(|_| self.redirect.is_some());
+        if (count == 1 || row.has_connections)
+            && (row.address_keeper.has_address() || !connections.needs_address())
+        {
+            connections.close_all(row.place.address, redirected_to, row.lasting_ports());
+        }
+    }
+
     /// Finds the interface that has this node's own address.
     pub(super) fn find_own_interface(&mut self) {
         let Some(address) = self.own_address() else { return };

@@ -2,7 +2,7 @@
 
 use super::{AddressRow, Keeper};
 use crate::keeper::decisions::KeeperInput;
-use crate::keeper::fence::{FenceUpdate, FencedAddress};
+use crate::keeper::fence::{FenceChange, FenceUpdate, FencedAddress};
 use crate::sys::clock;
 
 impl Keeper {
@@ -45,7 +45,10 @@ impl Keeper {
             Some(FencedAddress { address: row.place.address, deadline })
         });
         let changes = rows.iter().filter(|row| row.in_kernel.is_changing());
-        let changes = changes.map(|row| (row.place.address, row.in_kernel.next()));
+        let changes = changes.map(|row| {
+            let (old, new) = (row.in_kernel.current(), row.in_kernel.next());
+            FenceChange { address: row.place.address, old, new }
+        });
         fence.write(guards, changes, must_start);
         self.finish_fence_write();
     }

@@ -250,6 +250,7 @@ impl Keeper {
                 dumped: DumpedAddress::default(),
                 in_kernel: KernelDeadline::default(),
                 is_in_transaction: false,
+                has_connections: false,
                 spread: None,
             });
         }

@@ -67,19 +67,12 @@ fn arming_is_byte_exact() {
     #[rustfmt::skip]
     let want = [
         &BEGIN[..],
-        // NFT_MSG_DELSETELEM without elements: all
-        &header(56, 14, [0x01, 0], 2, 3), b"\x0c\0\x02\0guarded\0",
         // NFT_MSG_NEWSETELEM, REQUEST|EXCL|CREATE
-        &header(76, 12, [0x01, 0x06], 3, 3), b"\x0c\0\x02\0guarded\0", &address,
-        &header(56, 14, [0x01, 0], 4, 3), b"\x09\0\x02\0held\0\0\0\0",
-        &header(88, 12, [0x01, 0x06], 5, 3), b"\x09\0\x02\0held\0\0\0\0", &element,
-        &header(60, 14, [0x01, 0], 6, 1), b"\x0d\0\x02\0guarded4\0\0\0\0",
-        &header(80, 12, [0x01, 0x06], 7, 1), b"\x0d\0\x02\0guarded4\0\0\0\0", &address,
-        &header(56, 14, [0x01, 0], 8, 1), b"\x0a\0\x02\0held4\0\0\0",
-        &header(88, 12, [0x01, 0x06], 9, 1), b"\x0a\0\x02\0held4\0\0\0", &element,
-        &header(60, 14, [0x01, 0], 10, 1), b"\x0d\0\x02\0guarded6\0\0\0\0",
-        &header(56, 14, [0x05, 0], 11, 1), b"\x0a\0\x02\0held6\0\0\0",
-        &end(12),
+        &header(76, 12, [0x01, 0x06], 2, 3), b"\x0c\0\x02\0guarded\0", &address,
+        &header(88, 12, [0x01, 0x06], 3, 3), b"\x09\0\x02\0held\0\0\0\0", &element,
+        &header(80, 12, [0x01, 0x06], 4, 1), b"\x0d\0\x02\0guarded4\0\0\0\0", &address,
+        &header(88, 12, [0x05, 0x06], 5, 1), b"\x0a\0\x02\0held4\0\0\0", &element,
+        &end(6),
     ].concat();
     assert_eq!(b, want);
 }
@@ -128,15 +121,12 @@ fn only_addresses_before_their_deadline_are_in_the_held_set() {
     let written = |until, addresses: &[IpAddr]| {
         kinds(&batch(|b| TABLE.add_elements(b, guards(addresses, until), at(1000))))
     };
-    let all = |sets: [&[u16]; 3]| [&[0x10][..], sets[0], sets[1], sets[2], &[0x11]].concat();
-    let none = &[DEL_ELEMENT; 2][..];
-    let expired = &[DEL_ELEMENT, NEW_ELEMENT, DEL_ELEMENT][..];
-    let held = &[DEL_ELEMENT, NEW_ELEMENT, DEL_ELEMENT, NEW_ELEMENT][..];
+    let all = |sets: usize| [&[0x10][..], &vec![NEW_ELEMENT; sets], &[0x11]].concat();
     for until in [0, 1000, 1009] {
-        assert_eq!(written(until, &[V4]), all([expired, expired, none]));
+        assert_eq!(written(until, &[V4]), all(2));
     }
-    assert_eq!(written(1010, &[V4]), all([held, held, none]));
-    assert_eq!(written(1010, &[LONGEST]), all([none, none, held]));
+    assert_eq!(written(1010, &[V4]), all(4));
+    assert_eq!(written(1010, &[LONGEST]), all(2));
 }
 
 #[test]
@@ -145,7 +135,7 @@ fn there_is_one_message_for_each_set() {
         .flat_map(|n| [[10, 0, 1, n].into(), Ipv6Addr::from(u128::from(n)).into()])
         .collect();
     let b = batch(|b| TABLE.add_elements(b, guards(&addresses, 1190), at(1000)));
-    let sets = [DEL_ELEMENT, NEW_ELEMENT].repeat(6);
+    let sets = [NEW_ELEMENT; 6];
     assert_eq!(kinds(&b), [&[0x10][..], &sets, &[0x11]].concat());
 }
 
@@ -154,10 +144,7 @@ fn packets_for_a_copy_pass_but_nobody_finds_it() {
     let deadline = FenceDeadline { until: FenceTime::At(at(0)), only_arp: true };
     let guard = FencedAddress { address: V4, deadline };
     let b = batch(|b| TABLE.add_elements(b, [guard].into_iter(), at(1000)));
-    assert_eq!(
-        kinds(&b),
-        [&[0x10, DEL_ELEMENT, NEW_ELEMENT][..], &[DEL_ELEMENT; 5], &[0x11]].concat()
-    );
+    assert_eq!(kinds(&b), [0x10, NEW_ELEMENT, 0x11]);
 }
 
 #[test]
@@ -210,6 +197,14 @@ fn the_longest_transaction_fits_and_one_that_does_not_fit_is_an_error() {
         };
         let (len, room) = (batch(whole).len(), FenceTable::max_batch_bytes(addresses.len()));
         assert!(len <= room && len > room / 4, "{count} addresses: {len} bytes, {room} of room");
+        let change = |FencedAddress { address, deadline }| FenceChange {
+            address,
+            old: Some(FenceDeadline { only_arp: false, ..deadline }),
+            new: Some(deadline),
+        };
+        let changes =
+            batch(|b| table.change_elements(b, guards(&addresses, 1190).map(change), at(1000)));
+        assert!(changes.len() + 1024 <= room, "{count} changes: {} bytes", changes.len());
         let mut small = NetlinkBatch::new(len - 1);
         small.build_transaction(whole);
         assert!(small.as_bytes().is_err());
@@ -224,8 +219,7 @@ fn many_addresses_need_several_messages() {
     let addresses: Vec<IpAddr> =
         (0..2048_u32).map(|n| Ipv6Addr::from(u128::from(n)).into()).collect();
     let b = batch(|b| TABLE.add_elements(b, guards(&addresses, 1190), at(1000)));
-    let elements = [DEL_ELEMENT, NEW_ELEMENT, NEW_ELEMENT, NEW_ELEMENT].repeat(2);
-    assert_eq!(kinds(&b), [&[0x10][..], &[DEL_ELEMENT; 4], &elements, &[0x11]].concat());
+    assert_eq!(kinds(&b), [&[0x10][..], &[NEW_ELEMENT; 6], &[0x11]].concat());
 }
 
 #[test]
@@ -267,15 +261,23 @@ fn table_names_are_decoded_and_truncated_messages_ignored() {
 }
 
 #[test]
-fn a_change_concerns_only_its_addresses_and_never_fails_because_one_has_expired() {
-    let deadline = FenceDeadline { until: FenceTime::At(at(1190)), only_arp: false };
-    let changed = |address: IpAddr, deadline: Option<FenceDeadline>| {
-        kinds(&batch(|b| TABLE.change_elements(b, [(address, deadline)].into_iter(), at(1000))))
-    };
-    let removed = [NEW_ELEMENT, DEL_ELEMENT].repeat(2);
-    let replaced = [&removed[..], &[NEW_ELEMENT; 2]].concat();
-    let all = |sets: &[u16]| [&[0x10][..], sets, &[0x11]].concat();
-    assert_eq!(changed(V4, Some(deadline)), all(&replaced.repeat(2)), "for ARP and for IPv4");
-    assert_eq!(changed(V4, None), all(&removed.repeat(2)));
-    assert_eq!(changed(LONGEST, Some(deadline)), all(&replaced));
+fn a_change_touches_few_elements_and_never_fails_because_one_has_expired() {
+    let deadline = |until, only_arp| Some(FenceDeadline { until, only_arp });
+    let (timed, common) =
+        (deadline(FenceTime::At(at(1190)), false), deadline(FenceTime::Common, false));
+    let idle = deadline(FenceTime::At(at(0)), true);
+    let (add, delete) = (NEW_ELEMENT, DEL_ELEMENT);
+    for (address, old, new, expected) in [
+        (V4, idle, idle, &[][..]),
+        (V4, idle, common, &[add, add, add]),
+        (V4, common, idle, &[delete, delete, delete]),
+        (LONGEST, None, timed, &[add, add]),
+        (LONGEST, common, timed, &[delete, add]),
+        (LONGEST, timed, common, &[add, delete, add]),
+        (LONGEST, timed, None, &[delete, add, delete]),
+    ] {
+        let change = [FenceChange { address, old, new }].into_iter();
+        let written = kinds(&batch(|b| TABLE.change_elements(b, change, at(1000))));
+        assert_eq!(written, [&[0x10, add], expected, &[0x11]].concat(), "{old:?} to {new:?}");
+    }
 }
