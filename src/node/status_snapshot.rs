@@ -40,6 +40,7 @@ impl Daemon {
         status.version = env!("CARGO_PKG_VERSION").to_string();
         status.witness = self.config.witness;
         status.off_parts = self.off_parts.describe();
+        self.node.add_moves(&mut status);
         for address in &mut status.addresses {
             let problems: Vec<String> = self
                 .failing_services
@@ -99,7 +100,15 @@ impl KnownHolder {
 }
 
 impl Node {
-    /// Returns the status of this node and its addresses.
+    /// Adds the last moves of each address to a [`Node::node_snapshot`].
+    pub fn add_moves(&self, status: &mut NodeStatus) {
+        let Some(state) = self.consensus().map(Consensus::state) else { return };
+        for (status, vip) in status.addresses.iter_mut().zip(&*self.vips.borrow()) {
+            status.moves = address_moves(&state, vip.address);
+        }
+    }
+
+    /// Returns the status of this node and its addresses, without their moves.
     pub fn node_snapshot(&self, now: Instant) -> NodeStatus {
         let mut status = NodeStatus {
             id: self.me.to_string(),
@@ -256,7 +265,6 @@ impl Node {
             address: vip.address.to_string(),
             interface: vip.interface.clone(),
             holder: holder.map(|id| id.to_string()),
-            moves: address_moves(state, vip.address),
             moves_with: vip.moves_with().map(|first| first.to_string()),
             wanted_on: state.assignments.get(&vip.address).map(|assigned| assigned.to.to_string()),
             ..AddressStatus::default()
@@ -422,6 +430,7 @@ fn peer_status(peer: &PeerView, report: Option<&NodeReport>, now: Instant) -> Pe
         refuses: peer.refuses,
         last_contact_ms: peer.last_contact.map(|at| to_millis(now - at)),
         fit: peer.says.as_ref().map(|info| info.best_fitness >= Fitness::Poor),
+        quiet: peer.says.as_ref().is_some_and(|info| !info.awake),
         problem: peer.problem.clone(),
         file: None,
     }

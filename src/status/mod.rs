@@ -165,6 +165,8 @@ pub struct PeerStatus {
     pub last_contact_ms: Option<u64>,
     /// True if it reported that it can hold an address. `None` if there was no message.
     pub fit: Option<bool>,
+    /// True if it has just started, and doesn't vote until its earlier promises have expired.
+    pub quiet: bool,
     /// True if it rejects connections from this node. `problem` contains the reason.
     pub refuses: bool,
     /// Why it isn't connected.
@@ -180,7 +182,7 @@ pub struct PeerStatus {
 /// How a peer's configuration differs from this node's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerConfigStatus {
-    /// Addresses that its configuration lacks.
+    /// Addresses that its configuration lacks, sorted.
     pub lacks: Vec<IpAddr>,
     /// Addresses that only its configuration has.
     pub more: Vec<IpAddr>,

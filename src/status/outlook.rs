@@ -40,8 +40,12 @@ pub fn predict(s: &NodeStatus) -> Option<Outlook> {
     let held: Vec<&AddressStatus> = s.addresses.iter().filter(|a| a.holder.is_some()).collect();
     let mut weaknesses: Vec<Weakness> = Vec::new();
     for failing in holders.into_iter().chain(others) {
+        let successors = find_successors(s, failing);
         for a in &held {
-            let Some(reason) = explain_loss(s, a, failing) else { continue };
+            let reason = successors.as_ref().map(|successors| explain_loss(s, a, successors));
+            let Some(reason) = reason.unwrap_or_else(|reason| Some(reason.clone())) else {
+                continue;
+            };
             match weaknesses.iter_mut().find(|weakness| weakness.reason == reason) {
                 Some(weakness) => {
                     weakness.machines.insert(failing);
@@ -125,15 +129,20 @@ fn find_obstacle<'a>(s: &'a NodeStatus, a: &'a AddressStatus, id: &str) -> Optio
         return a.obstacle.as_deref();
     }
     let peer = find_peer(s, id)?;
-    let lacks = |file: &PeerConfigStatus| file.lacks.iter().any(|ip| ip.to_string() == a.address);
+    let lacks = |file: &PeerConfigStatus| {
+        a.address.parse().is_ok_and(|address| file.lacks.binary_search(&address).is_ok())
+    };
     match peer.obstacles.get(&a.address) {
         None if peer.file.as_ref().is_some_and(lacks) => Some("its configuration lacks it"),
         reported => reported.map(String::as_str),
     }
 }
 
-/// Returns why nobody has the address after the loss of this machine. `None`: a node has it.
-fn explain_loss(s: &NodeStatus, a: &AddressStatus, failing: &str) -> Option<String> {
+/// A voter that is left, and a voter that it can't reach if it finds no majority because of that.
+type Successor<'a> = (&'a str, Option<&'a str>);
+
+/// Returns the voters that are left after the loss of this machine, or why they are too few.
+fn find_successors<'a>(s: &'a NodeStatus, failing: &str) -> Result<Vec<Successor<'a>>, String> {
     let needed = s.voters.len() / 2 + 1;
     let (left, missing): (Vec<&str>, Vec<&str>) = s
         .voters
@@ -144,28 +153,39 @@ fn explain_loss(s: &NodeStatus, a: &AddressStatus, failing: &str) -> Option<Stri
     if left.len() < needed {
         let waiting = s.peers.iter().map(|peer| &peer.id[..]).filter(|id| !has_vote(s, id));
         let waiting: Vec<&str> = waiting.collect();
-        return Some(match (&missing[..], &waiting[..]) {
+        return Err(match (&missing[..], &waiting[..]) {
             ([], []) => "most nodes have to run. Add another one (`kube-vip node add`)".to_owned(),
             ([], waiting) => format!("{} has no vote yet", join_with(waiting, "and")),
             (missing, _) => format!("{} is already missing", join_with(missing, "and")),
         });
     }
-    let able = |id: &&&str| find_obstacle(s, a, id).is_none();
-    let votes = |id: &str| left.iter().filter(|voter| is_linked(s, id, voter)).count();
-    if left.iter().filter(able).any(|id| votes(id) >= needed) {
+    let (quiet, left): (Vec<&str>, Vec<&str>) = left.into_iter().partition(|id| is_quiet(s, id));
+    if left.len() < needed {
+        return Err(format!("{} has just started. Wait a few seconds", join_with(&quiet, "and")));
+    }
+    let successor = |id: &&'a str| {
+        let broken = || left.iter().copied().filter(|voter| !is_linked(s, id, voter));
+        (*id, broken().next().filter(|_| left.len() - broken().count() < needed))
+    };
+    Ok(left.iter().map(successor).collect())
+}
+
+/// Returns why none of these voters takes the address. `None`: one of them does.
+fn explain_loss(s: &NodeStatus, a: &AddressStatus, successors: &[Successor]) -> Option<String> {
+    let able = || successors.iter().filter(|(id, _)| find_obstacle(s, a, id).is_none());
+    if able().any(|(_, unreachable)| unreachable.is_none()) {
         return None;
     }
-    match left.iter().find(able) {
-        Some(candidate) => {
-            let broken = left.iter().find(|voter| !is_linked(s, candidate, voter))?;
-            Some(describe_broken_link(s, candidate, broken))
-        }
-        None => {
-            let explain =
-                |id: &&str| Some(format!("{id} can't have it ({})", find_obstacle(s, a, id)?));
-            Some(join_first(&left.iter().filter_map(explain).collect::<Vec<_>>(), ", "))
-        }
+    if let Some((id, Some(unreachable))) = able().next() {
+        return Some(describe_broken_link(s, id, unreachable));
     }
+    let explain =
+        |(id, _): &Successor| Some(format!("{id} can't have it ({})", find_obstacle(s, a, id)?));
+    Some(join_first(&successors.iter().filter_map(explain).collect::<Vec<_>>(), ", "))
+}
+
+fn is_quiet(s: &NodeStatus, id: &str) -> bool {
+    if id == s.id { s.role == "quiet" } else { find_peer(s, id).is_some_and(|peer| peer.quiet) }
 }
 
 fn has_vote(s: &NodeStatus, id: &str) -> bool {
@@ -279,6 +299,14 @@ mod tests {
         let mut s = healthy(&["a", "b", "c"]);
         s.voters.pop();
         assert_eq!(text(&s), "if a or b fails, nobody has 10.0.0.100: c has no vote yet");
+    }
+
+    /// Somebody who reboots one machine after the other relies on this.
+    #[test]
+    fn a_node_that_has_just_started_is_no_help_yet() {
+        let mut s = healthy(&["a", "b", "c"]);
+        s.peers[1].quiet = true;
+        assert!(text(&s).ends_with("c has just started. Wait a few seconds"), "{}", text(&s));
     }
 
     #[test]
