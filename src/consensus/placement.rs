@@ -399,8 +399,17 @@ impl<'a> PlacementCase<'a, '_> {
             return (!is_better_starting || known >= PREFERRED_NODE_WAIT)
                 .then_some((best, AssignmentReason::First));
         };
+        let is_other = |node: &PlacementNode| node.id != assigned.to || node.run != assigned.run;
+        let has_waited = now - history.holder_since
+            >= rules.node_timeout() + rules.lease * 2 + rules.max_promise;
+        let is_fit_voter = |node: &PlacementNode| {
+            node.votes && node.awake && is_other(node) && self.fitness(node) == Fitness::Fit
+        };
+        if !has_waited && self.facts.nodes.iter().any(is_fit_voter) {
+            return None; // the usual case, which has to be fast with a thousand addresses
+        }
         let mut candidates = self.candidates();
-        candidates.retain(|node| node.id != assigned.to || node.run != assigned.run);
+        candidates.retain(|node| is_other(node));
         let best = candidates.first().copied()?;
         // Voters take the address as soon as the promises to the last holder have expired. But if
         // only nodes without a vote can serve it well, they wait for an assignment.
@@ -412,13 +421,14 @@ impl<'a> PlacementCase<'a, '_> {
         {
             return Some((best, self.takeover_reason()));
         }
-        let has_waited = now - history.holder_since
-            >= rules.node_timeout() + rules.lease * 2 + rules.max_promise;
         has_waited.then_some((best, AssignmentReason::Silent))
     }
 
     /// Finds a node that can serve the address better than the holder.
     fn find_fitter(&self, holder: &PlacementNode) -> Option<(&'a PlacementNode, AssignmentReason)> {
+        if self.fitness(holder) == Fitness::Fit {
+            return None;
+        }
         let best = self
             .candidates()
             .into_iter()
@@ -437,7 +447,7 @@ impl<'a> PlacementCase<'a, '_> {
             .assignments
             .get(&self.address.address)
             .is_some_and(|record| record.reason == AssignmentReason::Order);
-        if ordered && self.is_assigned_to(holder) {
+        if self.address.preferred_nodes.is_empty() || ordered && self.is_assigned_to(holder) {
             return Vec::new();
         }
         let mut preferred = self.candidates();

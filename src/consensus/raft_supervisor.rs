@@ -506,7 +506,7 @@ fn raft_config(can_lead: bool) -> Arc<Config> {
         // Allows a member that lost its state to receive the log again.
         allow_log_reversion: Some(true),
         quorum_loss_probe_interval: Some(6000),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(200),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(RETAINED_LOG_ENTRIES),
         max_in_snapshot_log_to_keep: RETAINED_LOG_ENTRIES,
         max_payload_entries: 64,
         install_snapshot_timeout: 2000,

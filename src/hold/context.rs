@@ -88,6 +88,8 @@ pub struct HoldPeer {
     pub last_acked: Instant,
     /// When the newest batch was sent that it remembers, so that the next one can refer to it.
     pub known_batch: Instant,
+    /// When it was last sent so many heartbeats that it needs a while for them.
+    pub last_long_batch: Instant,
     /// The heartbeats that it sent.
     pub received: ReceivedHeartbeats,
 }
@@ -202,6 +204,7 @@ impl HoldContext {
                 last_seen: now,
                 last_acked: Instant::default(),
                 known_batch: Instant::default(),
+                last_long_batch: Instant::default(),
                 received: ReceivedHeartbeats::default(),
             };
             self.peers.insert(from.clone(), peer);

@@ -4,6 +4,8 @@
 pub enum HoldFault {
     /// Rule 1: a member promises an address to every node that asks.
     PromiseToAnyone,
+    /// Rule 1: a node without a vote counts its own promise, so it needs one less from the voters.
+    CountWithoutVote,
     /// Rule 2: a hold is measured from the arrival of the reply, not from the sending of the
     /// heartbeat.
     CountFromReply,

@@ -6,7 +6,7 @@ use super::faults::{HoldFault, has_fault};
 use super::release_proof::ReleaseHash;
 use super::{EntryId, Heartbeat, HeartbeatBatch, HoldId, NodeId, Rank, ReleaseProof};
 use crate::sys::clock::Instant;
-use crate::versions::encoding::{decode, encode};
+use crate::versions::encoding::{checksum, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -271,11 +271,6 @@ impl SavedPromises {
             && written_in == boot_id)
             .then_some(promises)
     }
-}
-
-fn checksum(bytes: &[u8]) -> u32 {
-    // The file is small and rarely written, so a lookup table isn't worth its size.
-    crc::Crc::<u32, crc::NoTable>::new(&crc::CRC_32_ISO_HDLC).checksum(bytes)
 }
 
 #[cfg(test)]

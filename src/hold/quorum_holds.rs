@@ -48,11 +48,15 @@ pub struct QuorumHolds {
     pub(super) next_heartbeat: Instant,
     /// A promise to another node isn't in the file yet.
     pub(super) must_save_promises: bool,
+    /// When the last reply with such a promise was added to `actions`.
+    save_promises_at: Option<Instant>,
     /// The log has changed since the last review.
     pub(super) consensus_changed: bool,
     /// Something has changed since the last review, not only the end of promises and holds.
     pub(super) must_review: bool,
     pub(super) review: Review,
+    /// The next look at all addresses has to wait until then.
+    pub(super) earliest_review: Instant,
     /// Increases whenever the holder of an address or the fitness of a node may have changed.
     pub news_count: u64,
     /// Where the next round of heartbeats starts in the list of members. Normally only some of them
@@ -126,9 +130,11 @@ impl QuorumHolds {
             last_outdated_batch: now,
             next_heartbeat: now,
             must_save_promises: false,
+            save_promises_at: None,
             consensus_changed: true,
             must_review: true,
             review: Review::default(),
+            earliest_review: now,
             news_count: 0,
             recipient_offset: 0,
             fitness_version: 0,
@@ -333,12 +339,7 @@ impl QuorumHolds {
     /// Sends replies. New promises are saved before.
     pub(super) fn send_acks(&mut self, now: Instant, to: &NodeId, batch: AckBatch) {
         if std::mem::take(&mut self.must_save_promises) {
-            let promises = self
-                .addresses
-                .values_mut()
-                .filter_map(|address| Some((address.ip, address.promise.save(now)?)))
-                .collect();
-            self.actions.push(HoldAction::SavePromises(SavedPromises { promises }));
+            self.save_promises_at = Some(now);
         }
         self.actions.push(HoldAction::Send { to: to.clone(), message: HoldMessage::Acks(batch) });
     }
@@ -349,7 +350,7 @@ impl QuorumHolds {
         match batch.others {
             OtherAcks::UnknownBase => {
                 if peer.known_batch < batch.sent_at {
-                    (peer.known_batch, peer.last_acked) = Default::default();
+                    (peer.known_batch, peer.last_acked, peer.last_long_batch) = Default::default();
                     self.next_heartbeat = now; // with all heartbeats
                 }
                 return;
@@ -380,7 +381,15 @@ impl QuorumHolds {
     /// Extends the holds of this node, as far as the promises of the members allow it.
     pub(super) fn extend_holds(&mut self, now: Instant) {
         let (context, actions) = (&self.context, &mut self.actions);
-        let promised_by = |node: &NodeId| context.promised_batches.get(node).copied();
+        let is_replaced = |node: &NodeId| {
+            has_fault(HoldFault::CountWithoutVote)
+                && context.is_nonvoting()
+                && context.other_voters.first() == Some(node)
+        };
+        let promised_by = |node: &NodeId| match is_replaced(node) {
+            true => Some(self.last_heartbeat_sent),
+            false => context.promised_batches.get(node).copied(),
+        };
         let common = context.consensus.members.reached_by_majority(promised_by);
         for address in self.addresses.values_mut() {
             address.extend_hold(now, common, context, actions);
@@ -426,6 +435,15 @@ impl QuorumHolds {
 
     /// Returns what has to be done since the last call, in order.
     pub fn take_actions(&mut self) -> Vec<HoldAction> {
+        // Once for all replies, because a thousand promises take a while.
+        if let Some(now) = self.save_promises_at.take() {
+            let promises = self
+                .addresses
+                .values_mut()
+                .filter_map(|address| Some((address.ip, address.promise.save(now)?)))
+                .collect();
+            self.actions.insert(0, HoldAction::SavePromises(SavedPromises { promises }));
+        }
         std::mem::take(&mut self.actions)
     }
 

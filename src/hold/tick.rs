@@ -1,6 +1,7 @@
 //! What a node does on its own when time passes or something has changed: it answers requests that
 //! had to wait, requests and releases addresses, and sends heartbeats.
 
+use super::context::HoldPeer;
 use super::next_step::HoldStep;
 use super::promise::PromiseRequest;
 use super::quorum_address::SentHeartbeat;
@@ -18,6 +19,16 @@ const MAX_HEARTBEATS_PER_BATCH: usize = 500;
 /// Minimum difference between the times of two batches. The parts of a batch have times in between.
 const BATCH_INTERVAL: Duration = Duration::from_nanos(100);
 
+/// After a batch with more heartbeats, a member gets no other one until it has replied. Otherwise a
+/// busy member could fall behind for good, and all its replies would be too late.
+const MAX_QUICK_HEARTBEATS: usize = 32;
+
+/// Time between two looks at all addresses, for each address, up to one heartbeat. Without it, a node
+/// with a thousand addresses would be busy with nothing else while messages about them arrive.
+const REVIEW_INTERVAL_PER_ADDRESS: Duration = Duration::from_micros(40);
+/// Fewer addresses need no interval.
+const MAX_QUICK_ADDRESSES: usize = 100;
+
 /// Other members get a message from this node at least this often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -27,13 +38,13 @@ impl QuorumHolds {
     /// Must also be called after every other method that changes something.
     pub fn tick(&mut self, now: Instant) -> Instant {
         let next_question = self.continue_quiet_start(now);
-        self.review_if_due(now);
+        let mut next_review = self.review_if_due(now);
         if self.send_heartbeats(now) {
-            self.review_if_due(now);
+            next_review = self.review_if_due(now);
         }
         let next_heartbeat = self.review.has_heartbeats.then_some(self.next_heartbeat);
         let next_keepalive = self.send_keepalive(now);
-        [next_question, self.review.next, next_heartbeat]
+        [next_question, next_review, next_heartbeat]
             .into_iter()
             .flatten()
             .fold(next_keepalive, Instant::min)
@@ -41,12 +52,21 @@ impl QuorumHolds {
 
     /// Looks at all addresses, unless nothing has happened since the last time but renewals of
     /// promises and holds. That is the normal state, and a thousand addresses take a while.
-    fn review_if_due(&mut self, now: Instant) {
-        let has_news = std::mem::take(&mut self.must_review)
-            || self.consensus_changed
-            || self.review.is_requesting;
+    ///
+    /// Returns when to call it again.
+    fn review_if_due(&mut self, now: Instant) -> Option<Instant> {
+        let has_news = self.must_review || self.consensus_changed || self.review.is_requesting;
         if !has_news && self.review.next.is_none_or(|next| now < next) {
-            return;
+            return self.review.next;
+        }
+        if now < self.earliest_review {
+            return Some(self.earliest_review);
+        }
+        self.must_review = false;
+        if self.addresses.len() > MAX_QUICK_ADDRESSES {
+            let count = self.addresses.len() as u32; // at most MAX_PROMISED_ADDRESSES
+            let interval = REVIEW_INTERVAL_PER_ADDRESS * count;
+            self.earliest_review = now + interval.min(self.context.settings.heartbeat);
         }
         if std::mem::take(&mut self.consensus_changed) {
             let newest = &self.context.consensus.newest_assignments;
@@ -65,6 +85,7 @@ impl QuorumHolds {
         self.review = self.run_next_steps(now);
         self.review.next = self.review.next.into_iter().chain(next_expiry).min();
         self.news_count += u64::from(has_news || self.review.has_free_address);
+        self.review.next
     }
 
     /// Ends the quiet start if possible. Otherwise asks the other members whether they are blank, if
@@ -250,11 +271,24 @@ impl QuorumHolds {
     fn send_batch(&mut self, to: &NodeId, sent_at: Instant, heartbeats: &[SentHeartbeat]) {
         let peer = self.context.peers.get(to).filter(|peer| peer.remembers_heartbeats());
         let known_batch = peer.map(|peer| peer.known_batch);
+        // The connection may have been lost, and the batch with it.
+        let is_busy = |peer: &HoldPeer| {
+            peer.last_acked < peer.last_long_batch
+                && sent_at < peer.last_long_batch + self.context.settings.lease * 2
+        };
+        if peer.is_some_and(is_busy) {
+            return;
+        }
         let mut base = known_batch.filter(|known| *known > self.last_outdated_batch);
         let is_new = |sent: &&SentHeartbeat| base.is_none_or(|base| sent.changed_at > base);
         let news: Vec<Heartbeat> =
             heartbeats.iter().filter(is_new).map(|sent| sent.heartbeat.clone()).collect();
         let max_length = if peer.is_some() { MAX_HEARTBEATS_PER_BATCH } else { usize::MAX };
+        if let Some(peer) = self.context.peers.get_mut(to)
+            && news.len() > MAX_QUICK_HEARTBEATS
+        {
+            peer.last_long_batch = sent_at;
+        }
         let mut rest = &news[..];
         loop {
             let part;

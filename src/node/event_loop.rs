@@ -230,9 +230,9 @@ impl Node {
     }
 
     /// Does the same for an event that often comes with many others: a message of a peer or the
-    /// keeper. What follows from all of them is decided together, because that takes a while if
-    /// there are a thousand addresses.
-    fn handle_event_soon(&self, event: impl FnOnce(&mut NodeCore, Instant)) {
+    /// keeper, or an event of one address. What follows from all of them is decided together, because
+    /// that takes a while if there are a thousand addresses.
+    pub(super) fn handle_event_soon(&self, event: impl FnOnce(&mut NodeCore, Instant)) {
         let now = now();
         event(&mut self.core.borrow_mut(), now);
         if now < self.next_deadline.get() {
@@ -321,7 +321,7 @@ impl Node {
         runtime::spawn(async move {
             resets.await;
             if let Some(node) = node.upgrade() {
-                node.handle_event(|core, now| {
+                node.handle_event_soon(|core, now| {
                     core.handle_event(now, address, AddressEvent::ClientsReset)
                 });
             }
@@ -426,7 +426,7 @@ impl PeerHandler for Weak<Node> {
         let Some(node) = self.upgrade() else { return };
         // Anyone can send datagrams, so invalid ones must cost little.
         if node.core.borrow_mut().holds().is_some_and(|holds| holds.is_valid_proof(proof)) {
-            node.handle_event(|core, now| {
+            node.handle_event_soon(|core, now| {
                 if let Some(holds) = core.holds() {
                     holds.on_release_proof(now, proof);
                 }

@@ -180,7 +180,7 @@ impl Node {
             }
         }
         self.with_hook_queue(address, |queue| queue.finished_count += 1);
-        self.handle_event(|core, now| {
+        self.handle_event_soon(|core, now| {
             core.handle_event(now, address, AddressEvent::HookEnded(hook, hold))
         });
     }

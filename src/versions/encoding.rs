@@ -55,6 +55,12 @@ pub fn decode_first<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'
     Ok((T::deserialize(&mut decoder)?, decoder.0))
 }
 
+/// Returns the checksum of IEEE 802.3, for files. It detects any damage of up to 32 consecutive bits.
+pub fn checksum(bytes: &[u8]) -> u32 {
+    static CRC32: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC);
+    CRC32.checksum(bytes)
+}
+
 impl fmt::Display for EncodingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("it can't be encoded or decoded")
@@ -89,6 +95,9 @@ impl Encoder {
     /// Inserts the length of everything since `start` there.
     fn insert_length(&mut self, start: usize) {
         let end = self.0.len();
+        if let Ok(short @ ..0x80) = u8::try_from(end - start) {
+            return self.0.insert(start, short); // much faster
+        }
         self.write_integer((end - start) as u64);
         let length_bytes = self.0.len() - end;
         self.0[start..].rotate_right(length_bytes);

@@ -120,6 +120,7 @@ macro_rules! needed {
 
 needed! {
     rule_1_an_address_is_promised_once: Rule::InHold(HoldFault::PromiseToAnyone), 1;
+    rule_1_only_promises_of_voters_count: Rule::InHold(HoldFault::CountWithoutVote), 1;
     rule_2_a_heartbeat_counts_from_its_sending: Rule::InHold(HoldFault::CountFromReply), 1;
     rule_2_a_reply_counts_for_the_holds_in_its_heartbeats: Rule::InHold(HoldFault::AckForNewHold), 1;
     rule_2_short_heartbeats_need_a_known_base: Rule::InHold(HoldFault::UnknownBase), 1;

@@ -24,8 +24,9 @@ use std::time::Instant;
 use world::Statistics;
 
 /// The rules that `--planted` breaks, one after the other.
-const RULES: [Rule; 25] = [
+const RULES: [Rule; 26] = [
     Rule::InHold(HoldFault::PromiseToAnyone),
+    Rule::InHold(HoldFault::CountWithoutVote),
     Rule::InHold(HoldFault::CountFromReply),
     Rule::InHold(HoldFault::AckForNewHold),
     Rule::InHold(HoldFault::UnknownBase),

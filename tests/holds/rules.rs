@@ -64,6 +64,9 @@ impl Rule {
             Self::InHold(HoldFault::BlankVotersOnly) => {
                 (12 * seed + 2, vec![Fault::VotersStartAnew])
             }
+            Self::InHold(HoldFault::CountWithoutVote) => {
+                (12 * seed + 2, vec![Fault::CutSome, Fault::Move])
+            }
             Self::InHold(HoldFault::OutdatedMemberList) => {
                 (members, vec![Fault::LeaveBehind, Fault::Members])
             }

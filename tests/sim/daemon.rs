@@ -73,7 +73,10 @@ impl Daemon {
     /// Returns the data of `status`, or `None` while the daemon is starting.
     pub fn status(&self) -> Option<NodeStatus> {
         let _inside = runtime::enter_env(self.env.clone());
-        Some(self.inside.node.get()?.node_snapshot(runtime::now()))
+        let node = self.inside.node.get()?;
+        let mut status = node.node_snapshot(runtime::now());
+        node.add_moves(&mut status);
+        Some(status)
     }
 
     /// Returns a short version of `status`.

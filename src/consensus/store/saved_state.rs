@@ -16,11 +16,11 @@ use std::rc::Rc;
 
 /// The first bytes of the file. The next one is [`SavedRaftState::needed_level`].
 const STATE_FILE_MAGIC: [u8; 4] = *b"kvip";
-/// The checksum of IEEE 802.3. It detects any damage of up to 32 consecutive bits.
-static CRC32: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC);
 
-/// Number of applied entries that stay in the log, for members that lack only a few.
-pub const RETAINED_LOG_ENTRIES: u64 = 50;
+/// Number of applied entries that stay in the log, for members that lack only a few. Up to twice as
+/// many are there before the next ones are purged. One entry can list thousands of addresses, and
+/// each change rewrites the whole file.
+pub const RETAINED_LOG_ENTRIES: u64 = 16;
 /// More entries than another node may have that nobody followed.
 const RECOVERY_INDEX_GAP: u64 = 1 << 16;
 
@@ -246,7 +246,7 @@ impl SavedRaftState {
     pub fn encode(&self) -> Vec<u8> {
         let content = encoding::encode(self).expect("all of our own types can be encoded");
         let mut file = [&STATE_FILE_MAGIC[..], &[self.needed_level()], &content].concat();
-        let sum = CRC32.checksum(&file);
+        let sum = encoding::checksum(&file);
         file.extend_from_slice(&sum.to_le_bytes());
         file
     }
@@ -260,7 +260,7 @@ impl SavedRaftState {
         let Some((content, sum)) = file.split_last_chunk::<4>() else {
             return damaged("it is too short");
         };
-        if CRC32.checksum(content).to_le_bytes() != *sum {
+        if encoding::checksum(content).to_le_bytes() != *sum {
             return damaged("its checksum doesn't match");
         }
         match content.strip_prefix(&STATE_FILE_MAGIC) {
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_file_can_be_read_unless_a_single_bit_has_changed() {
-        assert_eq!(CRC32.checksum(b"123456789"), 0xCBF4_3926); // the check value from the catalogue of CRC algorithms
+        assert_eq!(encoding::checksum(b"123456789"), 0xCBF4_3926); // the check value from the catalogue of CRC algorithms
         for saved in [saved(3, 0), saved(3, 2)] {
             let good = saved.encode();
             assert_eq!(SavedRaftState::decode(&good), Ok(saved));
@@ -395,9 +395,10 @@ mod tests {
             (log.last_purged(), log.last()),
             (Some(&id(2, 899 - RETAINED_LOG_ENTRIES)), Some(&id(2, 1000)))
         );
+        let purged = 899 - RETAINED_LOG_ENTRIES;
         assert_eq!(
-            (log.id_at(848), log.id_at(849), log.id_at(850)),
-            (None, Some(&id(2, 849)), Some(&id(2, 850)))
+            (log.id_at(purged - 1), log.id_at(purged), log.id_at(purged + 1)),
+            (None, Some(&id(2, purged)), Some(&id(2, purged + 1)))
         );
     }
 

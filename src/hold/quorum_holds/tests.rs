@@ -442,6 +442,17 @@ fn heartbeats_only_contain_what_the_receiver_does_not_know() {
     assert_eq!(restarted.context.peers[&node("a")].received.heartbeats.len(), 1199);
 }
 
+#[test]
+fn a_member_gets_nothing_more_until_it_has_answered_a_long_batch() {
+    let mut a = member_with_addresses("a", 100);
+    a.handle_message(at(0), &node("b"), &sender(), HoldMessage::KeepAlive);
+    let mut now = at(0);
+    next_batches(&mut now, &mut a, "b");
+    let first = now;
+    next_batches(&mut now, &mut a, "b"); // the first one may be lost
+    assert!(now - first > a.context.settings.lease, "the next one came after {:?}", now - first);
+}
+
 /// All batches of a holder, with any of them lost or late.
 #[test]
 fn a_member_never_guesses_heartbeats() {
