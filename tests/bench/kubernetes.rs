@@ -9,7 +9,7 @@ mod lab;
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::process::{children, rss_kib};
-use lab::{Backend, Host, Kind, Lab, Node, Prober, isolated_program, secs, wait_until};
+use lab::{Backend, Host, Kind, Lab, Node, Prober, isolated_program_with_users, secs, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::Ipv4Addr;
@@ -59,7 +59,7 @@ fn main() {
         std::process::exit(64);
     }
     let is_chosen = |name: &str| only.is_empty() || only.iter().any(|word| word == name);
-    isolated_program(secs(7200), "kubernetes", || {
+    isolated_program_with_users(secs(7200), "kubernetes", || {
         let lab = Lab::new();
         let Some(cluster) = Kubernetes::start(&lab, 3) else { return };
         let (client, web) = (lab.host("client"), lab.host("web"));
@@ -85,6 +85,9 @@ fn main() {
         }
         if is_chosen("costs") && is_chosen("services") {
             scene.costs("1,100 Services");
+        }
+        if is_chosen("services") {
+            scene.lose_many();
         }
     });
 }
@@ -135,8 +138,9 @@ impl Scene {
     /// Waits until both addresses answer and all nodes take part.
     fn wait_ready(&self) {
         let is_ready = |node: &Node| {
-            let outlook = node.status().map(|status| status.outlook);
-            outlook.is_some_and(|outlook| outlook.is_none_or(|outlook| outlook.is_safe))
+            node.status().is_some_and(|status| {
+                status.role != "quiet" && status.outlook.is_none_or(|outlook| outlook.is_safe)
+            })
         };
         wait_until("all nodes take part", LIMIT, || self.nodes.iter().all(is_ready));
         self.watch().iter().for_each(|prober| prober.wait_answer(LIMIT));
@@ -248,12 +252,10 @@ impl Scene {
     fn create_services(&self, prefix: &str, count: usize) {
         let probers = self.watch();
         let before = self.held();
-        let yaml: String =
-            (0..count).map(|n| format!("---\n{{apiVersion: v1, kind: Service, metadata: {{name: {prefix}{n}}}, spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}}}\n")).collect();
         let begun = Instant::now();
-        self.cluster.create(&yaml);
+        self.cluster.create_services(prefix, count);
         let what = format!("{count} new Services");
-        row(&format!("{what}: created by kubectl after"), &format_secs(begun));
+        row(&format!("{what}: created after"), &format_secs(begun));
         let addresses =
             "get services -n default -o jsonpath={.items[*].status.loadBalancer.ingress[*].ip}";
         let known = || self.cluster.kubectl_ok(addresses).split_whitespace().count();
@@ -265,10 +267,23 @@ impl Scene {
         outage_rows(&what, probers.map(|prober| vec![prober.longest_outage()]));
     }
 
+    /// Kills the node with the most addresses.
+    fn lose_many(&self) {
+        let (all, lost) = (self.held(), self.nodes.iter().max_by_key(|node| count_held(node)));
+        let Some(lost) = lost.filter(|_| all > 0) else { return };
+        let others = self.nodes.iter().filter(|node| node.id() != lost.id());
+        let (count, begun) = (count_held(lost), Instant::now());
+        lost.kill_both();
+        let time = until(begun, all, || others.clone().map(count_held).sum());
+        row(
+            "kill -9 of the node with most addresses: others have all after",
+            &format!("{time} ({count} addresses)"),
+        );
+    }
+
     /// Returns the number of addresses of Services that a node has.
     fn held(&self) -> usize {
-        let show = "ip -o -4 addr show dev eth0 to 10.99.4.0/22; ip -o -4 addr show dev eth0 to 10.99.8.0/23";
-        self.nodes.iter().map(|node| node.host.sh(show).lines().count()).sum()
+        self.nodes.iter().map(count_held).sum()
     }
 
     /// Measures an idle cluster.
@@ -310,6 +325,12 @@ impl Scene {
         std::thread::sleep(SPAN);
         f64::from(revision() - before) / SPAN.as_secs_f64()
     }
+}
+
+/// Returns how many addresses of Services the node has.
+fn count_held(node: &Node) -> usize {
+    // `ip` fails if the addresses change meanwhile.
+    node.host.sh("ip -o -4 addr show dev eth0 | grep ' 10.99.[4-9].' || true").lines().count()
 }
 
 fn format_secs(begun: Instant) -> String {

@@ -153,6 +153,41 @@ impl Kubernetes {
         std::fs::write(&file, format!("---\n{yaml}")).expect("the lab's directory is writable");
         self.kubectl_ok(&format!("apply --server-side --force-conflicts -f {}", file.display()));
     }
+
+    /// Creates Services without endpoints, as fast as the API server can. `kubectl` needs longer.
+    #[track_caller]
+    pub fn create_services(&self, prefix: &str, count: usize) {
+        let text = |path: &str| std::fs::read_to_string(path).expect("kubeadm wrote it");
+        let account = text("/run/lab/super-admin.conf");
+        for (key, file) in
+            [("client-certificate-data: ", "admin.crt"), ("client-key-data: ", "admin.key")]
+        {
+            let data = account.lines().find_map(|line| line.trim().strip_prefix(key));
+            sh(&format!(
+                "echo {} | base64 -d >/run/lab/{file}",
+                data.expect("it has a certificate")
+            ));
+        }
+        let requests: Vec<String> = (0..count)
+            .map(|n| {
+                let server = self.hosts[n % self.servers.len()].ip4();
+                format!(
+                    "url = https://{server}:6443/api/v1/namespaces/default/services
+cacert = /run/lab/pki/ca.crt
+cert = /run/lab/admin.crt
+key = /run/lab/admin.key
+fail
+output = /dev/null
+header = \"Content-Type: application/yaml\"
+data = \"{{apiVersion: v1, kind: Service, metadata: {{name: {prefix}{n}}}, spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}}}\"
+"
+                )
+            })
+            .collect();
+        let file = Path::new(LAB_DIR).join("services.curl");
+        std::fs::write(&file, requests.join("next\n")).expect("the lab's directory is writable");
+        self.hosts[0].sh(&format!("curl -sS --parallel --parallel-max 8 -K {}", file.display()));
+    }
 }
 
 /// Returns the YAML of a LoadBalancer Service for port 80, served on port 8080 of the host

@@ -138,10 +138,21 @@ fn path_of(name: &str) -> String {
 /// Like [`isolated`] for a program without libtest: runs it again with the same arguments, and its
 /// output isn't captured.
 pub fn isolated_program(limit: Duration, name: &str, body: impl FnOnce()) {
+    isolate_program(&UNSHARE, limit, name, body);
+}
+
+/// Like [`isolated_program`]. If root starts it, it keeps all privileges, so that nodes have real-time
+/// priority as on a real machine.
+pub fn isolated_program_with_users(limit: Duration, name: &str, body: impl FnOnce()) {
+    let first = if nix::unistd::geteuid().is_root() { USER_ARGUMENTS } else { 0 };
+    isolate_program(&UNSHARE[first..], limit, name, body);
+}
+
+fn isolate_program(namespaces: &[&str], limit: Duration, name: &str, body: impl FnOnce()) {
     if is_inside(name) {
         return inside(limit, body);
     }
-    let status = unshared(&UNSHARE)
+    let status = unshared(namespaces)
         .args(std::env::args_os().skip(1))
         .env(TEST_NAME_VARIABLE, name)
         .status()
