@@ -29,8 +29,8 @@ pub struct QuorumAddress {
     pub holder: Option<Holder>,
     /// The last node that is known to have released the address, which can be this one, and when.
     pub last_release: Option<(NodeId, Instant)>,
-    /// The process whose release proof arrived last, and when.
-    pub last_proven_end: Option<(u64, Instant)>,
+    /// The hold whose release proof arrived last, and when.
+    pub last_proven_end: Option<(HoldId, Instant)>,
     /// This node's own hold or request. Boxed, because most addresses are on other nodes.
     pub own_hold: Option<Box<OwnHold>>,
     /// This node doesn't request the address before then.
@@ -90,11 +90,12 @@ impl QuorumAddress {
     /// later.
     ///
     /// Late heartbeats, and members that haven't seen the proof yet, still name that node.
-    /// Believing them would delay requests for an address that is free.
-    pub fn record_holder(&mut self, holder: Holder, stale_before: Instant) {
-        let has_released = self
-            .last_proven_end
-            .is_some_and(|(run, proven_at)| run == holder.run && proven_at >= stale_before);
+    /// Believing them would delay requests for an address that is free. Only its own heartbeats
+    /// contain the `number` of its hold, which shows if it has taken the address again.
+    pub fn record_holder(&mut self, holder: Holder, number: Option<u64>, stale_before: Instant) {
+        let has_released = self.last_proven_end.is_some_and(|(ended, proven_at)| {
+            ended.run == holder.run && number <= Some(ended.number) && proven_at >= stale_before
+        });
         if !has_released {
             self.holder = Some(holder);
         }
@@ -265,7 +266,7 @@ impl QuorumAddress {
         if let Some(held) = ack.holder.filter(|held| held.to != context.settings.me) {
             let holder =
                 Holder { node: held.to, run: held.run, heard_at: now, assignment: held.id };
-            self.record_holder(holder, context.stale_before(now));
+            self.record_holder(holder, None, context.stale_before(now));
         }
         if let Some(own_hold) = &mut self.own_hold {
             own_hold.best_refused = own_hold.best_refused.take().max(ack.best_refused);

@@ -328,7 +328,8 @@ impl QuorumHolds {
         if heartbeat.is_holder {
             let assignment = heartbeat.assignment.clone();
             let holder = Holder { node: from.clone(), run, heard_at: now, assignment };
-            address.record_holder(holder, self.context.stale_before(now));
+            let stale_before = self.context.stale_before(now);
+            address.record_holder(holder, Some(heartbeat.hold_number), stale_before);
         }
         let request = PromiseRequest::from_heartbeat(heartbeat, batch, from, run);
         let ack = address.answer_request(now, &request, &mut self.context);
@@ -413,7 +414,7 @@ impl QuorumHolds {
         self.must_review = true;
         let address = self.address_or_insert(proof.address);
         address.promise.release_hold(proof.hold, now);
-        address.last_proven_end = Some((proof.hold.run, now));
+        address.last_proven_end = Some((proof.hold, now));
         if let Some(holder) = address.holder.take_if(|holder| holder.run == proof.hold.run) {
             address.last_release = Some((holder.node, now));
         }

@@ -127,7 +127,10 @@ fn the_addresses_of_a_router_move_together() {
         let why =
             "can't have 10.99.0.100: it moves together with 192.0.2.100, and eth1 has no link";
         let flat = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
-        wait_until("the others know why", MOVE, || flat(run_ok(left, &["status"])).contains(why));
+        wait_until("the others know why, and where the addresses are", MOVE, || {
+            let (is_ok, text, _) = left.run_command(&["status"]);
+            is_ok && flat(text).contains(why)
+        });
         wait_until("the history has the reason of both", MOVE, || {
             let status = left.wait_status();
             let mut moves = status.addresses[..2].iter().map(|address| address.moves.last());

@@ -249,6 +249,19 @@ fn reports_from_before_a_proof_are_ignored_after_it() {
     assert!(b.addresses[&IP].own_hold.is_some(), "it still requests the address");
 }
 
+/// Otherwise `status` would say for a whole lease that nobody holds it.
+#[test]
+fn a_node_that_takes_an_address_again_is_known_as_its_holder() {
+    let mut b = member("b");
+    let mut heartbeats = made_up_heartbeats(0);
+    b.handle_message(at(0), &node("a"), &sender(), HoldMessage::Heartbeats(heartbeats.clone()));
+    b.on_release_proof(at(1), &made_up_proof());
+    heartbeats.sent_at = at(2);
+    heartbeats.heartbeats[0].hold_number += 1;
+    b.handle_message(at(2), &node("a"), &sender(), HoldMessage::Heartbeats(heartbeats));
+    assert_eq!(b.holder(at(2), IP).map(|holder| holder.node), Some(node("a")));
+}
+
 /// The keeper gets one order, and the promises are renewed until the address is gone.
 #[test]
 fn a_slow_release_keeps_the_hold_until_the_address_is_gone() {
