@@ -44,6 +44,10 @@ vip: 192.168.0.100
 # client stays with its node when the address moves
 #spread:
 
+# With spread: how long a node waits for its open connections when it is stopped, rebooted or cordoned. New clients go
+# to the others at once
+#drainTimeout: 30s
+
 # How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms and 60ms, only for quiet wired
 # networks), wifi (500ms and 3s), or your own {heartbeat: …, lease: …}
 #timing: lan

@@ -16,7 +16,7 @@ spec:
       hostNetwork: true
       priorityClassName: system-node-critical
       # Enough time to hand the addresses over.
-      terminationGracePeriodSeconds: 15
+      terminationGracePeriodSeconds: 45
       # All nodes can have addresses of Services. `follow` in config.yaml keeps the control plane's address
       # on nodes with an API server. The nodes need TCP and UDP port 10000 for each other.
       tolerations: [{operator: Exists}]

@@ -1,23 +1,24 @@
 # Completions of kube-vip; written by a test: BLESS=1 scripts/test completions
 _kube_vip() {
-    local words='sample check start status top handover drill cordon uncordon reload node recover cleanup up join witness keygen import version'
+    local words='sample check start status top handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version'
     case "${COMP_WORDS[*]:1:COMP_CWORD-1} " in
-    'sample config '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'sample config '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
     'sample manifest '*) words='--image --config --help' ;;
     'sample '*) words='config manifest' ;;
     'check '*) words='--config --here --help' ;;
-    'start '*) words='--config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'start '*) words='--config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
     'status '*) words='--config --json --holder --help' ;;
     'top '*) words='--config --help' ;;
     'handover '*) words='--config --to --help' ;;
     'drill '*) words='--config --port --help' ;;
     'cordon '*) words='--config --force --help' ;;
     'uncordon '*) words='--config --help' ;;
+    'drain '*) words='--config --help' ;;
     'reload '*) words='--config --discard --help' ;;
     'node '*) words='--config --help' ;;
     'recover '*) words='--config --help' ;;
     'cleanup '*) words='--config --help' ;;
-    'up '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'up '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
     'join '*) words='--help' ;;
     'witness '*) words='--help' ;;
     'keygen '*) words='--help' ;;

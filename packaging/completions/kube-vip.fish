@@ -1,10 +1,10 @@
 # Completions of kube-vip; written by a test: BLESS=1 scripts/test completions
 function __kube_vip
     set -l before (commandline -opc)
-    set -l words sample check start status top handover drill cordon uncordon reload node recover cleanup up join witness keygen import version
+    set -l words sample check start status top handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version
     switch "$before[2..-1] "
         case 'sample config *'
-            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
+            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'sample manifest *'
             set words --image --config --help
         case 'sample *'
@@ -12,7 +12,7 @@ function __kube_vip
         case 'check *'
             set words --config --here --help
         case 'start *'
-            set words --config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
+            set words --config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'status *'
             set words --config --json --holder --help
         case 'top *'
@@ -25,6 +25,8 @@ function __kube_vip
             set words --config --force --help
         case 'uncordon *'
             set words --config --help
+        case 'drain *'
+            set words --config --help
         case 'reload *'
             set words --config --discard --help
         case 'node *'
@@ -34,7 +36,7 @@ function __kube_vip
         case 'cleanup *'
             set words --config --help
         case 'up *'
-            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
+            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'join *'
             set words --help
         case 'witness *'

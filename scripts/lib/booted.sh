@@ -120,6 +120,7 @@ inside() {
     interface_renamed
     disk_filled
     all_rebooted
+    drained
     secret_replaced
     programs_as_root
     service_moved
@@ -402,6 +403,50 @@ disk_filled() {
 }
 status_has() { on "$1" kube-vip status | grep -q "$2"; }
 status_lacks() { ! status_has "$@"; }
+
+# All machines serve. One reboots, and its service still answers until the last client has left.
+drained() {
+    local name client
+    for name in "${nodes[@]}"; do
+        on "$name" sh -c "cat >/etc/systemd/system/name.service; systemctl --quiet enable --now name" <<'UNIT'
+[Service]
+ExecStart=python3 -c "from socketserver import *; from socket import gethostname; \
+    ThreadingTCPServer(('', 7000), lambda c, *_: [c.send(gethostname().encode() + bytes([10])) for _ in c.makefile()]).serve_forever()"
+[Install]
+WantedBy=multi-user.target
+UNIT
+    done
+    on pi2 ufw allow 7000 >/dev/null
+    edit pi1 '$a spread: [7000]'
+    for name in pi2 new pi1; do wait_for "$name serves" 30 connect_to "$name"; done
+    on pi1 systemctl reboot
+    wait_for 'pi1 takes no new clients' 20 is_draining pi1
+    wait_for 'everything else on pi1 had time to stop' 20 has_passed $((SECONDS + 5))
+    is_served_by pi1 || fail 'the reboot has broken a connection'
+    exec {client}>&-
+    wait_for 'pi1 is off, before its time limit' 15 box_is_off pi1
+    box pi1 1 "$debian12" networking
+    wait_for 'pi1 has booted' 60 box_is_up pi1
+    wait_for 'pi1 serves again' 30 connect_to pi1
+    exec {client}>&-
+    typed pi1 'kube-vip drain'
+    typed pi1 'kube-vip uncordon'
+    edit pi1 '/^spread: /d'
+    for name in "${nodes[@]}"; do on "$name" sh -c 'systemctl --quiet disable --now name; rm /etc/systemd/system/name.service'; done
+    ok 'spread: a reboot has waited for its client'
+}
+# connect_to NAME: opens a new connection as $client. Fails if another machine serves it.
+connect_to() {
+    [[ ! ${client:-} ]] || exec {client}>&-
+    client=
+    { exec {client}<>"/dev/tcp/$vip/7000"; } 2>/dev/null && is_served_by "$1"
+}
+is_served_by() {
+    local answer
+    (echo >&"$client") && read -rt 5 -u "$client" answer && [[ $answer == "$1" ]]
+}
+is_draining() { [[ $(on pi2 kube-vip status) == *"$1 (0 %, draining)"* ]]; }
+has_passed() { ((SECONDS >= $1)); }
 
 all_rebooted() {
     local name

@@ -1,6 +1,6 @@
 #!/bin/sh
 # The part of scripts/install that runs on the machine itself, where there may be no bash. Installs the files
-# in its own directory: kube-vip, kube-vip.service, sysusers.conf, local/ (for /usr/local), and if they exist,
+# in its own directory: kube-vip, the two units, sysusers.conf, local/ (for /usr/local), and if they exist,
 # config.yaml and secret.
 #   setup.sh probe              prints what would happen: "overwrites PATH", "keeps PATH" or "refuses REASON"
 #   setup.sh install            installs, enables and starts it (root)
@@ -11,6 +11,7 @@ set -eu
 here=$(dirname "$0")
 program=/usr/local/bin/kube-vip
 unit=/etc/systemd/system/kube-vip.service
+drain_unit=/etc/systemd/system/kube-vip-drain.service
 config=/etc/kube-vip/config.yaml
 state=/var/lib/kube-vip
 extra_files='bin/kube-vip-import share/man/man8/kube-vip.8 share/bash-completion/completions/kube-vip
@@ -61,6 +62,7 @@ install_all() {
     [ -g "${config%/*}" ] || install -d -g kube-vip -m 2775 "${config%/*}"
     put "$here/kube-vip" "$program" 755
     put "$here/kube-vip.service" "$unit" 644
+    put "$here/kube-vip-drain.service" "$drain_unit" 644 >/dev/null
     for file in $extra_files; do
         [ -e "$here/local/$file" ] || continue
         case $file in bin/*) mode=755 ;; *) mode=644 ;; esac
@@ -107,7 +109,7 @@ start() {
 }
 
 found() {
-    for path in "$program" "$unit" "$unit.d" "${config%/*}" "$state"; do
+    for path in "$program" "$unit" "$drain_unit" "$unit.d" "${config%/*}" "$state"; do
         [ ! -e "$path" ] || echo "$path"
     done
     ! id kube-vip >/dev/null 2>&1 || echo 'the user kube-vip'
@@ -117,9 +119,10 @@ uninstall() {
     [ "$(id -u)" = 0 ] || fail 'uninstalling needs root'
     if packaged; then fail 'kube-vip is installed as a Debian package. Remove it with apt-get remove kube-vip, or purge'; fi
     if [ -e "$unit" ]; then systemctl disable --quiet --now kube-vip.service; fi
+    if [ -e "$drain_unit" ]; then systemctl stop kube-vip-drain.service; fi
     # Removes addresses that a crash may have left.
     if [ -x "$program" ] && [ -e "$config" ]; then "$program" cleanup -c "$config" || true; fi
-    rm -f "$unit" "$program"
+    rm -f "$unit" "$drain_unit" "$program"
     for file in $extra_files; do rm -f "/usr/local/$file"; done
     rm -rf "$unit.d" /run/kube-vip
     systemctl daemon-reload

@@ -35,6 +35,7 @@ pub enum CliCommand {
     Drill(DrillArgs),
     Cordon(CordonArgs),
     Uncordon(UncordonArgs),
+    Drain(DrainArgs),
     Reload(ReloadArgs),
     Node(NodeArgs),
     Recover(RecoverArgs),
@@ -269,6 +270,12 @@ control_command! {
         #[argh(positional, from_str_fn(parse_node_id))]
         pub node: Option<String>,
     }
+}
+
+control_command! {
+    /// with `spread`: give new clients to the other nodes until a restart or `uncordon`, and wait for open connections. systemd runs this before a shutdown
+    #[argh(subcommand, name = "drain")]
+    DrainArgs {}
 }
 
 control_command! {

@@ -4,7 +4,7 @@ use super::args::CheckArgs;
 use super::{ProgramExit, print, print_problems};
 use crate::balancer;
 use crate::config::{self, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
-use crate::keeper::describe_conflict;
+use crate::keeper::{check_spread, describe_conflict};
 use crate::peers::joining;
 use crate::preflight;
 use std::net::{IpAddr, SocketAddr};
@@ -43,6 +43,12 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
     conflicts.for_each(|conflict| print_warning(&conflict));
     let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
     warnings.iter().skip(checked.warnings.len()).for_each(|warning| eprintln!("{warning}"));
+    for place in super::start::interface_addresses(&config) {
+        if config.can_hold() && !place.spread.ports.is_empty() {
+            let warnings = check_spread(&place, config.local.address.ip(), &nodes);
+            warnings.iter().for_each(|warning| print_warning(warning));
+        }
+    }
     let others: Vec<SocketAddr> = config.remotes.iter().map(|node| node.address).collect();
     for (n, reason) in joining::find_secret_mismatches(&others, &config.secrets) {
         print_warning(&format!("{}: {reason}", config.remotes[n].id));

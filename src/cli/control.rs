@@ -1,9 +1,9 @@
 //! Commands that ask or change the running node over its control socket: `status`, `handover`,
-//! `cordon`, `uncordon`, `recover`, `reload` and `node`.
+//! `cordon`, `uncordon`, `drain`, `recover`, `reload` and `node`.
 
 use super::args::{
-    CordonArgs, DEFAULT_CONFIG_PATH, HandOverArgs, NodeArgs, RecoverArgs, ReloadArgs, StatusArgs,
-    UncordonArgs,
+    CordonArgs, DEFAULT_CONFIG_PATH, DrainArgs, HandOverArgs, NodeArgs, RecoverArgs, ReloadArgs,
+    StatusArgs, UncordonArgs,
 };
 use super::{
     ProgramExit, load_config, load_running_config, print, print_failure, print_problems, setup,
@@ -102,6 +102,10 @@ pub fn cordon(args: &CordonArgs) -> ProgramExit {
         args.config.as_deref(),
         ControlCommand::Cordon { node: args.node.clone(), force: args.force },
     )
+}
+
+pub fn drain(args: &DrainArgs) -> ProgramExit {
+    send_command(args.config.as_deref(), ControlCommand::Drain)
 }
 
 pub fn uncordon(args: &UncordonArgs) -> ProgramExit {

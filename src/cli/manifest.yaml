@@ -9,7 +9,7 @@ spec:
   hostNetwork: true
   priorityClassName: system-node-critical
   # 4 s to move the addresses to other nodes, 5 s for open connections, and a reserve.
-  terminationGracePeriodSeconds: 15
+  terminationGracePeriodSeconds: 45
   containers:
     - name: kube-vip
       image: {IMAGE}

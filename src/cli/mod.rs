@@ -49,6 +49,7 @@ Commands:
   drill             test the setup: move an address through all nodes and back
   cordon            move all addresses away from a node, e.g. for maintenance
   uncordon          let that node have addresses again
+  drain             let this node's clients finish, as before a shutdown
   reload            apply the changed configuration on all nodes
   node              list, add, remove or replace nodes
   recover           repair the cluster if `status` says that nodes can't agree
@@ -112,6 +113,7 @@ fn run_command(command: &CliCommand) -> ProgramExit {
         CliCommand::Drill(args) => drill::run(args),
         CliCommand::Cordon(args) => control::cordon(args),
         CliCommand::Uncordon(args) => control::uncordon(args),
+        CliCommand::Drain(args) => control::drain(args),
         CliCommand::Reload(args) => control::reload(args),
         CliCommand::Node(args) => control::manage_nodes(args),
         CliCommand::Recover(args) => control::recover(args),

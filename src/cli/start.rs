@@ -266,6 +266,7 @@ fn keeper_spec(config: &Config, key: &ReleaseKey) -> KeeperConfig {
         state_file: state_file(config),
         release_sender: node::release_notice_settings(config, key),
         local_services: serves_locally(config, true),
+        has_services: config.services.is_some(),
     }
 }
 
@@ -368,12 +369,10 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
         Ok(resolved) => resolved.config,
         Err(problems) => return print_problems(&problems),
     };
-    let mut places = interface_addresses(&config);
     // systemd sets this variable after it has stopped the program. The clients stay connected.
-    if std::env::var_os("SERVICE_RESULT").is_none() {
-        places.iter_mut().for_each(|place| place.spread.clear());
-    }
-    let removed = keeper::remove_leftovers(&places, &state_file(&config));
+    let keeps_spread = std::env::var_os("SERVICE_RESULT").is_some();
+    let removed =
+        keeper::remove_leftovers(&interface_addresses(&config), &state_file(&config), keeps_spread);
     let is_running =
         |e: &keeper::KeeperOpenError| matches!(e.kind, KeeperOpenErrorKind::OtherKeeper);
     let units = match &removed {
@@ -398,9 +397,7 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
     match &report.fence {
         FenceCleanup::Absent => {}
         FenceCleanup::Removed(tables) => {
-            lines.extend(
-                tables.iter().map(|table| format!("removed the nf_tables table netdev {table}")),
-            );
+            lines.extend(tables.iter().map(|table| format!("removed the nf_tables table {table}")));
         }
         FenceCleanup::Unknown(errno) => lines.push(format!(
             "can't check for leftover nf_tables tables: {}. Try it with sudo",

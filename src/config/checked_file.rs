@@ -188,9 +188,10 @@ impl CheckedFile {
         let (mut config, mut balancer_locations, mut local_location) =
             (self.common.clone(), self.balancer_locations.clone(), SectionLocation::default());
         let mut interface = &self.interface;
+        config.weight = 1;
         if let Some(node) = index.and_then(|n| self.nodes.get(n)) {
             config.local = ClusterNode::from(&**node);
-            config.witness = node.witness;
+            (config.witness, config.weight) = (node.witness, node.weight as u8); // at most 100
             local_location = node.location.clone();
             interface = Some(&node.interface).filter(|name| !name.is_empty()).unwrap_or(interface);
         }

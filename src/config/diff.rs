@@ -34,6 +34,8 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
         ("addresses", old.vips != new.vips),
         ("timing", old.timing != new.timing),
         ("loadBalancers", old.balancers != new.balancers),
+        ("weight", old.weight != new.weight),
+        ("drainTimeout", old.drain_timeout != new.drain_timeout),
         ("secretFile", old.secret_file != new.secret_file),
     ];
     let join_changed = |keys: &[(&str, bool)]| {

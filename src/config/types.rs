@@ -1,7 +1,7 @@
 //! The checked configuration. Other parts of the program use it without checking anything again.
 
 use crate::secret::ClusterSecret;
-use crate::spread::SpreadPort;
+use crate::spread::SpreadPorts;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -71,6 +71,10 @@ pub struct Config {
     pub timing: LeaseTiming,
     /// This node votes, but never holds an address.
     pub witness: bool,
+    /// This node's share of the clients of `spread`, compared with the other nodes.
+    pub weight: u8,
+    /// How long a node that stops or is cordoned waits for these clients.
+    pub drain_timeout: Duration,
     /// Directory for votes and the log.
     pub state_dir: PathBuf,
     /// The daemon's control socket, for `kube-vip status` and other commands.
@@ -104,7 +108,7 @@ pub struct VipConfig {
     /// A systemd unit that runs only on the node with the address, e.g. `nginx.service`.
     pub unit: Option<String>,
     /// The ports that all nodes serve together, whichever has the address.
-    pub spread: Vec<SpreadPort>,
+    pub spread: SpreadPorts,
 }
 
 /// Ids of nodes, the best one first.

@@ -5,7 +5,7 @@ use super::types::{
     AssignmentReason, ClusterCommand, ConfigChange, EntryId, HistoryEntry, HistoryEvent,
     HoldReport, LogEntry, LogId, LoggedCommand, NodeId,
 };
-use crate::spread::{self, MAX_SPREAD_ADDRESSES, SLOT_COUNT, ServerList};
+use crate::spread::{SpreadChange, SpreadState};
 use crate::versions::KNOWN_LEVEL;
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
@@ -41,9 +41,31 @@ pub struct ClusterState {
     pub config: Option<SharedConfig>,
     /// The highest [level](ClusterCommand::level) of all commands so far.
     pub level: u8,
+    #[serde(default)]
+    pub retired: RetiredList,
     /// The nodes that serve an address together.
     #[serde(default)]
-    pub spread: Vec<ServerList>,
+    pub spread: SpreadState,
+}
+
+/// A list of structs that only earlier versions use. Its content is skipped, and it is sent empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<RetiredItem>", into = "Vec<RetiredItem>")]
+pub struct RetiredList;
+
+#[derive(Serialize, Deserialize)]
+struct RetiredItem {}
+
+impl From<Vec<RetiredItem>> for RetiredList {
+    fn from(_: Vec<RetiredItem>) -> Self {
+        Self
+    }
+}
+
+impl From<RetiredList> for Vec<RetiredItem> {
+    fn from(_: RetiredList) -> Self {
+        Self::new()
+    }
 }
 
 /// The configuration file that the members agreed on.
@@ -87,8 +109,7 @@ impl ClusterState {
             && self.history.len() <= MAX_HISTORY_ENTRIES
             && texts.into_iter().all(|text| text.len() <= MAX_CONFIG_BYTES)
             && self.level <= KNOWN_LEVEL
-            && self.spread.len() <= MAX_SPREAD_ADDRESSES
-            && self.spread.iter().all(|list| list.servers.len() <= SLOT_COUNT)
+            && self.spread.is_within_limits()
     }
 
     /// Returns true if a failure of any node moved the address recently.
@@ -146,14 +167,15 @@ impl ClusterState {
                 return self.assign(&addresses, record, unix_secs, requested_by);
             }
             ClusterCommand::RemoveAddress { address } => {
-                self.spread.retain(|list| list.address != address);
+                self.spread.apply(&SpreadChange::Remove(address));
                 match self.assignments.remove(&address) {
                     Some(previous) => HistoryEvent::AddressRemoved { address, from: previous.to },
                     None => return,
                 }
             }
-            ClusterCommand::ChangeServers(change) => {
-                return spread::change_servers(&mut self.spread, &change);
+            ClusterCommand::ChangeServers(_) => return,
+            ClusterCommand::ChangeSlots(changes) => {
+                return changes.iter().for_each(|change| _ = self.spread.apply(change));
             }
             ClusterCommand::SetCordon { node, is_cordoned } => {
                 let changed = if is_cordoned {
@@ -417,6 +439,7 @@ mod tests {
     /// Together with the list of members, it has to fit into a frame.
     #[test]
     fn the_largest_state_can_be_sent() {
+        use crate::spread::{ALL_SLOTS, MAX_SERVERS, MAX_SPREAD_ADDRESSES, Server, SlotTable};
         let name = |n: usize| node(&format!("{n:0>64}"));
         let mut state = ClusterState {
             cordoned: (0..MAX_CORDONED_NODES).map(name).collect(),
@@ -460,6 +483,19 @@ mod tests {
                 command: ClusterCommand::ChangeConfig(file),
             },
         );
+        let server = |n| Server {
+            node: name(n),
+            address: addresses[0],
+            weight: 1,
+            is_reachable: true,
+            owned: ALL_SLOTS,
+            next: ALL_SLOTS,
+            former: ALL_SLOTS,
+        };
+        let servers = (0..MAX_SERVERS).map(server).collect();
+        let table = SlotTable { address: addresses[0], version: 1 << 52, is_known: true, servers };
+        state.spread.tables = vec![table; MAX_SPREAD_ADDRESSES];
+        assert!(encoding::encode(&state.spread).unwrap().len() < 90 << 10, "the keeper's limit");
         assert!(state.is_within_limits() && state.assignments.len() == MAX_ASSIGNED_ADDRESSES);
         let bytes = encoding::encode(&state).unwrap().len();
         assert!(bytes < crate::peers::frame::MAX_FRAME_BYTES - (4 << 10), "{bytes}");

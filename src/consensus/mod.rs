@@ -182,13 +182,17 @@ impl Consensus {
     /// # Errors
     /// There is no leader, or no majority answered. The text is for the user.
     pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, String> {
-        self.0.check_level(command.level())?; // an old leader couldn't read the request
         match self.0.raft_status().leader {
             None => Err("there is no leader at the moment: try again in a few seconds".to_string()),
             Some(leader) if leader == self.0.client.me => {
                 self.0.write_command(leader, command).await
             }
             Some(leader) => {
+                // An old leader couldn't read the request. A newer one checks the other members.
+                let known = self.0.client.transport.known_level(&leader);
+                if known.is_none_or(|known| known < command.level()) {
+                    self.0.check_level(command.level())?;
+                }
                 match self
                     .0
                     .client

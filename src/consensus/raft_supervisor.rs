@@ -387,6 +387,7 @@ impl RaftSupervisor {
             ConsensusRequest::CheckConfig { .. }
             | ConsensusRequest::HasAdoptedConfig(_)
             | ConsensusRequest::AwaitAddress(_)
+            | ConsensusRequest::AwaitSlots(_)
             | ConsensusRequest::GetConfigStatus => ConsensusResponse::Refused(
                 "it has no configuration file and no interface".to_string(),
             ),

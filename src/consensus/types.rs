@@ -2,7 +2,7 @@
 
 pub use crate::hold::{Assignment, ConsensusView, EntryId, MemberList, NodeId};
 use crate::runtime::SmolRuntime;
-use crate::spread::ServerChange;
+use crate::spread::SpreadChange;
 pub use openraft::ServerState;
 use openraft::alias;
 use openraft::impls::leader_id_adv;
@@ -127,8 +127,17 @@ pub enum ClusterCommand {
     AssignAll { addresses: Vec<IpAddr>, to: NodeId, run: u64, reason: AssignmentReason },
     /// The node that requested this command holds these addresses.
     ConfirmHolds(Vec<HoldReport>),
-    /// Changes which nodes serve an address together.
+    /// Has no effect any more. Logs of earlier versions contain it.
     ChangeServers(ServerChange),
+    /// Changes which nodes serve which clients of an address.
+    ChangeSlots(Vec<SpreadChange>),
+}
+
+/// The content of [`ClusterCommand::ChangeServers`]: address, node, its Ethernet address, and whether
+/// its connections continue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerChange {
+    pub fields: (IpAddr, NodeId, Option<[u8; 6]>, bool),
 }
 
 /// What the holder of an address reports. The same as in [`ClusterCommand::ConfirmHolder`].
@@ -153,6 +162,7 @@ impl ClusterCommand {
             | Self::EndTrial { .. } => 1,
             Self::AssignAll { .. } | Self::ConfirmHolds(_) => 2,
             Self::ChangeServers(_) => 3,
+            Self::ChangeSlots(_) => 4,
         }
     }
 }
@@ -333,6 +343,8 @@ pub enum ConsensusRequest {
     /// Asks which addresses are in the member's configuration file, if it has a problem, and for a
     /// [`NodeReport`].
     GetConfigStatus,
+    /// Waits until the member's kernel has this version of the slots for `spread`.
+    AwaitSlots(u64),
     /// A request that only newer versions know. Refused.
     #[serde(other)]
     Unknown,
@@ -361,7 +373,7 @@ pub enum ConsensusResponse {
     Written(Result<EntryId, String>),
     /// The member can't or won't answer, for this reason.
     Refused(String),
-    /// Answers `CheckConfig` and `AwaitAddress`.
+    /// Answers `CheckConfig`, `AwaitAddress` and `AwaitSlots`.
     Done,
     /// Answers `CheckConfig`: the node has a configuration file of its own, in the format from
     /// before shared configurations, and keeps it.

@@ -67,7 +67,7 @@ pub enum FenceCleanup {
 /// Removes the given addresses if earlier runs left them on this host, and then their kernel
 /// fences.
 ///
-/// The tables for the `spread` ports of these places stay, because connections may need them.
+/// With `keeps_spread`, the tables for ports that all nodes serve stay, because connections need them.
 ///
 /// Needs CAP_NET_ADMIN. Fails while a keeper for one of them is running. `state_file` is the same
 /// as in [`super::KeeperConfig`]; it is only needed on kernels before 5.18, which don't store the
@@ -75,6 +75,7 @@ pub enum FenceCleanup {
 pub fn remove_leftovers(
     places: &[InterfaceAddress],
     state_file: &Path,
+    keeps_spread: bool,
 ) -> Result<CleanupReport, KeeperOpenError> {
     let mut locks = AddressLocks::default();
     places.iter().try_for_each(|place| locks.wait_for_lock(place.address))?;
@@ -96,16 +97,8 @@ pub fn remove_leftovers(
         return Err(KeeperOpenError::new(KeeperOpenErrorKind::Privileges, text));
     }
     let report = remove_old_addresses(&mut host, &ours).map_err(failed)?;
-    Ok(CleanupReport {
-        fence: remove_dead_fences(&mut host, &ours, &served_tables(places)),
-        ..report
-    })
-}
-
-/// Returns the names of the tables with which this node serves addresses together with others.
-pub(super) fn served_tables(places: &[InterfaceAddress]) -> Vec<String> {
-    let served = places.iter().filter(|place| !place.spread.is_empty());
-    served.map(|place| fence::spread_table_name(place.address)).collect()
+    let is_kept = &mut |name: &str| keeps_spread && name.ends_with(fence::SPREAD_SUFFIX);
+    Ok(CleanupReport { fence: remove_dead_fences(&mut host, &ours, is_kept), ..report })
 }
 
 /// Removes addresses of earlier runs, and verifies that they are gone.
@@ -119,7 +112,7 @@ pub(super) fn remove_old_addresses(
             report.foreign.push(FoundAddress::from(&a));
             continue;
         }
-        match host.remove_address(a.address, a.interface_index) {
+        match host.remove_address(&a) {
             0 | libc::EADDRNOTAVAIL | libc::ENODEV => report.removed.push(FoundAddress::from(&a)),
             errno => return Err(with_address(&a, &io::Error::from_raw_os_error(errno))),
         }
@@ -151,7 +144,7 @@ fn remove_abandoned_addresses(
             break;
         }
         for a in abandoned.iter().filter(|a| a.proto == Some(OUR_ADDRESS_PROTO)) {
-            host.remove_address(a.address, a.interface_index);
+            host.remove_address(a);
         }
         std::thread::sleep(locks::LOCK_RETRY_INTERVAL);
     }
@@ -165,11 +158,11 @@ fn with_address(a: &HostAddress, e: &io::Error) -> io::Error {
 /// Deletes the fences of dead keepers, after their addresses are gone.
 ///
 /// A keeper is dead if the address that its table is named after isn't locked, or is one of `ours`,
-/// which the caller has locked. The tables in `kept` stay.
+/// which the caller has locked. Tables stay if `is_kept` returns true.
 pub(super) fn remove_dead_fences(
     host: &mut HostAddressTable,
     ours: &[OwnershipRule],
-    kept: &[String],
+    is_kept: &mut dyn FnMut(&str) -> bool,
 ) -> FenceCleanup {
     let is_dead = |name: &String| {
         fence::table_address(name).is_some_and(|address| {
@@ -188,7 +181,7 @@ pub(super) fn remove_dead_fences(
     }
     let removed: Vec<String> = names
         .into_iter()
-        .filter(|name| !kept.contains(name))
+        .filter(|name| !is_kept(name))
         .filter(|name| KernelFence::open(name.clone(), Duration::ZERO).delete_tables() == Ok(true))
         .collect();
     if removed.is_empty() { FenceCleanup::Absent } else { FenceCleanup::Removed(removed) }

@@ -179,13 +179,18 @@ impl ConnectionCloser {
         end: Instant,
     ) -> io::Result<usize> {
         self.close_chosen(family, Some((address, own_address)), &mut |connection, conntrack| {
+            let is_lasting = |port| lasting_ports.contains(&SpreadPort { port, is_udp: false });
+            let Connection { local, remote } = connection;
+            if is_lasting(local.port()) && local.ip() != address
+                || is_lasting(remote.port()) && remote.ip() == address
+            {
+                return false;
+            }
             // This host may have thousands of other connections.
             let is_redirected = |conntrack: &mut ConntrackClient| {
-                clock::now() < end
-                    && !lasting_ports.iter().any(|port| port.port == connection.local.port())
-                    && conntrack.requested_address(connection) == Some(address)
+                clock::now() < end && conntrack.requested_address(connection) == Some(address)
             };
-            connection.local.ip() == address || conntrack.is_some_and(is_redirected)
+            local.ip() == address || conntrack.is_some_and(is_redirected)
         })
     }
 

@@ -23,6 +23,8 @@
 //! can send such frames there. A transaction is only needed when an address comes or goes, or when
 //! its hold ends before the others.
 //!
+//! Ports that all nodes serve (`spread`) are never blocked: any node may answer there.
+//!
 //! The rules only drop packets for addresses that are in `guarded` but no longer in `held`, so they
 //! don't affect a node that holds no address. ARP packets of other hosts pass, because this host's
 //! own neighbour entry must follow the address to its next holder. Frames that the keeper sends
@@ -52,7 +54,11 @@ mod transactions;
 use redirect::LOOPBACK_INDEX;
 pub use redirect::LocalRedirect;
 pub(super) use reset_rules::{STRAY_SEGMENT_ACK, add_reset_table, delete_reset_table};
-pub use spread::{SPREAD_SUFFIX, SpreadRules, SpreadTables, spread_table_name};
+pub(super) use spread::PacketLayout;
+pub use spread::{
+    FOR_OWNER, PROBE_MAGIC, RETURNED_PROBE, SPREAD_BATCH_BYTES, SPREAD_SUFFIX, SpreadRules,
+    delete_spread_table, spread_table_name,
+};
 pub use table::{
     FenceChange, FenceTable, FencedAddress, MIN_FENCE_TIMEOUT_MS, RESETS_SUFFIX, TABLE_NAME_PREFIX,
     table_address, table_name,
@@ -62,6 +68,7 @@ use super::decisions::common_fence_timeouts;
 use super::frames::build_renewals;
 use super::netlink::{NetlinkBatch, NetlinkClient, errno_of};
 use super::route_messages::{NetlinkEvent, NetlinkMessages};
+use crate::spread::SpreadPort;
 use crate::sys::clock::{self, Instant};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::packet::FrameSender;
@@ -70,6 +77,7 @@ use nft_messages::{
 };
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 use table::ALIVE_PROTOCOLS;
@@ -114,6 +122,8 @@ pub struct KernelFence {
     /// Another program may have changed the tables since.
     has_changed_since: bool,
     can_change_packets: bool,
+    /// Ports that are never blocked, because all nodes serve them.
+    open_ports: Vec<(IpAddr, SpreadPort)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,6 +163,7 @@ impl KernelFence {
             has_written_tables: false,
             has_changed_since: false,
             can_change_packets: true,
+            open_ports: Vec::new(),
         }
     }
 
@@ -170,6 +181,15 @@ impl KernelFence {
         }
     }
 
+    /// Sets the ports that are never blocked. If they have changed, the next [`KernelFence::write`]
+    /// creates the tables again.
+    pub fn set_open_ports(&mut self, ports: Vec<(IpAddr, SpreadPort)>) {
+        if self.open_ports != ports {
+            self.open_ports = ports;
+            self.mark_outdated(TableChange::Possible);
+        }
+    }
+
     /// Lets a thread send the transactions from now on. Call it after the last fork.
     pub fn start_thread(&mut self) -> io::Result<()> {
         self.transactions.as_mut().map_or(Ok(()), TransactionSender::start_thread)
@@ -178,7 +198,7 @@ impl KernelFence {
     /// Allocates memory for this number of addresses.
     pub fn reserve(&mut self, max_addresses: usize) {
         if let Ok(transactions) = &mut self.transactions {
-            transactions.reserve(FenceTable::max_batch_bytes(max_addresses));
+            transactions.reserve(FenceTable::max_batch_bytes(max_addresses, self.open_ports.len()));
         }
     }
 
@@ -245,7 +265,7 @@ impl KernelFence {
         }
         transactions.send(|b| {
             if !is_installed {
-                table.add_tables(b);
+                table.add_tables(b, &self.open_ports);
             }
             if must_start {
                 table.start_common_deadline(b);
@@ -374,11 +394,16 @@ pub struct TableEvents {
 }
 
 impl TableEvents {
-    /// Ignores the changes by these two themselves.
-    pub fn open(fence: &KernelFence, redirect: Option<&LocalRedirect>) -> io::Result<Self> {
+    /// Ignores the changes by these two themselves, and by the netlink socket `other_port`.
+    pub fn open(
+        fence: &KernelFence,
+        redirect: Option<&LocalRedirect>,
+        other_port: Option<u32>,
+    ) -> io::Result<Self> {
         let own = [
             fence.transactions.as_ref().ok().map(TransactionSender::port),
             redirect.map(LocalRedirect::port),
+            other_port,
         ];
         let mut list_tables = NetlinkBatch::new(32);
         list_tables.request_tables();
@@ -390,19 +415,16 @@ impl TableEvents {
     }
 
     /// Reads the events that have arrived, and returns what they say about the tables. Calls
-    /// `on_other` with the name of each table that looks like one of another keeper.
-    pub fn read_all(&self, buffer: &mut [u8], mut on_other: impl FnMut(&str)) -> TableChange {
+    /// `on_other` with the name of each other table of a keeper, and with true if it may be new.
+    pub fn read_all(&self, buffer: &mut [u8], mut on_other: impl FnMut(&str, bool)) -> TableChange {
         let mut change = TableChange::None;
         for _ in 0..MAX_EVENTS_PER_TURN {
             match self.socket.receive(buffer) {
                 Ok(len) => {
                     for (name, mention) in nft_messages::parse_table_names(&buffer[..len]) {
                         if name != self.table_name {
-                            if mention != TableMention::Changed
-                                && name.starts_with(TABLE_NAME_PREFIX)
-                                && !name.ends_with(SPREAD_SUFFIX)
-                            {
-                                on_other(name);
+                            if name.starts_with(TABLE_NAME_PREFIX) {
+                                on_other(name, mention != TableMention::Changed);
                             }
                         } else if mention != TableMention::Listed {
                             change = TableChange::Certain;

@@ -1,6 +1,7 @@
 //! Encodes the Ethernet frames that announce an address or probe for it (ARP and IPv6 neighbour
 //! discovery), and decodes the claims of other hosts. Also puts [`LanHello`]s into frames.
 
+use super::route_messages::address_bytes;
 use crate::lan::LanHello;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -194,14 +195,28 @@ fn build_neighbour_message(
     frame
 }
 
+/// Builds an IP packet with an ICMP echo request (RFC 792, RFC 4443). `content` begins with identifier
+/// and sequence number. The kernel adds the checksum of an IPv4 header.
+pub fn build_ping(source: IpAddr, destination: IpAddr, hop_limit: u8, content: &[u8]) -> Vec<u8> {
+    let ((from, len), (to, _)) = (address_bytes(source), address_bytes(destination));
+    let (from, to) = (&from[..len], &to[..len]);
+    let mut body = [&[if len == 4 { 8 } else { 128 }, 0, 0, 0], content].concat();
+    let size = body.len() as u8;
+    let (header, checksum): (&[u8], _) = if len == 4 {
+        // There is no pseudo header. Adding the complement of the length takes that out of the sum.
+        let checksum = internet_checksum(&[0xff, !size], &[], 0, &body);
+        (&[0x45, 0, 0, 20 + size, 0, 0, 0, 0, hop_limit, 1, 0, 0], checksum)
+    } else {
+        let checksum = internet_checksum(from, to, ICMPV6_PROTOCOL, &body);
+        (&[0x60, 0, 0, 0, 0, size, ICMPV6_PROTOCOL, hop_limit], checksum)
+    };
+    body[2..4].copy_from_slice(&checksum.to_be_bytes());
+    [header, from, to, &body].concat()
+}
+
 /// Returns the Internet checksum of pseudo header and message (RFC 9293 §3.1, RFC 4443 §2.3). The
 /// checksum field must be zero.
-pub(super) fn internet_checksum(
-    source: &[u8],
-    destination: &[u8],
-    protocol: u8,
-    body: &[u8],
-) -> u16 {
+pub fn internet_checksum(source: &[u8], destination: &[u8], protocol: u8, body: &[u8]) -> u16 {
     let words = |bytes: &[u8]| {
         bytes
             .chunks(2)

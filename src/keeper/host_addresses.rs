@@ -28,7 +28,7 @@ impl HostAddressTable {
     pub(super) fn change_address(
         &mut self,
         change: AddressChange,
-        address: IpAddr,
+        address: (IpAddr, u8),
         index: u32,
         lifetime: Duration,
     ) -> i32 {
@@ -38,8 +38,17 @@ impl HostAddressTable {
         })
     }
 
-    pub(super) fn remove_address(&mut self, address: IpAddr, index: u32) -> i32 {
-        self.change_address(AddressChange::Remove, address, index, Duration::ZERO)
+    pub(super) fn remove_address(&mut self, a: &HostAddress) -> i32 {
+        if a.prefix < route_messages::full_prefix_len(a.address) {
+            self.promote_secondaries(a.interface_index);
+        }
+        let address = (a.address, a.prefix);
+        self.change_address(AddressChange::Remove, address, a.interface_index, Duration::ZERO)
+    }
+
+    /// Makes sure that removing an address doesn't remove others of its network.
+    pub(super) fn promote_secondaries(&mut self, index: u32) {
+        self.0.send_request(|b| route_messages::write_promote_request(b.clear(), index));
     }
 
     /// Passes all addresses of the same family as `like` to `each`, or returns an errno.
@@ -118,7 +127,9 @@ impl HostAddressTable {
     ///
     /// It tries a change that can't succeed. The kernel checks permissions first.
     pub(super) fn can_change(&mut self) -> bool {
-        !matches!(self.remove_address(Ipv4Addr::LOCALHOST.into(), 0), libc::EPERM | libc::EACCES)
+        let address = (Ipv4Addr::LOCALHOST.into(), 32);
+        let errno = self.change_address(AddressChange::Remove, address, 0, Duration::ZERO);
+        !matches!(errno, libc::EPERM | libc::EACCES)
     }
 }
 

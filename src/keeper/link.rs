@@ -27,16 +27,19 @@ use std::time::Duration;
 pub struct KeeperLinkEnd {
     pub(super) fd: OwnedFd,
     pub(super) deadlines: Rc<SharedDeadlines>,
+    /// For the keeper's thread for addresses that all nodes serve.
+    pub(super) spread_socket: OwnedFd,
 }
 
 /// Creates the connection. Returns the keeper's end and the daemon's. After the fork, each process
 /// must drop the other's end.
 pub fn create_link() -> io::Result<(KeeperLinkEnd, KeeperLinkEnd)> {
     let (keeper, daemon) = ipc::socket_pair()?;
+    let (thread, to_thread) = ipc::socket_pair()?;
     let deadlines = Rc::new(SharedDeadlines::new()?);
     Ok((
-        KeeperLinkEnd { fd: keeper, deadlines: deadlines.clone() },
-        KeeperLinkEnd { fd: daemon, deadlines },
+        KeeperLinkEnd { fd: keeper, deadlines: deadlines.clone(), spread_socket: thread },
+        KeeperLinkEnd { fd: daemon, deadlines, spread_socket: to_thread },
     ))
 }
 
@@ -70,6 +73,8 @@ const MIN_REPORT_GAP: Duration = Duration::from_millis(50);
 pub struct KeeperLink {
     fd: AsyncFd<OwnedFd>,
     deadlines: Rc<SharedDeadlines>,
+    /// For [`super::SpreadOrders`] and [`super::SpreadReport`].
+    pub spread_socket: Option<OwnedFd>,
     /// Each address that was ever ordered. Its index is also its slot in `deadlines`.
     views: RefCell<Vec<KeeperView>>,
     /// The index of each address in `views`.
@@ -85,10 +90,11 @@ pub struct KeeperLink {
 
 impl KeeperLink {
     /// Uses the daemon's end of [`create_link`]. Call it in the daemon's process, after the fork.
-    pub fn new(KeeperLinkEnd { fd, deadlines }: KeeperLinkEnd) -> io::Result<Self> {
+    pub fn new(KeeperLinkEnd { fd, deadlines, spread_socket }: KeeperLinkEnd) -> io::Result<Self> {
         Ok(Self {
             fd: AsyncFd::new(fd)?,
             deadlines,
+            spread_socket: Some(spread_socket),
             views: RefCell::default(),
             slots: RefCell::default(),
             unsent: RefCell::default(),
@@ -291,7 +297,6 @@ fn is_replaced(older: &ToKeeper, newer: &ToKeeper) -> bool {
                 |order| matches!(order, &KeeperOrder::Hold(_) | &KeeperOrder::Release { .. });
             a == b && (older == newer || is_about_hold(older) && is_about_hold(newer))
         }
-        (ToKeeper::Spread(a, _), ToKeeper::Spread(b, _)) => a == b,
         _ => discriminant(older) == discriminant(newer),
     }
 }

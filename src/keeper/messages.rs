@@ -3,7 +3,6 @@
 
 use crate::hold::{Hold, HoldId};
 use crate::lan::LanHello;
-use crate::spread::ClientSlots;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
 use serde::de::DeserializeOwned;
@@ -29,8 +28,8 @@ pub enum ToKeeper {
         lan: u32,
         hello: LanHello,
     },
-    /// The nodes that serve the clients of an address, if all nodes serve it.
-    Spread(IpAddr, ClientSlots),
+    /// The daemon needs this much longer to stop, because it waits for its clients.
+    DelayStop(Duration),
 }
 
 /// An order for one address.
@@ -128,10 +127,6 @@ pub enum KeeperReport {
     /// The kernel refused a request, which the keeper will repeat. Sent at most once a second for
     /// each address.
     KernelError { task: KernelTask, errno: i32 },
-    /// This node can serve clients of the address while another node has it. Contains its Ethernet
-    /// address in that network, or the OS error number if the kernel refuses the rules. Sent each
-    /// time after the rules were written.
-    Spread { result: Result<[u8; 6], i32> },
 }
 
 /// Why an address was removed.
@@ -342,8 +337,6 @@ mod tests {
             longest_reports(address).into_iter().for_each(assert_sent_unchanged);
             let order = ToKeeper::SayHello { lan: u32::MAX, hello: longest_hello() };
             assert_sent_unchanged((order, u16::MAX));
-            let slots = ClientSlots::default();
-            assert_sent_unchanged((ToKeeper::Spread(address, slots), u16::MAX));
         }
     }
 

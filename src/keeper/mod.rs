@@ -39,6 +39,8 @@ mod probe; // finds other hosts with an address
 pub mod process; // the keeper's process and its loop
 pub mod route_messages; // netlink messages about addresses
 mod shared_deadlines; // renewals in shared memory
+mod spread_check; // whether all nodes could serve an address
+mod spread_thread; // rules and probes for addresses that all nodes serve
 
 pub use crate::hold::HoldId;
 pub use cleanup::{CleanupReport, FenceCleanup, FoundAddress, remove_leftovers};
@@ -58,3 +60,8 @@ pub use process::{
     ReloadedKeeperConfig,
 };
 pub use shared_deadlines::MAX_KEEPER_ADDRESSES;
+pub use spread_check::check_spread;
+pub use spread_thread::{
+    SpreadOrders, SpreadReport, describe_spread_refusal, receive_spread_message,
+    send_spread_message,
+};

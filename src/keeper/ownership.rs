@@ -3,7 +3,7 @@
 
 use super::decisions::ADDRESS_LIFETIME;
 use super::route_messages::{self, HostAddress, INFINITE_LIFETIME, OUR_ADDRESS_PROTO};
-use crate::spread::SpreadPort;
+use crate::spread::SpreadPorts;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ pub struct InterfaceAddress {
     /// address's network.
     pub interface: String,
     /// The ports that all nodes serve, whichever has the address.
-    pub spread: Vec<SpreadPort>,
+    pub spread: SpreadPorts,
 }
 
 /// The relation of a host's address to a shared address (VIP).
@@ -63,9 +63,10 @@ impl OwnershipRule {
 
     fn is_marked(&self, a: &HostAddress) -> bool {
         // Without IFA_PROTO, the properties of the address are proof only together with our record.
-        let is_proven = a.proto == Some(OUR_ADDRESS_PROTO)
-            || (self.has_record && a.proto.is_none() && looks_like_ours(a));
-        a.prefix == route_messages::full_prefix_len(self.vip) && is_proven
+        let has_our_prefix =
+            a.prefix == route_messages::full_prefix_len(self.vip) || looks_like_ours(a);
+        a.proto == Some(OUR_ADDRESS_PROTO) && has_our_prefix
+            || (self.has_record && a.proto.is_none() && looks_like_ours(a))
     }
 }
 
@@ -74,7 +75,8 @@ impl OwnershipRule {
 pub fn looks_like_ours(a: &HostAddress) -> bool {
     let is_short_lived = a.valid_seconds != INFINITE_LIFETIME
         && u64::from(a.valid_seconds) <= ADDRESS_LIFETIME.as_secs();
-    a.prefix == route_messages::full_prefix_len(a.address)
+    // With `spread`, an IPv4 address has the prefix of its network.
+    (a.prefix == route_messages::full_prefix_len(a.address) || a.proto.is_some())
         && a.preferred_seconds == 0
         && is_short_lived
         && a.proto.is_none_or(|proto| proto == OUR_ADDRESS_PROTO)
@@ -109,9 +111,11 @@ mod tests {
         valid_seconds: 2,
         preferred_seconds: 0,
     };
+    const PERMANENT: HostAddress =
+        HostAddress { prefix: 24, valid_seconds: INFINITE_LIFETIME, ..OURS };
 
     #[test]
-    fn only_a_marked_full_prefix_on_our_interface_is_ours() {
+    fn only_a_marked_address_on_our_interface_is_ours() {
         let bare = HostAddress { proto: None, ..OURS };
         for (a, owner, why) in [
             (OURS, AddressOwner::Ours, "added by us"),
@@ -120,7 +124,8 @@ mod tests {
                 AddressOwner::Unrelated,
                 "another address",
             ),
-            (HostAddress { prefix: 24, ..OURS }, AddressOwner::Foreign, "another prefix"),
+            (HostAddress { prefix: 24, ..OURS }, AddressOwner::Ours, "added by us, for spread"),
+            (PERMANENT, AddressOwner::Foreign, "another prefix and lifetime"),
             (
                 HostAddress { interface_index: 4, ..OURS },
                 AddressOwner::Foreign,
@@ -155,8 +160,7 @@ mod tests {
             ME.is_left_over(&OURS) && ME.is_left_over(&HostAddress { interface_index: 9, ..OURS })
         );
         assert!(
-            !ME.is_left_over(&HostAddress { prefix: 24, ..OURS })
-                && !ME.is_left_over(&HostAddress { proto: None, ..OURS })
+            !ME.is_left_over(&PERMANENT) && !ME.is_left_over(&HostAddress { proto: None, ..OURS })
         );
         let old = OwnershipRule { has_record: true, ..ME };
         assert!(old.is_left_over(&HostAddress { proto: None, ..OURS }));

@@ -20,15 +20,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// `members`. Blocks for up to `PROBE_TIMEOUT` for each address that it probes.
 pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -> Option<String> {
     // If this process isn't allowed to probe, the address counts as free.
-    let find_owner = |address| {
-        OwnerProbe::open(interface, address)
-            .ok()?
-            .collect_answers(PROBE_TIMEOUT, |_| true, 1)
-            .first()
-            .copied()
-    };
-    let mac = find_owner(address)?;
-    let is_member = members.iter().any(|member| find_owner(*member) == Some(mac));
+    let mac = find_owner(interface, address)?;
+    let is_member = members.iter().any(|member| find_owner(interface, *member) == Some(mac));
     (!is_member).then(|| {
         format!(
             "{address} is in use: the host with the MAC {} answers for it. Remove it from that host, or choose an unused address outside \
@@ -36,6 +29,12 @@ pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -
             frames::format_mac(mac)
         )
     })
+}
+
+/// Returns the first other host that answers for an address within `PROBE_TIMEOUT`.
+pub(super) fn find_owner(interface: &str, address: IpAddr) -> Option<MacAddress> {
+    let probe = OwnerProbe::open(interface, address).ok()?;
+    probe.collect_answers(PROBE_TIMEOUT, |_| true, 1).first().copied()
 }
 
 /// Probes for one address on one interface.

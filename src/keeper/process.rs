@@ -18,15 +18,15 @@ use super::connections::ConnectionCloser;
 use super::decisions::{
     AddressKeeper, FenceDeadline, FenceTime, KeeperInput, KeeperLifecycle, KernelDeadline,
 };
-use super::fence::{KernelFence, LocalRedirect, SpreadTables, TableEvents};
+use super::fence::{KernelFence, LocalRedirect, TableEvents};
 use super::host_addresses::HostAddressTable;
 use super::locks::AddressLocks;
 use super::ownership::{AddressOwner, InterfaceAddress, OwnershipRule};
-use super::route_messages::{AddressChange, HostAddress, INFINITE_LIFETIME};
+use super::route_messages::{AddressChange, HostAddress, INFINITE_LIFETIME, full_prefix_len};
 use crate::hold::HoldId;
 use crate::hold::release_proof::ReleaseKey;
 use crate::ip_network::IpNetwork;
-use crate::spread::ClientSlots;
+use crate::spread::SpreadPorts;
 use crate::sys::clock::{Instant, Timer};
 use crate::sys::host::{InterfaceInfo, InterfaceQuery};
 use crate::sys::netlink::NetlinkSocket;
@@ -41,7 +41,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use reload::{KeeperConfigReader, ReloadedKeeperConfig};
-use spread::RowSpread;
+use spread::SpreadControl;
 
 #[derive(Clone, Debug)]
 pub struct KeeperConfig {
@@ -55,6 +55,8 @@ pub struct KeeperConfig {
     pub release_sender: Option<ReleaseSenderConfig>,
     /// Redirect traffic for the addresses to services of this node that aren't bound to them.
     pub local_services: bool,
+    /// The first reload will add the addresses of Kubernetes Services.
+    pub has_services: bool,
 }
 
 /// The daemon, a child of the keeper.
@@ -105,10 +107,7 @@ pub struct Keeper {
     /// The fence needs another change after the transaction that is in progress.
     is_fence_outdated: bool,
     redirect: Option<LocalRedirect>,
-    /// `None` if no address needs it.
-    spread: Option<SpreadTables>,
-    /// Which node serves which clients of an address.
-    client_slots: Vec<(IpAddr, ClientSlots)>,
+    spread: SpreadControl,
     /// `None` if this kernel has no nf_tables.
     table_events: Option<TableEvents>,
     /// `None` if this kernel can neither close nor reset connections.
@@ -175,8 +174,6 @@ struct AddressRow {
     is_in_transaction: bool,
     /// It had TCP connections when those of all addresses were listed last.
     has_connections: bool,
-    /// `None` if only the holder serves the address.
-    spread: Option<Box<RowSpread>>,
 }
 
 /// What the last dump contained about an address.
@@ -196,6 +193,10 @@ struct DumpedAddress {
     is_first: bool,
     /// This node's own address for local services, and how suitable it is.
     own_address: Option<(SourceSuitability, IpAddr)>,
+    /// The prefix length of that address.
+    own_prefix: u8,
+    /// The prefix length of our address, if it is there.
+    our_prefix: Option<u8>,
 }
 
 /// An interface that isn't configured for the shared address.
@@ -210,23 +211,54 @@ struct OtherInterface {
 type SourceSuitability = (bool, bool);
 
 impl AddressRow {
-    /// Returns the index of the interface for a change of the address.
+    /// Adds, renews or removes the address. Returns 0 or an errno.
     ///
     /// Our address is removed from the interface that has it, even if that was renamed or replaced.
-    fn interface_index_for(&self, change: AddressChange) -> u32 {
-        self.dumped
-            .stray_index
-            .filter(|_| change == AddressChange::Remove)
-            .unwrap_or(self.ownership.interface_index)
+    fn change_address(&mut self, host: &mut HostAddressTable, change: AddressChange) -> i32 {
+        let is_removal = change == AddressChange::Remove;
+        let stray_index = self.dumped.stray_index.filter(|_| is_removal);
+        let index = stray_index.unwrap_or(self.ownership.interface_index);
+        let (address, prefix) = (self.place.address, self.dumped.our_prefix);
+        let prefix = prefix.unwrap_or(self.wanted_prefix());
+        if is_removal && self.dumped.is_first && prefix < full_prefix_len(address) {
+            host.promote_secondaries(index);
+        }
+        let lifetime = self.address_keeper.address_lifetime();
+        let errno = host.change_address(change, (address, prefix), index, lifetime);
+        if errno == 0 {
+            self.dumped.our_prefix = Some(prefix).filter(|_| !is_removal);
+        }
+        errno
+    }
+
+    /// Returns the prefix length for the address. If all nodes serve it, it is a secondary address in
+    /// the network of this node's own. Only then do programs on this node use the own one as their
+    /// source when they connect to it, so that their connections survive a move.
+    fn wanted_prefix(&self) -> u8 {
+        let SpreadPorts { ports, is_service } = &self.place.spread;
+        match self.dumped.own_address {
+            Some(((true, _), IpAddr::V4(own)))
+                if !(ports.is_empty()
+                    || *is_service
+                    || self.ownership.has_record
+                    || own.is_link_local()) =>
+            {
+                self.dumped.own_prefix
+            }
+            _ => full_prefix_len(self.place.address),
+        }
     }
 
     /// Stores an address from a dump.
     fn record_address(&mut self, a: &HostAddress) {
         match self.ownership.find_owner(a) {
-            AddressOwner::Ours => self.dumped.ours = true,
+            AddressOwner::Ours => {
+                (self.dumped.ours, self.dumped.our_prefix) = (true, Some(a.prefix))
+            }
             // Our address, but its interface was renamed or is no longer the configured one.
             AddressOwner::Foreign if self.ownership.is_left_over(a) => {
-                (self.dumped.ours, self.dumped.stray_index) = (true, Some(a.interface_index))
+                (self.dumped.ours, self.dumped.our_prefix) = (true, Some(a.prefix));
+                self.dumped.stray_index = Some(a.interface_index);
             }
             _ if a.interface_index != self.ownership.interface_index => self.record_elsewhere(a),
             AddressOwner::Foreign => self.dumped.foreign = true,
@@ -238,6 +270,7 @@ impl AddressRow {
                 let suitability = (network.contains(self.place.address), is_permanent);
                 if self.dumped.own_address.is_none_or(|(best, _)| best < suitability) {
                     self.dumped.own_address = Some((suitability, a.address));
+                    self.dumped.own_prefix = a.prefix;
                 }
             }
             AddressOwner::Unrelated => {}
@@ -289,9 +322,11 @@ impl AddressRow {
         (!dumped.has_copy).then(|| (address, dumped.own_address.map_or(address, |(_, own)| own)))
     }
 
-    /// Returns true if the address has to be added again, behind the host's own address.
+    /// Returns true if the address has to be added again, behind the host's own address or with
+    /// another prefix.
     fn must_move_back(&self, now: Instant) -> bool {
-        self.dumped.is_first
+        (self.dumped.is_first
+            || self.dumped.our_prefix.is_some_and(|is| is != self.wanted_prefix()))
             && self.dumped.stray_index.is_none()
             && self.address_keeper.is_holding()
             && self.address_keeper.current_hold().is_some_and(|hold| now < hold.until)

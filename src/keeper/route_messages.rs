@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const NLMSG_DONE: u16 = 3;
 const RTM_NEWLINK: u16 = 16;
 const RTM_DELLINK: u16 = 17;
+const RTM_SETLINK: u16 = 19;
 const RTM_NEWADDR: u16 = 20;
 const RTM_DELADDR: u16 = 21;
 const RTM_GETADDR: u16 = 22;
@@ -50,13 +51,13 @@ pub const MAX_ROUTE_REQUEST_BYTES: usize = 128;
 
 /// Writes a request to change one address.
 ///
-/// The address gets prefix length 32 or 128, no prefix route, no duplicate address detection,
+/// The address gets no prefix route, no duplicate address detection,
 /// `preferred_lft` 0, and [`OUR_ADDRESS_PROTO`] as its owner. The kernel removes it after
 /// `lifetime` seconds (`valid_lft`).
 pub fn write_change(
     b: &mut NetlinkBatch,
     change: AddressChange,
-    address: IpAddr,
+    (address, prefix): (IpAddr, u8),
     index: u32,
     lifetime: u32,
 ) {
@@ -66,7 +67,7 @@ pub fn write_change(
         AddressChange::Remove => (RTM_DELADDR, 0),
     };
     b.add_message(kind, flags, |b| {
-        b.put(&[address_family(address), full_prefix_len(address), 0, 0]);
+        b.put(&[address_family(address), prefix, 0, 0]);
         b.put(&index.to_ne_bytes());
         let (octets, len) = address_bytes(address);
         b.add_bytes(IFA_LOCAL, &octets[..len]);
@@ -79,6 +80,18 @@ pub fn write_change(
             b.add_bytes(IFA_CACHEINFO, &life);
             b.add_bytes(IFA_PROTO, &[OUR_ADDRESS_PROTO]);
         }
+    });
+    b.request_ack();
+}
+
+/// Writes a request to set `promote_secondaries` for an interface. Without that, the kernel removes the
+/// other IPv4 addresses of a network together with the first one.
+pub fn write_promote_request(b: &mut NetlinkBatch, index: u32) {
+    b.add_message(RTM_SETLINK, 0, |b| {
+        [0, index, 0, 0].iter().for_each(|word| b.put(&word.to_ne_bytes())); // struct ifinfomsg
+        // IFLA_AF_SPEC, AF_INET, IFLA_INET_CONF, IPV4_DEVCONF_PROMOTE_SECONDARIES
+        let set = |b: &mut NetlinkBatch| b.add_bytes(20, &1u32.to_ne_bytes());
+        b.add_attribute(26, |b| b.add_attribute(2, |b| b.add_attribute(1, set)));
     });
     b.request_ack();
 }
@@ -244,7 +257,7 @@ mod tests {
     fn request(change: AddressChange, address: IpAddr, index: u32, lifetime: u32) -> Vec<u8> {
         let mut b = NetlinkBatch::new(MAX_ROUTE_REQUEST_BYTES);
         b.set_next_seq(7);
-        write_change(b.clear(), change, address, index, lifetime);
+        write_change(b.clear(), change, (address, full_prefix_len(address)), index, lifetime);
         b.as_bytes().expect("the request fits").to_vec()
     }
 

@@ -267,8 +267,6 @@ pub struct LocalAddress {
     is_keeper_frozen: bool,
     /// The interface is up and has a carrier.
     pub has_link: bool,
-    /// The keeper's last [`KeeperReport::Spread`].
-    pub spread_result: Option<Result<MacAddress, i32>>,
     /// The keeper's last [`KeeperReport::Lan`].
     pub lan: Option<u32>,
     has_contact_as_holder: bool,
@@ -318,7 +316,6 @@ impl LocalAddress {
             probe_at: (!settings.never_holds).then_some(now + FIRST_PROBE_DELAY),
             is_keeper_frozen: false,
             has_link: true,
-            spread_result: None,
             lan: None,
             has_contact_as_holder: true,
             has_contact_as_candidate: true,
@@ -639,13 +636,6 @@ impl LocalAddress {
                 self.is_foreign = present;
                 self.log_event(AddressLogEvent::Foreign { present });
             }
-            KeeperReport::Spread { result } => {
-                if self.spread_result.replace(result) != Some(result)
-                    && let Err(errno) = result
-                {
-                    self.log_event(AddressLogEvent::NotSpread { errno });
-                }
-            }
             KeeperReport::KernelError { task, errno } => {
                 self.log_event(AddressLogEvent::KeeperError { task, errno })
             }
@@ -804,6 +794,24 @@ impl LocalAddress {
             self.service_fitness_as_holder
         };
         if self.has_failed_unit { followed.min(Fitness::Poor) } else { followed }
+    }
+
+    /// Returns true if the service for ports that all nodes serve works here. If the node `is_serving`,
+    /// a doubt doesn't count.
+    pub fn has_service(&self, is_serving: bool) -> bool {
+        Fitness::Fit
+            == if is_serving {
+                self.service_fitness_as_holder
+            } else {
+                self.service_fitness_as_candidate
+            }
+    }
+
+    /// Returns true if this node should get new clients of these ports. One that `is_serving` continues
+    /// while it only can't have the address.
+    pub fn can_serve(&self, is_serving: bool) -> bool {
+        let is_willing = !(self.is_cordoned || self.settings.is_witness);
+        self.has_service(is_serving) && is_willing && (is_serving || self.obstacle().is_none())
     }
 
     /// Returns false if clients in the address's network may not reach this node.

@@ -129,6 +129,7 @@ impl Node {
         let hold = NewHold { since, previous, reported_outage: None };
         cluster.new_holds.borrow_mut().insert(address, Box::new(hold));
         cluster.holds_changed.notify();
+        cluster.spread.changed.notify();
     }
 
     /// Writes to the log which addresses this node has got, if the log doesn't know that yet or if

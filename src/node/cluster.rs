@@ -3,6 +3,7 @@
 
 use super::address::AddressEvent;
 use super::assignments::NewHold;
+use super::spread::SpreadWork;
 use super::{Node, settings};
 use crate::config::Config;
 use crate::consensus::placement::{Placement, PlacementRules};
@@ -13,7 +14,6 @@ use crate::consensus::{
 use crate::hold::{HoldMessage, NodeId, SenderInfo};
 use crate::peers::{PeerNetwork, PeerTransport};
 use crate::runtime::{self, LocalFuture, Notify, now};
-use crate::spread::ServerList;
 use crate::status::PeerConfigStatus;
 use crate::sys::clock::Instant;
 use log::info;
@@ -76,10 +76,7 @@ pub struct Cluster {
     pub(super) config_changed: Notify,
     /// The same for the task that ends the trial of a new configuration.
     pub(super) trial_changed: Notify,
-    /// The nodes that serve an address together, as the keeper knows them.
-    pub(super) known_servers: RefCell<Vec<ServerList>>,
-    /// Notified when the log or the configuration has changed.
-    pub(super) servers_changed: Notify,
+    pub(super) spread: SpreadWork,
     /// What each peer last reported about itself.
     pub(super) reports: RefCell<BTreeMap<NodeId, Box<PeerReport>>>,
     /// The peers that don't have the same addresses in their configuration as this node.
@@ -106,8 +103,7 @@ impl Cluster {
             config_problem: RefCell::default(),
             config_changed: Notify::default(),
             trial_changed: Notify::default(),
-            known_servers: RefCell::default(),
-            servers_changed: Notify::default(),
+            spread: SpreadWork::new(config.weight),
             reports: RefCell::default(),
             config_differences: RefCell::default(),
         }
@@ -120,6 +116,7 @@ impl Cluster {
     /// A node has an invalid id.
     pub fn configure(&self, config: &Config) -> Result<(), String> {
         let members = settings::member_addresses(config)?;
+        self.spread.weight.set(config.weight);
         if let (Some(network), Some(consensus)) = (self.network(), self.consensus()) {
             network.set_members(members);
             consensus.set_configured_members(settings::configured_nodes(config)?);
@@ -176,7 +173,7 @@ impl Node {
         runtime::spawn(self.clone().maintain_assignments());
         runtime::spawn(self.clone().confirm_holds());
         runtime::spawn(self.clone().compare_addresses());
-        runtime::spawn(self.clone().maintain_servers());
+        runtime::spawn(self.clone().maintain_slots());
         Ok(())
     }
 
@@ -207,7 +204,6 @@ impl Node {
             network.connect_only_to(needs_only_voters.then(|| view.members.unique_voters()));
         }
         let state = consensus.state();
-        self.update_servers(cluster, &state); // before this node may get an address
         let is_cordoned = state.cordoned.contains(&self.me);
         self.handle_event(|core, now| {
             if let Some(holds) = core.holds() {
@@ -219,7 +215,7 @@ impl Node {
         cluster.holds_changed.notify();
         cluster.config_changed.notify();
         cluster.trial_changed.notify();
-        cluster.servers_changed.notify();
+        cluster.spread.changed.notify();
     }
 
     /// Returns what every frame to a peer contains about this node.
@@ -246,6 +242,7 @@ impl Node {
         let Some(cluster) = &self.cluster else { return starting() };
         match (request, cluster.config_handler.get()) {
             (ConsensusRequest::AwaitAddress(address), _) => self.wait_until_held(address).await,
+            (ConsensusRequest::AwaitSlots(version), _) => self.confirm_slots(version).await,
             (ConsensusRequest::GetConfigStatus, _) => ConsensusResponse::ConfigStatus {
                 addresses: self.addresses(),
                 problem: cluster.config_problem.borrow().clone(),

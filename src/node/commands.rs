@@ -43,7 +43,15 @@ impl Daemon {
         if command == ControlCommand::ListNodes {
             return self.list_nodes().await;
         }
-        let Some(_lock) = self.command_lock.try_lock() else {
+        if command == ControlCommand::Drain {
+            self.node.set_draining(true);
+            let me = &self.node.me;
+            let text =
+                self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
+            info!("drain: {text}");
+            return Ok(text);
+        }
+        let Some(lock) = self.command_lock.try_lock() else {
             return Err("another command is running: try again when it has finished".to_string());
         };
         if self.stopping.get() {
@@ -56,15 +64,40 @@ impl Daemon {
             _ => Level::Warn,
         };
         let timeout = control_socket::command_timeout(&command, self.config.timing.lease);
+        let cordoned = match &command {
+            ControlCommand::Cordon { node, .. } => {
+                self.find_node_id(node.as_deref().unwrap_or(&self.config.local.id)).ok()
+            }
+            _ => None,
+        };
         let result = runtime::timeout(timeout, self.execute_command(command)).await;
-        let result = result.unwrap_or_else(|_| {
+        let mut result = result.unwrap_or_else(|_| {
             Err(format!("not finished within {} s: see `kube-vip status`", timeout.as_secs()))
         });
+        drop(lock);
+        if let (Ok(text), Some(node)) = (&mut result, cordoned)
+            && let Some(drained) = self.drain(&node).await
+        {
+            *text = format!("{text}\n{drained}");
+        }
         match &result {
             Ok(text) => info!("{description}: {}", to_one_line(text)),
             Err(why) => log!(error_level, "{description}: {}", to_one_line(why)),
         }
         result
+    }
+
+    /// Waits for the connections of a node that takes no new clients, and says how that has ended.
+    /// `None` if it serves nothing together with others.
+    async fn drain(&self, node: &NodeId) -> Option<String> {
+        let limit = self.running.borrow().drain_timeout;
+        self.node.must_drain(node).then_some(())?;
+        Some(match self.node.wait_until_drained(node, limit).await {
+            true => format!("{node} has no clients any more"),
+            false => format!(
+                "{node} still has connections. A reboot would break them; `kube-vip status` shows when they have ended"
+            ),
+        })
     }
 
     async fn execute_command(&self, command: ControlCommand) -> CommandResult {
@@ -78,7 +111,7 @@ impl Daemon {
             ControlCommand::Uncordon { node } => self.uncordon_node(node.as_deref()).await,
             ControlCommand::Reload { discard: true, .. } => self.discard_own_changes().await,
             ControlCommand::Reload { fingerprint, .. } => self.reload_all(fingerprint).await,
-            ControlCommand::ListNodes => self.list_nodes().await,
+            ControlCommand::ListNodes | ControlCommand::Drain => self.list_nodes().await, // see above
             ControlCommand::Recover => self.node.recover().await,
         }
     }
@@ -159,6 +192,9 @@ impl Daemon {
 
     async fn uncordon_node(&self, node: Option<&str>) -> CommandResult {
         let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
+        if id == self.node.me {
+            self.node.set_draining(false);
+        }
         self.node.cordon(&id, false, false).await?;
         Ok(format!("{id} is no longer cordoned: it can hold addresses again"))
     }

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::consensus::cluster_state::SharedConfig;
 use crate::hold::Fitness;
 use crate::hold::release_proof::ReleaseKey;
-use crate::keeper::{KeeperClient, KeeperLink, MAX_ADDRESS_LIFETIME};
+use crate::keeper::{KeeperClient, KeeperLink, MAX_ADDRESS_LIFETIME, ToKeeper};
 use crate::peers::PeerSockets;
 use crate::programs::launcher;
 use crate::reactor::{self, AsyncFd};
@@ -134,7 +134,7 @@ pub(super) struct Daemon {
 impl Daemon {
     async fn start(
         config: Config,
-        keeper_link: Option<KeeperLink>,
+        mut keeper_link: Option<KeeperLink>,
         balancer: ForwarderHandle,
         key: ReleaseKey,
         systemd_notifier: Rc<SystemdNotifier>,
@@ -147,6 +147,7 @@ impl Daemon {
             let max_promise = settings::max_promise(&config)?;
             (Some(sockets), max_promise)
         };
+        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
             balancer: balancer.clone(),
@@ -164,6 +165,9 @@ impl Daemon {
             max_promise,
         };
         let node = Node::start(&config, parts, peer_sockets).await?;
+        if let Some(socket) = spread_socket {
+            runtime::spawn(node.clone().follow_spread_reports(socket));
+        }
         node.held_before_start.set(last_held::read(&config.state_dir));
         #[cfg(feature = "kubernetes")]
         if config.uses_lease {
@@ -254,6 +258,7 @@ impl Daemon {
                 fitness.get(&address).copied().unwrap_or((Fitness::Fit, Fitness::Fit))
             });
         });
+        self.node.review_spread();
     }
 
     /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
@@ -271,6 +276,10 @@ impl Daemon {
         }
         self.stopping.set(true);
         let started = now();
+        self.node.begin_stop();
+        if result.is_ok() && self.node.must_drain(&self.node.me) {
+            self.drain_before_stop(&signals).await;
+        }
         match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
             Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
             Err(_) => {
@@ -278,6 +287,27 @@ impl Daemon {
             }
         }
         result
+    }
+
+    /// Waits for the connections that this node serves together with others, or for another signal.
+    async fn drain_before_stop(&self, signals: &AsyncFd<SignalReader>) {
+        let limit = self.running.borrow().drain_timeout;
+        info!(
+            "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
+            limit.as_secs()
+        );
+        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
+        self.systemd_notifier.extend_timeout(limit + STOP_TIMEOUT);
+        let next_signal = || self.wait_for_stop_signal(signals).or(self.node.wait_for_end());
+        let second_signal = async {
+            // The first one may arrive twice: here, and through the keeper.
+            let is_repeated = now() + Duration::from_millis(500);
+            while next_signal().await.is_ok() && now() < is_repeated {}
+            false
+        };
+        if !self.node.wait_until_drained(&self.node.me, limit).or(second_signal).await {
+            info!("connections are still open. They continue as long as their services run");
+        }
     }
 
     /// Waits for a signal to stop. SIGHUP means "reload", unless the terminal was closed.

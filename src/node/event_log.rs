@@ -43,8 +43,6 @@ pub enum AddressLogEvent {
     Claimed { mac: MacAddress },
     /// Another program added the address to this machine, or it was removed again.
     Foreign { present: bool },
-    /// The kernel refused the rules with which all nodes serve the address.
-    NotSpread { errno: i32 },
     /// The kernel refused something. The keeper tries again.
     KeeperError { task: KernelTask, errno: i32 },
 }
@@ -57,7 +55,6 @@ impl AddressLogEvent {
             | Self::KeeperError { .. }
             | Self::Released { reason: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
             Self::Restored { .. }
-            | Self::NotSpread { .. }
             | Self::Claimed { .. }
             | Self::Link { up: false }
             | Self::LanContact { lost: true }
@@ -111,11 +108,6 @@ impl AddressLogEvent {
             Self::Foreign { present: false } => {
                 format!("no other program has {name} any more: this node can hold it again")
             }
-            Self::NotSpread { errno } => format!(
-                "this node serves clients of {name} only while it has the address: its kernel refuses \
-                 the rules for `spread` ({}). It needs nft_fwd_netdev, nft_dup_netdev and nft_hash",
-                Error::from_raw_os_error(errno)
-            ),
             Self::KeeperError { task: KernelTask::Fence, .. } => {
                 "another program changed or deleted \
                  kube-vip's nftables tables, as reloading a firewall does: they were created again"

@@ -178,13 +178,19 @@ impl Node {
         Ok(node)
     }
 
+    /// Begins to release all addresses, and takes no new clients.
+    pub(super) fn begin_stop(&self) {
+        if !self.is_stopping.replace(true) {
+            self.handle_event(|core, now| core.handle_event_for_all(now, AddressEvent::Stop));
+            self.set_draining(true);
+        }
+    }
+
     /// Releases all addresses and returns when none is left on this machine.
     ///
     /// If this takes too long, the keeper removes the addresses without the daemon.
     pub async fn stop(&self) {
-        self.is_stopping.set(true);
-        self.handle_event(|core, now| core.handle_event_for_all(now, AddressEvent::Stop));
-        self.leave_servers().await;
+        self.begin_stop();
         let is_done = || {
             self.core.borrow().is_idle()
                 && self.has_finished_hooks()

@@ -250,7 +250,7 @@ impl Node {
         let (Some(cluster), Some(consensus)) = (&self.cluster, self.consensus()) else {
             return Ok(());
         };
-        cluster.servers_changed.notify();
+        cluster.spread.changed.notify();
         for vip in old.iter().filter(|vip| !configured.contains(&vip.address)) {
             // Each node writes this. What counts is the last one that reloads.
             let command = ClusterCommand::RemoveAddress { address: vip.address };

@@ -12,12 +12,13 @@ use crate::hold::Fitness;
 use crate::keeper::frames::{MacAddress, format_mac};
 use crate::kubernetes::api::ApiAccessSource;
 use crate::kubernetes::api::thread_channel::{SendPermit, ThreadInbox, ThreadOutbox};
-use crate::kubernetes::services::ServiceAddresses;
 use crate::kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, ServiceEvent, start_service_thread,
 };
 use crate::kubernetes::services::parse_ranges;
+use crate::kubernetes::services::{ServiceAddress, ServiceAddresses};
 use crate::runtime::{self, now};
+use crate::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use crate::sys::host;
 use log::{error, info};
 use smol::future::{FutureExt, pending};
@@ -44,14 +45,29 @@ fn saved_list_path(config: &Config) -> PathBuf {
     config.state_dir.join("services")
 }
 
-/// Reads the addresses that the configuration allows. Each has true or false as in
-/// [`ServiceAddresses`].
+/// Returns the content of these files. A line has the address, false if this node lacks its Pod, and the
+/// ports that all nodes serve: `10.0.0.9 true 80 53/udp`.
+fn format_service_list(addresses: &ServiceAddresses) -> String {
+    let mut text = String::new();
+    for (address, ServiceAddress { lacks_pod, spread }) in addresses {
+        text += &format!("{address} {}", !lacks_pod);
+        for SpreadPort { port, is_udp } in spread {
+            text += &format!(" {port}{}", if *is_udp { "/udp" } else { "" });
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Reads the addresses that the configuration allows.
 fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
     let allowed = parse_ranges(config.services.as_deref());
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let parse_line = |line: &str| {
-        let (address, can_serve) = line.split_once(' ')?;
-        Some((address.parse().ok()?, can_serve.parse().ok()?))
+        let mut words = line.split(' ');
+        let (address, lacks_pod) = (words.next()?.parse().ok()?, words.next()? == "false");
+        let spread = words.filter_map(SpreadPort::parse).collect();
+        Some((address, ServiceAddress { lacks_pod, spread }))
     };
     let is_allowed = |address: IpAddr| allowed.iter().any(|range| range.contains(address));
     text.lines().filter_map(parse_line).filter(|(address, _)| is_allowed(*address)).collect()
@@ -72,10 +88,17 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
             .or(config.vips.first().map(|vip| &vip.interface)),
         _ => Some(&config.interface),
     };
+    let mut spread_count = config.vips.iter().filter(|vip| !vip.spread.ports.is_empty()).count();
+    let mut spread_ports = |ports: &Vec<SpreadPort>| {
+        let is_possible = (1..=MAX_SPREAD_PORTS).contains(&ports.len()) && config.has_cluster();
+        spread_count += usize::from(is_possible);
+        let has_room = is_possible && spread_count <= MAX_SPREAD_ADDRESSES;
+        SpreadPorts { ports: if has_room { ports.clone() } else { Vec::new() }, is_service: true }
+    };
     addresses
         .iter()
         .filter(|(address, _)| !is_configured(**address))
-        .map(|(address, _)| VipConfig {
+        .map(|(address, service)| VipConfig {
             address: *address,
             interface: find_interface(*address).cloned().unwrap_or_default(),
             prefer: PreferredNodes::default(),
@@ -83,7 +106,7 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
             follow: None,
             hooks: Hooks::default(),
             unit: None,
-            spread: Vec::new(),
+            spread: spread_ports(&service.spread),
         })
         .collect()
 }
@@ -162,13 +185,14 @@ impl Daemon {
     /// Writes the addresses to the keeper's file and applies them. Returns false after an error.
     async fn set_service_addresses(&self, addresses: &ServiceAddresses) -> bool {
         let old = self.service_addresses.replace(addresses.clone());
-        if old.keys().eq(addresses.keys()) {
+        if old.keys().eq(addresses.keys())
+            && old.values().zip(addresses.values()).all(|(old, new)| old.spread == new.spread)
+        {
             self.report_service_fitness();
             return true;
         }
         let _lock = self.command_lock.lock().await;
-        let to_line = |(address, can_serve)| format!("{address} {can_serve}\n");
-        let text: String = addresses.iter().map(to_line).collect();
+        let text = format_service_list(addresses);
         let (path, copy) = (service_list_path(&self.config), saved_list_path(&self.config));
         let write = move || {
             let _ = std::fs::write(copy, &text); // only needed without an API server
@@ -205,7 +229,7 @@ impl Daemon {
         let addresses = self.service_addresses.borrow();
         // With a Lease, one node holds all addresses.
         let others =
-            addresses.iter().filter(|(_, can_serve)| !**can_serve && !self.config.uses_lease);
+            addresses.iter().filter(|(_, service)| service.lacks_pod && !self.config.uses_lease);
         others.map(|(address, _)| *address).collect()
     }
 }

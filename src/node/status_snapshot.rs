@@ -21,7 +21,6 @@ use crate::status::{
 };
 use crate::sys::clock::{Instant, wall_time};
 use crate::sys::host;
-use std::io::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -270,20 +269,8 @@ impl Node {
             ..AddressStatus::default()
         };
         status.return_delay = self.describe_return_delay(vip, state, node.at, &status);
-        let servers = state.spread.iter().filter(|list| list.address == vip.address);
-        let servers = servers.flat_map(|list| &list.servers).filter(|server| server.takes_clients);
-        status.served_by = servers.map(|server| server.node.to_string()).collect();
-        if !vip.spread.is_empty() && self.cluster.is_some() && self.keeper.is_some() {
-            status.spread_problem = match local.and_then(|local| local.spread_result) {
-                Some(Ok(_)) => None,
-                Some(Err(errno)) => Some(format!(
-                    "its kernel refuses the rules ({})",
-                    Error::from_raw_os_error(errno)
-                )),
-                None => {
-                    Some("its interface isn't Ethernet, or has no address of its own".to_owned())
-                }
-            };
+        if !vip.spread.ports.is_empty() {
+            (status.servers, status.spread_problem) = self.spread_status(vip.address);
         }
         match &status.holder {
             Some(id) => {

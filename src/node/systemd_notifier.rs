@@ -168,6 +168,13 @@ impl SystemdNotifier {
         }
     }
 
+    /// Asks for this much more time to stop.
+    pub fn extend_timeout(&self, time: Duration) {
+        if let Some(manager) = &self.manager {
+            manager.send_lines(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros() as u64));
+        }
+    }
+
     /// Reports that a reload begins, and when the returned value is dropped, that it has ended.
     ///
     /// Does nothing before the first READY=1: the end of a reload is reported with the same line.

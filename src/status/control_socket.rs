@@ -10,6 +10,7 @@ use super::protocol::{
 use super::{AddressStatus, NodeStatus, explanation, metrics, table, timeline};
 use crate::config::{MAX_LEASE, STATE_ROOT};
 use crate::reactor::{self, AsyncFd};
+use crate::spread::MAX_DRAIN_TIMEOUT;
 use smol::future::FutureExt;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use std::io::{self, Read, Write};
@@ -280,7 +281,8 @@ pub fn query_status(path: &Path, what: StatusQuery, form: OutputFormat) -> Query
 /// A message for the user.
 pub fn send_command(path: &Path, command: ControlCommand) -> CommandResult {
     // The daemon uses its own lease here, which can't be longer.
-    let limit = command_timeout(&command, MAX_LEASE);
+    let may_drain = matches!(command, ControlCommand::Cordon { .. } | ControlCommand::Drain);
+    let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * may_drain.into();
     decode_answer(
         path,
         &send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)?,

@@ -328,6 +328,23 @@ pub fn format_outage(ms: u64) -> String {
     if ms < 10_000 { format!("{ms} ms") } else { format_elapsed(ms) }
 }
 
+/// What to check if the holder can't reach a node that wants to serve.
+pub const UNREACHABLE_SERVER: &str = "it is down, or not in the same layer-2 network, or a switch or \
+    hypervisor doesn't let it send packets from the shared address";
+
+/// Returns each node's share of the clients, e.g. `a (50 %), b (50 %), c (0 %, draining)`.
+pub fn describe_servers(servers: &[super::ServerStatus]) -> String {
+    let describe = |server: &super::ServerStatus| {
+        let state = match (server.reachable, server.draining) {
+            (false, _) => ", unreachable",
+            (true, true) => ", draining",
+            (true, false) => "",
+        };
+        format!("{} ({} %{state})", server.node, server.percent)
+    };
+    servers.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -23,6 +23,10 @@ address_gains_total: How often this node got it
 address_claims_total: How often a machine outside the cluster claimed it
 address_hook_failures_total: How often one of its hooks failed or took too long
 address_outage_seconds: How long nobody had it during its last move, if the new holder knows";
+const SERVER_METRICS: &str = "\
+server_share_percent: With spread, how many of the new clients of the address this server gets
+server_reachable: The holder can pass clients on to it
+server_draining: It wants no new clients, but may still have connections";
 const BALANCER_METRICS: &str = "\
 balancer_connections: Open connections
 balancer_accepted_total: Accepted connections
@@ -72,6 +76,14 @@ pub fn render_metrics(s: &NodeStatus) -> String {
         }
         balancers.push((name, vec![b.open, b.accepted, b.bytes_in, b.bytes_out, b.no_backend]));
     }
+    let mut servers = Vec::<MetricSeries>::new();
+    for a in &s.addresses {
+        for m in &a.servers {
+            let labels =
+                format_label("address", &a.address) + "," + &format_label("server", &m.node);
+            servers.push((labels, vec![m.percent.into(), m.reachable.into(), m.draining.into()]));
+        }
+    }
     let mut out = String::new();
     write_metrics(&mut out, INFO_METRIC, &[(id, vec![1])]);
     write_metrics(&mut out, NODE_METRICS, &[(String::new(), node)]);
@@ -81,6 +93,7 @@ pub fn render_metrics(s: &NodeStatus) -> String {
         ADDRESS_METRICS,
         &s.addresses.iter().map(address).collect::<Vec<MetricSeries>>(),
     );
+    write_metrics(&mut out, SERVER_METRICS, &servers);
     write_metrics(&mut out, BALANCER_METRICS, &balancers);
     write_metrics(&mut out, BACKEND_METRICS, &backends);
     out

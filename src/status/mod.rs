@@ -127,10 +127,23 @@ pub struct AddressStatus {
     pub last_claim: Option<String>,
     /// How often one of its `hooks` failed on this node, or took too long.
     pub hook_failures: u64,
-    /// With `spread`: the nodes that share its new clients.
-    pub served_by: Vec<String>,
+    /// With `spread`: the nodes that serve its clients, or want to. Sorted by name.
+    pub servers: Vec<ServerStatus>,
     /// Why this node can't serve clients while another node has the address. `None` without `spread`.
     pub spread_problem: Option<String>,
+}
+
+/// A node that serves an address together with others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ServerStatus {
+    pub node: String,
+    /// Its share of the new clients, rounded.
+    pub percent: u32,
+    /// It wants no new clients, but may still have connections.
+    pub draining: bool,
+    /// The holder can pass packets on to it.
+    pub reachable: bool,
 }
 
 /// A move of an address to another node.

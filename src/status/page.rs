@@ -22,7 +22,7 @@ use std::time::Duration;
 const PAGE_HTML: &str = include_str!("page.html");
 /// Allows the page to run only its own script, which has this SHA-256 hash, and to load data only
 /// from this server.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-GRfHkH/ZQqlMJN6Bj1hwTAzoWm+7XkxdqSi5lxjHCRc='; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-+2g/1MPo6h1fhfOz3T8vDIPOkcO24yXFaKGRAFRMtmk='; \
     style-src 'sha256-Ts9ECRF/b7hgBgsMw3qwyYlvv5LY0T0xagskBaWEJZ4='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// Maximum number of open connections. A further one closes the oldest.
 const MAX_PAGE_CONNECTIONS: usize = 64;

@@ -75,6 +75,8 @@ pub enum ControlCommand {
     ListNodes,
     /// Repair the cluster if the nodes can't agree on changes any more.
     Recover,
+    /// Take no new clients of ports that all nodes serve, and wait for open connections.
+    Drain,
 }
 
 /// The text to print and the exit code; or an error message.
@@ -120,6 +122,7 @@ impl ControlCommand {
             Self::Reload { .. } => "reload".to_owned(),
             Self::ListNodes => "node list".to_owned(),
             Self::Recover => "recover".to_owned(),
+            Self::Drain => "drain".to_owned(),
         };
         words.replace(char::is_control, " ")
     }

@@ -160,15 +160,20 @@ impl TableText {
             if let Some(reason) = explanation::explain_unheard(s, a).filter(|_| is_first(a)) {
                 self.add_line("network", reason);
             }
-            if !a.served_by.is_empty() {
-                let nodes = a.served_by.join(", ");
-                self.add_line("clients", format!("{nodes} share those of {}", a.address));
+            if !a.servers.is_empty() {
+                let servers = explanation::describe_servers(&a.servers);
+                self.add_line("clients", format!("{} is served by {servers}", a.address));
+            }
+            for server in a.servers.iter().filter(|server| !server.reachable && !server.draining) {
+                let (node, reason) = (&server.node, explanation::UNREACHABLE_SERVER);
+                self.add_line(
+                    "clients",
+                    format!("WARNING: the holder can't pass any on to {node}: {reason}"),
+                );
             }
             if let Some(reason) = &a.spread_problem {
-                let text = format!(
-                    "ERROR: this node serves those of {} only while it has the address: {reason}",
-                    a.address
-                );
+                let text =
+                    format!("ERROR: this node only serves {} while it has it: {reason}", a.address);
                 self.add_line("clients", text);
             }
             if let Some(delay) = &a.return_delay {

@@ -3,7 +3,7 @@
 
 use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 const ARP_PROTOCOL: u16 = 0x0806;
@@ -27,6 +27,23 @@ impl FrameSender {
     }
 }
 
+/// Sends IP packets with any header (raw(7)).
+#[derive(Debug)]
+pub struct PacketSender(Socket);
+
+impl PacketSender {
+    /// Opens a socket for the family of this address. Needs CAP_NET_RAW.
+    pub fn open(like: IpAddr) -> io::Result<Self> {
+        let domain = if like.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
+        Socket::new(domain, Type::RAW.nonblocking(), Some(libc::IPPROTO_RAW.into())).map(Self)
+    }
+
+    /// Sends a packet to a neighbour, whatever destination its header has.
+    pub fn send(&self, neighbour: IpAddr, packet: &[u8]) -> io::Result<()> {
+        self.0.send_to(packet, &SocketAddr::new(neighbour, 0).into()).map(drop)
+    }
+}
+
 /// Receives some of the frames of one protocol. Listens on all interfaces.
 #[derive(Debug)]
 pub struct FrameListener(Socket);
@@ -39,10 +56,11 @@ impl FrameListener {
         Self::open(if ipv6 { IPV6_PROTOCOL } else { ARP_PROTOCOL }, &[DROP_FRAME])
     }
 
-    /// Opens a socket for frames with this Ethernet type that begin with `magic`. Needs CAP_NET_RAW.
-    pub fn open_for_protocol(ethertype: u16, magic: [u8; 4]) -> io::Result<Self> {
+    /// Opens a socket for frames with this Ethernet type that have `magic` at an offset. Needs
+    /// CAP_NET_RAW.
+    pub fn open_for_protocol(ethertype: u16, offset: u32, magic: [u8; 4]) -> io::Result<Self> {
         let filter = [
-            SockFilter::new(LDW, 0, 0, 14), // after the Ethernet header
+            SockFilter::new(LDW, 0, 0, offset),
             SockFilter::new(JEQ, 1, 0, u32::from_be_bytes(magic)),
             DROP_FRAME,
             ACCEPT_FRAME,

@@ -11,10 +11,13 @@ mod members;
 mod node;
 mod queue;
 mod raft;
+#[path = "../sim/rng.rs"]
+mod rng;
 mod rules;
 mod run;
 mod scenario;
 mod setup;
+mod slots; // nodes that serve an address together
 mod world;
 
 use clock::{MS, SEC, Time};

@@ -24,7 +24,7 @@ pub const fn ms(n: u64) -> Duration {
 
 /// An address on an interface, with announcements.
 pub fn interface_address(interface: &str, address: IpAddr) -> InterfaceAddress {
-    InterfaceAddress { address, interface: interface.into(), spread: Vec::new() }
+    InterfaceAddress { address, interface: interface.into(), spread: Default::default() }
 }
 
 /// Configures a keeper for one address, without peers.
@@ -35,6 +35,7 @@ pub fn config(interface: &str, vip: IpAddr) -> KeeperConfig {
 /// Configures a keeper for several addresses, without peers.
 pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
     KeeperConfig {
+        has_services: false,
         addresses,
         max_hold: HOLD,
         state_file: "/run/kube-vip-test/keeper".into(),

@@ -33,6 +33,7 @@ pub mod node;
 pub mod observe;
 pub mod packet;
 pub mod process;
+pub mod sessions;
 
 pub use backend::{Backend, Kind};
 pub use browser::Browser;

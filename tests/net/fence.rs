@@ -288,6 +288,7 @@ fn stop_and_cleanup_remove_only_our_table() {
                     keeper::remove_leftovers(
                         &[keeper_process::interface_address("eth0", vip)],
                         &state,
+                        false,
                     )
                 })
                 .expect("cleanup")

@@ -325,7 +325,7 @@ fn cleanup_is_refused_while_a_keeper_runs() {
         network();
         let mut k = start_keeper(VIP);
         k.expect_held(A);
-        let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file)
+        let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false)
             .expect_err("a keeper runs");
         assert_eq!(e.kind, KeeperOpenErrorKind::OtherKeeper);
         // the attempts took a while, and nothing renewed the first keeper's hold meanwhile
@@ -349,7 +349,7 @@ fn clear_errors_before_anything_is_touched() {
             "{e}"
         );
         capabilities::keep_only_capabilities(&[]).expect("dropping is allowed");
-        let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file);
+        let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false);
         assert!(e.is_ok(), "nothing to remove needs no rights: {e:?}");
         let lock = keeper::lock_address(VIP.parse().expect("an address")).map_err(|e| e.kind());
         assert_eq!(
@@ -368,7 +368,7 @@ fn add_leftover(address: &str, interface: &str) {
     route_messages::write_change(
         &mut request,
         route_messages::AddressChange::Add,
-        address,
+        (address, route_messages::full_prefix_len(address)),
         index,
         route_messages::INFINITE_LIFETIME,
     );
@@ -384,8 +384,8 @@ fn only_leftover_addresses_are_removed() {
         add_leftover(VIP, "v0");
         add_leftover(VIP, "d0");
         add_leftover("10.9.0.101", "v0");
-        let report =
-            keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file).expect("cleanup");
+        let report = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false)
+            .expect("cleanup");
         let text = |found: &[keeper::FoundAddress]| {
             found.iter().map(ToString::to_string).collect::<Vec<_>>()
         };

@@ -3,9 +3,10 @@
 
 use crate::lab::kubernetes::{Kubernetes, MANIFESTS, service};
 use crate::lab::net::VIP4;
+use crate::lab::sessions::{NameService, Session};
 use crate::lab::{
-    ArpWatch, Backend, Host, Kind, Lab, Node, Prober, Process, STEADY, isolated_for, secs,
-    wait_for, wait_until,
+    ArpWatch, Backend, Host, Kind, Lab, Node, Prober, Process, STEADY, isolated_for,
+    isolated_with_users_for, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -217,6 +218,83 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
         cluster.create(&service("here", "externalTrafficPolicy: Local,", last, Some(last)));
         watch.wait_answer_by(last, MOVE);
         watch.assert_one_holder();
+    });
+}
+
+/// Two API servers and a worker. Two of the three have a Pod of a Service.
+#[test]
+fn all_api_servers_and_all_nodes_with_a_pod_serve() {
+    isolated_with_users_for(secs(240), "all_api_servers_and_all_nodes_with_a_pod_serve", || {
+        let lab = Lab::new();
+        let Some(mut cluster) = Kubernetes::start(&lab, 2) else { return };
+        cluster.join(lab.host("n3"));
+        let client = lab.host("client");
+        let nodes = cluster.pods(SERVICES, &format!("timing: {STEADY}\nspread: [6443]\n"));
+        connections_to_pods_survive_a_move(&cluster, &nodes, &client);
+        only_the_watches_of_a_dead_api_server_end(&cluster, &nodes, &client);
+    });
+}
+
+/// Waits until all nodes say that exactly these get new clients of an address.
+fn wait_servers(nodes: &[Node], address: Ipv4Addr, expected: &[&str]) {
+    let servers = |node: &Node| {
+        let mut addresses = node.status()?.addresses.into_iter();
+        let servers = addresses.find(|a| a.address == address.to_string())?.servers.into_iter();
+        Some(servers.filter(|s| s.percent > 0).map(|s| s.node).collect::<Vec<_>>())
+    };
+    wait_until(&format!("{expected:?} serve {address}"), secs(60), || {
+        nodes.iter().all(|node| servers(node).is_some_and(|servers| servers == expected))
+    });
+}
+
+/// Returns how many connections a client has to this port of a host.
+fn count_connections(host: &Host, port: u16, client: &Host) -> usize {
+    let command = format!("ss -Htn state established sport = {port} dst {}", client.ip4());
+    host.sh(&command).lines().count()
+}
+
+fn connections_to_pods_survive_a_move(cluster: &Kubernetes, nodes: &[Node], client: &Host) {
+    let with_pod = &cluster.hosts[1..];
+    let _pods: Vec<_> = with_pod.iter().map(|host| NameService::start(host, 8080)).collect();
+    for host in with_pod {
+        let yaml = service("web", "externalTrafficPolicy: Local,", host, Some(host));
+        cluster.create(&yaml.replace("web, labels", &format!("{}, labels", host.name())));
+    }
+    wait_servers(nodes, WEB, &["n2", "n3"]);
+    let open = || Session::open(client, (WEB, 80));
+    wait_for("kube-proxy knows the Service", MOVE, || (0..20).try_for_each(|_| open().map(drop)));
+    let mut sessions: Vec<Session> = (0..30).map(|_| open().expect("a connection")).collect();
+    for host in with_pod {
+        assert!(count_connections(host, 8080, client) > 0, "{} sees no client", host.name());
+    }
+    for to in [&nodes[1], &nodes[2], &nodes[1]] {
+        let words = ["handover", &WEB.to_string(), "--to", to.id()];
+        wait_until("it moves", MOVE, || to.host.has(WEB) || to.run_command(&words).0);
+        for session in &mut sessions {
+            assert_eq!(session.ask().map_err(|e| e.kind()), Ok(session.node));
+        }
+    }
+}
+
+fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node], client: &Host) {
+    wait_servers(nodes, VIP4, &["n1", "n2"]);
+    let token = cluster.kubectl_ok("-n kube-system create token kube-vip");
+    let start_watch = |n| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sN", "--cacert", "/run/lab/pki/ca.crt", "--oauth2-bearer", token.trim()]);
+        curl.arg(format!("https://{VIP4}:6443/api/v1/services?watch=1"));
+        client.spawn(&format!("watch{n}"), &curl)
+    };
+    let watches: Vec<Process> = (0..20).map(start_watch).collect();
+    watches.iter().for_each(|watch| drop(watch.wait_for_log("ADDED", MOVE)));
+    let old = wait_holder(nodes);
+    let elsewhere = count_connections(&cluster.hosts[1 - old], 6443, client);
+    assert!(elsewhere > 0);
+    cluster.servers[old].signal(Signal::SIGKILL);
+    wait_taken_over(nodes, old, VIP4);
+    cluster.kubectl_ok("create service clusterip later --tcp=80");
+    wait_until("the watches of the other API server go on", MOVE, || {
+        watches.iter().filter(|watch| watch.output().contains("later")).count() == elsewhere
     });
 }
 

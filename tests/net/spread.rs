@@ -1,179 +1,312 @@
 //! Addresses that all nodes serve at the same time.
 
 use crate::lab::net::{VIP4, VIP6};
+use crate::lab::node::{kube_vip, write_config};
+use crate::lab::packet::PacketSocket;
+use crate::lab::process::find_program;
+use crate::lab::sessions::{NameService, Session, SessionLoad, forget_connections, letter};
 use crate::lab::{
-    Backend, Cluster, Host, Kind, Lab, Node, STEADY, isolated_with_users, secs, wait_until,
+    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, STEADY, isolated,
+    isolated_with_users, ms, secs, sh, skip, wait_for, wait_until,
 };
 use crate::local::{ask, client_socket, echo};
+use kube_vip::keeper::frames::{build_ping, internet_checksum};
+use kube_vip::status::ServerStatus;
+use kube_vip::status::metrics::render_metrics;
 use nix::sys::signal::Signal;
-use socket2::{Domain, Protocol, Socket, Type};
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::time::Duration;
 
 const PORT: u16 = 80;
-const DOWNLOAD_PORT: u16 = 81;
+const OTHER_PORT: u16 = 81;
 const UDP_PORT: u16 = 53;
 const VIPS: [IpAddr; 2] = [IpAddr::V4(VIP4), IpAddr::V6(VIP6)];
-const CLIENTS: usize = 24;
 /// Length of a download.
 const LENGTH: u64 = 300_000;
 const FAR4: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
 const FAR6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x98, 0, 0, 0, 0, 0, 1);
 
-/// Starts a TCP server that answers each byte with the last letter of its host's name.
-fn serve_name(host: &Host) {
-    let listener =
-        host.enter(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)).expect("a free port"));
-    let name = *host.name().as_bytes().last().expect("a name");
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            std::thread::spawn(move || {
-                while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&[name]).is_ok() {}
-            });
-        }
-    });
-}
-
-/// A client's connection, and the node that serves it.
-struct Client {
-    stream: TcpStream,
-    node: u8,
-}
-
-fn connect(host: &Host, vip: IpAddr, port: u16) -> Option<TcpStream> {
-    let stream = host.enter(|| TcpStream::connect_timeout(&(vip, port).into(), secs(3))).ok()?;
-    stream.set_read_timeout(Some(secs(10))).expect("a socket");
-    Some(stream)
-}
-
-impl Client {
-    fn connect(host: &Host, vip: IpAddr) -> Option<Self> {
-        let mut client = Self { stream: connect(host, vip, PORT)?, node: 0 };
-        client.node = client.ask()?;
-        Some(client)
-    }
-
-    fn ask(&mut self) -> Option<u8> {
-        let mut answer = [0];
-        self.stream.write_all(b"?").and_then(|()| self.stream.read_exact(&mut answer)).ok()?;
-        Some(answer[0])
-    }
-}
-
-/// Opens connections to both addresses.
-fn connect_clients(host: &Host) -> Vec<Client> {
-    let connect = |n| Client::connect(host, VIPS[n % 2]).expect("a new connection");
-    (0..CLIENTS).map(connect).collect()
-}
-
-/// Sends segments of connections that no node knows, and returns how many packets all nodes received
-/// meanwhile.
-fn count_packets_after_strays(cluster: &Cluster, count: u16) -> u64 {
-    let received = || -> u64 {
-        let count = |host: &Host| host.sh("cat /sys/class/net/eth0/statistics/rx_packets");
-        cluster.nodes.iter().map(|n| count(&n.host).trim().parse::<u64>().expect("a number")).sum()
-    };
-    let before = received();
-    let (client, to) = (cluster.client.ip4(), SocketAddr::from((VIP4, 0)));
-    let socket = cluster.client.enter(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)));
-    let socket = socket.expect("root opens raw sockets");
-    for port in 50000..50000 + count {
-        // ports, sequence numbers, header length and ACK, window, checksum, urgent pointer
-        let rest = [0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0x10, 0, 0, 0, 0, 0];
-        let mut bytes = [&port.to_be_bytes()[..], &PORT.to_be_bytes(), &rest].concat();
-        let pseudo = [&client.octets()[..], &VIP4.octets(), &[0, 6, 0, 20]].concat();
-        let words = [pseudo, bytes.clone()].concat();
-        let sum: u32 = words.chunks(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
-        let sum = !(((sum & 0xffff) + (sum >> 16)) as u16);
-        bytes[16..18].copy_from_slice(&sum.to_be_bytes());
-        socket.send_to(&bytes, &to.into()).expect("sent");
-    }
-    std::thread::sleep(secs(1)); // a loop would fill this time with packets
-    received() - before
+fn configure(config: &mut NodeConfig) {
+    config.timing = STEADY.into();
+    config.vips = VIPS.map(|vip| format!("{{address: \"{vip}\", group: both}}")).into();
+    let spread = format!("spread: [{PORT}, {OTHER_PORT}, {UDP_PORT}/udp]");
+    config.extra = vec![spread, "drainTimeout: 3s".into()];
 }
 
 /// Starts three nodes, and waits until all of them serve both addresses.
-fn start_servers(lab: &Lab) -> Cluster {
-    let cluster = Cluster::start_with(lab, 3, false, |config| {
-        config.timing = STEADY.into();
-        config.vips = vec![VIP4.to_string(), format!("\"{VIP6}\"")];
-        config.extra = vec![format!("spread: [{PORT}, {DOWNLOAD_PORT}, {UDP_PORT}/udp]")];
-    });
-    for node in &cluster.nodes {
-        serve_name(&node.host);
+fn start_servers(lab: &Lab) -> (Cluster, Vec<NameService>) {
+    let cluster = Cluster::start_with(lab, 3, false, configure);
+    let start = |node: &Node| {
         echo(&node.host, (Ipv6Addr::UNSPECIFIED, UDP_PORT).into());
-        node.host.sh("echo 1 > /proc/sys/net/ipv4/ip_forward"); // like a host with containers
-    }
-    for vip in VIPS {
-        let has_all = || find_servers(&cluster.client, vip).len() == 3;
-        wait_until(&format!("all nodes serve {vip}"), secs(30), has_all);
-    }
-    cluster
+        // Like a host with containers.
+        node.host.sh("cd /proc/sys/net; echo 1 | tee ipv4/ip_forward ipv4/conf/all/rp_filter ipv6/conf/all/forwarding");
+        NameService::start(&node.host, PORT)
+    };
+    let services = cluster.nodes.iter().map(start).collect();
+    wait_shares(&cluster, &[33, 33, 33]);
+    (cluster, services)
 }
 
-/// Returns the nodes that serve some new connections.
-fn find_servers(client: &Host, vip: IpAddr) -> BTreeSet<u8> {
-    (0..12).filter_map(|_| Client::connect(client, vip)).map(|client| client.node).collect()
-}
-
-/// Asks by UDP, from different ports, and returns the names of the hosts that answer.
-fn ask_by_udp(client: &Host, vip: IpAddr) -> BTreeSet<Vec<u8>> {
-    let answer = |_| ask(&client_socket(client, (vip, UDP_PORT).into()), b"?").expect("an answer");
-    (0..24).map(answer).collect()
-}
-
-/// Three nodes serve both addresses. Connections stay with their node while the addresses move, and
-/// while kube-vip is restarted there.
-#[test]
-fn all_nodes_serve_and_no_move_breaks_a_connection() {
-    isolated_with_users("all_nodes_serve_and_no_move_breaks_a_connection", || {
-        let cluster = start_servers(&Lab::new());
-        let mut holder = cluster.wait_settled();
-        let mut clients = connect_clients(&cluster.client);
-        let check = |clients: &mut Vec<Client>, when: &str| {
-            for client in clients.iter_mut() {
-                assert_eq!(client.ask(), Some(client.node), "{when}: {:?}", client.stream);
-            }
+/// Waits until all running nodes report these shares for both addresses, in percent.
+fn wait_shares(cluster: &Cluster, shares: &[u32]) {
+    let share = |servers: &[ServerStatus], node: &Node| {
+        servers.iter().find(|server| server.node == node.id()).map_or(0, |server| server.percent)
+    };
+    let reports = |node: &Node| {
+        let is_right = |servers: &[ServerStatus]| {
+            cluster.nodes.iter().map(|n| share(servers, n)).eq(shares.to_vec())
         };
+        node.status().is_some_and(|s| s.addresses.iter().all(|a| is_right(&a.servers)))
+    };
+    let running = || cluster.nodes.iter().filter(|node| !node.ended());
+    wait_until(&format!("the shares are {shares:?}"), secs(40), || running().all(reports));
+}
+
+/// Opens connections to both addresses until each node of `count` has served one of each.
+fn open_sessions(client: &Host, count: usize) -> Vec<Session> {
+    let mut sessions = Vec::new();
+    for vip in VIPS {
+        let mut nodes = BTreeSet::new();
+        while nodes.len() < count || sessions.len() % 8 != 0 {
+            let session = Session::open(client, (vip, PORT)).expect("a new connection");
+            nodes.insert(session.node);
+            sessions.push(session);
+            assert!(sessions.len() < 200, "only {nodes:?} serve {vip}");
+        }
+    }
+    sessions
+}
+
+#[track_caller]
+fn assert_alive(sessions: &mut [Session], when: &str) {
+    for session in sessions {
+        assert_eq!(session.ask().map_err(|e| e.kind()), Ok(session.node), "{when}: {session:?}");
+    }
+}
+
+#[track_caller]
+fn run(node: &Node, words: &[&str]) -> String {
+    let (has_worked, output, error) = node.run_command(words);
+    assert!(has_worked, "{words:?}: {error}");
+    output
+}
+
+fn hand_over(cluster: &Cluster, to: usize) {
+    let words = ["handover", &VIP4.to_string(), "--to", cluster.nodes[to].id()];
+    let has_moved = || cluster.nodes[to].has_vip() || cluster.nodes[0].run_command(&words).0;
+    wait_until("the address moves", secs(20), has_moved);
+}
+
+/// Connections stay with their node while the addresses move, while nodes are cordoned, and while
+/// kube-vip is restarted or killed there.
+#[test]
+fn no_move_and_no_restart_breaks_a_connection() {
+    isolated_with_users("no_move_and_no_restart_breaks_a_connection", || {
+        let (cluster, _services) = start_servers(&Lab::new());
+        let (nodes, client) = (&cluster.nodes, &cluster.client);
+        let mut load = SessionLoad::default();
+        for vip in VIPS {
+            nodes.iter().for_each(|node| load.add(&node.host, (vip, PORT), 1, Duration::MAX));
+            load.add(client, (vip, PORT), 2, ms(50));
+        }
+        let (mut sessions, mut holder) = (open_sessions(client, 3), cluster.wait_settled());
         for _ in 0..3 {
             holder = (holder + 1) % 3;
-            for vip in VIPS.map(|vip| vip.to_string()) {
-                let to = cluster.nodes[holder].id();
-                let (good, _, why) = cluster.nodes[0].run_command(&["handover", &vip, "--to", to]);
-                assert!(good || why.contains("already has"), "{why}");
-            }
-            check(&mut clients, "after a move");
+            hand_over(&cluster, holder);
+            assert_alive(&mut sessions, "after a move");
             for vip in VIPS {
-                assert_eq!(ask_by_udp(&cluster.client, vip).len(), 3, "{vip}");
+                // The longer question has three fragments.
+                let answer = |n: usize| {
+                    ask(&client_socket(client, (vip, UDP_PORT).into()), &vec![0; n % 2 * 4000])
+                };
+                let names: BTreeSet<_> = (0..40).map(|n| answer(n).expect("an answer")).collect();
+                assert_eq!(names.len(), 3, "{vip}");
             }
         }
-        assert_eq!(cluster.nodes[0].wait_status().addresses[0].served_by.len(), 3);
+        let mut without_holder = [50; 3];
+        without_holder[holder] = 0;
+        let node = &nodes[holder];
+        assert!(run(node, &["cordon"]).contains("still has connections"));
+        wait_shares(&cluster, &without_holder);
+        assert!(run(node, &["status"]).contains(&format!("{} (0 %, draining)", node.id())));
+        sessions.extend(open_sessions(client, 2));
+        run(node, &["uncordon"]);
+        wait_shares(&cluster, &[33; 3]);
+        assert_alive(&mut sessions, "after a cordon");
 
-        let node = &cluster.nodes[holder];
-        node.stop(Signal::SIGTERM);
-        check(&mut clients, "after its holder has stopped");
-        let name = *node.id().as_bytes().last().expect("a name");
-        let serves = || find_servers(&cluster.client, VIP4.into()).contains(&name);
-        wait_until("it gets no new clients", secs(20), || !serves());
-        check(&mut clients, "while others have its slots");
-        clients.extend(connect_clients(&cluster.client));
-        let packets = count_packets_after_strays(&cluster, 60);
-        assert!(packets < 1000, "60 stray packets caused {packets}");
+        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+            hand_over(&cluster, holder);
+            match signal {
+                Signal::SIGKILL => node.kill_both(),
+                _ => assert!(node.stop(signal).success()),
+            }
+            wait_shares(&cluster, &without_holder);
+            assert_alive(&mut sessions, "while others have its slots");
+            let new = open_sessions(client, 2);
+            assert!(new.iter().all(|session| session.node != letter(&node.host)));
+            sessions.extend(new);
+            node.restart();
+            wait_shares(&cluster, &[33; 3]);
+            assert_alive(&mut sessions, "after its return");
+        }
+        let counts = load.finish();
+        assert!(counts.broken.is_empty() && counts.refused.is_empty(), "{counts:?}");
+    });
+}
+
+#[test]
+fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
+    isolated_with_users("a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own", || {
+        let Some(_) = find_program("nft", "nftables") else { return };
+        let (cluster, mut services) = start_servers(&Lab::new());
+        let (nodes, client) = (&cluster.nodes, &cluster.client);
+        let mut load = SessionLoad::default();
+        VIPS.into_iter().for_each(|vip| load.add(client, (vip, PORT), 8, ms(700)));
+        let rebooted = cluster.wait_settled();
+        let node = &nodes[rebooted];
+        assert!(run(node, &["drain"]).contains("has no clients any more"));
+        services[rebooted].stop();
+        assert!(node.stop(Signal::SIGTERM).success());
+        forget_connections(&node.host);
+        // These are in the slots that it gets back.
+        let mut sessions = open_sessions(client, 2);
+        services[rebooted] = NameService::start(&node.host, PORT);
         node.restart();
-        wait_until("it gets clients again", secs(30), serves);
-        check(&mut clients, "after its return");
+        wait_shares(&cluster, &[33; 3]);
+        let counts = load.finish();
+        assert!(counts.broken.is_empty() && counts.refused.is_empty(), "{counts:?}");
 
-        let lost = cluster.wait_settled();
-        cluster.nodes[lost].host.detach();
-        let name = *cluster.nodes[lost].id().as_bytes().last().expect("a name");
-        clients.retain(|client| client.node != name);
-        let others = || find_servers(&cluster.client, VIP4.into());
-        wait_until("two nodes serve all new clients", secs(30), || {
-            (0..3)
-                .all(|_| others().len() == 2 && Client::connect(&cluster.client, VIPS[1]).is_some())
+        sessions.extend((0..4).flat_map(|_| open_sessions(client, 3)));
+        hand_over(&cluster, (rebooted + 1) % 3);
+        node.host.detach();
+        node.kill_both();
+        let (mut lost, mut others): (Vec<_>, Vec<_>) =
+            sessions.into_iter().partition(|session| session.node == letter(&node.host));
+        let mut shares = [50; 3];
+        shares[rebooted] = 0;
+        wait_shares(&cluster, &shares);
+        others.extend(open_sessions(client, 2));
+        std::thread::scope(|scope| {
+            // Also in slots that other nodes still share.
+            for session in &mut lost {
+                let reset = Err(ErrorKind::ConnectionReset);
+                scope.spawn(move || assert_eq!(session.ask().map_err(|e| e.kind()), reset));
+            }
         });
-        check(&mut clients, "after another node was lost");
+        assert_alive(&mut others, "after another node was lost");
+    });
+}
+
+/// Builds a frame with a packet that no connection expects. `kind` chooses protocol, port, flags, hop
+/// limit and IP version.
+fn stray_frame(from: &Host, to: &Host, number: u32, kind: u32) -> Vec<u8> {
+    let (source, vip): (IpAddr, IpAddr) =
+        if kind % 2 == 0 { (from.ip4().into(), VIPS[0]) } else { (from.ip6().into(), VIPS[1]) };
+    let hop_limit = [64, 255, 171, 170, 1][(kind / 2 % 5) as usize];
+    let ports = |port: u16| [(number as u16 | 1024).to_be_bytes(), port.to_be_bytes()].concat();
+    let tcp = |port, flags| {
+        let rest = [0, 0, 0, 1, 0x50, flags, 0x10, 0, 0, 0, 0, 0];
+        (6, [&ports(port)[..], &number.to_be_bytes(), &rest].concat(), 16)
+    };
+    let mut packet = build_ping(source, vip, hop_limit, b"kvip");
+    let header = if vip.is_ipv4() { 20 } else { 40 };
+    let (protocol, mut body, checksum_at) = match kind / 10 % 10 {
+        flags @ 0..6 => tcp(PORT, [0x10, 0x18, 0x11, 0x04, 0x12, 0][flags as usize]),
+        6 => tcp(OTHER_PORT, 0x02), // nothing listens there
+        7 => (17, [&ports(UDP_PORT)[..], &[0, 8, 0, 0]].concat(), 6),
+        8 => {
+            let mut inner = build_ping(vip, source, 64, &[0; 4]);
+            inner[if vip.is_ipv4() { 9 } else { 6 }] = 6;
+            inner[header..header + 2].copy_from_slice(&PORT.to_be_bytes());
+            let (protocol, start) = if vip.is_ipv4() { (1, [3, 4]) } else { (58, [2, 0]) };
+            (protocol, [&start[..], &[0, 0, 0, 0, 5, 0], &inner].concat(), 2)
+        }
+        _ => {
+            packet = build_ping(vip, source, hop_limit, b"kvip"); // like a probe
+            (if vip.is_ipv4() { 1 } else { 58 }, packet[header..].to_vec(), 2)
+        }
+    };
+    body[checksum_at..checksum_at + 2].fill(0);
+    let addresses = if vip.is_ipv4() { &packet[12..20] } else { &packet[8..40] };
+    let checksum = match protocol {
+        1 => internet_checksum(&[0xff, !(body.len() as u8)], &[], 0, &body),
+        _ => internet_checksum(addresses, &[], protocol, &body),
+    };
+    body[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
+    packet.truncate(header);
+    if vip.is_ipv4() {
+        (packet[3], packet[9]) = (20 + body.len() as u8, protocol);
+        let checksum = internet_checksum(&[0xff, !20], &[], 0, &packet);
+        packet[10..12].copy_from_slice(&checksum.to_be_bytes());
+    } else {
+        (packet[5], packet[6]) = (body.len() as u8, protocol);
+    }
+    let ethertype = if vip.is_ipv4() { [8, 0] } else { [0x86, 0xdd] };
+    [&to.mac()[..], &from.mac(), &ethertype, &packet, &body].concat()
+}
+
+/// A prototype once made 3 million packets out of 60. Here the nodes disagree about the slots, and
+/// each would pass everything on to another one. `$STRAY_PACKETS` says how many to send.
+#[test]
+fn stray_packets_take_at_most_one_step_between_nodes() {
+    isolated_with_users("stray_packets_take_at_most_one_step_between_nodes", || {
+        let Some(_) = find_program("nft", "nftables") else { return };
+        let (cluster, _services) = start_servers(&Lab::new());
+        let (nodes, client) = (&cluster.nodes, &cluster.client);
+        let _sessions: Vec<_> = (0..4).map(|_| open_sessions(client, 3)).collect();
+        // The rules of n1 stay as they are while it drains, and then those of n2 while it does.
+        for (n, node) in nodes[..2].iter().enumerate() {
+            run(node, &["drain"]);
+            node.signal_daemon(Signal::SIGSTOP);
+            if n == 0 {
+                node.host.sh(&format!("nft list ruleset > {LAB_DIR}/rules"));
+                node.signal_daemon(Signal::SIGCONT);
+                run(node, &["uncordon"]);
+            }
+        }
+        nodes.iter().for_each(Node::kill_both);
+        nodes[0].host.sh(&format!("nft flush ruleset; nft -f {LAB_DIR}/rules"));
+        for node in nodes {
+            // Counts what other nodes pass on, and what this one passes on or returns of that.
+            let rules = |family: &str, vip, limit: &str| {
+                format!(
+                    "add rule inet count in ether saddr != {mac} {family} daddr {vip} counter name passed meta mark set 7
+                     add rule inet count in ether saddr != {mac} {family} daddr {vip} {limit} != 170-171 counter name again
+                     add rule inet count out {family} daddr {vip} meta mark 7 counter name again\n",
+                    mac = crate::lab::net::mac_text(client.mac())
+                )
+            };
+            let text =
+                "add table inet count\nadd counter inet count passed\nadd counter inet count again
+                add chain inet count in { type filter hook prerouting priority -600; }
+                add chain inet count out { type filter hook postrouting priority 600; }\n"
+                    .to_owned()
+                    + &rules("ip", VIPS[0], "ip ttl")
+                    + &rules("ip6", VIPS[1], "ip6 hoplimit");
+            node.host.sh(&format!("nft -f - <<E\n{text}\nE"));
+        }
+        let count: u32 =
+            std::env::var("STRAY_PACKETS").map_or(9000, |n| n.parse().expect("a number"));
+        let socket = client.enter(PacketSocket::open);
+        for n in 0..count {
+            socket.send(&stray_frame(client, &nodes[n as usize % 3].host, n, n / 3));
+        }
+        let total = |name: &str| -> u32 {
+            let read = |node: &Node| {
+                let text = node.host.sh(&format!("nft list counter inet count {name}"));
+                let mut words = text.split_whitespace().skip_while(|word| *word != "packets");
+                words.nth(1).and_then(|count| count.parse::<u32>().ok()).expect("a number")
+            };
+            nodes.iter().map(read).sum()
+        };
+        let mut last = u32::MAX;
+        wait_until("no packets circle", secs(10), || {
+            std::mem::replace(&mut last, total("passed")) == last
+        });
+        println!("{count} stray packets: {last} passed on, {} of them twice", total("again"));
+        assert!(last > count / 4 && last < count * 2 && total("again") == 0);
     });
 }
 
@@ -183,7 +316,7 @@ fn all_nodes_serve_and_no_move_breaks_a_connection() {
 fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
     isolated_with_users("clients_behind_a_narrow_link_can_download_from_all_nodes", || {
         let lab = Lab::new();
-        let cluster = start_servers(&lab);
+        let (cluster, _services) = start_servers(&lab);
         let (client, router) = (&cluster.client, lab.host("router"));
         // The client's second addresses are only reachable through the router.
         client.sh(&format!(
@@ -206,12 +339,176 @@ fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
         }
         let any = Ipv6Addr::UNSPECIFIED.into();
         let start =
-            |node: &Node| Backend::start_on(&node.host, any, DOWNLOAD_PORT, Kind::Source(LENGTH));
+            |node: &Node| Backend::start_on(&node.host, any, OTHER_PORT, Kind::Source(LENGTH));
         let _servers: Vec<Backend> = cluster.nodes.iter().map(start).collect();
-        for n in 0..CLIENTS {
-            let mut stream = connect(client, VIPS[n % 2], DOWNLOAD_PORT).expect("a new connection");
+        for n in 0..24 {
+            let to = SocketAddr::new(VIPS[n % 2], OTHER_PORT);
+            let mut stream = client.enter(|| TcpStream::connect(to)).expect("a new connection");
+            stream.set_read_timeout(Some(secs(10))).expect("a socket");
             let length = std::io::copy(&mut stream, &mut std::io::sink());
             assert_eq!(length.ok(), Some(LENGTH), "download {n}");
         }
+    });
+}
+
+/// The nodes have rules like those of Docker or of a NodePort, and a firewall that drops everything
+/// else. It is reloaded from a file that has old rules of kube-vip.
+#[test]
+fn containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules() {
+    isolated_with_users(
+        "containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules",
+        || {
+            let Some(_) = find_program("nft", "nftables") else { return };
+            let (cluster, _services) = start_servers(&Lab::new());
+            let (nodes, client) = (&cluster.nodes, &cluster.client);
+            let mut containers = Vec::new();
+            for node in nodes {
+                let name = format!("in-{}", node.id());
+                let container = Lab::separate_host(&name);
+                node.host.sh(&format!(
+                    "ip link add docker0 type veth peer name eth0 netns {name}
+                 ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up
+                 nft -f - <<E
+table inet host {{
+  chain published {{ fib daddr type local tcp dport {OTHER_PORT} dnat ip to 172.17.0.2:8080; }}
+  chain arriving {{ type nat hook prerouting priority -100; jump published; }}
+  chain local {{ type nat hook output priority -100; jump published; }}
+  chain leaving {{ type nat hook postrouting priority 100; oif eth0 masquerade; }}
+  chain input {{ type filter hook input priority 0; policy drop; ct state established,related accept
+    iif lo accept; meta l4proto icmpv6 accept; th dport {{ {PORT}, 10000 }} accept; }}
+  chain forward {{ type filter hook forward priority 0; policy drop; ct state invalid drop
+    iif docker0 accept; oif docker0 accept; }}
+}}
+E"
+                ));
+                container.sh("ip addr add 172.17.0.2/16 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1");
+                containers.push((NameService::start(&container, 8080), container));
+            }
+            let open = |_| Session::open(client, (VIP4, OTHER_PORT)).expect("a new connection");
+            let mut sessions: Vec<Session> = (0..40).map(open).collect();
+            assert_eq!(sessions.iter().map(|s| s.node).collect::<BTreeSet<_>>().len(), 3);
+            for (node, (_, container)) in nodes.iter().zip(&containers) {
+                sessions.push(Session::open(&node.host, (VIP4, OTHER_PORT)).expect("from a node"));
+                sessions.push(Session::open(container, (VIP4, PORT)).expect("from a container"));
+            }
+            let holder = (cluster.wait_settled() + 1) % 3;
+            hand_over(&cluster, holder);
+            assert_alive(&mut sessions, "after a move");
+
+            let (node, cordoned) = (&nodes[holder], &nodes[(holder + 1) % 3]);
+            node.host.sh(&format!("(echo flush ruleset; nft list ruleset) > {LAB_DIR}/saved"));
+            run(cordoned, &["cordon"]);
+            node.host.sh(&format!("nft -f {LAB_DIR}/saved"));
+            let is_open = |_| {
+                Session::open(client, (VIP4, PORT))
+                    .is_some_and(|s| s.node != letter(&cordoned.host))
+            };
+            wait_until("the rules are new again", secs(20), || (0..30).all(is_open));
+            assert_alive(&mut sessions, "after the firewall was reloaded");
+
+            let tables = || cordoned.host.sh("nft list tables").matches("kube-vip").count();
+            cordoned.stop(Signal::SIGTERM);
+            assert_eq!(tables(), 2, "they outlive their process");
+            run(cordoned, &["cleanup"]);
+            assert_eq!(tables(), 0);
+        },
+    );
+}
+
+/// Makes the switch drop packets from the shared addresses at a port, like a hypervisor.
+fn filter_shared_addresses(port: &str) {
+    sh(&format!(
+        "nft -f - <<E
+table bridge filter {{ chain ports {{ type filter hook prerouting priority 0
+  iif {port} ip saddr {VIP4} drop; iif {port} ip6 saddr {VIP6} drop; }}; }}
+E"
+    ));
+}
+
+#[test]
+fn only_nodes_serve_that_can_and_status_says_why() {
+    isolated_with_users("only_nodes_serve_that_can_and_status_says_why", || {
+        let Some(_) = find_program("nft", "nftables") else { return };
+        let (cluster, services) = start_servers(&Lab::new());
+        let nodes = &cluster.nodes;
+        hand_over(&cluster, 0);
+        filter_shared_addresses("p2");
+        wait_shares(&cluster, &[50, 0, 50]);
+        assert!(run(&nodes[2], &["status"]).contains("the holder can't pass any on to n2"));
+        services[2].stop();
+        wait_shares(&cluster, &[100, 0, 0]);
+        open_sessions(&cluster.client, 1);
+        let uses_others = || Session::open(&nodes[2].host, (VIP4, PORT)).is_some();
+        wait_until("programs on a node without the service use another", secs(10), uses_others);
+
+        sh("nft flush ruleset");
+        let _service = NameService::start(&nodes[2].host, PORT);
+        let text = std::fs::read_to_string(nodes[0].file()).expect("the file");
+        let reload = |text: String| {
+            std::fs::write(nodes[0].file(), text).expect("the file");
+            run(&nodes[0], &["reload"]);
+        };
+        reload(text.replace("id: n3,", "id: n3, weight: 3,"));
+        wait_shares(&cluster, &[20, 20, 60]);
+        let metrics = render_metrics(&nodes[1].wait_status());
+        let line = format!("kube_vip_server_share_percent{{address=\"{VIP4}\",server=\"n3\"}} 60");
+        assert!(metrics.contains(&line), "{metrics}");
+
+        reload(text.replace("spread:", "#"));
+        let has_rules = |node: &Node| node.host.sh("nft list tables").contains("_spread");
+        wait_until("the rules are gone", secs(20), || !nodes.iter().any(has_rules));
+        wait_until("the address is single", secs(20), || nodes[0].host.show(VIP4).contains("/32"));
+        assert!(open_sessions(&cluster.client, 1).iter().all(|session| session.node == b'1'));
+    });
+}
+
+#[test]
+fn check_finds_what_would_keep_a_node_from_serving() {
+    isolated_with_users("check_finds_what_would_keep_a_node_from_serving", || {
+        let Some(_) = find_program("nft", "nftables") else { return };
+        let lab = Lab::new();
+        let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
+        let mut config = NodeConfig::member(&hosts[0], &hosts, false);
+        config.extra = vec![format!("spread: [{PORT}]")];
+        let file = write_config("n1", &config.yaml());
+        let check = || {
+            hosts[1].sh("ip neigh flush all");
+            let output = hosts[0].run(kube_vip().args(["check", "--here", "-c"]).arg(&file));
+            let text = String::from_utf8_lossy(&output.stderr);
+            text.lines().filter(|line| line.contains("spread of")).collect::<Vec<_>>().join("\n")
+        };
+        assert!(check().contains("port 80 doesn't answer at 10.99.0.1"));
+        let _service = NameService::start(&hosts[0], PORT);
+        assert_eq!((check(), hosts[0].sh("nft list ruleset")), Default::default());
+        filter_shared_addresses("p1");
+        hosts[2].detach();
+        let warnings = check();
+        assert!(warnings.contains("seems to filter them"), "{warnings}");
+        assert!(warnings.contains("10.99.0.3 doesn't answer on eth0"), "{warnings}");
+    });
+}
+
+/// Recent kernels don't let such a container change packets.
+#[test]
+fn without_rules_the_holder_serves_alone() {
+    isolated("without_rules_the_holder_serves_alone", || {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, configure);
+        let _services: Vec<_> =
+            cluster.nodes.iter().map(|n| NameService::start(&n.host, PORT)).collect();
+        let node = &cluster.nodes[0];
+        let is_refused = wait_for("the kernel has answered", secs(30), || {
+            let address = node.status()?.addresses.remove(0);
+            let is_refused = address.spread_problem.is_some_and(|why| why.contains("refuses"));
+            (is_refused || !address.servers.is_empty()).then_some(is_refused)
+        });
+        if !is_refused {
+            return skip("this kernel accepts the rules in a user namespace");
+        }
+        assert!(node.run_command(&["check", "--here"]).2.contains("refuses the rules"));
+        let holder = &cluster.nodes[cluster.wait_settled()];
+        let open = |_| Session::open(&cluster.client, (VIP4, PORT)).map(|session| session.node);
+        wait_until("it serves", secs(20), || {
+            (0..9).map(open).all(|n| n == Some(letter(&holder.host)))
+        });
     });
 }

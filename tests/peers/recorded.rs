@@ -7,6 +7,7 @@
 use crate::recorder::{id, spec};
 use crate::virtual_time::{LEASE, MEMBERS};
 use kube_vip::consensus::store::SavedRaftState;
+use kube_vip::consensus::types::ServerChange;
 use kube_vip::consensus::types::{
     AppendEntriesRequest, AppendEntriesResponse, LeaderId, LogEntry, LogId, LoggedCommand,
     Membership, RaftRequest, SnapshotResponse, Vote, VoteRequest, VoteResponse,
@@ -24,7 +25,7 @@ use kube_vip::hold::{
 use kube_vip::peers::PeerHello;
 use kube_vip::peers::frame::{self, FrameBody};
 use kube_vip::runtime;
-use kube_vip::spread::ServerChange;
+use kube_vip::spread::{SlotChange, SpreadChange};
 use kube_vip::sys::clock::Instant;
 use kube_vip::versions::ProtocolLevels;
 use openraft::EntryPayload;
@@ -118,14 +119,28 @@ fn saved_state_with_many_addresses() -> SavedRaftState {
 
 fn saved_state_with_servers() -> SavedRaftState {
     let change = |node, mac, keeps_clients| {
-        let node = id(node);
-        ClusterCommand::ChangeServers(ServerChange { address: ADDRESS, node, mac, keeps_clients })
+        ClusterCommand::ChangeServers(ServerChange {
+            fields: (ADDRESS, id(node), mac, keeps_clients),
+        })
     };
     saved_state_after(vec![
         change("a", Some([2, 0, 0, 0, 0, 1]), true),
         change("b", Some([2, 0, 0, 0, 0, 2]), true),
         change("a", None, true),
     ])
+}
+
+fn saved_state_with_slots() -> SavedRaftState {
+    let change = |node, change| SpreadChange::Server(ADDRESS, id(node), change);
+    saved_state_after(vec![ClusterCommand::ChangeSlots(vec![
+        change("a", SlotChange::Offer([10, 0, 0, 1].into(), 1)),
+        change("b", SlotChange::Offer([10, 0, 0, 2].into(), 2)),
+        change("a", SlotChange::Reach(id("a"), true)),
+        change("b", SlotChange::Reach(id("a"), true)),
+        SpreadChange::Known(300),
+        change("a", SlotChange::Finish(5, 1 << 59)),
+        SpreadChange::Remove([10, 0, 0, 8].into()),
+    ])])
 }
 
 fn saved_state_after(commands: Vec<ClusterCommand>) -> SavedRaftState {
@@ -229,6 +244,7 @@ fn requests() -> Vec<ConsensusRequest> {
         ConsensusRequest::GetConfigStatus,
         assign(AssignmentReason::Stopped),
         assign(AssignmentReason::Together),
+        ConsensusRequest::AwaitSlots(300),
     ];
     raft.map(|request| ConsensusRequest::Raft(Some(1 << 60), request))
         .into_iter()
@@ -356,6 +372,11 @@ fn samples() -> Vec<Sample> {
         Sample {
             name: "log-file-with-servers".into(),
             bytes: saved_state_with_servers().encode(),
+            read: |bytes| format!("{:?}", SavedRaftState::decode(bytes)),
+        },
+        Sample {
+            name: "log-file-with-slots".into(),
+            bytes: saved_state_with_slots().encode(),
             read: |bytes| format!("{:?}", SavedRaftState::decode(bytes)),
         },
     ]);

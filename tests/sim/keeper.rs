@@ -450,7 +450,7 @@ impl Keeper {
                 row.into_iter().for_each(|row| row.machine.handle_input(input, local));
             }
             ToKeeper::SayHello { lan, hello } => self.hellos.push_back((lan, hello)),
-            ToKeeper::Spread(..) => {}
+            ToKeeper::DelayStop(_) => {}
             ToKeeper::Reload => self.process.queue_report(FromKeeper::Reloaded(Ok(()))),
         }
     }

@@ -541,7 +541,6 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         KeeperReport::Link { up, .. } => ("keeper saw the link", u64::from(*up)),
         KeeperReport::Lan { .. } => ("keeper saw the network", 0),
         KeeperReport::Claimed { .. } => ("keeper heard a claim", 0),
-        KeeperReport::Spread { .. } => ("keeper can serve clients", 0),
         KeeperReport::Foreign { present } => {
             ("keeper saw another program's address", u64::from(*present))
         }

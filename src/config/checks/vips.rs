@@ -5,13 +5,11 @@ use crate::config::diagnostics::{Diagnostics, SectionLocation};
 use crate::config::schema::file::{AddressKeys, FileKeys, FollowKeys, NodeKeys};
 use crate::config::schema::section::ConfigEntry;
 use crate::config::types::{FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig};
-use crate::spread::SpreadPort;
+use crate::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use crate::text::{find_nearest, printable_value};
 
 /// The types of systemd units. Without one of these endings, a name means a service.
 const UNIT_TYPES: [&str; 7] = ["service", "target", "mount", "socket", "timer", "path", "slice"];
-/// The keeper's messages have a maximum length.
-const MAX_SPREAD_PORTS: usize = 16;
 /// The keeper's table of addresses has a fixed size.
 const MAX_VIPS: usize = 256;
 
@@ -47,7 +45,7 @@ pub(crate) fn check_vips(
         let Some(mut config) = check_vip(n, file_keys, nodes, diagnostics) else { continue };
         config.follow = config.follow.or_else(|| follow.clone());
         // A node without the service must not get clients.
-        config.follow = config.follow.or_else(|| follow_first_port(&config.spread));
+        config.follow = config.follow.or_else(|| follow_first_port(&config.spread.ports));
         // The unit of a group runs with its first address.
         let has_same_unit = |other: &VipConfig| {
             config.group.is_some() && (other.group, &other.unit) == (config.group, &config.unit)
@@ -57,6 +55,12 @@ pub(crate) fn check_vips(
         }
         check_unit(&config, &checked, &vip.location, diagnostics);
         checked.push(config);
+    }
+    let count = checked.iter().filter(|vip| !vip.spread.ports.is_empty()).count();
+    if count > MAX_SPREAD_ADDRESSES {
+        let text =
+            format!("has {count} addresses with spread; the maximum is {MAX_SPREAD_ADDRESSES}");
+        diagnostics.add_problem(location, "vip", text);
     }
     checked
 }
@@ -157,7 +161,7 @@ fn check_vip(
         follow: vip.follow.as_ref().map(|entry| build_follow(entry, diagnostics)),
         hooks,
         unit,
-        spread: spread.clone(),
+        spread: SpreadPorts { ports: spread.clone(), is_service: false },
     })
 }
 

@@ -47,6 +47,8 @@ impl ConfigSection for FileKeys {
         define_key(|t| &mut t.hooks, key_info("hooks: # Programs to run when a node gets or loses the address, e.g. {gained: /usr/local/bin/start-it}")),
         define_key(|t| &mut t.unit, key_info("unit: # A systemd unit that runs only on the node with the address, e.g. postgresql. kube-vip starts it when the address has arrived, and stops it before the address leaves").checked_by(validators::check_unit)),
         define_key(|t| &mut t.spread, key_info("spread: # Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run on every node. Each client stays with its node when the address moves")),
+        define_key(|t| &mut t.config.drain_timeout, key_info("drainTimeout: 30s # With spread: how long a node waits for its open connections when it is stopped, rebooted or cordoned. New clients go to the others at once")
+            .within(&["0s", "3600s"])),
         define_key(|t| &mut t.balancers, key_info("loadBalancers: # Load balancers for TCP and UDP")),
         define_key(|t| &mut t.add_peers, key_info("addPeersAsBackends: false # true: every node is also a backend of every load balancer, on its backendPort")
             .legacy_name("vip_addpeerstolb").legacy()),
@@ -79,6 +81,7 @@ pub(crate) struct NodeKeys {
     pub(crate) address: Option<IpAddr>,
     pub(crate) port: u16,
     pub(crate) witness: bool,
+    pub(crate) weight: u16,
     pub(crate) interface: String,
 }
 
@@ -90,6 +93,8 @@ impl ConfigSection for NodeKeys {
             .checked_by(|text| hosts::parse_host_address(text).map(drop))),
         define_key(|n| &mut n.port, key_info("port: 10000 # The TCP and UDP port that the other nodes connect to").within(&PORT_BOUNDS)),
         define_key(|n| &mut n.witness, key_info("witness: false # true: the node only votes and never gets the address. Any machine can be the third node this way, without root")),
+        define_key(|n| &mut n.weight, key_info("weight: 1 # With spread: a node with weight 2 gets twice as many clients as one with weight 1. 0: none, as long as other nodes serve")
+            .within(&["0", "100 only the ratio between the weights matters"])),
         define_key(|n| &mut n.interface, key_info("interface: # The network interface that gets the shared address on this node, if its name differs from the other nodes")
             .checked_by(validators::check_interface)),
     ];

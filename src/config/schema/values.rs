@@ -133,15 +133,11 @@ impl ConfigValue for PreferredNodes {
 /// A list of ports, each with `/udp` if it isn't TCP.
 impl ConfigValue for Vec<SpreadPort> {
     fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
-        let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let port = number.parse().ok().filter(|port: &u16| *port > 0);
-        match (port, protocol) {
-            (Some(port), "tcp" | "udp") => {
-                self.push(SpreadPort { port, is_udp: protocol == "udp" });
-                Ok(())
-            }
-            _ => Err("is not a port. Write e.g. 443 or 53/udp".to_owned()),
+        let port = SpreadPort::parse(text).ok_or("is not a port. Write e.g. 443 or 53/udp")?;
+        if !self.contains(&port) {
+            self.push(port);
         }
+        Ok(())
     }
 
     fn read_node(

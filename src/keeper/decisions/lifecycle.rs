@@ -4,6 +4,7 @@
 use super::announcing::OwnAddressDefence;
 use super::types::{DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME};
 use crate::keeper::messages::{FromKeeper, KeeperReport};
+use crate::spread::MAX_DRAIN_TIMEOUT;
 use crate::sys::clock::Instant;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -39,6 +40,8 @@ impl ShutdownProgress {
 pub struct KeeperLifecycle {
     /// When the daemon has to be done with its handover.
     stop_at: Option<Instant>,
+    /// How much longer it may take to exit.
+    exit_delay: Duration,
     was_killed: bool,
     daemon_ended_at: Option<Instant>,
     /// The newest [`FromKeeper::Fence`].
@@ -52,6 +55,11 @@ impl KeeperLifecycle {
     /// Starts to check for other machines with this node's own address.
     pub fn defend_own_address(&mut self, now: Instant) {
         self.own_address = Some(OwnAddressDefence::new(now));
+    }
+
+    /// Gives the daemon more time to exit. Its addresses are removed as early as ever.
+    pub fn delay_exit(&mut self, delay: Duration) {
+        self.exit_delay = delay.min(MAX_DRAIN_TIMEOUT) + Duration::from_secs(1);
     }
 
     /// Queues a report that doesn't come from an [`super::AddressKeeper`].
@@ -118,7 +126,7 @@ impl KeeperLifecycle {
         if let Some(kind) = self.own_address.as_mut().and_then(|own| own.next_frame(now)) {
             return KeeperAction::SendFrame(kind);
         }
-        let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT);
+        let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay);
         if self.was_killed && kill_at.is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT) {
             self.daemon_ended_at.get_or_insert(now);
         }

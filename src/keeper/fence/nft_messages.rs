@@ -47,7 +47,6 @@ pub(super) enum NftRequest {
 /// The header that an offset refers to: NFT_PAYLOAD_*_HEADER.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PacketHeader {
-    Link = 0,
     Network = 1,
     Transport = 2,
 }
@@ -57,11 +56,13 @@ pub(super) enum PacketHeader {
 pub(super) enum PacketMeta {
     /// The Ethernet type of the packet's protocol (two bytes).
     Protocol = 1,
-    /// A number that only this host's rules see (four bytes, in host byte order).
+    /// A number that only this host's rules see (four bytes).
     Mark = 3,
     /// Indexes of the interfaces (four bytes, in host byte order).
     InputInterface = 4,
     OutputInterface = 5,
+    /// 16 bytes, filled with zeros.
+    InputInterfaceName = 6,
     /// The family of the packet, NFPROTO_IPV4 or NFPROTO_IPV6 (one byte).
     Family = 15,
     /// The protocol after all IP headers (one byte).
@@ -81,6 +82,12 @@ impl NetlinkBatch {
     /// The kernel only confirms the last message that `write` adds. An earlier success would hide a
     /// later error.
     pub fn build_transaction(&mut self, write: impl FnOnce(&mut Self)) {
+        self.build_trial(write);
+        self.add_netfilter_message(NFNL_MSG_BATCH_END, 0, 0, NFNL_SUBSYS_NFTABLES, |_| {});
+    }
+
+    /// Builds a transaction without an end. The kernel checks and answers it, but changes nothing.
+    pub fn build_trial(&mut self, write: impl FnOnce(&mut Self)) {
         self.clear().add_netfilter_message(
             NFNL_MSG_BATCH_BEGIN,
             0,
@@ -90,7 +97,6 @@ impl NetlinkBatch {
         );
         write(self);
         self.request_ack();
-        self.add_netfilter_message(NFNL_MSG_BATCH_END, 0, 0, NFNL_SUBSYS_NFTABLES, |_| {});
     }
 
     /// Adds a message about a table, given by family and name. Attribute 1 of every type of message
@@ -272,12 +278,16 @@ impl NetlinkBatch {
         self.match_register(value);
     }
 
-    /// Skips the rest of the rule unless the register has this value (NFTA_CMP_SREG, OP:
-    /// NFT_CMP_EQ, DATA).
+    /// Skips the rest of the rule unless the register has this value.
     pub(super) fn match_register(&mut self, value: &[u8]) {
+        self.compare_register(0, value);
+    }
+
+    /// The same with any operator (NFT_CMP_*).
+    pub(super) fn compare_register(&mut self, operator: u32, value: &[u8]) {
         self.add_expression("cmp", |b| {
-            b.add_u32(1, VALUE_REGISTER);
-            b.add_u32(2, 0);
+            b.add_u32(1, VALUE_REGISTER); // NFTA_CMP_SREG, OP, DATA
+            b.add_u32(2, operator);
             b.add_value(3, value);
         });
     }

@@ -40,7 +40,7 @@ use std::os::fd::BorrowedFd;
 const REDIRECT_FAMILIES: [(u8, u32, u32, u32); 2] =
     [(NFPROTO_IPV4, 16, 4, 7), (NFPROTO_IPV6, 24, 16, 8)];
 pub(super) const NF_INET_PRE_ROUTING: u32 = 0;
-const NF_INET_LOCAL_IN: u32 = 1;
+pub(super) const NF_INET_LOCAL_IN: u32 = 1;
 pub(super) const NF_INET_LOCAL_OUT: u32 = 3;
 /// Priorities of the chains `apart` (before connection tracking) and `arriving` (after the rules
 /// that publish ports of containers).
@@ -218,12 +218,17 @@ fn add_zone_rule(
             b.match_meta(PacketMeta::L4Proto, &[protocol]);
         }
         match_local_address(b);
-        b.load_value(&only.map_or(CONNTRACK_ZONE, |(_, zone)| zone).to_ne_bytes());
-        b.add_expression("ct", |b| {
-            b.add_u32(2, 17); // NFTA_CT_KEY: NFT_CT_ZONE, DIRECTION: from the client, SREG
-            b.add_bytes(3, &[0]);
-            b.add_u32(4, VALUE_REGISTER);
-        });
+        set_conntrack_zone(b, only.map_or(CONNTRACK_ZONE, |(_, zone)| zone));
+    });
+}
+
+/// Chooses the zone for packets from the client, unless an earlier rule has done that.
+pub(super) fn set_conntrack_zone(b: &mut NetlinkBatch, zone: u16) {
+    b.load_value(&zone.to_ne_bytes());
+    b.add_expression("ct", |b| {
+        b.add_u32(2, 17); // NFTA_CT_KEY: NFT_CT_ZONE, DIRECTION: from the client, SREG
+        b.add_bytes(3, &[0]);
+        b.add_u32(4, VALUE_REGISTER);
     });
 }
 
@@ -370,9 +375,11 @@ pub(super) fn redirect_to_register(b: &mut NetlinkBatch, family: u8) {
     });
 }
 
-/// A destination that conntrack has stored for a connection.
+/// An address that conntrack has stored for a connection.
 #[derive(Clone, Copy)]
 pub(super) enum ConntrackAddress {
+    /// The client's own.
+    Client,
     /// The address that the client used.
     Requested,
     /// The address that it was replaced with, if any.
@@ -380,12 +387,13 @@ pub(super) enum ConntrackAddress {
 }
 
 /// NFT_CT_DIRECTION
-const CT_DIRECTION: u32 = 1;
+pub(super) const CT_DIRECTION: u32 = 1;
 
 pub(super) fn load_conntrack_address(b: &mut NetlinkBatch, address: ConntrackAddress, len: u32) {
     // NFT_CT_SRC_IP, DST_IP, SRC_IP6, DST_IP6. nft(8) can't print the keys for both families.
     let (source, destination) = if len == 4 { (19, 20) } else { (21, 22) };
     match address {
+        ConntrackAddress::Client => load_conntrack(b, source, Some(0)),
         ConntrackAddress::Requested => load_conntrack(b, destination, Some(0)),
         // Replies come from there.
         ConntrackAddress::Redirected => load_conntrack(b, source, Some(1)),

@@ -59,11 +59,14 @@ pub fn add_reset_table(
         b.match_payload(PacketHeader::Transport, 8, &STRAY_SEGMENT_ACK);
         b.add_expression("notrack", |_| {});
     });
-    for port in lasting_ports {
-        rule("leaving", &|b| {
-            b.match_payload(PacketHeader::Transport, 0, &port.port.to_be_bytes());
-            b.accept_packet();
-        });
+    for port in lasting_ports.iter().filter(|port| !port.is_udp) {
+        // From the service, and from a program on this host.
+        for offset in [0, 2] {
+            rule("leaving", &|b| {
+                b.match_payload(PacketHeader::Transport, offset, &port.port.to_be_bytes());
+                b.accept_packet();
+            });
+        }
     }
     for local in [Some(address), redirected_to].into_iter().flatten() {
         let load_connection = |b: &mut NetlinkBatch| {

@@ -1,458 +1,607 @@
 //! Rules with which all nodes serve the same ports of an address, each its own clients.
 //!
 //! ```text
-//! table netdev kube-vip_<address>_spread {
-//!     set ports { protocols and ports }
-//!     map owners, map former, map earlier { slot : Ethernet address }
-//!     chain arriving { passes packets to the address on to the owner of the client's slot }
-//!     chain changing { passes them on to the owner and to the former ones }
-//! }
 //! table ip kube-vip_<address>_spread {                     or in the family ip6
-//!     set ports { the same }
-//!     chain passed   { replaces markers with the address again }
-//!     chain served   { redirects packets to this node's own address, where its service replies }
-//!     chain checked  { drops packets that this node doesn't serve }
-//!     chain programs { redirects packets of programs on this node, too }
+//!     set ports       { protocols and ports }
+//!     set unanswered  { segments of connections that this node doesn't have }
+//!     chain arriving  { returns probes, and finds the packets for the next three }
+//!     chain client    { passes a packet on to the owner of the client's slot }
+//!     chain shared    { does that too, and sends copies to the next and former owners }
+//!     chain too_big   { sends "packet too big" messages to all servers }
+//!     chain checked   { drops copies of connections that this node doesn't have }
+//!     chain forwarded { drops packets that nothing on this node has taken }
+//!     chain leaving   { hides this node's probes from connection tracking }
+//!     chain own, own_out           { replace the address with this node's own … }
+//!     chain served, served_out     { … for good, unless Docker or kube-proxy has a better one }
+//!     chain replying, chain replied { for programs on the holder, with IPv6 }
 //! }
 //! ```
 //!
-//! The node that receives a packet replaces its destination with a marker and passes it on. No rule
-//! passes on a packet with a marker, and the next node serves or drops it. So a packet takes at most
-//! one step between nodes, whatever they know about slots and ports.
+//! **A packet takes at most one step between nodes**, whatever they know about slots and ports. Each
+//! packet that is passed on gets a hop limit (TTL) that marks it, and no rule passes on a packet with
+//! such a mark. Nor does routing: `forwarded` drops it. A machine without these rules may send it back,
+//! but then it still has a mark.
 //!
-//! If a slot has former owners, all get the packets of open connections. Only one of them knows the
-//! connection, and the others drop them without a reply. Connections don't depend on which node has
-//! the address, because they are redirected even there. This happens before the fence and
-//! [`LocalRedirect`](super::LocalRedirect) could see that the packet is for the address.
+//! Connections don't depend on which node has the address, because they are redirected to the node's
+//! own address even there. The rules name no interface that has to exist, so a saved rule set can be
+//! loaded early in a boot.
 
 use super::nft_messages::{
-    NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV, NftRequest, PacketHeader, PacketMeta,
-    VALUE_REGISTER,
+    NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, PacketHeader, PacketMeta, VALUE_REGISTER,
 };
 use super::redirect::{
-    NF_INET_LOCAL_OUT, NF_INET_PRE_ROUTING, TCP_PROTOCOL, UDP_PROTOCOL, load_conntrack,
-    redirect_to_register, store_address,
+    CT_DIRECTION, ConntrackAddress, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_PRE_ROUTING,
+    TCP_PROTOCOL, UDP_PROTOCOL, load_conntrack, load_conntrack_address, redirect_to_register,
+    set_conntrack_zone, store_address,
 };
-use super::transactions::TransactionSender;
-use crate::hold::fingerprint;
-use crate::keeper::frames::MacAddress;
 use crate::keeper::netlink::{NLM_F_CREATE as CREATE, NetlinkBatch};
 use crate::keeper::route_messages::address_bytes;
-use crate::spread::{ClientSlot, ClientSlots, SLOT_COUNT, SpreadPort};
-use std::io;
+use crate::spread::{HASH_SEED, SLOT_COUNT, Server, Slots, SpreadPort, SpreadPorts};
 use std::net::IpAddr;
-use std::os::fd::BorrowedFd;
 
 /// Follows the name of these tables.
 pub const SPREAD_SUFFIX: &str = "_spread";
-/// Enough for the transaction that creates the tables. A test verifies it.
-const SPREAD_BATCH_BYTES: usize = 16384;
+/// Enough for the transaction that writes a table. A test verifies it.
+pub const SPREAD_BATCH_BYTES: usize = 96 * 1024;
 
-/// The same on all nodes, so that they agree about the slot of a client.
-const HASH_SEED: u32 = 0x6b76;
-/// Numbers that tell the later rules which marker a packet had.
-const MARKS: [u32; 2] = [0x6b76_0001, 0x6b76_0002];
-const SYN: u8 = 2;
-/// The owner of each slot, the former one, and the one before that.
-const MAPS: [&str; 3] = ["owners", "former", "earlier"];
-/// NFT_CT_STATE, and the bit for packets of a known connection.
+/// Hop limits with which packets arrive at a server. `dup` takes one hop off. All from here down to
+/// [`MAX_USUAL_LIMIT`] are marks: hosts begin with at most that, or with 255.
+pub const FOR_OWNER: u8 = 171;
+const COPY: u8 = 170;
+const MAX_USUAL_LIMIT: u8 = 128;
+/// The hop limit of a probe on its way back. A router would return it with [`COPY`].
+pub const RETURNED_PROBE: u8 = 199;
+/// Identifier and sequence number of the ICMP echo requests that are probes.
+pub const PROBE_MAGIC: [u8; 4] = *b"kvip";
+
+/// A client gets a reset if it has sent the same data more often than this, which takes at least 3 s.
+/// Evidently no node has its connection any more.
+const MAX_UNANSWERED: u32 = 5;
+const UNANSWERED_TIMEOUT_MS: u64 = 30_000;
+
+const NF_INET_FORWARD: u32 = 2;
+/// Chains with a hook: name, type, hook and priority. `arriving` comes after fragments were joined, and
+/// before `LocalRedirect` and connection tracking. `checked` comes before NAT. Docker and kube-proxy
+/// have -100.
+const CHAINS: [(&str, &str, u32, i32); 10] = [
+    ("arriving", "filter", NF_INET_PRE_ROUTING, -350),
+    ("checked", "filter", NF_INET_PRE_ROUTING, -150),
+    ("forwarded", "filter", NF_INET_FORWARD, -150),
+    ("leaving", "filter", NF_INET_LOCAL_OUT, -350),
+    ("own", "nat", NF_INET_PRE_ROUTING, -101),
+    ("own_out", "nat", NF_INET_LOCAL_OUT, -101),
+    ("served", "nat", NF_INET_PRE_ROUTING, -95),
+    ("served_out", "nat", NF_INET_LOCAL_OUT, -95),
+    ("replying", "route", NF_INET_LOCAL_OUT, -80),
+    ("replied", "filter", NF_INET_LOCAL_IN, -450),
+];
+
+/// NFT_CT_STATE and its bits.
 const CT_STATE: u32 = 0;
-const ESTABLISHED: u32 = 2;
-/// Before the kernel looks for the packet's protocol.
-const ARRIVING_PRIORITY: i32 = -400;
-/// After `LocalRedirect` has chosen a conntrack zone, and before connection tracking.
-const PASSED_PRIORITY: i32 = -290;
-/// Where the destination can change.
-const REDIRECT_PRIORITY: i32 = -100;
-/// After that.
-const CHECKED_PRIORITY: i32 = -80;
+const INVALID: u32 = 1;
+const NEW: u32 = 8;
+const SYN: u8 = 2;
+const PSH: u8 = 8;
+/// NFT_REG32_00, the first four bytes of the register.
+const FIRST_WORD: u32 = 8;
 
 /// What the rules of one address depend on.
-#[derive(Clone, Copy, Debug)]
-pub struct SpreadRules<'a> {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SpreadRules {
     pub address: IpAddr,
-    pub ports: &'a [SpreadPort],
-    pub slots: ClientSlots,
-    /// Name, index and Ethernet address of the interface in the address's network.
-    pub interface: (&'a str, u32, MacAddress),
-    /// An address of this node in the same family, at which its services answer.
+    pub spread: SpreadPorts,
+    /// The kernel's name for the interface in the address's network.
+    pub interface: String,
+    /// This node's address there, at which its services answer.
     pub own_address: IpAddr,
+    /// The other servers.
+    pub others: Vec<Server>,
+    /// [`SlotTable::shared_slots`](crate::spread::SlotTable::shared_slots)
+    pub shared: Slots,
+    /// This node's service works, so it serves all programs on this node, and clients on other
+    /// interfaces. Otherwise their packets go to the holder.
+    pub has_service: bool,
 }
 
 /// Where packets of one IP version have what the rules need.
-struct PacketLayout {
-    family: u8,
-    ether_type: [u8; 2],
+pub(in crate::keeper) struct PacketLayout {
+    pub family: u8,
+    pub hop_limit: u32,
     /// Offsets of the addresses, and their length.
-    source: u32,
-    destination: u32,
-    len: u32,
-    /// Destinations that mean: passed on to the owner of the slot, or to former ones, too. No host has
-    /// them (RFC 6890, RFC 6666).
-    markers: [IpAddr; 2],
-    /// Protocol, type and code of messages that a packet was too big.
-    too_big: (u8, [u8; 2]),
-    /// Offsets in such a message: protocol, destination and ports of the packet.
-    inner: [u32; 3],
+    pub source: u32,
+    pub destination: u32,
+    pub len: u32,
+    /// The protocol ICMP.
+    pub icmp: u8,
+    /// Type and code of messages that a packet was too big.
+    too_big: [u8; 2],
+    /// Offsets in such a message: protocol and source port of the packet.
+    inner: [u32; 2],
 }
 
 impl PacketLayout {
-    fn new(address: IpAddr) -> Self {
-        if address.is_ipv4() {
-            Self {
-                family: NFPROTO_IPV4,
-                ether_type: [0x08, 0],
-                source: 12,
-                destination: 16,
-                len: 4,
-                markers: [11, 12].map(|last| IpAddr::from([192, 0, 0, last])),
-                too_big: (1, [3, 4]),
-                inner: [17, 24, 28],
-            }
-        } else {
-            Self {
-                family: NFPROTO_IPV6,
-                ether_type: [0x86, 0xdd],
-                source: 8,
-                destination: 24,
-                len: 16,
-                markers: [11, 12].map(|last| IpAddr::from([0x100, 0, 0, 0, 0, 0, 0, last])),
-                too_big: (58, [2, 0]),
-                inner: [14, 32, 48],
-            }
-        }
+    pub fn of(address: IpAddr) -> &'static Self {
+        const IPV4: PacketLayout = PacketLayout {
+            family: NFPROTO_IPV4,
+            hop_limit: 8,
+            source: 12,
+            destination: 16,
+            len: 4,
+            icmp: 1,
+            too_big: [3, 4],
+            inner: [17, 28],
+        };
+        const IPV6: PacketLayout = PacketLayout {
+            family: NFPROTO_IPV6,
+            hop_limit: 7,
+            source: 8,
+            destination: 24,
+            len: 16,
+            icmp: 58,
+            too_big: [2, 0],
+            inner: [14, 48],
+        };
+        if address.is_ipv4() { &IPV4 } else { &IPV6 }
     }
 }
 
-/// Which packet the rules look at.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SubjectPacket {
-    /// The one that has arrived, from a client.
-    Arrived,
-    /// The one in a message that it was too big, to a client.
-    Inner,
+/// A part of a rule. Conditions skip the rest of the rule if they don't apply.
+#[derive(Clone, Copy)]
+enum Step {
+    // Conditions:
+    Always,
+    ToAddress,
+    ToOtherAddress,
+    /// The client has connected to the address, whatever has replaced it since.
+    WasToAddress,
+    /// A reply to a program on this node that has the address as its source.
+    ReplyToAddress,
+    ToPorts,
+    ToOtherPorts,
+    /// A message that a packet was too big.
+    TooBig,
+    /// That packet came from this port.
+    InnerPort(SpreadPort),
+    Probe,
+    /// It has arrived from the address's network, or not.
+    FromNetwork(bool),
+    HopLimit(u8),
+    /// The hop limit is a mark, and at most this one.
+    Marked(u8),
+    Tcp,
+    TcpFlag(u8),
+    InSlots(Slots),
+    State(u32),
+    /// Counts how often this segment has arrived, and requires more than [`MAX_UNANSWERED`].
+    Unanswered,
+    // Actions:
+    SetHopLimit(u8),
+    SetDestination(IpAddr),
+    /// Takes the packet out of `LocalRedirect`'s zone, which only applies on the holder.
+    UseMainZone,
+    DontTrack,
+    /// Sends a copy to a neighbour, or to its destination.
+    Send(Option<IpAddr>),
+    /// Changes the destination of the whole connection.
+    Redirect(IpAddr),
+    Goto(&'static str),
+    Accept,
+    Drop,
 }
 
-impl SpreadRules<'_> {
-    /// Creates the tables, or replaces them.
-    pub fn add_tables(&self, b: &mut NetlinkBatch, name: &str) {
-        let layout = PacketLayout::new(self.address);
-        for table in [(NFPROTO_NETDEV, name), (layout.family, name)] {
+/// NFT_CMP_*
+const EQUAL: u32 = 0;
+const NOT_EQUAL: u32 = 1;
+const AT_MOST: u32 = 3;
+const ABOVE: u32 = 4;
+
+struct RuleWriter<'a> {
+    b: &'a mut NetlinkBatch,
+    table: (u8, &'a str),
+    rules: &'a SpreadRules,
+    layout: &'static PacketLayout,
+    chain: &'static str,
+    /// Identifies the newest set within the transaction.
+    set_id: u32,
+}
+
+impl SpreadRules {
+    /// Creates the table, or replaces its rules.
+    ///
+    /// With `must_replace`, it replaces the whole table. That repairs any content, but a packet can
+    /// miss both the old chains and the new ones.
+    pub fn add_table(&self, b: &mut NetlinkBatch, must_replace: bool) {
+        let (layout, name) = (PacketLayout::of(self.address), spread_table_name(self.address));
+        let table = (layout.family, name.as_str());
+        if must_replace {
             b.replace_table(table);
-            self.add_ports(b, table);
         }
-        self.add_link_rules(b, (NFPROTO_NETDEV, name), &layout);
-        self.add_ip_rules(b, (layout.family, name), &layout);
-    }
-
-    fn add_ports(&self, b: &mut NetlinkBatch, table: (u8, &str)) {
-        // inet_proto and inet_service
-        add_set(b, table, "ports", &[(3, 0), (4, 12 << 6 | 13), (5, 8)]);
-        let add_port = |b: &mut NetlinkBatch, port: &SpreadPort| {
-            let protocol = if port.is_udp { UDP_PROTOCOL } else { TCP_PROTOCOL };
-            let [high, low] = port.port.to_be_bytes();
-            b.add_value(1, &[protocol, 0, 0, 0, high, low, 0, 0]); // NFTA_SET_ELEM_KEY
-        };
-        add_elements(b, table, "ports", self.ports.iter(), add_port);
-    }
-
-    /// Adds the rules that see packets from the network first.
-    fn add_link_rules(&self, b: &mut NetlinkBatch, table: (u8, &str), layout: &PacketLayout) {
-        for (index, name) in MAPS.into_iter().enumerate() {
-            // NFT_SET_MAP from an integer to an ether_addr
-            add_set(b, table, name, &[(3, 0x8), (4, 4), (5, 4), (6, 9), (7, 6)]);
-            let node = |n: usize| self.slots[n].nodes()[index];
-            let slots = (0..SLOT_COUNT).filter(|n| node(*n) != MacAddress::default());
-            add_elements(b, table, name, slots, |b, n| {
-                b.add_value(1, &(n as u32).to_ne_bytes()); // NFTA_SET_ELEM_KEY, DATA
-                b.add_value(2, &node(n));
-            });
+        b.add_nft_message(table, NftRequest::NewTable, 0, |_| {});
+        b.add_nft_message(table, NftRequest::DelRule, 0, |_| {}); // all of them
+        let mut writer = RuleWriter { b, table, rules: self, layout, chain: "", set_id: 0 };
+        writer.add_chains_and_sets();
+        writer.add_passing_rules();
+        writer.add_receiving_rules();
+        if !self.spread.is_service {
+            writer.add_redirect_rules();
         }
-        b.add_nft_message(table, NftRequest::NewChain, CREATE, |b| b.add_text(3, "changing"));
-        b.add_nft_message(table, NftRequest::NewChain, CREATE, |b| {
-            b.add_text(3, "arriving"); // NFTA_CHAIN_NAME, HOOK, TYPE
-            b.add_nested(4, |b| {
-                b.add_numbers(&[(1, 0), (2, ARRIVING_PRIORITY as u32)]); // ingress
-                b.add_text(3, self.interface.0);
-            });
-            b.add_text(7, "filter");
-        });
-        let (address, [to_owner, to_all]) = (address_bytes(self.address), layout.markers);
-        let match_packet = |b: &mut NetlinkBatch, packet| {
-            b.match_meta(PacketMeta::Protocol, &layout.ether_type);
-            b.match_payload(PacketHeader::Network, layout.destination, &address.0[..address.1]);
-            match_ports(b, layout, packet);
-        };
-        b.add_rule(table, "arriving", |b| {
-            match_packet(b, SubjectPacket::Arrived);
-            b.match_meta(PacketMeta::L4Proto, &[TCP_PROTOCOL]);
-            // New connections only go to the owner.
-            b.load_payload(PacketHeader::Transport, 13, 1);
-            b.add_expression("bitwise", |b| {
-                // NFTA_BITWISE_SREG, DREG, LEN, MASK, XOR
-                b.add_numbers(&[(1, VALUE_REGISTER), (2, VALUE_REGISTER), (3, 1)]);
-                b.add_value(4, &[SYN]);
-                b.add_value(5, &[0]);
-            });
-            b.match_register(&[0]);
-            load_node(b, layout, SubjectPacket::Arrived, MAPS[1]);
-            b.goto_chain("changing");
-        });
-        for packet in [SubjectPacket::Arrived, SubjectPacket::Inner] {
-            b.add_rule(table, "arriving", |b| {
-                if packet == SubjectPacket::Inner {
-                    b.match_meta(PacketMeta::L4Proto, &[layout.too_big.0]);
-                    b.match_payload(PacketHeader::Transport, 0, &layout.too_big.1);
-                }
-                match_packet(b, packet);
-                store_constant(b, layout, to_owner);
-                load_node(b, layout, packet, MAPS[0]);
-                self.pass_on(b, "fwd");
-            });
-        }
-        b.add_rule(table, "changing", |b| store_constant(b, layout, to_all));
-        for map in MAPS {
-            b.add_rule(table, "changing", |b| {
-                load_node(b, layout, SubjectPacket::Arrived, map);
-                self.pass_on(b, "dup");
-            });
-        }
-    }
-
-    /// Sends the packet (`fwd`) or a copy of it (`dup`) to the node in the register. Skips this if it
-    /// is this node itself: then the packet continues here.
-    fn pass_on(&self, b: &mut NetlinkBatch, how: &str) {
-        let (_, index, mac) = self.interface;
-        b.add_expression("cmp", |b| {
-            b.add_numbers(&[(1, VALUE_REGISTER), (2, 1)]); // NFTA_CMP_SREG, OP: NFT_CMP_NEQ, DATA
-            b.add_value(3, &mac);
-        });
-        b.store_payload(PacketHeader::Link, 0, 6);
-        b.load_value(&mac);
-        b.store_payload(PacketHeader::Link, 6, 6);
-        b.load_value(&index.to_ne_bytes());
-        let attribute = if how == "fwd" { 1 } else { 2 }; // NFTA_FWD_SREG_DEV, NFTA_DUP_SREG_DEV
-        b.add_expression(how, |b| b.add_u32(attribute, VALUE_REGISTER));
-    }
-
-    /// Adds the rules for packets that this node serves.
-    fn add_ip_rules(&self, b: &mut NetlinkBatch, table: (u8, &str), layout: &PacketLayout) {
-        let chains = [
-            ("passed", "filter", NF_INET_PRE_ROUTING, PASSED_PRIORITY),
-            ("served", "nat", NF_INET_PRE_ROUTING, REDIRECT_PRIORITY),
-            ("checked", "filter", NF_INET_PRE_ROUTING, CHECKED_PRIORITY),
-            ("programs", "nat", NF_INET_LOCAL_OUT, REDIRECT_PRIORITY),
-        ];
-        for (chain, kind, hook, priority) in chains {
-            b.add_chain(table, (chain, kind), (hook, priority));
-        }
-        let match_destination = |b: &mut NetlinkBatch, address| {
-            let (octets, len) = address_bytes(address);
-            b.match_payload(PacketHeader::Network, layout.destination, &octets[..len]);
-        };
-        let match_mark =
-            |b: &mut NetlinkBatch, mark: u32| b.match_meta(PacketMeta::Mark, &mark.to_ne_bytes());
-        let set_mark = |b: &mut NetlinkBatch, mark: u32| {
-            b.load_value(&mark.to_ne_bytes());
-            b.add_expression("meta", |b| {
-                b.add_numbers(&[(2, PacketMeta::Mark as u32), (3, VALUE_REGISTER)]) // KEY, SREG
-            });
-        };
-        for (marker, mark) in layout.markers.into_iter().zip(MARKS) {
-            b.add_rule(table, "passed", |b| {
-                match_destination(b, marker);
-                set_mark(b, mark);
-                store_constant(b, layout, self.address);
-            });
-        }
-        let [for_owner, for_all] = MARKS;
-        b.add_rule(table, "checked", |b| {
-            match_mark(b, for_all);
-            load_conntrack(b, CT_STATE, None);
-            b.match_register(&ESTABLISHED.to_ne_bytes());
-            set_mark(b, for_owner);
-        });
-        b.add_rule(table, "checked", |b| {
-            match_mark(b, for_all);
-            b.drop_packet();
-        });
-        // Other nodes may have more ports. This host must not send the packet back to them.
-        b.add_rule(table, "checked", |b| {
-            match_mark(b, for_owner);
-            match_destination(b, self.address);
-            b.drop_packet();
-        });
-        b.add_rule(table, "checked", |b| {
-            match_mark(b, for_owner);
-            set_mark(b, 0);
-        });
-        // Programs on a node without the service use that of the others.
-        let is_server = self.slots.iter().any(|slot| slot.owner == self.interface.2);
-        for chain in ["served", "programs"].into_iter().take(1 + usize::from(is_server)) {
-            b.add_rule(table, chain, |b| {
-                match_destination(b, self.address);
-                match_ports(b, layout, SubjectPacket::Arrived);
-                let (octets, len) = address_bytes(self.own_address);
-                b.load_value(&octets[..len]);
-                redirect_to_register(b, layout.family);
-            });
-        }
-    }
-
-    /// Returns a number that changes with the rules. Doesn't allocate memory.
-    pub fn fingerprint(&self) -> u64 {
-        let (name, index, mac) = self.interface;
-        let ports = self.ports.iter().flat_map(|port| {
-            let [high, low] = port.port.to_be_bytes();
-            [high, low, port.is_udp.into()]
-        });
-        let slots = self.slots.iter().flat_map(ClientSlot::nodes).flatten();
-        let (own, len) = address_bytes(self.own_address);
-        let interface = name.bytes().chain(index.to_be_bytes()).chain(mac);
-        fingerprint(ports.chain(slots).chain(own.into_iter().take(len)).chain(interface))
     }
 }
 
-fn add_set(b: &mut NetlinkBatch, table: (u8, &str), name: &str, attributes: &[(u16, u32)]) {
-    b.add_nft_message(table, NftRequest::NewSet, CREATE, |b| {
-        b.add_text(2, name); // NFTA_SET_NAME, FLAGS, KEY_TYPE, KEY_LEN, DATA_TYPE, DATA_LEN, ID
-        b.add_numbers(attributes);
-        b.add_u32(10, 1);
-    });
+/// Deletes the table of an address. Fails with ENOENT if there is none.
+pub fn delete_spread_table(b: &mut NetlinkBatch, address: IpAddr) {
+    let (family, name) = (PacketLayout::of(address).family, spread_table_name(address));
+    b.add_nft_message((family, &name), NftRequest::DelTable, 0, |_| {});
 }
 
-/// Adds an element to a set for each of `items`.
-fn add_elements<T>(
-    b: &mut NetlinkBatch,
-    table: (u8, &str),
-    set: &str,
-    items: impl Iterator<Item = T>,
-    mut add_element: impl FnMut(&mut NetlinkBatch, T),
-) {
-    b.add_nft_message(table, NftRequest::NewElement, CREATE, |b| {
-        b.add_text(2, set); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
-        b.add_nested(3, |b| {
-            items.for_each(|item| b.add_list_element(|b| add_element(b, item)));
-        });
-    });
-}
-
-/// Skips the rest of the rule unless the packet belongs to one of the ports.
-fn match_ports(b: &mut NetlinkBatch, layout: &PacketLayout, packet: SubjectPacket) {
-    let [protocol, _, ports] = layout.inner;
-    let port = match packet {
-        SubjectPacket::Arrived => {
-            b.load_meta(PacketMeta::L4Proto);
-            2
-        }
-        SubjectPacket::Inner => {
-            b.load_payload(PacketHeader::Transport, protocol, 1);
-            ports
-        }
-    };
-    // NFT_REG32_01 is 9, the second part of the register.
-    b.load_payload_into(9, PacketHeader::Transport, port, 2);
-    b.match_set("ports", true);
-}
-
-/// Loads the node that the map contains for the client's slot. Skips the rest of the rule if there
-/// is none.
-fn load_node(b: &mut NetlinkBatch, layout: &PacketLayout, packet: SubjectPacket, map: &str) {
-    let (header, address, port) = match packet {
-        SubjectPacket::Arrived => (PacketHeader::Network, layout.source, 0),
-        SubjectPacket::Inner => (PacketHeader::Transport, layout.inner[1], layout.inner[2] + 2),
-    };
-    b.load_payload(header, address, layout.len);
-    // NFT_REG32_00 is 8, the first part of the register.
-    b.load_payload_into(8 + layout.len / 4, PacketHeader::Transport, port, 2);
-    b.add_expression("hash", |b| {
-        // NFTA_HASH_SREG, DREG, LEN, MODULUS, SEED
-        b.add_numbers(&[(1, VALUE_REGISTER), (2, VALUE_REGISTER), (3, layout.len + 4)]);
-        b.add_numbers(&[(4, SLOT_COUNT as u32), (5, HASH_SEED)]);
-    });
-    b.add_expression("lookup", |b| {
-        b.add_text(1, map); // NFTA_LOOKUP_SET, SREG, DREG
-        b.add_numbers(&[(2, VALUE_REGISTER), (3, VALUE_REGISTER)]);
-    });
-}
-
-/// Replaces the destination of the packet.
-fn store_constant(b: &mut NetlinkBatch, layout: &PacketLayout, address: IpAddr) {
-    let (octets, len) = address_bytes(address);
-    b.load_value(&octets[..len]);
-    store_address(b, layout.destination, layout.len);
-}
-
-/// Writes the tables, one address after the other.
-#[derive(Debug)]
-pub struct SpreadTables {
-    transactions: TransactionSender,
-    /// The address whose tables were written last, and the Ethernet address in them.
-    last: (IpAddr, MacAddress),
-}
-
-impl SpreadTables {
-    /// # Errors
-    /// If this kernel has no nf_tables.
-    pub fn open() -> io::Result<Self> {
-        let transactions = TransactionSender::open(SPREAD_BATCH_BYTES)?;
-        Ok(Self { transactions, last: ([0; 4].into(), MacAddress::default()) })
-    }
-
-    /// Lets a thread send the transactions from now on. Call it after the last fork.
-    pub fn start_thread(&mut self) -> io::Result<()> {
-        self.transactions.start_thread()
-    }
-
-    /// Returns true while a transaction is in progress. Then there can't be another one.
-    pub fn is_busy(&self) -> bool {
-        self.transactions.is_busy()
-    }
-
-    /// Returns a descriptor that is readable when [`SpreadTables::take_result`] has a late result.
-    pub fn finished(&self) -> Option<BorrowedFd<'_>> {
-        self.transactions.finished()
-    }
-
-    /// Starts to create or replace the tables of an address.
-    pub fn write(&mut self, rules: &SpreadRules, name: &str) {
-        self.last = (rules.address, rules.interface.2);
-        self.transactions.send(|b| rules.add_tables(b, name));
-    }
-
-    /// Returns the result of the last [`SpreadTables::write`] once, as soon as it is known: the
-    /// address, and this node's Ethernet address in its network or an errno.
-    pub fn take_result(&mut self) -> Option<(IpAddr, Result<MacAddress, i32>)> {
-        let (address, mac) = self.last;
-        let errno = self.transactions.take_result()?;
-        Some((address, if errno == 0 { Ok(mac) } else { Err(errno) }))
-    }
-}
-
-/// Returns the name of the tables of an address.
+/// Returns the name of the table of an address.
 pub fn spread_table_name(address: IpAddr) -> String {
     super::table_name(address) + SPREAD_SUFFIX
+}
+
+use Step::*;
+
+impl RuleWriter<'_> {
+    fn add_chains_and_sets(&mut self) {
+        let (table, len) = (self.table, self.layout.len);
+        let count = match len {
+            _ if self.rules.spread.is_service => 4,
+            4 => 8,
+            _ => CHAINS.len(),
+        };
+        for (chain, kind, hook, priority) in &CHAINS[..count] {
+            self.b.add_chain(table, (chain, kind), (*hook, *priority));
+        }
+        for chain in ["client", "shared", "too_big"] {
+            self.b.add_nft_message(table, NftRequest::NewChain, CREATE, |b| b.add_text(3, chain));
+        }
+        // NFTA_SET_FLAGS: TIMEOUT and EVAL; KEY_TYPE: the address, inet_service and mark; KEY_LEN
+        let key_type = ((if len == 4 { 7 } else { 8 }) << 6 | 13) << 6 | 19;
+        self.add_set("unanswered", &[(3, 0x30), (4, key_type), (5, len + 8)]);
+        self.add_set("ports", &[(3, 0), (4, 12 << 6 | 13), (5, 8)]); // inet_proto and inet_service
+        self.b.add_nft_message(table, NftRequest::DelElement, 0, |b| b.add_text(2, "ports"));
+        let key = |port: &SpreadPort| {
+            let [high, low] = port.port.to_be_bytes();
+            u64::from_ne_bytes([port_protocol(port), 0, 0, 0, high, low, 0, 0])
+        };
+        self.add_elements("ports", &mut self.rules.spread.ports.iter().map(key), 8);
+    }
+
+    fn add_passing_rules(&mut self) {
+        let SpreadRules { spread, others, shared, .. } = self.rules;
+        self.chain = "arriving";
+        let back = SetHopLimit(RETURNED_PROBE + 1);
+        self.rule(&[Probe, HopLimit(FOR_OWNER), back, Send(None)]);
+        self.rule(&[Probe, Drop]);
+        self.rule(&[ToOtherAddress, Accept]);
+        self.rule(&[ToPorts, Goto("client")]);
+        for port in &spread.ports {
+            self.rule(&[TooBig, InnerPort(*port), Goto("too_big")]);
+        }
+        for chain in ["client", "too_big"] {
+            self.chain = chain;
+            self.rule(&[UseMainZone, Marked(FOR_OWNER), Accept]);
+            self.rule(&[FromNetwork(false), Accept]);
+        }
+        for server in others {
+            self.rule(&[SetHopLimit(COPY + 1), Send(Some(server.address))]);
+        }
+
+        self.chain = "client";
+        self.rule(&[Tcp, InSlots(*shared), Goto("shared")]);
+        for Server { address, owned, .. } in others {
+            self.rule(&[InSlots(*owned), SetHopLimit(FOR_OWNER + 1), Send(Some(*address)), Drop]);
+        }
+
+        // The others need a copy of the first packet, too. It ends what their connection tracking
+        // remembers of an earlier connection with the same ports.
+        self.chain = "shared";
+        self.rule(&[SetHopLimit(COPY + 1)]);
+        for server in others {
+            self.rule(&[InSlots(server.copied()), Send(Some(server.address))]);
+        }
+        self.rule(&[TcpFlag(SYN), SetHopLimit(FOR_OWNER + 1)]);
+        let mut own = *shared;
+        for server in others {
+            self.rule(&[InSlots(server.owned & shared), Send(Some(server.address))]);
+            own &= !server.owned;
+        }
+        self.rule(&[TcpFlag(SYN), InSlots(own), Accept]);
+        self.rule(&[SetHopLimit(COPY)]);
+
+        self.chain = "leaving";
+        self.rule(&[Probe, DontTrack]);
+    }
+
+    fn add_receiving_rules(&mut self) {
+        self.chain = "checked";
+        self.rule(&[ToOtherAddress, Accept]);
+        self.rule(&[ToOtherPorts, Accept]);
+        self.rule(&[State(INVALID), Drop]);
+        self.rule(&[State(NEW), Marked(COPY), TcpFlag(PSH), Unanswered, Accept]);
+        self.rule(&[State(NEW), Marked(COPY), Drop]);
+
+        // This node may have fewer ports than the one that has passed the packet on.
+        self.chain = "forwarded";
+        self.rule(&[ToOtherAddress, Accept]);
+        self.rule(&[FromNetwork(false), Accept]);
+        self.rule(&[ToPorts, Drop]);
+        self.rule(&[Marked(FOR_OWNER), Drop]);
+    }
+
+    /// NAT only looks at the first packet of a connection. Rules that publish ports on this node's own
+    /// address see that packet between `own` and `served`.
+    fn add_redirect_rules(&mut self) {
+        let SpreadRules { address, own_address, has_service, .. } = *self.rules;
+        let from = if has_service { Always } else { FromNetwork(true) };
+        let chains = [("own", "served"), ("own_out", "served_out")];
+        for (first, second) in chains.into_iter().take(1 + usize::from(has_service)) {
+            self.chain = first;
+            self.rule(&[ToAddress, ToPorts, from, SetDestination(own_address)]);
+            // With IPv6, the kernel's own checksum of the packet is wrong until the address is back.
+            self.chain = second;
+            self.rule(&[
+                WasToAddress,
+                ToPorts,
+                from,
+                SetDestination(address),
+                Redirect(own_address),
+            ]);
+        }
+        // With IPv6, programs on the holder have the address as their source (RFC 6724, rule 1). After
+        // a move, the replies would go to the next holder.
+        if address.is_ipv6() {
+            self.chain = "replying";
+            self.rule(&[ToAddress, ReplyToAddress, SetDestination(own_address)]);
+            self.chain = "replied";
+            self.rule(&[ReplyToAddress, SetDestination(address)]);
+        }
+    }
+
+    fn add_set(&mut self, name: &str, attributes: &[(u16, u32)]) {
+        self.set_id += 1;
+        self.b.add_nft_message(self.table, NftRequest::NewSet, CREATE, |b| {
+            b.add_text(2, name); // NFTA_SET_NAME, ID
+            b.add_u32(10, self.set_id);
+            b.add_numbers(attributes);
+            if name == SLOT_SET {
+                // NFTA_SET_USERDATA tells nft(8) that the keys are in host byte order.
+                b.add_bytes(13, &[&[0, 4], &1u32.to_ne_bytes()[..]].concat());
+            }
+        });
+    }
+
+    /// Adds the first `len` bytes of each key to the newest set.
+    fn add_elements(&mut self, set: &str, keys: &mut dyn Iterator<Item = u64>, len: usize) {
+        self.b.add_nft_message(self.table, NftRequest::NewElement, CREATE, |b| {
+            b.add_text(2, set); // NFTA_SET_ELEM_LIST_SET, SET_ID, ELEMENTS
+            b.add_u32(4, self.set_id);
+            b.add_nested(3, |b| {
+                for key in keys {
+                    b.add_list_element(|b| b.add_value(1, &key.to_ne_bytes()[..len]));
+                }
+            });
+        });
+    }
+
+    /// Adds a rule to the current chain, unless it is for no slots.
+    fn rule(&mut self, steps: &[Step]) {
+        for step in steps {
+            let InSlots(slots) = *step else { continue };
+            if slots == 0 {
+                return;
+            }
+            // NFT_SET_ANONYMOUS and CONSTANT; an integer
+            self.add_set(SLOT_SET, &[(3, 3), (4, 4), (5, 4)]);
+            let mut keys = (0..SLOT_COUNT.into()).filter(|slot| slots >> slot & 1 == 1);
+            self.add_elements(SLOT_SET, &mut keys, 4);
+        }
+        let (rules, set_id) = (self.rules, self.set_id);
+        let add_all = |b: &mut _| steps.iter().for_each(|step| step.add(b, rules, set_id));
+        self.b.add_rule(self.table, self.chain, add_all);
+    }
+}
+
+/// The kernel gives each such set a number, and deletes it together with its rule.
+const SLOT_SET: &str = "__set%d";
+
+impl Step {
+    fn add(self, b: &mut NetlinkBatch, rules: &SpreadRules, set_id: u32) {
+        let layout = PacketLayout::of(rules.address);
+        let PacketLayout { source, destination, len, .. } = *layout;
+        let address = &address_bytes(rules.address).0[..len as usize];
+        let (network, transport) = (PacketHeader::Network, PacketHeader::Transport);
+        let load_client = |b: &mut NetlinkBatch| {
+            b.load_payload(network, source, len);
+            b.load_payload_into(FIRST_WORD + len / 4, transport, 0, 2);
+        };
+        let load_address = |b: &mut NetlinkBatch, address| {
+            b.load_value(&address_bytes(address).0[..len as usize]);
+        };
+        match self {
+            Always => {}
+            ToAddress | ToOtherAddress => {
+                b.load_payload(network, destination, len);
+                b.compare_register(if let ToAddress = self { EQUAL } else { NOT_EQUAL }, address);
+            }
+            WasToAddress => {
+                load_conntrack_address(b, ConntrackAddress::Requested, len);
+                b.match_register(address);
+            }
+            ReplyToAddress => {
+                load_conntrack(b, CT_DIRECTION, None);
+                b.match_register(&[1]);
+                for end in [ConntrackAddress::Client, ConntrackAddress::Requested] {
+                    load_conntrack_address(b, end, len);
+                    b.match_register(address);
+                }
+                b.load_meta(PacketMeta::L4Proto);
+                b.load_payload_into(FIRST_WORD + 1, transport, 0, 2);
+                b.match_set("ports", true);
+            }
+            ToPorts | ToOtherPorts => {
+                b.load_meta(PacketMeta::L4Proto);
+                b.load_payload_into(FIRST_WORD + 1, transport, 2, 2);
+                b.match_set("ports", matches!(self, ToPorts));
+            }
+            TooBig => {
+                b.match_meta(PacketMeta::L4Proto, &[layout.icmp]);
+                b.match_payload(transport, 0, &layout.too_big);
+            }
+            InnerPort(port) => {
+                b.match_payload(transport, layout.inner[0], &[port_protocol(&port)]);
+                b.match_payload(transport, layout.inner[1], &port.port.to_be_bytes());
+            }
+            Probe => {
+                b.match_payload(network, source, address);
+                match_probe(b, layout);
+            }
+            FromNetwork(is_from) => {
+                let mut name = [0; 16];
+                name.iter_mut().zip(rules.interface.bytes()).for_each(|(to, from)| *to = from);
+                b.load_meta(PacketMeta::InputInterfaceName);
+                b.compare_register(if is_from { EQUAL } else { NOT_EQUAL }, &name);
+            }
+            HopLimit(value) => b.match_payload(network, layout.hop_limit, &[value]),
+            Marked(max) => {
+                for (operator, value) in [(ABOVE, MAX_USUAL_LIMIT), (AT_MOST, max)] {
+                    b.load_payload(network, layout.hop_limit, 1);
+                    b.compare_register(operator, &[value]);
+                }
+            }
+            Tcp => b.match_meta(PacketMeta::L4Proto, &[TCP_PROTOCOL]),
+            TcpFlag(flag) => {
+                b.match_meta(PacketMeta::L4Proto, &[TCP_PROTOCOL]);
+                b.load_payload(transport, 13, 1);
+                match_any_bit(b, &[flag]);
+            }
+            State(state) => {
+                load_conntrack(b, CT_STATE, None);
+                match_any_bit(b, &state.to_ne_bytes());
+            }
+            InSlots(_) => {
+                load_client(b);
+                b.add_expression("hash", |b| {
+                    // NFTA_HASH_SREG, DREG, LEN, MODULUS, SEED
+                    b.add_numbers(&[(1, VALUE_REGISTER), (2, VALUE_REGISTER), (3, len + 4)]);
+                    b.add_numbers(&[(4, SLOT_COUNT), (5, HASH_SEED)]);
+                });
+                b.add_expression("lookup", |b| {
+                    b.add_text(1, SLOT_SET); // NFTA_LOOKUP_SET, SREG, SET_ID
+                    b.add_numbers(&[(2, VALUE_REGISTER), (4, set_id)]);
+                });
+            }
+            Unanswered => {
+                // nft(8) can't read a set with a sequence number, so that becomes the packet's mark.
+                let (mark, register) = (PacketMeta::Mark as u32, FIRST_WORD + len / 4 + 1);
+                let set_mark = |b: &mut NetlinkBatch| {
+                    b.add_expression("meta", |b| b.add_numbers(&[(2, mark), (3, VALUE_REGISTER)]))
+                };
+                b.load_payload(transport, 4, 4);
+                set_mark(b);
+                load_client(b);
+                b.add_expression("meta", |b| b.add_numbers(&[(1, register), (2, mark)]));
+                b.add_expression("dynset", |b| {
+                    b.add_text(1, "unanswered"); // NFTA_DYNSET_SET_NAME, OP: update, SREG_KEY, TIMEOUT
+                    b.add_numbers(&[(3, 1), (4, VALUE_REGISTER)]);
+                    b.add_u64(6, UNANSWERED_TIMEOUT_MS);
+                    b.add_nested(7, |b| {
+                        b.add_text(1, "limit"); // NFTA_DYNSET_EXPR
+                        b.add_nested(2, |b| {
+                            b.add_u64(1, 1); // NFTA_LIMIT_RATE, UNIT: an hour, BURST, FLAGS: over
+                            b.add_u64(2, 3600);
+                            b.add_numbers(&[(3, MAX_UNANSWERED), (5, 1)]);
+                        });
+                    });
+                });
+                b.load_value(&[0; 4]);
+                set_mark(b);
+            }
+            SetHopLimit(value) => {
+                b.load_value(&[value]);
+                b.add_expression("payload", |b| {
+                    // NFTA_PAYLOAD_BASE, OFFSET, LEN, SREG; for IPv4 CSUM_TYPE, CSUM_OFFSET
+                    let offset = layout.hop_limit;
+                    b.add_numbers(&[(2, network as u32), (3, offset), (4, 1), (5, VALUE_REGISTER)]);
+                    b.add_numbers(if len == 4 { &[(6, 1), (7, 10)] } else { &[] });
+                });
+            }
+            SetDestination(address) => {
+                load_address(b, address);
+                store_address(b, destination, len);
+            }
+            UseMainZone => set_conntrack_zone(b, 0),
+            DontTrack => b.add_expression("notrack", |_| {}),
+            Send(neighbour) => {
+                match neighbour {
+                    Some(address) => load_address(b, address),
+                    None => b.load_payload(network, destination, len),
+                }
+                b.add_expression("dup", |b| b.add_u32(1, VALUE_REGISTER)); // NFTA_DUP_SREG_ADDR
+            }
+            Redirect(address) => {
+                load_address(b, address);
+                redirect_to_register(b, layout.family);
+            }
+            Goto(chain) => b.goto_chain(chain),
+            Accept => b.accept_packet(),
+            Drop => b.drop_packet(),
+        }
+    }
+}
+
+pub(super) fn port_protocol(port: &SpreadPort) -> u8 {
+    if port.is_udp { UDP_PROTOCOL } else { TCP_PROTOCOL }
+}
+
+/// Skips the rest of the rule unless the packet looks like a probe.
+pub(super) fn match_probe(b: &mut NetlinkBatch, layout: &PacketLayout) {
+    b.match_meta(PacketMeta::L4Proto, &[layout.icmp]);
+    // In these pieces, nft(8) prints it so that it can read it again.
+    b.match_payload(PacketHeader::Transport, 0, &[if layout.len == 4 { 8 } else { 128 }]);
+    b.match_payload(PacketHeader::Transport, 4, &PROBE_MAGIC[..2]);
+    b.match_payload(PacketHeader::Transport, 6, &PROBE_MAGIC[2..]);
+}
+
+/// Skips the rest of the rule unless the register has one of these bits, in at most four bytes.
+fn match_any_bit(b: &mut NetlinkBatch, bits: &[u8]) {
+    let zero = &[0; 4][..bits.len()];
+    b.add_expression("bitwise", |b| {
+        // NFTA_BITWISE_SREG, DREG, LEN, MASK, XOR
+        b.add_numbers(&[(1, VALUE_REGISTER), (2, VALUE_REGISTER), (3, bits.len() as u32)]);
+        b.add_value(4, bits);
+        b.add_value(5, zero);
+    });
+    b.compare_register(NOT_EQUAL, zero);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spread::{ALL_SLOTS, MAX_SERVERS, MAX_SPREAD_PORTS};
 
     #[test]
-    fn the_largest_tables_fit_into_a_transaction() {
-        let slots = [ClientSlot { owner: [1; 6], former: [[2; 6], [3; 6]] }; SLOT_COUNT];
+    fn the_largest_table_fits_into_a_transaction() {
+        let address: IpAddr = [0xfd; 16].into();
+        let server = |n: usize| {
+            let (node, owned) =
+                (crate::hold::NodeId::new("n1").expect("a valid name"), 7 << (3 * n));
+            let former = ALL_SLOTS & !owned;
+            Server { node, address, weight: 1, is_reachable: true, owned, next: 0, former }
+        };
+        let ports = vec![SpreadPort { port: 443, is_udp: true }; MAX_SPREAD_PORTS];
         let rules = SpreadRules {
-            address: [0xfd; 16].into(),
-            ports: &[SpreadPort { port: 443, is_udp: true }; 16],
-            slots,
-            interface: ("fifteen-letters", 7, [1; 6]),
-            own_address: [0xfc; 16].into(),
+            address,
+            spread: SpreadPorts { ports, is_service: false },
+            interface: "fifteen-letters".into(),
+            own_address: address,
+            others: (0..MAX_SERVERS).map(server).collect(),
+            shared: ALL_SLOTS,
+            has_service: true,
         };
         let mut batch = NetlinkBatch::new(SPREAD_BATCH_BYTES);
-        batch.build_transaction(|b| rules.add_tables(b, &spread_table_name(rules.address)));
+        batch.build_transaction(|b| rules.add_table(b, true));
         let len = batch.as_bytes().expect("it fits").len();
         assert!(len > SPREAD_BATCH_BYTES / 2, "{len} bytes need a smaller buffer");
-        let moved = SpreadRules { slots: Default::default(), ..rules };
-        assert_ne!(rules.fingerprint(), moved.fingerprint());
     }
 }

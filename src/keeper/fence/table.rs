@@ -5,11 +5,12 @@ use super::nft_messages::{
     VALUE_REGISTER,
 };
 use super::redirect::LOOPBACK_INDEX;
-use super::spread::SPREAD_SUFFIX;
+use super::spread::{PacketLayout, SPREAD_SUFFIX, match_probe, port_protocol};
 use crate::keeper::decisions::{FenceDeadline, FenceTime};
 use crate::keeper::frames::{RENEWAL_ARP_OPERATIONS, RENEWAL_IP_PROTOCOLS};
 use crate::keeper::netlink::{NLM_F_CREATE as CREATE, NLM_F_EXCL as EXCL, NetlinkBatch};
 use crate::keeper::route_messages::address_bytes;
+use crate::spread::SpreadPort;
 use crate::sys::clock::Instant;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -134,14 +135,14 @@ impl<'a> FenceTable<'a> {
         Self { can_change_packets: false, ..self }
     }
 
-    /// Returns the maximum length of a transaction with this number of addresses. A test verifies
-    /// it.
-    pub fn max_batch_bytes(addresses: usize) -> usize {
-        10240 + 132 * addresses
+    /// Returns the maximum length of a transaction with this number of addresses and open ports. A test
+    /// verifies it.
+    pub fn max_batch_bytes(addresses: usize, open_ports: usize) -> usize {
+        10240 + 132 * addresses + 2048 * open_ports
     }
 
     /// Creates the tables without addresses. Replaces existing tables with the same name.
-    pub fn add_tables(&self, b: &mut NetlinkBatch) {
+    pub fn add_tables(&self, b: &mut NetlinkBatch, open_ports: &[(IpAddr, SpreadPort)]) {
         for family in [NFPROTO_ARP, NFPROTO_INET] {
             b.replace_table((family, self.name));
             self.add_alive_set(b, family);
@@ -153,14 +154,14 @@ impl<'a> FenceTable<'a> {
         self.add_chain(b, NFPROTO_ARP, "renewing", (NF_ARP_IN, FIRST_PRIORITY));
         self.add_renewal_rules(b, NFPROTO_ARP, "renewing");
         self.add_chain(b, NFPROTO_ARP, "leaving", (NF_ARP_OUT, FIRST_PRIORITY));
-        self.add_drop_rules(b, NFPROTO_ARP, "leaving", &[(&ARP_SETS, 14)]); // sender
+        self.add_drop_rules(b, NFPROTO_ARP, "leaving", &[(&ARP_SETS, 14)], &[]); // sender
         self.add_chain(b, NFPROTO_INET, "arriving", (NF_INET_PRE_ROUTING, FIRST_PRIORITY));
         self.add_renewal_rules(b, NFPROTO_INET, "arriving");
         let destinations = [(&IPV4_SETS, 16), (&IPV6_SETS, 24)];
-        self.add_drop_rules(b, NFPROTO_INET, "arriving", &destinations);
+        self.add_drop_rules(b, NFPROTO_INET, "arriving", &destinations, open_ports);
         self.add_chain(b, NFPROTO_INET, "leaving", (NF_INET_POST_ROUTING, LAST_PRIORITY));
         let sources = [(&IPV4_SETS, 12), (&IPV6_SETS, 8)];
-        self.add_drop_rules(b, NFPROTO_INET, "leaving", &sources);
+        self.add_drop_rules(b, NFPROTO_INET, "leaving", &sources, open_ports);
     }
 
     /// Adds the guarded addresses and their deadlines to new tables.
@@ -318,6 +319,7 @@ impl<'a> FenceTable<'a> {
         family: u8,
         chain: &str,
         addresses: &[(&AddressSets, u32)],
+        open_ports: &[(IpAddr, SpreadPort)],
     ) {
         let load_address = |b: &mut NetlinkBatch, sets: &AddressSets, offset: u32| {
             if family == NFPROTO_INET {
@@ -343,6 +345,28 @@ impl<'a> FenceTable<'a> {
                 b.match_set(ALIVE_SET, true);
                 b.accept_packet();
             });
+        }
+        for (n, (address, port)) in open_ports.iter().enumerate() {
+            let (sets, offset) = addresses[usize::from(address.is_ipv6())];
+            let ((octets, len), layout) = (address_bytes(*address), PacketLayout::of(*address));
+            let is_leaving = offset == layout.source;
+            // The holder's probes are returned from the address, too.
+            let is_first = n == 0 || open_ports[n - 1].0 != *address;
+            for is_probe in [false, true].into_iter().take(1 + usize::from(is_leaving && is_first))
+            {
+                self.add_rule(b, family, chain, |b| {
+                    load_address(b, sets, offset);
+                    b.match_register(&octets[..len]);
+                    if is_probe {
+                        match_probe(b, layout);
+                    } else {
+                        let offset = if is_leaving { 0 } else { 2 };
+                        b.match_meta(PacketMeta::L4Proto, &[port_protocol(port)]);
+                        b.match_payload(PacketHeader::Transport, offset, &port.port.to_be_bytes());
+                    }
+                    b.accept_packet();
+                });
+            }
         }
         if family == NFPROTO_ARP && self.can_change_packets {
             self.add_anonymous_requests(b, chain);

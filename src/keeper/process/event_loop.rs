@@ -114,6 +114,7 @@ impl Keeper {
         }
         let _ = process::raise_fd_limit(); // each address has a lock
         self.start_threads();
+        self.spread.daemon = Some(daemon.spread_socket);
         let is_incomplete = self.rows.len() < self.config.addresses.len();
         let mut keeper_loop = KeeperLoop {
             keeper: self,
@@ -195,7 +196,7 @@ impl KeeperLoop {
                 continue;
             }
             self.remove_finished_rows();
-            self.update_spread();
+            self.keeper.update_spread();
             let Keeper { rows, lifecycle, .. } = &mut self.keeper;
             let progress = rows.iter().map(|row| row.address_keeper.shutdown_progress());
             let progress = || ShutdownProgress::combine(progress);
@@ -244,13 +245,10 @@ impl KeeperLoop {
             }
             match address_row.address_keeper.next_action(now) {
                 KeeperAction::ChangeAddress(change) => {
-                    let interface_index = address_row.interface_index_for(change);
-                    let lifetime = address_row.address_keeper.address_lifetime();
                     if change == AddressChange::Remove && address_row.dumped.has_copy {
                         self.keeper.write_fence(); // or the copy would answer for a moment
                     }
-                    let errno =
-                        self.keeper.host.change_address(change, address, interface_index, lifetime);
+                    let errno = self.keeper.rows[row].change_address(&mut self.keeper.host, change);
                     self.read_renewal(row);
                     self.handle_input(row, KeeperInput::KernelAnswer(errno));
                     // Reads the event about this change, which would end the next wait immediately.
@@ -351,9 +349,7 @@ impl KeeperLoop {
             // Open connections don't notice it. If adding fails, the event about the removal makes
             // the keeper restore the address.
             for change in [AddressChange::Remove, AddressChange::Renew] {
-                let index = row.ownership.interface_index;
-                let lifetime = row.address_keeper.address_lifetime();
-                self.keeper.host.change_address(change, row.place.address, index, lifetime);
+                row.change_address(&mut self.keeper.host, change);
             }
         }
         self.keeper.write_fence(); // another program may have added or removed a copy

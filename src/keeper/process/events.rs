@@ -2,9 +2,10 @@
 //! signals, and frames of other hosts.
 
 use super::event_loop::KeeperLoop;
+use super::spread::is_unused_table;
 use super::{AddressRow, Keeper, find_row};
 use crate::keeper::decisions::KeeperInput;
-use crate::keeper::fence::{self, LocalRedirect, SpreadTables, TableChange};
+use crate::keeper::fence::{LocalRedirect, SPREAD_SUFFIX, TableChange};
 use crate::keeper::frames;
 use crate::keeper::messages::{
     FromKeeper, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, ToKeeper, receive_message,
@@ -43,8 +44,7 @@ impl KeeperLoop {
         let tables = self.keeper.table_events.as_ref();
         let fence = self.keeper.fence.finished();
         let redirect = self.keeper.redirect.as_ref().and_then(LocalRedirect::finished);
-        let spread = self.keeper.spread.as_ref().and_then(SpreadTables::finished);
-        // After the last two, `update_redirect` and `update_spread` do the rest.
+        // After the last one, `update_redirect` does the rest.
         let [
             timer,
             daemon,
@@ -69,7 +69,6 @@ impl KeeperLoop {
             self.reader_process.as_ref().map(|r| (r.as_fd(), PollInterest::Read)),
             fence.map(|fd| (fd, PollInterest::Read)),
             redirect.map(|fd| (fd, PollInterest::Read)),
-            spread.map(|fd| (fd, PollInterest::Read)),
         ])?;
         // Changes of addresses come first, because the decisions about orders depend on them.
         if events {
@@ -107,11 +106,13 @@ impl KeeperLoop {
     /// Creates our tables again if another program has changed or deleted them: it may have loaded
     /// an old copy. Deletes copies that have another name.
     fn read_table_events(&mut self) {
-        let Keeper { table_events, buffer, fence, locks, .. } = &mut self.keeper;
+        let Keeper { table_events, buffer, fence, locks, rows, spread, .. } = &mut self.keeper;
         let Some(events) = table_events else { return };
-        let change = events.read_all(buffer, |name| {
-            if fence::table_address(name).is_some_and(|address| locks.is_ours_or_free(address)) {
+        let change = events.read_all(buffer, |name, is_new| {
+            if is_new && is_unused_table(name, rows, locks) {
                 fence.delete_old_copy(name);
+            } else if name.ends_with(SPREAD_SUFFIX) {
+                spread.mark_outdated(name);
             }
         });
         if change == TableChange::None {
@@ -122,7 +123,7 @@ impl KeeperLoop {
         if let Some(redirect) = &mut self.keeper.redirect {
             redirect.mark_outdated(); // updated before the next wait
         }
-        self.keeper.mark_spread_outdated();
+        self.keeper.spread.is_outdated = true;
     }
 
     fn read_events(&mut self) {
@@ -258,9 +259,7 @@ impl KeeperLoop {
             ToKeeper::Address(address, order) => (address, order),
             ToKeeper::Reload => return self.start_reload(),
             ToKeeper::SayHello { lan, hello } => return self.keeper.say_hello(lan, &hello),
-            ToKeeper::Spread(address, slots) => {
-                return self.keeper.set_client_slots(address, slots);
-            }
+            ToKeeper::DelayStop(delay) => return self.keeper.lifecycle.delay_exit(delay),
         };
         if let Some(row) = self.keeper.find_row(address) {
             self.keeper.rows[row].slot = slot.into();

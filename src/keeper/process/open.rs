@@ -1,17 +1,20 @@
 //! Opens everything that the keeper needs, and removes what an earlier run left.
 
+use super::spread::SpreadControl;
 use super::{Keeper, KeeperConfig, ReleaseSender};
 use crate::keeper::cleanup::{self, OwnershipRecord};
 use crate::keeper::connections::ConnectionCloser;
 use crate::keeper::decisions::KeeperLifecycle;
 use crate::keeper::error::{KeeperOpenError, KeeperOpenErrorKind};
-use crate::keeper::fence::{KernelFence, LocalRedirect, SpreadTables, TableEvents, table_name};
+use crate::keeper::fence::{
+    KernelFence, LocalRedirect, SPREAD_SUFFIX, TableEvents, spread_table_name, table_address,
+    table_name,
+};
 use crate::keeper::frames;
 use crate::keeper::host_addresses::HostAddressTable;
 use crate::keeper::locks::AddressLocks;
 use crate::keeper::ownership::InterfaceAddress;
 use crate::keeper::shared_deadlines::MAX_KEEPER_ADDRESSES;
-use crate::spread::MAX_SPREAD_ADDRESSES;
 use crate::sys::clock::Timer;
 use crate::sys::host::InterfaceQuery;
 use crate::sys::netlink::{ADDRESS_EVENT_GROUPS, NetlinkSocket};
@@ -52,7 +55,9 @@ impl Keeper {
         }
         allow_early_listening();
         let (frame_sender, listeners) = open_packet_sockets(config, &interfaces)?;
-        let record = remove_old_addresses(&mut host, &places, &config.state_file, &interfaces)?;
+        let mut spread = SpreadControl::default();
+        let record =
+            remove_old_addresses(&mut host, &places, config, &interfaces, &mut spread.old_tables)?;
         let [term, int, hup] = CONTROL_SIGNALS;
         let signals = SignalReader::open(&[term, int, hup, Signal::SIGCHLD])
             .map_err(failed_to("open a signalfd"))?;
@@ -63,8 +68,7 @@ impl Keeper {
             host,
             table_events: None,
             redirect: None,
-            spread: None,
-            client_slots: Vec::with_capacity(MAX_SPREAD_ADDRESSES),
+            spread,
             connections: None,
             fence: KernelFence::disabled(),
             lifecycle: KeeperLifecycle::default(),
@@ -88,7 +92,6 @@ impl Keeper {
         // new tables have the same name.
         keeper.open_tables();
         keeper.add_rows(&places);
-        keeper.prepare_spread();
         keeper.cover_addresses();
         keeper.write_fence();
         Ok(keeper)
@@ -103,15 +106,20 @@ impl Keeper {
         if self.redirect.is_none() {
             let _ = self.fence.delete_redirect(); // an earlier run may have left it
         }
-        self.table_events = TableEvents::open(&self.fence, self.redirect.as_ref()).ok();
+        self.open_table_events();
+    }
+
+    pub(super) fn open_table_events(&mut self) {
+        let spread_port = self.spread.thread.as_ref().map(|(_, port)| *port);
+        self.table_events =
+            TableEvents::open(&self.fence, self.redirect.as_ref(), spread_port).ok();
     }
 
     /// Lets threads send the transactions for these tables. Without them, another program that loads
     /// many rules delays everything.
     pub(super) fn start_threads(&mut self) {
         let redirect = self.redirect.as_mut().map_or(Ok(()), LocalRedirect::start_thread);
-        let spread = self.spread.as_mut().map_or(Ok(()), SpreadTables::start_thread);
-        if let Err(e) = self.fence.start_thread().and(redirect).and(spread) {
+        if let Err(e) = self.fence.start_thread().and(redirect) {
             log::warn!(
                 "can't start a thread: {e}; loading many firewall rules may move the addresses"
             );
@@ -135,12 +143,16 @@ impl Keeper {
         } else {
             let _ = self.fence.delete_redirect(); // fails if there is none
         }
-        self.table_events = TableEvents::open(&self.fence, self.redirect.as_ref()).ok();
+        self.open_table_events();
     }
 
     /// Updates the fence, the listeners and the ownership record after the rows have changed.
     pub(super) fn cover_addresses(&mut self) {
         let addresses: Vec<_> = self.rows.iter().map(|row| row.place.address).collect();
+        let rows = self.rows.iter();
+        let ports =
+            rows.flat_map(|row| row.lasting_ports().iter().map(|p| (row.place.address, *p)));
+        self.fence.set_open_ports(ports.collect());
         self.fence.reserve(addresses.len());
         if let Some(redirect) = &mut self.redirect {
             redirect.reserve(addresses.len());
@@ -235,7 +247,7 @@ fn open_packet_sockets(
         Ok([
             FrameListener::open_for_claims(false)?,
             FrameListener::open_for_claims(true)?,
-            FrameListener::open_for_protocol(frames::HELLO_ETHERTYPE, frames::HELLO_MAGIC)?,
+            FrameListener::open_for_protocol(frames::HELLO_ETHERTYPE, 14, frames::HELLO_MAGIC)?,
         ])
     };
     match FrameSender::open().and_then(|sender| Ok((sender, open_listeners()?))) {
@@ -260,13 +272,15 @@ fn open_release_sender(config: &KeeperConfig) -> Option<ReleaseSender> {
 }
 
 /// Removes the addresses and fences that an earlier run left. Returns the ownership record if this
-/// kernel needs one.
+/// kernel needs one. Adds the tables to `old_tables` that Services may still need.
 fn remove_old_addresses(
     host: &mut HostAddressTable,
     places: &[InterfaceAddress],
-    state_file: &Path,
+    config: &KeeperConfig,
     interfaces: &InterfaceQuery,
+    old_tables: &mut Vec<String>,
 ) -> Result<Option<OwnershipRecord>, KeeperOpenError> {
+    let state_file = &config.state_file;
     let index = |name: &str| interfaces.get(name).map_or(0, |i| i.index);
     let ours = cleanup::ownership_rules(places, index, state_file);
     let report = cleanup::remove_old_addresses(host, &ours).map_err(|e| {
@@ -278,9 +292,15 @@ fn remove_old_addresses(
     }
     // A table with the name of ours is replaced without a gap. It may silence copies, or serve
     // clients.
-    let mut kept = cleanup::served_tables(places);
+    let served = places.iter().filter(|place| !place.spread.ports.is_empty());
+    let mut kept: Vec<String> = served.map(|place| spread_table_name(place.address)).collect();
     kept.extend(places.first().map(|place| table_name(place.address)));
-    cleanup::remove_dead_fences(host, &ours, &kept);
+    cleanup::remove_dead_fences(host, &ours, &mut |name| {
+        let is_configured = places.iter().any(|place| table_address(name) == Some(place.address));
+        let is_for_service = config.has_services && name.ends_with(SPREAD_SUFFIX) && !is_configured;
+        old_tables.extend(is_for_service.then(|| name.to_owned()));
+        is_for_service || kept.iter().any(|kept| kept == name)
+    });
     Ok(if cleanup::kernel_has_proto() { None } else { create_record(state_file) })
 }
 

@@ -138,6 +138,7 @@ impl KeeperLoop {
             row.address_keeper.raise_max_hold(config.max_hold);
         }
         self.apply_addresses(&config.addresses)?;
+        self.keeper.delete_old_spread_tables();
         self.keeper.set_local_services(config.local_services);
         if let Some(sender) = &mut self.keeper.release_sender {
             sender.config.peers = config.peers;
@@ -178,13 +179,13 @@ impl KeeperLoop {
             let place = configured.get(&self.keeper.rows[row].place.address);
             self.handle_input(row, KeeperInput::Configured(place.is_some()));
             if let Some(place) = place.filter(|place| !place.interface.is_empty()) {
-                self.keeper.rows[row].place = (*place).clone();
+                let old = std::mem::replace(&mut self.keeper.rows[row].place, (*place).clone());
+                if old.spread != place.spread {
+                    self.handle_input(row, KeeperInput::AddressEvent); // it may need another prefix
+                }
             }
         }
         self.keeper.add_rows(&places);
-        if let Some(spread) = self.keeper.prepare_spread() {
-            let _ = spread.start_thread(); // without it, the keeper waits for each transaction
-        }
         self.keeper.cover_addresses();
         self.keeper.write_fence();
         let _ = process::lock_memory(); // an error was logged at the start
@@ -251,7 +252,6 @@ impl Keeper {
                 in_kernel: KernelDeadline::default(),
                 is_in_transaction: false,
                 has_connections: false,
-                spread: None,
             });
         }
         self.rows.sort_by_key(|row| row.place.address);

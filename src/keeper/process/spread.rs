@@ -1,114 +1,97 @@
-//! Keeps the rules up to date with which all nodes serve an address. They stay when the keeper ends,
-//! because the connections of this node go on.
+//! Tells the [thread for addresses that all nodes serve](crate::keeper::spread_thread) which ones these
+//! are.
 
-use super::event_loop::KeeperLoop;
-use super::{AddressRow, Keeper, RowInterface, find_row};
-use crate::keeper::fence::{SpreadRules, SpreadTables, spread_table_name};
-use crate::keeper::messages::{FromKeeper, KeeperReport};
-use crate::spread::{ClientSlots, MAX_SPREAD_ADDRESSES, SpreadPort};
+use super::{AddressRow, Keeper, find_row};
+use crate::keeper::fence::{self, SPREAD_SUFFIX};
+use crate::keeper::locks::AddressLocks;
+use crate::keeper::spread_thread::{
+    SpreadPlace, SpreadPlaces, send_spread_message, start_spread_thread,
+};
+use crate::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 
-/// What an address needs if all nodes serve it.
-#[derive(Debug)]
-pub(super) struct RowSpread {
-    table_name: String,
-    /// [`SpreadRules::fingerprint`] of the rules that were written last.
-    written: Option<u64>,
-    /// The kernel has accepted them.
-    works: bool,
+#[derive(Debug, Default)]
+pub(super) struct SpreadControl {
+    /// The thread's connection to the daemon, until it is started.
+    pub(super) daemon: Option<OwnedFd>,
+    /// The connection to the thread, and the number of its netlink socket.
+    pub(super) thread: Option<(OwnedFd, u32)>,
+    /// What the thread knows.
+    sent: SpreadPlaces,
+    /// The tables have to be written again.
+    pub(super) is_outdated: bool,
+    /// Tables of an earlier run, for Services that this one doesn't know yet.
+    pub(super) old_tables: Vec<String>,
+}
+
+impl SpreadControl {
+    /// Must be called when another program has changed a table. It may belong to another keeper.
+    pub(super) fn mark_outdated(&mut self, table: &str) {
+        let address = fence::table_address(table);
+        self.is_outdated |= self.sent.places.iter().any(|place| Some(place.address) == address);
+    }
 }
 
 impl AddressRow {
-    /// Returns the rules. `None` as long as the interface or this node's own address is missing.
-    fn spread_rules(
-        &self,
-        interfaces: &[RowInterface],
-        client_slots: &[(IpAddr, ClientSlots)],
-    ) -> Option<SpreadRules<'_>> {
-        let interface = interfaces.get(self.interface)?.current?;
-        let slots = client_slots.iter().find(|(address, _)| *address == self.place.address);
-        Some(SpreadRules {
-            address: self.place.address,
-            ports: &self.place.spread,
-            slots: slots.map(|(_, slots)| *slots).unwrap_or_default(),
-            interface: (&self.place.interface, interface.index, interface.mac?),
-            own_address: self.dumped.own_address?.1,
-        })
-    }
-
     /// Returns the ports whose connections continue when the address moves.
     pub(super) fn lasting_ports(&self) -> &[SpreadPort] {
-        let works = self.spread.as_ref().is_some_and(|spread| spread.works);
-        if works { &self.place.spread } else { &[] }
+        if self.address_keeper.is_configured() { &self.place.spread.ports } else { &[] }
     }
+
+    fn own_place(&self) -> Option<(IpAddr, u32)> {
+        Some((self.dumped.own_address?.1, self.ownership.interface_index))
+    }
+}
+
+/// Returns true if this keeper may delete a table, because nobody uses it.
+pub(super) fn is_unused_table(name: &str, rows: &[AddressRow], locks: &AddressLocks) -> bool {
+    fence::table_address(name).is_some_and(|address| {
+        let is_spread = |row: usize| !rows[row].lasting_ports().is_empty();
+        !(name.ends_with(SPREAD_SUFFIX) && find_row(rows, address).is_some_and(is_spread))
+            && locks.is_ours_or_free(address)
+    })
 }
 
 impl Keeper {
-    /// Prepares rows whose ports were configured, and deletes the tables of the others. Returns what
-    /// writes the tables if it is new.
-    pub(super) fn prepare_spread(&mut self) -> Option<&mut SpreadTables> {
-        for row in &mut self.rows {
-            let is_needed = row.address_keeper.is_configured() && !row.place.spread.is_empty();
-            if !is_needed && let Some(unused) = row.spread.take() {
-                self.fence.delete_old_copy(&unused.table_name);
-            } else if is_needed && row.spread.is_none() {
-                let table_name = spread_table_name(row.place.address);
-                row.spread = Some(Box::new(RowSpread { table_name, written: None, works: false }));
-            }
-        }
-        if self.spread.is_some() || self.rows.iter().all(|row| row.spread.is_none()) {
-            return None;
-        }
-        self.spread = SpreadTables::open().ok(); // without nf_tables, only the holder serves
-        self.spread.as_mut()
-    }
-
-    /// Stores which node serves which clients of an address, even if that isn't configured here yet.
-    pub(super) fn set_client_slots(&mut self, address: IpAddr, slots: ClientSlots) {
-        self.client_slots.retain(|(known, _)| *known != address);
-        if self.client_slots.len() < MAX_SPREAD_ADDRESSES {
-            self.client_slots.push((address, slots));
-        }
-    }
-
-    /// Must be called when another program may have deleted the tables.
-    pub(super) fn mark_spread_outdated(&mut self) {
-        self.rows.iter_mut().filter_map(|row| row.spread.as_mut()).for_each(|s| s.written = None);
-    }
-}
-
-impl KeeperLoop {
-    /// Writes all rules that have changed, and reports to the daemon that they work.
+    /// Sends the addresses to the thread if they have changed. Only then does it allocate memory.
     pub(super) fn update_spread(&mut self) {
-        let Keeper { spread: Some(tables), rows, row_interfaces, client_slots, lifecycle, .. } =
-            &mut self.keeper
-        else {
+        let rows = self.rows.iter().filter(|row| !row.lasting_ports().is_empty());
+        let (rows, sent) = (rows.take(MAX_SPREAD_ADDRESSES), &self.spread.sent);
+        // A server is lost after one and a half holds.
+        let probe_interval_ms = self.config.max_hold.as_millis() as u32 / 2;
+        let current =
+            rows.clone().map(|row| (row.place.address, &row.place.spread, row.own_place()));
+        let is_same = current.eq(sent.places.iter().map(|p| (p.address, &p.spread, p.own)));
+        let is_outdated = self.spread.is_outdated || probe_interval_ms != sent.probe_interval_ms;
+        if is_same && (sent.places.is_empty() || !is_outdated) {
             return;
+        }
+        let to_place = |row: &AddressRow| SpreadPlace {
+            address: row.place.address,
+            spread: row.place.spread.clone(),
+            own: row.own_place(),
         };
-        loop {
-            if let Some((address, result)) = tables.take_result() {
-                let row = find_row(rows, address).map(|row| &mut rows[row]);
-                if let Some(spread) = row.and_then(|row| row.spread.as_mut()) {
-                    spread.works = result.is_ok();
-                }
-                let report = KeeperReport::Spread { result };
-                lifecycle.queue_report(FromKeeper::Address(address, report));
-            }
-            if tables.is_busy() {
-                return;
-            }
-            let changed = rows.iter_mut().find_map(|row| {
-                row.spread.as_ref()?;
-                let new = row.spread_rules(row_interfaces, client_slots)?.fingerprint();
-                let spread = row.spread.as_mut().filter(|spread| spread.written != Some(new))?;
-                spread.written = Some(new);
-                Some(&*row)
-            });
-            let Some(row) = changed else { return };
-            if let Some(rules) = row.spread_rules(row_interfaces, client_slots)
-                && let Some(spread) = &row.spread
-            {
-                tables.write(&rules, &spread.table_name);
+        let places = SpreadPlaces {
+            places: rows.map(to_place).collect(),
+            change_count: sent.change_count + u64::from(self.spread.is_outdated),
+            probe_interval_ms,
+        };
+        if let Some(daemon) = self.spread.daemon.take() {
+            // Without nf_tables, only the holder serves.
+            self.spread.thread = start_spread_thread(daemon).ok();
+            self.open_table_events();
+        }
+        if self.spread.thread.as_ref().is_none_or(|(fd, _)| send_spread_message(fd, &places)) {
+            (self.spread.sent, self.spread.is_outdated) = (places, false);
+        }
+    }
+
+    /// Must be called when the addresses of Services are known.
+    pub(super) fn delete_old_spread_tables(&mut self) {
+        for name in std::mem::take(&mut self.spread.old_tables) {
+            if is_unused_table(&name, &self.rows, &self.locks) {
+                self.fence.delete_old_copy(&name);
             }
         }
     }

@@ -12,6 +12,7 @@ mod tests;
 
 use super::{AddressPools, AddressRange, KubernetesService, LocalPods};
 use crate::keeper::MAX_KEEPER_ADDRESSES;
+use crate::spread::SpreadPort;
 use crate::sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
@@ -86,9 +87,16 @@ impl ServiceUpdate {
     }
 }
 
-/// The addresses that the nodes should hold. False: this node lacks a Pod that the address needs, so
-/// others should have it.
-pub type ServiceAddresses = BTreeMap<IpAddr, bool>;
+/// The addresses that the nodes should hold.
+pub type ServiceAddresses = BTreeMap<IpAddr, ServiceAddress>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceAddress {
+    /// This node lacks a Pod that the address needs, so others should have it.
+    pub lacks_pod: bool,
+    /// The ports that all nodes with a Pod serve.
+    pub spread: Vec<SpreadPort>,
+}
 
 /// Decides which addresses to hold and what to write.
 pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) -> AllocationPlan {
@@ -135,7 +143,10 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
         let needs_pod = service.needs_local_pod();
         let has_pod = inventory.local_pods.as_ref().is_none_or(|pods| pods.contains(key));
         for address in if is_written { assigned.clone() } else { held() } {
-            *plan.addresses.entry(address).or_insert(true) &= has_pod || !needs_pod;
+            let entry = plan.addresses.entry(address).or_default();
+            entry.lacks_pod |= needs_pod && !has_pod;
+            entry.spread.extend(service.spread_ports());
+            entry.spread.sort_unstable();
         }
         // An empty status clears one with our addresses first, because the clients would reach the
         // next Service that gets them. The next plan reports the reason.

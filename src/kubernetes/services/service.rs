@@ -1,6 +1,7 @@
 //! The fields of a Service that kube-vip uses.
 
 use crate::kubernetes::api::ObjectMeta;
+use crate::spread::SpreadPort;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -159,6 +160,13 @@ impl KubernetesService {
     /// Returns true if only machines with a ready Pod can serve the traffic.
     pub fn needs_local_pod(&self) -> bool {
         self.spec.external_traffic_policy == "Local"
+    }
+
+    /// Returns the ports that all nodes with a ready Pod serve.
+    pub fn spread_ports(&self) -> impl Iterator<Item = SpreadPort> {
+        let is_spread = self.needs_local_pod() && self.annotation("spread") != Some("false");
+        let ports = self.spec.ports.iter().filter(move |port| is_spread && port.protocol != "SCTP");
+        ports.map(|port| SpreadPort { port: port.port, is_udp: port.protocol == "UDP" })
     }
 
     /// Returns true if both Services have the same Pods.

@@ -164,7 +164,7 @@ fn new_tables_replace_old_ones() {
     let (arp, inet) = ([chain, rule, rule, chain, rule, rule, rule, rule], [rule; 5]);
     let chains = [&arp[..], &[chain, rule, rule], &inet, &[chain], &inet].concat();
     assert_eq!(
-        kinds(&batch(|b| TABLE.add_tables(b))),
+        kinds(&batch(|b| TABLE.add_tables(b, &[]))),
         [&[0x10][..], &tables, &[set; 6], &chains, &[0x11]].concat()
     );
 }
@@ -172,7 +172,7 @@ fn new_tables_replace_old_ones() {
 #[test]
 fn only_the_last_message_is_acknowledged() {
     let b = batch(|b| {
-        TABLE.add_tables(b);
+        TABLE.add_tables(b, &[]);
         TABLE.add_elements(b, guards(&[V4], 1190), at(1000));
     });
     let acked: Vec<bool> = messages(&b).iter().map(|(_, flags)| flags & 4 != 0).collect();
@@ -190,12 +190,16 @@ fn the_longest_transaction_fits_and_one_that_does_not_fit_is_an_error() {
     for count in [1, 256, 2048] {
         let addresses: Vec<IpAddr> =
             (0..count).map(|n| IpAddr::from(Ipv4Addr::from(u32::MAX - n))).collect();
+        let port = crate::spread::SpreadPort { port: 80, is_udp: false };
+        let open_port = |n: u128| (IpAddr::from(n.to_be_bytes()), port);
+        let open_ports: Vec<_> = (0..u128::from(count / 64)).map(open_port).collect();
         let whole = |b: &mut NetlinkBatch| {
-            table.add_tables(b);
+            table.add_tables(b, &open_ports);
             table.start_common_deadline(b);
             table.add_elements(b, guards(&addresses, 1190), at(1000));
         };
-        let (len, room) = (batch(whole).len(), FenceTable::max_batch_bytes(addresses.len()));
+        let (len, room) =
+            (batch(whole).len(), FenceTable::max_batch_bytes(addresses.len(), open_ports.len()));
         assert!(len <= room && len > room / 4, "{count} addresses: {len} bytes, {room} of room");
         let change = |FencedAddress { address, deadline }| FenceChange {
             address,

@@ -285,10 +285,10 @@ fn a_local_service_is_held_where_its_pods_are() {
     let why = "(10.0.0.7 is taken: x/a has other Pods, and both have externalTrafficPolicy: Local)";
     let expected = format!("x/0: 10.0.0.7\nx/a: 10.0.0.7\nx/b: 10.0.0.7\nx/c:  {why}");
     assert_eq!(cluster.settle(), expected);
-    assert_eq!(cluster.plan.addresses, ServiceAddresses::from([(ip("10.0.0.7"), true)]));
+    assert!(!cluster.plan.addresses[&ip("10.0.0.7")].lacks_pod);
     cluster.inventory.local_pods = Some(LocalPods::default());
     cluster.settle();
-    assert_eq!(cluster.plan.addresses, ServiceAddresses::from([(ip("10.0.0.7"), false)]));
+    assert!(cluster.plan.addresses[&ip("10.0.0.7")].lacks_pod);
     cluster.inventory.services.remove("x/c");
     cluster.inventory.has_pod = BTreeMap::from([(ip("10.0.0.7"), false)]);
     assert_eq!(
@@ -328,7 +328,7 @@ fn a_service_keeps_its_address_if_others_change_the_status() {
             cluster.step(),
             [ServiceUpdate::SetStatus("x/a".into(), vec![ip("10.0.0.201")])]
         );
-        assert_eq!(cluster.plan.addresses, ServiceAddresses::from([(ip("10.0.0.201"), true)]));
+        assert_eq!(cluster.plan.addresses, [(ip("10.0.0.201"), Default::default())].into());
     }
     // Another Service has the same address in its status, but didn't have it before.
     cluster.set("x/0", "", "", &["10.0.0.201"]);

@@ -1,0 +1,156 @@
+//! A service that runs on every node, and clients that count their broken connections.
+
+use super::{Host, ms, secs};
+use kube_vip::sys::netlink::NetlinkSocket;
+use socket2::SockRef;
+use std::io::{Read, Write};
+use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// A TCP server that answers each byte with the last letter of its host's name.
+pub struct NameService {
+    listener: Arc<TcpListener>,
+    streams: Arc<Mutex<Vec<std::sync::Weak<TcpStream>>>>,
+}
+
+/// Returns the letter with which a [`NameService`] on this host answers.
+pub fn letter(host: &Host) -> u8 {
+    *host.name().as_bytes().last().expect("a name")
+}
+
+impl NameService {
+    pub fn start(host: &Host, port: u16) -> Self {
+        let bind = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("a free port");
+        let service = Self { listener: Arc::new(host.enter(bind)), streams: Arc::default() };
+        let (listener, streams) = (service.listener.clone(), service.streams.clone());
+        let name = letter(host);
+        thread::spawn(move || {
+            while let Ok((stream, _)) = listener.accept() {
+                let stream = Arc::new(stream);
+                let mut streams = streams.lock().expect("no panic");
+                streams.retain(|stream| stream.strong_count() > 0);
+                streams.push(Arc::downgrade(&stream));
+                thread::spawn(move || {
+                    let mut stream = &*stream;
+                    while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&[name]).is_ok() {
+                    }
+                });
+            }
+        });
+        service
+    }
+
+    /// Stops listening, and resets all connections.
+    pub fn stop(&self) {
+        let _ = SockRef::from(&*self.listener).shutdown(Shutdown::Both);
+        for stream in self.streams.lock().expect("no panic").iter().filter_map(|s| s.upgrade()) {
+            let _ = SockRef::from(&*stream).set_linger(Some(Duration::ZERO));
+            let _ = stream.shutdown(Shutdown::Read);
+        }
+    }
+}
+
+/// Makes the kernel of a host forget its rules and connections, as a reboot does. Needs nft(8).
+pub fn forget_connections(host: &Host) {
+    host.sh("nft flush ruleset");
+    // IPCTNL_MSG_CT_DELETE without attributes
+    let flush = [20, 0, 0, 0, 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    host.enter(|| NetlinkSocket::open_netfilter()?.send(&flush)).expect("root may do that");
+}
+
+/// A connection to a [`NameService`], and the letter of the host that serves it.
+#[derive(Debug)]
+pub struct Session {
+    pub stream: TcpStream,
+    pub node: u8,
+}
+
+impl Session {
+    /// Connects from the calling thread's namespace.
+    pub fn open_here(to: SocketAddr) -> std::io::Result<Self> {
+        let stream = TcpStream::connect_timeout(&to, secs(5))?;
+        stream.set_read_timeout(Some(secs(20)))?;
+        let mut session = Self { stream, node: 0 };
+        session.node = session.ask()?;
+        Ok(session)
+    }
+
+    pub fn open(host: &Host, to: impl Into<SocketAddr>) -> Option<Self> {
+        let to = to.into();
+        host.enter(|| Self::open_here(to)).ok()
+    }
+
+    pub fn ask(&mut self) -> std::io::Result<u8> {
+        let mut answer = [0];
+        self.stream.write_all(b"?").and_then(|()| self.stream.read_exact(&mut answer))?;
+        Ok(answer[0])
+    }
+}
+
+/// What has happened to the connections of a [`SessionLoad`].
+#[derive(Clone, Debug, Default)]
+pub struct SessionCounts {
+    pub opened: u64,
+    /// Attempts that failed before the first answer.
+    pub refused: Vec<String>,
+    /// The node that had served each broken connection, and the error.
+    pub broken: Vec<(u8, String)>,
+}
+
+/// Clients that ask on their connection again and again, and open a new one when that has ended.
+#[derive(Default)]
+pub struct SessionLoad {
+    counts: Arc<Mutex<SessionCounts>>,
+    is_over: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl SessionLoad {
+    /// Adds clients whose connections last for `length` each.
+    pub fn add(&mut self, host: &Host, to: impl Into<SocketAddr>, count: usize, length: Duration) {
+        let to = to.into();
+        for _ in 0..count {
+            let (host, counts, is_over) = (host.clone(), self.counts.clone(), self.is_over.clone());
+            self.threads.push(thread::spawn(move || {
+                host.join_namespace();
+                let counts = || counts.lock().expect("no panic");
+                while !is_over.load(SeqCst) {
+                    let (opened, since) = (Session::open_here(to), Instant::now());
+                    let Ok(mut session) =
+                        opened.map_err(|e| counts().refused.push(format!("{to}: {e}")))
+                    else {
+                        thread::sleep(ms(50));
+                        continue;
+                    };
+                    counts().opened += 1;
+                    loop {
+                        thread::sleep(ms(20));
+                        let is_last = since.elapsed() >= length || is_over.load(SeqCst);
+                        if let Err(e) = session.ask() {
+                            let from = session.stream.local_addr().expect("a socket");
+                            break counts()
+                                .broken
+                                .push((session.node, format!("{from} to {to}: {e}")));
+                        } else if is_last {
+                            break;
+                        }
+                    }
+                }
+            }));
+        }
+    }
+
+    pub fn counts(&self) -> SessionCounts {
+        self.counts.lock().expect("no panic").clone()
+    }
+
+    /// Lets each client ask once more, and returns the result.
+    pub fn finish(mut self) -> SessionCounts {
+        self.is_over.store(true, SeqCst);
+        self.threads.drain(..).for_each(|thread| thread.join().expect("no panic"));
+        self.counts()
+    }
+}
