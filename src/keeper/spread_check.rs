@@ -24,8 +24,8 @@ const PING_MAGIC: [u8; 4] = *b"kvck";
 pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> Vec<String> {
     let InterfaceAddress { address, interface, spread } = place.clone();
     let interfaces = host::list_interfaces().unwrap_or_default();
-    let networks = interfaces.iter().filter(|i| i.name == interface).flat_map(|i| &i.networks);
-    let own = networks.filter(|own| own.address != address && own.contains(address)).next_back();
+    let mut networks = interfaces.iter().filter(|i| i.name == interface).flat_map(|i| &i.networks);
+    let own = networks.rfind(|own| own.address != address && own.contains(address));
     // Other checks report a missing network.
     let Some(own) = own.map(|own| own.address) else { return Vec::new() };
     let mut warnings = Vec::new();

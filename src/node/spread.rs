@@ -136,11 +136,11 @@ impl Node {
                 let node = self.clone();
                 runtime::spawn(async move { node.write_changes(changes, |w| &w.is_writing).await });
             }
-            let settled = state.tables.iter().map(|table| {
+            let settled = state.tables.iter().filter_map(|table| {
                 let mut servers = server_status(table);
                 servers.retain(|server| server.percent > 0);
-                let servers = explanation::describe_servers(&servers);
-                format!("{} is served by {servers}", table.address)
+                let names = explanation::describe_servers(&servers);
+                (!servers.is_empty()).then(|| format!("{} is served by {names}", table.address))
             });
             if state.tables.iter().all(|table| table.is_known) {
                 let before = std::mem::replace(&mut logged, settled.collect());

@@ -282,7 +282,7 @@ fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node
     let start_watch = |n| {
         let mut curl = Command::new("curl");
         curl.args(["-sN", "--cacert", "/run/lab/pki/ca.crt", "--oauth2-bearer", token.trim()]);
-        curl.arg(format!("https://{VIP4}:6443/api/v1/services?watch=1"));
+        curl.arg(format!("https://{VIP4}:6443/api/v1/services?watch=1&resourceVersion=0"));
         client.spawn(&format!("watch{n}"), &curl)
     };
     let watches: Vec<Process> = (0..20).map(start_watch).collect();

@@ -202,8 +202,11 @@ fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
 /// Builds a frame with a packet that no connection expects. `kind` chooses protocol, port, flags, hop
 /// limit and IP version.
 fn stray_frame(from: &Host, to: &Host, number: u32, kind: u32) -> Vec<u8> {
-    let (source, vip): (IpAddr, IpAddr) =
-        if kind % 2 == 0 { (from.ip4().into(), VIPS[0]) } else { (from.ip6().into(), VIPS[1]) };
+    let (source, vip): (IpAddr, IpAddr) = if kind.is_multiple_of(2) {
+        (from.ip4().into(), VIPS[0])
+    } else {
+        (from.ip6().into(), VIPS[1])
+    };
     let hop_limit = [64, 255, 171, 170, 1][(kind / 2 % 5) as usize];
     let ports = |port: u16| [(number as u16 | 1024).to_be_bytes(), port.to_be_bytes()].concat();
     let tcp = |port, flags| {
