@@ -95,12 +95,16 @@ compile() {
     # Make the program smaller: merge functions that only differ in constants, and move repeated instructions into
     # functions (outlining). Not the latter for 32-bit ARM, where some programs then crash or hang (LLVM 22).
     local shared=--enable-global-merge-func runs=' --enable-machine-outliner=always --machine-outliner-reruns=3'
+    # x86_64 has few registers. Values that are computed early have to be kept on the stack, which costs 47 KB.
+    local fewer_spills
+    printf -v fewer_spills ' --%s' disable-machine-licm disable-licm-promotion licm-mssa-optimization-cap=0 enable-pre=false \
+        sink-insts-to-avoid-spills split-spill-mode=size inline-max-stacksize=128 tail-merge-size=1
     case $target in
     aarch64-*) shared+=$runs ;;
     # Use the shorter Thumb instructions, which every ARMv7 has.
     armv7-*) flags+=(-Ctarget-feature=+thumb-mode) ;;
     # Outlining needs the frame pointer here, because a call changes the stack pointer.
-    x86_64-*) shared+=$runs flags+=(-Cforce-frame-pointers=yes) ;;
+    x86_64-*) shared+=$runs$fewer_spills flags+=(-Cforce-frame-pointers=yes) ;;
     esac
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}") quietly "$package-$target-$way" "${command[@]}" -- -Cllvm-args="$shared" "$@"
 }
