@@ -29,9 +29,13 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
         ),
         ("timing (on all nodes at once)", !new.is_shared && old.timing != new.timing),
     ];
+    let has_other_ports = old.vips.iter().any(|vip| {
+        new.vips.iter().any(|other| other.address == vip.address && other.spread != vip.spread)
+    });
     let can_change = [
         ("nodes", old.remotes != new.remotes),
         ("addresses", old.vips != new.vips),
+        ("spread (connections to ports that were added or removed have ended)", has_other_ports),
         ("timing", old.timing != new.timing),
         ("loadBalancers", old.balancers != new.balancers),
         ("weight", old.weight != new.weight),

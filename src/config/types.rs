@@ -1,7 +1,7 @@
 //! The checked configuration. Other parts of the program use it without checking anything again.
 
 use crate::secret::ClusterSecret;
-use crate::spread::SpreadPorts;
+use crate::spread::{SpreadPort, SpreadPorts};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -376,6 +376,8 @@ pub enum HealthCheckKind {
     },
     /// Asks a DNS server for this name. Every answer except SERVFAIL and REFUSED is good.
     Dns(String),
+    /// Connects to all TCP ports of this machine that it lists. The UDP ports must have a socket.
+    Ports(Vec<SpreadPort>),
     /// Runs a program with its arguments, which must exit with code 0.
     Command {
         command: Vec<String>,

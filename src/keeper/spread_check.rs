@@ -8,7 +8,7 @@ use super::probe::find_owner;
 use super::route_messages::address_bytes;
 use super::spread_thread::{describe_spread_refusal, open_probe_sockets};
 use super::{InterfaceAddress, is_address_present};
-use crate::spread::{ALL_SLOTS, Server};
+use crate::spread::{ALL_SLOTS, Server, SpreadPort};
 use crate::sys::host;
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::packet::FrameListener;
@@ -30,13 +30,16 @@ pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> V
     let Some(own) = own.map(|own| own.address) else { return Vec::new() };
     let mut warnings = Vec::new();
     let mut warn = |text: String| warnings.push(format!("spread of {address}: {text}"));
-    for port in spread.ports.iter().filter(|port| !port.is_udp).map(|port| port.port) {
-        if let Err(e) = TcpStream::connect_timeout(&(own, port).into(), ANSWER_TIMEOUT) {
-            warn(format!(
-                "port {port} doesn't answer at {own} ({e}). Its service has to listen on all addresses, or on that one"
-            ));
-        }
-    }
+    let closed_port = |host: IpAddr| {
+        spread.ports.iter().filter(|port| !port.is_udp).find_map(|SpreadPort { port, .. }| {
+            let error = TcpStream::connect_timeout(&(host, *port).into(), ANSWER_TIMEOUT).err()?;
+            Some(format!(
+                "port {port} doesn't answer at {host} ({error}). Its service has to listen on all addresses, or on that one, \
+                 and no firewall may block connections between the nodes to this port"
+            ))
+        })
+    };
+    closed_port(own).map(&mut warn);
     if !HostAddressTable::open().is_ok_and(|mut table| table.can_change()) {
         warn("only root can check the kernel and the network for it".into());
         return warnings;
@@ -61,8 +64,10 @@ pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> V
             warn(format!(
                 "{peer} doesn't answer on {interface}. If it is running, it is in another layer-2 network and can't share clients with this node"
             ));
-        } else if std::mem::take(&mut can_test) && is_filtered(address, own, peer).unwrap_or(false)
-        {
+            continue;
+        }
+        closed_port(peer).map(&mut warn);
+        if std::mem::take(&mut can_test) && is_filtered(address, own, peer).unwrap_or(false) {
             warn(format!(
                 "{peer} gets packets from {own}, but none from the shared address. A switch or hypervisor seems to filter them: allow the address for this machine"
             ));
@@ -79,6 +84,7 @@ fn try_rules(place: &InterfaceAddress, own: IpAddr) -> i32 {
         spread: place.spread.clone(),
         interface: place.interface.clone(),
         own_address: own,
+        own_prefix: 0,
         others: vec![Server {
             node,
             address,

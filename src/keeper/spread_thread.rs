@@ -46,8 +46,8 @@ const SEARCH_INTERVALS: [Duration; 2] = [Duration::from_millis(250), Duration::f
 pub(super) struct SpreadPlace {
     pub address: IpAddr,
     pub spread: SpreadPorts,
-    /// This node's own address in that network, and the index of the interface.
-    pub own: Option<(IpAddr, u32)>,
+    /// This node's own address in that network, its prefix length, and the index of the interface.
+    pub own: Option<(IpAddr, u8, u32)>,
 }
 
 /// The message from the keeper's loop.
@@ -244,7 +244,7 @@ impl SpreadThread {
         orders: &SpreadOrders,
     ) -> Option<Instant> {
         let known = &mut self.addresses[index];
-        let Some((own_address, interface)) = place.own else {
+        let Some((own_address, own_prefix, interface)) = place.own else {
             (known.result.own_address, known.rules) = (None, None);
             return None;
         };
@@ -260,6 +260,7 @@ impl SpreadThread {
             spread: place.spread.clone(),
             interface: known_name.or_else(|| host::interface_name(interface)).unwrap_or_default(),
             own_address,
+            own_prefix,
             shared: table.map_or(0, SlotTable::shared_slots),
             has_service: orders.with_service.contains(&place.address),
             others,

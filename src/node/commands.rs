@@ -49,7 +49,7 @@ impl Daemon {
             let text =
                 self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
             info!("drain: {text}");
-            return Ok(text);
+            return if self.node.must_drain(me) { Err(text) } else { Ok(text) };
         }
         let Some(lock) = self.command_lock.try_lock() else {
             return Err("another command is running: try again when it has finished".to_string());

@@ -65,6 +65,7 @@ impl Node {
 
     /// Stops or continues to take new clients.
     pub(super) fn set_draining(&self, is_draining: bool) {
+        let is_draining = is_draining && self.any_table(&|_| true);
         self.cluster.iter().for_each(|cluster| cluster.spread.is_draining.set(is_draining));
         self.review_spread();
     }
@@ -127,7 +128,10 @@ impl Node {
                     let vips = self.vips.borrow();
                     vips.iter().any(|vip| vip.address == address && !vip.spread.ports.is_empty())
                 };
-                state.plan_as_leader(&is_silent, &is_spread, &mut changes);
+                let is_removed = |id: &NodeId| {
+                    cluster.network().is_some_and(|all| all.peers().iter().all(|p| p.id != *id))
+                };
+                state.plan_as_leader(&is_silent, &is_removed, &is_spread, &mut changes);
                 if state.tables.iter().any(|t| !t.is_known) && !work.is_confirming.replace(true) {
                     runtime::spawn(self.clone().confirm_with_all(state.version, running));
                 }
@@ -178,14 +182,17 @@ impl Node {
                 address,
                 own_address: result.and_then(|result| result.own_address),
                 weight: if can_serve && !work.is_draining.get() { work.weight.get() } else { 0 },
+                has_service: local.is_some_and(|local| local.has_service(is_serving)),
                 is_holder: core.held_since(address).is_some(),
                 contacts: &report.contacts,
                 busy: result.and_then(|result| result.busy),
             };
             planned.plan_address(&self.me, &facts, &mut changes);
             held.extend(facts.is_holder.then_some(address));
-            with_service
-                .extend(local.filter(|local| local.has_service(is_serving)).map(|_| address));
+            // The rules stay when the daemon ends, and the service may be stopped next.
+            if facts.has_service && (facts.is_holder || !work.is_draining.get()) {
+                with_service.push(address);
+            }
         }
         let state = state.with_losses(losses, &changes);
         (changes, SpreadOrders { me: self.me.clone(), state, held, with_service })
@@ -277,6 +284,9 @@ impl Node {
         let table = state.table(address);
         let result = report.addresses.iter().find(|result| result.address == address);
         let problem = match result {
+            _ if cluster.spread.is_draining.get() && !self.is_stopping.get() => {
+                Some("it was drained. `kube-vip uncordon` on this node ends that".into())
+            }
             _ if self.keeper.is_none() || table.is_some_and(|t| t.server(&self.me).is_some()) => {
                 None
             }

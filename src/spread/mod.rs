@@ -38,7 +38,7 @@ pub type Slots = u64;
 pub const ALL_SLOTS: Slots = (1 << SLOT_COUNT) - 1;
 
 /// A port that all nodes serve.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SpreadPort {
     pub port: u16,
     /// False for TCP.

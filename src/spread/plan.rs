@@ -53,6 +53,8 @@ pub struct AddressFacts<'a> {
     pub own_address: Option<IpAddr>,
     /// 0 if it can't serve now.
     pub weight: u8,
+    /// Its service works, even if it wants no clients.
+    pub has_service: bool,
     pub is_holder: bool,
     /// By the servers' own addresses.
     pub contacts: &'a [(IpAddr, Contact)],
@@ -89,7 +91,11 @@ impl SpreadState {
         }
         let listed = servers.iter().find(|server| server.node == *me).map(|own| own.address);
         if let Some(own) = facts.own_address.or(listed) {
-            plan(me, SlotChange::Offer(own, facts.own_address.map_or(0, |_| facts.weight)));
+            let is_needed = facts.is_holder
+                && facts.has_service
+                && !servers.iter().any(|server| server.node != *me && server.is_open());
+            let weight = facts.weight.max(is_needed.into());
+            plan(me, SlotChange::Offer(own, facts.own_address.map_or(0, |_| weight)));
         }
         if !facts.is_holder || facts.own_address.is_none() {
             return;
@@ -107,24 +113,29 @@ impl SpreadState {
         }
     }
 
-    /// For the leader: adds that nodes whose daemon is silent take no new clients, and that tables are
-    /// no longer needed. `is_spread` says what the leader's configuration has.
+    /// For the leader: adds that nodes whose daemon is silent take no new clients, that removed nodes get
+    /// no packets, and that tables are no longer needed. `is_spread` says what the leader's
+    /// configuration has.
     pub fn plan_as_leader(
         &self,
         is_silent: &dyn Fn(&NodeId) -> bool,
+        is_removed: &dyn Fn(&NodeId) -> bool,
         is_spread: &dyn Fn(IpAddr) -> bool,
         changes: &mut Vec<SpreadChange>,
     ) {
         for table in &self.tables {
-            let mut offering = table.servers.iter().filter(|server| server.weight > 0).peekable();
-            if offering.peek().is_none() && !is_spread(table.address) {
+            if table.servers.iter().all(|server| server.weight == 0) && !is_spread(table.address) {
                 changes.push(SpreadChange::Remove(table.address));
             }
-            for server in offering.filter(|_| !has_fault(SpreadFault::SilentKeepsClients)) {
-                if is_silent(&server.node) {
-                    let offer = SlotChange::Offer(server.address, 0);
-                    changes.push(SpreadChange::Server(table.address, server.node.clone(), offer));
-                }
+            for server in table.servers.iter().filter(|server| is_silent(&server.node)) {
+                let change = if server.weight > 0 && !has_fault(SpreadFault::SilentKeepsClients) {
+                    SlotChange::Offer(server.address, 0)
+                } else if server.former != 0 && is_removed(&server.node) {
+                    SlotChange::Finish(table.version, ALL_SLOTS)
+                } else {
+                    continue;
+                };
+                changes.push(SpreadChange::Server(table.address, server.node.clone(), change));
             }
         }
     }

@@ -337,6 +337,7 @@ pub fn describe_servers(servers: &[super::ServerStatus]) -> String {
     let describe = |server: &super::ServerStatus| {
         let state = match (server.reachable, server.draining) {
             (false, _) => ", unreachable",
+            (true, true) if server.percent > 0 => ", not ready", // and no other node is
             (true, true) => ", draining",
             (true, false) => "",
         };

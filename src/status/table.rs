@@ -172,8 +172,10 @@ impl TableText {
                 );
             }
             if let Some(reason) = &a.spread_problem {
-                let text =
-                    format!("ERROR: this node only serves {} while it has it: {reason}", a.address);
+                let text = format!(
+                    "WARNING: this node only serves {} while it has it: {reason}",
+                    a.address
+                );
                 self.add_line("clients", text);
             }
             if let Some(delay) = &a.return_delay {

@@ -198,6 +198,7 @@ impl World {
             address: ADDRESS,
             own_address: Some(own_address(n)),
             weight: node.weight,
+            has_service: true,
             is_holder: n == self.holder,
             contacts: &contacts,
             busy: node.busy,
@@ -234,7 +235,7 @@ impl World {
         let mut changes = Vec::new();
         let is_silent_id =
             |id: &NodeId| self.ids.iter().zip(&self.nodes).any(|(i, n)| i == id && is_silent(n));
-        self.log.plan_as_leader(&is_silent_id, &|_| true, &mut changes);
+        self.log.plan_as_leader(&is_silent_id, &|_| false, &|_| true, &mut changes);
         if let Some((version, since)) = self.confirming {
             let knows = |node: &Node| node.kernel.version >= version || node.dead_since.is_some();
             if self.nodes.iter().all(knows) || now > since + CONFIRM_TIMEOUT {

@@ -16,7 +16,7 @@ use kube_vip::status::metrics::render_metrics;
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 const PORT: u16 = 80;
@@ -32,7 +32,7 @@ fn configure(config: &mut NodeConfig) {
     config.timing = STEADY.into();
     config.vips = VIPS.map(|vip| format!("{{address: \"{vip}\", group: both}}")).into();
     let spread = format!("spread: [{PORT}, {OTHER_PORT}, {UDP_PORT}/udp]");
-    config.extra = vec![spread, "drainTimeout: 3s".into()];
+    config.extra = vec![spread, format!("follow: {{tcp: {PORT}}}"), "drainTimeout: 3s".into()];
 }
 
 /// Starts three nodes, and waits until all of them serve both addresses.
@@ -240,14 +240,22 @@ fn stray_frame(from: &Host, to: &Host, number: u32, kind: u32) -> Vec<u8> {
     body[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
     packet.truncate(header);
     if vip.is_ipv4() {
-        (packet[3], packet[9]) = (20 + body.len() as u8, protocol);
-        let checksum = internet_checksum(&[0xff, !20], &[], 0, &packet);
-        packet[10..12].copy_from_slice(&checksum.to_be_bytes());
+        packet[9] = protocol;
+        packet.extend(body);
+        complete_ipv4_header(&mut packet);
     } else {
         (packet[5], packet[6]) = (body.len() as u8, protocol);
+        packet.extend(body);
     }
     let ethertype = if vip.is_ipv4() { [8, 0] } else { [0x86, 0xdd] };
-    [&to.mac()[..], &from.mac(), &ethertype, &packet, &body].concat()
+    [&to.mac()[..], &from.mac(), &ethertype, &packet].concat()
+}
+
+/// Writes length and checksum into the header of a short packet.
+fn complete_ipv4_header(packet: &mut [u8]) {
+    packet[3] = packet.len() as u8;
+    let checksum = internet_checksum(&[0xff, !20], &[], 0, &packet[..20]);
+    packet[10..12].copy_from_slice(&checksum.to_be_bytes());
 }
 
 /// A prototype once made 3 million packets out of 60. Here the nodes disagree about the slots, and
@@ -261,7 +269,7 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
         let _sessions: Vec<_> = (0..4).map(|_| open_sessions(client, 3)).collect();
         // The rules of n1 stay as they are while it drains, and then those of n2 while it does.
         for (n, node) in nodes[..2].iter().enumerate() {
-            run(node, &["drain"]);
+            assert!(node.run_command(&["drain"]).2.contains("still has connections"));
             node.signal_daemon(Signal::SIGSTOP);
             if n == 0 {
                 node.host.sh(&format!("nft list ruleset > {LAB_DIR}/rules"));
@@ -465,6 +473,67 @@ fn only_nodes_serve_that_can_and_status_says_why() {
     });
 }
 
+/// Without `follow`, all ports are checked.
+#[test]
+fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service() {
+    let name = "nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service";
+    isolated_with_users(name, || {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            config.timing = STEADY.into();
+            config.extra =
+                vec![format!("spread: [{PORT}, {UDP_PORT}/udp]"), "drainTimeout: 0s".into()];
+        });
+        let (nodes, client) = (&cluster.nodes, &cluster.client);
+        let start = |node: &Node| {
+            let bind = || UdpSocket::bind(("0.0.0.0", UDP_PORT)).expect("a free port");
+            (NameService::start(&node.host, PORT), Some(node.host.enter(bind)))
+        };
+        let mut services: Vec<_> = nodes.iter().map(start).collect();
+        wait_shares(&cluster, &[33; 3]);
+        let on_n3 = || Session::open(client, (VIP4, PORT)).filter(|session| session.node == b'3');
+        let _session = wait_for("n3 has a client", secs(10), on_n3);
+        assert!(nodes[2].stop(Signal::SIGTERM).success());
+        services[2].0.stop();
+        wait_shares(&cluster, &[50, 50, 0]);
+        assert!(Session::open(&nodes[2].host, (VIP4, PORT)).is_some(), "n3 uses its own service");
+
+        run(&nodes[0], &["node", "remove", "n3"]);
+        let has_n3 = || run(&nodes[0], &["status"]).contains("n3 (0 %");
+        wait_until("n3 gets no more packets", secs(20), || !has_n3());
+
+        run(&nodes[0], &["drain"]);
+        assert!(run(&nodes[0], &["status"]).contains("it was drained"));
+        wait_shares(&cluster, &[0, 100, 0]);
+        services[1].1 = None;
+        wait_shares(&cluster, &[100, 0, 0]);
+        assert!(run(&nodes[1], &["status"]).contains("nothing listens on UDP port 53"));
+    });
+}
+
+/// Otherwise anybody could send packets into other networks of a node, past its firewall.
+#[test]
+fn a_probe_is_only_returned_to_a_neighbour() {
+    isolated_with_users("a_probe_is_only_returned_to_a_neighbour", || {
+        let Some(_) = find_program("nft", "nftables") else { return };
+        let (cluster, _services) = start_servers(&Lab::new());
+        let (host, client) = (&cluster.nodes[0].host, &cluster.client);
+        host.sh(&format!(
+            "ip route add {FAR4} dev eth0; nft 'add table count; add counter count sent
+             add chain count out {{ type filter hook postrouting priority 0; }}
+             add rule count out ip daddr {{ {FAR4}, {} }} ip ttl 199 counter name sent'",
+            client.ip4()
+        ));
+        let socket = client.enter(PacketSocket::open);
+        for to in [FAR4, FAR4, client.ip4()] {
+            let mut probe = build_ping(VIP4.into(), to.into(), 171, b"kvip");
+            complete_ipv4_header(&mut probe);
+            socket.send(&[&host.mac()[..], &client.mac(), &[8, 0], &probe].concat());
+        }
+        let counter = || host.sh("nft list counter count sent");
+        wait_until("one is returned", secs(10), || counter().contains("packets 1 "));
+    });
+}
+
 #[test]
 fn check_finds_what_would_keep_a_node_from_serving() {
     isolated_with_users("check_finds_what_would_keep_a_node_from_serving", || {
@@ -482,6 +551,8 @@ fn check_finds_what_would_keep_a_node_from_serving() {
         };
         assert!(check().contains("port 80 doesn't answer at 10.99.0.1"));
         let _service = NameService::start(&hosts[0], PORT);
+        assert!(check().contains("port 80 doesn't answer at 10.99.0.2"));
+        let _others = [&hosts[1], &hosts[2]].map(|host| NameService::start(host, PORT));
         assert_eq!((check(), hosts[0].sh("nft list ruleset")), Default::default());
         filter_shared_addresses("p1");
         hosts[2].detach();

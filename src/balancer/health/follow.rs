@@ -59,7 +59,7 @@ pub struct ServiceProbe(HealthProbe);
 
 impl ServiceProbe {
     /// Connects to `port` if there is one. Otherwise it uses the first service that the address
-    /// follows, then the first balancer. If there is none either, it only checks whether any
+    /// follows, then the first port of `spread` or balancer. If there is none either, it only checks whether any
     /// machine has the address.
     pub fn new(config: &Config, vip: &VipConfig, port: Option<u16>) -> Self {
         let probe = |port: u16, kind| HealthProbe {
@@ -78,10 +78,12 @@ impl ServiceProbe {
             .iter()
             .filter(|balancer| serves_vip(&balancer.bind))
             .map(|balancer| probe(balancer.port, HealthCheckKind::Tcp));
+        let spread = vip.spread.ports.iter().filter(|port| !port.is_udp);
         let first = port
             .map(|port| probe(port, HealthCheckKind::Tcp))
             .into_iter()
             .chain(followed)
+            .chain(spread.map(|port| probe(port.port, HealthCheckKind::Tcp)))
             .chain(balancers)
             .next();
         Self(first.unwrap_or_else(|| probe(DISCARD_PORT, HealthCheckKind::Tcp)))

@@ -5,6 +5,7 @@ use crate::balancer::{CheckedBackend, proxy_protocol};
 use crate::config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use crate::programs;
 use crate::reactor::{self, AsyncFd};
+use crate::spread::SpreadPort;
 use crate::sys::{error_text, tcp};
 use smol::future::or;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
@@ -39,6 +40,21 @@ pub(super) enum ProbeOutcome {
 struct ProbeProgress {
     stage: Cell<&'static str>,
     response: RefCell<Vec<u8>>,
+}
+
+/// Returns true if a UDP socket of this machine has this port. A datagram would show that too, but
+/// many services would log it.
+fn has_udp_socket(port: u16) -> bool {
+    // The local port, and the beginning of a remote address that is zero. See udp4_format_sock in
+    // net/ipv4/udp.c.
+    let pattern = format!(":{port:04X} 00000000");
+    let lists = ["/proc/self/net/udp", "/proc/self/net/udp6"].map(std::fs::read_to_string);
+    let has_socket = |line: &str| {
+        line.split_once(": ").is_some_and(|(_, rest)| {
+            rest.find(':').is_some_and(|at| rest[at..].starts_with(&pattern))
+        })
+    };
+    lists.iter().flatten().any(|list| list.lines().any(has_socket))
 }
 
 impl HealthProbe {
@@ -119,6 +135,22 @@ impl HealthProbe {
             HealthCheckKind::Tcp => {
                 progress.stage.set("connect");
                 AsyncFd::connect(tcp::open_probe_socket(to)?, to).await.map(|_| Ok(()))
+            }
+            HealthCheckKind::Ports(ports) => {
+                progress.stage.set("connect");
+                for SpreadPort { port, is_udp } in ports.iter().copied() {
+                    let to = SocketAddr::new(to.ip(), port);
+                    if is_udp && !has_udp_socket(port) {
+                        return Ok(Err(format!("nothing listens on UDP port {port}")));
+                    } else if !is_udp {
+                        let connected =
+                            AsyncFd::<TcpStream>::connect(tcp::open_probe_socket(to)?, to).await;
+                        let name_port =
+                            |e| io::Error::other(format!("port {port}: {}", error_text(&e)));
+                        connected.map_err(name_port)?;
+                    }
+                }
+                Ok(Ok(()))
             }
             _ => self.send_request(to, progress).await,
         }

@@ -18,7 +18,9 @@ pub(super) type CheckVerdict = Result<(), String>;
 /// Returns what to send to the service.
 pub(super) fn build_request(kind: &HealthCheckKind) -> Vec<u8> {
     match kind {
-        HealthCheckKind::Tcp | HealthCheckKind::Command { .. } => Vec::new(),
+        HealthCheckKind::Tcp | HealthCheckKind::Ports(_) | HealthCheckKind::Command { .. } => {
+            Vec::new()
+        }
         HealthCheckKind::Text { send, .. } => send.clone().into_bytes(),
         HealthCheckKind::Tls(host) => build_client_hello(host.as_deref().unwrap_or_default()),
         HealthCheckKind::Http { path, host, .. } => {
@@ -49,7 +51,10 @@ pub fn judge_response(
             judge_http_response(response, is_complete, *status, text)
         }
         HealthCheckKind::Dns(_) => Some(judge_dns_response(response)),
-        HealthCheckKind::Tcp | HealthCheckKind::Command { .. } => Some(Ok(())), // need no response
+        // These need no response.
+        HealthCheckKind::Tcp | HealthCheckKind::Ports(_) | HealthCheckKind::Command { .. } => {
+            Some(Ok(()))
+        }
     };
     let reason =
         if response.is_empty() { "closed without an answer" } else { "incomplete response" };

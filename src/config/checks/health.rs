@@ -169,7 +169,7 @@ impl CheckKeys {
     }
 
     /// Creates a check. `interval` and `timeout` are the defaults.
-    fn build(
+    pub(super) fn build(
         &self,
         kind: HealthCheckKind,
         port: Option<u16>,

@@ -2,11 +2,13 @@
 
 use super::health::build_follow;
 use crate::config::diagnostics::{Diagnostics, SectionLocation};
-use crate::config::schema::file::{AddressKeys, FileKeys, FollowKeys, NodeKeys};
+use crate::config::schema::balancer::CheckKeys;
+use crate::config::schema::file::{AddressKeys, FileKeys, NodeKeys};
 use crate::config::schema::section::ConfigEntry;
 use crate::config::types::{FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig};
 use crate::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use crate::text::{find_nearest, printable_value};
+use std::time::Duration;
 
 /// The types of systemd units. Without one of these endings, a name means a service.
 const UNIT_TYPES: [&str; 7] = ["service", "target", "mount", "socket", "timer", "path", "slice"];
@@ -45,7 +47,7 @@ pub(crate) fn check_vips(
         let Some(mut config) = check_vip(n, file_keys, nodes, diagnostics) else { continue };
         config.follow = config.follow.or_else(|| follow.clone());
         // A node without the service must not get clients.
-        config.follow = config.follow.or_else(|| follow_first_port(&config.spread.ports));
+        config.follow = config.follow.or_else(|| follow_ports(&config.spread.ports));
         // The unit of a group runs with its first address.
         let has_same_unit = |other: &VipConfig| {
             config.group.is_some() && (other.group, &other.unit) == (config.group, &config.unit)
@@ -165,11 +167,11 @@ fn check_vip(
     })
 }
 
-/// Returns a check of the first TCP port.
-fn follow_first_port(spread: &[SpreadPort]) -> Option<FollowConfig> {
-    let mut keys = ConfigEntry::<FollowKeys>::default();
-    keys.tcp = Some(spread.iter().find(|port| !port.is_udp)?.port);
-    Some(build_follow(&keys, &mut Diagnostics::default()))
+/// Returns a check of all these ports, if there are any.
+fn follow_ports(spread: &[SpreadPort]) -> Option<FollowConfig> {
+    let (kind, time) = (HealthCheckKind::Ports(spread.to_vec()), Duration::from_millis(500));
+    let check = CheckKeys::default().build(kind, None, time, time);
+    (!spread.is_empty()).then(|| FollowConfig { checks: vec![("spread", check)], strict: false })
 }
 
 /// Checks that all nodes can serve these ports.

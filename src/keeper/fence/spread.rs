@@ -45,10 +45,10 @@ pub const SPREAD_SUFFIX: &str = "_spread";
 pub const SPREAD_BATCH_BYTES: usize = 96 * 1024;
 
 /// Hop limits with which packets arrive at a server. `dup` takes one hop off. All from here down to
-/// [`MAX_USUAL_LIMIT`] are marks: hosts begin with at most that, or with 255.
+/// [`MAX_USUAL_LIMIT`] are marks: hosts begin with 64, 128 or 255, rarely with a few more.
 pub const FOR_OWNER: u8 = 171;
 const COPY: u8 = 170;
-const MAX_USUAL_LIMIT: u8 = 128;
+const MAX_USUAL_LIMIT: u8 = 159;
 /// The hop limit of a probe on its way back. A router would return it with [`COPY`].
 pub const RETURNED_PROBE: u8 = 199;
 /// Identifier and sequence number of the ICMP echo requests that are probes.
@@ -94,6 +94,8 @@ pub struct SpreadRules {
     pub interface: String,
     /// This node's address there, at which its services answer.
     pub own_address: IpAddr,
+    /// The prefix length of that address.
+    pub own_prefix: u8,
     /// The other servers.
     pub others: Vec<Server>,
     /// [`SlotTable::shared_slots`](crate::spread::SlotTable::shared_slots)
@@ -152,6 +154,8 @@ enum Step {
     Always,
     ToAddress,
     ToOtherAddress,
+    /// The destination is in the network of this node's own address.
+    ToNeighbour,
     /// The client has connected to the address, whatever has replaced it since.
     WasToAddress,
     /// A reply to a program on this node that has the address as its source.
@@ -194,6 +198,7 @@ const EQUAL: u32 = 0;
 const NOT_EQUAL: u32 = 1;
 const AT_MOST: u32 = 3;
 const ABOVE: u32 = 4;
+const AT_LEAST: u32 = 5;
 
 struct RuleWriter<'a> {
     b: &'a mut NetlinkBatch,
@@ -271,7 +276,7 @@ impl RuleWriter<'_> {
         let SpreadRules { spread, others, shared, .. } = self.rules;
         self.chain = "arriving";
         let back = SetHopLimit(RETURNED_PROBE + 1);
-        self.rule(&[Probe, HopLimit(FOR_OWNER), back, Send(None)]);
+        self.rule(&[Probe, HopLimit(FOR_OWNER), FromNetwork(true), ToNeighbour, back, Send(None)]);
         self.rule(&[Probe, Drop]);
         self.rule(&[ToOtherAddress, Accept]);
         self.rule(&[ToPorts, Goto("client")]);
@@ -423,6 +428,16 @@ impl Step {
             ToAddress | ToOtherAddress => {
                 b.load_payload(network, destination, len);
                 b.compare_register(if let ToAddress = self { EQUAL } else { NOT_EQUAL }, address);
+            }
+            ToNeighbour => {
+                // DHCPv6 gives addresses without the prefix of their network.
+                let prefix = u32::from(rules.own_prefix).min(64);
+                let own = u128::from_be_bytes(address_bytes(rules.own_address).0);
+                let host_bits = u128::MAX >> prefix;
+                for (operator, end) in [(AT_LEAST, own & !host_bits), (AT_MOST, own | host_bits)] {
+                    b.load_payload(network, destination, len);
+                    b.compare_register(operator, &end.to_be_bytes()[..len as usize]);
+                }
             }
             WasToAddress => {
                 load_conntrack_address(b, ConntrackAddress::Requested, len);
@@ -595,6 +610,7 @@ mod tests {
             spread: SpreadPorts { ports, is_service: false },
             interface: "fifteen-letters".into(),
             own_address: address,
+            own_prefix: 64,
             others: (0..MAX_SERVERS).map(server).collect(),
             shared: ALL_SLOTS,
             has_service: true,

@@ -39,8 +39,8 @@ impl AddressRow {
         if self.address_keeper.is_configured() { &self.place.spread.ports } else { &[] }
     }
 
-    fn own_place(&self) -> Option<(IpAddr, u32)> {
-        Some((self.dumped.own_address?.1, self.ownership.interface_index))
+    fn own_place(&self) -> Option<(IpAddr, u8, u32)> {
+        Some((self.dumped.own_address?.1, self.dumped.own_prefix, self.ownership.interface_index))
     }
 }
 
