@@ -238,6 +238,7 @@ impl KeeperLoop {
             // A system call may have taken longer than what was left of the hold. So the deadline
             // is read again before each action.
             self.read_renewal(row);
+            self.keeper.silence_copy(row, now);
             let address_row = &mut self.keeper.rows[row];
             let address = address_row.place.address;
             if let Some(at) = self.frame_budget.wait_time(now) {
@@ -245,9 +246,6 @@ impl KeeperLoop {
             }
             match address_row.address_keeper.next_action(now) {
                 KeeperAction::ChangeAddress(change) => {
-                    if change == AddressChange::Remove && address_row.dumped.has_copy {
-                        self.keeper.write_fence(); // or the copy would answer for a moment
-                    }
                     let errno = self.keeper.rows[row].change_address(&mut self.keeper.host, change);
                     self.read_renewal(row);
                     self.handle_input(row, KeeperInput::KernelAnswer(errno));

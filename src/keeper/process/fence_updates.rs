@@ -4,6 +4,9 @@ use super::{AddressRow, Keeper};
 use crate::keeper::decisions::KeeperInput;
 use crate::keeper::fence::{FenceChange, FenceUpdate, FencedAddress};
 use crate::sys::clock;
+use std::time::Duration;
+
+const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Keeper {
     /// Gives the kernel the current deadlines. Addresses that wait for that get the result now, or
@@ -53,6 +56,17 @@ impl Keeper {
         self.finish_fence_write();
     }
 
+    /// After a hold, blocks the copy of its address on another interface. If that has to wait for
+    /// another transaction, so does the removal, because the next holder may answer right after it.
+    pub(super) fn silence_copy(&mut self, row: usize, now: clock::Instant) {
+        if self.rows[row].has_open_copy(now) {
+            self.write_fence();
+        }
+        if self.rows[row].has_open_copy(now) {
+            self.rows[row].address_keeper.delay_changes(now + TRANSACTION_POLL_INTERVAL);
+        }
+    }
+
     /// Handles the result of a transaction, if there is one.
     pub(super) fn finish_fence_write(&mut self) {
         let Self { rows, fence, lifecycle, .. } = self;
@@ -89,6 +103,14 @@ impl AddressRow {
     fn is_held(&self, ipv6: bool, now: clock::Instant) -> bool {
         self.place.address.is_ipv6() == ipv6
             && self.address_keeper.fence_deadline().is_some_and(|until| until > now)
+    }
+
+    /// Returns true if the hold has ended, but the kernel still answers ARP requests for a copy.
+    fn has_open_copy(&self, now: clock::Instant) -> bool {
+        self.dumped.has_copy
+            && self.address_keeper.current_hold().is_none()
+            && self.is_held(false, now)
+            && self.in_kernel.current().is_some_and(|old| Some(old) != self.wanted_deadline())
     }
 
     /// Passes the result to the address if it waits for one.
