@@ -6,7 +6,8 @@
 
 use super::{ProgramExit, print_failure, print_usage_error};
 use crate::kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest};
-use crate::{reactor, runtime};
+use crate::secret::SECRET_ENV_VAR;
+use crate::{config, reactor, runtime};
 use smol::LocalExecutor;
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
@@ -24,8 +25,19 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each API server listens on this port, unless `port` says something else.
 const API_PORT: &str = "6443";
 /// Values that the Go program writes into each manifest, and that change nothing.
-const DEFAULT_VALUES: [&str; 4] =
-    ["false", "kube-system", "plndr-cp-lock", "kube-vip.io/kube-vip-class"];
+const DEFAULT_VALUES: [&str; 9] = [
+    "false",
+    "False",
+    "FALSE",
+    "f",
+    "F",
+    "0",
+    "kube-system",
+    "plndr-cp-lock",
+    "kube-vip.io/kube-vip-class",
+];
+/// The Go program has more variables that begin like this.
+const VARIABLE_PREFIXES: [&str; 5] = ["vip_", "bgp_", "lb_", "cp_", "svc_"];
 
 /// What happens to a setting of the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +66,7 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("lb_enable=enableLoadBalancer lb_port=lbPort", Translated, "`loadBalancers`, if `lb_port` differs from `port`. All connections go to the API server of the node that has the address"),
     ("prometheus_server=prometheusHTTPServer", Translated, "`page`, with the path `/metrics`. The metrics have other names"),
     ("vip_arp=arp vip_ndp vip_arpRate", NotNeeded, "always on"),
-    ("vip_subnet=vipSubnet vip_cidr vip_skipdad vip_interfaceloglobal=loInterfaceGlobalScope lb_fwdmethod=lbForwardingMethod", NotNeeded, "not needed"),
+    ("vip_subnet=vipSubnet vip_cidr=cidr vip_skipdad vip_interfaceloglobal=loInterfaceGlobalScope lb_fwdmethod=lbForwardingMethod", NotNeeded, "not needed"),
     ("vip_leaderelection=leaderElection vip_leaseduration=leaseDuration vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the nodes agree among themselves, in a fraction of a second"),
     ("svc_election=servicesElection svc_leasename=servicesLeaseName per_service_election_on_demand=perServiceElectionOnDemand", NotNeeded, "not needed: each address can be on a different node"),
     ("cp_detect=autodetectcp kubernetes_addr", NotNeeded, "not needed: a node asks its own API server first"),
@@ -194,6 +206,12 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     if let Some(file) = kubeconfigs.find(|file| Path::new(file).exists()) {
         flags.push(format!("--kubeconfig={file}"));
     } else if !may_find_nodes() {
+        // Each Service has a Lease of its own then, and this program takes none of them.
+        if values.get("svc_election").is_some_and(|value| !DEFAULT_VALUES.contains(&&value[..])) {
+            return print_failure(
+                "with svc_election, this Pod needs more permissions: run `kube-vip manifest rbac | kubectl apply -f -`",
+            );
+        }
         flags.push("--election=lease".to_owned());
         eprintln!(
             "kube-vip: the Go program's permissions are only enough to choose the holder by a Lease, which takes up to 15 s after a failure. \
@@ -205,6 +223,14 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
         let value = values.get(variable).filter(|value| !DEFAULT_VALUES.contains(&value.as_str()));
         if let Some(value) = value.filter(|_| treatment == Missing) {
             eprintln!("kube-vip: {variable}={value} has no effect: {text}");
+        }
+    }
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let is_known = settings().any(|(variable, ..)| variable == name)
+            || name == SECRET_ENV_VAR
+            || config::read_environment().iter().any(|own| own.source == name);
+        if !is_known && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+            eprintln!("kube-vip: {name} has no effect: this program has nothing like it");
         }
     }
     eprintln!(
@@ -271,6 +297,10 @@ mod tests {
             (
                 "--vip 10.0.0.9 --interface=eth0 --services 10.0.0.20-10.0.0.30 --image x",
                 "--vip=10.0.0.9 --follow=kube-apiserver --interface=eth0 --services=10.0.0.20-10.0.0.30 --image x",
+            ),
+            (
+                "--address 10.0.0.9 --cidr 32 --bgp=False --services=0",
+                "--vip=10.0.0.9 --follow=kube-apiserver",
             ),
             // Without the control plane, its address isn't used.
             ("--services --address 10.0.0.9 --inCluster --taint", "--services=requested"),
