@@ -110,6 +110,7 @@ fn log_summary(config: &Config) {
             "" => format!("address {}", vip.address),
             interface => format!("address {} on {interface}", vip.address),
         })
+        .chain(config.services.as_ref().map(|_| "addresses of Services".to_owned()))
         .collect();
     let timing = config.timing;
     info!(
@@ -267,6 +268,8 @@ fn keeper_spec(config: &Config, key: &ReleaseKey) -> KeeperConfig {
         release_sender: node::release_notice_settings(config, key),
         local_services: serves_locally(config, true),
         has_services: config.services.is_some(),
+        #[cfg(feature = "kubernetes")]
+        old_services: node::saved_service_vips(config).iter().map(interface_address).collect(),
     }
 }
 
@@ -284,12 +287,12 @@ fn serves_locally(config: &Config, was_local: bool) -> bool {
 
 /// Returns the addresses that this node may have, and their interfaces.
 pub fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
-    let to_interface_address = |vip: &VipConfig| InterfaceAddress {
-        address: vip.address,
-        interface: vip.interface.clone(),
-        spread: vip.spread.clone(),
-    };
-    config.vips.iter().map(to_interface_address).collect()
+    config.vips.iter().map(interface_address).collect()
+}
+
+fn interface_address(vip: &VipConfig) -> InterfaceAddress {
+    let (interface, spread) = (vip.interface.clone(), vip.spread.clone());
+    InterfaceAddress { address: vip.address, interface, spread }
 }
 
 /// Returns the exit code for an error of the keeper.

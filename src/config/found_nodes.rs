@@ -2,6 +2,7 @@
 
 use super::types::{ClusterNode, Config, VoterNames};
 use crate::kubernetes::nodes::FoundNodes;
+use crate::kubernetes::services::parse_ranges;
 use crate::sys::host;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -31,7 +32,8 @@ impl Config {
         let found = FoundNodes::read(&self.state_dir);
         self.set_found_nodes(&found);
         let last = found.nodes.get(&self.local.id).map(|node| node.address.ip());
-        let vip = self.vips.first().map(|vip| vip.address);
+        let pool = parse_ranges(self.services.as_deref()).into_iter().find(|r| !r.requested_only);
+        let vip = self.vips.first().map(|vip| vip.address).or(pool.map(|range| range.first));
         if let Some(address) = find_own_address(vip, last) {
             self.local.address = SocketAddr::new(address, PEER_PORT);
         }

@@ -57,6 +57,9 @@ pub struct KeeperConfig {
     pub local_services: bool,
     /// The first reload will add the addresses of Kubernetes Services.
     pub has_services: bool,
+    /// Those of the last run. Until then, their copies on other interfaces must stay silent.
+    #[cfg(feature = "kubernetes")]
+    pub old_services: Vec<InterfaceAddress>,
 }
 
 /// The daemon, a child of the keeper.
@@ -108,6 +111,8 @@ pub struct Keeper {
     is_fence_outdated: bool,
     redirect: Option<LocalRedirect>,
     spread: SpreadControl,
+    /// False until there is an address to name them after.
+    has_tables: bool,
     /// `None` if this kernel has no nf_tables.
     table_events: Option<TableEvents>,
     /// `None` if this kernel can neither close nor reset connections.

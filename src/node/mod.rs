@@ -43,6 +43,6 @@ pub use daemon::{DaemonParts, run_daemon};
 pub use event_loop::{Node, NodeParts, ProgramRunner};
 pub use promise_file::PromiseFile;
 #[cfg(feature = "kubernetes")]
-pub use service_addresses::allowed_service_vips;
+pub use service_addresses::{allowed_service_vips, saved_service_vips};
 pub use settings::{max_hold_time, max_promise, release_notice_settings};
 pub use unit::kill_units;

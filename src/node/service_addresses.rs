@@ -18,7 +18,7 @@ use crate::kubernetes::services::controller::{
 use crate::kubernetes::services::parse_ranges;
 use crate::kubernetes::services::{ServiceAddress, ServiceAddresses};
 use crate::runtime::{self, now};
-use crate::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
+use crate::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use crate::sys::host;
 use log::{error, info};
 use smol::future::{FutureExt, pending};
@@ -78,6 +78,11 @@ pub fn allowed_service_vips(config: &Config) -> Vec<VipConfig> {
     service_vips(config, &read_service_list(config, &service_list_path(config)))
 }
 
+/// The same for the addresses that the last run has saved.
+pub fn saved_service_vips(config: &Config) -> Vec<VipConfig> {
+    service_vips(config, &read_service_list(config, &saved_list_path(config)))
+}
+
 fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig> {
     let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
     let interfaces = host::list_interfaces().unwrap_or_default();
@@ -88,12 +93,12 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
             .or(config.vips.first().map(|vip| &vip.interface)),
         _ => Some(&config.interface),
     };
-    let mut spread_count = config.vips.iter().filter(|vip| !vip.spread.ports.is_empty()).count();
-    let mut spread_ports = |ports: &Vec<SpreadPort>| {
-        let is_possible = (1..=MAX_SPREAD_PORTS).contains(&ports.len()) && config.has_cluster();
-        spread_count += usize::from(is_possible);
-        let has_room = is_possible && spread_count <= MAX_SPREAD_ADDRESSES;
-        SpreadPorts { ports: if has_room { ports.clone() } else { Vec::new() }, is_service: true }
+    let spread_ports = |ports: &Vec<SpreadPort>| {
+        let is_possible = ports.len() <= MAX_SPREAD_PORTS && config.has_cluster();
+        SpreadPorts {
+            ports: if is_possible { ports.clone() } else { Vec::new() },
+            is_service: true,
+        }
     };
     addresses
         .iter()
@@ -185,15 +190,18 @@ impl Daemon {
     /// Writes the addresses to the keeper's file and applies them. Returns false after an error.
     async fn set_service_addresses(&self, addresses: &ServiceAddresses) -> bool {
         let old = self.service_addresses.replace(addresses.clone());
+        let text = format_service_list(addresses);
+        let (path, copy) = (service_list_path(&self.config), saved_list_path(&self.config));
         if old.keys().eq(addresses.keys())
             && old.values().zip(addresses.values()).all(|(old, new)| old.spread == new.spread)
         {
             self.report_service_fitness();
+            if old != *addresses {
+                let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
+            }
             return true;
         }
         let _lock = self.command_lock.lock().await;
-        let text = format_service_list(addresses);
-        let (path, copy) = (service_list_path(&self.config), saved_list_path(&self.config));
         let write = move || {
             let _ = std::fs::write(copy, &text); // only needed without an API server
             std::fs::write(path, text)

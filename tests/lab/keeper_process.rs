@@ -36,6 +36,8 @@ pub fn config(interface: &str, vip: IpAddr) -> KeeperConfig {
 pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
     KeeperConfig {
         has_services: false,
+        #[cfg(feature = "kubernetes")]
+        old_services: Vec::new(),
         addresses,
         max_hold: HOLD,
         state_file: "/run/kube-vip-test/keeper".into(),

@@ -3,9 +3,10 @@
 
 use crate::lab::kubernetes::{Kubernetes, MANIFESTS, service};
 use crate::lab::net::VIP4;
+use crate::lab::node::write_config;
 use crate::lab::sessions::{NameService, Session};
 use crate::lab::{
-    ArpWatch, Backend, Host, Kind, Lab, Node, Prober, Process, STEADY, isolated_for,
+    ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process, STEADY, isolated_for,
     isolated_with_users_for, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
@@ -218,6 +219,45 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
         cluster.create(&service("here", "externalTrafficPolicy: Local,", last, Some(last)));
         watch.wait_answer_by(last, MOVE);
         watch.assert_one_holder();
+    });
+}
+
+/// Like someone who comes from MetalLB, with kube-proxy in IPVS mode.
+#[test]
+fn services_need_no_address_for_the_control_plane() {
+    isolated_for(secs(240), "services_need_no_address_for_the_control_plane", || {
+        let lab = Lab::new();
+        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
+        (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
+        let yaml = format!("services: {SERVICES}\ninterface: eth0\ntiming: {STEADY}\n");
+        let start = |host: &Host| {
+            Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
+        };
+        let nodes: Vec<Node> = cluster.hosts.iter().map(start).collect();
+        let watch = ArpWatch::start(&lab.host("client"), WEB);
+        cluster.create(&service("a", "", &cluster.hosts[0], None));
+        watch.wait_answer(MOVE);
+        wait_voters(&nodes, &["n1", "n2", "n3"]);
+        for host in &cluster.hosts {
+            host.sh(&format!(
+                "ip link add kube-ipvs0 type bridge; ip addr add {WEB} dev kube-ipvs0"
+            ));
+        }
+        for node in &nodes {
+            wait_safe(&nodes);
+            let words = ["handover", "--to", node.id()];
+            wait_until("it moves", MOVE, || node.host.has(WEB) || node.run_command(&words).0);
+            assert!(node.stop(Signal::SIGTERM).success());
+            node.restart();
+        }
+        wait_until("it moves to a node that has restarted", MOVE, || {
+            nodes[2].run_command(&["handover", "--to", "n3"]).0
+        });
+        watch.wait_answer_by(&nodes[2].host, MOVE);
+        watch.assert_one_holder();
+        cluster.kubectl_ok("delete service a");
+        wait_until("nobody has it", MOVE, || !cluster.hosts.iter().any(|host| host.has(WEB)));
+        assert!(nodes[0].run_command(&["status"]).0);
     });
 }
 

@@ -40,6 +40,8 @@ impl Keeper {
         let interfaces = InterfaceQuery::open().map_err(failed_to("open a socket"))?;
         let mut locks = AddressLocks::default();
         let mut places = config.addresses.clone();
+        #[cfg(feature = "kubernetes")]
+        places.extend(config.old_services.iter().cloned());
         places.retain(|place| locks.wait_for_lock(place.address).is_ok());
         let mut host = HostAddressTable::open().map_err(failed_to("open a netlink socket"))?;
         let events = NetlinkSocket::open(ADDRESS_EVENT_GROUPS)
@@ -66,6 +68,7 @@ impl Keeper {
             config: config.clone(),
             locks,
             host,
+            has_tables: false,
             table_events: None,
             redirect: None,
             spread,
@@ -100,6 +103,7 @@ impl Keeper {
     /// Opens the kernel's tables. They are named after an address that no other keeper can have.
     pub(super) fn open_tables(&mut self) {
         let Some(name) = self.locks.first().map(table_name) else { return };
+        self.has_tables = true;
         self.connections = open_connection_closer(&name);
         self.fence = KernelFence::open(name, self.config.max_hold);
         self.redirect = self.config.local_services.then(|| open_redirect(&self.fence)).flatten();
@@ -216,7 +220,7 @@ fn check_count(places: &[InterfaceAddress]) -> Result<(), KeeperOpenError> {
             places.len()
         )));
     }
-    if places.is_empty() { Err(error("there is no address".to_string())) } else { Ok(()) }
+    Ok(())
 }
 
 /// The listeners are for claims to IPv4 and IPv6 addresses, and for hellos.
@@ -229,7 +233,7 @@ fn open_packet_sockets(
     config: &KeeperConfig,
     interfaces: &InterfaceQuery,
 ) -> Result<PacketSockets, KeeperOpenError> {
-    let mut is_announced = false;
+    let mut is_announced = config.has_services;
     for place in &config.addresses {
         // An interface that doesn't exist yet may be Ethernet.
         let can_announce =

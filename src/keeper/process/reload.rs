@@ -53,9 +53,9 @@ impl KeeperConfigReader {
         };
         let config = (self.0)().map_err(|e| log_error(e, KeeperReloadError::InvalidFile))?;
         let count = config.addresses.len();
-        if count == 0 || count > MAX_KEEPER_ADDRESSES {
+        if count > MAX_KEEPER_ADDRESSES {
             return Err(log_error(
-                format!("it has {count} addresses; use 1 to {MAX_KEEPER_ADDRESSES}"),
+                format!("it has {count} addresses; the maximum is {MAX_KEEPER_ADDRESSES}"),
                 KeeperReloadError::InvalidFile,
             ));
         }
@@ -150,6 +150,13 @@ impl KeeperLoop {
     fn apply_addresses(&mut self, places: &[InterfaceAddress]) -> Result<(), KeeperReloadError> {
         self.keeper.lock_new_addresses(places)?;
         self.keeper.config.addresses = places.to_vec();
+        // The daemon didn't know these addresses yet, so it needs all reports about them again.
+        #[cfg(feature = "kubernetes")]
+        for place in std::mem::take(&mut self.keeper.config.old_services) {
+            let Some(row) = self.keeper.find_row(place.address) else { continue };
+            let in_kernel = self.keeper.rows[row].in_kernel;
+            self.keeper.rows[row] = AddressRow { in_kernel, ..self.keeper.new_row(&place) };
+        }
         self.use_addresses();
         Ok(())
     }
@@ -157,7 +164,6 @@ impl KeeperLoop {
     /// Uses all configured addresses, except those that another keeper has locked. They are tried
     /// again later.
     pub(super) fn use_addresses(&mut self) {
-        let had_tables = self.keeper.locks.first().is_some();
         let places = self.keeper.config.addresses.clone();
         let (places, taken): (Vec<_>, Vec<_>) =
             places.into_iter().partition(|place| self.keeper.locks.lock(place.address).is_ok());
@@ -169,7 +175,7 @@ impl KeeperLoop {
             let report = KeeperReport::Foreign { present };
             lifecycle.queue_report(FromKeeper::Address(place.address, report));
         }
-        if !had_tables {
+        if !self.keeper.has_tables {
             self.keeper.open_tables();
             self.keeper.start_threads();
         }
@@ -226,33 +232,35 @@ impl Keeper {
         Err(KeeperReloadError::OtherKeeper(places[taken].address))
     }
 
+    fn new_row(&self, place: &InterfaceAddress) -> AddressRow {
+        let config = AddressKeeperConfig {
+            max_hold: self.config.max_hold,
+            announce: self.frame_sender.is_some(),
+            address: place.address,
+            has_peers: self.release_sender.is_some(),
+        };
+        let has_record = !cleanup::kernel_has_proto();
+        AddressRow {
+            place: place.clone(),
+            address_keeper: AddressKeeper::new(config),
+            // `refresh_interfaces` sets the index, like that of an interface that was just added.
+            ownership: OwnershipRule { vip: place.address, interface_index: 0, has_record },
+            interface: 0,
+            slot: 0,
+            dumped: DumpedAddress::default(),
+            in_kernel: KernelDeadline::default(),
+            is_in_transaction: false,
+            has_connections: false,
+        }
+    }
+
     /// Adds rows for new addresses, and updates the interface of every row.
     pub(super) fn add_rows(&mut self, places: &[InterfaceAddress]) {
-        let (has_record, known) = (!cleanup::kernel_has_proto(), self.rows.len());
+        let known = self.rows.len();
         for place in places {
-            let address = place.address;
-            if find_row(&self.rows[..known], address).is_some() {
-                continue;
+            if find_row(&self.rows[..known], place.address).is_none() {
+                self.rows.push(self.new_row(place));
             }
-            let config = AddressKeeperConfig {
-                max_hold: self.config.max_hold,
-                announce: self.frame_sender.is_some(),
-                address,
-                has_peers: self.release_sender.is_some(),
-            };
-            self.rows.push(AddressRow {
-                place: place.clone(),
-                address_keeper: AddressKeeper::new(config),
-                // `refresh_interfaces` sets the index, like that of an interface that was just
-                // added.
-                ownership: OwnershipRule { vip: address, interface_index: 0, has_record },
-                interface: 0,
-                slot: 0,
-                dumped: DumpedAddress::default(),
-                in_kernel: KernelDeadline::default(),
-                is_in_transaction: false,
-                has_connections: false,
-            });
         }
         self.rows.sort_by_key(|row| row.place.address);
         let mut interfaces: Vec<RowInterface> = Vec::new();

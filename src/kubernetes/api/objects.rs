@@ -14,6 +14,8 @@ pub struct ObjectMeta {
     pub resource_version: String,
     /// Notes from users and programs.
     pub annotations: BTreeMap<String, String>,
+    /// In UTC, as in RFC 3339, so that older ones sort first.
+    pub creation_timestamp: String,
     /// Set while the object is being deleted.
     pub deletion_timestamp: Option<String>,
     /// Names of tasks that other programs have to finish before the object is deleted.

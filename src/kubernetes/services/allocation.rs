@@ -12,7 +12,7 @@ mod tests;
 
 use super::{AddressPools, AddressRange, KubernetesService, LocalPods};
 use crate::keeper::MAX_KEEPER_ADDRESSES;
-use crate::spread::SpreadPort;
+use crate::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use crate::sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
@@ -20,6 +20,9 @@ use std::net::IpAddr;
 
 /// Maximum number of addresses for Services. The keeper knows all of them, and a few others.
 pub const MAX_SERVICE_ADDRESSES: usize = MAX_KEEPER_ADDRESSES - 56;
+
+/// Maximum number of those that all nodes with a Pod serve. The control plane may need two more.
+const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_ADDRESSES - 2;
 
 /// Everything that the plan depends on.
 #[derive(Clone, Debug, Default)]
@@ -122,12 +125,15 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
             let assigned =
                 assigned.filter(|ip| !is_first_round || previous.addresses.contains_key(ip));
             for address in service.status_addresses().into_iter().chain(assigned) {
-                if !kept.contains(&address) && allocations.keep(service, address) {
+                let is_allowed =
+                    is_first_round || allocations.find_refusal(service, address).is_none();
+                if !kept.contains(&address) && is_allowed && allocations.keep(service, address) {
                     kept.push(address);
                 }
             }
         }
     }
+    let mut spread = BTreeSet::new();
     for (key, service, kept) in ours {
         let in_status = service.status_addresses();
         // An address that was chosen a moment ago is held once its Service has it.
@@ -145,8 +151,10 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
         for address in if is_written { assigned.clone() } else { held() } {
             let entry = plan.addresses.entry(address).or_default();
             entry.lacks_pod |= needs_pod && !has_pod;
-            entry.spread.extend(service.spread_ports());
-            entry.spread.sort_unstable();
+            // A node that doesn't know its Pods would drop its share of the clients.
+            if needs_pod && inventory.local_pods.is_some() {
+                spread.insert((&service.metadata.creation_timestamp, key, address));
+            }
         }
         // An empty status clears one with our addresses first, because the clients would reach the
         // next Service that gets them. The next plan reports the reason.
@@ -160,6 +168,17 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
             plan.updates.push(ServiceUpdate::ReportPod(key.clone(), *has_pod));
         }
         plan.assigned.insert(key.clone(), assigned);
+    }
+    // The oldest Services come first, so that a new one breaks no connections.
+    let mut spread_count = 0;
+    for (_, key, address) in spread {
+        let ports = &mut plan.addresses.entry(address).or_default().spread;
+        let is_new = ports.is_empty();
+        if !is_new || spread_count < MAX_SPREAD_SERVICES {
+            ports.extend(inventory.services[key].spread_ports());
+            ports.sort_unstable();
+            spread_count += usize::from(is_new && !ports.is_empty());
+        }
     }
     let others = inventory.services.iter().filter(|(_, service)| !service.is_load_balancer());
     let to_clear = others.filter(|(_, service)| inventory.is_ours_to_clear(service));

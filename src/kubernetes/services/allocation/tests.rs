@@ -360,3 +360,31 @@ fn addresses_from_other_controllers_are_ignored() {
     cluster.set("x/a", r#""type": "ClusterIP""#, "", &["10.0.0.200"]);
     assert_eq!(cluster.settle(), "x/a: ");
 }
+
+#[test]
+fn a_guess_does_not_share_an_address_with_another_namespace() {
+    let mut cluster = TestCluster::new("10.0.0.200-10.0.0.209", &[("y/b", &port(443), "")]);
+    cluster.plan = plan_allocation(&cluster.inventory, &cluster.plan); // another node writes
+    cluster.set("x/a", "", "", &["10.0.0.200"]);
+    cluster.step();
+    assert_eq!(cluster.plan.assigned["y/b"], [ip("10.0.0.201")]);
+}
+
+#[test]
+fn only_the_oldest_services_are_served_by_all_nodes_that_know_their_pods() {
+    let mut cluster = TestCluster::new("10.0.0.200-10.0.0.250", &[]);
+    for n in 0..=MAX_SPREAD_SERVICES {
+        let (key, address) = (format!("x/{n}"), format!("10.0.0.{}", 200 + n));
+        cluster.set(&key, r#""externalTrafficPolicy": "Local""#, "", &[&address]);
+        let service = cluster.inventory.services.get_mut(&key).expect("it was added");
+        service.metadata.creation_timestamp = format!("2026-01-01T00:00:{}Z", 59 - n);
+    }
+    let without_spread = |cluster: &mut TestCluster| {
+        cluster.step();
+        let addresses = cluster.plan.addresses.iter().filter(|(_, a)| a.spread.is_empty());
+        addresses.map(|(address, _)| *address).collect::<Vec<_>>()
+    };
+    assert_eq!(without_spread(&mut cluster).len(), MAX_SPREAD_SERVICES + 1);
+    cluster.inventory.local_pods = Some(LocalPods::default());
+    assert_eq!(without_spread(&mut cluster), [ip("10.0.0.200")]);
+}
