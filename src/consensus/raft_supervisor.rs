@@ -259,11 +259,12 @@ impl RaftSupervisor {
     ///
     /// An elected leader that can't commit anything doesn't count.
     fn leaderless_time(&self) -> Duration {
-        let acked = self
-            .metrics()
-            .filter(has_all_committed)
-            .and_then(|m| m.last_quorum_acked)
-            .map(|acked| *acked);
+        let last_acked = |m: RaftMetrics| {
+            // The only voter gets no replies, so openraft doesn't update that time.
+            let is_alone = m.membership_config.voter_ids().count() == 1;
+            m.last_quorum_acked.map(|acked| if is_alone { now() } else { *acked })
+        };
+        let acked = self.metrics().filter(has_all_committed).and_then(last_acked);
         now() - acked.max(Some(self.last_followed.get())).unwrap_or_default()
     }
 

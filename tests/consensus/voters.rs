@@ -55,6 +55,16 @@ fn up_to_five_nodes_vote_and_all_have_the_log() {
 }
 
 #[test]
+fn the_first_node_is_not_stuck_while_it_is_alone() {
+    let mut world = World::new();
+    world.start_with("a", &found("a", "a", "a"));
+    world.until_leader();
+    world.run(Duration::from_secs(120));
+    let consensus = world.agree("a").clone();
+    assert!(!world.on(&ids("a")[0], async move { consensus.is_stuck() }));
+}
+
+#[test]
 fn a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote() {
     let mut world = cluster("abcd", "abcd");
     world.run(Duration::from_secs(60));
