@@ -95,9 +95,9 @@ compile() {
     # Make the program smaller: merge functions that only differ in constants, and move repeated instructions into
     # functions (outlining). Not the latter for 32-bit ARM, where some programs then crash or hang (LLVM 22).
     local shared=--enable-global-merge-func runs=' --enable-machine-outliner=always --machine-outliner-reruns=3'
-    # x86_64 has few registers. Values that are computed early have to be kept on the stack, which costs 47 KB.
+    # x86_64 has few registers. Values that are computed early have to be kept on the stack, which costs 49 KB.
     local fewer_spills
-    printf -v fewer_spills ' --%s' disable-machine-licm disable-licm-promotion licm-mssa-optimization-cap=0 enable-pre=false \
+    printf -v fewer_spills ' --%s' disable-machine-licm disable-machine-cse disable-licm-promotion licm-mssa-optimization-cap=0 enable-pre=false \
         sink-insts-to-avoid-spills split-spill-mode=size inline-max-stacksize=128 tail-merge-size=1
     case $target in
     aarch64-*) shared+=$runs ;;
