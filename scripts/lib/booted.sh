@@ -119,8 +119,8 @@ inside() {
     networks_restarted
     interface_renamed
     disk_filled
-    all_rebooted
     drained
+    all_rebooted
     secret_replaced
     programs_as_root
     service_moved
@@ -627,7 +627,7 @@ by_hand() {
 
 # Checks that every command of the pages was typed, or is in this list with a reason.
 all_typed() {
-    local online problems
+    local online in_cluster problems
     shown >"$box_home/shown"
     mapfile -t online < <(grep '^curl .*https*:' "$box_home/shown")
     because 'it needs the Internet' "${online[@]}"
@@ -636,6 +636,10 @@ all_typed() {
         'cargo build --release --target aarch64-unknown-linux-musl'
     because 'scripts/release --check tests it' 'curl -fsSL URL/install.sh | sh' \
         'docker run -d --restart always --network host --user 65534 -e vip_secret -v kube-vip:/var/lib/kube-vip kube-vip:0.1.0 witness 192.168.0.1'
+    mapfile -t in_cluster < <(grep '^kube-vip manifest ' "$box_home/shown")
+    because 'it is for a Kubernetes cluster' "${in_cluster[@]}"
+    because 'the tests of the importer convert such files' 'kube-vip import /etc/nginx/nginx.conf > config.yaml' \
+        'kube-vip import haproxy.cfg > config.yaml'
     because 'it opens an editor' 'systemctl edit kube-vip'
     because 'it changes the toolchain or the packages of this machine' 'rustup target add aarch64-unknown-linux-musl' 'apt-get install qemu-user-static'
     because 'it needs a container engine and images from the Internet' 'cargo install cross --locked --version 0.2.5' \

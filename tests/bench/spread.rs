@@ -67,7 +67,7 @@ fn main() {
     lab::isolated_program_with_users(secs(7200), "spread", || {
         let (lab, mut columns) = (Lab::new(), Vec::new());
         let client = lab.host("client");
-        for who in [Direct, Spread, HaProxy, Ipvs] {
+        for who in [Ipvs, HaProxy, Spread, Direct] {
             if who == Ipvs && !client.run(Command::new("ipvsadm").arg("-L")).status.success() {
                 println!("skipped IPVS: it needs ipvsadm and the kernel module ip_vs");
                 columns.push(vec!["skipped".to_owned(); ROWS.len()]);
@@ -88,7 +88,7 @@ fn main() {
             scale.min(3)
         );
         println!(
-            "| | no balancer | kube-vip, spread | HAProxy + keepalived | IPVS + keepalived |\n|---|---|---|---|---|"
+            "| | IPVS + keepalived | HAProxy + keepalived | kube-vip, spread | no balancer |\n|---|---|---|---|---|"
         );
         for (n, row) in ROWS.iter().enumerate() {
             let cells: Vec<&str> = columns.iter().map(|column| column[n].as_str()).collect();
@@ -217,7 +217,7 @@ impl Scene {
         let macs: Vec<String> = others.map(|other| lab::net::mac_text(other.mac())).collect();
         host.sh(&format!(
             "cd /proc/sys/net/ipv4; echo 1 > conf/all/arp_ignore; echo 2 > conf/all/arp_announce
-             echo 1 > vs/expire_nodest_conn; echo 0 0 > vs/sync_threshold
+             echo 0 0 > vs/sync_threshold
              ip addr replace {VIP4}/32 dev lo
              ipvsadm --start-daemon master --mcast-interface eth0
              ipvsadm --start-daemon backup --mcast-interface eth0
@@ -234,7 +234,7 @@ impl Scene {
             );
             for to in self.hosts.iter().map(Host::ip4) {
                 text += &format!(
-                    " real_server {to} {port} {{\n TCP_CHECK {{\n connect_timeout 1\n retry 0\n }}\n }}\n"
+                    " real_server {to} {port} {{\n TCP_CHECK {{\n connect_timeout 2\n retry 1\n }}\n }}\n"
                 );
             }
             text += "}\n";
