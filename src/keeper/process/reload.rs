@@ -131,6 +131,9 @@ impl KeeperLoop {
     }
 
     fn apply_config(&mut self, config: ReloadedKeeperConfig) -> Result<(), KeeperReloadError> {
+        if config.addresses.is_empty() && !self.keeper.config.has_services {
+            return Err(KeeperReloadError::InvalidFile);
+        }
         // Never lowered, because holds with the old maximum may still be renewed.
         self.keeper.config.max_hold = self.keeper.config.max_hold.max(config.max_hold);
         self.keeper.fence.set_max_hold(self.keeper.config.max_hold);
