@@ -24,6 +24,7 @@ mod types; // the checked configuration, as the rest of the program uses it
 
 pub use crate::ip_network::IpNetwork;
 pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
+pub use checks::vips::MAX_VIPS;
 pub use diagnostics::{ConfigError, ConfigProblem, ConfigWarning};
 pub(crate) use diagnostics::{Diagnostics, SectionLocation};
 pub(crate) use file::check_writable;

@@ -14,8 +14,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::fence;
 
-/// Maximum number of addresses of one keeper: 256 in the configuration, and 4096 of Kubernetes
-/// Services. Each needs 32 bytes, even if there are few.
+/// Maximum number of addresses of one keeper: those of the configuration, or all that a Kubernetes
+/// cluster can have and some that are being removed. Each needs 32 bytes, even if there are few.
 pub const MAX_KEEPER_ADDRESSES: usize = if cfg!(feature = "kubernetes") { 4352 } else { 256 };
 /// How often the keeper reads a slot that is being written. If the daemon is frozen while writing,
 /// there is no renewal.

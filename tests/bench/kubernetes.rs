@@ -6,6 +6,8 @@
 #[path = "../lab/mod.rs"]
 mod lab;
 
+use kube_vip::config::MAX_VIPS;
+use kube_vip::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::process::{children, rss_kib};
@@ -18,8 +20,8 @@ use std::time::{Duration, Instant};
 
 /// Address of the first Service.
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 99, 4, 1);
-/// Room for more than 1,000 Services, in the network of the nodes.
-const SERVICES: &str = "10.99.4.1-10.99.9.250";
+/// Room for more Services than a cluster can have, in the network of the nodes.
+const SERVICES: &str = "10.99.4.1-10.99.25.250";
 /// A fault of the node with this index, and everything until the node works again.
 type Fault = fn(&mut Scene, usize);
 const FAULTS: [(&str, &str, Fault); 4] = [
@@ -28,7 +30,7 @@ const FAULTS: [(&str, &str, Fault); 4] = [
     ("power", "the holder loses power", Scene::power_off),
     ("api-server", "the holder's API server is killed", Scene::kill_server),
 ];
-const OTHERS: [&str; 4] = ["api-servers", "reboots", "services", "costs"];
+const OTHERS: [&str; 5] = ["api-servers", "reboots", "services", "costs", "maximum"];
 /// Number of times that each address loses its holder by each fault.
 const TRIALS: usize = 3;
 /// For all API servers.
@@ -86,7 +88,11 @@ fn main() {
         if is_chosen("costs") && is_chosen("services") {
             scene.costs("1,100 Services");
         }
-        if is_chosen("services") {
+        let is_maximum = only.iter().any(|word| word == "maximum"); // takes long
+        if is_maximum {
+            scene.create_services("c", MAX_ASSIGNED_ADDRESSES - MAX_VIPS - scene.held());
+        }
+        if is_chosen("services") || is_maximum {
             scene.lose_many();
         }
     });
@@ -330,7 +336,10 @@ impl Scene {
 /// Returns how many addresses of Services the node has.
 fn count_held(node: &Node) -> usize {
     // `ip` fails if the addresses change meanwhile.
-    node.host.sh("ip -o -4 addr show dev eth0 | grep ' 10.99.[4-9].' || true").lines().count()
+    node.host
+        .sh("ip -o -4 addr show dev eth0 | grep -E ' 10.99.([4-9]|[12][0-9])[.]' || true")
+        .lines()
+        .count()
 }
 
 fn format_secs(begun: Instant) -> String {

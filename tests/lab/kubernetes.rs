@@ -179,7 +179,7 @@ key = /run/lab/admin.key
 fail
 output = /dev/null
 header = \"Content-Type: application/yaml\"
-data = \"{{apiVersion: v1, kind: Service, metadata: {{name: {prefix}{n}}}, spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}}}\"
+data = \"{{apiVersion: v1, kind: Service, metadata: {{name: {prefix}{n}}}, spec: {{type: LoadBalancer, allocateLoadBalancerNodePorts: false, ports: [{{port: 80}}]}}}}\"
 "
                 )
             })

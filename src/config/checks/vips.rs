@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The types of systemd units. Without one of these endings, a name means a service.
 const UNIT_TYPES: [&str; 7] = ["service", "target", "mount", "socket", "timer", "path", "slice"];
 /// The keeper's table of addresses has a fixed size.
-const MAX_VIPS: usize = 256;
+pub const MAX_VIPS: usize = 256;
 
 /// Checks all shared addresses. The returned list is only complete if there is no problem.
 pub(crate) fn check_vips(
@@ -134,7 +134,8 @@ fn check_vip(
         );
     }
     check_preferred_nodes(&vip.prefer, &vip.location, file_keys, nodes, diagnostics);
-    let spread = if vip.spread.is_empty() { &file_keys.spread } else { &vip.spread };
+    let has_own_ports = vip.location.valid_key_line("spread").is_some();
+    let spread = if has_own_ports { &vip.spread } else { &file_keys.spread };
     check_spread(&vip.location, file_keys, &vip.spread, diagnostics);
     let hooks = (*vip.hooks.clone().or(file_keys.hooks.clone()).unwrap_or_default()).clone();
     let unit = vip.unit.as_ref().or(file_keys.unit.as_ref()).map(|unit| full_unit_name(unit));

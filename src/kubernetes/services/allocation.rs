@@ -11,15 +11,16 @@
 mod tests;
 
 use super::{AddressPools, AddressRange, KubernetesService, LocalPods};
-use crate::keeper::MAX_KEEPER_ADDRESSES;
+use crate::config::MAX_VIPS;
+use crate::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
 use crate::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use crate::sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::net::IpAddr;
 
-/// Maximum number of addresses for Services. The keeper knows all of them, and a few others.
-pub const MAX_SERVICE_ADDRESSES: usize = MAX_KEEPER_ADDRESSES - 56;
+/// Maximum number of addresses for Services. Those of the configuration must fit into the log, too.
+pub const MAX_SERVICE_ADDRESSES: usize = MAX_ASSIGNED_ADDRESSES - MAX_VIPS;
 
 /// Maximum number of those that all nodes with a Pod serve. The control plane may need two more.
 const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_ADDRESSES - 2;
