@@ -5,7 +5,8 @@
 //! and `docs/from-go-kube-vip.md`.
 
 use super::{ProgramExit, print_failure, print_usage_error};
-use crate::kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest};
+use crate::kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace};
+use crate::kubernetes::nodes::GoProgramLeases;
 use crate::secret::SECRET_ENV_VAR;
 use crate::{config, reactor, runtime};
 use smol::LocalExecutor;
@@ -20,12 +21,14 @@ use std::time::Duration;
 pub(super) const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 /// The Secret through which the nodes find each other.
 const NODES_PATH: &str = "/api/v1/namespaces/kube-system/secrets/kube-vip";
+/// The Leases of all namespaces.
+const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/leases";
 /// How long to wait for an API server, and then before the next attempt.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each API server listens on this port, unless `port` says something else.
 const API_PORT: &str = "6443";
 /// Values that the Go program writes into each manifest, and that change nothing.
-const DEFAULT_VALUES: [&str; 9] = [
+const DEFAULT_VALUES: [&str; 10] = [
     "false",
     "False",
     "FALSE",
@@ -34,8 +37,12 @@ const DEFAULT_VALUES: [&str; 9] = [
     "0",
     "kube-system",
     "plndr-cp-lock",
+    "plndr-svcs-lock",
     "kube-vip.io/kube-vip-class",
 ];
+/// With these variables, the Go program has other Leases than the two that this program respects.
+const LEASE_VARIABLES: [&str; 4] =
+    ["vip_leasename", "svc_leasename", "cp_namespace", "svc_election"];
 /// The Go program has more variables that begin like this.
 const VARIABLE_PREFIXES: [&str; 5] = ["vip_", "bgp_", "lb_", "cp_", "svc_"];
 
@@ -84,7 +91,7 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("health_check_port=healthCheckPort", Missing, "nothing listens on this port. Remove `livenessProbe` from the Pod, or Kubernetes restarts it again and again"),
     ("bgp_enable=bgp vip_routingtable=table vip_wireguard=wireguard", Refused, "there is no BGP, WireGuard or routing table mode, only ARP and NDP. If all nodes are in one network, remove this variable and set `vip_arp` to `true`; otherwise, keep the Go program"),
     ("vip_ddns=ddns", Refused, "addresses from DHCP are not supported. Set `address` to an unused address of the nodes' network"),
-    ("vip_leasename=leaseName cp_namespace=namespace", Refused, "only the Lease `plndr-cp-lock` in `kube-system` keeps both programs from using the address at the same time. First remove all Pods of the Go program, then this variable"),
+    ("vip_leasename=leaseName cp_namespace=namespace", Refused, "a Pod with a new image waits for this Lease. A new manifest only knows `plndr-cp-lock` in `kube-system`: first remove all Pods of the Go program, then this setting"),
     ("lb_class_only=lbClassOnly lb_class_name=lbClassName", Refused, "Services without a class would get addresses too. If another program serves these, give them the annotation `kube-vip.io/ignore: \"true\"`. Then remove this variable"),
     ("config_file=config-file", Refused, "this program can't read that file. Use environment variables, or `kube-vip sample config`"),
 ];
@@ -196,22 +203,29 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     let variables = settings().map(|(variable, ..)| variable);
     let from_environment = variables.filter_map(|name| Some((name, std::env::var(name).ok()?)));
     values.extend(from_environment.filter(|(_, value)| !value.is_empty()));
+    let mut lease_settings: Vec<String> = LEASE_VARIABLES
+        .iter()
+        .filter_map(|name| values.remove(name))
+        .chain(pod_namespace())
+        .collect();
+    lease_settings.retain(|value| !DEFAULT_VALUES.contains(&value.as_str()));
     let mut flags = match translate(&values) {
         Ok(flags) => flags,
         Err(reason) => return print_usage_error(&reason),
     };
     // Without such a file, the Go program uses its service account, too.
     let kubeconfig = values.get("k8s_config_file").map(String::as_str);
-    let mut kubeconfigs = kubeconfig.into_iter().chain([ADMIN_KUBECONFIG]);
-    if let Some(file) = kubeconfigs.find(|file| Path::new(file).exists()) {
-        flags.push(format!("--kubeconfig={file}"));
+    let kubeconfigs = kubeconfig.into_iter().chain([ADMIN_KUBECONFIG]);
+    let kubeconfig = kubeconfigs.map(Path::new).find(|file| file.exists());
+    if !lease_settings.is_empty() {
+        let mut leases = GoProgramLeases::new(lease_settings);
+        ask_api_server(kubeconfig, LEASES_PATH, &mut |response| {
+            leases.check_abandoned(runtime::now(), response)
+        });
+    }
+    if let Some(file) = kubeconfig {
+        flags.push(format!("--kubeconfig={}", file.display()));
     } else if !may_find_nodes() {
-        // Each Service has a Lease of its own then, and this program takes none of them.
-        if values.get("svc_election").is_some_and(|value| !DEFAULT_VALUES.contains(&&value[..])) {
-            return print_failure(
-                "with svc_election, this Pod needs more permissions: run `kube-vip manifest rbac | kubectl apply -f -`",
-            );
-        }
         flags.push("--election=lease".to_owned());
         eprintln!(
             "kube-vip: the Go program's permissions are only enough to choose the holder by a Lease, which takes up to 15 s after a failure. \
@@ -249,24 +263,34 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
 /// Returns false if the Pod's service account isn't allowed to read [`NODES_PATH`]. Waits until an
 /// API server answers.
 fn may_find_nodes() -> bool {
-    let Ok(source) = ApiAccessSource::from_kubeconfig_or_pod(None) else { return true };
+    let mut is_allowed = true;
+    ask_api_server(None, NODES_PATH, &mut |response| {
+        // A server that has just started doesn't know the roles yet.
+        if response.status >= 500 || response.error_message().contains(": RBAC: ") {
+            return Err(response.error_message());
+        }
+        is_allowed = response.status != 403;
+        Ok(())
+    });
+    is_allowed
+}
+
+/// Reads `path` until `check` accepts the response, and logs why it doesn't. Does nothing if there is no
+/// cluster to ask: `start` reports that.
+fn ask_api_server(
+    kubeconfig: Option<&Path>,
+    path: &str,
+    check: &mut dyn FnMut(&ApiResponse) -> Result<(), String>,
+) {
+    let Ok(source) = ApiAccessSource::from_kubeconfig_or_pod(kubeconfig) else { return };
     let executor = Rc::new(LocalExecutor::new());
     let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-    let status = reactor::block_on(executor.run(async {
+    let _ = reactor::block_on(executor.run(async {
         let mut client = ApiClient::new(source, &[]);
-        let mut last_problem = String::new();
+        let (request, mut last_problem) = (ApiRequest::get(path), String::new());
         loop {
-            let problem = match client.send_request(&ApiRequest::get(NODES_PATH), API_TIMEOUT).await
-            {
-                // A server that has just started doesn't know the roles yet.
-                Ok(response)
-                    if response.status < 500 && !response.error_message().contains(": RBAC: ") =>
-                {
-                    return response.status;
-                }
-                Ok(response) => response.error_message(),
-                Err(why) => why,
-            };
+            let response = client.send_request(&request, API_TIMEOUT).await;
+            let Err(problem) = response.and_then(|response| check(&response)) else { return };
             if problem != last_problem {
                 eprintln!("kube-vip: {problem}. Trying again every 2 s");
                 last_problem = problem;
@@ -274,7 +298,6 @@ fn may_find_nodes() -> bool {
             runtime::sleep(API_TIMEOUT).await;
         }
     }));
-    status.map_or(true, |status| status != 403)
 }
 
 #[cfg(test)]
@@ -325,8 +348,8 @@ mod tests {
     fn modes_without_arp_are_refused() {
         for (line, expected) in [
             ("--address 10.0.0.9 --bgp --localAS 65000", "bgp_enable=true: there is no BGP"),
-            ("--leaseName other", "vip_leasename=other: only the Lease `plndr-cp-lock`"),
-            ("--namespace vip", "cp_namespace=vip: only the Lease"),
+            ("--leaseName other", "vip_leasename=other: a Pod with a new image"),
+            ("--namespace vip", "cp_namespace=vip: a Pod with a new image"),
         ] {
             let reason = translate_words(line).expect_err(line);
             assert!(reason.starts_with(expected), "{line}: {reason}");

@@ -22,9 +22,19 @@ fn pods_of_the_go_program_work() {
         let start_pods = |variables: &str| -> Vec<Process> {
             cluster.hosts.iter().map(|host| start_pod(host, variables)).collect()
         };
-        let pods = start_pods(&variables);
-
         let holders = |address: Ipv4Addr| cluster.hosts.iter().filter(|h| h.has(address)).count();
+
+        // With `svc_election`, a Pod of the Go program has a Lease for each Service.
+        cluster.create(
+            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: kubevip-web, namespace: default},
+              spec: {holderIdentity: n3, leaseDurationSeconds: 600}}",
+        );
+        let pods = start_pods(&format!("{variables}svc_election=true\n"));
+        for pod in &pods {
+            pod.wait_for_log("may still use the Lease default/kubevip-web", secs(20));
+        }
+        assert_eq!(holders(VIP4), 0);
+        cluster.kubectl_ok("-n default delete lease kubevip-web");
         wait_until("one node has the address", secs(40), || holders(VIP4) == 1);
         let web = lab.host("web");
         cluster.create(&service("any", "", &web, None));

@@ -159,7 +159,7 @@ fn parse_response(ask: &LeaseRequest, response: &Response) -> Option<LeaseRespon
 /// A Lease as the API server has it.
 #[derive(Debug, Deserialize)]
 pub struct LeaseObject {
-    metadata: ObjectMeta,
+    pub metadata: ObjectMeta,
     #[serde(default)]
     spec: LeaseSpec,
 }

@@ -6,8 +6,12 @@
 //! Go program respects that. The nodes found their cluster only after that, so no address ever has
 //! two holders. Pure.
 
+use crate::kubernetes::api::ApiResponse;
+use crate::kubernetes::lease::thread::LeaseObject;
 use crate::kubernetes::lease::{FoundLease, LeaseRecord};
 use crate::sys::clock::Instant;
+use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The Leases of the Go program: for the control plane's address, and for those of Services.
@@ -56,6 +60,56 @@ impl LeaseObserver {
     }
 }
 
+/// All Leases of the Go program, for a Pod that replaces one with other than the usual two. Those can't
+/// be closed: with `svc_election`, each new Service gets a new one.
+#[derive(Debug)]
+pub struct GoProgramLeases {
+    /// The values of the variables that name Leases, as `name` or `namespace/name`.
+    names: Vec<String>,
+    /// By `namespace/name`.
+    observers: BTreeMap<String, LeaseObserver>,
+}
+
+#[derive(Deserialize)]
+struct LeaseList {
+    items: Vec<LeaseObject>,
+}
+
+impl GoProgramLeases {
+    pub fn new(names: Vec<String>) -> Self {
+        Self { names, observers: BTreeMap::new() }
+    }
+
+    /// Checks that no Pod of the Go program is running any more. `response`: the Leases of all
+    /// namespaces.
+    ///
+    /// # Errors
+    /// Why that isn't certain yet.
+    pub fn check_abandoned(&mut self, now: Instant, response: &ApiResponse) -> Result<(), String> {
+        let list: LeaseList = serde_json::from_slice(&response.body).map_err(|_| {
+            format!("can't see if the Go program is still running: {}", response.error_message())
+        })?;
+        let mut result = Ok(());
+        for lease in list.items {
+            let name = &lease.metadata.name;
+            let key = format!("{}/{name}", lease.metadata.namespace);
+            let is_named = name.starts_with("kubevip-")
+                || LEASE_NAMES.contains(&name.as_str())
+                || self.names.iter().any(|known| [name, &key].contains(&known));
+            // Only this program has an underscore in its identity. Names of nodes have none.
+            let is_foreign = |(_, record): &(_, LeaseRecord)| {
+                is_named && !record.holder.as_ref().is_some_and(|holder| holder.contains('_'))
+            };
+            let Some(found) = lease.into_record().filter(is_foreign) else { continue };
+            let observer = self.observers.entry(key.clone()).or_default();
+            if observer.observe(now, Some(found)) == LeaseState::Taken {
+                result = Err(format!("the Go program may still use the Lease {key}"));
+            }
+        }
+        result
+    }
+}
+
 /// Returns the content of a Lease that the Go program can't take.
 pub fn closed_record() -> LeaseRecord {
     LeaseRecord {
@@ -96,6 +150,31 @@ mod tests {
             let now = Instant::from_nanos((1000 + second) * 1_000_000_000);
             assert_eq!(lease.observe(now, found), state, "after {second} s");
         }
+    }
+
+    #[test]
+    fn leases_of_the_go_program_are_recognised_in_all_namespaces() {
+        let check = |status, name: &str, holder: &str| {
+            let body = format!(
+                r#"{{"items": [{{"metadata": {{"name": "{name}", "namespace": "x", "resourceVersion": "1"}},
+                    "spec": {{"holderIdentity": "{holder}", "leaseDurationSeconds": 5}}}}]}}"#
+            );
+            let body = if status == 200 { body } else { "{}".into() };
+            let response = ApiResponse { status, retry_after: None, body: body.into() };
+            let mut leases = GoProgramLeases::new(vec!["mine".into(), "x/exact".into()]);
+            [1, 10, 11].map(|second: u64| {
+                leases
+                    .check_abandoned(Instant::from_nanos(second * 1_000_000_000), &response)
+                    .is_ok()
+            })
+        };
+        for name in ["kubevip-web", "plndr-svcs-lock", "mine", "exact"] {
+            assert_eq!(check(200, name, "n1"), [false, false, true], "{name}");
+        }
+        assert_eq!(check(200, "kube-scheduler", "n1"), [true; 3]);
+        assert_eq!(check(200, "plndr-cp-lock", "n1_7f"), [true; 3]);
+        assert_eq!(check(200, "plndr-cp-lock", CLOSED_BY), [true; 3]);
+        assert_eq!(check(403, "", ""), [false; 3]);
     }
 
     /// A Pod of the Go program. It looks at the Lease every 2 s, and holds the address as the leader.
