@@ -82,7 +82,7 @@ fn try_rules(place: &InterfaceAddress, own: IpAddr) -> i32 {
     let rules = SpreadRules {
         address: place.address,
         spread: place.spread.clone(),
-        interface: place.interface.clone(),
+        interfaces: vec![place.interface.clone()],
         own_address: own,
         own_prefix: 0,
         others: vec![Server {

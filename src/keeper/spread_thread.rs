@@ -54,7 +54,7 @@ pub(super) struct SpreadPlace {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SpreadPlaces {
     pub places: Vec<SpreadPlace>,
-    /// Increases when another program may have changed the tables.
+    /// Increases when another program may have changed the tables, or the interfaces.
     pub change_count: u64,
     pub probe_interval_ms: u32,
 }
@@ -254,11 +254,12 @@ impl SpreadThread {
             server.node != orders.me && server.address.is_ipv4() == place.address.is_ipv4()
         };
         let others: Vec<Server> = servers.iter().filter(is_other).cloned().collect();
-        let known_name = known.rules.as_ref().map(|rules| rules.interface.clone());
+        let known_names = known.rules.as_ref().map(|rules| rules.interfaces.clone());
         let rules = SpreadRules {
             address: place.address,
             spread: place.spread.clone(),
-            interface: known_name.or_else(|| host::interface_name(interface)).unwrap_or_default(),
+            interfaces: known_names
+                .unwrap_or_else(|| find_interfaces(interface, own_address, own_prefix)),
             own_address,
             own_prefix,
             shared: table.map_or(0, SlotTable::shared_slots),
@@ -373,6 +374,17 @@ impl SpreadThread {
             }
         }
     }
+}
+
+/// Returns the name of the interface with this index, and of all in the same network.
+fn find_interfaces(index: u32, own_address: IpAddr, prefix: u8) -> Vec<String> {
+    let mut names = vec![host::interface_name(index).unwrap_or_default()];
+    for interface in host::list_interfaces().unwrap_or_default() {
+        if interface.networks.iter().any(|n| n.prefix_len == prefix && n.contains(own_address)) {
+            names.push(interface.name);
+        }
+    }
+    names
 }
 
 /// Returns where an Ethernet frame with a probe has [`PROBE_MAGIC`].

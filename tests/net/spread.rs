@@ -473,6 +473,36 @@ fn only_nodes_serve_that_can_and_status_says_why() {
     });
 }
 
+/// Like a Raspberry Pi with a cable and Wi-Fi. Both interfaces answer ARP requests for all addresses.
+#[test]
+fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
+    isolated_with_users("clients_may_arrive_on_a_second_interface_in_the_same_network", || {
+        let (cluster, _services) = start_servers(&Lab::new());
+        hand_over(&cluster, 0);
+        for n in 1..=2 {
+            sh(&format!(
+                "ip link add w{n} type veth peer name wlan0 netns n{n} address 02:99:00:00:01:0{n}
+                 ip link set w{n} master br0 up; ip -n n{n} link set wlan0 up
+                 ip netns exec n{n} sh -c 'echo 2 > /proc/sys/net/ipv4/conf/all/rp_filter'
+                 ip -n n{n} addr add 10.99.0.2{n}/24 dev wlan0 metric 600"
+            ));
+        }
+        let send_to = |from: &Host, address: Ipv4Addr, n: u8| {
+            from.sh(&format!("ip neigh replace {address} lladdr 02:99:00:00:01:0{n} dev eth0"))
+        };
+        send_to(&cluster.client, VIP4, 1);
+        send_to(&cluster.nodes[0].host, cluster.nodes[1].host.ip4(), 2);
+        for node in [b'2', b'3'] {
+            let open = || Session::open(&cluster.client, (VIP4, PORT));
+            wait_for("it gets clients", secs(20), || open().filter(|session| session.node == node));
+        }
+        let mut sessions = open_sessions(&cluster.client, 3);
+        cluster.client.sh(&format!("ip neigh del {VIP4} dev eth0"));
+        hand_over(&cluster, 2);
+        assert_alive(&mut sessions, "after the move");
+    });
+}
+
 /// Without `follow`, all ports are checked.
 #[test]
 fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service() {
@@ -492,6 +522,9 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
         wait_shares(&cluster, &[33; 3]);
         let on_n3 = || Session::open(client, (VIP4, PORT)).filter(|session| session.node == b'3');
         let _session = wait_for("n3 has a client", secs(10), on_n3);
+        hand_over(&cluster, 0);
+        let (is_removed, _, text) = nodes[0].run_command(&["node", "remove", "n3"]);
+        assert!(!is_removed && text.contains("run `kube-vip cordon n3` first"), "{text}");
         assert!(nodes[2].stop(Signal::SIGTERM).success());
         services[2].0.stop();
         wait_shares(&cluster, &[50, 50, 0]);
@@ -506,7 +539,20 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
         wait_shares(&cluster, &[0, 100, 0]);
         services[1].1 = None;
         wait_shares(&cluster, &[100, 0, 0]);
-        assert!(run(&nodes[1], &["status"]).contains("nothing listens on UDP port 53"));
+        assert!(run(&nodes[1], &["status"]).contains(":53: Connection refused"));
+
+        // Clients don't reach services on the loopback address. A published port needs no socket.
+        let bind = |address| nodes[1].host.enter(|| UdpSocket::bind(address).expect("a free port"));
+        let _stub = bind((Ipv4Addr::new(127, 0, 0, 53), UDP_PORT));
+        let has_warning = |text| nodes[1].run_command(&["check", "--here"]).2.contains(text);
+        assert!(has_warning("fails on this machine now: UDP to"));
+        let Some(_) = find_program("nft", "nftables") else { return };
+        let _container = bind((nodes[1].host.ip4(), 5353));
+        nodes[1].host.sh(&format!(
+            "nft 'add table t; add chain t c {{ type nat hook output priority -100; }};
+                  add rule t c udp dport {UDP_PORT} dnat to :5353'"
+        ));
+        wait_shares(&cluster, &[0, 100, 0]);
     });
 }
 

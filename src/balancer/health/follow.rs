@@ -23,7 +23,7 @@ pub fn build_follow_checks(
         probe,
         was_up: was_up(key),
     };
-    build_follow_probes(follow, node_address).map(request_check).collect()
+    build_follow_probes(address, follow, node_address).map(request_check).collect()
 }
 
 /// Checks once each service that an address follows, and returns the problems.
@@ -35,7 +35,7 @@ pub fn probe_services_once(config: &Config) -> Vec<String> {
     let deadline = now() + Duration::from_secs(5);
     let mut problems = Vec::new();
     for (vip, follow) in config.vips.iter().filter_map(|vip| Some((vip, vip.follow.as_ref()?))) {
-        for (key, mut probe) in build_follow_probes(follow, node_address) {
+        for (key, mut probe) in build_follow_probes(vip.address, follow, node_address) {
             if key == "command" || now() > deadline {
                 continue;
             }
@@ -133,14 +133,16 @@ impl ServiceProbe {
 /// Probes try the loopback address first and then `node_address`, because a server may listen on
 /// only one of them.
 fn build_follow_probes(
+    address: IpAddr,
     follow: &FollowConfig,
     node_address: IpAddr,
 ) -> impl Iterator<Item = (&'static str, HealthProbe)> {
     follow.checks.iter().map(move |(key, check)| {
         let port = check.port.unwrap_or_default();
+        let is_spread = matches!(check.kind, HealthCheckKind::Ports(_));
         let probe = HealthProbe {
             check: check.clone(),
-            to: (Ipv4Addr::LOCALHOST, port).into(),
+            to: (if is_spread { address } else { Ipv4Addr::LOCALHOST.into() }, port).into(),
             fallback_to: Some((node_address, port).into()),
             proxy_version: None,
         };
@@ -161,7 +163,8 @@ mod tests {
             HealthCheck { port, timeout: Duration::from_secs(60), ..HealthCheck::default() };
         let follow = FollowConfig { checks: vec![("tcp", check)], strict: false };
         let run_probe = || {
-            let (_, probe) = build_follow_probes(&follow, node_address).next().expect("a check");
+            let (_, probe) =
+                build_follow_probes(node_address, &follow, node_address).next().expect("a check");
             reactor::block_on(probe.run_probe()).expect("epoll works")
         };
         assert_eq!(run_probe(), ProbeOutcome::Good);

@@ -6,19 +6,23 @@ use crate::config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use crate::programs;
 use crate::reactor::{self, AsyncFd};
 use crate::spread::SpreadPort;
-use crate::sys::{error_text, tcp};
+use crate::sys::{error_text, host, tcp, udp};
 use smol::future::or;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use socket2::{Domain, Socket, Type};
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+/// Within this time, this machine or one of its containers refuses a datagram to a closed port.
+const UDP_REFUSAL_TIME: Duration = Duration::from_millis(20);
 
 /// What to check, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct HealthProbe {
     pub(super) check: HealthCheck,
-    /// Port 0 for a program that needs no address.
+    /// Port 0 for a program that needs no address. For the ports of `spread`, the shared address.
     pub(super) to: SocketAddr,
     /// Tried if `to` can't be reached.
     pub(super) fallback_to: Option<SocketAddr>,
@@ -42,19 +46,38 @@ struct ProbeProgress {
     response: RefCell<Vec<u8>>,
 }
 
-/// Returns true if a UDP socket of this machine has this port. A datagram would show that too, but
-/// many services would log it.
-fn has_udp_socket(port: u16) -> bool {
-    // The local port, and the beginning of a remote address that is zero. See udp4_format_sock in
-    // net/ipv4/udp.c.
-    let pattern = format!(":{port:04X} 00000000");
-    let lists = ["/proc/self/net/udp", "/proc/self/net/udp6"].map(std::fs::read_to_string);
-    let has_socket = |line: &str| {
-        line.split_once(": ").is_some_and(|(_, rest)| {
-            rest.find(':').is_some_and(|at| rest[at..].starts_with(&pattern))
-        })
+/// Returns true if a UDP socket of this machine gets datagrams for this address. Sending one would show
+/// that too, but many services would log it.
+fn has_udp_socket(to: SocketAddr) -> bool {
+    let own = match to.ip() {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
     };
-    lists.iter().flatten().any(|list| list.lines().any(has_socket))
+    let read = |file| std::fs::read_to_string(file).unwrap_or_default();
+    let sockets = read("/proc/self/net/udp") + &read("/proc/self/net/udp6");
+    // A socket for all IPv6 addresses usually gets IPv4, too.
+    [&own[..], &[0; 16][..own.len()], &[0; 16]].into_iter().any(|address| {
+        // The local address, and the beginning of a remote one that is zero. See udp4_format_sock in
+        // net/ipv4/udp.c.
+        let mut pattern = ": ".to_owned();
+        for word in address.as_chunks().0 {
+            pattern += &format!("{:08X}", u32::from_ne_bytes(*word));
+        }
+        sockets.contains(&format!("{pattern}:{:04X} 00000000", to.port()))
+    })
+}
+
+/// Checks that a service has this port. Ports that Docker or kube-proxy publish may have no socket.
+async fn check_port(to: SocketAddr, is_udp: bool) -> io::Result<()> {
+    if !is_udp {
+        AsyncFd::<TcpStream>::connect(tcp::open_probe_socket(to)?, to).await?;
+    } else if !has_udp_socket(to) {
+        let socket = UdpSocket::from(udp::connect(to)?);
+        socket.send(&[])?;
+        reactor::sleep(UDP_REFUSAL_TIME).await;
+        socket.take_error()?.map_or(Ok(()), Err)?;
+    }
+    Ok(())
 }
 
 impl HealthProbe {
@@ -137,17 +160,14 @@ impl HealthProbe {
                 AsyncFd::connect(tcp::open_probe_socket(to)?, to).await.map(|_| Ok(()))
             }
             HealthCheckKind::Ports(ports) => {
-                progress.stage.set("connect");
+                // The kernel redirects clients of the shared address to this node's own in that network.
+                let own = host::find_interface_for(to.ip()).map(|(_, own)| own);
+                let own = own.or(self.fallback_to.map(|node| node.ip())).unwrap_or(to.ip());
                 for SpreadPort { port, is_udp } in ports.iter().copied() {
-                    let to = SocketAddr::new(to.ip(), port);
-                    if is_udp && !has_udp_socket(port) {
-                        return Ok(Err(format!("nothing listens on UDP port {port}")));
-                    } else if !is_udp {
-                        let connected =
-                            AsyncFd::<TcpStream>::connect(tcp::open_probe_socket(to)?, to).await;
-                        let name_port =
-                            |e| io::Error::other(format!("port {port}: {}", error_text(&e)));
-                        connected.map_err(name_port)?;
+                    let (to, name) =
+                        (SocketAddr::new(own, port), if is_udp { "UDP" } else { "TCP" });
+                    if let Err(e) = check_port(to, is_udp).await {
+                        return Ok(Err(format!("{name} to {to}: {}", error_text(&e))));
                     }
                 }
                 Ok(Ok(()))

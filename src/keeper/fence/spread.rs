@@ -3,6 +3,7 @@
 //! ```text
 //! table ip kube-vip_<address>_spread {                     or in the family ip6
 //!     set ports       { protocols and ports }
+//!     set network     { the interfaces in the address's network }
 //!     set unanswered  { segments of connections that this node doesn't have }
 //!     chain arriving  { returns probes, and finds the packets for the next three }
 //!     chain client    { passes a packet on to the owner of the client's slot }
@@ -90,8 +91,9 @@ const FIRST_WORD: u32 = 8;
 pub struct SpreadRules {
     pub address: IpAddr,
     pub spread: SpreadPorts,
-    /// The kernel's name for the interface in the address's network.
-    pub interface: String,
+    /// The kernel's names for the interfaces in the address's network. A Raspberry Pi often has two,
+    /// and both answer ARP requests for all its addresses.
+    pub interfaces: Vec<String>,
     /// This node's address there, at which its services answer.
     pub own_address: IpAddr,
     /// The prefix length of that address.
@@ -263,13 +265,13 @@ impl RuleWriter<'_> {
         // NFTA_SET_FLAGS: TIMEOUT and EVAL; KEY_TYPE: the address, inet_service and mark; KEY_LEN
         let key_type = ((if len == 4 { 7 } else { 8 }) << 6 | 13) << 6 | 19;
         self.add_set("unanswered", &[(3, 0x30), (4, key_type), (5, len + 8)]);
-        self.add_set("ports", &[(3, 0), (4, 12 << 6 | 13), (5, 8)]); // inet_proto and inet_service
-        self.b.add_nft_message(table, NftRequest::DelElement, 0, |b| b.add_text(2, "ports"));
-        let key = |port: &SpreadPort| {
+        let ports = self.rules.spread.ports.iter().map(|port| {
             let [high, low] = port.port.to_be_bytes();
-            u64::from_ne_bytes([port_protocol(port), 0, 0, 0, high, low, 0, 0])
-        };
-        self.add_elements("ports", &mut self.rules.spread.ports.iter().map(key), 8);
+            vec![port_protocol(port), 0, 0, 0, high, low, 0, 0]
+        });
+        self.fill_set("ports", 12 << 6 | 13, 8, &mut { ports }); // inet_proto and inet_service
+        let names = self.rules.interfaces.iter().map(|name| name.as_bytes().to_vec());
+        self.fill_set(NETWORK_SET, 41, 16, &mut { names }); // ifname
     }
 
     fn add_passing_rules(&mut self) {
@@ -369,21 +371,34 @@ impl RuleWriter<'_> {
             b.add_text(2, name); // NFTA_SET_NAME, ID
             b.add_u32(10, self.set_id);
             b.add_numbers(attributes);
-            if name == SLOT_SET {
+            if [SLOT_SET, NETWORK_SET].contains(&name) {
                 // NFTA_SET_USERDATA tells nft(8) that the keys are in host byte order.
                 b.add_bytes(13, &[&[0, 4], &1u32.to_ne_bytes()[..]].concat());
             }
         });
     }
 
-    /// Adds the first `len` bytes of each key to the newest set.
-    fn add_elements(&mut self, set: &str, keys: &mut dyn Iterator<Item = u64>, len: usize) {
+    /// Creates a set, or replaces its elements. `kind` is nft(8)'s number for their type.
+    fn fill_set(
+        &mut self,
+        set: &str,
+        kind: u32,
+        len: u32,
+        keys: &mut dyn Iterator<Item = Vec<u8>>,
+    ) {
+        if set == SLOT_SET {
+            self.add_set(set, &[(3, 3), (4, kind), (5, len)]); // NFT_SET_ANONYMOUS and CONSTANT
+        } else {
+            self.add_set(set, &[(3, 0), (4, kind), (5, len)]);
+            self.b.add_nft_message(self.table, NftRequest::DelElement, 0, |b| b.add_text(2, set));
+        }
         self.b.add_nft_message(self.table, NftRequest::NewElement, CREATE, |b| {
             b.add_text(2, set); // NFTA_SET_ELEM_LIST_SET, SET_ID, ELEMENTS
             b.add_u32(4, self.set_id);
             b.add_nested(3, |b| {
-                for key in keys {
-                    b.add_list_element(|b| b.add_value(1, &key.to_ne_bytes()[..len]));
+                for mut key in keys {
+                    key.resize(len as usize, 0);
+                    b.add_list_element(|b| b.add_value(1, &key));
                 }
             });
         });
@@ -396,10 +411,8 @@ impl RuleWriter<'_> {
             if slots == 0 {
                 return;
             }
-            // NFT_SET_ANONYMOUS and CONSTANT; an integer
-            self.add_set(SLOT_SET, &[(3, 3), (4, 4), (5, 4)]);
-            let mut keys = (0..SLOT_COUNT.into()).filter(|slot| slots >> slot & 1 == 1);
-            self.add_elements(SLOT_SET, &mut keys, 4);
+            let keys = (0..SLOT_COUNT).filter(|slot| slots >> slot & 1 == 1);
+            self.fill_set(SLOT_SET, 4, 4, &mut keys.map(|slot| slot.to_ne_bytes().to_vec())); // integer
         }
         let (rules, set_id) = (self.rules, self.set_id);
         let add_all = |b: &mut _| steps.iter().for_each(|step| step.add(b, rules, set_id));
@@ -409,6 +422,7 @@ impl RuleWriter<'_> {
 
 /// The kernel gives each such set a number, and deletes it together with its rule.
 const SLOT_SET: &str = "__set%d";
+const NETWORK_SET: &str = "network";
 
 impl Step {
     fn add(self, b: &mut NetlinkBatch, rules: &SpreadRules, set_id: u32) {
@@ -472,10 +486,8 @@ impl Step {
                 match_probe(b, layout);
             }
             FromNetwork(is_from) => {
-                let mut name = [0; 16];
-                name.iter_mut().zip(rules.interface.bytes()).for_each(|(to, from)| *to = from);
                 b.load_meta(PacketMeta::InputInterfaceName);
-                b.compare_register(if is_from { EQUAL } else { NOT_EQUAL }, &name);
+                b.match_set(NETWORK_SET, is_from);
             }
             HopLimit(value) => b.match_payload(network, layout.hop_limit, &[value]),
             Marked(max) => {
@@ -608,7 +620,7 @@ mod tests {
         let rules = SpreadRules {
             address,
             spread: SpreadPorts { ports, is_service: false },
-            interface: "fifteen-letters".into(),
+            interfaces: vec!["fifteen-letters".into(); 8],
             own_address: address,
             own_prefix: 64,
             others: (0..MAX_SERVERS).map(server).collect(),

@@ -4,6 +4,7 @@
 use super::event_loop::KeeperLoop;
 use super::spread::is_unused_table;
 use super::{AddressRow, Keeper, find_row};
+use crate::ip_network::IpNetwork;
 use crate::keeper::decisions::KeeperInput;
 use crate::keeper::fence::{LocalRedirect, SPREAD_SUFFIX, TableChange};
 use crate::keeper::frames;
@@ -168,6 +169,11 @@ impl KeeperLoop {
                         if is_own_address && !row.is_redirected_to(a.address) {
                             row.address_keeper.handle_input(KeeperInput::AddressEvent, now);
                         }
+                        // Clients may arrive on another interface now.
+                        self.keeper.spread.is_outdated |= !is_own_address
+                            && !row.lasting_ports().is_empty()
+                            && IpNetwork { address: a.address, prefix_len: a.prefix }
+                                .contains(row.place.address);
                     }
                 }
                 NetlinkEvent::AddressRemoved(a) => {
