@@ -33,7 +33,10 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
         return Ok(checked.summarize());
     }
     let resolved = checked.resolve_here()?;
-    balancer::health::probe_services_once(&resolved.config).iter().for_each(|w| print_warning(w));
+    if !resolved.config.witness {
+        let problems = balancer::health::probe_services_once(&resolved.config);
+        problems.iter().for_each(|problem| print_warning(problem));
+    }
     let nodes: Vec<IpAddr> = resolved.config.remotes.iter().map(|node| node.address.ip()).collect();
     let conflicts = resolved
         .config
@@ -43,9 +46,11 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
     conflicts.for_each(|conflict| print_warning(&conflict));
     let ResolvedConfig { config, warnings, .. } = preflight::check_machine(resolved, None)?;
     warnings.iter().skip(checked.warnings.len()).for_each(|warning| eprintln!("{warning}"));
+    let servers = config.remotes.iter().filter(|node| !node.witness);
+    let servers: Vec<IpAddr> = servers.map(|node| node.address.ip()).collect();
     for place in super::start::interface_addresses(&config) {
         if config.can_hold() && !place.spread.ports.is_empty() {
-            let warnings = check_spread(&place, config.local.address.ip(), &nodes);
+            let warnings = check_spread(&place, config.local.address.ip(), &servers);
             warnings.iter().for_each(|warning| print_warning(warning));
         }
     }

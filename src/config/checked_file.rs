@@ -188,7 +188,7 @@ impl CheckedFile {
         let (mut config, mut balancer_locations, mut local_location) =
             (self.common.clone(), self.balancer_locations.clone(), SectionLocation::default());
         let mut interface = &self.interface;
-        config.weight = 1;
+        (config.weight, config.weights) = (1, self.nodes.iter().map(|node| node.weight).collect());
         if let Some(node) = index.and_then(|n| self.nodes.get(n)) {
             config.local = ClusterNode::from(&**node);
             (config.witness, config.weight) = (node.witness, node.weight as u8); // at most 100

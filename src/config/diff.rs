@@ -38,7 +38,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
         ("spread (connections to ports that were added or removed have ended)", has_other_ports),
         ("timing", old.timing != new.timing),
         ("loadBalancers", old.balancers != new.balancers),
-        ("weight", old.weight != new.weight),
+        ("weight", old.remotes == new.remotes && old.weights != new.weights),
         ("drainTimeout", old.drain_timeout != new.drain_timeout),
         ("secretFile", old.secret_file != new.secret_file),
     ];
@@ -93,6 +93,7 @@ loadBalancers:
                 "{address: 10.0.0.8, port: 1, weight: 3}",
                 Ok("loadBalancers"),
             ),
+            ("{id: b,", "{id: b, weight: 2,", Ok("weight")),
             ("interface: eth0", "interface: eth1", Err("interface")),
             ("interface: eth0", "interface: eth0\nstateDir: /x\nuser: x", Err("stateDir, user")),
             (

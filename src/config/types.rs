@@ -73,6 +73,8 @@ pub struct Config {
     pub witness: bool,
     /// This node's share of the clients of `spread`, compared with the other nodes.
     pub weight: u8,
+    /// Those of all nodes.
+    pub weights: Vec<u16>,
     /// How long a node that stops or is cordoned waits for these clients.
     pub drain_timeout: Duration,
     /// Directory for votes and the log.

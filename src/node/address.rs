@@ -174,7 +174,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Stopping => "it is stopping",
-            Self::NoKeeper => "it was started with --disable-vip",
+            Self::NoKeeper => "it is a witness, or was started with --disable-vip",
             Self::NoLink => "its interface has no link",
             Self::FrozenKeeper => "its keeper process doesn't respond",
             Self::Foreign => "another program added the address there",

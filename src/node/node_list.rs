@@ -77,16 +77,20 @@ impl Daemon {
         let ids = |nodes: &[ClusterNode]| nodes.iter().map(|node| node.id.clone()).collect();
         let before = ids(&nodes);
         change.apply(&mut nodes);
-        let addresses = self.node_snapshot().addresses.into_iter();
+        let mut used = Vec::new();
+        for status in self.node_snapshot().addresses {
+            let servers = status.servers.into_iter().filter(|server| server.percent > 0);
+            for node in status.holder.into_iter().chain(servers.map(|server| server.node)) {
+                used.push((node, status.address.clone()));
+            }
+        }
         let state = NodeListState {
             me: running.local.id.clone(),
             voters: voter_names(consensus),
             before,
             after: ids(&nodes),
             reachable,
-            held: addresses
-                .filter_map(|address| Some((address.holder?, address.address)))
-                .collect(),
+            used,
         };
         state.check_change(change)
     }
@@ -105,12 +109,12 @@ struct NodeListState {
     after: NodeNames,
     /// The nodes that respond, including this one.
     reachable: NodeNames,
-    /// Holders and their addresses.
-    held: Vec<(String, String)>,
+    /// The nodes that hold an address or get new clients of it, each with the address.
+    used: Vec<(String, String)>,
 }
 
 impl NodeListState {
-    /// Checks that a majority remains, that no holder is removed, and that no other change is still
+    /// Checks that a majority remains, that no node with clients is removed, and that no other change is still
     /// in progress.
     fn check_change(&self, change: &NodeChange) -> Result<(), String> {
         let (id, voters) = (change.node_id(), &self.voters);
@@ -128,8 +132,8 @@ impl NodeListState {
             if matches!(change, NodeChange::Replace(..)) && self.reachable.contains(id) {
                 return Err(format!("{id} is still running: stop it first"));
             }
-            if let Some((_, address)) = self.held.iter().find(|(holder, _)| holder == id) {
-                return Err(format!("{id} holds {address}: run `kube-vip cordon` there first"));
+            if let Some((_, address)) = self.used.iter().find(|(node, _)| node == id) {
+                return Err(format!("{id} serves {address}: run `kube-vip cordon {id}` first"));
             }
         }
         let mut remaining = voters & &self.reachable;
@@ -183,7 +187,7 @@ mod tests {
                 "abc",
                 "abc",
                 "abc",
-                Err("b holds 10.0.0.9: run `kube-vip cordon` there first"),
+                Err("b serves 10.0.0.9: run `kube-vip cordon b` first"),
             ),
             ("remove a", "abc", "abc", "abc", Err("a is this node")),
             ("replace c:10.0.0.7", "abc", "abc", "ab", Ok(())),
@@ -197,14 +201,14 @@ mod tests {
                 .collect();
             change.apply(&mut nodes);
             let (before, after) = (ids(before), nodes.into_iter().map(|node| node.id).collect());
-            let held = vec![("b".to_owned(), "10.0.0.9".to_owned())];
+            let used = vec![("b".to_owned(), "10.0.0.9".to_owned())];
             let state = NodeListState {
                 me: "a".to_owned(),
                 voters: ids(voters),
                 before,
                 after,
                 reachable: ids(reachable),
-                held,
+                used,
             };
             match (state.check_change(&change), expected) {
                 (Ok(()), Ok(())) => {}

@@ -269,7 +269,8 @@ impl Node {
             ..AddressStatus::default()
         };
         status.return_delay = self.describe_return_delay(vip, state, node.at, &status);
-        if !vip.spread.ports.is_empty() {
+        // Without a holder, no client reaches any of the servers.
+        if !vip.spread.ports.is_empty() && status.holder.is_some() {
             (status.servers, status.spread_problem) = self.spread_status(vip.address);
         }
         match &status.holder {

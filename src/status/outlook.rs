@@ -154,7 +154,9 @@ fn find_successors<'a>(s: &'a NodeStatus, failing: &str) -> Result<Vec<Successor
         let waiting = s.peers.iter().map(|peer| &peer.id[..]).filter(|id| !has_vote(s, id));
         let waiting: Vec<&str> = waiting.collect();
         return Err(match (&missing[..], &waiting[..]) {
-            ([], []) => "most nodes have to run. Add another one (`kube-vip node add`)".to_owned(),
+            ([], waiting) if s.voters.len() + waiting.len() < 3 => {
+                "only a cluster of three or more nodes survives that. Add another one".to_owned()
+            }
             ([], waiting) => format!("{} has no vote yet", join_with(waiting, "and")),
             (missing, _) => format!("{} is already missing", join_with(missing, "and")),
         });
@@ -253,8 +255,11 @@ mod tests {
         assert_eq!(text(&healthy(&["a", "b", "c"])), SAFE);
         assert_eq!(
             text(&healthy(&["a", "b"])),
-            "if a or b fails, nobody has 10.0.0.100: most nodes have to run. Add another one (`kube-vip node add`)"
+            "if a or b fails, nobody has 10.0.0.100: only a cluster of three or more nodes survives that. Add another one"
         );
+        // In a Kubernetes cluster, the second node never gets a vote.
+        let pair = NodeStatus { voters: vec!["a".into()], ..healthy(&["a", "b"]) };
+        assert!(text(&pair).ends_with("Add another one"), "{}", text(&pair));
     }
 
     #[test]

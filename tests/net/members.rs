@@ -147,7 +147,7 @@ fn one_command_changes_the_members_on_all_nodes() {
 
         // Replace a dead node with another machine of the same name.
         let dead = cluster.nodes[other].id().to_owned();
-        refused(&cluster, &["remove", cluster.nodes[holder].id()], "`kube-vip cordon` there first");
+        refused(&cluster, &["remove", cluster.nodes[holder].id()], "run `kube-vip cordon");
         cluster.nodes[other].kill_both();
         std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("its disk is gone");
         wait_until("its loss is noticed", secs(10), || {

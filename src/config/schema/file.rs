@@ -93,8 +93,8 @@ impl ConfigSection for NodeKeys {
             .checked_by(|text| hosts::parse_host_address(text).map(drop))),
         define_key(|n| &mut n.port, key_info("port: 10000 # The TCP and UDP port that the other nodes connect to").within(&PORT_BOUNDS)),
         define_key(|n| &mut n.witness, key_info("witness: false # true: the node only votes and never gets the address. Any machine can be the third node this way, without root")),
-        define_key(|n| &mut n.weight, key_info("weight: 1 # With spread: a node with weight 2 gets twice as many clients as one with weight 1. 0: none, as long as other nodes serve")
-            .within(&["0", "100 only the ratio between the weights matters"])),
+        define_key(|n| &mut n.weight, key_info("weight: 1 # With spread: a node with weight 2 gets twice as many clients as one with weight 1")
+            .within(&["1 `kube-vip cordon` keeps clients away from a node", "100 only the ratio between the weights matters"])),
         define_key(|n| &mut n.interface, key_info("interface: # The network interface that gets the shared address on this node, if its name differs from the other nodes")
             .checked_by(validators::check_interface)),
     ];
@@ -148,7 +148,7 @@ impl ConfigSection for AddressKeys {
         define_key(|a| &mut a.follow, key_info("follow: # A service that must work on the node with this address. Default: follow of the file")),
         define_key(|a| &mut a.hooks, key_info("hooks: # Programs to run when a node gets or loses this address. Default: hooks of the file")),
         define_key(|a| &mut a.unit, key_info("unit: # A systemd unit that runs only on the node with this address. Default: unit of the file").checked_by(validators::check_unit)),
-        define_key(|a| &mut a.spread, key_info("spread: # Ports of this address that all nodes serve at the same time. Default: spread of the file")),
+        define_key(|a| &mut a.spread, key_info("spread: # Ports of this address that all nodes serve at the same time; [] for none. Default: spread of the file")),
     ];
 
     fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
