@@ -78,6 +78,7 @@ fn main() {
             let costs = scene.measure_costs(scale);
             let broken =
                 if who == Direct { vec![String::new(); 6] } else { scene.count_broken(scale) };
+            eprintln!("{broken:?} {costs:?}");
             columns.push([broken, costs].concat());
             (0..3).for_each(|node| scene.power_off(node));
         }
@@ -184,8 +185,17 @@ impl Scene {
     }
 
     fn start_vrrp(&self, n: usize) -> Process {
+        // Only the holder may balance. Otherwise the nodes pass packets back and forth.
+        let mut hooks = String::new();
+        for (event, value) in [("master", 0), ("backup", 1), ("stop", 1)] {
+            if self.who == Ipvs {
+                hooks += &format!(
+                    "notify_{event} \"/sbin/sysctl -q net.ipv4.vs.backup_only={value}\"\n"
+                );
+            }
+        }
         let text = format!(
-            "vrrp_instance vip {{
+            "global_defs {{\n script_user root\n }}\n vrrp_instance vip {{\n {hooks}
                state BACKUP\n nopreempt\n interface eth0\n virtual_router_id 51\n version 3
                advert_int 0.1\n priority {}\n virtual_ipaddress {{\n {VIP4}/32\n }}\n }}\n",
             250 - 50 * n
