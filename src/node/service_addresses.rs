@@ -174,7 +174,7 @@ impl Daemon {
             for event in events {
                 match event {
                     ServiceEvent::Ready(permit) => {
-                        runtime::spawn(self.node.clone().update_service_controller(permit));
+                        runtime::spawn(self.clone().update_service_controller(permit));
                     }
                     ServiceEvent::AddressesChanged(addresses) => newest = Some(addresses),
                 }
@@ -240,9 +240,7 @@ impl Daemon {
             addresses.iter().filter(|(_, service)| service.lacks_pod && !self.config.uses_lease);
         others.map(|(address, _)| *address).collect()
     }
-}
 
-impl Node {
     /// Keeps the thread that watches Services informed whether this node assigns their addresses,
     /// and which addresses other machines claim.
     async fn update_service_controller(self: Rc<Self>, permit: SendPermit<ServiceControllerInput>) {
@@ -251,14 +249,15 @@ impl Node {
         runtime::spawn(async move { sender.run().await });
         let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
         loop {
-            let role_change =
-                self.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
+            let role_change = self
+                .node
+                .wait_for(|| (self.node.is_service_allocator() != is_allocator).then_some(()));
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
-            if self.is_service_allocator() != is_allocator {
+            if self.node.is_service_allocator() != is_allocator {
                 is_allocator = !is_allocator;
                 outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
             }
-            let new_claims = self.claimed_addresses();
+            let new_claims = self.node.claimed_addresses();
             for (address, mac) in &new_claims {
                 if claims.get(address) != Some(mac) {
                     outbox.push(ServiceControllerInput::Claimed(*address, format_mac(*mac)));
@@ -268,7 +267,13 @@ impl Node {
             let mut new_has_pod = BTreeMap::new();
             if is_allocator {
                 new_has_pod.extend(has_pod.keys().map(|address| (*address, true)));
-                new_has_pod.extend(self.addresses_without_pod().map(|address| (address, false)));
+                new_has_pod.extend(self.node.addresses_without_pod().map(|ip| (ip, false)));
+                // With a Lease, this node has all of them.
+                for (address, service) in self.service_addresses.borrow().iter() {
+                    if service.lacks_pod && self.config.uses_lease {
+                        new_has_pod.insert(*address, false);
+                    }
+                }
             }
             if new_has_pod != has_pod {
                 outbox.push(ServiceControllerInput::HasPod(new_has_pod.clone()));
@@ -276,7 +281,9 @@ impl Node {
             }
         }
     }
+}
 
+impl Node {
     /// Returns the addresses whose services fail on this node and on all others that could hold
     /// them.
     fn addresses_without_pod(&self) -> impl Iterator<Item = IpAddr> {

@@ -48,7 +48,7 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
         cluster.kubectl_ok("-n git delete service ssh");
 
         cluster.create(&service("local", "default", "externalTrafficPolicy: Local,", 81));
-        is_told("no node with kube-vip has a ready Pod of it");
+        is_told("no node that can have the address has a ready Pod of it");
         cluster.create(
             "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
               metadata: {name: local, labels: {kubernetes.io/service-name: local}},

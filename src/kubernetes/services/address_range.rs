@@ -113,6 +113,17 @@ fn local_networks() -> Vec<AddressRange> {
     ranges.map(|range| AddressRange { requested_only: true, ..range }).collect()
 }
 
+/// Returns the first and the last address of this machine's networks. They are for the whole network
+/// (RFC 919; RFC 4291, section 2.6.1).
+pub fn reserved_addresses() -> Vec<IpAddr> {
+    let is_large = |range: &AddressRange| to_number(range.last) - to_number(range.first) > 1;
+    local_networks()
+        .into_iter()
+        .filter(is_large)
+        .flat_map(|range| [range.first, range.last])
+        .collect()
+}
+
 /// Parses the ranges in a configuration that has already been checked.
 pub fn parse_ranges(text: Option<&str>) -> Vec<AddressRange> {
     AddressRange::parse_list(text.unwrap_or_default()).unwrap_or_default()

@@ -111,13 +111,16 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
         inventory.services.iter().filter(|(_, service)| service.is_ours()).collect();
     // If two Services have the same address, the one that had it before the other keeps it. An
     // address that was chosen but isn't in a status yet counts less, and is kept in a second round.
-    ours.sort_by_cached_key(|(key, service)| {
-        let assigned = previous.assigned.get(*key).into_iter().flatten();
-        match assigned.copied().any(|address| previous.addresses.contains_key(&address)) {
+    // New Services get what they request before others get any address. Otherwise the older one wins.
+    ours.sort_by_cached_key(|&(key, service)| {
+        let assigned = previous.assigned.get(key).into_iter().flatten();
+        let rank = match assigned.copied().any(|ip| previous.addresses.contains_key(&ip)) {
             true => 0,
             false if !service.status_addresses().is_empty() => 1,
-            false => 2,
-        }
+            false if service.requested_addresses().is_ok_and(|all| !all.is_empty()) => 2,
+            false => 3,
+        };
+        (rank, &service.metadata.creation_timestamp)
     });
     let mut ours: Vec<_> = ours.into_iter().map(|(key, service)| (key, service, vec![])).collect();
     for is_first_round in [true, false] {
@@ -199,7 +202,9 @@ impl ServiceInventory {
 
     fn check_allowed(&self, address: IpAddr) -> Result<(), String> {
         if self.taken.contains(&address) {
-            return Err(format!("{address} belongs to a machine or to the control plane"));
+            return Err(format!(
+                "{address} belongs to a machine, to the control plane or to the whole network"
+            ));
         }
         if !self.allowed.iter().any(|range| range.contains(address)) {
             return Err(format!("{address} is outside of `services` in kube-vip's configuration"));
@@ -269,6 +274,12 @@ impl<'a> Allocations<'a> {
     ) -> Result<Vec<IpAddr>, String> {
         let families = service.ip_families();
         let mut chosen = service.requested_addresses()?;
+        let has_range = |ip: &IpAddr| {
+            self.inventory.allowed.iter().any(|range| range.first.is_ipv6() == ip.is_ipv6())
+        };
+        if !service.requires_dual_stack() && chosen.iter().any(has_range) {
+            chosen.retain(has_range);
+        }
         for address in chosen.iter().filter(|address| !kept.contains(address)) {
             if !families.contains(&address.is_ipv6()) {
                 return Err(format!(

@@ -100,6 +100,7 @@ fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutb
         outbox,
         inventory: RefCell::new(inventory),
         machines: RefCell::default(),
+        reserved: super::address_range::reserved_addresses(),
         own_name: OnceCell::new(),
         unlisted_collections: Cell::new(3),
         is_allocator: Cell::new(false),
@@ -148,6 +149,8 @@ struct ServiceController {
     inventory: RefCell<ServiceInventory>,
     /// Addresses of the cluster's machines.
     machines: RefCell<BTreeMap<String, Vec<IpAddr>>>,
+    /// Addresses that no machine can have.
+    reserved: Vec<IpAddr>,
     /// This machine's name in the cluster. Known only if a Service needs it.
     own_name: OnceCell<String>,
     /// Number of collections that haven't been listed yet. Nothing is decided before this is 0.
@@ -254,7 +257,9 @@ impl ServiceController {
         let is_local =
             |address: &IpAddr| local.contains(address) && !self.settings.floating.contains(address);
         let machines = self.machines.borrow();
-        let own = machines.iter().find(|(_, addresses)| addresses.iter().any(is_local));
+        let named = std::env::var("NODE_NAME").ok().and_then(|name| machines.get_key_value(&name));
+        let own =
+            named.or_else(|| machines.iter().find(|(_, addresses)| addresses.iter().any(is_local)));
         if let Some((name, _)) = own
             && self.own_name.set(name.clone()).is_ok()
         {
@@ -326,8 +331,9 @@ impl ServiceController {
             }
             ObjectEvent::Deleted(machine) => drop(machines.remove(&machine.metadata.name)),
         }
+        let others = self.settings.floating.iter().chain(&self.reserved);
         self.inventory.borrow_mut().taken =
-            machines.values().flatten().chain(&self.settings.floating).copied().collect();
+            machines.values().flatten().chain(others).copied().collect();
     }
 
     fn on_pools_event(&self, event: ObjectEvent<AddressPools>) {

@@ -59,9 +59,9 @@ pub fn describe_update(
         }
         ServiceUpdate::ReportPod(_, false) => {
             let text = format!(
-                "{current} doesn't answer: its externalTrafficPolicy is Local, but no node with kube-vip \
-                 has a ready Pod of it. Start one there, run kube-vip on the nodes that have one, or use \
-                 externalTrafficPolicy: Cluster"
+                "{current} doesn't answer: its externalTrafficPolicy is Local, but no node that can have \
+                 the address has a ready Pod of it. Start one, run kube-vip on the nodes that have one \
+                 (without `election: lease`), or use externalTrafficPolicy: Cluster"
             );
             (Level::Warn, "NoReadyPod", text)
         }

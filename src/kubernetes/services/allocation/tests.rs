@@ -165,7 +165,11 @@ fn a_requested_address_is_given_or_refused_with_the_reason() {
         ),
         ("10.0.0.7", r#""metallb.universe.tf/loadBalancerIPs": "10.0.0.8""#, "10.0.0.8"),
         ("10.0.0.7", r#""kube-vip.io/loadbalancerIPs": """#, "10.0.0.7"),
-        ("10.0.0.1", "", " (10.0.0.1 belongs to a machine or to the control plane)"),
+        (
+            "10.0.0.1",
+            "",
+            " (10.0.0.1 belongs to a machine, to the control plane or to the whole network)",
+        ),
         ("10.9.0.1", "", " (10.9.0.1 is outside of `services` in kube-vip's configuration)"),
         ("vip", "", " (vip is not an IP address)"),
         ("fd00::8", "", " (it requests fd00::8, but IPv6 is not in its `ipFamilies`)"),
@@ -387,4 +391,17 @@ fn only_the_oldest_services_are_served_by_all_nodes_that_know_their_pods() {
     assert_eq!(without_spread(&mut cluster).len(), MAX_SPREAD_SERVICES + 1);
     cluster.inventory.local_pods = Some(LocalPods::default());
     assert_eq!(without_spread(&mut cluster), [ip("10.0.0.200")]);
+}
+
+#[test]
+fn requests_come_first_and_then_the_older_service() {
+    let request = r#""kube-vip.io/loadbalancerIPs": "10.0.0.200, fd00::1""#;
+    let (old, new) = (format!("{BOTH}, {}", port(443)), format!("{BOTH}, {}", port(8443)));
+    let all = [("x/any", "", ""), ("x/new", &new[..], request), ("x/old", &old, request)];
+    let mut cluster = TestCluster::new("10.0.0.200-10.0.0.202", &all);
+    assert_eq!(cluster.settle(), "x/any: 10.0.0.201\nx/new: 10.0.0.200\nx/old: 10.0.0.200");
+    cluster.edit("x/new", &old, request);
+    let edited = cluster.inventory.services.get_mut("x/new").expect("it exists");
+    edited.metadata.creation_timestamp = "2026".into();
+    assert!(cluster.settle().ends_with("uses port 443/TCP there)\nx/old: 10.0.0.200"));
 }
