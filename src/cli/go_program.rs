@@ -11,6 +11,7 @@ use crate::secret::SECRET_ENV_VAR;
 use crate::{config, reactor, runtime};
 use smol::LocalExecutor;
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -44,7 +45,8 @@ const DEFAULT_VALUES: [&str; 10] = [
 const LEASE_VARIABLES: [&str; 4] =
     ["vip_leasename", "svc_leasename", "cp_namespace", "svc_election"];
 /// The Go program has more variables that begin like this.
-const VARIABLE_PREFIXES: [&str; 5] = ["vip_", "bgp_", "lb_", "cp_", "svc_"];
+const VARIABLE_PREFIXES: [&str; 9] =
+    ["vip_", "bgp_", "lb_", "cp_", "svc_", "control_plane_", "enable", "zebra_", "mpbgp_"];
 
 /// What happens to a setting of the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +66,7 @@ use Treatment::{Missing, NotNeeded, Refused, Translated};
 /// setting if there is one, and what this program does instead.
 #[rustfmt::skip]
 const SETTINGS: &[(&str, Treatment, &str)] = &[
-    ("address=address vip_address=vip cp_enable=controlplane", Translated, "`vip`"),
+    ("address=address vip_address=vip cp_enable=controlplane", Translated, "`vip`. It has to be an IP address, not a name"),
     ("vip_interface=interface vip_servicesinterface=serviceInterface", Translated, "`interface`. If they differ, each address gets the interface that is in its network"),
     ("port=port", Translated, "`follow: kube-apiserver`. The address leaves a node whose API server fails"),
     ("svc_enable=services", Translated, "`services: requested`. You can replace `true` by a range of addresses, e.g. `192.168.0.200-192.168.0.250`"),
@@ -75,7 +77,7 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("vip_arp=arp vip_ndp vip_arpRate", NotNeeded, "always on"),
     ("vip_subnet=vipSubnet vip_cidr=cidr vip_skipdad vip_interfaceloglobal=loInterfaceGlobalScope lb_fwdmethod=lbForwardingMethod", NotNeeded, "not needed"),
     ("vip_leaderelection=leaderElection vip_leaseduration=leaseDuration vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the nodes agree among themselves, in a fraction of a second"),
-    ("svc_election=servicesElection svc_leasename=servicesLeaseName per_service_election_on_demand=perServiceElectionOnDemand", NotNeeded, "not needed: each address can be on a different node"),
+    ("svc_election=servicesElection svc_leasename=servicesLeaseName per_service_election_on_demand=perServiceElectionOnDemand", NotNeeded, "not needed with this program's manifest: each address can be on a different node"),
     ("cp_detect=autodetectcp kubernetes_addr", NotNeeded, "not needed: a node asks its own API server first"),
     ("vip_allow_interface_not_up=allowInterfaceNotUp vip_loseleadership=loseLeadership vip_loseleadership_timeout_seconds=loseLeadershiptTimeoutSeconds", NotNeeded, "not needed: a node that the others can't reach loses its addresses"),
     ("vip_loglevel=log", NotNeeded, "the flag `--log` of `start`"),
@@ -160,7 +162,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, String> {
         let port = if api_port == API_PORT { "" } else { &format!(":{api_port}") };
         add("follow", &format!("kube-apiserver{port}"));
     }
-    match (get("vip_interface"), get("vip_servicesinterface")) {
+    match (get("vip_interface"), get("vip_servicesinterface").filter(|name| *name != "auto")) {
         (Some(vip), Some(services)) if vip != services && has_vip => {}
         (vip, services) => {
             if let Some(interface) = services.or(vip) {
@@ -189,7 +191,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, String> {
 /// As in [`translate`].
 pub(super) fn translate_manifest_args(args: &[String]) -> Result<Vec<String>, String> {
     let (values, mut other_args) = parse_flags(args);
-    other_args.retain(|arg| !MANIFEST_FLAGS.contains(&arg.as_str()));
+    other_args.retain(|arg| !MANIFEST_FLAGS.contains(&arg.trim_end_matches("=true")));
     let kubeconfig = values.get("k8s_config_file").map(|path| format!("--kubeconfig={path}"));
     Ok(translate(&values)?.into_iter().chain(kubeconfig).chain(other_args).collect())
 }
@@ -225,11 +227,12 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     }
     if let Some(file) = kubeconfig {
         flags.push(format!("--kubeconfig={}", file.display()));
-    } else if !may_find_nodes() {
+    }
+    if !has_state_volume() || kubeconfig.is_none() && !may_find_nodes() {
         flags.push("--election=lease".to_owned());
         eprintln!(
-            "kube-vip: the Go program's permissions are only enough to choose the holder by a Lease, which takes up to 15 s after a failure. \
-             To let the nodes decide in a fraction of a second, run `kube-vip manifest rbac | kubectl apply -f -`, then restart the Pods"
+            "kube-vip: with the Go program's manifest, a Lease chooses the holder, which takes up to 15 s after a failure. \
+             To let the nodes decide in a fraction of a second, replace it: `kube-vip manifest pod` or `kube-vip manifest daemonset` writes one"
         );
     }
     flags.extend(other_args);
@@ -258,6 +261,13 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     }
     command.envs(values.get("vip_nodename").map(|name| ("NODE_NAME", name)));
     print_failure(&format!("can't start itself: {}", command.exec()))
+}
+
+/// Returns true if the state directory outlives this container. Otherwise the nodes would forget their
+/// votes in a power cut, and never agree again.
+fn has_state_volume() -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    Path::new(config::STATE_ROOT).ancestors().find_map(device) != device(Path::new("/"))
 }
 
 /// Returns false if the Pod's service account isn't allowed to read [`NODES_PATH`]. Waits until an

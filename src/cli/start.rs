@@ -47,6 +47,17 @@ pub fn run(args: &StartArgs) -> ProgramExit {
     {
         return print_failure(&reason);
     }
+    #[cfg(feature = "kubernetes")]
+    if let Some(owner) = resolved.as_ref().ok().and_then(|resolved| resolved.config.state_owner()) {
+        match owner.discard_foreign_state() {
+            Ok(false) => {}
+            Ok(true) => {
+                eprintln!("kube-vip: deleted the votes of an earlier Kubernetes cluster");
+                return run(args);
+            }
+            Err(reason) => return print_failure(&reason),
+        }
+    }
     let usable = resolved
         .and_then(|resolved| preflight::check_machine(resolved, None))
         .or_else(|problems| find_last_config(file, &overrides, &problems).ok_or(problems));

@@ -14,8 +14,8 @@ pub const RUNTIME_DIR: &str = "/run/kube-vip";
 /// Contains the default state directory of each node, which has the node's id as its name.
 pub const STATE_ROOT: &str = "/var/lib/kube-vip";
 /// Files of the daemon in its state directory.
-pub const STATE_FILES: [&str; 6] =
-    ["agreed", "longest-promise", "last-config", "nodes", "services", "fencing-token"];
+pub const STATE_FILES: [&str; 7] =
+    ["agreed", "longest-promise", "last-config", "nodes", "cluster", "services", "fencing-token"];
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -152,6 +152,7 @@ impl RaftSupervisor {
         if configured.voter_choice().is_some() {
             history.record_answers(&answers);
             lost = history.silent_nodes(&configured.ids, self.lost_voter_timeout);
+            lost.extend(self.is_leaving.get().then(|| self.client.me.clone()));
         }
         let Some(change) =
             membership_rules::next_change(&self.client.me, list, &configured, &answers, &lost)

@@ -231,6 +231,14 @@ impl Consensus {
         self.0.client.membership_wakeup.notify();
     }
 
+    /// If the leader chooses the voters and is this node, it chooses others from now on. Returns how
+    /// long that takes at most.
+    pub fn give_up_vote(&self) -> Duration {
+        self.0.is_leaving.set(true);
+        self.0.client.membership_wakeup.notify();
+        self.0.max_promise.get() * 3 + ELECTION_TIMEOUT
+    }
+
     /// Allows for longer promises from now on.
     pub fn raise_max_promise(&self, max_promise: Duration) {
         self.0.max_promise.set(max_promise.max(self.0.max_promise.get()));

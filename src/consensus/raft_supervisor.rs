@@ -43,6 +43,8 @@ pub struct RaftSupervisor {
     pub configured_members: RefCell<ConfiguredNodes>,
     pub max_promise: Cell<Duration>,
     pub lost_voter_timeout: Duration,
+    /// This node is about to stop, and wants no vote.
+    pub is_leaving: Cell<bool>,
     /// The nodes that answered the last query of all members.
     pub last_answered: RefCell<BTreeSet<NodeId>>,
     /// When this node last received something from a leader whose entries it has.
@@ -73,6 +75,7 @@ impl RaftSupervisor {
             configured_members: RefCell::new(settings.members),
             max_promise: Cell::new(settings.max_promise),
             lost_voter_timeout: settings.lost_voter_timeout,
+            is_leaving: Cell::new(false),
             last_answered: RefCell::default(),
             last_followed: Cell::new(now() - LEADER_TIMEOUT),
             raft: RefCell::default(),

@@ -280,6 +280,10 @@ impl Daemon {
         if result.is_ok() && self.node.must_drain(&self.node.me) {
             self.drain_before_stop(&signals).await;
         }
+        #[cfg(feature = "kubernetes")]
+        if result.is_ok() {
+            self.pass_on_only_vote().await;
+        }
         match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
             Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
             Err(_) => {

@@ -205,7 +205,7 @@ impl Node {
     }
 
     /// Makes [`Node::wait_for_end`] return. Only the first result counts.
-    fn finish(&self, result: Result<(), String>) {
+    pub(super) fn finish(&self, result: Result<(), String>) {
         self.end_result.borrow_mut().get_or_insert(result);
         self.ended.notify();
     }

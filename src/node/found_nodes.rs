@@ -4,6 +4,7 @@
 use super::address::AddressEvent;
 use super::daemon::Daemon;
 use super::settings;
+use crate::keeper::ToKeeper;
 use crate::kubernetes::api::ApiAccessSource;
 use crate::kubernetes::nodes::{FoundNodes, NodesEvent, NodesThreadSettings, start_nodes_thread};
 use crate::runtime;
@@ -13,8 +14,10 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 const PART_NAME: &str = "the search for other nodes";
+const AUTHORITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Daemon {
     /// Registers this node in the cluster, and connects to the others as they come and go.
@@ -31,6 +34,7 @@ impl Daemon {
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
                 me: self.node.me.to_string(),
                 address: self.config.local.address,
+                needs_lease: [!self.config.vips.is_empty(), self.config.services.is_some()],
                 last: FoundNodes::read(&self.config.state_dir),
                 has_log: has_log.clone(),
             })
@@ -45,11 +49,17 @@ impl Daemon {
             node.wait_for(knows_members).await;
             has_log.store(true, Relaxed);
         });
+        runtime::spawn(self.clone().keep_state_owner());
         let mut had_go_program = false;
         while let Some(events) = inbox.receive().await {
             for event in events {
                 match event {
                     NodesEvent::Found(found) => self.use_found_nodes(found).await,
+                    NodesEvent::OtherCluster => {
+                        self.save_state_owner(false).await;
+                        let reason = "this node's votes are from an earlier cluster. Start it again: it then deletes them";
+                        return self.node.finish(Err(reason.to_owned()));
+                    }
                     NodesEvent::GoProgram(may_hold) => {
                         self.set_go_program(may_hold);
                         if std::mem::replace(&mut had_go_program, may_hold) {
@@ -59,6 +69,47 @@ impl Daemon {
                     NodesEvent::Problem(reason) => self.off_parts.set_problem(PART_NAME, reason),
                 }
             }
+        }
+    }
+
+    /// Follows the cluster's certificate authorities, which may be replaced while this node runs.
+    async fn keep_state_owner(self: Rc<Self>) {
+        while !self.stopping.get() {
+            self.save_state_owner(true).await;
+            runtime::sleep(AUTHORITY_CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn save_state_owner(&self, is_current: bool) {
+        let _lock = self.command_lock.lock().await;
+        if let Some(owner) = self.config.state_owner() {
+            let _ = runtime::run_blocking(move || owner.save(is_current)).await;
+        }
+    }
+
+    /// If this node is the only one that votes, lets another one do that before it stops. Otherwise a
+    /// cluster of two would have no addresses until it is back.
+    pub(super) async fn pass_on_only_vote(&self) {
+        let Some(consensus) = self.node.consensus() else { return };
+        let voters = || consensus.consensus_view().members.unique_voters();
+        if self.config.voter_names.is_none()
+            || voters() != [self.node.me.clone()]
+            || consensus.query_members().await.values().filter(|info| info.caught_up).count() < 2
+        {
+            return;
+        }
+        let limit = consensus.give_up_vote();
+        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
+        self.systemd_notifier.extend_timeout(limit * 2);
+        let has_no_vote = || {
+            let has_other_leader =
+                consensus.raft_status().leader.is_some_and(|id| id != self.node.me);
+            (has_other_leader && !voters().contains(&self.node.me)).then_some(())
+        };
+        if runtime::timeout(limit, self.node.wait_for(has_no_vote)).await.is_err() {
+            warn!(
+                "no other node has taken this node's vote. They have no addresses until it is back"
+            );
         }
     }
 
@@ -94,7 +145,9 @@ impl Daemon {
         let mut names: Vec<&str> = settings::all_nodes(&new).map(|node| &*node.id).collect();
         names.sort_unstable();
         let text = format!("the nodes are now {}", join_first(&names, ", "));
+        let has_same_nodes = new.remotes == running.remotes;
         match self.apply_config(new).await {
+            Ok(()) if has_same_nodes => {}
             Ok(()) => info!("{text}"),
             Err(why) => error!("{text}, but this node can't use that: {why}"),
         }

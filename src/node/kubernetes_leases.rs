@@ -54,11 +54,10 @@ impl KubernetesLeases {
             wall_clock: clock::wall_time,
         };
         let addresses: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
+        let mut services = LeaseHolds::new(settings.clone(), run, &[], now);
+        services.is_always_wanted = config.services.is_some(); // its holder chooses the addresses
         Self {
-            leases: [
-                LeaseHolds::new(settings.clone(), run, &addresses, now),
-                LeaseHolds::new(settings, run, &[], now),
-            ],
+            leases: [LeaseHolds::new(settings, run, &addresses, now), services],
             service_addresses: BTreeSet::new(),
         }
     }
@@ -178,7 +177,7 @@ impl Node {
     }
 
     /// Returns true if this node assigns addresses to Services. That is a single node, the holder
-    /// of the first Lease, or the raft leader.
+    /// of their Lease, or the raft leader.
     pub(super) fn is_service_allocator(&self) -> bool {
         let is_raft_leader = self
             .cluster
@@ -188,7 +187,7 @@ impl Node {
         let mut core = self.core.borrow_mut();
         is_raft_leader
             || core.is_single_node()
-            || core.leases().is_some_and(|leases| leases.leases[0].is_mine())
+            || core.leases().is_some_and(|leases| leases.leases[1].is_mine())
     }
 
     /// Hands over an address, with all others of its Lease, to the first node that acquires the
@@ -225,6 +224,9 @@ impl Node {
     /// Waits until the Leases are released, so that the other nodes don't have to wait until they
     /// expire.
     pub(super) async fn wait_for_lease_release(&self) {
+        self.handle_event(|core, _| {
+            core.leases().into_iter().for_each(|leases| leases.leases[1].is_always_wanted = false);
+        });
         let is_released = || {
             let mut core = self.core.borrow_mut();
             let is_held =

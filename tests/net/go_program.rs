@@ -49,9 +49,23 @@ fn pods_of_the_go_program_work() {
         assert_eq!(addresses("any"), "", "only its owner or a cloud provider chooses an address");
         assert!(pods.iter().all(uses_lease));
 
-        // Static Pods have all permissions, so the nodes decide once nobody has a Lease.
-        pods.iter().for_each(|pod| pod.signal(Signal::SIGTERM));
-        pods.iter().for_each(|pod| assert!(pod.wait_exit(secs(20)).success()));
+        // Like the Helm chart: only Services.
+        let stop = |pods: &[Process]| {
+            pods.iter().for_each(|pod| pod.signal(Signal::SIGTERM));
+            pods.iter().for_each(|pod| assert!(pod.wait_exit(secs(20)).success()));
+        };
+        stop(&pods);
+        cluster.kubectl_ok("delete service web");
+        let pods = start_pods(&format!("{variables}cp_enable=false\n"));
+        let spec = format!("loadBalancerIP: {WEB}, externalTrafficPolicy: Local,");
+        cluster.create(&service("web", &spec, &web, None));
+        wait_until("it has its address again", secs(40), || holders(WEB) == 1);
+        wait_until("the holder says that it has no Pod", secs(40), || {
+            pods.iter().any(|pod| pod.output().contains("has a ready Pod of it"))
+        });
+
+        // With all permissions and a volume for their votes, the nodes decide once nobody has a Lease.
+        stop(&pods);
         let pods = start_pods(&format!("{variables}k8s_config_file=/run/lab/super-admin.conf\n"));
         wait_until("they take over", secs(60), || holders(VIP4) == 1 && holders(WEB) == 1);
         assert!(!pods.iter().any(uses_lease));

@@ -222,6 +222,57 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
     });
 }
 
+/// Of two nodes, only one votes. So it could hold the address alone, also with a log from long ago.
+#[test]
+fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
+    isolated_for(secs(240), "a_pair_passes_on_its_vote_and_forgets_earlier_clusters", || {
+        let lab = Lab::new();
+        let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
+        cluster.join(lab.host("n2"));
+        cluster.create(&service("a", "", &cluster.hosts[0], None));
+        // The Go program may keep the control plane's address.
+        cluster.create(
+            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-cp-lock, namespace: kube-system},
+              spec: {holderIdentity: n1, leaseDurationSeconds: 600}}",
+        );
+        let yaml = format!("services: 10.99.0.0, {SERVICES}\ninterface: eth0\ntiming: {STEADY}\n");
+        let start = |host: &Host| {
+            Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
+        };
+        let nodes: Vec<Node> = cluster.hosts.iter().map(start).collect();
+        let watch = ArpWatch::start(&lab.host("client"), WEB);
+        wait_voters(&nodes, &["n1"]);
+        watch.wait_answer(MOVE);
+        wait_until("n2 has the log", MOVE, || {
+            nodes[1].status().is_some_and(|s| s.leader.is_some())
+        });
+        nodes[0].signal(Signal::SIGTERM);
+        assert!(nodes[0].wait_exit(MOVE).success());
+        wait_voters(&nodes, &["n2"]);
+        watch.wait_answer_by(&nodes[1].host, MOVE);
+
+        // The administrator starts anew, but forgets the disk of n2.
+        assert!(nodes[1].stop(Signal::SIGTERM).success());
+        cluster.kubectl_ok("-n kube-system delete secret kube-vip");
+        std::fs::remove_dir_all(nodes[0].state_dir()).expect("it has a state");
+        nodes[0].restart();
+        watch.wait_answer_by(&nodes[0].host, MOVE);
+        nodes[1].restart();
+        assert!(!nodes[1].wait_exit(MOVE).success());
+        nodes[1].restart();
+        wait_voters(&nodes, &["n1"]);
+        watch.assert_one_holder();
+
+        // After `kubeadm reset`, the next cluster has another authority, and no API server yet.
+        nodes.iter().rev().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
+        cluster.publish_other_authority();
+        nodes[0].restart();
+        wait_until("it has no log", MOVE, || {
+            nodes[0].status().is_some_and(|s| s.voters.is_empty())
+        });
+    });
+}
+
 /// Like someone who comes from MetalLB, with kube-proxy in IPVS mode.
 #[test]
 fn services_need_no_address_for_the_control_plane() {

@@ -23,6 +23,8 @@ pub struct LeaseHolds {
     accepts_poor_fitness: bool,
     /// Others go first until then, or until one of them has it.
     step_aside_until: Option<Instant>,
+    /// This node takes the Lease even while it has no addresses.
+    pub is_always_wanted: bool,
     requests: Vec<LeaseRequest>,
 }
 
@@ -39,6 +41,7 @@ impl LeaseHolds {
             fenced: false,
             accepts_poor_fitness: false,
             step_aside_until: None,
+            is_always_wanted: false,
             requests: Vec::new(),
         }
     }
@@ -90,6 +93,8 @@ impl LeaseHolds {
         }
         let fitness = if self.step_aside_until.is_some() {
             Fitness::Broken
+        } else if self.is_always_wanted && self.addresses.is_empty() {
+            Fitness::Fit
         } else {
             self.holds.common_fitness()
         };

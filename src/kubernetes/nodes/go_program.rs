@@ -2,7 +2,7 @@
 //! again.
 //!
 //! That program holds addresses while it has a Lease. If none of its Pods takes a free Lease, they are
-//! all gone. Then a node writes into both Leases that the nodes decide from now on, for years: the
+//! all gone. Then a node writes into the Lease that the nodes decide from now on, for years: the
 //! Go program respects that. The nodes found their cluster only after that, so no address ever has
 //! two holders. Pure.
 

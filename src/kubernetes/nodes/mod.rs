@@ -17,4 +17,5 @@ mod thread; // reads and writes the Secret on a thread of its own
 
 pub use go_program::{CLOSED_BY, GoProgramLeases};
 pub use node_list::{FoundNode, FoundNodes};
+pub use saved::StateOwner;
 pub use thread::{NodesEvent, NodesThreadSettings, start_nodes_thread};

@@ -52,6 +52,9 @@ pub struct NodesThreadSettings {
     pub me: String,
     /// Where this node listens for the others.
     pub address: SocketAddr,
+    /// This node has addresses of the control plane, and of Services. For the other kind, the Go program
+    /// may keep running.
+    pub needs_lease: [bool; LEASE_NAMES.len()],
     /// What this node found before it was restarted.
     pub last: FoundNodes,
     /// True as soon as this node has the cluster's log.
@@ -63,6 +66,8 @@ pub struct NodesThreadSettings {
 pub enum NodesEvent {
     /// All nodes, including this one.
     Found(FoundNodes),
+    /// The other nodes have founded a cluster without this one's log. The thread does nothing more.
+    OtherCluster,
     /// True if the Go program kube-vip may hold the addresses.
     GoProgram(bool),
     /// Why this node can't register or find others now.
@@ -155,13 +160,16 @@ async fn write_secret(
     out: Rc<ThreadOutbox<NodesEvent>>,
 ) {
     let mut client = ApiClient::new(settings.source, &settings.floating);
-    let mut leases = LeaseChecks::default();
+    let needed =
+        LEASE_NAMES.into_iter().zip(settings.needs_lease).filter(|(_, is_needed)| *is_needed);
+    let observers = needed.map(|(name, _)| (name, LeaseObserver::default())).collect();
+    let mut leases = LeaseChecks { observers, ..LeaseChecks::default() };
     // Without an API server, nobody can have a Lease for long.
     leases.check(&mut client, &out, FIRST_CHECK_TIMEOUT).await;
     let is_preferred = is_preferred_voter(&mut client, &settings.me).await;
     let own = FoundNode { address: settings.address, is_preferred, is_member: false };
     let mut writer = SecretWriter { me: settings.me, own, last: settings.last, new_secret };
-    let mut seen_since = None;
+    let (mut seen_since, mut is_first) = (None, true);
     let (mut last_search, mut suspect) = (now(), None);
     loop {
         leases.check(&mut client, &out, RESPONSE_TIMEOUT).await;
@@ -171,6 +179,13 @@ async fn write_secret(
             continue;
         };
         let (found, version) = content.unzip();
+        // Later, an administrator may replace the nodes' secret.
+        if let Some(found) = found.as_ref().filter(|found| found.is_complete())
+            && std::mem::take(&mut is_first)
+            && found.is_other_cluster(&writer.last)
+        {
+            return out.push(NodesEvent::OtherCluster);
+        }
         let entry = found.as_ref().and_then(|found| found.nodes.get(&writer.me));
         writer.own.is_member |=
             settings.has_log.load(Relaxed) || entry.is_some_and(|entry| entry.is_member);
@@ -203,7 +218,8 @@ async fn write_secret(
                 }
             }
         };
-        seen.changed.wait().or(runtime::sleep(pause.min(leases.interval()))).await;
+        let interval = if writer.own.is_member { leases.interval() } else { RETRY_INTERVAL };
+        seen.changed.wait().or(runtime::sleep(pause.min(interval))).await;
     }
 }
 
@@ -248,7 +264,7 @@ async fn is_missing(client: &mut ApiClient, id: &str) -> bool {
 /// Regular checks of the Leases of the Go program kube-vip.
 #[derive(Default)]
 struct LeaseChecks {
-    observers: [LeaseObserver; LEASE_NAMES.len()],
+    observers: Vec<(&'static str, LeaseObserver)>,
     last_check: Option<Instant>,
     /// The last result that was reported.
     reported: Option<bool>,
@@ -273,7 +289,7 @@ impl LeaseChecks {
         }
         self.last_check = Some(now());
         let mut states = Vec::new();
-        for (name, observer) in LEASE_NAMES.into_iter().zip(&mut self.observers) {
+        for (name, observer) in &mut self.observers {
             match check_lease(client, name, observer, limit).await {
                 Ok(state) => states.push(state),
                 Err(error) => {
@@ -282,10 +298,10 @@ impl LeaseChecks {
                 }
             }
         }
-        if states.len() < LEASE_NAMES.len() && self.reported.is_some() {
+        if states.len() < self.observers.len() && self.reported.is_some() {
             return; // no answer is no news
         }
-        self.are_closed = states == [LeaseState::Closed; LEASE_NAMES.len()];
+        self.are_closed = states == vec![LeaseState::Closed; self.observers.len()];
         let is_taken = states.contains(&LeaseState::Taken);
         if self.reported.replace(is_taken) != Some(is_taken) {
             out.push(NodesEvent::GoProgram(is_taken));
