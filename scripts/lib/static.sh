@@ -80,7 +80,10 @@ compile() {
     if [[ $has_std_source ]]; then
         # Stable Rust only accepts these options with RUSTC_BOOTSTRAP.
         export RUSTC_BOOTSTRAP=1
-        command+=(-Zbuild-std=std,panic_abort -Zbuild-std-features=optimize_for_size)
+        # The programs have no symbols, so the code that prints them in a backtrace is useless (14 KB).
+        local std_features=optimize_for_size
+        if grep -q backtrace-trace-only "$sysroot/lib/rustlib/src/rust/library/sysroot/Cargo.toml"; then std_features+=,backtrace-trace-only; fi
+        command+=(-Zbuild-std=std,panic_abort "-Zbuild-std-features=$std_features")
         std=own
     fi
     printf '%s%s, way %s: %s%s\n' "$dim" "$target" "$way" "${command[*]}" "$plain" >&2
