@@ -67,6 +67,14 @@ fn has_udp_socket(to: SocketAddr) -> bool {
     })
 }
 
+async fn check_ports(address: IpAddr, ports: &[SpreadPort]) -> CheckVerdict {
+    for SpreadPort { port, is_udp } in ports.iter().copied() {
+        let (to, name) = (SocketAddr::new(address, port), if is_udp { "UDP" } else { "TCP" });
+        check_port(to, is_udp).await.map_err(|e| format!("{name} to {to}: {}", error_text(&e)))?;
+    }
+    Ok(())
+}
+
 /// Checks that a service has this port. Ports that Docker or kube-proxy publish may have no socket.
 async fn check_port(to: SocketAddr, is_udp: bool) -> io::Result<()> {
     if !is_udp {
@@ -133,6 +141,21 @@ impl HealthProbe {
         }
     }
 
+    /// Returns this node's own addresses in the network of the shared one, or else the one that it has
+    /// for other nodes. The kernel redirects clients to one of them.
+    fn own_addresses(&self) -> Vec<IpAddr> {
+        let (shared, mut own) = (self.to.ip(), Vec::new());
+        for interface in host::list_interfaces().unwrap_or_default() {
+            let near =
+                interface.networks.iter().filter(|n| n.address != shared && n.contains(shared));
+            own.extend(near.map(|network| network.address));
+        }
+        if own.is_empty() {
+            own.extend(self.fallback_to.map(|node| node.ip()));
+        }
+        own
+    }
+
     async fn try_addresses(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
         match (self.try_address(self.to, progress).await, self.fallback_to) {
             (Err(_), Some(fallback)) => self.try_address(fallback, progress).await,
@@ -160,17 +183,14 @@ impl HealthProbe {
                 AsyncFd::connect(tcp::open_probe_socket(to)?, to).await.map(|_| Ok(()))
             }
             HealthCheckKind::Ports(ports) => {
-                // The kernel redirects clients of the shared address to this node's own in that network.
-                let own = host::find_interface_for(to.ip()).map(|(_, own)| own);
-                let own = own.or(self.fallback_to.map(|node| node.ip())).unwrap_or(to.ip());
-                for SpreadPort { port, is_udp } in ports.iter().copied() {
-                    let (to, name) =
-                        (SocketAddr::new(own, port), if is_udp { "UDP" } else { "TCP" });
-                    if let Err(e) = check_port(to, is_udp).await {
-                        return Ok(Err(format!("{name} to {to}: {}", error_text(&e))));
+                let mut verdict = Ok(());
+                for own in self.own_addresses() {
+                    verdict = check_ports(own, ports).await;
+                    if verdict.is_ok() {
+                        break;
                     }
                 }
-                Ok(Ok(()))
+                Ok(verdict)
             }
             _ => self.send_request(to, progress).await,
         }
