@@ -6,7 +6,7 @@
 
 use super::{ProgramExit, print_failure, print_usage_error};
 use crate::kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace};
-use crate::kubernetes::nodes::GoProgramLeases;
+use crate::kubernetes::nodes::{CLOSED_BY, GoProgramLeases, LEASE_NAMES};
 use crate::secret::SECRET_ENV_VAR;
 use crate::{config, reactor, runtime};
 use smol::LocalExecutor;
@@ -22,8 +22,7 @@ use std::time::Duration;
 pub(super) const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 /// The Secret through which the nodes find each other.
 const NODES_PATH: &str = "/api/v1/namespaces/kube-system/secrets/kube-vip";
-/// The Leases of all namespaces.
-const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/leases";
+const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
 /// How long to wait for an API server, and then before the next attempt.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each API server listens on this port, unless `port` says something else.
@@ -42,6 +41,7 @@ const DEFAULT_VALUES: [&str; 10] = [
     "kube-vip.io/kube-vip-class",
 ];
 /// With these variables, the Go program has other Leases than the two that this program respects.
+/// The first two replace [`LEASE_NAMES`].
 const LEASE_VARIABLES: [&str; 4] =
     ["vip_leasename", "svc_leasename", "cp_namespace", "svc_election"];
 /// The Go program has more variables that begin like this.
@@ -205,12 +205,10 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     let variables = settings().map(|(variable, ..)| variable);
     let from_environment = variables.filter_map(|name| Some((name, std::env::var(name).ok()?)));
     values.extend(from_environment.filter(|(_, value)| !value.is_empty()));
-    let mut lease_settings: Vec<String> = LEASE_VARIABLES
-        .iter()
-        .filter_map(|name| values.remove(name))
-        .chain(pod_namespace())
-        .collect();
-    lease_settings.retain(|value| !DEFAULT_VALUES.contains(&value.as_str()));
+    let lease_settings = LEASE_VARIABLES.map(|name| values.remove(name));
+    let is_unusual = |value: &String| !DEFAULT_VALUES.contains(&value.as_str());
+    let has_other_leases =
+        lease_settings.iter().chain([&pod_namespace()]).flatten().any(is_unusual);
     let mut flags = match translate(&values) {
         Ok(flags) => flags,
         Err(reason) => return print_usage_error(&reason),
@@ -219,16 +217,28 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     let kubeconfig = values.get("k8s_config_file").map(String::as_str);
     let kubeconfigs = kubeconfig.into_iter().chain([ADMIN_KUBECONFIG]);
     let kubeconfig = kubeconfigs.map(Path::new).find(|file| file.exists());
-    if !lease_settings.is_empty() {
-        let mut leases = GoProgramLeases::new(lease_settings);
-        ask_api_server(kubeconfig, LEASES_PATH, &mut |response| {
+    let has_flag = |name| flags.iter().any(|flag| flag.starts_with(name));
+    let (has_vip, has_services) = (has_flag("--vip="), has_flag("--services="));
+    if has_other_leases {
+        let names = lease_settings.into_iter().zip(LEASE_NAMES).zip([has_vip, has_services]);
+        let names = names.filter(|(_, is_used)| *is_used);
+        let names = names.map(|((name, usual), _)| name.unwrap_or(usual.to_owned())).collect();
+        let mut leases = GoProgramLeases::new(names, has_services);
+        ask_api_server(kubeconfig, &format!("{LEASE_API}/leases"), &mut |response| {
             leases.check_abandoned(runtime::now(), response)
         });
     }
     if let Some(file) = kubeconfig {
         flags.push(format!("--kubeconfig={}", file.display()));
     }
-    if !has_state_volume() || kubeconfig.is_none() && !may_find_nodes() {
+    let lease = LEASE_NAMES[usize::from(!has_vip)];
+    let lease = format!("{LEASE_API}/namespaces/kube-system/leases/{lease}");
+    let is_closed =
+        |response: &ApiResponse| String::from_utf8_lossy(&response.body).contains(CLOSED_BY);
+    // Nodes that already decide have closed the Lease.
+    if !(has_state_volume() || check_object(kubeconfig, &lease, is_closed))
+        || kubeconfig.is_none() && check_object(None, NODES_PATH, |response| response.status == 403)
+    {
         flags.push("--election=lease".to_owned());
         eprintln!(
             "kube-vip: with the Go program's manifest, a Lease chooses the holder, which takes up to 15 s after a failure. \
@@ -270,19 +280,22 @@ fn has_state_volume() -> bool {
     Path::new(config::STATE_ROOT).ancestors().find_map(device) != device(Path::new("/"))
 }
 
-/// Returns false if the Pod's service account isn't allowed to read [`NODES_PATH`]. Waits until an
-/// API server answers.
-fn may_find_nodes() -> bool {
-    let mut is_allowed = true;
-    ask_api_server(None, NODES_PATH, &mut |response| {
+/// Returns true if the response for an object fulfils a condition. Waits until an API server answers.
+fn check_object(
+    kubeconfig: Option<&Path>,
+    path: &str,
+    condition: fn(&ApiResponse) -> bool,
+) -> bool {
+    let mut result = false;
+    ask_api_server(kubeconfig, path, &mut |response| {
         // A server that has just started doesn't know the roles yet.
         if response.status >= 500 || response.error_message().contains(": RBAC: ") {
             return Err(response.error_message());
         }
-        is_allowed = response.status != 403;
+        result = condition(response);
         Ok(())
     });
-    is_allowed
+    result
 }
 
 /// Reads `path` until `check` accepts the response, and logs why it doesn't. Does nothing if there is no

@@ -48,8 +48,8 @@ pub fn run(args: &StartArgs) -> ProgramExit {
         return print_failure(&reason);
     }
     #[cfg(feature = "kubernetes")]
-    if let Some(owner) = resolved.as_ref().ok().and_then(|resolved| resolved.config.state_owner()) {
-        match owner.discard_foreign_state() {
+    if let Ok(ResolvedConfig { config, .. }) = &resolved {
+        match crate::kubernetes::nodes::discard_foreign_state(&config.state_dir) {
             Ok(false) => {}
             Ok(true) => {
                 eprintln!("kube-vip: deleted the votes of an earlier Kubernetes cluster");

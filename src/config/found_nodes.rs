@@ -1,8 +1,7 @@
 //! Nodes that aren't in the file, because they find each other through a Kubernetes cluster.
 
 use super::types::{ClusterNode, Config, VoterNames};
-use crate::kubernetes::api::ApiAccessSource;
-use crate::kubernetes::nodes::{FoundNodes, StateOwner};
+use crate::kubernetes::nodes::FoundNodes;
 use crate::kubernetes::services::parse_ranges;
 use crate::sys::host;
 use std::collections::BTreeSet;
@@ -26,13 +25,6 @@ impl Config {
             founders: if is_member { BTreeSet::new() } else { found.founders.clone() },
             preferred: found.nodes.keys().filter(is_preferred).cloned().collect(),
         });
-    }
-
-    /// Returns which cluster the state belongs to. `None` unless the nodes find each other.
-    pub fn state_owner(&self) -> Option<StateOwner> {
-        self.voter_names.as_ref()?;
-        let source = ApiAccessSource::from_kubeconfig_or_pod(self.kubeconfig.as_deref()).ok()?;
-        Some(StateOwner { state_dir: self.state_dir.clone(), source })
     }
 
     /// Uses what the nodes found before this one was restarted. Chooses this node's own address.

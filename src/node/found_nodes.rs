@@ -14,10 +14,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 
 const PART_NAME: &str = "the search for other nodes";
-const AUTHORITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Daemon {
     /// Registers this node in the cluster, and connects to the others as they come and go.
@@ -35,7 +33,7 @@ impl Daemon {
                 me: self.node.me.to_string(),
                 address: self.config.local.address,
                 needs_lease: [!self.config.vips.is_empty(), self.config.services.is_some()],
-                last: FoundNodes::read(&self.config.state_dir),
+                state_dir: self.config.state_dir.clone(),
                 has_log: has_log.clone(),
             })
             .map_err(|e| format!("can't start a thread for the Kubernetes API: {e}"))
@@ -49,17 +47,12 @@ impl Daemon {
             node.wait_for(knows_members).await;
             has_log.store(true, Relaxed);
         });
-        runtime::spawn(self.clone().keep_state_owner());
         let mut had_go_program = false;
         while let Some(events) = inbox.receive().await {
             for event in events {
                 match event {
                     NodesEvent::Found(found) => self.use_found_nodes(found).await,
-                    NodesEvent::OtherCluster => {
-                        self.save_state_owner(false).await;
-                        let reason = "this node's votes are from an earlier cluster. Start it again: it then deletes them";
-                        return self.node.finish(Err(reason.to_owned()));
-                    }
+                    NodesEvent::OtherCluster(reason) => return self.node.finish(Err(reason)),
                     NodesEvent::GoProgram(may_hold) => {
                         self.set_go_program(may_hold);
                         if std::mem::replace(&mut had_go_program, may_hold) {
@@ -72,28 +65,14 @@ impl Daemon {
         }
     }
 
-    /// Follows the cluster's certificate authorities, which may be replaced while this node runs.
-    async fn keep_state_owner(self: Rc<Self>) {
-        while !self.stopping.get() {
-            self.save_state_owner(true).await;
-            runtime::sleep(AUTHORITY_CHECK_INTERVAL).await;
-        }
-    }
-
-    async fn save_state_owner(&self, is_current: bool) {
-        let _lock = self.command_lock.lock().await;
-        if let Some(owner) = self.config.state_owner() {
-            let _ = runtime::run_blocking(move || owner.save(is_current)).await;
-        }
-    }
-
-    /// If this node is the only one that votes, lets another one do that before it stops. Otherwise a
+    /// If no majority is possible without this node's vote, lets another one vote before it stops. Otherwise a
     /// cluster of two would have no addresses until it is back.
     pub(super) async fn pass_on_only_vote(&self) {
         let Some(consensus) = self.node.consensus() else { return };
         let voters = || consensus.consensus_view().members.unique_voters();
         if self.config.voter_names.is_none()
-            || voters() != [self.node.me.clone()]
+            || voters().len() > 2
+            || !voters().contains(&self.node.me)
             || consensus.query_members().await.values().filter(|info| info.caught_up).count() < 2
         {
             return;

@@ -10,7 +10,7 @@ use crate::kubernetes::api::ApiAccessSource;
 use crate::kubernetes::api::thread_channel::{ThreadInbox, ThreadOutbox};
 use crate::kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
 use crate::kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings};
-use crate::kubernetes::nodes::CLOSED_BY;
+use crate::kubernetes::nodes::{CLOSED_BY, LEASE_NAMES};
 use crate::runtime::{self, now};
 use crate::sys::clock::{self, Instant};
 use log::error;
@@ -20,10 +20,6 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The Lease for the addresses of the configuration, and the one for those of Services. The Go
-/// program kube-vip uses the same names, so only one of the two programs holds the addresses while
-/// one replaces the other.
-const LEASE_NAMES: [&str; 2] = ["plndr-cp-lock", "plndr-svcs-lock"];
 const LEASE_NAMESPACE: &str = "kube-system";
 /// For a node that returns to Leases.
 const CLOSED_LEASE_ADVICE: &str = "this node takes no address, because the nodes agreed to decide \

@@ -7,7 +7,8 @@
 use super::Node;
 use super::cluster::Cluster;
 use super::daemon::Daemon;
-use crate::config::{Config, Hooks, PreferredNodes, VipConfig};
+use crate::config::{Config, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
+use crate::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
 use crate::hold::Fitness;
 use crate::keeper::frames::{MacAddress, format_mac};
 use crate::kubernetes::api::ApiAccessSource;
@@ -16,7 +17,7 @@ use crate::kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, ServiceEvent, start_service_thread,
 };
 use crate::kubernetes::services::parse_ranges;
-use crate::kubernetes::services::{ServiceAddress, ServiceAddresses};
+use crate::kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
 use crate::runtime::{self, now};
 use crate::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use crate::sys::host;
@@ -27,6 +28,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
+
+const _: () = assert!(MAX_SERVICE_ADDRESSES + MAX_VIPS <= MAX_ASSIGNED_ADDRESSES);
 
 /// How often to check if other machines claim addresses, and which Services have no ready Pod.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

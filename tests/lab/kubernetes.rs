@@ -111,11 +111,6 @@ impl Kubernetes {
         sh(&format!("cp /run/lab/pki/ca.crt {ACCOUNT_DIR}/"));
     }
 
-    /// Gives Pods the CA certificate of another cluster.
-    pub fn publish_other_authority(&self) {
-        sh(&format!("cp {}/tests/kube/pem/ca.crt {ACCOUNT_DIR}/", env!("CARGO_MANIFEST_DIR")));
-    }
-
     /// Starts `kube-vip` on each host like the Pod in the manifests, with `more` lines in its
     /// configuration.
     pub fn pods(&self, services: &str, more: &str) -> Vec<Node> {

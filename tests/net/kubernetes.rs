@@ -263,13 +263,19 @@ fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
         wait_voters(&nodes, &["n1"]);
         watch.assert_one_holder();
 
-        // After `kubeadm reset`, the next cluster has another authority, and no API server yet.
+        // After `kubeadm reset`, the next cluster has another authority, and no Secret.
         nodes.iter().rev().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
-        cluster.publish_other_authority();
+        let replace_authority = || std::fs::write(nodes[0].state_dir().join("cluster"), "old\n");
+        replace_authority().expect("the directory is writable");
         nodes[0].restart();
-        wait_until("it has no log", MOVE, || {
-            nodes[0].status().is_some_and(|s| s.voters.is_empty())
-        });
+        wait_until("only the authority was replaced", MOVE, || nodes[0].host.has(WEB));
+        assert!(nodes[0].stop(Signal::SIGTERM).success());
+        replace_authority().expect("the directory is writable");
+        cluster.kubectl_ok("-n kube-system delete secret kube-vip");
+        nodes[0].restart();
+        assert!(!nodes[0].wait_exit(MOVE).success());
+        nodes[0].restart();
+        wait_until("it founds a new cluster", MOVE, || nodes[0].host.has(WEB));
     });
 }
 

@@ -59,7 +59,8 @@ impl KeeperLifecycle {
 
     /// Gives the daemon more time to exit. Its addresses are removed as early as ever.
     pub fn delay_exit(&mut self, delay: Duration) {
-        self.exit_delay = delay.min(MAX_DRAIN_TIMEOUT) + Duration::from_secs(1);
+        let total = self.exit_delay.saturating_add(delay);
+        self.exit_delay = total.min(MAX_DRAIN_TIMEOUT) + Duration::from_secs(1);
     }
 
     /// Queues a report that doesn't come from an [`super::AddressKeeper`].

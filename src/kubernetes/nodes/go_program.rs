@@ -14,7 +14,8 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The Leases of the Go program: for the control plane's address, and for those of Services.
+/// The Leases of the Go program: for the control plane's address, and for those of Services. With
+/// `election: lease`, this program uses them too.
 pub const LEASE_NAMES: [&str; 2] = ["plndr-cp-lock", "plndr-svcs-lock"];
 /// The holder of a Lease that no program needs any more.
 pub const CLOSED_BY: &str = "nodes-decide";
@@ -64,8 +65,10 @@ impl LeaseObserver {
 /// be closed: with `svc_election`, each new Service gets a new one.
 #[derive(Debug)]
 pub struct GoProgramLeases {
-    /// The values of the variables that name Leases, as `name` or `namespace/name`.
+    /// The Leases of this Pod's addresses, as `name` or `namespace/name`.
     names: Vec<String>,
+    /// The Pod serves Services, which may have a Lease each.
+    has_services: bool,
     /// By `namespace/name`.
     observers: BTreeMap<String, LeaseObserver>,
 }
@@ -76,8 +79,8 @@ struct LeaseList {
 }
 
 impl GoProgramLeases {
-    pub fn new(names: Vec<String>) -> Self {
-        Self { names, observers: BTreeMap::new() }
+    pub fn new(names: Vec<String>, has_services: bool) -> Self {
+        Self { names, has_services, observers: BTreeMap::new() }
     }
 
     /// Checks that no Pod of the Go program is running any more. `response`: the Leases of all
@@ -93,8 +96,7 @@ impl GoProgramLeases {
         for lease in list.items {
             let name = &lease.metadata.name;
             let key = format!("{}/{name}", lease.metadata.namespace);
-            let is_named = name.starts_with("kubevip-")
-                || LEASE_NAMES.contains(&name.as_str())
+            let is_named = self.has_services && name.starts_with("kubevip-")
                 || self.names.iter().any(|known| [name, &key].contains(&known));
             // Only this program has an underscore in its identity. Names of nodes have none.
             let is_foreign = |(_, record): &(_, LeaseRecord)| {
@@ -161,19 +163,19 @@ mod tests {
             );
             let body = if status == 200 { body } else { "{}".into() };
             let response = ApiResponse { status, retry_after: None, body: body.into() };
-            let mut leases = GoProgramLeases::new(vec!["mine".into(), "x/exact".into()]);
+            let mut leases = GoProgramLeases::new(vec!["mine".into(), "x/exact".into()], true);
             [1, 10, 11].map(|second: u64| {
                 leases
                     .check_abandoned(Instant::from_nanos(second * 1_000_000_000), &response)
                     .is_ok()
             })
         };
-        for name in ["kubevip-web", "plndr-svcs-lock", "mine", "exact"] {
+        for name in ["kubevip-web", "mine", "exact"] {
             assert_eq!(check(200, name, "n1"), [false, false, true], "{name}");
         }
-        assert_eq!(check(200, "kube-scheduler", "n1"), [true; 3]);
-        assert_eq!(check(200, "plndr-cp-lock", "n1_7f"), [true; 3]);
-        assert_eq!(check(200, "plndr-cp-lock", CLOSED_BY), [true; 3]);
+        assert_eq!(check(200, "plndr-cp-lock", "n1"), [true; 3]);
+        assert_eq!(check(200, "mine", "n1_7f"), [true; 3]);
+        assert_eq!(check(200, "mine", CLOSED_BY), [true; 3]);
         assert_eq!(check(403, "", ""), [false; 3]);
     }
 

@@ -102,10 +102,9 @@ impl FoundNodes {
         !self.founders.is_empty() && !self.secrets.is_empty()
     }
 
-    /// Returns true if this Secret isn't the one that was `saved` before a restart, or a later version
-    /// of it. Then the nodes have founded a new cluster.
-    pub fn is_other_cluster(&self, saved: &Self) -> bool {
-        saved.is_complete() && !self.secrets.iter().any(|secret| saved.secrets.contains(secret))
+    /// Returns true if the nodes of both lists can talk to each other.
+    pub fn shares_secret(&self, other: &Self) -> bool {
+        self.secrets.iter().any(|secret| other.secrets.contains(secret))
     }
 
     /// Chooses an odd number of voters for a new cluster, preferred ones first.

@@ -8,7 +8,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "nodes";
+/// Contains fingerprints of the cluster's certificate authorities, or [`FOREIGN`].
 const OWNER_FILE: &str = "cluster";
+const FOREIGN: &str = "another";
 /// The files that belong to one cluster. The last one says to which.
 const CLUSTER_FILES: [&str; 5] = ["agreed", FILE_NAME, "services", "last-held", OWNER_FILE];
 
@@ -35,7 +37,8 @@ impl FoundNodes {
 /// Tells the state of one Kubernetes cluster from that of the next one on the same machine. `kubeadm
 /// reset` leaves it behind, and a node with an old log would hold the addresses whatever the others do.
 ///
-/// A cluster is recognised by its certificate authorities, because that needs no API server.
+/// Only the Secret proves that it is the same cluster. Until an API server answers, it is enough that
+/// the certificate authority is the same. All methods block.
 #[derive(Clone, Debug)]
 pub struct StateOwner {
     pub state_dir: PathBuf,
@@ -43,50 +46,66 @@ pub struct StateOwner {
 }
 
 impl StateOwner {
-    /// Deletes the state if it belongs to another cluster, and returns true then. Blocks.
-    ///
-    /// # Errors
-    /// It can't be deleted. The message is for the user.
-    pub fn discard_foreign_state(&self) -> Result<bool, String> {
-        let saved = std::fs::read_to_string(self.state_dir.join(OWNER_FILE)).unwrap_or_default();
+    /// Returns true if the cluster has none of the authorities that it had when the state was saved.
+    pub fn has_other_authority(&self) -> bool {
+        let saved = read_owner(&self.state_dir);
         // While an authority is replaced, the cluster has both.
         let is_same = |current: String| saved.lines().any(|line| current.contains(line));
-        if saved.is_empty() || self.read_authorities().is_none_or(is_same) {
-            return Ok(false);
-        }
-        for path in CLUSTER_FILES.map(|name| self.state_dir.join(name)) {
-            match std::fs::remove_file(&path) {
-                Err(e) if e.kind() != ErrorKind::NotFound => {
-                    return Err(format!(
-                        "can't delete {}, which is from an earlier Kubernetes cluster: {e}",
-                        path.display()
-                    ));
-                }
-                _ => {}
-            }
-        }
-        Ok(true)
+        !saved.is_empty() && !self.read_authorities().is_none_or(is_same)
     }
 
-    /// Saves that the state belongs to the current cluster, or to none. Blocks.
-    pub fn save(&self, is_current: bool) {
-        let path = self.state_dir.join(OWNER_FILE);
-        let text = if is_current { self.read_authorities() } else { Some("none".to_owned()) };
+    /// Saves that the state belongs to the current cluster.
+    pub fn confirm(&self) {
         if let Some(text) =
-            text.filter(|text| std::fs::read_to_string(&path).ok().as_ref() != Some(text))
+            self.read_authorities().filter(|text| *text != read_owner(&self.state_dir))
         {
-            let _ = file::replace_private_file(&path, text.as_bytes()); // raft reports a bad disk
+            let _ = self.write_owner(&text); // raft reports a bad disk
         }
+    }
+
+    /// Saves that [`discard_foreign_state`] has to delete the state. Returns why the node has to stop.
+    pub fn reject(&self) -> String {
+        let advice = match self.write_owner(FOREIGN) {
+            Ok(()) => "It deletes them when it starts again".to_owned(),
+            Err(e) => format!("Delete {} (it can't be written: {e})", self.state_dir.display()),
+        };
+        format!("this node's votes are from an earlier cluster. {advice}")
+    }
+
+    fn write_owner(&self, text: &str) -> std::io::Result<()> {
+        file::replace_private_file(&self.state_dir.join(OWNER_FILE), text.as_bytes())
     }
 
     /// Returns a line with a fingerprint for each certificate.
     fn read_authorities(&self) -> Option<String> {
         let roots = ApiAccess::read(&self.source, false).ok()?.roots;
-        Some(
-            roots
-                .iter()
-                .map(|root| format!("{:016x}\n", fingerprint(root.iter().copied())))
-                .collect(),
-        )
+        let lines =
+            roots.iter().map(|root| format!("{:016x}\n", fingerprint(root.iter().copied())));
+        Some(lines.collect())
     }
+}
+
+fn read_owner(state_dir: &Path) -> String {
+    std::fs::read_to_string(state_dir.join(OWNER_FILE)).unwrap_or_default()
+}
+
+/// Deletes the state if the last run has found that it belongs to another cluster. Returns true then.
+///
+/// # Errors
+/// It can't be deleted. The message is for the user.
+pub fn discard_foreign_state(state_dir: &Path) -> Result<bool, String> {
+    if read_owner(state_dir) != FOREIGN {
+        return Ok(false);
+    }
+    for path in CLUSTER_FILES.map(|name| state_dir.join(name)) {
+        if let Err(e) = std::fs::remove_file(&path)
+            && e.kind() != ErrorKind::NotFound
+        {
+            return Err(format!(
+                "can't delete {}, which is from an earlier cluster: {e}",
+                path.display()
+            ));
+        }
+    }
+    Ok(true)
 }

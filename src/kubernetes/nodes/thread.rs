@@ -2,6 +2,7 @@
 
 use super::go_program::{LEASE_NAMES, LeaseObserver, LeaseState, closed_record};
 use super::node_list::{FoundNode, FoundNodes, NODE_PREFIX, SecretChange, SecretWriter};
+use super::saved::StateOwner;
 use crate::kubernetes::api::access::{ApiAccessSource, decode_base64};
 use crate::kubernetes::api::client::ApiClient;
 use crate::kubernetes::api::error::ApiError;
@@ -19,6 +20,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -55,8 +57,8 @@ pub struct NodesThreadSettings {
     /// This node has addresses of the control plane, and of Services. For the other kind, the Go program
     /// may keep running.
     pub needs_lease: [bool; LEASE_NAMES.len()],
-    /// What this node found before it was restarted.
-    pub last: FoundNodes,
+    /// Contains what this node found before it was restarted.
+    pub state_dir: PathBuf,
     /// True as soon as this node has the cluster's log.
     pub has_log: Arc<AtomicBool>,
 }
@@ -66,8 +68,8 @@ pub struct NodesThreadSettings {
 pub enum NodesEvent {
     /// All nodes, including this one.
     Found(FoundNodes),
-    /// The other nodes have founded a cluster without this one's log. The thread does nothing more.
-    OtherCluster,
+    /// The other nodes have founded a cluster without this one's log. It has to stop, for this reason.
+    OtherCluster(String),
     /// True if the Go program kube-vip may hold the addresses.
     GoProgram(bool),
     /// Why this node can't register or find others now.
@@ -159,6 +161,34 @@ async fn write_secret(
     seen: Rc<SeenSecret>,
     out: Rc<ThreadOutbox<NodesEvent>>,
 ) {
+    let last = FoundNodes::read(&settings.state_dir);
+    let owner = StateOwner { state_dir: settings.state_dir, source: settings.source.clone() };
+    // The node holds nothing before the first check of the Leases.
+    if last.is_complete() {
+        let _ = runtime::timeout(FIRST_CHECK_TIMEOUT, seen.changed.wait()).await;
+        while seen.content.borrow().is_none() && owner.has_other_authority() {
+            seen.changed.wait().await;
+        }
+    }
+    let mut is_first = true;
+    let mut check_cluster = |last: &FoundNodes| {
+        let content = seen.content.borrow();
+        let Some(content) = content.as_ref() else { return Ok(()) };
+        let found = content.as_ref().map(|(found, _)| found).filter(|found| found.is_complete());
+        let is_first = found.is_some() && std::mem::take(&mut is_first);
+        if !found.is_some_and(|found| found.shares_secret(last))
+            && last.is_complete()
+            // While this node runs, an administrator may delete the Secret or replace the secret in it.
+            && (is_first || owner.has_other_authority())
+        {
+            return Err(NodesEvent::OtherCluster(owner.reject()));
+        }
+        owner.confirm();
+        Ok(())
+    };
+    if let Err(event) = check_cluster(&last) {
+        return out.push(event);
+    }
     let mut client = ApiClient::new(settings.source, &settings.floating);
     let needed =
         LEASE_NAMES.into_iter().zip(settings.needs_lease).filter(|(_, is_needed)| *is_needed);
@@ -168,8 +198,8 @@ async fn write_secret(
     leases.check(&mut client, &out, FIRST_CHECK_TIMEOUT).await;
     let is_preferred = is_preferred_voter(&mut client, &settings.me).await;
     let own = FoundNode { address: settings.address, is_preferred, is_member: false };
-    let mut writer = SecretWriter { me: settings.me, own, last: settings.last, new_secret };
-    let (mut seen_since, mut is_first) = (None, true);
+    let mut writer = SecretWriter { me: settings.me, own, last, new_secret };
+    let mut seen_since = None;
     let (mut last_search, mut suspect) = (now(), None);
     loop {
         leases.check(&mut client, &out, RESPONSE_TIMEOUT).await;
@@ -179,12 +209,8 @@ async fn write_secret(
             continue;
         };
         let (found, version) = content.unzip();
-        // Later, an administrator may replace the nodes' secret.
-        if let Some(found) = found.as_ref().filter(|found| found.is_complete())
-            && std::mem::take(&mut is_first)
-            && found.is_other_cluster(&writer.last)
-        {
-            return out.push(NodesEvent::OtherCluster);
+        if let Err(event) = check_cluster(&writer.last) {
+            return out.push(event);
         }
         let entry = found.as_ref().and_then(|found| found.nodes.get(&writer.me));
         writer.own.is_member |=

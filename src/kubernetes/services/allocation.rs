@@ -11,8 +11,6 @@
 mod tests;
 
 use super::{AddressPools, AddressRange, KubernetesService, LocalPods};
-use crate::config::MAX_VIPS;
-use crate::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
 use crate::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use crate::sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +18,7 @@ use std::iter::Peekable;
 use std::net::IpAddr;
 
 /// Maximum number of addresses for Services. Those of the configuration must fit into the log, too.
-pub const MAX_SERVICE_ADDRESSES: usize = MAX_ASSIGNED_ADDRESSES - MAX_VIPS;
+pub const MAX_SERVICE_ADDRESSES: usize = 3840;
 
 /// Maximum number of those that all nodes with a Pod serve. The control plane may need two more.
 const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_ADDRESSES - 2;

@@ -13,8 +13,8 @@ mod updates; // writes to Services, and texts for their owners
 pub use address_pools::AddressPools;
 pub use address_range::{AddressRange, parse_ranges};
 pub use allocation::{
-    AllocationPlan, LastChoice, ServiceAddress, ServiceAddresses, ServiceInventory, ServiceUpdate,
-    plan_allocation,
+    AllocationPlan, LastChoice, MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses,
+    ServiceInventory, ServiceUpdate, plan_allocation,
 };
 pub use local_pods::{EndpointSlice, LocalPods};
 pub use service::KubernetesService;
