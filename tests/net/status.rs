@@ -188,7 +188,7 @@ fn the_processes_are_small() {
             // The keeper locks its memory, so the whole binary counts, and debug binaries are
             // large. Only release builds must meet the documented limit.
             let (keeper_bound, daemon_bound) =
-                if cfg!(debug_assertions) { (96 << 10, 16 << 10) } else { (4 << 10, 4 << 10) };
+                if cfg!(debug_assertions) { (96 << 10, 20 << 10) } else { (4 << 10, 4 << 10) };
             assert!(
                 keeper < keeper_bound,
                 "{}: keeper {keeper} KiB; bound {keeper_bound}",
