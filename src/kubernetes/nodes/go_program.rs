@@ -61,8 +61,8 @@ impl LeaseObserver {
     }
 }
 
-/// All Leases of the Go program, for a Pod that replaces one with other than the usual two. Those can't
-/// be closed: with `svc_election`, each new Service gets a new one.
+/// Watches the Go program's Leases if it uses other ones than [`LEASE_NAMES`]. These can't be
+/// closed: with `svc_election`, each new Service gets a new one.
 #[derive(Debug)]
 pub struct GoProgramLeases {
     /// The Leases of this Pod's addresses, as `name` or `namespace/name`.

@@ -54,8 +54,8 @@ pub struct NodesThreadSettings {
     pub me: String,
     /// Where this node listens for the others.
     pub address: SocketAddr,
-    /// This node has addresses of the control plane, and of Services. For the other kind, the Go program
-    /// may keep running.
+    /// For each of [`LEASE_NAMES`]: true if this node serves that kind of address. The Go program may
+    /// keep the other kind.
     pub needs_lease: [bool; LEASE_NAMES.len()],
     /// Contains what this node found before it was restarted.
     pub state_dir: PathBuf,
@@ -68,7 +68,7 @@ pub struct NodesThreadSettings {
 pub enum NodesEvent {
     /// All nodes, including this one.
     Found(FoundNodes),
-    /// The other nodes have founded a cluster without this one's log. It has to stop, for this reason.
+    /// This node's log belongs to an earlier cluster, so it has to stop. The text is for the user.
     OtherCluster(String),
     /// True if the Go program kube-vip may hold the addresses.
     GoProgram(bool),
