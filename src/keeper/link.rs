@@ -11,7 +11,7 @@ use crate::sys::clock::{self, Instant};
 use crate::sys::ipc;
 use smol::future::or;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::{pending, poll_fn};
 use std::io;
 use std::mem::discriminant;
@@ -75,12 +75,12 @@ pub struct KeeperLink {
     deadlines: Rc<SharedDeadlines>,
     /// For [`super::SpreadOrders`] and [`super::SpreadReport`].
     pub spread_socket: Option<OwnedFd>,
-    /// Each address that was ever ordered. Its index is also its slot in `deadlines`.
+    /// Each address that this node has held. Its index is also its slot in `deadlines`.
     views: RefCell<Vec<KeeperView>>,
     /// The index of each address in `views`.
     slots: RefCell<BTreeMap<IpAddr, usize>>,
     /// Messages that didn't fit into the socket, each with the slot of its address.
-    unsent: RefCell<Vec<(ToKeeper, u16)>>,
+    unsent: RefCell<VecDeque<(ToKeeper, u16)>>,
     keeper_ended: Cell<bool>,
     /// When the last report arrived.
     last_report: Cell<Instant>,
@@ -132,13 +132,13 @@ impl KeeperLink {
         }
     }
 
-    /// Returns the slot of an address. A new address gets a free slot, or replaces an idle address
-    /// if all slots are used.
-    fn find_slot(&self, address: IpAddr) -> usize {
+    fn find_slot(&self, address: IpAddr) -> Option<usize> {
+        self.slots.borrow().get(&address).copied()
+    }
+
+    /// Gives an address a free slot, or that of an idle address if all slots are used.
+    fn add_slot(&self, address: IpAddr) -> usize {
         let mut slots = self.slots.borrow_mut();
-        if let Some(slot) = slots.get(&address) {
-            return *slot;
-        }
         let mut views = self.views.borrow_mut();
         let is_full = views.len() >= MAX_KEEPER_ADDRESSES;
         let idle = is_full.then(|| views.iter().position(KeeperView::is_idle)).flatten();
@@ -191,8 +191,9 @@ impl KeeperLink {
         self.last_report.set(clock::now());
         match message {
             Some(FromKeeper::Address(address, report)) => {
-                let slot = self.find_slot(address);
-                self.views.borrow_mut()[slot].handle_report(&report);
+                if let Some(slot) = self.find_slot(address) {
+                    self.views.borrow_mut()[slot].handle_report(&report);
+                }
             }
             Some(_) => {}
             None => {
@@ -219,9 +220,9 @@ impl KeeperLink {
 
     fn flush_unsent(&self, fd: &OwnedFd) -> io::Result<()> {
         let mut unsent = self.unsent.borrow_mut();
-        while let Some(first) = unsent.first() {
+        while let Some(first) = unsent.front() {
             send_message(fd, first)?;
-            unsent.remove(0);
+            unsent.pop_front();
         }
         Ok(())
     }
@@ -235,15 +236,20 @@ impl KeeperClient for KeeperLink {
     /// the keeper has aren't sent: it reads them from shared memory.
     fn send(&self, message: ToKeeper) -> io::Result<()> {
         let mut slot = 0;
-        if let ToKeeper::Address(address, order) = message {
-            slot = self.find_slot(address);
+        if let ToKeeper::Address(address, order) = message
+            && is_about_hold(order)
+        {
+            slot = self.find_slot(address).unwrap_or_else(|| self.add_slot(address));
             if !self.record_order(slot, order) {
                 return Ok(());
             }
         }
         let mut unsent = self.unsent.borrow_mut();
-        unsent.retain(|(older, _)| !is_replaced(older, &message));
-        unsent.push((message, slot as u16));
+        // Thousands of probes may come at once, but only one for each address.
+        if !matches!(message, ToKeeper::Address(_, KeeperOrder::Probe)) {
+            unsent.retain(|(older, _)| !is_replaced(older, &message));
+        }
+        unsent.push_back((message, slot as u16));
         drop(unsent);
         match self.flush_unsent(self.fd.get_ref()) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(()),
@@ -255,13 +261,12 @@ impl KeeperClient for KeeperLink {
         Box::pin(async {
             let mut next_poll = Instant::default();
             loop {
-                let due = self.removal_due();
-                if due.is_none() && self.keeper_ended.get() {
+                if self.keeper_ended.get() && self.removal_due().is_none() {
                     let text = "the keeper process has ended";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
                 }
                 let timer = async {
-                    match due {
+                    match self.removal_due() {
                         Some(due) => reactor::sleep_until(due.max(next_poll)).await,
                         None => pending().await,
                     }
@@ -293,12 +298,15 @@ impl KeeperClient for KeeperLink {
 fn is_replaced(older: &ToKeeper, newer: &ToKeeper) -> bool {
     match (older, newer) {
         (ToKeeper::Address(a, older), ToKeeper::Address(b, newer)) => {
-            let is_about_hold =
-                |order| matches!(order, &KeeperOrder::Hold(_) | &KeeperOrder::Release { .. });
-            a == b && (older == newer || is_about_hold(older) && is_about_hold(newer))
+            a == b && (older == newer || is_about_hold(*older) && is_about_hold(*newer))
         }
         _ => discriminant(older) == discriminant(newer),
     }
+}
+
+/// Returns true for orders that come with the slot of their address.
+pub(super) fn is_about_hold(order: KeeperOrder) -> bool {
+    matches!(order, KeeperOrder::Hold(_) | KeeperOrder::Release { .. })
 }
 
 #[cfg(test)]
@@ -438,16 +446,20 @@ mod tests {
     #[test]
     fn each_order_contains_the_slot_of_its_address() {
         let (keeper, link) = connect();
-        for n in 0..MAX_KEEPER_ADDRESSES as u8 {
-            link.send(hold([10, 0, 1, n].into(), 1, 1)).expect("the socket has space");
-            let (_, slot): (ToKeeper, u16) =
-                receive_message(&keeper.fd).expect("one").expect("it lives");
-            assert_eq!(slot, u16::from(n));
+        let slot_of = |order| {
+            link.send(order).expect("the socket has space");
+            let sent: Option<(ToKeeper, u16)> = receive_message(&keeper.fd).expect("one");
+            usize::from(sent.expect("it lives").1)
+        };
+        let address = |n: usize| IpAddr::from((n as u32).to_be_bytes());
+        slot_of(ToKeeper::Address(TWO, KeeperOrder::Probe)); // needs no slot
+        for n in 0..MAX_KEEPER_ADDRESSES {
+            assert_eq!(slot_of(hold(address(n), 1, 1)), n);
         }
-        link.send(hold(ONE, 1, 1)).expect("the socket has space");
-        let (_, slot): (ToKeeper, u16) =
-            receive_message(&keeper.fd).expect("one").expect("it lives");
-        assert_eq!(slot, 0, "reuses the slot of an address without a hold");
+        let (why, took) = (RemovalReason::Deadline, Duration::ZERO);
+        let removed = KeeperReport::Removed { hold: id(1), why, took };
+        deliver_report(&keeper, &link, FromKeeper::Address(address(7), removed));
+        assert_eq!(slot_of(hold(ONE, 2, 1)), 7, "reuses the slot of an address without a hold");
     }
 
     #[test]

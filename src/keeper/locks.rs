@@ -7,6 +7,7 @@
 
 use super::error::{KeeperOpenError, KeeperOpenErrorKind};
 use crate::sys::tcp;
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -22,7 +23,7 @@ pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(30);
 /// to bind the port (CAP_NET_BIND_SERVICE).
 #[derive(Debug, Default)]
 pub(super) struct AddressLocks {
-    sockets: Vec<(IpAddr, Option<OwnedFd>)>,
+    sockets: BTreeMap<IpAddr, Option<OwnedFd>>,
     /// The address that was locked first.
     first: Option<IpAddr>,
 }
@@ -53,7 +54,7 @@ impl AddressLocks {
                 Err(KeeperOpenError::new(KeeperOpenErrorKind::OtherKeeper, text))
             }
             lock => {
-                self.sockets.push((address, lock.ok()));
+                self.sockets.insert(address, lock.ok());
                 self.first.get_or_insert(address);
                 Ok(())
             }
@@ -71,18 +72,18 @@ impl AddressLocks {
     }
 
     fn has_locked(&self, address: IpAddr) -> bool {
-        self.sockets.iter().any(|(locked, _)| *locked == address)
+        self.sockets.contains_key(&address)
     }
 
     /// Returns true if a second keeper for one of the addresses would be detected.
     pub(super) fn can_detect_others(&self) -> bool {
-        self.sockets.iter().all(|(_, socket)| socket.is_some())
+        self.sockets.values().all(Option::is_some)
     }
 
     /// Unlocks an address, except the first one.
     pub(super) fn unlock(&mut self, address: IpAddr) {
         if self.first != Some(address) {
-            self.sockets.retain(|(locked, _)| *locked != address);
+            self.sockets.remove(&address);
         }
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! The first order of a hold and its release are messages, because the keeper must act immediately.
 
-use crate::hold::{Hold, HoldId};
+use crate::hold::{Hold, HoldId, MAX_NODE_ADDRESSES};
 use crate::sys::clock::Instant;
 use crate::sys::ipc::SharedNumbers;
 use std::io;
@@ -14,9 +14,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::fence;
 
-/// Maximum number of addresses of one keeper: those of the configuration, or all that a Kubernetes
-/// cluster can have and some that are being removed. Each needs 32 bytes, even if there are few.
-pub const MAX_KEEPER_ADDRESSES: usize = if cfg!(feature = "kubernetes") { 4352 } else { 256 };
+/// Maximum number of addresses that one keeper holds at the same time: those of the configuration, and
+/// those of Kubernetes Services. Each needs 32 bytes, even if there are few.
+pub const MAX_KEEPER_ADDRESSES: usize =
+    256 + if cfg!(feature = "kubernetes") { MAX_NODE_ADDRESSES } else { 0 };
 /// How often the keeper reads a slot that is being written. If the daemon is frozen while writing,
 /// there is no renewal.
 const MAX_SLOT_READS: u32 = 3;

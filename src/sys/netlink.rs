@@ -1,5 +1,6 @@
 //! Netlink sockets. The keeper encodes and decodes their messages.
 
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{SockFilter, SockRef};
 use std::io;
 use std::mem;
@@ -46,7 +47,10 @@ impl NetlinkSocket {
 
     /// Allows requests of this length. By default, about 200 KiB are allowed.
     pub fn allow_long_requests(&self, max_bytes: usize) {
-        let _ = SockRef::from(&self.0).set_send_buffer_size(max_bytes); // the kernel doubles it
+        // In a container with its own users, net.core.wmem_max is the limit.
+        if setsockopt(&self.0, sockopt::SndBufForce, &max_bytes).is_err() {
+            let _ = SockRef::from(&self.0).set_send_buffer_size(max_bytes);
+        }
     }
 
     /// Returns the number that identifies this socket in events.

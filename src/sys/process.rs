@@ -6,7 +6,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::panic::AssertUnwindSafe;
 use std::process::Command;
@@ -48,7 +48,7 @@ pub fn fork(initial_threads: usize) -> io::Result<ForkSide> {
 /// descriptors, it keeps only `keep`, standard input, output and error.
 ///
 /// The caller must have only one thread. That isn't checked.
-pub fn fork_task(keep: &OwnedFd, task: impl FnOnce()) -> io::Result<()> {
+pub fn fork_task(keep: &impl AsRawFd, task: impl FnOnce()) -> io::Result<()> {
     // SAFETY: the caller has one thread, so the child's memory is consistent and its locks can be
     // unlocked.
     if let ForkResult::Parent { .. } = unsafe { nix::unistd::fork() }? {

@@ -56,12 +56,12 @@ pub(super) struct FrameBudget {
 
 impl FrameBudget {
     /// Returns how long addresses have to wait with their frames, if they have to.
-    fn wait_time(&mut self, now: Instant) -> Option<Instant> {
+    fn wait_time(&mut self, now: Instant, scale: u32) -> Option<Instant> {
         if now >= self.refill_at {
             if self.left > 0 {
                 self.first_row = 0;
             }
-            (self.left, self.refill_at) = (MAX_FRAMES, now + FRAME_INTERVAL);
+            (self.left, self.refill_at) = (MAX_FRAMES * scale, now + FRAME_INTERVAL * scale);
         }
         (self.left == 0).then_some(self.refill_at)
     }
@@ -149,7 +149,7 @@ impl KeeperLoop {
                 ControlFlow::Continue(wake) => wake,
             };
             if !is_quick {
-                std::thread::sleep(MAX_PAUSE.min((clock::now() - started) * 2));
+                std::thread::sleep((MAX_PAUSE * self.scale()).min((clock::now() - started) * 2));
             }
             if let Err(e) = self.keeper.timer.arm(Some(wake)).and_then(|()| self.wait_for_events())
             {
@@ -169,6 +169,12 @@ impl KeeperLoop {
             daemon_exit_code: self.daemon_exit_code,
             error,
         }
+    }
+
+    /// Returns 1 up to a thousand addresses, and one more for each further thousand. Each turn looks
+    /// at all of them, so there have to be fewer turns, with more frames in each.
+    fn scale(&self) -> u32 {
+        self.keeper.rows.len().div_ceil(1000).max(1) as u32
     }
 
     pub(super) fn handle_input(&mut self, row: usize, input: KeeperInput) {
@@ -230,7 +236,7 @@ impl KeeperLoop {
         change_time: &mut Duration,
         batch: &mut BatchedWork,
     ) -> Option<Instant> {
-        let mut now = clock::now();
+        let (mut now, scale) = (clock::now(), self.scale());
         if change_time.is_zero() {
             self.keeper.rows[row].address_keeper.delay_changes(now + MAX_PAUSE);
         }
@@ -241,7 +247,7 @@ impl KeeperLoop {
             self.keeper.silence_copy(row, now);
             let address_row = &mut self.keeper.rows[row];
             let address = address_row.place.address;
-            if let Some(at) = self.frame_budget.wait_time(now) {
+            if let Some(at) = self.frame_budget.wait_time(now, scale) {
                 address_row.address_keeper.delay_frames(at);
             }
             match address_row.address_keeper.next_action(now) {

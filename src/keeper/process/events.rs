@@ -8,6 +8,7 @@ use crate::ip_network::IpNetwork;
 use crate::keeper::decisions::KeeperInput;
 use crate::keeper::fence::{LocalRedirect, SPREAD_SUFFIX, TableChange};
 use crate::keeper::frames;
+use crate::keeper::link::is_about_hold;
 use crate::keeper::messages::{
     FromKeeper, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, ToKeeper, receive_message,
     send_message,
@@ -159,11 +160,10 @@ impl KeeperLoop {
             match message.event {
                 NetlinkEvent::Address(a) => {
                     recheck_address(&mut self.keeper.rows, &a, true, now);
-                    has_link_event |=
-                        self.keeper.rows.iter().any(|row| row.place.interface.is_empty());
+                    has_link_event |= self.keeper.row_interfaces.iter().any(|i| i.name.is_empty());
                     // The host has a new address of its own. If it was only removed and added
                     // again, it comes after ours.
-                    for row in self.keeper.rows.iter_mut().filter(|_| a.is_usable_source()) {
+                    for row in self.keeper.rows.iter_mut().take_while(|_| a.is_usable_source()) {
                         let is_own_address = a.address.is_ipv4() == row.place.address.is_ipv4()
                             && a.interface_index == row.ownership.interface_index;
                         if is_own_address && !row.is_redirected_to(a.address) {
@@ -178,7 +178,9 @@ impl KeeperLoop {
                 }
                 NetlinkEvent::AddressRemoved(a) => {
                     recheck_address(&mut self.keeper.rows, &a, false, now);
-                    for row in &mut self.keeper.rows {
+                    let rows = &mut self.keeper.rows;
+                    let owner = find_row(rows, a.address).map(|n| rows[n].ownership.find_owner(&a));
+                    for row in rows.iter_mut().take_while(|_| owner != Some(AddressOwner::Ours)) {
                         if row.is_redirected_to(a.address) {
                             row.address_keeper.handle_input(KeeperInput::AddressEvent, now);
                         }
@@ -268,7 +270,9 @@ impl KeeperLoop {
             ToKeeper::DelayStop(delay) => return self.keeper.lifecycle.delay_exit(delay),
         };
         if let Some(row) = self.keeper.find_row(address) {
-            self.keeper.rows[row].slot = slot.into();
+            if is_about_hold(order) {
+                self.keeper.rows[row].slot = slot.into();
+            }
             return self.handle_input(row, KeeperInput::Order(order));
         }
         let report = match order {

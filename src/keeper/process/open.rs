@@ -41,7 +41,10 @@ impl Keeper {
         let mut locks = AddressLocks::default();
         let mut places = config.addresses.clone();
         #[cfg(feature = "kubernetes")]
-        places.extend(config.old_services.iter().cloned());
+        if !config.old_services.is_empty() {
+            let _ = crate::sys::process::raise_fd_limit(); // each address has a lock
+            places.extend(config.old_services.iter().cloned());
+        }
         places.retain(|place| locks.wait_for_lock(place.address).is_ok());
         let mut host = HostAddressTable::open().map_err(failed_to("open a netlink socket"))?;
         let events = NetlinkSocket::open(ADDRESS_EVENT_GROUPS)

@@ -10,17 +10,16 @@ use crate::keeper::decisions::{AddressKeeper, AddressKeeperConfig, KeeperInput, 
 use crate::keeper::messages::{FromKeeper, KeeperReloadError, KeeperReport};
 use crate::keeper::ownership::{InterfaceAddress, OwnershipRule};
 use crate::keeper::shared_deadlines::MAX_KEEPER_ADDRESSES;
-use crate::sys::{clock, ipc, process};
+use crate::sys::{clock, process};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// Maximum length of an encoded [`ReloadedKeeperConfig`]. An address needs up to 34 bytes.
-const MAX_CONFIG_BYTES: usize = 160 * 1024;
 /// How often to check whether another keeper still has an address.
 const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -52,7 +51,7 @@ impl KeeperConfigReader {
             error
         };
         let config = (self.0)().map_err(|e| log_error(e, KeeperReloadError::InvalidFile))?;
-        let count = config.addresses.len();
+        let count = config.addresses.iter().filter(|place| !place.spread.is_service).count();
         if count > MAX_KEEPER_ADDRESSES {
             return Err(log_error(
                 format!("it has {count} addresses; the maximum is {MAX_KEEPER_ADDRESSES}"),
@@ -69,36 +68,39 @@ impl fmt::Debug for KeeperConfigReader {
     }
 }
 
-/// The socket that the process with a [`KeeperConfigReader`] sends its result to.
+/// The process that runs a [`KeeperConfigReader`].
 #[derive(Debug)]
-pub(super) struct ConfigReaderProcess(OwnedFd);
+pub(super) struct ConfigReaderProcess {
+    socket: UnixStream,
+    /// The part of its result that has arrived.
+    received: Vec<u8>,
+}
 
 impl AsFd for ConfigReaderProcess {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.socket.as_fd()
     }
 }
 
 impl ConfigReaderProcess {
     fn start(reader: &KeeperConfigReader) -> io::Result<Self> {
-        let (receiver, sender) = ipc::socket_pair()?;
+        let (socket, sender) = UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
         process::fork_task(&sender, || {
             let result = postcard::to_allocvec(&reader.read_config()).unwrap_or_default();
-            let _ = ipc::send(&sender, &result, None); // fails if the keeper has ended
+            let _ = (&sender).write_all(&result); // fails if the keeper has ended
         })?;
-        Ok(Self(receiver))
+        Ok(Self { socket, received: Vec::new() })
     }
 
     /// Returns the result, or `None` if there is none yet. If the process ended without one, it
     /// could not read the file.
-    fn try_result(&self) -> Option<Result<ReloadedKeeperConfig, KeeperReloadError>> {
-        let mut buffer = vec![0; MAX_CONFIG_BYTES];
-        match ipc::receive(&self.0, &mut buffer) {
-            Ok((len, _)) => Some(
-                postcard::from_bytes(&buffer[..len]).unwrap_or(Err(KeeperReloadError::InvalidFile)),
-            ),
+    fn try_result(&mut self) -> Option<Result<ReloadedKeeperConfig, KeeperReloadError>> {
+        match self.socket.read_to_end(&mut self.received) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => None,
-            Err(_) => Some(Err(KeeperReloadError::InvalidFile)),
+            _ => Some(
+                postcard::from_bytes(&self.received).unwrap_or(Err(KeeperReloadError::InvalidFile)),
+            ),
         }
     }
 }
@@ -120,7 +122,7 @@ impl KeeperLoop {
     }
 
     pub(super) fn on_config_read(&mut self) {
-        let Some(reader) = &self.reader_process else { return };
+        let Some(reader) = &mut self.reader_process else { return };
         let Some(result) = reader.try_result() else { return };
         self.reader_process = None;
         if std::mem::take(&mut self.must_read_again) {
