@@ -198,7 +198,9 @@ impl Config {
     /// The kernel then tracks all connections of the machine. If this program or Kubernetes
     /// balances them, that could be expensive, and few services need it.
     pub fn serves_locally(&self) -> bool {
-        self.balancers.is_empty() && !self.uses_lease && self.voter_names.is_none()
+        let is_kubernetes =
+            self.uses_lease || self.voter_names.is_some() || self.services.is_some();
+        self.balancers.is_empty() && !is_kubernetes
     }
 
     /// Returns all programs of the configuration.

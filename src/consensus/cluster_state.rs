@@ -15,12 +15,17 @@ use std::net::IpAddr;
 /// Maximum number of changes in the history.
 const MAX_HISTORY_ENTRIES: usize = 48;
 /// Maximum number of addresses in all these changes together.
-const MAX_HISTORY_ADDRESSES: usize = 2 * MAX_ASSIGNED_ADDRESSES;
-/// Maximum number of addresses in a cluster. This limit and the next one ensure that a snapshot fits
-/// into one frame, however long the names are.
-pub const MAX_ASSIGNED_ADDRESSES: usize = 4096;
+const MAX_HISTORY_ADDRESSES: usize = 8192;
+/// Maximum number of addresses in the log. Kubernetes supports 10,000 Services, and each can have two.
+/// This limit and that of cordoned nodes ensure that a snapshot fits into one frame, however long the
+/// names are.
+pub const MAX_ASSIGNED_ADDRESSES: usize = 20_480;
+/// The same in versions before [`LARGE_CLUSTER_LEVEL`].
+pub const MAX_ADDRESSES_AT_LEVEL_2: usize = 4096;
 /// The same as long as the log contains no command of [`GROUP_LEVEL`].
 pub const MAX_ADDRESSES_AT_LEVEL_1: usize = 256;
+/// The [level](ClusterCommand::level) of a log with more than [`MAX_ADDRESSES_AT_LEVEL_2`] addresses.
+pub const LARGE_CLUSTER_LEVEL: u8 = 5;
 /// The [level](ClusterCommand::level) of commands that contain many addresses.
 pub const GROUP_LEVEL: u8 = 2;
 const MAX_CORDONED_NODES: usize = 32;
@@ -167,11 +172,10 @@ impl ClusterState {
                 return self.assign(&addresses, record, unix_secs, requested_by);
             }
             ClusterCommand::RemoveAddress { address } => {
-                self.spread.apply(&SpreadChange::Remove(address));
-                match self.assignments.remove(&address) {
-                    Some(previous) => HistoryEvent::AddressRemoved { address, from: previous.to },
-                    None => return,
-                }
+                return self.remove(&[address], unix_secs, &requested_by);
+            }
+            ClusterCommand::RemoveAll(addresses) => {
+                return self.remove(&addresses, unix_secs, &requested_by);
             }
             ClusterCommand::ChangeServers(_) => return,
             ClusterCommand::ChangeSlots(changes) => {
@@ -226,6 +230,19 @@ impl ClusterState {
             let (to, others) = (record.to.clone(), addresses.into_iter().collect());
             let event = HistoryEvent::Assigned { address, from, to, reason: record.reason, others };
             self.add_history(unix_secs, requested_by.clone(), event);
+        }
+        if self.assignments.len() > MAX_ADDRESSES_AT_LEVEL_2 {
+            self.level = self.level.max(LARGE_CLUSTER_LEVEL);
+        }
+    }
+
+    fn remove(&mut self, addresses: &[IpAddr], unix_secs: u64, requested_by: &NodeId) {
+        for &address in addresses {
+            self.spread.apply(&SpreadChange::Remove(address));
+            if let Some(previous) = self.assignments.remove(&address) {
+                let event = HistoryEvent::AddressRemoved { address, from: previous.to };
+                self.add_history(unix_secs, requested_by.clone(), event);
+            }
         }
     }
 
@@ -451,8 +468,9 @@ mod tests {
         for n in 0..MAX_HISTORY_ENTRIES * 2 {
             let id =
                 LogId { leader_id: LeaderId { term: 1 << 52, node_id: name(n) }, index: 1 << 52 };
-            let is_last = n + 2 >= MAX_HISTORY_ENTRIES * 2;
-            let some = if is_last { &addresses[..] } else { &addresses[n..=n] };
+            // The last changes contain all addresses, and fill the history.
+            let mut parts = addresses.chunks(MAX_HISTORY_ADDRESSES / 2);
+            let some = parts.nth(MAX_HISTORY_ENTRIES * 2 - 1 - n).unwrap_or(&addresses[n..=n]);
             let assign = ClusterCommand::AssignAll {
                 addresses: some.to_vec(),
                 to: name(n),

@@ -35,9 +35,10 @@ pub use types::{
 use crate::hold::{ConsensusView, EntryId, NodeId};
 use crate::runtime::{self, LocalFuture};
 use crate::versions::ProtocolLevels;
-use cluster_state::{GROUP_LEVEL, MAX_ADDRESSES_AT_LEVEL_1};
+use cluster_state::{GROUP_LEVEL, LARGE_CLUSTER_LEVEL, MAX_ADDRESSES_AT_LEVEL_1};
 use raft_supervisor::RaftSupervisor;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -174,6 +175,26 @@ impl Consensus {
             || self.0.configured_members.borrow().voter_choice().is_some()
             || state.assignments.len() + new_count > MAX_ADDRESSES_AT_LEVEL_1;
         is_needed && self.0.check_level(GROUP_LEVEL).is_ok()
+    }
+
+    /// Returns true if all members know [`LARGE_CLUSTER_LEVEL`].
+    pub fn can_be_large(&self) -> bool {
+        self.0.check_level(LARGE_CLUSTER_LEVEL).is_ok()
+    }
+
+    /// Removes addresses from the log. Errors are ignored: an old assignment has no effect.
+    ///
+    /// Each entry makes all nodes write the whole log to their disks, so many addresses share one.
+    /// But older versions can't read the log after that, so only large clusters do it.
+    pub async fn remove_addresses(self, addresses: Vec<IpAddr>) {
+        let is_large = self.state().assignments.len() > 2 * MAX_ADDRESSES_AT_LEVEL_1;
+        if is_large && addresses.len() > 2 && self.can_be_large() {
+            let _ = self.write_command(ClusterCommand::RemoveAll(addresses)).await;
+            return;
+        }
+        for address in addresses {
+            let _ = self.write_command(ClusterCommand::RemoveAddress { address }).await;
+        }
     }
 
     /// Writes a command to the log and waits until a majority has it. If another node is the

@@ -5,7 +5,7 @@
 
 use super::cluster_state::ClusterState;
 use super::types::{Assignment, AssignmentReason, ClusterCommand, EntryId, NodeId};
-use crate::hold::Fitness;
+use crate::hold::{Fitness, MAX_NODE_ADDRESSES};
 use crate::sys::clock::Instant;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,6 +87,9 @@ pub struct PlacementAddress {
     pub preferred_nodes: Vec<NodeId>,
     /// The first address of its group. All addresses of a group belong on the same node.
     pub group: Option<IpAddr>,
+    /// It belongs to a Kubernetes Service, so it isn't assigned to a node that has
+    /// [`MAX_NODE_ADDRESSES`].
+    pub is_service: bool,
     /// How long a holder may take to finish its connections before it gives up the address.
     pub max_release_time: Duration,
     /// The node that reported itself as the holder within the last lease.
@@ -338,7 +341,21 @@ impl<'a> PlacementCase<'a, '_> {
     /// Does the same for the node at this index.
     fn fitness_at(&self, index: usize, node: &PlacementNode) -> Fitness {
         let own = self.address.fitness.get(index).copied().unwrap_or_default();
-        if self.facts.state.cordoned.contains(&node.id) { own.min(Fitness::Barred) } else { own }
+        let is_barred = self.facts.state.cordoned.contains(&node.id) || self.lacks_room(node);
+        if is_barred { own.min(Fitness::Barred) } else { own }
+    }
+
+    /// Returns true if the node has too many other addresses to take this one.
+    fn lacks_room(&self, node: &PlacementNode) -> bool {
+        self.address.is_service
+            && self.address_count(node) >= MAX_NODE_ADDRESSES
+            && self.address.holder.as_ref() != Some(&node.id)
+            && self.assigned().is_none_or(|assigned| assigned.to != node.id)
+    }
+
+    /// Returns the number of addresses that are assigned to the node.
+    fn address_count(&self, node: &PlacementNode) -> usize {
+        self.address_counts.get(&node.id).copied().unwrap_or(0)
     }
 
     /// Returns how often in a row the node has failed soon after it got the address.
@@ -356,8 +373,6 @@ impl<'a> PlacementCase<'a, '_> {
     /// The order is: fitness, the rest of its group, repeated failures, preference, number of
     /// addresses, the leader itself, node id.
     fn candidates(&self) -> Vec<&'a PlacementNode> {
-        let address_count =
-            |node: &PlacementNode| self.address_counts.get(&node.id).copied().unwrap_or(0);
         let has_failed = self.facts.state.has_failed(self.address.address);
         let rank = |(index, node): (usize, &'a PlacementNode)| {
             let fitness = self.fitness_at(index, node);
@@ -367,7 +382,7 @@ impl<'a> PlacementCase<'a, '_> {
                 self.group_node.is_none_or(|(group_node, _)| group_node.id != node.id),
                 ready_time(failure_count),
                 self.preference_index(node),
-                address_count(node),
+                self.address_count(node),
                 node.id != *self.facts.me,
                 &node.id,
             );

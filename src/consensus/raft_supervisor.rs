@@ -327,8 +327,7 @@ impl RaftSupervisor {
         requested_by: NodeId,
         command: ClusterCommand,
     ) -> Result<EntryId, String> {
-        self.client.store.check_command(&command)?;
-        self.check_level(command.level())?;
+        self.check_level(self.client.store.check_command(&command)?)?;
         let unix_secs = wall_time().as_secs();
         let written = runtime::timeout(
             LOG_WRITE_TIMEOUT,

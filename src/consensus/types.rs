@@ -131,6 +131,8 @@ pub enum ClusterCommand {
     ChangeServers(ServerChange),
     /// Changes which nodes serve which clients of an address.
     ChangeSlots(Vec<SpreadChange>),
+    /// Many addresses were removed from the configuration.
+    RemoveAll(Vec<IpAddr>),
 }
 
 /// The content of [`ClusterCommand::ChangeServers`]: address, node, its Ethernet address, and whether
@@ -163,6 +165,7 @@ impl ClusterCommand {
             Self::AssignAll { .. } | Self::ConfirmHolds(_) => 2,
             Self::ChangeServers(_) => 3,
             Self::ChangeSlots(_) => 4,
+            Self::RemoveAll(_) => 5,
         }
     }
 }

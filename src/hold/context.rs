@@ -16,6 +16,10 @@ use std::time::Duration;
 /// second.
 const PEER_TIMEOUT: Duration = Duration::from_millis(2500);
 
+/// A node that holds this many addresses takes no more of Services. The kernel searches all addresses
+/// of an interface for each change, so the work grows with the square of their number.
+pub const MAX_NODE_ADDRESSES: usize = 4096;
+
 /// Settings of this node.
 #[derive(Clone, Debug)]
 pub struct HoldSettings {
@@ -76,6 +80,8 @@ pub struct AddressPreference {
     /// The holder has work to finish before it removes the address. Until then it renews the
     /// promises.
     pub releases_slowly: bool,
+    /// It belongs to a Kubernetes Service, so [`MAX_NODE_ADDRESSES`] applies.
+    pub is_service: bool,
 }
 
 /// What another node last reported.

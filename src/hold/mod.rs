@@ -39,7 +39,7 @@ mod tick; // sends heartbeats and requests
 
 pub use actions::{HoldAction, HoldEvent, ReleaseReason};
 pub use consensus_view::{Assignment, ConsensusView, MemberList};
-pub use context::{AddressPreference, HoldSettings, hold_duration};
+pub use context::{AddressPreference, HoldSettings, MAX_NODE_ADDRESSES, hold_duration};
 pub use hold_group::HoldGroup;
 pub use ids::{EntryId, Hold, HoldId, NodeId, Rank, fingerprint};
 pub use message::{

@@ -16,6 +16,9 @@ use std::time::Duration;
 
 /// How long nodes leave a new address to the raft leader, which can choose the best node for it.
 const FIRST_ASSIGNMENT_WAIT: Duration = Duration::from_secs(2);
+/// How many leases longer for a Service. The more Services there are, the later the leader may learn
+/// about a new one, and the longer a lease is.
+const SERVICE_WAIT_LEASES: u32 = 6;
 
 /// What a node does about an address.
 #[derive(Clone, Debug, PartialEq)]
@@ -237,6 +240,8 @@ impl QuorumAddress {
             self.configured_since.max(context.quiet_start.until()).max(context.first_takeover);
         if self.newest_assignment.is_some() || self.preference_index(&context.settings.me) == 0 {
             ready_at
+        } else if self.is_service() {
+            ready_at + FIRST_ASSIGNMENT_WAIT + context.settings.lease * SERVICE_WAIT_LEASES
         } else {
             ready_at + FIRST_ASSIGNMENT_WAIT
         }

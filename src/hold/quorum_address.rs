@@ -66,6 +66,11 @@ impl QuorumAddress {
         }
     }
 
+    /// Returns true if the address belongs to a Kubernetes Service.
+    pub fn is_service(&self) -> bool {
+        self.preference.as_ref().is_some_and(|preference| preference.is_service)
+    }
+
     /// Stores the newest assignment in the log, committed or not.
     ///
     /// A node without a vote doesn't hear other holders. For it, the new assignment also shows how

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 /// Maximum number of addresses that this member keeps promises for.
 ///
-/// A cluster has up to 4,096. Nodes may know different ones while the configuration changes.
-pub(super) const MAX_PROMISED_ADDRESSES: usize = 8192;
+/// A cluster has up to 20,480. Nodes may know different ones while the configuration changes.
+pub(super) const MAX_PROMISED_ADDRESSES: usize = 32_768;
 /// Only this many replies in one message say who else has or wants the address.
 const MAX_DETAILED_ACKS: usize = 128;
 
@@ -83,6 +83,8 @@ pub(super) struct Review {
     pub(super) has_urgent_heartbeats: bool,
     /// This node requests an address. Until that is decided, each tick reviews all addresses.
     pub(super) is_requesting: bool,
+    /// This node holds or requests [`MAX_NODE_ADDRESSES`](super::MAX_NODE_ADDRESSES).
+    pub(super) is_full: bool,
 }
 
 impl QuorumHolds {
@@ -469,6 +471,11 @@ impl QuorumHolds {
             fitness_version: self.fitness_version,
             ..SenderInfo::default()
         };
+    }
+
+    /// Returns true if this node has so many addresses that it takes no more of Services.
+    pub fn is_full(&self) -> bool {
+        self.review.is_full
     }
 
     /// Returns this node, and the random number of its process.

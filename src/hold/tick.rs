@@ -1,13 +1,13 @@
 //! What a node does on its own when time passes or something has changed: it answers requests that
 //! had to wait, requests and releases addresses, and sends heartbeats.
 
-use super::context::HoldPeer;
+use super::context::{HoldPeer, MAX_NODE_ADDRESSES};
 use super::next_step::HoldStep;
 use super::promise::PromiseRequest;
 use super::quorum_address::SentHeartbeat;
 use super::quorum_holds::{QuorumHolds, Review};
 use super::{
-    AckBatch, Heartbeat, HeartbeatBatch, HoldAction, HoldEvent, HoldId, HoldMessage, NodeId,
+    AckBatch, Heartbeat, HeartbeatBatch, HoldAction, HoldEvent, HoldId, HoldMessage, NodeId, Rank,
 };
 use crate::sys::clock::Instant;
 use std::collections::BTreeMap;
@@ -28,6 +28,10 @@ const MAX_QUICK_HEARTBEATS: usize = 32;
 const REVIEW_INTERVAL_PER_ADDRESS: Duration = Duration::from_micros(40);
 /// Fewer addresses need no interval.
 const MAX_QUICK_ADDRESSES: usize = 100;
+
+/// Maximum number of addresses of Services that one look at all addresses requests. Thousands at once
+/// would keep the keeper from renewing those that this node has, and no node would ever catch up.
+const MAX_REQUESTS_PER_REVIEW: usize = 256;
 
 /// Other members get a message from this node at least this often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -163,6 +167,7 @@ impl QuorumHolds {
         let mut review = Review::default();
         // Both maps are sorted by address. That is faster than to search thousands of addresses.
         let mut assignments = context.consensus.committed_assignments.iter().peekable();
+        let (mut requests, mut own_count) = (Vec::new(), 0);
         for address in self.addresses.values_mut() {
             while assignments.next_if(|(ip, _)| **ip < address.ip).is_some() {}
             let assigned = assignments.peek().filter(|(ip, _)| **ip == address.ip);
@@ -170,16 +175,7 @@ impl QuorumHolds {
             let wait_until = match address.next_step(now, assigned, context) {
                 HoldStep::Wait(until) => until,
                 HoldStep::Request(rank) => {
-                    self.last_hold_number += 1;
-                    let id = HoldId {
-                        node: context.settings.me.fingerprint(),
-                        run: context.settings.run,
-                        number: self.last_hold_number,
-                    };
-                    let secret = context.settings.key.derive_secret(address.ip, id);
-                    context.quiet_start.mark_not_blank();
-                    let event = address.start_request(id, rank, secret.release_hash());
-                    self.actions.push(HoldAction::Log(event));
+                    requests.push((address.ip, rank));
                     None
                 }
                 HoldStep::Release(reason) => {
@@ -202,12 +198,54 @@ impl QuorumHolds {
             review.has_urgent_heartbeats |= address.is_heartbeat_due(false);
             review.is_requesting |=
                 address.own_hold.as_ref().is_some_and(|own_hold| own_hold.is_requesting());
+            own_count += usize::from(address.own_hold.is_some());
+        }
+        let room = MAX_NODE_ADDRESSES.saturating_sub(own_count);
+        review.is_full = room == 0;
+        if self.start_requests(requests, room.min(MAX_REQUESTS_PER_REVIEW)) {
+            // The next review follows soon, and finds those that had to wait.
+            (review.has_heartbeats, review.has_urgent_heartbeats) = (true, true);
+            review.is_requesting = true;
         }
         if !self.release_proofs.is_empty() {
             let proofs = std::mem::take(&mut self.release_proofs);
             self.send_to_voters(now, &HoldMessage::ReleaseProofs(proofs));
         }
         review
+    }
+
+    /// Starts these requests, but only `max_services` for addresses of Services. Returns false if none
+    /// was started.
+    fn start_requests(&mut self, mut requests: Vec<(IpAddr, Rank)>, max_services: usize) -> bool {
+        let (context, before) = (&mut self.context, self.last_hold_number);
+        if requests.len() > max_services {
+            // Assigned addresses come first. Other nodes may want the rest too, so each begins at
+            // another place.
+            let (assigned, mut others): (Vec<_>, Vec<_>) =
+                requests.into_iter().partition(|(_, rank)| rank.takeover_count == 0);
+            let first = context.settings.run % others.len().max(1) as u64;
+            others.rotate_left(first as usize);
+            requests = [assigned, others].concat();
+        }
+        let mut service_count = 0;
+        for (ip, rank) in requests {
+            let Some(address) = self.addresses.get_mut(&ip) else { continue };
+            service_count += usize::from(address.is_service());
+            if address.is_service() && service_count > max_services {
+                continue;
+            }
+            self.last_hold_number += 1;
+            let id = HoldId {
+                node: context.settings.me.fingerprint(),
+                run: context.settings.run,
+                number: self.last_hold_number,
+            };
+            let secret = context.settings.key.derive_secret(ip, id);
+            context.quiet_start.mark_not_blank();
+            let event = address.start_request(id, rank, secret.release_hash());
+            self.actions.push(HoldAction::Log(event));
+        }
+        self.last_hold_number > before
     }
 
     /// Sends the heartbeats of all addresses if they are due, or if one of them is urgent. Returns

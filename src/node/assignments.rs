@@ -234,8 +234,10 @@ impl Node {
         let core = self.core.borrow();
         let placement_address = |vip: &VipConfig| {
             let address = vip.address;
-            let holder =
-                core.holder(now, address).filter(|holder| holder.heard_at >= now - rules.lease);
+            let is_promised = core.is_promised(now, address);
+            let holder = core.holder(now, address).filter(|holder| {
+                holder.heard_at >= now - rules.lease || cluster.has_services && is_promised
+            });
             let fitness = |(id, info, difference): &NodeFacts| {
                 let lacks = |known: &PeerConfigStatus| known.lacks.binary_search(&address).is_ok();
                 // The holder evidently has the address in its configuration, even if that was
@@ -271,10 +273,11 @@ impl Node {
                 address,
                 preferred_nodes,
                 group,
+                is_service: vip.spread.is_service,
                 max_release_time: vip.max_release_time(),
                 holder,
                 held_assignment: held_assignment.unwrap_or_default(),
-                is_promised: core.is_promised(now, address),
+                is_promised,
                 fitness,
                 is_settled,
             }

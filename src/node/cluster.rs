@@ -5,7 +5,7 @@ use super::address::AddressEvent;
 use super::assignments::NewHold;
 use super::spread::SpreadWork;
 use super::{Node, settings};
-use crate::config::Config;
+use crate::config::{Config, LeaseTiming};
 use crate::consensus::placement::{Placement, PlacementRules};
 use crate::consensus::{
     Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, ConsensusTransport,
@@ -62,6 +62,13 @@ pub struct Cluster {
     /// While this node is the leader: its term, and what it has observed.
     pub(super) placement: RefCell<Option<(u64, Placement)>>,
     pub(super) placement_rules: Cell<PlacementRules>,
+    /// The configured timing that the members agreed on.
+    pub(super) agreed_timing: Cell<LeaseTiming>,
+    /// The most addresses that Services had since the start. They [slow it down](settings::service_timing).
+    /// It doesn't get faster again, because the keeper's doesn't.
+    pub(super) peak_service_count: Cell<usize>,
+    /// There may be Services, so other nodes may have a slower timing than this one.
+    pub(super) has_services: bool,
     /// Addresses that this node has got, as long as the log doesn't know everything about that.
     pub(super) new_holds: RefCell<BTreeMap<IpAddr, Box<NewHold>>>,
     /// Notified when there are new ones, or when the log has changed.
@@ -96,6 +103,9 @@ impl Cluster {
                 max_promise,
                 first_assignment_delay: NEW_ADDRESS_PROBE_TIME,
             }),
+            agreed_timing: Cell::new(config.timing),
+            peak_service_count: Cell::new(0),
+            has_services: config.services.is_some(),
             new_holds: RefCell::default(),
             holds_changed: Notify::default(),
             config_file: config.file.clone(),
@@ -346,6 +356,9 @@ fn find_difference(
     peers: &[IpAddr],
     problem: Option<String>,
 ) -> Option<PeerConfigStatus> {
+    if own == peers && problem.is_none() {
+        return None; // the usual case, which has to be fast with thousands of addresses
+    }
     let set = |all: &[IpAddr]| all.iter().copied().collect::<BTreeSet<_>>();
     let (own, peers) = (set(own), set(peers));
     let difference = PeerConfigStatus {

@@ -126,12 +126,12 @@ impl Daemon {
     fn use_agreed_timing(&self, agreed: &SharedConfig) {
         let running = self.running.borrow().clone();
         if *agreed.text == *running.text {
-            self.node.use_timing(&running);
+            self.node.use_timing(running.timing);
         } else if let Ok(draft) =
             config::check_text(&running.file, &agreed.text, &running.overrides)
             && let Ok(ResolvedConfig { config, .. }) = draft.resolve_here()
         {
-            self.node.use_timing(&config);
+            self.node.use_timing(config.timing);
         }
     }
 

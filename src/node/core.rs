@@ -597,6 +597,11 @@ impl NodeCore {
         }
     }
 
+    /// Returns true if this node has so many addresses that it takes no more of Services.
+    pub fn is_full(&self) -> bool {
+        matches!(&self.hold_source, HoldSource::Members(holds) if holds.is_full())
+    }
+
     /// Returns true if no address is held or being released.
     pub fn is_idle(&self) -> bool {
         self.addresses.values().all(|local| local.is_idle())

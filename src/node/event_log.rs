@@ -129,7 +129,11 @@ impl Node {
     /// Returns the address as the log shows it: `10.0.0.100/32 on eth0`.
     pub(super) fn name_with_interface(&self, address: IpAddr) -> String {
         let prefix = if address.is_ipv4() { 32 } else { 128 };
-        match self.vips.borrow().iter().find(|vip| vip.address == address) {
+        let vips = self.vips.borrow();
+        // Those of Services come last and are sorted. There may be thousands.
+        let (configured, services) = vips.split_at(vips.partition_point(|v| !v.spread.is_service));
+        let service = services.binary_search_by_key(&address, |vip| vip.address).ok();
+        match service.map(|n| &services[n]).or(configured.iter().find(|v| v.address == address)) {
             Some(vip) if !vip.interface.is_empty() => {
                 format!("{address}/{prefix} on {}", vip.interface)
             }

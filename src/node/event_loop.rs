@@ -373,6 +373,8 @@ impl Node {
                 Ok(FromKeeper::Fence { errno }) => {
                     self.log_fence_change(errno);
                     self.handle_event(|core, now| core.on_fence_changed(now, errno));
+                    #[cfg(feature = "kubernetes")]
+                    self.adapt_timing();
                 }
                 // Any machine can send hellos, so they must cost little.
                 Ok(FromKeeper::Hello { lan, hello }) => {

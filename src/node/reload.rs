@@ -4,8 +4,8 @@ use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::{Node, settings};
 use crate::config::{self, Config, ConfigWarning, LastConfig, LeaseTiming, ResolvedConfig, diff};
-use crate::consensus::ClusterCommand;
 use crate::consensus::placement::PlacementRules;
+use crate::hold::hold_duration;
 use crate::keeper::ToKeeper;
 use crate::preflight;
 use crate::programs::launcher;
@@ -210,19 +210,43 @@ impl Node {
     }
 
     /// Uses the timing that the members agreed on. At this point, most of them are prepared for it.
-    pub(super) fn use_timing(&self, config: &Config) {
+    pub(super) fn use_timing(&self, agreed: LeaseTiming) {
         let Some(cluster) = &self.cluster else { return };
-        let LeaseTiming { heartbeat, lease } = config.timing;
+        cluster.agreed_timing.set(agreed);
+        let LeaseTiming { heartbeat, lease } = self.wanted_timing(cluster);
         cluster.placement_rules.set(PlacementRules { lease, ..cluster.placement_rules.get() });
         if let Some(network) = cluster.network() {
             network.set_timing(heartbeat, lease);
         }
-        self.hold_margin.set(settings::hold_margin(config));
+        self.hold_margin.set(lease - hold_duration(lease));
         self.handle_event(|core, _| {
             if let Some(holds) = core.holds() {
                 holds.set_timing(heartbeat, lease);
             }
         });
+    }
+
+    /// Returns the agreed timing, [slowed down](settings::service_timing) for many addresses.
+    fn wanted_timing(&self, cluster: &Cluster) -> LeaseTiming {
+        let is_fenced = self.core.borrow().fence_errno == Some(0);
+        let count = if is_fenced { cluster.peak_service_count.get() } else { 0 };
+        settings::service_timing(cluster.agreed_timing.get(), count)
+    }
+
+    /// Must be called when the number of addresses or the state of the kernel fence has changed.
+    #[cfg(feature = "kubernetes")]
+    pub(super) fn adapt_timing(&self) {
+        let Some(cluster) = &self.cluster else { return };
+        let wanted = self.wanted_timing(cluster);
+        if wanted.lease != cluster.placement_rules.get().lease {
+            info!(
+                "for {} addresses, there is now a heartbeat every {} ms, and a lease of {} ms",
+                cluster.peak_service_count.get(),
+                wanted.heartbeat.as_millis(),
+                wanted.lease.as_millis()
+            );
+            self.use_timing(cluster.agreed_timing.get());
+        }
     }
 
     /// Applies changed addresses. The keeper reads them from the file itself, because it doesn't
@@ -251,12 +275,9 @@ impl Node {
             return Ok(());
         };
         cluster.spread.changed.notify();
-        for vip in old.iter().filter(|vip| !configured.contains(&vip.address)) {
-            // Each node writes this. What counts is the last one that reloads.
-            let command = ClusterCommand::RemoveAddress { address: vip.address };
-            let consensus = consensus.clone();
-            runtime::spawn(async move { consensus.write_command(command).await });
-        }
+        // Each node writes this. What counts is the last one that reloads.
+        let removed = old.iter().map(|vip| vip.address).filter(|ip| !configured.contains(ip));
+        runtime::spawn(consensus.clone().remove_addresses(removed.collect()));
         Ok(())
     }
 }

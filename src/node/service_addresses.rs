@@ -7,9 +7,10 @@
 use super::Node;
 use super::cluster::Cluster;
 use super::daemon::Daemon;
+use super::settings;
 use crate::config::{Config, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
-use crate::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
-use crate::hold::Fitness;
+use crate::consensus::cluster_state::{MAX_ADDRESSES_AT_LEVEL_2, MAX_ASSIGNED_ADDRESSES};
+use crate::hold::{Fitness, MAX_NODE_ADDRESSES};
 use crate::keeper::frames::{MacAddress, format_mac};
 use crate::kubernetes::api::ApiAccessSource;
 use crate::kubernetes::api::thread_channel::{SendPermit, ThreadInbox, ThreadOutbox};
@@ -86,6 +87,11 @@ pub fn saved_service_vips(config: &Config) -> Vec<VipConfig> {
     service_vips(config, &read_service_list(config, &saved_list_path(config)))
 }
 
+/// Returns how many addresses of Services a node uses. Without peers, it holds all of them.
+fn max_service_addresses(config: &Config) -> usize {
+    if config.has_cluster() { MAX_SERVICE_ADDRESSES } else { MAX_NODE_ADDRESSES }
+}
+
 fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig> {
     let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
     let interfaces = host::list_interfaces().unwrap_or_default();
@@ -106,6 +112,7 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
     addresses
         .iter()
         .filter(|(address, _)| !is_configured(**address))
+        .take(max_service_addresses(config))
         .map(|(address, service)| VipConfig {
             address: *address,
             interface: find_interface(*address).cloned().unwrap_or_default(),
@@ -136,7 +143,12 @@ impl Daemon {
                 leases.set_service_addresses(services.iter().map(|vip| vip.address));
             }
         });
-        self.node.configure(&self.with_service_addresses(config)).await
+        self.node.configure(&self.with_service_addresses(config)).await?;
+        if let Some(cluster) = &self.node.cluster {
+            cluster.peak_service_count.update(|peak| peak.max(services.len()));
+            self.node.adapt_timing();
+        }
+        Ok(())
     }
 
     /// Watches Services, if that is configured.
@@ -215,7 +227,13 @@ impl Daemon {
             Ok(Err(e)) => Err(e.to_string()),
             Err(lost) => Err(lost.to_string()),
         };
+        let max = max_service_addresses(&self.config);
         match &result {
+            Ok(()) if count > max => {
+                error!(
+                    "Kubernetes Services have {count} addresses, but only the first {max} work: delete some"
+                )
+            }
             Ok(()) => {
                 let ending = if count == 1 { "" } else { "es" };
                 info!("Kubernetes Services now have {count} address{ending}")
@@ -251,11 +269,16 @@ impl Daemon {
         let sender = outbox.clone();
         runtime::spawn(async move { sender.run().await });
         let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
+        let mut capacity = 0;
         loop {
             let role_change = self
                 .node
                 .wait_for(|| (self.node.is_service_allocator() != is_allocator).then_some(()));
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
+            let new_capacity = self.node.service_capacity(&self.running.borrow());
+            if std::mem::replace(&mut capacity, new_capacity) != new_capacity {
+                outbox.push(ServiceControllerInput::Capacity(capacity));
+            }
             if self.node.is_service_allocator() != is_allocator {
                 is_allocator = !is_allocator;
                 outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
@@ -287,6 +310,17 @@ impl Daemon {
 }
 
 impl Node {
+    /// Returns how many addresses Services may get: as many as the nodes can hold if one of them
+    /// fails.
+    fn service_capacity(&self, config: &Config) -> usize {
+        let Some(consensus) = self.consensus() else { return MAX_NODE_ADDRESSES };
+        if !consensus.can_be_large() {
+            return MAX_ADDRESSES_AT_LEVEL_2 - MAX_VIPS;
+        }
+        let count = settings::all_nodes(config).filter(|node| !node.witness).count();
+        (count.max(2) - 1) * MAX_NODE_ADDRESSES - config.vips.len()
+    }
+
     /// Returns the addresses whose services fail on this node and on all others that could hold
     /// them.
     fn addresses_without_pod(&self) -> impl Iterator<Item = IpAddr> {

@@ -3,16 +3,19 @@
 use super::address::{AddressHook, AddressSettings};
 use super::promise_file;
 use super::single_node::{SINGLE_NODE_HOLD_TIME, SINGLE_NODE_RENEW_INTERVAL};
-use crate::config::{ClusterNode, Config, VipConfig};
+use crate::config::{ClusterNode, Config, LeaseTiming, VipConfig};
 use crate::consensus::{ConfiguredNodes, VoterChoice};
 use crate::hold::faults::{HoldFault, has_fault};
 use crate::hold::release_proof::ReleaseKey;
-use crate::hold::{AddressPreference, HoldSettings, NodeId};
+use crate::hold::{AddressPreference, HoldSettings, NodeId, hold_duration};
 use crate::keeper::{MAX_UNFENCED_ADDRESS_LIFETIME, ReleaseSenderConfig};
 use crate::peers::{MemberAddress, PeerNetworkSettings};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
+
+/// How much time between two heartbeats each address of a Service needs.
+const HEARTBEAT_PER_ADDRESS: Duration = Duration::from_micros(50);
 
 /// Returns all nodes of a configuration, starting with this one.
 pub fn all_nodes(config: &Config) -> impl Iterator<Item = &ClusterNode> {
@@ -99,6 +102,7 @@ pub fn address_settings(
                 preferred_nodes: preferred_nodes(vip),
                 group: group(vip),
                 releases_slowly: !vip.max_release_time().is_zero(),
+                is_service: vip.spread.is_service,
             },
         )
     };
@@ -112,20 +116,38 @@ pub fn hold_settings(
     key: ReleaseKey,
     max_promise: Duration,
 ) -> HoldSettings {
-    HoldSettings { me, run, key, max_promise, ..timing_settings(config) }
+    HoldSettings { me, run, key, max_promise, ..timing_settings(config.timing) }
 }
 
 /// Returns settings with the timing only, which determines how long holds and promises last.
-fn timing_settings(config: &Config) -> HoldSettings {
+fn timing_settings(timing: LeaseTiming) -> HoldSettings {
     HoldSettings {
         me: NodeId::default(),
         run: 0,
         key: ReleaseKey::from_bytes([0; 32]),
-        heartbeat: config.timing.heartbeat,
-        lease: config.timing.lease,
+        heartbeat: timing.heartbeat,
+        lease: timing.lease,
         max_promise: Duration::ZERO,
         kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
     }
+}
+
+/// Returns the timing for a cluster with this many addresses of Services: `lan` stays the same up to
+/// 1,000, is twice as slow up to 2,000, and so on.
+///
+/// Heartbeats, changes of the log and takeovers take longer the more addresses there are. If that
+/// exceeds the lease, nodes lose addresses faster than others can take them.
+///
+/// The lease never gets longer than the promises for a node without a kernel fence. All members allow
+/// for those anyway, so they needn't agree on the number of addresses. But such a node can't slow down.
+pub fn service_timing(configured: LeaseTiming, address_count: usize) -> LeaseTiming {
+    let LeaseTiming { heartbeat, lease } = configured;
+    let ratio =
+        |long: Duration, short: Duration| (long.as_micros() / short.as_micros().max(1)) as usize;
+    let max_factor = ratio(timing_settings(configured).promise_duration(false), lease);
+    let needed = address_count.div_ceil(ratio(heartbeat, HEARTBEAT_PER_ADDRESS).max(1));
+    let factor = needed.min(max_factor).max(1) as u32;
+    LeaseTiming { heartbeat: heartbeat * factor, lease: lease * factor }
 }
 
 /// Returns the longest promise that this node makes, or made before a restart, and saves it to
@@ -134,13 +156,17 @@ fn timing_settings(config: &Config) -> HoldSettings {
 /// # Errors
 /// A message for the user.
 pub fn max_promise(config: &Config) -> Result<Duration, String> {
-    let needed = timing_settings(config).promise_duration(false);
+    let needed = timing_settings(config.timing).promise_duration(false);
     promise_file::save_max_promise(&config.state_dir, needed)
 }
 
 /// Returns the longest hold that the keeper accepts from this node.
 pub fn max_hold_time(config: &Config) -> Duration {
-    if config.single_node { SINGLE_NODE_HOLD_TIME } else { timing_settings(config).hold_duration() }
+    if config.single_node {
+        return SINGLE_NODE_HOLD_TIME;
+    }
+    let services = config.vips.iter().filter(|vip| vip.spread.is_service && config.has_cluster());
+    hold_duration(service_timing(config.timing, services.count()).lease)
 }
 
 /// Returns how late this node can react without losing what it holds.
@@ -159,4 +185,28 @@ pub fn release_notice_settings(config: &Config, key: &ReleaseKey) -> Option<Rele
         peers: config.remotes.iter().map(|node| node.address).collect(),
         key: key.clone(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousands_of_addresses_slow_down_the_timing_as_far_as_all_members_allow() {
+        let timing = |(heartbeat, lease)| LeaseTiming {
+            heartbeat: Duration::from_millis(heartbeat),
+            lease: Duration::from_millis(lease),
+        };
+        for (configured, count, used) in [
+            ((50, 250), 0, (50, 250)),
+            ((50, 250), 1000, (50, 250)),
+            ((50, 250), 1001, (100, 500)),
+            ((50, 250), 20_000, (900, 4500)), // promises last up to 4.6 s
+            ((50, 2000), 10_000, (150, 6000)), // 6.4 s
+            ((500, 3000), 10_000, (500, 3000)),
+            ((50, 60_000), 20_000, (50, 60_000)),
+        ] {
+            assert_eq!(service_timing(timing(configured), count), timing(used), "{count}");
+        }
+    }
 }

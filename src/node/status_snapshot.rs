@@ -11,7 +11,7 @@ use crate::consensus::placement;
 use crate::consensus::{
     AssignmentReason, ClusterState, Consensus, HistoryEntry, HistoryEvent, NodeReport,
 };
-use crate::hold::{Fitness, NodeId};
+use crate::hold::{Fitness, MAX_NODE_ADDRESSES, NodeId};
 use crate::keeper::frames::format_mac;
 use crate::peers::PeerView;
 use crate::peers::frame::to_printable;
@@ -365,6 +365,9 @@ fn describe_obstacle(core: &NodeCore, vips: &[VipConfig], vip: &VipConfig) -> Op
             (obstacle, _) => obstacle.to_string(),
         })
     };
+    if vip.spread.is_service && core.is_full() && find_holder(core, now(), vip.address).is_none() {
+        return Some(format!("it has {MAX_NODE_ADDRESSES} other addresses, the maximum"));
+    }
     describe(vip).or_else(|| {
         let missing = core.address(vip.address)?.missing_in_group?;
         let reason = describe(vips.iter().find(|other| other.address == missing)?)?;

@@ -22,6 +22,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The event loop wakes up at least this often: a single node renews its hold, and a node of a
 /// cluster sends messages to its peers.
 const LOOP_WAKE_INTERVAL: Duration = Duration::from_secs(1);
+/// In a Pod, a status with thousands of addresses is checked less often, because it takes a while.
+const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
 
 /// Returns true if the first election has ended, or if there is none to wait for.
 fn is_settled(node: &NodeStatus) -> bool {
@@ -129,7 +131,7 @@ impl SystemdNotifier {
         if let Some(interval) = watchdog_interval.filter(|time| *time < LOOP_WAKE_INTERVAL) {
             wake_every(interval);
         }
-        let check_interval = match (&self.manager, watchdog_interval) {
+        let mut check_interval = match (&self.manager, watchdog_interval) {
             (None, _) => LOOP_WAKE_INTERVAL,
             (Some(_), None) => STATUS_CHECK_INTERVAL,
             (Some(_), Some(watchdog_interval)) => watchdog_interval.min(STATUS_CHECK_INTERVAL),
@@ -139,7 +141,12 @@ impl SystemdNotifier {
             let polled = work.as_mut().poll(context);
             let (now, is_stopping) = (now(), is_stopping());
             if self.state.borrow().is_check_due(now, check_interval, is_stopping) {
-                self.notify_changes(now, watchdog_interval, is_stopping, &node_status());
+                let status = node_status();
+                self.notify_changes(now, watchdog_interval, is_stopping, &status);
+                if self.manager.is_none() {
+                    let needed = CHECK_INTERVAL_PER_ADDRESS * status.addresses.len() as u32;
+                    check_interval = LOOP_WAKE_INTERVAL.max(needed);
+                }
             }
             polled
         })

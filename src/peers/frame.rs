@@ -24,8 +24,9 @@ use serde::{Deserialize, Serialize};
 /// Start of each connection. It never changes. Before the first release, the last byte was smaller.
 pub const PREAMBLE: [u8; 8] = *b"kubevip\x05";
 /// Maximum length of a frame without its length field. A snapshot of the log with two configuration
-/// files and thousands of addresses fits. Versions with level 1 accept up to 160 KiB.
-pub const MAX_FRAME_BYTES: usize = 1280 << 10;
+/// files and thousands of addresses fits. Versions with level 1 accept up to 160 KiB,
+/// and those before level 5 up to 1,280 KiB.
+pub const MAX_FRAME_BYTES: usize = 4608 << 10;
 /// The same before the other node is authenticated.
 pub const MAX_HELLO_BYTES: usize = 4 << 10;
 const LENGTH_FIELD_BYTES: usize = 4;

@@ -239,6 +239,9 @@ pub fn explain_no_majority(s: &NodeStatus) -> String {
     )
 }
 
+/// Maximum number of log lines at once. Thousands of addresses can lose their holder together.
+const MAX_ALARM_LINES: usize = 20;
+
 /// Decides when to log that an address has no holder, that it has one again, and that the nodes
 /// can't agree on changes. Each is logged once.
 #[derive(Debug, Default)]
@@ -285,6 +288,12 @@ impl HolderAlarm {
                 }
                 _ => {}
             }
+        }
+        if messages.len() > MAX_ALARM_LINES {
+            let more = messages.len() - MAX_ALARM_LINES;
+            messages.truncate(MAX_ALARM_LINES);
+            let text = format!("and {more} more lines like these: see `kube-vip status`");
+            messages.push((Level::Info, text));
         }
         messages
     }

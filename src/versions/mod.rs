@@ -19,7 +19,7 @@ pub mod encoding; // lets programs skip what they don't know (pure)
 use serde::{Deserialize, Serialize};
 
 /// The newest rules that this program knows.
-pub const KNOWN_LEVEL: u8 = 4;
+pub const KNOWN_LEVEL: u8 = 5;
 /// The rules that the other nodes have to know, at least. Increase it to drop support for releases
 /// that are older than the last one.
 pub const MIN_LEVEL: u8 = 1;

@@ -6,8 +6,6 @@
 #[path = "../lab/mod.rs"]
 mod lab;
 
-use kube_vip::config::MAX_VIPS;
-use kube_vip::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::process::{children, rss_kib};
@@ -20,8 +18,10 @@ use std::time::{Duration, Instant};
 
 /// Address of the first Service.
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 99, 4, 1);
-/// Room for more Services than a cluster can have, in the network of the nodes.
-const SERVICES: &str = "10.99.4.1-10.99.25.250";
+/// Room for all Services, in the network of the nodes.
+const SERVICES: &str = "10.99.4.1-10.99.29.250";
+/// More Services than one node can hold.
+const MANY: usize = 5000;
 /// A fault of the node with this index, and everything until the node works again.
 type Fault = fn(&mut Scene, usize);
 const FAULTS: [(&str, &str, Fault); 4] = [
@@ -30,7 +30,7 @@ const FAULTS: [(&str, &str, Fault); 4] = [
     ("power", "the holder loses power", Scene::power_off),
     ("api-server", "the holder's API server is killed", Scene::kill_server),
 ];
-const OTHERS: [&str; 5] = ["api-servers", "reboots", "services", "costs", "maximum"];
+const OTHERS: [&str; 5] = ["api-servers", "reboots", "services", "costs", "many"];
 /// Number of times that each address loses its holder by each fault.
 const TRIALS: usize = 3;
 /// For all API servers.
@@ -67,7 +67,8 @@ fn main() {
         let (client, web) = (lab.host("client"), lab.host("web"));
         let _backend = Backend::start(&web, 8080, Kind::Name);
         let mut scene = Scene { cluster, nodes: Vec::new(), client, web, calm: 0.0 };
-        scene.start(is_chosen("costs"));
+        let is_many = only.iter().any(|word| word == "many"); // takes long
+        scene.start(is_chosen("costs") || is_many);
         for (_, what, fault) in FAULTS.iter().filter(|(name, ..)| is_chosen(name)) {
             scene.measure(what, *fault);
         }
@@ -88,11 +89,11 @@ fn main() {
         if is_chosen("costs") && is_chosen("services") {
             scene.costs("1,100 Services");
         }
-        let is_maximum = only.iter().any(|word| word == "maximum"); // takes long
-        if is_maximum {
-            scene.create_services("c", MAX_ASSIGNED_ADDRESSES - MAX_VIPS - scene.held());
+        if is_many {
+            scene.create_services("c", MANY - scene.held());
+            scene.costs("5,000 Services");
         }
-        if is_chosen("services") || is_maximum {
+        if is_chosen("services") || is_many {
             scene.lose_many();
         }
     });

@@ -2,6 +2,7 @@
 
 use crate::world::{World, id};
 use kube_vip::consensus::{AssignmentReason, ClusterCommand};
+use kube_vip::versions::KNOWN_LEVEL;
 use std::net::IpAddr;
 
 fn assign(numbers: std::ops::Range<u32>, to: &str) -> ClusterCommand {
@@ -24,9 +25,19 @@ fn one_command_assigns_thousands_of_addresses() {
     world.until("all know the addresses", |w| {
         ["a", "b", "c"].iter().all(|name| w.agree(name).state().assignments.len() == 4000)
     });
+    world.set_known_level(4);
     let why = world.write(&leader, assign(4000..5000, "b")).unwrap_err();
+    assert!(why.contains("upgrade it first"), "older versions have room for 4,096: {why}");
+    world.set_known_level(KNOWN_LEVEL);
+    world.write(&leader, assign(4000..5000, "b")).unwrap();
+    let why = world.write(&leader, assign(5000..21_000, "c")).unwrap_err();
     assert!(why.contains("are too many addresses"), "{why}");
+    let removed = (0..300_u32).map(|n| IpAddr::from(n.to_be_bytes()));
+    world.write(&leader, ClusterCommand::RemoveAll(removed.collect())).unwrap();
+    world.until("all know the rest", |w| {
+        ["a", "b", "c"].iter().all(|name| w.agree(name).state().assignments.len() == 4700)
+    });
     world.kill("abc");
     world.start("abc", "abc");
-    assert_eq!(world.agree("b").state().assignments.len(), 4000);
+    world.until("it has read them", |w| w.agree("b").state().assignments.len() == 4700);
 }

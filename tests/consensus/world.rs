@@ -140,6 +140,8 @@ struct Net {
     seen: RefCell<VecDeque<(NodeId, NodeId, Vec<u8>)>>,
     /// Modifies the replies of one member.
     forged: RefCell<Option<(NodeId, Forge)>>,
+    /// The level that members report, if it isn't that of this version.
+    known_level: Cell<Option<u8>>,
 }
 
 /// Changes a reply on its way.
@@ -201,7 +203,7 @@ impl ConsensusTransport for Link {
     }
 
     fn known_level(&self, _: &NodeId) -> Option<u8> {
-        Some(KNOWN_LEVEL)
+        Some(self.net.known_level.get().unwrap_or(KNOWN_LEVEL))
     }
 }
 
@@ -219,6 +221,11 @@ impl World {
         let clock = Rc::new(Clock::default());
         clock.now.set(1 << 40);
         Self { clock, net: Rc::default(), runs: BTreeMap::new(), dir: Temp::new(), seed: 1 }
+    }
+
+    /// Lets all members claim to run a version with this level.
+    pub fn set_known_level(&self, level: u8) {
+        self.net.known_level.set(Some(level));
     }
 
     /// Starts these members one after the other, with `members` in their configuration.

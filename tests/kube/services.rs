@@ -83,6 +83,7 @@ fn allocate(server: &Server) -> usize {
                 match event {
                     ServiceEvent::Ready(permit) => {
                         let outbox = Rc::new(ThreadOutbox::new(permit));
+                        outbox.push(ServiceControllerInput::Capacity(usize::MAX));
                         outbox.push(ServiceControllerInput::IsAllocator(true));
                         runtime::spawn(async move { outbox.run().await });
                     }

@@ -186,7 +186,10 @@ data = \"{{apiVersion: v1, kind: Service, metadata: {{name: {prefix}{n}}}, spec:
             .collect();
         let file = Path::new(LAB_DIR).join("services.curl");
         std::fs::write(&file, requests.join("next\n")).expect("the lab's directory is writable");
-        self.hosts[0].sh(&format!("curl -sS --parallel --parallel-max 8 -K {}", file.display()));
+        self.hosts[0].sh(&format!(
+            "curl --no-progress-meter --parallel --parallel-max 8 -K {}",
+            file.display()
+        ));
     }
 }
 

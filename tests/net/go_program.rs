@@ -8,6 +8,7 @@ use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 
 const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/go-program.yaml");
+const NAMESPACE_FILE: &str = "/run/secrets/kubernetes.io/serviceaccount/namespace";
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 201);
 
 #[test]
@@ -25,10 +26,7 @@ fn pods_of_the_go_program_work() {
         let holders = |address: Ipv4Addr| cluster.hosts.iter().filter(|h| h.has(address)).count();
 
         // With `svc_election`, a Pod of the Go program has a Lease for each Service.
-        cluster.create(
-            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: kubevip-web, namespace: default},
-              spec: {holderIdentity: n3, leaseDurationSeconds: 600}}",
-        );
+        cluster.create(&lease("kubevip-web"));
         let pods = start_pods(&format!("{variables}svc_election=true\n"));
         for pod in &pods {
             pod.wait_for_log("may still use the Lease default/kubevip-web", secs(20));
@@ -49,14 +47,21 @@ fn pods_of_the_go_program_work() {
         assert_eq!(addresses("any"), "", "only its owner or a cloud provider chooses an address");
         assert!(pods.iter().all(uses_lease));
 
-        // Like the Helm chart: only Services.
+        // Like the Helm chart: only Services, and in another namespace. The Leases are there, too.
         let stop = |pods: &[Process]| {
             pods.iter().for_each(|pod| pod.signal(Signal::SIGTERM));
             pods.iter().for_each(|pod| assert!(pod.wait_exit(secs(20)).success()));
         };
         stop(&pods);
         cluster.kubectl_ok("delete service web");
+        std::fs::write(NAMESPACE_FILE, "default").expect("/run is the test's own");
+        cluster.create(&lease("plndr-svcs-lock"));
         let pods = start_pods(&format!("{variables}cp_enable=false\n"));
+        for pod in &pods {
+            pod.wait_for_log("may still use the Lease default/plndr-svcs-lock", secs(20));
+        }
+        cluster.kubectl_ok("-n default delete lease plndr-svcs-lock");
+        std::fs::remove_file(NAMESPACE_FILE).expect("it was written");
         let spec = format!("loadBalancerIP: {WEB}, externalTrafficPolicy: Local,");
         cluster.create(&service("web", &spec, &web, None));
         wait_until("it has its address again", secs(40), || holders(WEB) == 1);
@@ -70,6 +75,14 @@ fn pods_of_the_go_program_work() {
         wait_until("they take over", secs(60), || holders(VIP4) == 1 && holders(WEB) == 1);
         assert!(!pods.iter().any(uses_lease));
     });
+}
+
+/// Returns the YAML of a Lease in the namespace `default` that the Go program has for a long time.
+fn lease(name: &str) -> String {
+    format!(
+        "{{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {{name: {name}, namespace: default}},
+          spec: {{holderIdentity: n3, leaseDurationSeconds: 600}}}}"
+    )
 }
 
 /// Returns true if a Lease decides who has the addresses, according to the process's arguments.

@@ -1,7 +1,7 @@
 //! Which addresses the Services of a real Kubernetes cluster get, and what their owners are told.
 
 use crate::lab::kubernetes::Kubernetes;
-use crate::lab::{Lab, isolated_for, secs, wait_until};
+use crate::lab::{Cluster, Lab, Node, isolated_for, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 
@@ -47,6 +47,9 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
         });
         cluster.kubectl_ok("-n git delete service ssh");
 
+        cluster.create(&service("broadcast", "git", "loadBalancerIP: 10.99.0.255,", 80));
+        is_told("10.99.0.255 belongs to a machine, to the control plane or to the whole network");
+
         cluster.create(&service("local", "default", "externalTrafficPolicy: Local,", 81));
         is_told("no node that can have the address has a ready Pod of it");
         cluster.create(
@@ -68,5 +71,34 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
         cluster.restart_server(0);
         cluster.kubectl_ok("delete service web local");
         wait_until("the address is gone", MOVE, || !node.host.has(FIRST));
+    });
+}
+
+/// The nodes start with the addresses that they have saved, so this needs no API server.
+#[test]
+fn many_addresses_slow_down_the_heartbeats() {
+    const COUNT: usize = 301;
+    isolated_for(secs(120), "many_addresses_slow_down_the_heartbeats", || {
+        let lab = Lab::new();
+        let line = |n| format!("10.99.{}.{} true\n", 4 + n / 200, 1 + n % 200);
+        let Cluster { nodes, .. } = Cluster::start_with(&lab, 3, false, |config| {
+            let state_dir = format!("/var/lib/kube-vip/{}", config.id);
+            std::fs::create_dir_all(&state_dir).expect("it is the test's own");
+            let list: String = (0..COUNT).map(line).collect();
+            std::fs::write(format!("{state_dir}/services"), list).expect("it is writable");
+            config.timing = "{heartbeat: 15ms, lease: 750ms}".into();
+            config.extra.push("services: 10.99.4.0/23\nkubeconfig: /dev/null".into());
+        });
+        let held = |nodes: &[Node]| -> usize {
+            // `ip` fails if the addresses change meanwhile.
+            let list = |node: &Node| node.host.sh("ip -o -4 addr | grep ' 10.99.[45][.]' || true");
+            nodes.iter().map(|node| list(node).lines().count()).sum()
+        };
+        for node in &nodes {
+            node.wait_for_log("a heartbeat every 30 ms, and a lease of 1500 ms", MOVE);
+        }
+        wait_until("the nodes hold all addresses", MOVE, || held(&nodes) == COUNT);
+        nodes[0].kill_both();
+        wait_until("the others hold all of them", MOVE, || held(&nodes[1..]) == COUNT);
     });
 }

@@ -379,6 +379,11 @@ fn samples() -> Vec<Sample> {
             bytes: saved_state_with_slots().encode(),
             read: |bytes| format!("{:?}", SavedRaftState::decode(bytes)),
         },
+        Sample {
+            name: "log-file-with-removed-addresses".into(),
+            bytes: saved_state_after(vec![ClusterCommand::RemoveAll(vec![ADDRESS])]).encode(),
+            read: |bytes| format!("{:?}", SavedRaftState::decode(bytes)),
+        },
     ]);
     samples
 }

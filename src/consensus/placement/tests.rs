@@ -42,6 +42,7 @@ impl Scene {
             address: address(number),
             preferred_nodes: Vec::new(),
             group: None,
+            is_service: false,
             max_release_time: Duration::ZERO,
             holder: None,
             held_assignment: EntryId::default(),
@@ -508,4 +509,20 @@ fn orders_are_refused_with_the_reason() {
         Ok((id("c"), 1)),
         "the service answers nowhere, so all nodes are equal"
     );
+}
+
+#[test]
+fn a_full_node_gets_no_more_addresses_of_services() {
+    let mut scene = Scene::new(2);
+    scene.commit(ClusterCommand::AssignAll {
+        addresses: (0..MAX_NODE_ADDRESSES as u32).map(|n| n.to_be_bytes().into()).collect(),
+        to: id("a"),
+        run: 1,
+        reason: AssignmentReason::First,
+    });
+    for address in &mut scene.addresses {
+        address.fitness = vec![Fitness::Fit, Fitness::Poor, Fitness::Broken];
+    }
+    scene.addresses[0].is_service = true;
+    assert_eq!(scene.after(0), "1→b First, 2→a First");
 }

@@ -206,11 +206,12 @@ impl RaftStore {
         ConsensusView { members, newest_assignments, committed_assignments, ever_held }
     }
 
-    /// Checks if a command may be written.
+    /// Checks if a command may be written. Returns the [level](ClusterCommand::level) that all members
+    /// need for that.
     ///
     /// # Errors
     /// Why not. The text is for the user.
-    pub fn check_command(&self, command: &ClusterCommand) -> Result<(), String> {
+    pub fn check_command(&self, command: &ClusterCommand) -> Result<u8, String> {
         let list = self.newest_membership();
         let is_member = |id: &NodeId| {
             list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
@@ -233,7 +234,7 @@ impl RaftStore {
             _ => {}
         }
         let saved = self.saved();
-        let Some(last) = saved.log.last() else { return Ok(()) };
+        let Some(last) = saved.log.last() else { return Ok(command.level()) };
         state.apply_command(
             last,
             LoggedCommand {
@@ -243,7 +244,7 @@ impl RaftStore {
             },
         );
         match command {
-            _ if state.is_within_limits() => Ok(()),
+            _ if state.is_within_limits() => Ok(state.level),
             ClusterCommand::SetCordon { .. } => {
                 Err("too many nodes are cordoned: uncordon one first".to_string())
             }

@@ -1,6 +1,8 @@
 use super::*;
 use crate::hold::release_proof::ReleaseKey;
-use crate::hold::{Assignment, EntryId, Heartbeat, Hold, MemberList, ReleaseReason};
+use crate::hold::{
+    Assignment, EntryId, Heartbeat, Hold, MAX_NODE_ADDRESSES, MemberList, ReleaseReason,
+};
 use crate::versions::ProtocolLevels;
 
 const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -509,4 +511,32 @@ fn older_versions_get_complete_heartbeats_and_replies() {
             }
         }
     }
+}
+
+#[test]
+fn a_node_takes_addresses_of_services_in_portions_until_it_is_full() {
+    let (mut a, mut b) = (member("a"), member("b"));
+    let service = AddressPreference { is_service: true, ..AddressPreference::default() };
+    let numbers = 1..=MAX_NODE_ADDRESSES as u32 + 10;
+    let mut addresses: Vec<_> =
+        numbers.map(|n| (n.to_be_bytes().into(), service.clone())).collect();
+    addresses.push((IP, AddressPreference::default()));
+    let mut view = ConsensusView::clone(&a.context.consensus);
+    let assignment = view.committed_assignments[&IP].clone();
+    view.committed_assignments =
+        addresses.iter().map(|(ip, _)| (*ip, assignment.clone())).collect();
+    a.set_consensus(Rc::new(view));
+    a.set_addresses(at(0), &addresses);
+    for (ip, preference) in &addresses {
+        a.set_fitness(*ip, if preference.is_service { Fitness::Fit } else { Fitness::Barred });
+    }
+    let mut held_after = |a: &mut QuorumHolds, heartbeats: u64| {
+        run_until_idle(at(heartbeats * 50), a, &mut b);
+        a.addresses.values().filter(|address| address.own_hold.is_some()).count()
+    };
+    let counts: Vec<usize> = (0..20).map(|n| held_after(&mut a, n)).collect();
+    assert_eq!((&counts[..3], counts[19]), (&[256, 512, 768][..], MAX_NODE_ADDRESSES));
+    assert!(a.is_full());
+    a.set_fitness(IP, Fitness::Fit);
+    assert_eq!(held_after(&mut a, 20), MAX_NODE_ADDRESSES + 1, "a configured one always has room");
 }

@@ -17,8 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::net::IpAddr;
 
-/// Maximum number of addresses for Services. Those of the configuration must fit into the log, too.
-pub const MAX_SERVICE_ADDRESSES: usize = 3840;
+/// Maximum number of addresses for Services, however many nodes there are: two for each of the 10,000
+/// Services that Kubernetes supports (sig-scalability, `thresholds.md`).
+pub const MAX_SERVICE_ADDRESSES: usize = 20_000;
 
 /// Maximum number of those that all nodes with a Pod serve. The control plane may need two more.
 const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_ADDRESSES - 2;
@@ -35,6 +36,8 @@ pub struct ServiceInventory {
     /// The configured ranges. No address outside of them is ever held.
     pub allowed: Vec<AddressRange>,
     pub pools: AddressPools,
+    /// Services get no new addresses beyond this number, because the nodes couldn't hold them.
+    pub capacity: usize,
     /// `None`: unknown.
     pub local_pods: Option<LocalPods>,
     /// If any node has a ready Pod for these addresses. Contains all for which none had one.
@@ -249,7 +252,6 @@ impl<'a> Allocations<'a> {
     /// read for a while, or in a cluster that used another program before.
     fn keep(&mut self, service: &'a KubernetesService, address: IpAddr) -> bool {
         let can_keep = self.inventory.check_allowed(address).is_ok()
-            && self.has_room(&[address])
             && self.find_conflict(service, address).is_none();
         if can_keep {
             self.services.entry(address).or_default().push(service);
@@ -257,10 +259,17 @@ impl<'a> Allocations<'a> {
         can_keep
     }
 
-    /// Returns true if these addresses don't exceed the maximum.
-    fn has_room(&self, addresses: &[IpAddr]) -> bool {
+    /// Checks that the nodes can hold these addresses, too.
+    fn check_room(&self, addresses: &[IpAddr]) -> Result<(), String> {
         let new = addresses.iter().filter(|address| !self.services.contains_key(address)).count();
-        self.services.len() + new <= MAX_SERVICE_ADDRESSES
+        let limit = self.inventory.capacity.min(MAX_SERVICE_ADDRESSES);
+        if new == 0 || self.services.len() + new <= limit {
+            return Ok(());
+        }
+        Err(format!(
+            "the nodes can't hold more than {limit} addresses: delete a Service, let several share an address, \
+             or see \"Thousands of Services\" in kube-vip's docs/kubernetes.md"
+        ))
     }
 
     /// Returns the addresses that a Service should have: those that it requests, and one for each
@@ -309,11 +318,7 @@ impl<'a> Allocations<'a> {
         {
             return Err(why);
         }
-        if !self.has_room(&chosen) {
-            return Err(format!(
-                "Services already have {MAX_SERVICE_ADDRESSES} addresses, the maximum: delete one, or let several share an address"
-            ));
-        }
+        self.check_room(&chosen)?;
         for address in chosen.iter().filter(|address| !kept.contains(address)) {
             self.services.entry(*address).or_default().push(service);
         }

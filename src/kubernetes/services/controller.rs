@@ -62,6 +62,8 @@ pub struct ServiceControllerSettings {
 pub enum ServiceControllerInput {
     /// True if this node is the one that gives addresses to Services.
     IsAllocator(bool),
+    /// The nodes can hold this many addresses.
+    Capacity(usize),
     /// Another machine, described by the text, uses an address that belongs to this node.
     Claimed(IpAddr, String),
     /// If any node has a ready Pod for these addresses. Contains all for which none had one.
@@ -125,6 +127,9 @@ fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutb
                 match message {
                     ServiceControllerInput::IsAllocator(is_allocator) => {
                         controller.is_allocator.set(is_allocator)
+                    }
+                    ServiceControllerInput::Capacity(count) => {
+                        controller.inventory.borrow_mut().capacity = count
                     }
                     ServiceControllerInput::Claimed(address, machine) => {
                         let mut inventory = controller.inventory.borrow_mut();

@@ -41,6 +41,7 @@ impl TestCluster {
             inventory: ServiceInventory {
                 taken: ["10.0.0.1", "10.0.0.100"].map(ip).into(),
                 allowed: AddressRange::parse_list(allowed).expect("ranges"),
+                capacity: usize::MAX,
                 ..ServiceInventory::default()
             },
             plan: AllocationPlan::default(),
@@ -262,13 +263,16 @@ fn a_namespace_can_have_a_range_of_its_own() {
 }
 
 #[test]
-fn the_number_of_addresses_is_limited() {
-    let mut cluster = TestCluster::new("10.0.0.0/8", &[]);
-    for n in 0..MAX_SERVICE_ADDRESSES + 2 {
-        cluster.set(&format!("x/{n:05}"), "", "", &[]);
-    }
-    let refused = cluster.settle().lines().filter(|line| line.contains("the maximum")).count();
-    assert_eq!((cluster.plan.addresses.len(), refused), (MAX_SERVICE_ADDRESSES, 2));
+fn services_get_only_as_many_addresses_as_the_nodes_can_hold() {
+    let mut cluster = TestCluster::new("10.0.0.8/29", &[("x/a", "", ""), ("x/b", "", "")]);
+    cluster.inventory.capacity = 1;
+    let refusal = "(the nodes can't hold more than 1 ";
+    let result = cluster.settle();
+    assert!(result.starts_with("x/a: 10.0.0.8\n") && result.contains(refusal), "{result}");
+    cluster.inventory.capacity = 2;
+    assert_eq!(cluster.settle(), "x/a: 10.0.0.8\nx/b: 10.0.0.9", "a node was added");
+    cluster.inventory.capacity = 0;
+    assert_eq!(cluster.settle(), "x/a: 10.0.0.8\nx/b: 10.0.0.9", "they keep what they have");
 }
 
 #[test]
