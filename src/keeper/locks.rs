@@ -7,7 +7,6 @@
 
 use super::error::{KeeperOpenError, KeeperOpenErrorKind};
 use crate::sys::tcp;
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -23,7 +22,8 @@ pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(30);
 /// to bind the port (CAP_NET_BIND_SERVICE).
 #[derive(Debug, Default)]
 pub(super) struct AddressLocks {
-    sockets: BTreeMap<IpAddr, Option<OwnedFd>>,
+    /// Sorted by address.
+    sockets: Vec<(IpAddr, Option<OwnedFd>)>,
     /// The address that was locked first.
     first: Option<IpAddr>,
 }
@@ -43,9 +43,7 @@ impl AddressLocks {
 
     /// Locks another address. Doesn't wait.
     pub(super) fn lock(&mut self, address: IpAddr) -> Result<(), KeeperOpenError> {
-        if self.has_locked(address) {
-            return Ok(());
-        }
+        let Err(index) = self.find(address) else { return Ok(()) };
         match lock_address(address) {
             Err(e) if e.kind() == ErrorKind::AddrInUse => {
                 let text = format!(
@@ -54,7 +52,7 @@ impl AddressLocks {
                 Err(KeeperOpenError::new(KeeperOpenErrorKind::OtherKeeper, text))
             }
             lock => {
-                self.sockets.insert(address, lock.ok());
+                self.sockets.insert(index, (address, lock.ok()));
                 self.first.get_or_insert(address);
                 Ok(())
             }
@@ -68,22 +66,25 @@ impl AddressLocks {
 
     /// Returns true if no other keeper has the address.
     pub(super) fn is_ours_or_free(&self, address: IpAddr) -> bool {
-        self.has_locked(address) || lock_address(address).is_ok()
+        self.find(address).is_ok() || lock_address(address).is_ok()
     }
 
-    fn has_locked(&self, address: IpAddr) -> bool {
-        self.sockets.contains_key(&address)
+    /// Returns the index of a locked address, or where to insert it.
+    fn find(&self, address: IpAddr) -> Result<usize, usize> {
+        self.sockets.binary_search_by_key(&address, |(locked, _)| *locked)
     }
 
     /// Returns true if a second keeper for one of the addresses would be detected.
     pub(super) fn can_detect_others(&self) -> bool {
-        self.sockets.values().all(Option::is_some)
+        self.sockets.iter().all(|(_, socket)| socket.is_some())
     }
 
     /// Unlocks an address, except the first one.
     pub(super) fn unlock(&mut self, address: IpAddr) {
-        if self.first != Some(address) {
-            self.sockets.remove(&address);
+        if self.first != Some(address)
+            && let Ok(index) = self.find(address)
+        {
+            self.sockets.remove(index);
         }
     }
 }
