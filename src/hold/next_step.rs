@@ -16,8 +16,9 @@ use std::time::Duration;
 
 /// How long nodes leave a new address to the raft leader, which can choose the best node for it.
 const FIRST_ASSIGNMENT_WAIT: Duration = Duration::from_secs(2);
-/// How many leases longer for a Service. The more Services there are, the later the leader may learn
-/// about a new one, and the longer a lease is.
+/// How many leases longer for a new Service, even if it is assigned already. The leader and the assigned
+/// node may learn about it later than this one. That delay grows with the number of Services, like the
+/// lease.
 const SERVICE_WAIT_LEASES: u32 = 6;
 
 /// What a node does about an address.
@@ -238,10 +239,14 @@ impl QuorumAddress {
     fn earliest_request(&self, context: &HoldContext) -> Instant {
         let ready_at =
             self.configured_since.max(context.quiet_start.until()).max(context.first_takeover);
-        if self.newest_assignment.is_some() || self.preference_index(&context.settings.me) == 0 {
-            ready_at
-        } else if self.is_service() {
+        let is_new =
+            || self.promise.ends_at().is_none() && !context.consensus.ever_held.contains(&self.ip);
+        if self.is_service() && is_new() {
             ready_at + FIRST_ASSIGNMENT_WAIT + context.settings.lease * SERVICE_WAIT_LEASES
+        } else if self.newest_assignment.is_some()
+            || self.preference_index(&context.settings.me) == 0
+        {
+            ready_at
         } else {
             ready_at + FIRST_ASSIGNMENT_WAIT
         }

@@ -218,7 +218,7 @@ impl QuorumHolds {
     /// was started.
     fn start_requests(&mut self, mut requests: Vec<(IpAddr, Rank)>, max_services: usize) -> bool {
         let (context, before) = (&mut self.context, self.last_hold_number);
-        if requests.len() > max_services {
+        if cfg!(feature = "kubernetes") && requests.len() > max_services {
             // Assigned addresses come first. Other nodes may want the rest too, so each begins at
             // another place.
             let (assigned, mut others): (Vec<_>, Vec<_>) =

@@ -540,3 +540,15 @@ fn a_node_takes_addresses_of_services_in_portions_until_it_is_full() {
     a.set_fitness(IP, Fitness::Fit);
     assert_eq!(held_after(&mut a, 20), MAX_NODE_ADDRESSES + 1, "a configured one always has room");
 }
+
+/// Otherwise it would move as soon as that node has learned about it.
+#[test]
+fn a_new_address_of_a_service_waits_for_the_assigned_node() {
+    let mut b = member("b");
+    b.set_addresses(at(0), &[(IP, AddressPreference { is_service: true, ..Default::default() })]);
+    b.set_fitness(IP, Fitness::Fit);
+    for (ms, is_requested) in [(0, false), (3400, false), (3500, true)] {
+        b.tick(at(ms));
+        assert_eq!(take_heartbeats(&mut b).is_some(), is_requested, "after {ms} ms");
+    }
+}
