@@ -95,6 +95,7 @@ fn main() {
         }
         if is_chosen("services") || is_many {
             scene.lose_many();
+            scene.delete_many();
         }
     });
 }
@@ -286,6 +287,21 @@ impl Scene {
             "kill -9 of the node with most addresses: others have all after",
             &format!("{time} ({count} addresses)"),
         );
+    }
+
+    /// Deletes all Services but the first. An API server may give up before it has deleted thousands.
+    fn delete_many(&self) {
+        let (probers, begun) = (self.watch(), Instant::now());
+        self.client.sh(&format!(
+            "cd /run/lab; curl -sSf --retry 10 -X DELETE -o /dev/null --cacert pki/ca.crt --cert admin.crt --key admin.key \
+             'https://{}:6443/api/v1/namespaces/default/services?fieldSelector=metadata.name!=web,metadata.name!=kubernetes'",
+            self.cluster.hosts[0].ip4()
+        ));
+        let what = "all other Services are deleted";
+        row(&format!("{what}: deleted after"), &format_secs(begun));
+        wait_until("only the first Service is left", LIMIT, || self.held() == 1);
+        row(&format!("{what}: their addresses are gone after"), &format_secs(begun));
+        outage_rows(what, probers.map(|prober| vec![prober.longest_outage()]));
     }
 
     /// Returns the number of addresses of Services that a node has.
