@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// How long nodes leave a new address to the raft leader, which can choose the best node for it.
 const FIRST_ASSIGNMENT_WAIT: Duration = Duration::from_secs(2);
-/// How many leases longer for a new Service, even if it is assigned already. The leader and the assigned
+/// Extra wait for a new Service, in leases, even if it is already assigned. The leader and the assigned
 /// node may learn about it later than this one. That delay grows with the number of Services, like the
 /// lease.
 const SERVICE_WAIT_LEASES: u32 = 6;

@@ -29,8 +29,8 @@ const REVIEW_INTERVAL_PER_ADDRESS: Duration = Duration::from_micros(40);
 /// Fewer addresses need no interval.
 const MAX_QUICK_ADDRESSES: usize = 100;
 
-/// Maximum number of addresses of Services that one look at all addresses requests. Thousands at once
-/// would keep the keeper from renewing those that this node has, and no node would ever catch up.
+/// Maximum number of Service addresses that a node requests at once. While the keeper adds thousands,
+/// it has no time to renew the others, so the node would lose them.
 const MAX_REQUESTS_PER_REVIEW: usize = 256;
 
 /// Other members get a message from this node at least this often.

@@ -75,7 +75,7 @@ pub struct KeeperLink {
     deadlines: Rc<SharedDeadlines>,
     /// For [`super::SpreadOrders`] and [`super::SpreadReport`].
     pub spread_socket: Option<OwnedFd>,
-    /// Each address that this node has held. Its index is also its slot in `deadlines`.
+    /// Each address that was ordered to be held or released. Its index is also its slot in `deadlines`.
     views: RefCell<Vec<KeeperView>>,
     /// The index of each address in `views`.
     slots: RefCell<BTreeMap<IpAddr, usize>>,

@@ -65,7 +65,7 @@ pub struct Cluster {
     /// The configured timing that the members agreed on.
     pub(super) agreed_timing: Cell<LeaseTiming>,
     /// The most addresses that Services had since the start. They [slow it down](settings::service_timing).
-    /// It doesn't get faster again, because the keeper's doesn't.
+    /// Never lowered, because the keeper can't return to a faster timing before a restart.
     pub(super) peak_service_count: Cell<usize>,
     /// There may be Services, so other nodes may have a slower timing than this one.
     pub(super) has_services: bool,
