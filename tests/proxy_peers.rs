@@ -3,7 +3,6 @@
 //! ```text
 //!   client ─▶ forwarder (sendProxy) ─▶ HAProxy or nginx, which reply with the client address from the header
 //! ```
-mod lab;
 #[allow(dead_code)] // written for the forwarder's own tests
 #[path = "forwarder/rig.rs"]
 mod rig;

@@ -281,6 +281,8 @@ fn keeper_spec(config: &Config, key: &ReleaseKey) -> KeeperConfig {
         has_services: config.services.is_some(),
         #[cfg(feature = "kubernetes")]
         old_services: node::saved_service_vips(config).iter().map(interface_address).collect(),
+        #[cfg(not(feature = "kubernetes"))]
+        old_services: Vec::new(),
     }
 }
 

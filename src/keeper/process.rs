@@ -58,7 +58,6 @@ pub struct KeeperConfig {
     /// The first reload will add the addresses of Kubernetes Services.
     pub has_services: bool,
     /// Those of the last run. Until then, their copies on other interfaces must stay silent.
-    #[cfg(feature = "kubernetes")]
     pub old_services: Vec<InterfaceAddress>,
 }
 

@@ -3,8 +3,6 @@
 //!
 //! The nodes have no list of each other. Each line of the output is a row of the table: what happened,
 //! and the result.
-#[path = "../lab/mod.rs"]
-mod lab;
 
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;

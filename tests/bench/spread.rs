@@ -5,8 +5,6 @@
 //! whole machine, because the kernel's share belongs to no process.
 #![allow(dead_code)] // it shares these modules with other benchmarks
 
-#[path = "../lab/mod.rs"]
-mod lab;
 #[path = "forward/load.rs"]
 mod load;
 #[path = "forward/pattern.rs"]

@@ -1,8 +1,8 @@
 //! An emulated board: its emulator, its network connection to the bridge, and its console.
 
-use super::lab::{LAB_DIR, sh, wait_for, wait_until};
 use super::machine::Machine;
 use kube_vip::status::NodeStatus;
+use lab::{LAB_DIR, sh, wait_for, wait_until};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ impl Board {
     /// Switches it on.
     pub fn power_on(&mut self) {
         assert!(!self.is_on(), "{} is on", self.id());
-        let mac = super::lab::net::mac_text(self.mac());
+        let mac = lab::net::mac_text(self.mac());
         let mut qemu = self.machine.emulator(&self.dir, &self.tap(), &mac, &self.disk());
         qemu.arg("-append").arg(format!(
             "console={},115200 quiet panic=-1 BOARD_ADDRESS=10.99.0.1{}/24 BOARD_INTERFACE={}",

@@ -11,8 +11,6 @@
 //!             ├─ client, observer: pings, ARP requests, TCP through the VIP             `View`, `Servers`
 //!             └─ web1, web2: the servers behind the VIP
 //! ```
-#[path = "../lab/mod.rs"]
-mod lab;
 
 mod board;
 mod machine;

@@ -1,12 +1,12 @@
 //! The faults that happen to the boards, in order.
 
 use super::board::Board;
-use super::lab::net::VIP4;
-use super::lab::{Host, Lab, process, secs, wait_for, wait_until};
 use super::machine::Machine;
 use super::options::Options;
 use super::transfer::Servers;
 use super::view::View;
+use lab::net::VIP4;
+use lab::{Host, Lab, process, secs, wait_for, wait_until};
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 

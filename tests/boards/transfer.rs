@@ -1,8 +1,8 @@
 //! TCP through the VIP: megabytes in both directions, compared with the original.
 
-use super::lab::backend::{Checksum, Pattern};
-use super::lab::net::VIP4;
-use super::lab::{Backend, Host, Kind, secs};
+use lab::backend::{Checksum, Pattern};
+use lab::net::VIP4;
+use lab::{Backend, Host, Kind, secs};
 use std::io::{BufRead, BufReader, Error, ErrorKind, Result};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};

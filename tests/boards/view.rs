@@ -2,8 +2,8 @@
 //! whether two boards answer.
 
 use super::board::Board;
-use super::lab::net::VIP4;
-use super::lab::{ArpWatch, Host, Prober, ms, wait_for};
+use lab::net::VIP4;
+use lab::{ArpWatch, Host, Prober, ms, wait_for};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -100,11 +100,10 @@ impl View {
     pub fn story(&self) -> Vec<String> {
         let answers = self.watch.answers();
         let stretches = answers.chunk_by(|a, b| a.mac == b.mac && b.at - a.at < FRESH);
-        let line = |s: &[super::lab::observe::ArpReply]| {
+        let line = |s: &[lab::observe::ArpReply]| {
             let (first, last) = (s[0], s[s.len() - 1]);
             let who = self.macs.iter().position(|mac| *mac == first.mac);
-            let who =
-                who.map_or_else(|| super::lab::net::mac_text(first.mac), |i| format!("n{}", i + 1));
+            let who = who.map_or_else(|| lab::net::mac_text(first.mac), |i| format!("n{}", i + 1));
             format!("{:8.3} … {:8.3}  {who} answers", self.at(first.at), self.at(last.at))
         };
         stretches.map(line).collect()

@@ -4,8 +4,6 @@
 
 mod cluster; // elections, writes, lost members, changes of the member list
 mod damaged; // damaged frames
-#[path = "../lab/mod.rs"]
-mod lab;
 mod many; // thousands of addresses
 mod recovery; // `kube-vip recover`
 mod store; // openraft's own test suite, crashes and damaged files

@@ -1,6 +1,5 @@
 //! The state directory: openraft's own test suite, crashes, damaged files, and disks that fail.
 
-use crate::lab;
 use crate::world::{Temp, World, id, ids};
 use kube_vip::consensus::store::{RaftStore, SavedRaftState};
 use kube_vip::consensus::types::{LeaderId, LogEntry, LogId, TypeConfig, Vote};

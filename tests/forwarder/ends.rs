@@ -1,5 +1,4 @@
 //! How streams end: with a half-close or a reset, which must never be confused.
-use super::lab;
 use super::rig::*;
 use kube_vip::config::{BackendConfig, BalancerConfig, BindAddress};
 use socket2::{Domain, SockRef, Socket, Type};

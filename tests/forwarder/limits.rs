@@ -1,7 +1,6 @@
 //! Limits of memory, file descriptors and connections.
-use super::lab;
-use super::lab::process::{assert_growth_below, rss_kib};
 use super::rig::*;
+use lab::process::{assert_growth_below, rss_kib};
 use socket2::{Domain, Socket, Type};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

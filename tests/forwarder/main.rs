@@ -1,7 +1,5 @@
 //! The forwarder with real sockets: data arrives completely or the connection visibly breaks, and
 //! no connection has to wait for another.
-#[path = "../lab/mod.rs"]
-mod lab;
 
 mod bytes;
 mod choice;

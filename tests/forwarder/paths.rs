@@ -1,5 +1,4 @@
 //! How connections reach a backend: IPv4 and IPv6, and backends that are down or don't respond.
-use super::lab;
 use super::rig::*;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};

@@ -1,5 +1,4 @@
 //! sendProxy: the forwarder sends the client's address to the backend before the first byte.
-use super::lab;
 use super::rig::*;
 use kube_vip::config::ProxyVersion;
 use std::io::{ErrorKind, Read, Write};

@@ -1,6 +1,5 @@
 //! UDP: each client has a session with one backend, and replies come from the address that it used.
 use super::rig::*;
-use crate::lab;
 use kube_vip::balancer::Forwarder;
 use kube_vip::config::{BalancePolicy, BalancerConfig, BindAddress};
 use std::collections::BTreeSet;

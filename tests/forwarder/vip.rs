@@ -1,5 +1,4 @@
 //! Listeners on the VIP accept connections only while this node holds it.
-use super::lab;
 use super::rig::*;
 use kube_vip::balancer::{Forwarder, ForwarderConfig};
 use kube_vip::config::{BalancerConfig, BindAddress};

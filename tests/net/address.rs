@@ -1,6 +1,5 @@
 //! The VIP on its interface: announced with the right bytes, restored when somebody removes it,
 //! never taken from another machine, never left behind.
-use crate::lab;
 
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, unsolicited_na};

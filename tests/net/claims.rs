@@ -1,6 +1,5 @@
 //! Other machines that use one of the cluster's addresses: a typing mistake, a copied SD card, or
 //! an administrator's own command.
-use crate::lab;
 
 use kube_vip::keeper::frames::{self, FrameKind};
 use lab::net::mac_text;

@@ -1,11 +1,11 @@
 //! Connections to an address end on both sides when the address has left for good, also those on
 //! which only the server talks.
 
-use crate::lab::net::{VIP4, VIP6};
-use crate::lab::{
+use kube_vip::keeper::connections::{ClosingMethod, ConnectionCloser};
+use lab::net::{VIP4, VIP6};
+use lab::{
     Cluster, Host, Lab, Node, NodeConfig, STEADY, isolated, isolated_with_users, secs, wait_until,
 };
-use kube_vip::keeper::connections::{ClosingMethod, ConnectionCloser};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};

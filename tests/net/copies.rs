@@ -1,7 +1,6 @@
 //! Machines that have the shared address on another interface too: kube-proxy in IPVS mode adds it
 //! to `kube-ipvs0`, and direct routing by LVS needs it on `lo`.
 use crate::fence::{emulator_has_no_fence, is_solicited, start_keeper};
-use crate::lab;
 
 use kube_vip::keeper::{HoldId, frames};
 use lab::net::{VIP4, VIP6};

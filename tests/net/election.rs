@@ -1,6 +1,5 @@
 //! Three nodes elect one holder. Whatever stops it, another one takes over, and the LAN never sees
 //! two.
-use crate::lab;
 
 use lab::process::alive;
 use lab::{

@@ -2,8 +2,6 @@
 //! nothing else is affected.
 #![allow(unsafe_code)] // seccomp simulates a kernel without nf_tables
 
-use crate::lab;
-
 use kube_vip::keeper::fence::{KernelFence, table_name};
 use kube_vip::keeper::{
     self, FromKeeper, HoldId, KeeperConfig, KeeperOrder, KeeperReport, KernelTask, RemovalReason,

@@ -2,11 +2,11 @@
 
 use crate::fence::{SLACK, has_table, sleep_until, start_keeper_with};
 use crate::keeper::id;
-use crate::lab::keeper_process::{self, HOLD, KeeperProcess, ms};
-use crate::lab::net::{VIP4, VIP6};
-use crate::lab::{Host, Lab, Prober, isolated, secs};
 use kube_vip::keeper::{InterfaceAddress, KeeperReport, RemovalReason};
 use kube_vip::sys::clock;
+use lab::keeper_process::{self, HOLD, KeeperProcess, ms};
+use lab::net::{VIP4, VIP6};
+use lab::{Host, Lab, Prober, isolated, secs};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 use std::time::Instant;

@@ -1,5 +1,4 @@
 //! A node that fails again and again, for example because of a bad cable.
-use crate::lab;
 
 use lab::{Cluster, Lab, STEADY, isolated, secs, wait_until};
 use std::time::Instant;

@@ -1,7 +1,7 @@
 //! Addresses that move to a node where the service works, tested with real DNS servers.
 
-use crate::lab::net::VIP4;
-use crate::lab::{
+use lab::net::VIP4;
+use lab::{
     ArpWatch, Cluster, Dns, Host, Lab, Node, NodeConfig, Process, STEADY, isolated, never_within,
     secs, skip, wait_for, wait_until,
 };

@@ -1,6 +1,5 @@
 //! TCP through the VIP: balanced and passed on byte for byte, including half-closes, resets and
 //! backpressure.
-use crate::lab;
 
 use lab::backend::{Checksum, Pattern};
 use lab::net::VIP4;

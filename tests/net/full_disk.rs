@@ -1,6 +1,5 @@
 //! Promises that can't be saved, because the disk is full or a clean-up job has removed the
 //! directory. Nodes must still take over an address from a lost holder, and answer commands.
-use crate::lab;
 
 use lab::node::kube_vip;
 use lab::{Cluster, Lab, Node, NodeConfig, STEADY, isolated, secs, sh, wait_until};

@@ -1,9 +1,9 @@
 //! The Pods of the Go program, with only the program replaced. They keep their own permissions.
 
-use crate::lab::kubernetes::{Kubernetes, service};
-use crate::lab::net::VIP4;
-use crate::lab::node::kube_vip;
-use crate::lab::{Host, Lab, Process, isolated_for, secs, wait_until};
+use lab::kubernetes::{Kubernetes, service};
+use lab::net::VIP4;
+use lab::node::kube_vip;
+use lab::{Host, Lab, Process, isolated_for, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 

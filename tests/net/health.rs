@@ -1,6 +1,5 @@
 //! Backends that die, fail and come back, and backends with host names: what clients notice, and
 //! what the status shows.
-use crate::lab;
 
 use kube_vip::status::BackendStatus;
 use lab::net::VIP4;

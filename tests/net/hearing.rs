@@ -1,6 +1,5 @@
 //! The nodes talk to each other over eth0. The address is on eth1, in another network, which can
 //! fail by itself.
-use crate::lab;
 
 use kube_vip::hold::NodeId;
 use kube_vip::keeper::frames::{self, HELLO_ETHERTYPE};

@@ -1,8 +1,8 @@
 //! Hooks: programs that run when an address moves. They run in the right order, whatever they do.
 
-use crate::lab::net::VIP4;
-use crate::lab::process::alive;
-use crate::lab::{
+use lab::net::VIP4;
+use lab::process::alive;
+use lab::{
     Backend, Cluster, Kind, LAB_DIR, Lab, Node, NodeConfig, STEADY, isolated, isolated_for,
     isolated_with_users, secs, wait_for, wait_until,
 };
@@ -167,7 +167,7 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
 
 /// Returns the daemon and the keeper's other child, which runs programs as their users.
 fn daemon_and_launcher(node: &Node) -> (Pid, Pid) {
-    let children = || <[i32; 2]>::try_from(crate::lab::process::children(node.keeper_pid())).ok();
+    let children = || <[i32; 2]>::try_from(lab::process::children(node.keeper_pid())).ok();
     let [a, b] = wait_for("both", secs(20), children).map(Pid::from_raw);
     let is_of_root =
         |pid: Pid| std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|meta| meta.uid() == 0);

@@ -5,11 +5,11 @@
 
 use crate::follow;
 use crate::hearing::connect;
-use crate::lab::kubernetes::Kubernetes;
-use crate::lab::net::VIP4;
-use crate::lab::node::write_config;
-use crate::lab::process::find_program;
-use crate::lab::{
+use lab::kubernetes::Kubernetes;
+use lab::net::VIP4;
+use lab::node::write_config;
+use lab::process::find_program;
+use lab::{
     Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, Process, STEADY, isolated,
     isolated_with_users, isolated_with_users_for, secs, sh, wait_for, wait_until,
 };

@@ -1,8 +1,6 @@
 //! The keeper with the real kernel. Each test has its own namespaces and plays the daemon over the
 //! socket pair.
 
-use crate::lab;
-
 use kube_vip::hold::release_proof::ReleaseKey;
 use kube_vip::hold::{Hold, ReleaseProof};
 use kube_vip::keeper::netlink::NetlinkBatch;

@@ -2,8 +2,6 @@
 //! added and removed while others are held, and eight cost little more than one.
 
 use crate::keeper::{A, id, network, present, start_keeper};
-use crate::lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
-use crate::lab::{isolated, patient, sh};
 use kube_vip::hold::Hold;
 use kube_vip::keeper::{
     self, FromKeeper, InterfaceAddress, KeeperConfig, KeeperConfigReader, KeeperOrder,
@@ -11,6 +9,8 @@ use kube_vip::keeper::{
     RemovalReason, ToKeeper,
 };
 use kube_vip::sys::clock;
+use lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
+use lab::{isolated, patient, sh};
 use nix::sys::signal::Signal;
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Nodes that authenticate each other with a secret, and a witness that runs without privileges.
-use crate::lab;
 
 use kube_vip::hold::{NodeId, SenderInfo};
 use kube_vip::peers::frame::{self, FrameBody, PREAMBLE};

@@ -1,11 +1,11 @@
 //! A real Kubernetes cluster: one address for its API servers and addresses for its Services, with
 //! all kinds of failures.
 
-use crate::lab::kubernetes::{Kubernetes, MANIFESTS, service};
-use crate::lab::net::VIP4;
-use crate::lab::node::write_config;
-use crate::lab::sessions::{NameService, Session};
-use crate::lab::{
+use lab::kubernetes::{Kubernetes, MANIFESTS, service};
+use lab::net::VIP4;
+use lab::node::write_config;
+use lab::sessions::{NameService, Session};
+use lab::{
     ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process, STEADY, isolated_for,
     isolated_with_users_for, secs, wait_for, wait_until,
 };
@@ -428,7 +428,7 @@ fn two_programs_never_share_the_address_during_a_migration() {
 /// Starts what stands for the Go program kube-vip.
 fn start_go_program(host: &Host) -> Process {
     let mut command = Command::new("sh");
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/go-program.sh"));
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/go-program.sh"));
     command.args([host.name(), &VIP4.to_string()]);
     host.spawn(&format!("go-{}", host.name()), &command)
 }

@@ -1,7 +1,7 @@
 //! Which addresses the Services of a real Kubernetes cluster get, and what their owners are told.
 
-use crate::lab::kubernetes::Kubernetes;
-use crate::lab::{Cluster, Lab, Node, isolated_for, secs, wait_until};
+use lab::kubernetes::Kubernetes;
+use lab::{Cluster, Lab, Node, isolated_for, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 

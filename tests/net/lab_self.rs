@@ -1,6 +1,5 @@
 //! Tests of the lab itself: its namespaces are private, and its observers report what really
 //! happens. No daemon is involved.
-use crate::lab;
 
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, PacketSocket, unsolicited_na};

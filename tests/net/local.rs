@@ -2,8 +2,8 @@
 //! they are bound to.
 
 use crate::follow::dnsmasq;
-use crate::lab::net::{VIP4, VIP6, mac_text};
-use crate::lab::{
+use lab::net::{VIP4, VIP6, mac_text};
+use lab::{
     Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, Process, STEADY, isolated, isolated_with_users,
     ms, secs, skip, wait_for, wait_until,
 };

@@ -4,9 +4,6 @@
 //! All tests are one binary, because the common code is then compiled only once. `scripts/test
 //! election::` runs the tests of one file.
 
-#[path = "../lab/mod.rs"]
-mod lab;
-
 mod address; // the VIP on its interface and its announcements
 mod claims; // other machines that use one of the addresses
 mod closing; // connections to an address that has left

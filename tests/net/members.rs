@@ -1,9 +1,9 @@
 //! Adding and removing nodes, with one command on any node or by changing one file.
 
 use crate::keys::keygen;
-use crate::lab::net::VIP4;
-use crate::lab::node::{NodeConfig, write_config};
-use crate::lab::{
+use lab::net::VIP4;
+use lab::node::{NodeConfig, write_config};
+use lab::{
     ArpWatch, Cluster, Host, Lab, Node, Prober, STEADY, isolated, isolated_for, ms, never_within,
     secs, wait_until,
 };

@@ -1,8 +1,6 @@
 //! Messages to the service manager: what the program reports, from which process, and when the
 //! watchdog messages stop.
 
-use crate::lab;
-
 use kube_vip::sys::clock;
 use lab::node::{kube_vip, write_config};
 use lab::process::children;

@@ -1,9 +1,9 @@
 //! Commands that concern all nodes and work on any of them, and `drill`, which moves addresses
 //! around as a test.
 
-use crate::lab::net::{VIP4, mac_text};
-use crate::lab::node::kube_vip;
-use crate::lab::{
+use lab::net::{VIP4, mac_text};
+use lab::node::kube_vip;
+use lab::{
     ArpWatch, Backend, Cluster, Kind, Lab, Node, STEADY, isolated, isolated_for, secs, wait_until,
 };
 use nix::sys::signal::Signal;

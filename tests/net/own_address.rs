@@ -1,5 +1,4 @@
 //! The holder's own address next to the shared one.
-use crate::lab;
 
 use lab::net::VIP4;
 use lab::{Lab, Node, NodeConfig, isolated, secs, wait_until};

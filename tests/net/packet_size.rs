@@ -1,6 +1,5 @@
 //! Paths between the nodes that drop long packets without an error, as some tunnels and switches
 //! do.
-use crate::lab;
 
 use lab::{Host, Lab, Node, NodeConfig, STEADY, isolated, secs, sh, wait_until};
 use std::net::Ipv6Addr;

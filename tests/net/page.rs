@@ -3,8 +3,6 @@
 //!
 //! `KUBE_VIP_PICTURES=DIRECTORY` saves screenshots of it and of `top`; see scripts/pictures.
 
-use crate::lab;
-
 use kube_vip::sys::process::raise_fd_limit;
 use lab::browser::http;
 use lab::{

@@ -1,6 +1,5 @@
 //! The peers' port is open to the network. Nothing that arrives there may disturb the holder or
 //! flood the log, and only configured members of the same cluster are accepted.
-use crate::lab;
 
 use lab::node::RAFT_PORT;
 use lab::{

@@ -1,6 +1,5 @@
 //! Configuration changes while the node runs, and commands for backends: clients must not notice,
 //! and invalid changes are refused.
-use crate::lab;
 
 use lab::backend::Kind;
 use lab::net::VIP4;

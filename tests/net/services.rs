@@ -1,6 +1,6 @@
 //! Services that run on every node, and their clients, when the address moves.
 
-use crate::lab::{Cluster, Host, Lab, STEADY, isolated, secs, wait_until};
+use lab::{Cluster, Host, Lab, STEADY, isolated, secs, wait_until};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread::{self, JoinHandle};

@@ -1,8 +1,8 @@
 //! Several addresses: each has one holder, they are spread over the nodes, and moving one doesn't
 //! affect the others.
 
-use crate::lab::node::write_config;
-use crate::lab::{
+use lab::node::write_config;
+use lab::{
     ArpWatch, Cluster, Host, Lab, Node, NodeConfig, Prober, STEADY, isolated, secs, sh, wait_for,
     wait_until,
 };

@@ -1,5 +1,4 @@
 //! One configuration file for all nodes: a change on one node is applied on all of them.
-use crate::lab;
 
 use lab::backend::Kind;
 use lab::node::{RAFT_PORT, write_config};

@@ -1,18 +1,18 @@
 //! Addresses that all nodes serve at the same time.
 
-use crate::lab::net::{VIP4, VIP6};
-use crate::lab::node::{kube_vip, write_config};
-use crate::lab::packet::PacketSocket;
-use crate::lab::process::find_program;
-use crate::lab::sessions::{NameService, Session, SessionLoad, forget_connections, letter};
-use crate::lab::{
-    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, STEADY, isolated,
-    isolated_with_users, ms, secs, sh, skip, wait_for, wait_until,
-};
 use crate::local::{ask, client_socket, echo};
 use kube_vip::keeper::frames::{build_ping, internet_checksum};
 use kube_vip::status::ServerStatus;
 use kube_vip::status::metrics::render_metrics;
+use lab::net::{VIP4, VIP6};
+use lab::node::{kube_vip, write_config};
+use lab::packet::PacketSocket;
+use lab::process::find_program;
+use lab::sessions::{NameService, Session, SessionLoad, forget_connections, letter};
+use lab::{
+    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, STEADY, isolated,
+    isolated_with_users, ms, secs, sh, skip, wait_for, wait_until,
+};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -286,7 +286,7 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
                     "add rule inet count in ether saddr != {mac} {family} daddr {vip} counter name passed meta mark set 7
                      add rule inet count in ether saddr != {mac} {family} daddr {vip} {limit} != 170-171 counter name again
                      add rule inet count out {family} daddr {vip} meta mark 7 counter name again\n",
-                    mac = crate::lab::net::mac_text(client.mac())
+                    mac = lab::net::mac_text(client.mac())
                 )
             };
             let text =

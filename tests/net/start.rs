@@ -1,6 +1,5 @@
 //! A node starts with whatever works on its machine.
 use crate::hearing::connect;
-use crate::lab;
 
 use lab::{Cluster, Host, Lab, Node, NodeConfig, STEADY, isolated, secs, wait_until};
 use nix::sys::signal::Signal;

@@ -1,6 +1,5 @@
 //! What an operator sees: the status table, clear errors and a useful log. Also the privileges and
 //! memory of the processes.
-use crate::lab;
 
 use lab::net::{VIP4, mac_text};
 use lab::packet::{Arp, PacketSocket};

@@ -1,11 +1,11 @@
 //! The keeper's nf_tables tables beside the host's own firewall, which is saved, loaded and deleted
 //! at any time.
 
-use crate::lab::net::VIP4;
-use crate::lab::{ArpWatch, Cluster, Host, LAB_DIR, Lab, STEADY, isolated, secs, wait_until};
 use crate::local::{ask, client_socket, echo};
 use kube_vip::keeper::fence::{RESETS_SUFFIX, table_name};
 use kube_vip::keeper::lock_address;
+use lab::net::VIP4;
+use lab::{ArpWatch, Cluster, Host, LAB_DIR, Lab, STEADY, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 
@@ -100,7 +100,7 @@ fn a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing() {
 fn no_tables_are_left() {
     isolated("no_tables_are_left", || {
         let host = Lab::new().host("n1");
-        let node = crate::lab::Node::start(&host, &crate::lab::NodeConfig::single(&host));
+        let node = lab::Node::start(&host, &lab::NodeConfig::single(&host));
         wait_until("the node holds the address", secs(20), || node.held());
         let tables = || host.sh("nft list tables").lines().count();
         let count = tables();

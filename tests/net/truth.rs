@@ -1,7 +1,5 @@
 //! Any node can report where an address is, also if no node has it, and why.
 
-use crate::lab;
-
 use kube_vip::status::{MoveStatus, NodeStatus};
 use lab::backend::{Backend, Kind};
 use lab::node::kube_vip;

@@ -2,8 +2,8 @@
 //! content of their packets.
 
 use crate::follow::{answering_node, dnsmasq, is_missing};
-use crate::lab::net::VIP4;
-use crate::lab::{Cluster, Host, Lab, Process, STEADY, isolated, secs, wait_until};
+use lab::net::VIP4;
+use lab::{Cluster, Host, Lab, Process, STEADY, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};

@@ -3,8 +3,6 @@
 //!
 //! `scripts/test booted` runs it with a real systemd, including its system call filter and its user.
 
-use crate::lab;
-
 use lab::net::VIP4;
 use lab::node::{kube_vip, write_config};
 use lab::process::{children, proc_status};

@@ -1,9 +1,9 @@
 //! A cluster in which some nodes run the previous version, as during an upgrade. `scripts/test`
 //! builds that version from the commit in `tests/previous-version`.
 
-use crate::lab::net::VIP4;
-use crate::lab::node::binary;
-use crate::lab::{
+use lab::net::VIP4;
+use lab::node::binary;
+use lab::{
     ArpWatch, Backend, Cluster, Kind, Lab, Prober, STEADY, isolated_for, secs, skip, wait_until,
 };
 use nix::sys::signal::Signal;

@@ -40,7 +40,6 @@ impl Keeper {
         let interfaces = InterfaceQuery::open().map_err(failed_to("open a socket"))?;
         let mut locks = AddressLocks::default();
         let mut places = config.addresses.clone();
-        #[cfg(feature = "kubernetes")]
         if !config.old_services.is_empty() {
             let _ = crate::sys::process::raise_fd_limit(); // each address has a lock
             places.extend(config.old_services.iter().cloned());

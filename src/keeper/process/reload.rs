@@ -156,7 +156,6 @@ impl KeeperLoop {
         self.keeper.lock_new_addresses(places)?;
         self.keeper.config.addresses = places.to_vec();
         // The daemon didn't know these addresses yet, so it needs all reports about them again.
-        #[cfg(feature = "kubernetes")]
         for place in std::mem::take(&mut self.keeper.config.old_services) {
             let Some(row) = self.keeper.find_row(place.address) else { continue };
             let in_kernel = self.keeper.rows[row].in_kernel;

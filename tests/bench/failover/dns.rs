@@ -3,12 +3,12 @@
 //! shared address every 20 ms. Compares kube-vip with keepalived and its usual check script.
 
 use super::keepalived;
-use super::lab::net::VIP4;
-use super::lab::node::kube_vip;
-use super::lab::{Host, LAB_DIR, Node, NodeConfig, Process, ms, secs};
 use super::scene::{Scene, until};
 use super::table::span;
 use super::timeline::{longest_gap, spread};
+use lab::net::VIP4;
+use lab::node::kube_vip;
+use lab::{Host, LAB_DIR, Node, NodeConfig, Process, ms, secs};
 use nix::sys::signal::Signal;
 use std::net::UdpSocket;
 use std::process::Command;

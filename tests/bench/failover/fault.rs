@@ -1,7 +1,7 @@
 //! The faults of a holder, and those that affect the network.
 
-use super::lab::Host;
 use super::scene::Scene;
+use lab::Host;
 
 /// A way to lose the node that holds the VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 
 use super::contest::{Contestant, Kind, Setting};
 use super::fault::Fault;
-use super::lab::net::VIP4;
-use super::lab::process::{alive, children};
-use super::lab::{Host, LAB_DIR, Process, ms, secs};
 use super::scene::{Scene, steady, until};
+use lab::net::VIP4;
+use lab::process::{alive, children};
+use lab::{Host, LAB_DIR, Process, ms, secs};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fmt::Write as _;

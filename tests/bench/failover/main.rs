@@ -8,8 +8,6 @@
 //!                │        └─ trial: fault ─▶ observers ─▶ timeline (pure)
 //!                └─▶ table, picture (pure)
 //! ```
-#[path = "../../lab/mod.rs"]
-mod lab;
 
 mod contest;
 mod dns;

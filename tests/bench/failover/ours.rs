@@ -2,11 +2,11 @@
 
 use super::contest::{Contestant, Kind, Setting};
 use super::fault::Fault;
-use super::lab::node::kube_vip;
-use super::lab::process::{alive, children};
-use super::lab::{Node, NodeConfig, ms, secs};
 use super::scene::{Scene, steady, until};
 use kube_vip::status::NodeStatus;
+use lab::node::kube_vip;
+use lab::process::{alive, children};
+use lab::{Node, NodeConfig, ms, secs};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::time::Duration;
@@ -195,7 +195,7 @@ pub fn knows_handover() -> bool {
 /// Measures `trials` times how long three nodes without any state need from their start until the
 /// first answered ping.
 pub fn first_holder_times(scene: &Scene, trials: usize) -> Result<Vec<Duration>, String> {
-    use super::lab::{Prober, net::VIP4};
+    use lab::{Prober, net::VIP4};
     let mut ours = Ours::new(Setting::ours("lan", ms(50)));
     let mut times = Vec::new();
     for _ in 0..trials {

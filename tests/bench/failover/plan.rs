@@ -2,9 +2,9 @@
 
 use super::contest::{Kind, Setting};
 use super::fault::Fault;
-use super::lab::ms;
 use super::options::Options;
 use super::{keepalived, ours};
+use lab::ms;
 
 /// More trials of another program give no new information.
 const FOREIGN_TRIALS: usize = 5;

@@ -1,8 +1,8 @@
 //! The hosts that all programs use one after the other, and functions that wait with a time limit.
 
-use super::lab::backend::{Backend, Kind};
-use super::lab::net::VIP4;
-use super::lab::{Host, Lab, ms};
+use lab::backend::{Backend, Kind};
+use lab::net::VIP4;
+use lab::{Host, Lab, ms};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
 //! Counts the frames that an idle cluster causes on the holder's network.
 
-use super::lab::Host;
-use super::lab::node::RAFT_PORT;
-use super::lab::packet::{Arp, PacketSocket};
+use lab::Host;
+use lab::node::RAFT_PORT;
+use lab::packet::{Arp, PacketSocket};
 use std::time::{Duration, Instant};
 
 /// Returns the frames per second, sent and received, of the program's own protocols: raft, VRRP and

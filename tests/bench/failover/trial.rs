@@ -2,10 +2,10 @@
 
 use super::contest::Contestant;
 use super::fault::Fault;
-use super::lab::net::VIP4;
-use super::lab::{ArpWatch, Prober, ms, secs};
 use super::scene::{Scene, until};
 use super::timeline::{Round, Trial, doubles, late, longest_gap};
+use lab::net::VIP4;
+use lab::{ArpWatch, Prober, ms, secs};
 use std::time::{Duration, Instant};
 
 /// If two nodes reply for this long, it is recorded as endless.

@@ -2,13 +2,13 @@
 
 use super::cost::family;
 use super::figures::Program;
-use super::lab::node::kube_vip;
-use super::lab::process::alive;
-use super::lab::{Host, LAB_DIR, Process, secs};
 use super::load::{Load, Work};
 use super::pattern::{Pattern, RESPONSE};
 use super::pin;
 use super::scene::{FORWARDER, SERVER, Scene, VIP, until};
+use lab::node::kube_vip;
+use lab::process::alive;
+use lab::{Host, LAB_DIR, Process, secs};
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Measures what processes use: CPU time, memory, file descriptors and system calls.
 
-use super::lab::process::children;
-use super::lab::{Process, ms, secs};
+use lab::process::children;
+use lab::{Process, ms, secs};
 use nix::sys::signal::Signal;
 use std::fs::read_to_string;
 use std::path::Path;
@@ -67,7 +67,7 @@ pub fn family(pid: i32) -> Vec<i32> {
 
 /// Counts the system calls of `pids` while `body` runs, with strace(1), which slows them down.
 pub fn calls(pids: &[i32], body: impl FnOnce() -> Result<(), String>) -> Result<u64, String> {
-    let file = Path::new(super::lab::LAB_DIR).join("calls");
+    let file = Path::new(lab::LAB_DIR).join("calls");
     let _ = std::fs::remove_file(&file);
     let mut command = Command::new("strace");
     command.args(["-f", "-c", "-o"]).arg(&file);

@@ -1,10 +1,10 @@
 //! UDP traffic: an echo server, clients that keep a fixed number of datagrams in flight, clients
 //! that send DNS queries, and many clients that have sent only one datagram.
 
-use super::lab::Host;
 use super::pin;
 use kube_vip::sys::epoll::Epoll;
 use kube_vip::sys::udp::{DatagramBatch, MAX_PIECES_PER_CALL};
+use lab::Host;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};

@@ -12,8 +12,6 @@
 //! the sender. So the forwarder pays for what it sends, and load generator and server pay for what
 //! they send to it. This is the same for all programs. For the kernel's own forwarding (DNAT), no
 //! process remains that could be charged.
-#[path = "../../lab/mod.rs"]
-mod lab;
 
 mod contest;
 mod cost;

@@ -5,12 +5,12 @@ use super::cost;
 use super::cpus;
 use super::datagrams::{self, Clients};
 use super::figures::{Job, Program, Quantity, Results, quantile};
-use super::lab::ms;
 use super::load::{Load, Outcome, Work};
 use super::pattern::{Pattern, RESPONSE};
 use super::pin;
 use super::scene::{SERVER, Scene, until};
 use super::server::Server;
+use lab::ms;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! Three hosts in a row: client – forwarder – server, connected by veth pairs. They disappear with
 //! the namespaces of the run.
 
-use super::lab::{Host, Lab, sh};
+use lab::{Host, Lab, sh};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 

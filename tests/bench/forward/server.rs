@@ -1,11 +1,11 @@
 //! The backend: one thread that replies to each request with a piece of the pattern. It uses
 //! edge-triggered events, like the forwarder.
 
-use super::lab::Host;
 use super::pattern::{PIECE, Pattern, REQUEST, parse, start_of};
 use super::pin;
 use kube_vip::sys::epoll::{Epoll, ReadyEvent};
 use kube_vip::sys::tcp;
+use lab::Host;
 use std::collections::VecDeque;
 use std::io::ErrorKind::WouldBlock;
 use std::net::SocketAddr;

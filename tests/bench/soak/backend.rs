@@ -1,7 +1,7 @@
 //! Backends that can be killed and restarted, with a thread for each connection.
 
-use super::lab::Host;
 use super::protocol::{Broken, GREETING, HELLO, Pattern, Plan, SendOrder, read_end};
+use lab::Host;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};

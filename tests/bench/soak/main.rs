@@ -7,8 +7,6 @@
 //!   client: threads that open, talk, close ──▶ VIP on n1, n2 or n3 ──▶ b0 … b3: killed and revived
 //!                     └─ tally (pure) ◀─ samples of the holder's process, its loop's lateness
 //! ```
-#[path = "../../lab/mod.rs"]
-mod lab;
 
 mod backend;
 mod client;

@@ -8,14 +8,14 @@
 
 use super::net::VIP4;
 use super::node::write_config;
-use super::{Host, LAB_DIR, Lab, Node, NodeConfig, Process, secs, sh, skip, wait_for, wait_until};
+use super::{Host, LAB_DIR, Lab, Node, NodeConfig, Process, secs, sh, skip, wait_until};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
 /// Where a Pod finds its service account. In the test's private `/run`.
 const ACCOUNT_DIR: &str = "/run/secrets/kubernetes.io/serviceaccount";
-pub const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/configs/kubernetes");
+pub const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../configs/kubernetes");
 const PROGRAMS: [&str; 7] =
     ["kubeadm", "kube-apiserver", "kube-proxy", "kubectl", "etcd", "nft", "curl"];
 

@@ -36,7 +36,6 @@ pub fn config(interface: &str, vip: IpAddr) -> KeeperConfig {
 pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
     KeeperConfig {
         has_services: false,
-        #[cfg(feature = "kubernetes")]
         old_services: Vec::new(),
         addresses,
         max_hold: HOLD,

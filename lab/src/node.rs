@@ -128,9 +128,13 @@ impl NodeConfig {
     }
 }
 
-/// Returns the program to test: `$KUBE_VIP_BIN`, or else the one that Cargo built.
+/// Returns the program to test: `$KUBE_VIP_BIN`, or else the one that Cargo built with this test.
 pub fn binary() -> OsString {
-    std::env::var_os("KUBE_VIP_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_kube-vip").into())
+    std::env::var_os("KUBE_VIP_BIN").unwrap_or_else(|| {
+        let test = std::env::current_exe().expect("the test binary has a path");
+        let profile = test.ancestors().nth(2).expect("tests are in target/PROFILE/deps");
+        profile.join("kube-vip").into()
+    })
 }
 
 /// Returns a command that runs [`binary`].

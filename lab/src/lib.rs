@@ -21,7 +21,6 @@
 //!     …
 //! });
 //! ```
-#![allow(dead_code, unused_imports)] // each test binary uses only parts of the lab
 
 pub mod backend;
 pub mod browser;
