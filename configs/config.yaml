@@ -57,7 +57,7 @@ vip: 192.168.0.100
 #kubeconfig:
 
 # Who decides which node has the address: nodes (the nodes themselves, even while no API server answers), or lease (a
-# Lease of the Kubernetes cluster, as in the Go program kube-vip)
+# Lease of the Kubernetes cluster, as in the Go program kube-vip; not together with peers or singleNode)
 #election: nodes
 
 # Addresses for Kubernetes Services of type LoadBalancer, e.g. 10.0.0.200-10.0.0.250, or `requested` if Services get

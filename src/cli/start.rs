@@ -9,7 +9,8 @@ use super::{
     print_problems, print_usage_error,
 };
 use crate::config::{
-    self, Config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig, STATE_FILES, VipConfig,
+    self, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
+    STATE_FILES, VipConfig,
 };
 use crate::hold::release_proof::ReleaseKey;
 use crate::keeper::{
@@ -108,11 +109,13 @@ fn failed_to(what: &str) -> impl FnOnce(std::io::Error) -> StartFailure + '_ {
 fn log_summary(config: &Config) {
     let peers: Vec<String> =
         config.remotes.iter().map(|node| format!("{} ({})", node.id, node.address)).collect();
-    let peers = match (config.single_node, config.uses_lease) {
-        (true, _) => "single node".to_string(),
-        (_, true) => "holder chosen by a Kubernetes Lease".to_string(),
-        _ if peers.is_empty() => "other nodes not found yet".to_string(),
-        _ => format!("other nodes {}", peers.join(", ")),
+    let peers = match config.holder_choice {
+        HolderChoice::SingleNode => "single node".to_string(),
+        HolderChoice::Lease => "holder chosen by a Kubernetes Lease".to_string(),
+        HolderChoice::FoundNodes(_) if peers.is_empty() => "other nodes not found yet".to_string(),
+        HolderChoice::FoundNodes(_) | HolderChoice::ListedNodes => {
+            format!("other nodes {}", peers.join(", "))
+        }
     };
     let vips: Vec<String> = config
         .vips

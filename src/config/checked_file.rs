@@ -8,7 +8,8 @@ use super::schema::file::{FileKeys, NodeKeys};
 use super::schema::key::{ConfigValue, KeyContext, key_info};
 use super::schema::section::ConfigEntry;
 use super::types::{
-    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, RUNTIME_DIR, STATE_ROOT, VipConfig,
+    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, HolderChoice, RUNTIME_DIR, STATE_ROOT,
+    VipConfig,
 };
 use super::{file, overrides};
 use crate::sys::host;
@@ -98,18 +99,23 @@ fn read_keys(
 
 /// Runs all checks that don't depend on this machine.
 fn check_keys(mut file_keys: ConfigEntry<FileKeys>, diagnostics: &mut Diagnostics) -> CheckedFile {
-    let finds_nodes = !file_keys.config.single_node && nodes::finds_nodes(&file_keys);
-    let (nodes, local) = if finds_nodes {
-        nodes::check_kubernetes(&mut file_keys, diagnostics);
-        (Vec::new(), LocalNodeRule::Unnamed)
-    } else {
-        nodes::check_nodes(&file_keys, diagnostics)
+    file_keys.config.holder_choice = nodes::check_holder_choice(&file_keys, diagnostics);
+    let (nodes, local) = match file_keys.config.holder_choice {
+        HolderChoice::ListedNodes | HolderChoice::SingleNode => {
+            nodes::check_nodes(&file_keys, diagnostics)
+        }
+        HolderChoice::FoundNodes(_) | HolderChoice::Lease => {
+            nodes::check_kubernetes(&mut file_keys, diagnostics);
+            (Vec::new(), LocalNodeRule::Unnamed)
+        }
     };
     let vips = vips::check_vips(&file_keys, &nodes, diagnostics);
     let balancers =
         BalancerChecker { file_keys: &file_keys, nodes: &nodes, vips: &vips, diagnostics }
             .check_all();
-    if !finds_nodes {
+    if file_keys.config.holder_choice == HolderChoice::Lease {
+        nodes::check_lease_timing(&mut file_keys.timing, diagnostics);
+    } else {
         nodes::check_timing(&file_keys.timing, diagnostics);
     }
     warn_ignored_keys(diagnostics);
@@ -158,7 +164,7 @@ impl CheckedFile {
         let mut resolved = self.resolve(own, host::state_directory().as_deref())?;
         resolved.find_interfaces();
         #[cfg(feature = "kubernetes")]
-        if resolved.config.voter_names.is_some() {
+        if resolved.config.voter_names().is_some() {
             resolved.config.find_nodes();
         }
         if resolved.config.witness {
@@ -276,12 +282,12 @@ impl CheckedFile {
     /// Describes the configuration in one line, for `kube-vip check`.
     pub fn summarize(&self) -> String {
         let nodes: Vec<&str> = self.nodes.iter().map(|n| n.id.as_str()).collect();
-        let nodes = if self.common.uses_lease || self.common.voter_names.is_some() {
-            "nodes from Kubernetes".to_owned()
-        } else if nodes.is_empty() {
-            "one node".to_owned()
-        } else {
-            format!("nodes {}", nodes.join(", "))
+        let nodes = match self.common.holder_choice {
+            HolderChoice::FoundNodes(_) | HolderChoice::Lease => "nodes from Kubernetes".to_owned(),
+            HolderChoice::SingleNode if nodes.is_empty() => "one node".to_owned(),
+            HolderChoice::SingleNode | HolderChoice::ListedNodes => {
+                format!("nodes {}", nodes.join(", "))
+            }
         };
         let describe = |vip: &VipConfig| match vip.moves_with() {
             Some(first) => format!("{} (moves together with {first})", vip.address),

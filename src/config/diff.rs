@@ -1,6 +1,7 @@
 //! Compares the running configuration with a new one: what has changed, and does it need a restart?
 
 use super::types::Config;
+use std::mem::discriminant;
 
 /// Returns the names of the changed keys; empty if there are none.
 ///
@@ -18,7 +19,10 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
         ("interface", old.vips.iter().any(has_new_interface)),
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
         ("services", old.services != new.services),
-        ("singleNode", old.single_node != new.single_node),
+        (
+            "who chooses the holder (singleNode, election, or whether nodes are listed)",
+            discriminant(&old.holder_choice) != discriminant(&new.holder_choice),
+        ),
         ("stateDir", old.state_dir != new.state_dir),
         ("page", old.page != new.page),
         ("user", old.user != new.user),
@@ -60,7 +64,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ConfigOverrides, check_text};
+    use crate::config::{ConfigOverrides, HolderChoice, VoterNames, check_text};
     use std::path::Path;
 
     const FILE: &str = "vip: 10.0.0.9
@@ -76,6 +80,20 @@ loadBalancers:
         let checked = check_text(Path::new("f"), text, &ConfigOverrides::default())
             .unwrap_or_else(|e| panic!("{e}"));
         checked.resolve(&["10.0.0.1".parse().expect("an address")], None).expect("placed").config
+    }
+
+    #[test]
+    fn who_chooses_the_holder_never_changes_without_a_restart() {
+        use HolderChoice::{FoundNodes, Lease, ListedNodes, SingleNode};
+        let with = |holder_choice| Config { holder_choice, ..config(FILE) };
+        let all = [ListedNodes, FoundNodes(VoterNames::default()), Lease, SingleNode].map(with);
+        for (old, new) in all.iter().flat_map(|old| all.iter().map(move |new| (old, new))) {
+            let choices = (&old.holder_choice, &new.holder_choice);
+            assert_eq!(list_changes(old, new).is_ok(), old == new, "{choices:?}");
+        }
+        let founders = ["a".to_owned()].into();
+        let found_more = with(FoundNodes(VoterNames { founders, ..VoterNames::default() }));
+        assert_eq!(list_changes(&all[1], &found_more), Ok(String::new()));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Nodes that aren't in the file, because they find each other through a Kubernetes cluster.
 
-use super::types::{ClusterNode, Config, VoterNames};
+use super::types::{ClusterNode, Config, HolderChoice, VoterNames};
 use crate::kubernetes::nodes::FoundNodes;
 use crate::kubernetes::services::parse_ranges;
 use crate::sys::host;
@@ -21,7 +21,7 @@ impl Config {
         let is_preferred = |id: &&String| found.nodes[*id].is_preferred;
         // A member that lost its disk must not found a second cluster.
         let is_member = found.nodes.get(&self.local.id).is_some_and(|own| own.is_member);
-        self.voter_names = Some(VoterNames {
+        self.holder_choice = HolderChoice::FoundNodes(VoterNames {
             founders: if is_member { BTreeSet::new() } else { found.founders.clone() },
             preferred: found.nodes.keys().filter(is_preferred).cloned().collect(),
         });

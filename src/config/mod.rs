@@ -37,8 +37,8 @@ pub(crate) use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, FollowConfig, HealthCheck,
-    HealthCheckKind, Hooks, KeyOverride, LeaseTiming, ListenKey, MAX_LEASE, PreferredNodes,
-    ProxyVersion, RUNTIME_DIR, STATE_FILES, STATE_ROOT, VipConfig, VoterNames,
+    HealthCheckKind, HolderChoice, Hooks, KeyOverride, LeaseTiming, ListenKey, MAX_LEASE,
+    PreferredNodes, ProxyVersion, RUNTIME_DIR, STATE_FILES, STATE_ROOT, VipConfig, VoterNames,
 };
 
 use std::path::Path;

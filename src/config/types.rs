@@ -44,26 +44,22 @@ pub struct Config {
     pub is_shared: bool,
     /// Settings from flags of `start`.
     pub overrides: ConfigOverrides,
-    /// This node. With `single_node` and no name in the file, it has a default id and an
+    /// Who decides which node has an address.
+    pub holder_choice: HolderChoice,
+    /// This node. With `singleNode` and no name in the file, it has a default id and an
     /// unspecified address.
     pub local: ClusterNode,
-    /// The other nodes. Empty if `single_node` or `uses_lease` is true, and as long as this node has
+    /// The other nodes. Empty without a [cluster](Self::has_cluster), and as long as this node has
     /// found no other one.
     pub remotes: Vec<ClusterNode>,
-    /// `Some` if the nodes find each other through a Kubernetes cluster, instead of being listed.
-    pub voter_names: Option<VoterNames>,
     /// The shared addresses, without duplicates. There is at least one, unless `services` is set.
     pub vips: Vec<VipConfig>,
     /// `interface` of this node or of the file, for addresses of Services. Empty if there is none.
     pub interface: String,
-    /// True if a Lease in a Kubernetes cluster decides who has the addresses, instead of the nodes.
-    pub uses_lease: bool,
     /// Address ranges for Kubernetes Services of type LoadBalancer.
     pub services: Option<String>,
     /// Path of the kubeconfig file. `None`: use the Pod's service account.
     pub kubeconfig: Option<PathBuf>,
-    /// This is the only node. It takes the addresses immediately, without an election.
-    pub single_node: bool,
     /// Never hold an address (`-d`).
     pub disable_vip: bool,
     /// The load balancers.
@@ -90,6 +86,20 @@ pub struct Config {
     /// User (name or number) of the daemon process, which also gets this user's group. Only works
     /// if kube-vip may change its user.
     pub user: Option<String>,
+}
+
+/// Who decides which node has an address. It can't change while the program runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum HolderChoice {
+    /// A majority of the nodes that the file lists.
+    #[default]
+    ListedNodes,
+    /// A majority of the voters among nodes that find each other through a Kubernetes cluster.
+    FoundNodes(VoterNames),
+    /// A Lease in a Kubernetes cluster.
+    Lease,
+    /// Nobody: the file says that this is the only node, so it takes the addresses immediately.
+    SingleNode,
 }
 
 /// One shared address.
@@ -189,7 +199,18 @@ impl Config {
 
     /// Returns true if this node talks to other nodes, even if it hasn't found any yet.
     pub fn has_cluster(&self) -> bool {
-        !self.single_node && !self.uses_lease
+        match self.holder_choice {
+            HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => true,
+            HolderChoice::Lease | HolderChoice::SingleNode => false,
+        }
+    }
+
+    /// Returns the nodes that should vote, if the nodes find each other instead of being listed.
+    pub fn voter_names(&self) -> Option<&VoterNames> {
+        match &self.holder_choice {
+            HolderChoice::FoundNodes(names) => Some(names),
+            HolderChoice::ListedNodes | HolderChoice::Lease | HolderChoice::SingleNode => None,
+        }
     }
 
     /// Returns true if services of this machine may answer at the shared addresses, whatever
@@ -198,8 +219,8 @@ impl Config {
     /// The kernel then tracks all connections of the machine. If this program or Kubernetes
     /// balances them, that could be expensive, and few services need it.
     pub fn serves_locally(&self) -> bool {
-        let is_kubernetes =
-            self.uses_lease || self.voter_names.is_some() || self.services.is_some();
+        let is_kubernetes = self.services.is_some()
+            || matches!(self.holder_choice, HolderChoice::Lease | HolderChoice::FoundNodes(_));
         self.balancers.is_empty() && !is_kubernetes
     }
 

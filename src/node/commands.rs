@@ -119,7 +119,7 @@ impl Daemon {
     async fn hand_over(&self, address: Option<IpAddr>, to: Option<&str>) -> CommandResult {
         let started = now();
         #[cfg(feature = "kubernetes")]
-        if self.config.uses_lease {
+        if self.config.holder_choice == crate::config::HolderChoice::Lease {
             if to.is_some() {
                 return Err(
                     "`--to` doesn't work with a Kubernetes Lease, because the first node that \

@@ -17,7 +17,6 @@ use super::address::{
 #[cfg(feature = "kubernetes")]
 use super::kubernetes_leases::KubernetesLeases;
 use super::single_node::SingleNodeHolds;
-use crate::config::Config;
 use crate::hold::{
     AddressPreference, Fitness, HoldAction, HoldEvent, HoldId, HoldMessage, Holder, NodeId,
     QuorumHolds, SavedPromises, SenderInfo,
@@ -73,16 +72,6 @@ pub enum HoldSource {
 }
 
 impl HoldSource {
-    /// Returns the source for a configuration that lists no other nodes.
-    pub fn without_members(config: &Config, run: u64, now: Instant) -> Self {
-        #[cfg(feature = "kubernetes")]
-        if config.uses_lease {
-            return Self::Lease(Box::new(KubernetesLeases::new(config, run, now)));
-        }
-        let addresses = config.vips.iter().map(|vip| vip.address);
-        Self::SingleNode(SingleNodeHolds::new(run, addresses, now))
-    }
-
     /// Replaces the addresses after the configuration has changed.
     fn set_addresses(&mut self, now: Instant, preferences: &[(IpAddr, AddressPreference)]) {
         let addresses = || preferences.iter().map(|(address, _)| *address).collect::<Vec<_>>();

@@ -170,7 +170,7 @@ impl Daemon {
         }
         node.held_before_start.set(last_held::read(&config.state_dir));
         #[cfg(feature = "kubernetes")]
-        if config.uses_lease {
+        if config.holder_choice == crate::config::HolderChoice::Lease {
             node.start_lease_threads(&config)?;
         }
         Ok(Self {

@@ -6,9 +6,10 @@ use super::cluster::Cluster;
 use super::core::{HoldSource, NodeAction, NodeCore};
 use super::hooks::HookQueues;
 use super::promise_file::PromiseFile;
+use super::single_node::SingleNodeHolds;
 use super::{settings, status_snapshot};
 use crate::balancer::ForwarderHandle;
-use crate::config::{Config, VipConfig};
+use crate::config::{Config, HolderChoice, VipConfig};
 use crate::consensus::{ConsensusRequest, ConsensusResponse};
 use crate::hold::release_proof::ReleaseKey;
 use crate::hold::{HoldMessage, NodeId, QuorumHolds, ReleaseProof, SenderInfo};
@@ -122,17 +123,23 @@ impl Node {
                 .into_iter()
                 .map(|(settings, preference)| (settings, (settings.address, preference)))
                 .unzip();
-        let hold_source = if transport.is_some() {
-            let settings = settings::hold_settings(config, me.clone(), run, key, max_promise);
-            let saved_promises = promise_file.read();
-            HoldSource::Members(Box::new(QuorumHolds::new(
-                settings,
-                saved_promises,
-                &preferences,
-                now,
-            )))
-        } else {
-            HoldSource::without_members(config, run, now)
+        let hold_source = match config.holder_choice {
+            HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => {
+                let settings = settings::hold_settings(config, me.clone(), run, key, max_promise);
+                let holds = QuorumHolds::new(settings, promise_file.read(), &preferences, now);
+                HoldSource::Members(Box::new(holds))
+            }
+            #[cfg(feature = "kubernetes")]
+            HolderChoice::Lease => {
+                let leases = super::kubernetes_leases::KubernetesLeases::new(config, run, now);
+                HoldSource::Lease(Box::new(leases))
+            }
+            #[cfg(not(feature = "kubernetes"))]
+            HolderChoice::Lease => return Err(crate::config::BUILT_WITHOUT_KUBERNETES.to_owned()),
+            HolderChoice::SingleNode => {
+                let addresses = config.vips.iter().map(|vip| vip.address);
+                HoldSource::SingleNode(SingleNodeHolds::new(run, addresses, now))
+            }
         };
         let node = Rc::new_cyclic(|weak_self| Self {
             me,

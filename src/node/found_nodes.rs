@@ -20,7 +20,7 @@ const PART_NAME: &str = "the search for other nodes";
 impl Daemon {
     /// Registers this node in the cluster, and connects to the others as they come and go.
     pub(super) async fn follow_found_nodes(self: Rc<Self>) {
-        if self.config.voter_names.is_none() {
+        if self.config.voter_names().is_none() {
             return;
         }
         // Until the first answer of an API server.
@@ -70,7 +70,7 @@ impl Daemon {
     pub(super) async fn pass_on_only_vote(&self) {
         let Some(consensus) = self.node.consensus() else { return };
         let voters = || consensus.consensus_view().members.unique_voters();
-        if self.config.voter_names.is_none()
+        if self.config.voter_names().is_none()
             || voters().len() > 2
             || !voters().contains(&self.node.me)
             || consensus.query_members().await.values().filter(|info| info.caught_up).count() < 2

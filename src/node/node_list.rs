@@ -37,13 +37,13 @@ impl Daemon {
             let is_reported =
                 reports.is_some_and(|all| all.values().any(|peer| peer.has_contact_with(&id)));
             let is_here = if fingerprint.is_some() || is_reported { "here" } else { "not here" };
-            let votes = match (voters.contains(&id), running.voter_names.is_some()) {
+            let votes = match (voters.contains(&id), running.voter_names().is_some()) {
                 (true, _) => "votes",
                 (false, true) => "no vote",
                 (false, false) => "no vote yet",
             };
             let file = if fingerprint.is_some()
-                && running.voter_names.is_none()
+                && running.voter_names().is_none()
                 && fingerprint != most_common
             {
                 "its configuration file is outdated"

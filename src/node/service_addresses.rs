@@ -8,7 +8,7 @@ use super::Node;
 use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::settings;
-use crate::config::{Config, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
+use crate::config::{Config, HolderChoice, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
 use crate::consensus::cluster_state::{MAX_ADDRESSES_AT_LEVEL_2, MAX_ASSIGNED_ADDRESSES};
 use crate::hold::{Fitness, MAX_NODE_ADDRESSES};
 use crate::keeper::frames::{MacAddress, format_mac};
@@ -257,8 +257,9 @@ impl Daemon {
     pub(super) fn addresses_without_local_pod(&self) -> BTreeSet<IpAddr> {
         let addresses = self.service_addresses.borrow();
         // With a Lease, one node holds all addresses.
-        let others =
-            addresses.iter().filter(|(_, service)| service.lacks_pod && !self.config.uses_lease);
+        let others = addresses.iter().filter(|(_, service)| {
+            service.lacks_pod && self.config.holder_choice != HolderChoice::Lease
+        });
         others.map(|(address, _)| *address).collect()
     }
 
@@ -296,7 +297,7 @@ impl Daemon {
                 new_has_pod.extend(self.node.addresses_without_pod().map(|ip| (ip, false)));
                 // With a Lease, this node has all of them.
                 for (address, service) in self.service_addresses.borrow().iter() {
-                    if service.lacks_pod && self.config.uses_lease {
+                    if service.lacks_pod && self.config.holder_choice == HolderChoice::Lease {
                         new_has_pod.insert(*address, false);
                     }
                 }

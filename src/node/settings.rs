@@ -3,7 +3,7 @@
 use super::address::{AddressHook, AddressSettings};
 use super::promise_file;
 use super::single_node::{SINGLE_NODE_HOLD_TIME, SINGLE_NODE_RENEW_INTERVAL};
-use crate::config::{ClusterNode, Config, LeaseTiming, VipConfig};
+use crate::config::{ClusterNode, Config, HolderChoice, LeaseTiming, VipConfig};
 use crate::consensus::{ConfiguredNodes, VoterChoice};
 use crate::hold::faults::{HoldFault, has_fault};
 use crate::hold::release_proof::ReleaseKey;
@@ -48,7 +48,7 @@ pub fn configured_nodes(config: &Config) -> Result<ConfiguredNodes, String> {
     let ids = all_nodes(config).map(parse_node_id).collect::<Result<_, _>>()?;
     let to_ids =
         |names: &BTreeSet<String>| names.iter().filter_map(|name| NodeId::new(name).ok()).collect();
-    let voter_choice = config.voter_names.as_ref().map(|names| VoterChoice {
+    let voter_choice = config.voter_names().map(|names| VoterChoice {
         founders: to_ids(&names.founders),
         preferred: to_ids(&names.preferred),
     });
@@ -65,7 +65,7 @@ pub fn peer_network_settings(config: &Config, me: &NodeId) -> Result<PeerNetwork
         members: member_addresses(config)?,
         heartbeat: config.timing.heartbeat,
         lease: config.timing.lease,
-        are_members_listed: config.voter_names.is_none(),
+        are_members_listed: config.voter_names().is_none(),
         is_timing_agreed: false,
         secrets: config.secrets.clone(),
     })
@@ -162,7 +162,7 @@ pub fn max_promise(config: &Config) -> Result<Duration, String> {
 
 /// Returns the longest hold that the keeper accepts from this node.
 pub fn max_hold_time(config: &Config) -> Duration {
-    if config.single_node {
+    if config.holder_choice == HolderChoice::SingleNode {
         return SINGLE_NODE_HOLD_TIME;
     }
     let services = config.vips.iter().filter(|vip| vip.spread.is_service && config.has_cluster());
@@ -171,7 +171,7 @@ pub fn max_hold_time(config: &Config) -> Duration {
 
 /// Returns how late this node can react without losing what it holds.
 pub fn hold_margin(config: &Config) -> Duration {
-    if config.single_node {
+    if config.holder_choice == HolderChoice::SingleNode {
         SINGLE_NODE_HOLD_TIME - SINGLE_NODE_RENEW_INTERVAL
     } else {
         config.timing.lease.saturating_sub(max_hold_time(config))

@@ -2,7 +2,7 @@
 //!
 //! Both are checked as this process sees them: the systemd unit hides some directories.
 
-use crate::config::{ConfiguredProgram, Diagnostics, ResolvedConfig};
+use crate::config::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
 use crate::sys::{capabilities, host};
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, Gid, Uid, access, geteuid};
@@ -135,7 +135,7 @@ pub(super) fn check_directories(
     diagnostics: &mut Diagnostics,
 ) {
     let config = &resolved.config;
-    let state = (!config.single_node).then_some((
+    let state = (config.holder_choice != HolderChoice::SingleNode).then_some((
         "stateDir",
         config.state_dir.as_path(),
         "set stateDir to another directory",

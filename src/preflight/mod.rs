@@ -5,7 +5,9 @@ mod lan; // network settings that could make this machine answer for an address 
 mod ports; // ports that the daemon listens on
 mod requirements; // everything that can be judged from `MachineFacts` alone
 
-use crate::config::{Config, ConfigError, ConfigWarning, Diagnostics, LastConfig, ResolvedConfig};
+use crate::config::{
+    Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, LastConfig, ResolvedConfig,
+};
 use crate::secret::{self, ClusterSecrets};
 use crate::sys::capabilities;
 use crate::sys::host::{self, HostInterface};
@@ -135,10 +137,10 @@ fn gather_facts(
 /// They can't be read. Or this node had a secret and finds none now: without it, the node would
 /// trust any program that uses the address of another node.
 fn find_secrets(config: &Config, running: Option<&Config>) -> Result<ClusterSecrets, String> {
-    if config.single_node {
+    if config.holder_choice == HolderChoice::SingleNode {
         return Ok(ClusterSecrets::default());
     }
-    if config.file_problem.is_some() || config.voter_names.is_some() {
+    if config.file_problem.is_some() || config.voter_names().is_some() {
         // They belong to the last configuration that worked, or come from the Kubernetes cluster.
         let all = config.secrets.clone();
         return Ok(ClusterSecrets { all, world_readable_file: None });
@@ -157,7 +159,7 @@ fn find_secrets(config: &Config, running: Option<&Config>) -> Result<ClusterSecr
         Some(running) => !running.secrets.is_empty(),
         None => LastConfig::find(&config.file).is_some_and(|last| !last.secrets().is_empty()),
     };
-    if secrets.all.is_empty() && !config.uses_lease && had_secret() {
+    if secrets.all.is_empty() && config.holder_choice != HolderChoice::Lease && had_secret() {
         return Err(format!(
             "this node had a secret, and finds none now. Copy {} from another node. If the nodes no longer use a secret, stop kube-vip, remove {} and start it again",
             secret::DEFAULT_SECRET_PATH,

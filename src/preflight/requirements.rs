@@ -181,7 +181,7 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
 /// Warns if others could pretend to be one of the nodes.
 fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &mut Diagnostics) {
     let ClusterSecrets { all, world_readable_file: exposed } = &facts.secrets;
-    if !resolved.config.has_cluster() || resolved.config.voter_names.is_some() {
+    if !resolved.config.has_cluster() || resolved.config.voter_names().is_some() {
         // This node doesn't talk to other nodes, or finds their secret.
     } else if let Some(file) = exposed {
         let file = file.display();
@@ -317,7 +317,7 @@ loadBalancers:
         let mut facts = MachineFacts { secrets: ClusterSecrets::default(), ..suitable_machine() };
         assert!(messages(&facts)[0].contains("`sudo kube-vip keygen /etc/kube-vip/secret`"));
         let mut alone = resolve(FILE, ConfigOverrides::default());
-        alone.config.single_node = true;
+        alone.config.holder_choice = crate::config::HolderChoice::SingleNode;
         assert_eq!(check(&alone, &facts).warnings, []);
         facts.secrets.world_readable_file = Some("/s".into());
         assert!(messages(&facts)[0].ends_with("`sudo chmod 640 /s`"));

@@ -1,7 +1,7 @@
 //! The shared addresses, and configuration files printed by the program of 2020.
 
 use kube_vip::config::{
-    BindAddress, Config, ConfigOverrides, HealthCheckKind, VipConfig, check_text,
+    BindAddress, Config, ConfigOverrides, HealthCheckKind, HolderChoice, VipConfig, check_text,
 };
 use std::path::Path;
 
@@ -197,7 +197,11 @@ VIPCIDR: \"\"
 #[test]
 fn output_of_the_program_of_2020_is_accepted() {
     let (config, warnings) = load(PRINTED).expect("sound");
-    assert!(config.single_node && config.remotes.is_empty() && config.local.id == "server1");
+    assert!(
+        config.holder_choice == HolderChoice::SingleNode
+            && config.remotes.is_empty()
+            && config.local.id == "server1"
+    );
     assert_eq!(
         (config.balancers[0].name.as_str(), config.balancers[0].bind),
         ("Example", BindAddress::Vips)

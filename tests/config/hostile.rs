@@ -122,10 +122,10 @@ fn assert_sound(config: &Config, text: &str) {
     let nodes = || config.remotes.iter().chain([&config.local]);
     let own = |ip| nodes().any(|n| n.address.ip() == ip);
     assert!(!config.vips.is_empty() && config.vips.iter().all(|vip| !own(vip.address)), "{text}");
-    assert_eq!(config.remotes.is_empty(), config.single_node, "{text}");
+    assert_eq!(config.remotes.is_empty(), !config.has_cluster(), "{text}");
     assert!(nodes().all(|n| (1..=64).contains(&n.id.len())), "{text}");
     assert!(
-        config.single_node
+        !config.has_cluster()
             || nodes().all(|n| n.address.port() > 0 && !n.address.ip().is_unspecified()),
         "{text}"
     );

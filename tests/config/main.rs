@@ -10,6 +10,7 @@ mod command_line;
 mod completions; // completion files for shells
 mod files; // whole files: valid ones, invalid ones, those of 2020
 mod here; // `check --here`
+mod holder_choice; // the keys that say who chooses the holder
 mod hostile; // files that no person would write
 mod imported; // files of other programs
 mod sample; // `sample`, flags and environment variables

@@ -1,7 +1,7 @@
 //! `sample`, and how flags and environment variables override a file.
 
 use super::{OLD, kube_vip, load, output_of, root, run};
-use kube_vip::config::{ConfigOverrides, KeyOverride, check_text};
+use kube_vip::config::{ConfigOverrides, HolderChoice, KeyOverride, check_text};
 use std::path::Path;
 
 #[test]
@@ -76,7 +76,7 @@ fn the_sample_uses_the_environment_of_2020_and_flags_override_it() {
     assert_eq!((code, err.as_str()), (0, ""), "{text}");
     let config = load(&text, &[]).expect("sound");
     assert_eq!((config.vips[0].interface.as_str(), config.local.id.as_str()), ("eth7", "n1"));
-    assert!(config.single_node && config.remotes.is_empty());
+    assert!(config.holder_choice == HolderChoice::SingleNode && config.remotes.is_empty());
     let lb = &config.balancers[0];
     assert_eq!((lb.name.as_str(), lb.port), ("yes", 81));
     let backends: Vec<String> = lb.backends.iter().map(|b| b.target.to_string()).collect();
@@ -106,7 +106,9 @@ fn flags_and_environment_override_or_replace_the_file() {
     };
     let alone = config("", &ENVIRONMENT.map(|(by, text)| (by, text.trim_start_matches('0'))));
     assert!(
-        alone.single_node && alone.vips[0].interface == "eth7" && alone.balancers[0].port == 80
+        alone.holder_choice == HolderChoice::SingleNode
+            && alone.vips[0].interface == "eth7"
+            && alone.balancers[0].port == 80
     );
     let changed = config(
         &OLD.concat(),
@@ -170,7 +172,7 @@ fn flags_override_the_file() {
         .resolve(&[], None)
         .expect("placed")
         .config;
-    assert!(config.single_node && config.disable_vip);
+    assert!(config.holder_choice == HolderChoice::SingleNode && config.disable_vip);
     assert_eq!(
         (config.local.id.as_str(), config.local.address.ip().is_unspecified()),
         ("single", true)

@@ -2,10 +2,10 @@
 //! a Lease in a Kubernetes cluster.
 
 use crate::config::diagnostics::{Diagnostics, SectionLocation};
-use crate::config::schema::file::{FileKeys, NodeKeys};
+use crate::config::schema::file::{Election, FileKeys, NodeKeys};
 use crate::config::schema::section::ConfigEntry;
 use crate::config::schema::validators::{BUILT_WITHOUT_KUBERNETES, format_duration};
-use crate::config::types::{ClusterNode, LeaseTiming, VoterNames};
+use crate::config::types::{ClusterNode, HolderChoice, LeaseTiming, VoterNames};
 use crate::hold::hold_duration;
 use crate::sys::host;
 use std::net::{IpAddr, SocketAddr};
@@ -26,7 +26,46 @@ pub(crate) enum LocalNodeRule {
     Unnamed,
 }
 
-/// Checks all nodes. The returned list is only complete if there is no problem.
+/// Finds out who decides which node has an address, and refuses keys that contradict each other.
+pub(crate) fn check_holder_choice(
+    file_keys: &ConfigEntry<FileKeys>,
+    diagnostics: &mut Diagnostics,
+) -> HolderChoice {
+    let location = &file_keys.location;
+    let has_key = |key: &&str| location.key_line(key).is_some();
+    let node_list = ["peers", "remotePeers", "localPeer"].into_iter().find(has_key);
+    let is_kubernetes = has_key(&"kubeconfig") || host::is_pod();
+    let mut refuse_lease = |why: &str| diagnostics.add_problem(location, "election", why);
+    match (file_keys.election, file_keys.single_node, node_list) {
+        (Election::Nodes, true, _) => HolderChoice::SingleNode,
+        (Election::Nodes, false, None) if is_kubernetes => {
+            HolderChoice::FoundNodes(VoterNames::default())
+        }
+        (Election::Nodes, false, _) => HolderChoice::ListedNodes,
+        (Election::Lease, true, _) => {
+            refuse_lease(
+                "lease can't be combined with singleNode, which takes the address without asking anybody. Remove one of the two",
+            );
+            HolderChoice::SingleNode
+        }
+        (Election::Lease, false, Some(key)) => {
+            refuse_lease(&format!(
+                "lease can't be combined with {key}: listed nodes decide by themselves who has the address. Remove election, or remove the list of nodes to let Kubernetes decide"
+            ));
+            HolderChoice::ListedNodes
+        }
+        (Election::Lease, false, None) => {
+            if !is_kubernetes {
+                refuse_lease(
+                    "lease needs a Kubernetes cluster. Add kubeconfig, or run kube-vip in a Pod. Without Kubernetes, remove election and list the nodes in `peers`",
+                );
+            }
+            HolderChoice::Lease
+        }
+    }
+}
+
+/// Checks all listed nodes. The returned list is only complete if there is no problem.
 pub(crate) fn check_nodes(
     file_keys: &ConfigEntry<FileKeys>,
     diagnostics: &mut Diagnostics,
@@ -37,7 +76,7 @@ pub(crate) fn check_nodes(
     } else {
         check_local_and_remotes(file_keys, diagnostics)
     };
-    let single_node = file_keys.config.single_node;
+    let single_node = file_keys.single_node;
     for node in &nodes {
         diagnostics.add_missing_if(
             node.id.is_empty(),
@@ -74,7 +113,7 @@ fn check_peers(
             "can't be combined with localPeer and remotePeers. Remove those two, and list all nodes in `peers`",
         );
     }
-    match (file_keys.peers.len(), file_keys.config.single_node) {
+    match (file_keys.peers.len(), file_keys.single_node) {
         _ if location.valid_key_line("peers").is_none() => {}
         (2.., true) => diagnostics.add_problem(
             location,
@@ -88,7 +127,7 @@ fn check_peers(
         ),
         _ => {}
     }
-    let local = match file_keys.config.single_node {
+    let local = match file_keys.single_node {
         true => LocalNodeRule::First,
         false => LocalNodeRule::ByAddress,
     };
@@ -104,12 +143,12 @@ fn check_local_and_remotes(
     let location = &file_keys.location;
     let mut nodes: Vec<ConfigEntry<NodeKeys>> = file_keys.local.iter().cloned().collect();
     let local = if nodes.is_empty() { LocalNodeRule::Unnamed } else { LocalNodeRule::First };
-    if file_keys.config.single_node {
+    if file_keys.single_node {
         if !file_keys.remotes.is_empty() {
             diagnostics.add_warning(
                 location,
                 "remotePeers",
-                "has no effect, because singleNode is true",
+                "has no effect, because singleNode is true: this node takes the address without asking them. If they run kube-vip too, remove singleNode",
             );
         }
         return (nodes, local);
@@ -199,7 +238,7 @@ fn check_witnesses(
         );
     }
     let Some(witness) = nodes.iter().rfind(|node| node.witness) else { return };
-    if file_keys.config.single_node {
+    if file_keys.single_node {
         diagnostics.add_problem(
             &witness.location,
             "witness",
@@ -287,14 +326,6 @@ pub(crate) fn check_timing(timing: &ConfigEntry<LeaseTiming>, diagnostics: &mut 
     }
 }
 
-/// Returns true if the nodes find each other through a Kubernetes cluster.
-pub(crate) fn finds_nodes(file_keys: &ConfigEntry<FileKeys>) -> bool {
-    let lists_nodes = ["peers", "localPeer", "remotePeers", "singleNode"]
-        .iter()
-        .any(|key| file_keys.location.key_line(key).is_some());
-    !lists_nodes && (file_keys.location.key_line("kubeconfig").is_some() || host::is_pod())
-}
-
 /// Checks a file without a list of nodes, and fills in this node's name.
 pub(crate) fn check_kubernetes(
     file_keys: &mut ConfigEntry<FileKeys>,
@@ -310,11 +341,13 @@ pub(crate) fn check_kubernetes(
         );
     }
     file_keys.config.local.id = host::node_name();
-    if !file_keys.config.uses_lease {
-        file_keys.config.voter_names = Some(VoterNames::default());
-        return check_timing(&file_keys.timing, diagnostics);
-    }
-    let timing = &mut file_keys.timing;
+}
+
+/// Checks the duration of a Kubernetes Lease, and fills in the rest of the timing.
+pub(crate) fn check_lease_timing(
+    timing: &mut ConfigEntry<LeaseTiming>,
+    diagnostics: &mut Diagnostics,
+) {
     let lease = if timing.location.line == 0 { DEFAULT_KUBERNETES_LEASE } else { timing.lease };
     if timing.location.valid_key_line("lease").is_some()
         && (lease.subsec_nanos() > 0 || lease.is_zero())

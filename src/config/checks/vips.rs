@@ -189,7 +189,7 @@ fn check_spread(
     };
     let text = if spread.len() > MAX_SPREAD_PORTS {
         format!("has {} ports; the maximum is {MAX_SPREAD_PORTS}", spread.len())
-    } else if !spread.is_empty() && (file_keys.config.single_node || file_keys.config.uses_lease) {
+    } else if !spread.is_empty() && !file_keys.config.has_cluster() {
         "needs nodes that agree with each other. Remove it, or remove singleNode and election"
             .to_owned()
     } else if let Some(port) = spread.iter().find(is_bound) {
@@ -213,7 +213,7 @@ fn check_preferred_nodes(
     diagnostics: &mut Diagnostics,
 ) {
     let ids = || nodes.iter().map(|node| node.id.as_str());
-    for id in prefer.0.iter().filter(|_| !nodes.is_empty() && !file_keys.config.single_node) {
+    for id in prefer.0.iter().filter(|_| !nodes.is_empty() && !file_keys.single_node) {
         let text = match nodes.iter().find(|node| node.id == *id) {
             Some(node) if node.witness => {
                 format!("{id} is a witness, which never gets an address. Choose another node")

@@ -28,8 +28,18 @@ pub(crate) struct FileKeys {
     pub(crate) unit: Option<String>,
     pub(crate) spread: Vec<SpreadPort>,
     pub(crate) timing: ConfigEntry<LeaseTiming>,
+    pub(crate) election: Election,
+    pub(crate) single_node: bool,
     pub(crate) add_peers: bool,
     pub(crate) balancers: Vec<ConfigEntry<BalancerKeys>>,
+}
+
+/// The values of `election`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Election {
+    #[default]
+    Nodes,
+    Lease,
 }
 
 impl ConfigSection for FileKeys {
@@ -55,10 +65,10 @@ impl ConfigSection for FileKeys {
         define_key(|t| &mut t.timing, key_info("timing: lan # How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms and 60ms, only for quiet wired networks), wifi (500ms and 3s), or your own {heartbeat: …, lease: …}")),
         define_key(|t| &mut t.config.kubeconfig, key_info("kubeconfig: # Path of a kubeconfig file. Without peers, the nodes find each other through that Kubernetes cluster. Not needed in a Pod")
             .checked_by(validators::check_path)),
-        define_key(|t| &mut t.config.uses_lease, key_info("election: nodes # Who decides which node has the address: nodes (the nodes themselves, even while no API server answers), or lease (a Lease of the Kubernetes cluster, as in the Go program kube-vip)").one_of("nodes lease")),
+        define_key(|t| &mut t.election, key_info("election: nodes # Who decides which node has the address: nodes (the nodes themselves, even while no API server answers), or lease (a Lease of the Kubernetes cluster, as in the Go program kube-vip; not together with peers or singleNode)").one_of("nodes lease")),
         define_key(|t| &mut t.config.services, key_info("services: # Addresses for Kubernetes Services of type LoadBalancer, e.g. 10.0.0.200-10.0.0.250, or `requested` if Services get only addresses that they request")
             .checked_by(validators::check_ranges)),
-        define_key(|t| &mut t.config.single_node, key_info("singleNode: false # true: this is the only node. It takes the address immediately")
+        define_key(|t| &mut t.single_node, key_info("singleNode: false # true: this is the only node. It takes the address immediately")
             .legacy_name("vip_singlenode")),
         define_key(|t| &mut t.config.state_dir, key_info("stateDir: # Directory in which the node remembers its votes. Default: /var/lib/kube-vip/ID, or systemd's $STATE_DIRECTORY")
             .checked_by(validators::check_path)),

@@ -1,5 +1,6 @@
 //! Parses each type of value. Bounds, choices and further checks come from [`KeyInfo`].
 
+use super::file::Election;
 use super::hosts::{self, ServerAddress};
 use super::key::{ConfigValue, KeyContext, KeyInfo, read_scalar};
 use super::section::read_items;
@@ -15,9 +16,8 @@ use std::time::Duration;
 
 impl ConfigValue for bool {
     /// Also accepts the other spellings of YAML 1.1 and of Go, which were valid in files from 2020.
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
         *self = match text.to_ascii_lowercase().as_str() {
-            _ if info.choices().next().is_some() => find_choice(text, info)? == 1,
             "true" | "yes" | "on" | "y" | "t" | "1" => true,
             "false" | "no" | "off" | "n" | "f" | "0" => false,
             _ => return Err("is neither true nor false".to_owned()),
@@ -253,6 +253,7 @@ macro_rules! named_values {
 }
 
 named_values!(BalancePolicy: BalancePolicy::RoundRobin, BalancePolicy::LeastConnections, BalancePolicy::SourceHash);
+named_values!(Election: Election::Nodes, Election::Lease);
 named_values!(ProxyVersion: ProxyVersion::V1, ProxyVersion::V2);
 named_values!(BalancerProtocol: BalancerProtocol::Tcp, BalancerProtocol::Http, BalancerProtocol::Udp);
 

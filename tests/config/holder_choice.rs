@@ -1,0 +1,68 @@
+//! The keys that say who chooses the holder, in all combinations.
+
+use kube_vip::config::{ConfigOverrides, HolderChoice, KeyOverride, VoterNames, check_text};
+use std::path::Path;
+
+const PEERS: &str = "peers: [{id: a, address: 10.0.0.1}, {id: b, address: 10.0.0.2}]\n";
+const LOCAL_AND_REMOTE: &str =
+    "localPeer: {id: a, address: 10.0.0.1}\nremotePeers: [{id: b, address: 10.0.0.2}]\n";
+const KUBECONFIG: &str = "kubeconfig: /etc/kubernetes/admin.conf\n";
+
+/// Checks `text` with `settings`, and returns the choice. It must be the same whether these are
+/// keys of the file or flags.
+fn choice(text: &str, settings: &[(&str, &str)]) -> Result<HolderChoice, String> {
+    let check = |keys: &str, values| {
+        let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
+        let checked =
+            check_text(Path::new("f"), &format!("vip: 10.0.0.9\n{text}{keys}"), &overrides);
+        let resolved = checked.and_then(|file| file.resolve(&[[10, 0, 0, 1].into()], None));
+        resolved.map(|resolved| resolved.config.holder_choice).map_err(|e| e.to_string())
+    };
+    let keys: String = settings.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
+    let flag = |(key, value): &(&str, &str)| KeyOverride {
+        source: format!("--{key}"),
+        value: (*value).to_owned(),
+    };
+    let (from_keys, from_flags) =
+        (check(&keys, Vec::new()), check("", settings.iter().map(flag).collect()));
+    assert_eq!(from_keys.as_ref().ok(), from_flags.as_ref().ok(), "{text}{keys}");
+    from_keys
+}
+
+#[test]
+fn a_lease_is_refused_together_with_any_other_way_to_choose() {
+    for kubeconfig in ["", KUBECONFIG] {
+        for (nodes, single_node) in [
+            (PEERS, "false"),
+            (PEERS, "true"),
+            (LOCAL_AND_REMOTE, "false"),
+            (LOCAL_AND_REMOTE, "true"),
+            ("localPeer: {id: a, address: 10.0.0.1}\n", "false"),
+            ("peers: [{id: a, address: 10.0.0.1}]\n", "true"),
+            ("", "true"),
+        ] {
+            let settings = [("election", "lease"), ("singleNode", single_node)];
+            let why = choice(&format!("{nodes}{kubeconfig}"), &settings).expect_err(nodes);
+            assert!(why.contains("election: lease can't be combined with"), "{why}");
+        }
+    }
+}
+
+#[test]
+fn only_single_node_takes_the_address_without_asking() {
+    let with_kubernetes = |choice| cfg!(feature = "kubernetes").then_some(choice);
+    let found = HolderChoice::FoundNodes(VoterNames::default());
+    for (text, election, single_node, expected) in [
+        (PEERS, "nodes", "false", Some(HolderChoice::ListedNodes)),
+        (PEERS, "nodes", "true", None),
+        (LOCAL_AND_REMOTE, "nodes", "false", Some(HolderChoice::ListedNodes)),
+        (&format!("{PEERS}{KUBECONFIG}"), "nodes", "false", Some(HolderChoice::ListedNodes)),
+        ("", "nodes", "true", Some(HolderChoice::SingleNode)),
+        (KUBECONFIG, "nodes", "true", Some(HolderChoice::SingleNode)),
+        (KUBECONFIG, "nodes", "false", with_kubernetes(found)),
+        (KUBECONFIG, "lease", "false", with_kubernetes(HolderChoice::Lease)),
+    ] {
+        let settings = [("election", election), ("singleNode", single_node)];
+        assert_eq!(choice(text, &settings).ok(), expected, "{text}{settings:?}");
+    }
+}
