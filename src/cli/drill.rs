@@ -13,12 +13,14 @@ use crate::sys::process::{CONTROL_SIGNALS, SignalReader};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
 /// How long each node keeps the address, so that the client can send some requests to it.
 const TIME_PER_NODE: Duration = Duration::from_secs(1);
+/// If the client has no answer by then, it waits this much longer. After that, the drill has failed.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A refused move is tried again for this time, because an election may be in progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -35,6 +37,9 @@ pub fn run(args: &DrillArgs) -> ProgramExit {
 }
 
 /// Prints each move, and returns the report. Each of the signals in `ends` stops the drill early.
+///
+/// # Errors
+/// What went wrong, followed by the report if the drill has begun.
 pub fn run_drill(args: &DrillArgs, config: &Config, ends: &[Signal]) -> Result<String, String> {
     let signals = SignalReader::open(ends).map_err(|e| format!("can't receive signals: {e}"))?;
     AddressDrill::new(args, config)?.run(&signals)
@@ -48,6 +53,8 @@ struct AddressDrill {
     nodes: Vec<String>,
     client: ServiceProbe,
     owners: Option<OwnerProbe>,
+    /// How many requests of the client were answered so far.
+    answers: AtomicU64,
 }
 
 /// What the client and the ARP check have measured.
@@ -84,7 +91,14 @@ impl AddressDrill {
         }
         let owners =
             address.is_ipv4().then(|| OwnerProbe::open(&vip.interface, address).ok()).flatten();
-        Ok(Self { socket, address, nodes: words.collect(), client, owners })
+        Ok(Self {
+            socket,
+            address,
+            nodes: words.collect(),
+            client,
+            owners,
+            answers: AtomicU64::new(0),
+        })
     }
 
     fn run(&self, signals: &SignalReader) -> Result<String, String> {
@@ -105,7 +119,18 @@ impl AddressDrill {
             ..client_results
         };
         let report = self.format_results(moves, &results);
-        outcome.map(|()| report.clone()).map_err(|reason| format!("{reason}\n{report}"))
+        let double_owner = (results.double_owners > 0).then(|| {
+            format!(
+                "two machines answered for {} at once. Look for one that has it as its own address, or that belongs to another cluster",
+                self.address
+            )
+        });
+        let failures: Vec<String> = double_owner.into_iter().chain(outcome.err()).collect();
+        if failures.is_empty() {
+            Ok(report)
+        } else {
+            Err(format!("{}\n{report}", failures.join("\n")))
+        }
     }
 
     /// Moves the address to each other node, and always back to the first one, even if a move
@@ -114,8 +139,7 @@ impl AddressDrill {
         let (home, mut moves) = (&self.nodes[0], 0);
         let mut outcome = Ok(());
         for to in self.nodes[1..].iter().chain([home]) {
-            let step = self.move_to(to, &mut moves);
-            sleep(TIME_PER_NODE);
+            let step = self.move_to(to, &mut moves).and_then(|()| self.stay_on(to));
             if step.is_err() || signals.next_signal().is_some() {
                 outcome = step.and(Err("interrupted".to_owned()));
                 break;
@@ -123,6 +147,24 @@ impl AddressDrill {
         }
         let back = self.move_to(home, &mut moves);
         (moves, outcome.and(back))
+    }
+
+    /// Leaves the address on this node for a while. Fails if the client gets no answer there.
+    fn stay_on(&self, node: &str) -> Result<(), String> {
+        // The next answer may still come from the previous node.
+        let needed = self.answers.load(Ordering::Relaxed) + 2;
+        sleep(TIME_PER_NODE);
+        let end = now() + ANSWER_TIMEOUT;
+        while self.answers.load(Ordering::Relaxed) < needed {
+            if now() >= end {
+                return Err(format!(
+                    "{} doesn't answer while {node} has it. Check the service and the firewall there",
+                    self.address
+                ));
+            }
+            sleep(TIME_PER_NODE / 10);
+        }
+        Ok(())
     }
 
     /// Moves the address, unless the plan has changed and it isn't safe any more.
@@ -149,6 +191,7 @@ impl AddressDrill {
         while !is_finished.load(Ordering::Relaxed) {
             results.requests += 1;
             if self.client.run_probe(timeout).is_ok() {
+                self.answers.fetch_add(1, Ordering::Relaxed);
                 results.longest_wait = results.longest_wait.max(now() - last_success);
                 sleep(Duration::from_millis(2));
                 last_success = now();

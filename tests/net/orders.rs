@@ -131,6 +131,27 @@ fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
 }
 
 #[test]
+fn a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer() {
+    isolated("a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer", || {
+        let lab = Lab::new();
+        let cluster = Cluster::start_with(&lab, 3, false, |c| c.timing = STEADY.into());
+        let holder = cluster.wait_settled();
+        let [node, other, without_service] = [0, 1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+        let serve = |node: &Node| Backend::start_on(&node.host, [0; 4].into(), 8080, Kind::Name);
+        let _services = [node, other].map(serve);
+        let (done, out, why) = node.run_command(&["drill", "--port", "8080"]);
+        let expected = format!("doesn't answer while {} has it", without_service.id());
+        assert!(!done && why.contains(&expected), "{out}{why}");
+        assert_eq!(cluster.wait_settled(), holder);
+
+        let printer = lab.host("printer");
+        printer.sh("ip address add 10.99.0.100/32 dev eth0");
+        let (done, out, why) = node.run_command(&["drill"]);
+        assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
+    });
+}
+
+#[test]
 fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
     isolated_for(
         secs(180),
