@@ -2,6 +2,9 @@
 # `scripts/test booted`: an administrator's day on Debian 12 and 13 machines with systemd, from installation to removal.
 # Types the commands of the pages, and lists those that it doesn't.
 #   scripts/test booted [--binaries DIR]    DIR: the output of scripts/build-static. By default, builds it
+#   scripts/test booted --only PART… [--program FILE]
+#       only these parts of the day (functions of this file, such as service_moved), on three machines with Debian 12
+#       that already share an address. FILE: the program, by default target/debug/kube-vip
 # The first run also unpacks both releases of Debian into target/booted. Sourced by scripts/release --check.
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/lib/common.sh"
@@ -12,19 +15,26 @@ vip=192.168.0.100
 nodes=(pi1 pi2 pi3)
 
 main() {
-    local home=$here/target/booted release
+    local home=$here/target/booted release releases=(bookworm trixie) parts=() program=$here/target/debug/kube-vip
+    if [[ ${1:-} == --only ]]; then
+        releases=(bookworm)
+        while shift && (($#)); do
+            if [[ $1 == --program ]]; then program=${2:?a file} && shift; else parts+=("$1"); fi
+        done
+        declare -F "${parts[@]:-none}" >/dev/null || die "unknown part: ${parts[*]}" 'name functions of scripts/lib/booted.sh'
+    fi
     ((EUID == 0)) || skip 'it needs root'
     need unshare=util-linux ip=iproute2 ping=iputils-ping curl=curl ssh=openssh-client python3=python3
     export box_group=kube-vip-booted-$$ BOX_SHARED=$home/shared
     unshare --mount mount -t cgroup2 cgroup2 /mnt || skip 'control groups (version 2) are necessary'
-    for release in bookworm trixie; do
-        debian "$home/$release" "$release" polkitd network-manager ifupdown firewalld ufw ||
+    for release in "${releases[@]}"; do
+        debian "$home/$release" "$release" polkitd network-manager ifupdown firewalld ufw postgresql dnsmasq ||
             skip "can't unpack Debian: $(tail -n1 "$home/$release.log")"
     done
     rm -rf "$BOX_SHARED"
-    packages "$@"
+    if ((${#parts[@]})); then files_to_install "$program"; else packages "$@"; fi
     trap box_groups_end EXIT
-    unshare --mount --net --pid --fork --mount-proc --kill-child -- "${BASH_SOURCE[0]}" --inside "$home"
+    unshare --mount --net --pid --fork --mount-proc --kill-child -- "${BASH_SOURCE[0]}" --inside "$home" "${parts[@]}"
 }
 
 skip() {
@@ -43,6 +53,20 @@ packages() {
     dpkg-deb -b "$next" "$BOX_SHARED/next.deb" >/dev/null
     cp "$next/usr/bin/kube-vip" "$here"/tests/imported/*.* "$BOX_SHARED"
     rm -r "$next"
+}
+
+# files_to_install PROGRAM: collects what scripts/install would copy to a machine.
+files_to_install() {
+    need strip=binutils
+    mkdir -p "$BOX_SHARED"
+    strip -o "$BOX_SHARED/kube-vip" "$1"
+    cp "$here"/{scripts/lib/setup.sh,configs/*.service,packaging/sysusers.conf} "$BOX_SHARED"
+    cat >"$BOX_SHARED/config.yaml" <<CONFIG
+peers: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]
+vip: $vip
+timing: {heartbeat: 300ms, lease: 2s}
+CONFIG
+    "$1" keygen >"$BOX_SHARED/secret"
 }
 
 #---------------------------------------------------------------- words of the story
@@ -95,10 +119,28 @@ is() { [[ $(show "$1" "$2") == "$3" ]]; }
 #---------------------------------------------------------------- the day
 
 inside() {
-    local name
     home=$1 debian12=$1/bookworm debian13=$1/trixie
     trap '[[ $? == 0 ]] || echo "stopped at: $BASH_COMMAND" >&2' EXIT
     boxes_begin "$home/boxes"
+    if (($# > 1)); then only "${@:2}"; else whole_day; fi
+    printf '\n%d passed, 0 failed\n' "$said"
+}
+
+# only PART…
+only() {
+    local name part pid pids=()
+    for name in "${nodes[@]}"; do box "$name" "${name#pi}" "$debian12"; done
+    for name in "${nodes[@]}"; do wait_for "$name has booted" 60 box_is_up "$name"; done
+    for name in "${nodes[@]}"; do typed "$name" 'sh /mnt/host/setup.sh install' & pids+=($!); done
+    for pid in "${pids[@]}"; do wait "$pid" || exit 1; done
+    wait_for 'one of them has the address' 30 one_holds
+    for name in "${nodes[@]}"; do wait_for "all are connected to $name" 20 all_connected "$name"; done
+    ok "three machines have booted: $(holders) has the address"
+    for part; do "$part"; done
+}
+
+whole_day() {
+    local name
     box pi1 1 "$debian12" networking
     box pi2 2 "$debian13" NetworkManager
     box pi3 3 "$debian12"
@@ -129,7 +171,6 @@ inside() {
     by_ssh
     by_hand
     all_typed
-    printf '\n%d passed, 0 failed\n' "$said"
 }
 
 # The name of the package is the page's, which is for another processor.
@@ -677,5 +718,5 @@ shown() {
 
 if [[ ${BASH_SOURCE[0]} == "$0" ]]; then
     set -euo pipefail
-    if [[ ${1:-} == --inside ]]; then inside "$2"; else main "$@"; fi
+    if [[ ${1:-} == --inside ]]; then inside "${@:2}"; else main "$@"; fi
 fi

@@ -6,17 +6,19 @@
 
 # debian DIR RELEASE [PACKAGE…]: unpacks a small Debian into DIR, if it isn't there yet. Returns false if that fails.
 debian() {
-    local packages=systemd-sysv,dbus,iproute2,openssh-server,sudo
-    [[ ! -e $1/complete ]] || return 0
+    local packages
+    packages=systemd-sysv,dbus,iproute2,openssh-server,sudo$(printf ',%s' "${@:3}")
+    [[ $(cat "$1/complete" 2>/dev/null) != "$packages" ]] || return 0
     need mmdebstrap='mmdebstrap debian-archive-keyring'
     printf '%sunpacking Debian %s into %s%s\n' "$dim" "$2" "$1" "$plain"
     rm -rf "$1"
     mkdir -p "${1%/*}"
-    # Firewalls and network managers are disabled, because a machine only runs one of them.
-    mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io --include="$packages$(printf ',%s' "${@:3}")" \
-        --customize-hook='chroot "$1" systemctl --quiet disable firewalld ufw NetworkManager networking 2>/dev/null || true' \
+    # Firewalls, network managers and servers are disabled: a test starts those that it needs.
+    mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io --include="$packages" \
+        --customize-hook='for unit in firewalld ufw NetworkManager networking postgresql dnsmasq; do
+            chroot "$1" systemctl --quiet disable $unit 2>/dev/null || true; done' \
         "$2" "$1" >"$1.log" 2>&1 || return 1
-    touch "$1/complete"
+    echo "$packages" >"$1/complete"
 }
 
 # boxes_begin DIRECTORY: prepares the network. The machines' disks and logs go to DIRECTORY.
