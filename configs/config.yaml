@@ -40,6 +40,10 @@ vip: 192.168.0.100
 # arrived, and stops it before the address leaves
 #unit:
 
+# Ports that NAT translates from the shared address to the node's own, e.g. [53/udp]. For a UDP service that answers
+# from the wrong address, or a service that listens only on the node's own. firewalld lets everybody reach these ports
+#redirect:
+
 # Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run on every node. Each
 # client stays with its node when the address moves
 #spread:

@@ -6,6 +6,9 @@ peers:
   - {id: pi2, address: 192.168.0.2}
   - {id: small, address: 192.168.0.3, witness: true}
 follow: {dns: example.com}   # a name that both can resolve, if possible from your own network
+# For name servers that answer from the machine's own address. With firewalld, it opens the port for
+# everybody. Pi-hole and dnsmasq work without it.
+redirect: [53/udp]
 vip:
   - {address: 192.168.0.12, prefer: pi1}
   - {address: 192.168.0.13, prefer: pi2}

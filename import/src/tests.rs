@@ -276,6 +276,24 @@ fn addresses_that_moved_together_are_a_group() {
 }
 
 #[test]
+fn only_name_servers_that_may_need_it_get_a_redirect() {
+    for (script, is_redirected) in [
+        ("pidof unbound", true),
+        ("/usr/bin/dig @127.0.0.1 example.com", true),
+        ("/etc/keepalived/check-dns.sh", true),
+        ("pidof dnsmasq", false),
+        ("pidof nginx", false),
+    ] {
+        let (config, summary) = import(&format!(
+            "vrrp_script s {{\nscript \"{script}\"\n}}
+            vrrp_instance A {{\nvirtual_ipaddress {{\n10.0.0.9\n}}\ntrack_script {{\ns\n}}\n}}"
+        ));
+        assert_eq!(config.contains("\nredirect: [53/udp]\n"), is_redirected, "{config}");
+        assert_eq!(summary.contains("firewalld"), is_redirected, "{summary}");
+    }
+}
+
+#[test]
 fn the_whole_grammar_is_read() {
     let folder = std::env::temp_dir().join(format!("kube-vip-import-{}", std::process::id()));
     std::fs::create_dir_all(folder.join("more")).expect("the temporary directory is writable");

@@ -24,7 +24,12 @@ pub const fn ms(n: u64) -> Duration {
 
 /// An address on an interface, with announcements.
 pub fn interface_address(interface: &str, address: IpAddr) -> InterfaceAddress {
-    InterfaceAddress { address, interface: interface.into(), spread: Default::default() }
+    InterfaceAddress {
+        address,
+        interface: interface.into(),
+        spread: Default::default(),
+        redirect: Vec::new(),
+    }
 }
 
 /// Configures a keeper for one address, without peers.
@@ -41,7 +46,6 @@ pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
         max_hold: HOLD,
         state_file: "/run/kube-vip-test/keeper".into(),
         release_sender: None,
-        local_services: false,
     }
 }
 

@@ -54,6 +54,11 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
             warnings.iter().for_each(|warning| print_warning(warning));
         }
     }
+    if config.can_hold() {
+        for advice in preflight::advise_on_listeners(&config) {
+            eprintln!("{}: note: {advice}", args.config.display());
+        }
+    }
     let others: Vec<SocketAddr> = config.remotes.iter().map(|node| node.address).collect();
     for (n, reason) in joining::find_secret_mismatches(&others, &config.secrets) {
         print_warning(&format!("{}: {reason}", config.remotes[n].id));

@@ -28,13 +28,15 @@ const DEFAULT_PEER_PORT: u16 = 10000;
 const RUNNING_NODE_ATTEMPTS: u32 = 5;
 /// How long to wait until all nodes are connected and the address has a holder.
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Exists if firewalld has run since the machine was started.
+const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
 const SYSTEMD_UNIT_DIRS: [&str; 3] =
     ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// `up`: sets up the first machine. Waits for the others, writes configuration and secret, and
 /// starts kube-vip.
 pub fn run_up(args: &UpArgs) -> ProgramExit {
-    let overrides = collect_overrides(&args.set);
+    let mut overrides = collect_overrides(&args.set);
     let find_value = |name: &str| {
         overrides
             .iter()
@@ -46,7 +48,13 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
             "the address to share is missing. Use an unused one of your network, e.g. `kube-vip up --vip 192.168.0.100`",
         );
     };
-    if find_value("--peers").is_none() {
+    let has_peers = find_value("--peers").is_some();
+    // With a balancer or `spread`, the user has said how clients are served.
+    let is_decided = ["--redirect", "--spread", "--lbPort"].iter().any(|f| find_value(f).is_some());
+    if !is_decided && !Path::new(DEFAULT_CONFIG_PATH).exists() {
+        overrides.extend(redirect_for_name_server(&vip));
+    }
+    if !has_peers {
         if Path::new(DEFAULT_CONFIG_PATH).exists() {
             return print_failure(&format!(
                 "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `kube-vip status` shows its state"
@@ -82,6 +90,25 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
         }
         Err(reason) => print_failure(&reason),
     }
+}
+
+/// Returns the setting that this machine's name server needs, if any, and tells the user. Other
+/// services may be private, so they are left to `check --here`.
+fn redirect_for_name_server(vips: &str) -> Option<KeyOverride> {
+    let vips = vips.split(',').filter_map(|vip| vip.trim().parse().ok());
+    let ports = vips.map(preflight::name_server_redirects).find(|ports| !ports.is_empty())?;
+    let ports = ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let need = format!(
+        "The name server of this machine needs `redirect: [{ports}]` to answer at the shared address."
+    );
+    if Path::new(FIREWALLD_DIRECTORY).exists() {
+        print(&format!(
+            "{need} firewalld would then let everybody reach it. If that is fine, add the line to {DEFAULT_CONFIG_PATH}."
+        ));
+        return None;
+    }
+    print(&format!("{need} The configuration gets that line."));
+    Some(KeyOverride { source: "--redirect".to_owned(), value: ports })
 }
 
 /// Returns an error message that contains the machine's own addresses.

@@ -154,7 +154,6 @@ fn start_processes(
         return run_daemon(config, None, key, manager);
     }
     let (file, overrides) = (config.file.clone(), config.overrides.clone());
-    let was_local = config.serves_locally();
     let read_config = move || {
         let config = config::load(&file, &overrides).map(|resolved| resolved.config);
         #[cfg(feature = "kubernetes")]
@@ -166,7 +165,6 @@ fn start_processes(
             addresses: interface_addresses(&config),
             peers: config.remotes.iter().map(|node| node.address).collect(),
             max_hold: node::max_hold_time(&config),
-            local_services: serves_locally(&config, was_local),
         };
         config.map(to_keeper_config).map_err(|problems| problems.to_string())
     };
@@ -280,25 +278,12 @@ fn keeper_spec(config: &Config, key: &ReleaseKey) -> KeeperConfig {
         max_hold: node::max_hold_time(config),
         state_file: state_file(config),
         release_sender: node::release_notice_settings(config, key),
-        local_services: serves_locally(config, true),
         has_services: config.services.is_some(),
         #[cfg(feature = "kubernetes")]
         old_services: node::saved_service_vips(config).iter().map(interface_address).collect(),
         #[cfg(not(feature = "kubernetes"))]
         old_services: Vec::new(),
     }
-}
-
-/// Returns [`Config::serves_locally`]. If that has changed, logs what it means for the services of
-/// this machine.
-fn serves_locally(config: &Config, was_local: bool) -> bool {
-    let is_local = config.serves_locally();
-    if was_local && !is_local {
-        info!(
-            "kube-vip or Kubernetes balances connections here, so packets aren't redirected to other services: they must listen on the shared address itself; for TCP, all addresses work too"
-        );
-    }
-    is_local
 }
 
 /// Returns the addresses that this node may have, and their interfaces.
@@ -308,7 +293,7 @@ pub fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
 
 fn interface_address(vip: &VipConfig) -> InterfaceAddress {
     let (interface, spread) = (vip.interface.clone(), vip.spread.clone());
-    InterfaceAddress { address: vip.address, interface, spread }
+    InterfaceAddress { address: vip.address, interface, spread, redirect: vip.redirect.clone() }
 }
 
 /// Returns the exit code for an error of the keeper.

@@ -107,7 +107,7 @@ fn format_value(name: &str, value: &str, source: &str) -> Result<String, String>
         "peers" | "remotePeers" => {
             parts().map(|part| Ok(format!("\n- {}", format_node(part)?))).collect()
         }
-        _ if name != "name" && value.contains(',') => {
+        _ if name == "redirect" || name != "name" && value.contains(',') => {
             Ok(format!("[{}]", parts().map(quote_yaml).collect::<Vec<_>>().join(", ")))
         }
         _ => Ok(quote_yaml(value)),
@@ -116,7 +116,7 @@ fn format_value(name: &str, value: &str, source: &str) -> Result<String, String>
 
 /// Formats `text` as a YAML scalar, with quotes if they might be necessary.
 pub(crate) fn quote_yaml(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
     let (start, port) = text.rsplit_once(':').unwrap_or((text, "1"));
     let port = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
     if !text.is_empty()

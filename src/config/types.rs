@@ -121,6 +121,8 @@ pub struct VipConfig {
     pub unit: Option<String>,
     /// The ports that all nodes serve together, whichever has the address.
     pub spread: SpreadPorts,
+    /// The ports whose packets are translated to the holder's own address.
+    pub redirect: Vec<SpreadPort>,
 }
 
 /// Ids of nodes, the best one first.
@@ -211,17 +213,6 @@ impl Config {
             HolderChoice::FoundNodes(names) => Some(names),
             HolderChoice::ListedNodes | HolderChoice::Lease | HolderChoice::SingleNode => None,
         }
-    }
-
-    /// Returns true if services of this machine may answer at the shared addresses, whatever
-    /// address they listen on.
-    ///
-    /// The kernel then tracks all connections of the machine. If this program or Kubernetes
-    /// balances them, that could be expensive, and few services need it.
-    pub fn serves_locally(&self) -> bool {
-        let is_kubernetes = self.services.is_some()
-            || matches!(self.holder_choice, HolderChoice::Lease | HolderChoice::FoundNodes(_));
-        self.balancers.is_empty() && !is_kubernetes
     }
 
     /// Returns all programs of the configuration.

@@ -51,8 +51,7 @@ mod spread;
 mod table;
 mod transactions;
 
-use redirect::LOOPBACK_INDEX;
-pub use redirect::LocalRedirect;
+pub use redirect::{LocalRedirect, RedirectedPort};
 pub(super) use reset_rules::{STRAY_SEGMENT_ACK, add_reset_table, delete_reset_table};
 pub(super) use spread::PacketLayout;
 pub use spread::{
@@ -73,7 +72,8 @@ use crate::sys::clock::{self, Instant};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::packet::FrameSender;
 use nft_messages::{
-    NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV, NftRequest, TableMention,
+    LOOPBACK_INDEX, NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV,
+    NftRequest, TableMention,
 };
 use std::collections::BTreeSet;
 use std::io;
@@ -340,12 +340,7 @@ impl KernelFence {
         self.state = TableState::Absent;
         // Earlier builds had a table for network devices.
         let has_fence = self.delete_families(&[NFPROTO_ARP, NFPROTO_INET, NFPROTO_NETDEV])?;
-        Ok(self.delete_redirect()? || has_fence)
-    }
-
-    /// Deletes the tables of [`LocalRedirect`]. Returns false if there were none.
-    pub fn delete_redirect(&mut self) -> Result<bool, i32> {
-        self.delete_families(&[NFPROTO_IPV4, NFPROTO_IPV6])
+        Ok(self.delete_families(&[NFPROTO_IPV4, NFPROTO_IPV6])? || has_fence)
     }
 
     /// Deletes all tables with this name, which no keeper uses.

@@ -2,6 +2,7 @@
 
 use super::netlink::{NetlinkClient, errno_of};
 use super::route_messages::{self, AddressChange, HostAddress, NetlinkEvent, NetlinkMessages};
+use crate::sys::host;
 use crate::sys::netlink::NetlinkSocket;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -39,16 +40,22 @@ impl HostAddressTable {
     }
 
     pub(super) fn remove_address(&mut self, a: &HostAddress) -> i32 {
-        if a.prefix < route_messages::full_prefix_len(a.address) {
-            self.promote_secondaries(a.interface_index);
-        }
-        let address = (a.address, a.prefix);
-        self.change_address(AddressChange::Remove, address, a.interface_index, Duration::ZERO)
+        self.remove_alone((a.address, a.prefix), a.interface_index)
     }
 
-    /// Makes sure that removing an address doesn't remove others of its network.
-    pub(super) fn promote_secondaries(&mut self, index: u32) {
-        self.0.send_request(|b| route_messages::write_promote_request(b.clear(), index));
+    /// Removes an address that may be the first one of its network. The kernel would remove the others
+    /// with it, unless `promote_secondaries` is on. So it is on for that moment.
+    pub(super) fn remove_alone(&mut self, address: (IpAddr, u8), index: u32) -> i32 {
+        let must_promote =
+            address.0.is_ipv4() && address.1 < 32 && !host::promotes_secondaries(index);
+        if must_promote {
+            self.0.send_request(|b| route_messages::write_promote_request(b.clear(), index, true));
+        }
+        let errno = self.change_address(AddressChange::Remove, address, index, Duration::ZERO);
+        if must_promote {
+            self.0.send_request(|b| route_messages::write_promote_request(b.clear(), index, false));
+        }
+        errno
     }
 
     /// Passes all addresses of the same family as `like` to `each`, or returns an errno.

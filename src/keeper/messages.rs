@@ -194,7 +194,7 @@ pub enum KernelTask {
     Dump,
     /// Check that the table of the kernel fence exists.
     Fence,
-    /// Redirect traffic to services that aren't bound to the address.
+    /// Translate the ports of `redirect`.
     Redirect,
 }
 
@@ -257,7 +257,7 @@ impl fmt::Display for KernelTask {
             Self::Renew => "renew the lifetime of the address",
             Self::Remove => "remove the address",
             Self::Dump => "list the addresses of this host",
-            Self::Redirect => "redirect traffic to services that aren't bound to the address",
+            Self::Redirect => "translate the ports of `redirect` (needs the kernel modules nft_nat, nft_ct, nft_fib and nft_socket)",
             Self::Fence => "find its nf_tables tables",
         })
     }

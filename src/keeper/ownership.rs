@@ -3,7 +3,7 @@
 
 use super::decisions::ADDRESS_LIFETIME;
 use super::route_messages::{self, HostAddress, INFINITE_LIFETIME, OUR_ADDRESS_PROTO};
-use crate::spread::SpreadPorts;
+use crate::spread::{SpreadPort, SpreadPorts};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -16,6 +16,8 @@ pub struct InterfaceAddress {
     pub interface: String,
     /// The ports that all nodes serve, whichever has the address.
     pub spread: SpreadPorts,
+    /// The ports that are translated to this node's own address.
+    pub redirect: Vec<SpreadPort>,
 }
 
 /// The relation of a host's address to a shared address (VIP).

@@ -18,7 +18,7 @@ use super::connections::ConnectionCloser;
 use super::decisions::{
     AddressKeeper, FenceDeadline, FenceTime, KeeperInput, KeeperLifecycle, KernelDeadline,
 };
-use super::fence::{KernelFence, LocalRedirect, TableEvents};
+use super::fence::{KernelFence, LocalRedirect, RedirectedPort, TableEvents};
 use super::host_addresses::HostAddressTable;
 use super::locks::AddressLocks;
 use super::ownership::{AddressOwner, InterfaceAddress, OwnershipRule};
@@ -53,8 +53,6 @@ pub struct KeeperConfig {
     pub state_file: PathBuf,
     /// `None` with `singleNode`.
     pub release_sender: Option<ReleaseSenderConfig>,
-    /// Redirect traffic for the addresses to services of this node that aren't bound to them.
-    pub local_services: bool,
     /// The first reload will add the addresses of Kubernetes Services.
     pub has_services: bool,
     /// Those of the last run. Until then, their copies on other interfaces must stay silent.
@@ -224,11 +222,12 @@ impl AddressRow {
         let index = stray_index.unwrap_or(self.ownership.interface_index);
         let (address, prefix) = (self.place.address, self.dumped.our_prefix);
         let prefix = prefix.unwrap_or(self.wanted_prefix());
-        if is_removal && self.dumped.is_first && prefix < full_prefix_len(address) {
-            host.promote_secondaries(index);
-        }
         let lifetime = self.address_keeper.address_lifetime();
-        let errno = host.change_address(change, (address, prefix), index, lifetime);
+        let errno = if is_removal && self.dumped.is_first {
+            host.remove_alone((address, prefix), index)
+        } else {
+            host.change_address(change, (address, prefix), index, lifetime)
+        };
         if errno == 0 {
             self.dumped.our_prefix = Some(prefix).filter(|_| !is_removal);
         }
@@ -317,13 +316,18 @@ impl AddressRow {
         }
     }
 
-    /// Returns the shared address and the own address that its traffic is redirected to. That is
-    /// the shared address itself while this node has no other.
+    /// Returns this node's own address, at which its services answer for the shared one.
     ///
     /// If there is a copy, the program that added it handles the traffic.
-    fn redirect_target(&self) -> Option<(IpAddr, IpAddr)> {
-        let (address, dumped) = (self.place.address, &self.dumped);
-        (!dumped.has_copy).then(|| (address, dumped.own_address.map_or(address, |(_, own)| own)))
+    fn service_address(&self) -> Option<IpAddr> {
+        self.dumped.own_address.filter(|_| !self.dumped.has_copy).map(|(_, own)| own)
+    }
+
+    /// Returns the ports of `redirect`, if there is an address to redirect them to.
+    fn redirected_ports(&self) -> impl Iterator<Item = RedirectedPort> + Clone {
+        let (address, own) = (self.place.address, self.service_address());
+        let ports = self.place.redirect.iter();
+        ports.filter_map(move |&port| Some(RedirectedPort { address, port, own_address: own? }))
     }
 
     /// Returns true if the address has to be added again, behind the host's own address or with
@@ -334,10 +338,6 @@ impl AddressRow {
             && self.dumped.stray_index.is_none()
             && self.address_keeper.is_holding()
             && self.address_keeper.current_hold().is_some_and(|hold| now < hold.until)
-    }
-
-    fn is_redirected_to(&self, own_address: IpAddr) -> bool {
-        self.redirect_target().is_some_and(|(_, target)| target == own_address)
     }
 
     /// Returns the result of a complete dump.

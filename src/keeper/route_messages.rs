@@ -86,11 +86,11 @@ pub fn write_change(
 
 /// Writes a request to set `promote_secondaries` for an interface. Without that, the kernel removes the
 /// other IPv4 addresses of a network together with the first one.
-pub fn write_promote_request(b: &mut NetlinkBatch, index: u32) {
+pub fn write_promote_request(b: &mut NetlinkBatch, index: u32, is_on: bool) {
     b.add_message(RTM_SETLINK, 0, |b| {
         [0, index, 0, 0].iter().for_each(|word| b.put(&word.to_ne_bytes())); // struct ifinfomsg
         // IFLA_AF_SPEC, AF_INET, IFLA_INET_CONF, IPV4_DEVCONF_PROMOTE_SECONDARIES
-        let set = |b: &mut NetlinkBatch| b.add_bytes(20, &1u32.to_ne_bytes());
+        let set = |b: &mut NetlinkBatch| b.add_bytes(20, &u32::from(is_on).to_ne_bytes());
         b.add_attribute(26, |b| b.add_attribute(2, |b| b.add_attribute(1, set)));
     });
     b.request_ack();

@@ -22,7 +22,7 @@ const PING_MAGIC: [u8; 4] = *b"kvck";
 
 /// Returns warnings for the user. `me` and `peers` are the addresses at which the nodes talk to each other.
 pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> Vec<String> {
-    let InterfaceAddress { address, interface, spread } = place.clone();
+    let InterfaceAddress { address, interface, spread, .. } = place.clone();
     let interfaces = host::list_interfaces().unwrap_or_default();
     let mut networks = interfaces.iter().filter(|i| i.name == interface).flat_map(|i| &i.networks);
     let own = networks.rfind(|own| own.address != address && own.contains(address));

@@ -125,8 +125,8 @@ impl Daemon {
     pub(super) async fn apply_config(&self, new: Config) -> Result<(), String> {
         let running = self.running.borrow().clone();
         self.balancer.apply_config((&new).into()).await.map_err(|e| to_one_line(&e.to_string()))?;
-        if (&running.vips, &running.remotes, running.timing, running.serves_locally())
-            != (&new.vips, &new.remotes, new.timing, new.serves_locally())
+        if (&running.vips, &running.remotes, running.timing)
+            != (&new.vips, &new.remotes, new.timing)
             && let Err(why) = self.apply_addresses(&new).await
         {
             // This works: the balancer used the same ports a moment ago.

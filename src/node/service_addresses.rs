@@ -122,6 +122,7 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
             hooks: Hooks::default(),
             unit: None,
             spread: spread_ports(&service.spread),
+            redirect: Vec::new(),
         })
         .collect()
 }

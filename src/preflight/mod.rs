@@ -2,8 +2,11 @@
 
 mod files; // directories that the daemon writes to, and programs that it runs
 mod lan; // network settings that could make this machine answer for an address it doesn't hold
+mod listeners; // services that need a setting to answer at a shared address
 mod ports; // ports that the daemon listens on
 mod requirements; // everything that can be judged from `MachineFacts` alone
+
+pub use listeners::{advise_on_listeners, name_server_redirects};
 
 use crate::config::{
     Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, LastConfig, ResolvedConfig,

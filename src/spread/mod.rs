@@ -19,6 +19,7 @@ pub use plan::{AddressFacts, BusySlots, Contact, ProbeHistory};
 pub use table::{MAX_SERVERS, Server, SlotChange, SlotTable, SpreadChange, SpreadState};
 
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ pub const HASH_SEED: u32 = 0x6b76;
 pub type Slots = u64;
 pub const ALL_SLOTS: Slots = (1 << SLOT_COUNT) - 1;
 
-/// A port that all nodes serve.
+/// A port of `spread` or `redirect`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SpreadPort {
     pub port: u16,
@@ -51,6 +52,13 @@ impl SpreadPort {
         let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let port = number.parse().ok().filter(|port| *port > 0)?;
         matches!(protocol, "tcp" | "udp").then_some(Self { port, is_udp: protocol == "udp" })
+    }
+}
+
+/// Writes it as in the configuration.
+impl fmt::Display for SpreadPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.port, if self.is_udp { "/udp" } else { "" })
     }
 }
 

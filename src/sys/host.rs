@@ -63,6 +63,15 @@ impl HostInterface {
     }
 }
 
+/// Returns true if the setting `promote_secondaries` of an interface is known to be on.
+pub fn promotes_secondaries(index: u32) -> bool {
+    nix::net::if_::if_indextoname(index).is_ok_and(|name| {
+        let file =
+            format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", name.to_string_lossy());
+        std::fs::read_to_string(file).is_ok_and(|text| text.trim() != "0")
+    })
+}
+
 /// Returns all interfaces, without their settings, or `None` if the kernel doesn't list them.
 pub fn list_interfaces() -> Option<Vec<HostInterface>> {
     let ip = |address: SockaddrStorage| {

@@ -69,6 +69,7 @@ fn both_ends_notice(method: ClosingMethod) {
     host.sh("nft 'table inet host { chain input { type filter hook input priority 0; ct state invalid drop; }; }'");
     let mut config = NodeConfig::single(&host);
     config.vips = vec![VIP4.to_string(), format!("\"{VIP6}\"")];
+    config.extra = vec![format!("redirect: [{}, {}]", PORT + 2, PORT + 6)]; // on the own addresses
     let node = Node::start(&host, &config);
     wait_until("it has both", secs(20), || node.has_vip() && host.has(VIP6));
     let (any4, any6) = (IpAddr::from([0; 4]), IpAddr::from([0u8; 16]));

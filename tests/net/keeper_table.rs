@@ -196,7 +196,6 @@ fn reloading_keeper(first: &[InterfaceAddress], file: &'static str) -> KeeperPro
             addresses: text.lines().map(place).collect(),
             peers: Vec::new(),
             max_hold: HOLD,
-            local_services: false,
         })
     };
     let spec = keeper_process::config_for(first.to_vec());

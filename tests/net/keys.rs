@@ -221,6 +221,31 @@ fn with_own_etc(host: &Host, words: &[&str]) -> Command {
     command
 }
 
+/// Other services may be private, and firewalld would accept what is redirected.
+#[test]
+fn up_redirects_only_a_name_server_that_needs_it() {
+    isolated("up_redirects_only_a_name_server_that_needs_it", || {
+        let lab = Lab::new();
+        let redirect_line = |name: &str, port: u16| {
+            let host = lab.host(name);
+            crate::local::echo(&host, ([0; 4], port).into());
+            let (vip, peers) =
+                (lab::net::VIP4.to_string(), format!("a:{},b:10.99.0.98,c:10.99.0.99", host.ip4()));
+            let out = host.run(&with_own_etc(&host, &["up", "--vip", &vip, "--peers", &peers]));
+            assert!(out.status.success(), "{out:?}");
+            let file = std::fs::read_to_string(etc_of(&host).join("kube-vip/config.yaml"));
+            file.expect("a file")
+                .lines()
+                .find(|line| line.starts_with("redirect"))
+                .map(str::to_owned)
+        };
+        assert_eq!(redirect_line("dns", 53).as_deref(), Some("redirect: [53/udp]"));
+        assert_eq!(redirect_line("snmp", 161), None);
+        lab::sh("mkdir /run/firewalld");
+        assert_eq!(redirect_line("guarded", 53), None);
+    });
+}
+
 #[test]
 fn one_command_on_each_machine_is_enough() {
     isolated("one_command_on_each_machine_is_enough", || {

@@ -22,8 +22,10 @@ fn save_ruleset(host: &Host, name: &str) -> String {
 fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_moved() {
     let name = "a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_moved";
     isolated(name, || {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            config.timing = STEADY.into();
+            config.extra = vec!["redirect: [53/udp]".into()];
+        });
         for node in &cluster.nodes {
             echo(&node.host, "0.0.0.0:53".parse().expect("an address"));
         }

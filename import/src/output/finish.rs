@@ -1,13 +1,17 @@
 //! Corrects what the daemon would refuse, and connects the parts that came from different files.
 
 use super::limits::{self, Corrector, HOUR, SECOND};
-use super::{Balancer, Config, Node, UNKNOWN_ADDRESS, Vip};
+use super::{Balancer, Config, Follow, Node, UNKNOWN_ADDRESS, Vip};
 use std::net::IpAddr;
 
 /// Maximum number of shared addresses.
 const MAX_VIPS: usize = 256;
 /// The port on which nodes talk to each other.
 const NODE_PORT: u16 = 10000;
+const DNS_PORT: u16 = 53;
+/// Words in the names of units and programs that show a name server. Those of dnsmasq, Pi-hole and BIND
+/// are missing, because they answer from the right address.
+const DNS_WORDS: [&str; 7] = ["dns", "dig", "kdig", "drill", "nslookup", "unbound", "kresd"];
 
 impl Config {
     /// Corrects what the daemon would refuse. Returns a line for each correction.
@@ -19,7 +23,20 @@ impl Config {
         self.finish_vips(&mut lines);
         self.finish_nodes(&mut lines);
         self.finish_balancers(&mut lines);
+        self.redirect_name_servers(&mut lines);
         lines
+    }
+
+    /// A name server on the machines may answer from their own addresses, which clients ignore.
+    fn redirect_name_servers(&mut self, lines: &mut Vec<String>) {
+        if self.balancers.iter().any(|balancer| balancer.udp && balancer.port == DNS_PORT) {
+            return;
+        }
+        for vip in self.vips.iter_mut().filter(|vip| vip.follow.as_ref().is_some_and(is_dns)) {
+            vip.redirect = vec![format!("{DNS_PORT}/udp")];
+            let (name, notes) = (vip.address.to_string(), vip.notes.clone());
+            Corrector { name, notes, lines: &mut *lines }.report("`redirect` makes the name server answer from the shared address. With firewalld, it opens that port for everybody. Remove it if the server listens on the shared address itself, or is Pi-hole, dnsmasq or BIND.");
+        }
     }
 
     /// If no file names shared addresses, they are those on which load balancers listened.
@@ -152,6 +169,15 @@ impl Config {
             }
         }
     }
+}
+
+/// Returns true if the followed service seems to be a name server.
+fn is_dns(follow: &Follow) -> bool {
+    let texts = follow.unit.iter().chain(&follow.command);
+    let mut words = texts.flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric()));
+    follow.dns.is_some()
+        || follow.tcp == Some(DNS_PORT)
+        || words.any(|word| DNS_WORDS.contains(&word))
 }
 
 /// Returns true if a text contains an address, alone or with a port.

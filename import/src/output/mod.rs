@@ -52,6 +52,8 @@ pub struct Vip {
     pub hooks: Hooks,
     /// A systemd unit that runs only on the node with the address.
     pub unit: Option<String>,
+    /// Ports that are translated to the node's own address. [`Config::finish`] sets them.
+    pub redirect: Vec<String>,
 }
 
 /// A shared address that the user has to fill in.
@@ -68,6 +70,7 @@ impl Vip {
             follow: None,
             hooks: Hooks::default(),
             unit: None,
+            redirect: Vec::new(),
         }
     }
 }

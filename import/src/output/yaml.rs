@@ -308,12 +308,13 @@ impl Config {
         };
         let settings = |vip: &Vip| {
             let prefer: Vec<_> = vip.prefer.iter().filter_map(id).collect();
-            let keys: [(&'static str, Option<Value>); 5] = [
+            let keys: [(&'static str, Option<Value>); 6] = [
                 ("interface", vip.interface.value()),
                 ("prefer", one_or_list(&prefer)),
                 ("follow", vip.follow.value()),
                 ("hooks", vip.hooks.value()),
                 ("unit", vip.unit.value()),
+                ("redirect", vip.redirect.value()),
             ];
             keys
         };

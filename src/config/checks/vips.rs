@@ -5,15 +5,19 @@ use crate::config::diagnostics::{Diagnostics, SectionLocation};
 use crate::config::schema::balancer::CheckKeys;
 use crate::config::schema::file::{AddressKeys, FileKeys, NodeKeys};
 use crate::config::schema::section::ConfigEntry;
+use crate::config::schema::values::BalancerProtocol;
 use crate::config::types::{FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig};
 use crate::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use crate::text::{find_nearest, printable_value};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The types of systemd units. Without one of these endings, a name means a service.
 const UNIT_TYPES: [&str; 7] = ["service", "target", "mount", "socket", "timer", "path", "slice"];
 /// The keeper's table of addresses has a fixed size.
 pub const MAX_VIPS: usize = 256;
+/// Maximum number of ports in `redirect` of one address.
+const MAX_REDIRECT_PORTS: usize = 16;
 
 /// Checks all shared addresses. The returned list is only complete if there is no problem.
 pub(crate) fn check_vips(
@@ -41,6 +45,7 @@ pub(crate) fn check_vips(
     }
     check_preferred_nodes(&file_keys.prefer, location, file_keys, nodes, diagnostics);
     check_spread(location, file_keys, &file_keys.spread, diagnostics);
+    check_redirect(location, file_keys, None, &file_keys.redirect, diagnostics);
     let follow = file_keys.follow.as_ref().map(|entry| build_follow(entry, diagnostics));
     let mut checked = Vec::new();
     for (n, vip) in vips.iter().enumerate() {
@@ -137,6 +142,9 @@ fn check_vip(
     let has_own_ports = vip.location.valid_key_line("spread").is_some();
     let spread = if has_own_ports { &vip.spread } else { &file_keys.spread };
     check_spread(&vip.location, file_keys, &vip.spread, diagnostics);
+    let has_own_redirect = vip.location.valid_key_line("redirect").is_some();
+    let redirect = if has_own_redirect { &vip.redirect } else { &file_keys.redirect };
+    check_redirect(&vip.location, file_keys, Some(address), &vip.redirect, diagnostics);
     let hooks = (*vip.hooks.clone().or(file_keys.hooks.clone()).unwrap_or_default()).clone();
     let unit = vip.unit.as_ref().or(file_keys.unit.as_ref()).map(|unit| full_unit_name(unit));
     let is_together = |other: &&ConfigEntry<AddressKeys>| {
@@ -165,6 +173,7 @@ fn check_vip(
         hooks,
         unit,
         spread: SpreadPorts { ports: spread.clone(), is_service: false },
+        redirect: redirect.clone(),
     })
 }
 
@@ -202,6 +211,34 @@ fn check_spread(
         return;
     };
     diagnostics.add_problem(location, "spread", text);
+}
+
+/// Checks the ports of `redirect`, for one address or for all.
+fn check_redirect(
+    location: &SectionLocation,
+    file_keys: &FileKeys,
+    address: Option<IpAddr>,
+    ports: &[SpreadPort],
+    diagnostics: &mut Diagnostics,
+) {
+    let is_bound = |port: &&SpreadPort| {
+        file_keys.balancers.iter().any(|balancer| {
+            let is_here = |vip| address.is_none_or(|address| address == vip);
+            (balancer.config.port, balancer.protocol == BalancerProtocol::Udp)
+                == (port.port, port.is_udp)
+                && balancer.vip.map_or(balancer.bind_to_vip, is_here)
+        })
+    };
+    let text = if ports.len() > MAX_REDIRECT_PORTS {
+        format!("has {} ports; the maximum is {MAX_REDIRECT_PORTS}", ports.len())
+    } else if let Some(port) = ports.iter().find(is_bound) {
+        format!(
+            "port {port} belongs to a load balancer that listens on the shared address itself. Remove {port} here"
+        )
+    } else {
+        return;
+    };
+    diagnostics.add_problem(location, "redirect", text);
 }
 
 /// Checks that the nodes in `prefer` exist and can have an address.

@@ -27,6 +27,7 @@ pub(crate) struct FileKeys {
     pub(crate) hooks: Option<ConfigEntry<Hooks>>,
     pub(crate) unit: Option<String>,
     pub(crate) spread: Vec<SpreadPort>,
+    pub(crate) redirect: Vec<SpreadPort>,
     pub(crate) timing: ConfigEntry<LeaseTiming>,
     pub(crate) election: Election,
     pub(crate) single_node: bool,
@@ -56,6 +57,7 @@ impl ConfigSection for FileKeys {
         define_key(|t| &mut t.follow, key_info("follow: # A service that must work on the node with the address, e.g. {dns: example.com}. If it fails there, the address moves to a node where it works")),
         define_key(|t| &mut t.hooks, key_info("hooks: # Programs to run when a node gets or loses the address, e.g. {gained: /usr/local/bin/start-it}")),
         define_key(|t| &mut t.unit, key_info("unit: # A systemd unit that runs only on the node with the address, e.g. postgresql. kube-vip starts it when the address has arrived, and stops it before the address leaves").checked_by(validators::check_unit)),
+        define_key(|t| &mut t.redirect, key_info("redirect: # Ports that NAT translates from the shared address to the node's own, e.g. [53/udp]. For a UDP service that answers from the wrong address, or a service that listens only on the node's own. firewalld lets everybody reach these ports")),
         define_key(|t| &mut t.spread, key_info("spread: # Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run on every node. Each client stays with its node when the address moves")),
         define_key(|t| &mut t.config.drain_timeout, key_info("drainTimeout: 30s # With spread: how long a node waits for its open connections when it is stopped, rebooted or cordoned. New clients go to the others at once")
             .within(&["0s", "3600s"])),
@@ -146,6 +148,7 @@ pub(crate) struct AddressKeys {
     pub(crate) hooks: Option<ConfigEntry<Hooks>>,
     pub(crate) unit: Option<String>,
     pub(crate) spread: Vec<SpreadPort>,
+    pub(crate) redirect: Vec<SpreadPort>,
 }
 
 impl ConfigSection for AddressKeys {
@@ -158,6 +161,7 @@ impl ConfigSection for AddressKeys {
         define_key(|a| &mut a.follow, key_info("follow: # A service that must work on the node with this address. Default: follow of the file")),
         define_key(|a| &mut a.hooks, key_info("hooks: # Programs to run when a node gets or loses this address. Default: hooks of the file")),
         define_key(|a| &mut a.unit, key_info("unit: # A systemd unit that runs only on the node with this address. Default: unit of the file").checked_by(validators::check_unit)),
+        define_key(|a| &mut a.redirect, key_info("redirect: # Ports of this address that NAT translates to the node's own; [] for none. Default: redirect of the file")),
         define_key(|a| &mut a.spread, key_info("spread: # Ports of this address that all nodes serve at the same time; [] for none. Default: spread of the file")),
     ];
 

@@ -11,12 +11,11 @@ use std::ops::{Deref, DerefMut};
 const MAX_LIST_ITEMS: usize = 1000;
 /// Keys of earlier versions whose purpose the program now serves by itself. A file with them still
 /// works.
-pub(crate) const IGNORED_KEYS: [&str; 22] = [
+pub(crate) const IGNORED_KEYS: [&str; 21] = [
     "controlSocket",
     "drain",
     "fence",
     "group",
-    "localServices",
     "realtime",
     "gratuitousARP",
     "startAsLeader",

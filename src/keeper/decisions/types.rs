@@ -74,7 +74,7 @@ pub enum KeeperInput {
     /// Another program had deleted the fence's table. The result of the last
     /// [`KeeperAction::WriteFence`] follows.
     FenceLost,
-    /// The kernel refused to redirect traffic to services of this node. Contains the errno.
+    /// The kernel refused to translate the ports of `redirect`. Contains the errno.
     RedirectFailed(i32),
     /// The kernel reported a change of the address, or such events were lost. The keeper must read
     /// the addresses again.

@@ -58,9 +58,8 @@ pub(super) enum PacketMeta {
     Protocol = 1,
     /// A number that only this host's rules see (four bytes).
     Mark = 3,
-    /// Indexes of the interfaces (four bytes, in host byte order).
+    /// The index of the interface (four bytes, in host byte order).
     InputInterface = 4,
-    OutputInterface = 5,
     /// 16 bytes, filled with zeros.
     InputInterfaceName = 6,
     /// The family of the packet, NFPROTO_IPV4 or NFPROTO_IPV6 (one byte).
@@ -75,6 +74,16 @@ const NFT_GOTO: u32 = -4i32 as u32;
 
 /// NFT_REG_1, the 16-byte register for comparisons.
 pub(super) const VALUE_REGISTER: u32 = 1;
+/// NFT_REG32_00, the first four bytes of the register.
+pub(super) const FIRST_WORD: u32 = 8;
+
+pub(super) const NF_INET_PRE_ROUTING: u32 = 0;
+pub(super) const NF_INET_LOCAL_IN: u32 = 1;
+pub(super) const NF_INET_LOCAL_OUT: u32 = 3;
+pub(super) const TCP_PROTOCOL: u8 = 6;
+pub(super) const UDP_PROTOCOL: u8 = 17;
+/// The index of `lo`.
+pub(super) const LOOPBACK_INDEX: u32 = 1;
 
 impl NetlinkBatch {
     /// Builds a transaction, which takes effect completely or not at all.
@@ -326,6 +335,55 @@ impl NetlinkBatch {
             b.add_nested(2, |b| b.add_nested(DATA_VERDICT, verdict));
         });
     }
+}
+
+/// Chooses the zone for packets from the client, unless an earlier rule has done that.
+pub(super) fn set_conntrack_zone(b: &mut NetlinkBatch, zone: u16) {
+    b.load_value(&zone.to_ne_bytes());
+    b.add_expression("ct", |b| {
+        b.add_u32(2, 17); // NFTA_CT_KEY: NFT_CT_ZONE, DIRECTION: from the client, SREG
+        b.add_bytes(3, &[0]);
+        b.add_u32(4, VALUE_REGISTER);
+    });
+}
+
+/// Redirects the connection to the address in the register.
+pub(super) fn redirect_to_register(b: &mut NetlinkBatch, family: u8) {
+    b.add_expression("nat", |b| {
+        // NFTA_NAT_TYPE: NFT_NAT_DNAT, FAMILY, REG_ADDR_MIN
+        b.add_numbers(&[(1, 1), (2, family.into()), (3, VALUE_REGISTER)]);
+    });
+}
+
+/// An address that conntrack has stored for a connection.
+#[derive(Clone, Copy)]
+pub(super) enum ConntrackAddress {
+    /// The client's own.
+    Client,
+    /// The address that the client used.
+    Requested,
+}
+
+/// NFT_CT_DIRECTION
+pub(super) const CT_DIRECTION: u32 = 1;
+
+pub(super) fn load_conntrack_address(b: &mut NetlinkBatch, address: ConntrackAddress, len: u32) {
+    // NFT_CT_SRC_IP, DST_IP, SRC_IP6, DST_IP6. nft(8) can't print the keys for both families.
+    let (source, destination) = if len == 4 { (19, 20) } else { (21, 22) };
+    match address {
+        ConntrackAddress::Client => load_conntrack(b, source, Some(0)),
+        ConntrackAddress::Requested => load_conntrack(b, destination, Some(0)),
+    }
+}
+
+pub(super) fn load_conntrack(b: &mut NetlinkBatch, key: u32, direction: Option<u8>) {
+    b.add_expression("ct", |b| {
+        b.add_u32(1, VALUE_REGISTER); // NFTA_CT_DREG, KEY, DIRECTION
+        b.add_u32(2, key);
+        if let Some(direction) = direction {
+            b.add_bytes(3, &[direction]);
+        }
+    });
 }
 
 /// What a message from the kernel says about a table.

@@ -12,9 +12,9 @@
 //!
 //! The table only exists while the connections are being closed.
 
-use super::nft_messages::{NftRequest, PacketHeader, PacketMeta, VALUE_REGISTER};
-use super::redirect::{
-    ConntrackAddress, FIREWALL_PRIORITIES, NF_INET_LOCAL_OUT, TCP_PROTOCOL, load_conntrack_address,
+use super::nft_messages::{
+    ConntrackAddress, NF_INET_LOCAL_OUT, NftRequest, PacketHeader, PacketMeta, TCP_PROTOCOL,
+    VALUE_REGISTER, load_conntrack_address,
 };
 use crate::keeper::netlink::{NLM_F_CREATE as CREATE, NetlinkBatch};
 use crate::keeper::route_messages::address_bytes;
@@ -26,6 +26,8 @@ const MAX_CONNECTIONS: u32 = 65536;
 /// The acknowledgement number of the segments that make a socket send a packet. It is arbitrary.
 pub const STRAY_SEGMENT_ACK: [u8; 4] = *b"kvip";
 const RST_AND_ACK: u8 = 0x14;
+/// Priorities before connection tracking, and after the host's firewall.
+const FIREWALL_PRIORITIES: [i32; 2] = [-400, 400];
 
 /// Creates the table for an address, or replaces it. The rules also apply to connections that were
 /// redirected from this address to `redirected_to`, but not to `lasting_ports`.

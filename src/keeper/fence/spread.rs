@@ -28,12 +28,10 @@
 //! loaded early in a boot.
 
 use super::nft_messages::{
-    NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, PacketHeader, PacketMeta, VALUE_REGISTER,
-};
-use super::redirect::{
-    CT_DIRECTION, ConntrackAddress, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_PRE_ROUTING,
-    TCP_PROTOCOL, UDP_PROTOCOL, load_conntrack, load_conntrack_address, redirect_to_register,
-    set_conntrack_zone, store_address,
+    CT_DIRECTION, ConntrackAddress, FIRST_WORD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT,
+    NF_INET_PRE_ROUTING, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, PacketHeader, PacketMeta,
+    TCP_PROTOCOL, UDP_PROTOCOL, VALUE_REGISTER, load_conntrack, load_conntrack_address,
+    redirect_to_register, set_conntrack_zone,
 };
 use crate::keeper::netlink::{NLM_F_CREATE as CREATE, NetlinkBatch};
 use crate::keeper::route_messages::address_bytes;
@@ -83,8 +81,6 @@ const INVALID: u32 = 1;
 const NEW: u32 = 8;
 const SYN: u8 = 2;
 const PSH: u8 = 8;
-/// NFT_REG32_00, the first four bytes of the register.
-const FIRST_WORD: u32 = 8;
 
 /// What the rules of one address depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -575,6 +571,25 @@ impl Step {
             Drop => b.drop_packet(),
         }
     }
+}
+
+/// Replaces an address of the packet with the register's value, and updates its checksums.
+fn store_address(b: &mut NetlinkBatch, offset: u32, len: u32) {
+    // Only IPv4 has a checksum in its own header: NFT_PAYLOAD_CSUM_INET at offset 10.
+    let (checksum_type, checksum_offset) = if len == 4 { (1, 10) } else { (0, 0) };
+    b.add_expression("payload", |b| {
+        // NFTA_PAYLOAD_BASE: the network header, OFFSET, LEN, SREG, CSUM_TYPE, CSUM_OFFSET,
+        // CSUM_FLAGS: NFT_PAYLOAD_L4CSUM_PSEUDOHDR
+        b.add_numbers(&[
+            (2, PacketHeader::Network as u32),
+            (3, offset),
+            (4, len),
+            (5, VALUE_REGISTER),
+            (6, checksum_type),
+            (7, checksum_offset),
+            (8, 1),
+        ]);
+    });
 }
 
 pub(super) fn port_protocol(port: &SpreadPort) -> u8 {

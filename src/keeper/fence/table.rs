@@ -1,10 +1,9 @@
 //! Encodes the requests that create the fence's tables and set its deadlines.
 
 use super::nft_messages::{
-    NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, PacketHeader, PacketMeta,
-    VALUE_REGISTER,
+    LOOPBACK_INDEX, NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest,
+    PacketHeader, PacketMeta, VALUE_REGISTER,
 };
-use super::redirect::LOOPBACK_INDEX;
 use super::spread::{PacketLayout, SPREAD_SUFFIX, match_probe, port_protocol};
 use crate::keeper::decisions::{FenceDeadline, FenceTime};
 use crate::keeper::frames::{RENEWAL_ARP_OPERATIONS, RENEWAL_IP_PROTOCOLS};

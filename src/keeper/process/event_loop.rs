@@ -297,11 +297,11 @@ impl KeeperLoop {
         });
     }
 
-    /// Redirects traffic for all addresses to local services.
+    /// Keeps the rules for `redirect` up to date.
     fn update_redirect(&mut self) {
         let Some(redirect) = &mut self.keeper.redirect else { return };
         let errno =
-            redirect.set_targets(self.keeper.rows.iter().filter_map(AddressRow::redirect_target));
+            redirect.set_ports(self.keeper.rows.iter().flat_map(AddressRow::redirected_ports));
         if errno != 0 {
             self.handle_input_everywhere(KeeperInput::RedirectFailed(errno));
         }
@@ -419,8 +419,8 @@ impl Keeper {
             rows.iter_mut().for_each(|row| row.has_connections |= !is_complete);
         }
         let row = &rows[row];
-        let own_address = row.dumped.own_address.map(|(_, address)| address);
-        let redirected_to = own_address.filter(|_| self.redirect.is_some());
+        let has_nat = !row.place.redirect.is_empty() || !row.place.spread.ports.is_empty();
+        let redirected_to = row.service_address().filter(|_| has_nat);
         if (count == 1 || row.has_connections)
             && (row.address_keeper.has_address() || !connections.needs_address())
         {

@@ -166,7 +166,7 @@ impl KeeperLoop {
                     for row in self.keeper.rows.iter_mut().take_while(|_| a.is_usable_source()) {
                         let is_own_address = a.address.is_ipv4() == row.place.address.is_ipv4()
                             && a.interface_index == row.ownership.interface_index;
-                        if is_own_address && !row.is_redirected_to(a.address) {
+                        if is_own_address && row.service_address() != Some(a.address) {
                             row.address_keeper.handle_input(KeeperInput::AddressEvent, now);
                         }
                         // Clients may arrive on another interface now.
@@ -181,7 +181,7 @@ impl KeeperLoop {
                     let rows = &mut self.keeper.rows;
                     let owner = find_row(rows, a.address).map(|n| rows[n].ownership.find_owner(&a));
                     for row in rows.iter_mut().take_while(|_| owner != Some(AddressOwner::Ours)) {
-                        if row.is_redirected_to(a.address) {
+                        if row.service_address() == Some(a.address) {
                             row.address_keeper.handle_input(KeeperInput::AddressEvent, now);
                         }
                     }

@@ -57,7 +57,6 @@ impl Keeper {
                 "can't lock the addresses (needs CAP_NET_BIND_SERVICE): a second kube-vip on this host would not be detected"
             );
         }
-        allow_early_listening();
         let (frame_sender, listeners) = open_packet_sockets(config, &interfaces)?;
         let mut spread = SpreadControl::default();
         let record =
@@ -108,10 +107,7 @@ impl Keeper {
         self.has_tables = true;
         self.connections = open_connection_closer(&name);
         self.fence = KernelFence::open(name, self.config.max_hold);
-        self.redirect = self.config.local_services.then(|| open_redirect(&self.fence)).flatten();
-        if self.redirect.is_none() {
-            let _ = self.fence.delete_redirect(); // an earlier run may have left it
-        }
+        self.redirect = LocalRedirect::open(&self.fence).ok();
         self.open_table_events();
     }
 
@@ -137,21 +133,6 @@ impl Keeper {
         self.release_sender.as_ref().map(|sender| sender.config.from)
     }
 
-    /// Starts or stops to redirect traffic to services of this machine.
-    pub(super) fn set_local_services(&mut self, enabled: bool) {
-        self.config.local_services = enabled;
-        if enabled == self.redirect.is_some() || self.locks.first().is_none() {
-            return;
-        }
-        self.redirect = if enabled { LocalRedirect::open(&self.fence).ok() } else { None };
-        if let Some(redirect) = &mut self.redirect {
-            redirect.reserve(self.rows.len());
-        } else {
-            let _ = self.fence.delete_redirect(); // fails if there is none
-        }
-        self.open_table_events();
-    }
-
     /// Updates the fence, the listeners and the ownership record after the rows have changed.
     pub(super) fn cover_addresses(&mut self) {
         let addresses: Vec<_> = self.rows.iter().map(|row| row.place.address).collect();
@@ -161,7 +142,7 @@ impl Keeper {
         self.fence.set_open_ports(ports.collect());
         self.fence.reserve(addresses.len());
         if let Some(redirect) = &mut self.redirect {
-            redirect.reserve(addresses.len());
+            redirect.reserve(self.rows.iter().map(|row| row.place.redirect.len()).sum());
         }
         for (listener, ipv6) in self.listeners.iter().flatten().zip([false, true]) {
             let watched: Vec<_> = addresses
@@ -175,32 +156,6 @@ impl Keeper {
         }
         if let Some(record) = &mut self.record {
             let _ = record.write(self.rows.iter().map(|row| &row.place));
-        }
-    }
-}
-
-fn open_redirect(fence: &KernelFence) -> Option<LocalRedirect> {
-    let log_error = |errno| {
-        let e = io::Error::from_raw_os_error(errno);
-        log::info!(
-            "this kernel can't redirect traffic to local services that aren't bound to an address ({e}): they have to listen on all addresses, and UDP servers must reply from the one that was requested"
-        );
-    };
-    LocalRedirect::open(fence).map_err(log_error).ok()
-}
-
-/// Allows services to listen on addresses that this machine doesn't have yet. One that listens only
-/// on a shared address can then start on every node, and answers as soon as the address arrives.
-fn allow_early_listening() {
-    for family in ["ipv4", "ipv6"] {
-        let file = format!("/proc/sys/net/{family}/ip_nonlocal_bind");
-        let Ok(text) = std::fs::read_to_string(&file) else { continue }; // there is no IPv6
-        if text.trim() == "0"
-            && let Err(e) = std::fs::write(&file, "1")
-        {
-            log::info!(
-                "can't set net.{family}.ip_nonlocal_bind=1 ({e}): services that listen only on a shared address can't start on nodes that don't have it"
-            );
         }
     }
 }

@@ -32,8 +32,6 @@ pub struct ReloadedKeeperConfig {
     pub peers: Vec<SocketAddr>,
     /// Maximum duration of a hold.
     pub max_hold: Duration,
-    /// The same as in [`super::KeeperConfig`].
-    pub local_services: bool,
 }
 
 /// A function that reads the configuration file, or returns an error message for the log.
@@ -144,7 +142,6 @@ impl KeeperLoop {
         }
         self.apply_addresses(&config.addresses)?;
         self.keeper.delete_old_spread_tables();
-        self.keeper.set_local_services(config.local_services);
         if let Some(sender) = &mut self.keeper.release_sender {
             sender.config.peers = config.peers;
         }
