@@ -151,6 +151,7 @@ whole_day() {
     confined
     reconfigured
     forwarded
+    firewalled
     ordered_by_group
     added
     replaced
@@ -305,6 +306,79 @@ forwarded() {
     rm -r "$home/web/file" "$home/got"
     edit pi1 '/^loadBalancers: /d'
     ok 'forwarded 64 MiB from port 80 of the address to a backend, under the filter'
+}
+
+# Debian's dnsmasq and PostgreSQL behind its firewalld: a port is open at the shared address if it is at the machine's own.
+firewalled() {
+    local name pid pids=() started=()
+    for name in "${nodes[@]}"; do start_servers "$name" & pids+=($!); done
+    for pid in "${pids[@]}"; do wait "$pid" || fail 'dnsmasq or PostgreSQL does not start'; done
+    for name in "${nodes[@]}"; do
+        if on "$name" systemctl --quiet is-active firewalld; then
+            on "$name" firewall-cmd --quiet --add-port=53/udp --add-port=5432/tcp
+        fi
+    done
+    open_ports_are '53/udp 5432' 53/udp
+    ok 'without a firewall, dnsmasq answers at every address, and PostgreSQL only where it listens'
+    for name in "${nodes[@]}"; do
+        if on "$name" systemctl --quiet is-active firewalld; then
+            on "$name" firewall-cmd --quiet --reload
+        else
+            on "$name" sh -ec 'firewall-offline-cmd --quiet --add-port=10000/tcp --add-port=10000/udp; systemctl start firewalld'
+            started+=("$name")
+        fi
+    done
+    open_ports_are '' ''
+    ok 'with firewalld, both are closed at every address, whichever machine has the shared one'
+    for name in "${nodes[@]}"; do on "$name" firewall-cmd --quiet --add-port=53/udp; done
+    open_ports_are 53/udp 53/udp
+    ok 'firewalld has opened 53/udp: dnsmasq answers at every address, and PostgreSQL at none'
+    for name in "${nodes[@]}"; do
+        [[ $(on "$name" cat /proc/sys/net/ipv{4,6}/ip_nonlocal_bind) != *1* ]] || fail "ip_nonlocal_bind is set on $name"
+        on "$name" sh -ec 'systemctl stop dnsmasq "postgresql*"; rm /etc/dnsmasq.d/test /etc/postgresql/*/main/conf.d/test.conf'
+    done
+    for name in "${started[@]}"; do
+        on "$name" sh -ec 'systemctl stop firewalld; ufw reload' >/dev/null # firewalld may have deleted its rules
+    done
+}
+
+# dnsmasq listens on all addresses, and PostgreSQL on the machine's own.
+start_servers() {
+    on "$1" sh -ec "echo address=/server.lan/192.168.0.${1#pi} >/etc/dnsmasq.d/test
+        for d in /etc/postgresql/*/main/conf.d; do echo \"listen_addresses = '192.168.0.${1#pi}'\" >\$d/test.conf; done
+        if grep -q ^ENABLED=yes /etc/ufw/ufw.conf; then ufw allow 53; ufw allow 5432; fi >/dev/null
+        systemctl start dnsmasq postgresql"
+}
+
+# open_ports_are OWN SHARED: gives the address to each machine in turn, and compares what a client reaches.
+open_ports_are() {
+    local name
+    for name in "${nodes[@]}"; do
+        wait_for "$name takes the address" 30 eval "takes $name; has_vip $name"
+        wait_for 'it answers' 10 answers
+        wait_for "the open ports of $name are '$1'" 20 has_open_ports "192.168.0.${name#pi}" "$1"
+        has_open_ports "$vip" "$2" || fail "on $name, the open ports of $vip are '$(open_ports "$vip")' instead of '$2'"
+    done
+}
+has_open_ports() { [[ $(open_ports "$1") == "$2" ]]; }
+
+# open_ports ADDRESS: asks the name server, and asks PostgreSQL whether it has TLS. Prints the ports that answer.
+open_ports() {
+    python3 - "$1" <<'PYTHON'
+import socket, sys
+def answers(kind, port, question):
+    with socket.socket(type=kind) as client:
+        client.settimeout(3)
+        try:
+            client.connect((sys.argv[1], port))
+            client.send(question)
+            return client.recv(512)
+        except OSError:
+            return None
+dns = answers(socket.SOCK_DGRAM, 53, b"id\1\0\0\1\0\0\0\0\0\0\6server\3lan\0\0\1\0\1")
+database = answers(socket.SOCK_STREAM, 5432, bytes.fromhex("0000000804d2162f"))
+print(*(port for port, answer in (("53/udp", dns), ("5432", database)) if answer))
+PYTHON
 }
 
 # Runs commands as a member of the group kube-vip, not as root.
