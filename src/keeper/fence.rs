@@ -19,9 +19,12 @@
 //! Each change of the tables is a transaction, and the kernel only handles one at a time. A program
 //! that loads thousands of rules (kube-proxy) can delay the next one for a second. So the deadline
 //! is usually renewed without one: the keeper sends a frame to itself on `lo`, a rule in the tables
-//! moves the common deadline, and the keeper reads it to see whether that has worked. Nobody else
-//! can send such frames there. A transaction is only needed when an address comes or goes, or when
-//! its hold ends before the others.
+//! moves the common deadline, and the keeper reads it to see whether that has worked. A transaction
+//! is only needed when an address comes or goes, or when its hold ends before the others.
+//!
+//! The rule only accepts frames with a random token of this process, so no other keeper on the host
+//! renews this fence, and no later run does. Other machines can't reach `lo`, and local programs
+//! need CAP_NET_RAW to send such frames, with which they could answer for the address themselves.
 //!
 //! Ports that all nodes serve (`spread`) are never blocked: any node may answer there.
 //!
@@ -64,7 +67,7 @@ pub use table::{
 };
 
 use super::decisions::common_fence_timeouts;
-use super::frames::build_renewals;
+use super::frames::{RenewalToken, build_renewals};
 use super::netlink::{NetlinkBatch, NetlinkClient, errno_of};
 use super::route_messages::{NetlinkEvent, NetlinkMessages};
 use crate::spread::SpreadPort;
@@ -76,6 +79,7 @@ use nft_messages::{
     NftRequest, TableMention,
 };
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -108,6 +112,7 @@ pub struct KernelFence {
     /// For questions. The kernel also answers them during a transaction of another program.
     queries: Option<NetlinkClient>,
     table_name: String,
+    token: RenewalToken,
     /// How long after a renewal the common deadline ends, for each kind of frames.
     common_timeouts: [Duration; 2],
     /// The common deadline in the kernel.
@@ -151,10 +156,13 @@ impl KernelFence {
     /// nf_tables, all changes return that error.
     pub fn open(table_name: String, max_hold: Duration) -> Self {
         let queries = NetlinkSocket::open_netfilter().ok();
+        // The kernel seeds RandomState.
+        let [token @ .., _, _] = RandomState::new().hash_one(&table_name).to_ne_bytes();
         Self {
             transactions: TransactionSender::open(8192).map_err(|e| errno_of(&e)),
             queries: queries.map(|socket| NetlinkClient::new(socket, 256, 1024)),
             table_name,
+            token,
             common_timeouts: common_fence_timeouts(max_hold),
             common: Instant::default(),
             frame_sender: FrameSender::open().ok(),
@@ -259,7 +267,7 @@ impl KernelFence {
         let Ok(transactions) = &mut self.transactions else { return };
         let now = clock::now();
         let is_installed = self.state == TableState::Installed;
-        let mut table = FenceTable::new(&self.table_name, self.common_timeouts);
+        let mut table = FenceTable::new(&self.table_name, self.token, self.common_timeouts);
         if !self.can_change_packets {
             table = table.without_packet_changes();
         }
@@ -318,10 +326,11 @@ impl KernelFence {
     fn send_renewals(&mut self, kind: usize, [ipv4, ipv6]: [bool; 2]) -> Option<Instant> {
         let is_used = [ipv4, ipv4, ipv6]; // ARP belongs to IPv4
         let wanted = self.next_common_deadlines()[kind];
-        for (frame, _) in build_renewals(kind).iter().zip(is_used).filter(|(_, is_used)| *is_used) {
+        let frames = build_renewals(kind, self.token);
+        for (frame, _) in frames.iter().zip(is_used).filter(|(_, is_used)| *is_used) {
             self.frame_sender.as_ref()?.send(LOOPBACK_INDEX, frame.as_bytes()).ok()?;
         }
-        let table = FenceTable::new(&self.table_name, self.common_timeouts);
+        let table = FenceTable::new(&self.table_name, self.token, self.common_timeouts);
         let mut renewed = wanted;
         for (protocol, _) in ALIVE_PROTOCOLS.iter().zip(is_used).filter(|(_, is_used)| *is_used) {
             let asked_at = clock::now();

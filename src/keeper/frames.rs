@@ -96,26 +96,33 @@ pub fn build_frame(kind: FrameKind, mac: MacAddress, vip: IpAddr) -> Option<Ethe
 pub(super) const RENEWAL_ARP_OPERATIONS: [u8; 2] = [24, 25];
 pub(super) const RENEWAL_IP_PROTOCOLS: [u8; 2] = [253, 254];
 
+/// A random number in the packets that renew a fence. All tables of a host see each packet on `lo`,
+/// but only the one with the same token may react to it.
+pub(super) type RenewalToken = [u8; 6];
+/// Where an ARP packet has the token: in place of the sender's MAC address. In IP packets, it
+/// follows the header.
+pub(super) const RENEWAL_ARP_TOKEN_OFFSET: u32 = 8;
+
 /// Returns the frames that renew the kernel fence, for ARP, IPv4 and IPv6. `kind` is the index of
 /// their protocol. They are only sent on `lo`, where a rule of the fence drops them.
-#[rustfmt::skip]
-pub(super) fn build_renewals(kind: usize) -> [EthernetFrame; 3] {
+pub(super) fn build_renewals(kind: usize, token: RenewalToken) -> [EthernetFrame; 3] {
     let (operation, protocol) = (RENEWAL_ARP_OPERATIONS[kind], RENEWAL_IP_PROTOCOLS[kind]);
-    let host = [127, 0, 0, 1];
-    let build = |ethertype: [u8; 2], header: &[u8], content: [&[u8]; 4]| {
+    let (host, host6) = (Ipv4Addr::LOCALHOST.octets(), Ipv6Addr::LOCALHOST.octets());
+    let build = |ethertype: [u8; 2], parts: &[&[u8]]| {
         let mut frame = EthernetFrame::new();
-        frame.put(&[0; 12]).put(&ethertype).put(header); // interfaces like `lo` have no addresses
-        content.into_iter().for_each(|part| { frame.put(part); });
+        frame.put(&[0; 12]).put(&ethertype); // interfaces like `lo` have no addresses
+        for part in parts {
+            frame.put(part);
+        }
         frame
     };
-    let checksum = 0xeb - (protocol - RENEWAL_IP_PROTOCOLS[0]);
-    let ipv4 = [0x45, 0, 0, 20, 0, 0, 0, 0, 1, protocol, 0xba, checksum];
-    let ipv6 = [0x60, 0, 0, 0, 0, 0, protocol, 1];
-    let host6 = Ipv6Addr::LOCALHOST.octets();
+    let checksum = 0xe5 - (protocol - RENEWAL_IP_PROTOCOLS[0]);
+    let ipv4 = [0x45, 0, 0, 26, 0, 0, 0, 0, 1, protocol, 0xba, checksum];
+    let ipv6 = [0x60, 0, 0, 0, 0, 6, protocol, 1];
     [
-        build(ARP_ETHERTYPE, &ARP_FOR_IPV4, [&[0, operation, 0, 0, 0, 0, 0, 0], &host, &[0; 6], &host]),
-        build([8, 0], &ipv4, [&host, &host, &[], &[]]),
-        build(IPV6_ETHERTYPE, &ipv6, [&host6, &host6, &[], &[]]),
+        build(ARP_ETHERTYPE, &[&ARP_FOR_IPV4, &[0, operation], &token, &host, &[0; 6], &host]),
+        build([8, 0], &[&ipv4, &host, &host, &token]),
+        build(IPV6_ETHERTYPE, &[&ipv6, &host6, &host6, &token]),
     ]
 }
 

@@ -2,16 +2,19 @@
 
 use crate::fence::{SLACK, has_table, sleep_until, start_keeper_with};
 use crate::keeper::id;
-use kube_vip::keeper::{InterfaceAddress, KeeperReport, RemovalReason};
+use kube_vip::keeper::{InterfaceAddress, KeeperConfig, KeeperReport, RemovalReason};
 use kube_vip::sys::clock;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms};
 use lab::net::{VIP4, VIP6};
-use lab::{Host, Lab, Prober, isolated, secs};
+use lab::{ArpWatch, Host, Lab, Prober, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
-use std::net::IpAddr;
-use std::time::Instant;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
 
-const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 99, 0, 101));
+const OTHER4: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 101);
+const OTHER: IpAddr = IpAddr::V4(OTHER4);
+/// Long enough for a busy machine.
+const LONG_HOLD: Duration = ms(1000);
 
 /// Starts a keeper that holds three addresses, and pings all of them.
 fn hold_three_addresses(lab: &Lab, host: &Host) -> ([IpAddr; 3], KeeperProcess, [Prober; 3]) {
@@ -100,5 +103,64 @@ fn a_dead_keepers_fence_lasts_as_long_as_its_addresses() {
         assert_eq!(late, None, "answered after its hold had ended");
         k.expect_held(id(1));
         pings[1].wait_answer(secs(10));
+    });
+}
+
+/// A machine is in two clusters. The order of their starts decides which table sees a packet first.
+#[test]
+fn a_keeper_renews_no_fence_but_its_own() {
+    isolated("fence_table::a_keeper_renews_no_fence_but_its_own", || {
+        let lab = Lab::new();
+        let host = lab.host("n1");
+        let other6: IpAddr = "fd00:99::101".parse().expect("an address");
+        let addresses = [[VIP4.into(), VIP6.into()], [OTHER, other6]];
+        for killed in [0, 1] {
+            let mut keepers = addresses.map(|addresses| {
+                let places = addresses.map(|ip| keeper_process::interface_address("eth0", ip));
+                let config = KeeperConfig {
+                    max_hold: LONG_HOLD,
+                    state_file: format!("/run/kube-vip-test/{}", addresses[0]).into(),
+                    ..keeper_process::config_for(places.into())
+                };
+                start_keeper_with(&host, &config, || {})
+            });
+            let renew = |k: &mut KeeperProcess, addresses: [IpAddr; 2]| {
+                let until = addresses.map(|address| k.hold_at(address, id(1), LONG_HOLD))[1];
+                k.holding.clear(); // or `report` would renew them for a shorter time
+                while k.report(ms(20)).is_some() {}
+                until
+            };
+            let client = |n| lab.host(&format!("client{killed}{n}"));
+            let clients = [client(0), client(1)];
+            let pings = [0, 1].map(|n| Prober::start(&clients[n], addresses[killed][n]));
+            let mut until = clock::now();
+            let is_answered = |since| pings.iter().all(|p| p.first_answer_after(since).is_some());
+            let warm = Instant::now() + LONG_HOLD; // by then, frames have renewed both fences
+            wait_until("both addresses answer", secs(20), || {
+                renew(&mut keepers[1 - killed], addresses[1 - killed]);
+                until = renew(&mut keepers[killed], addresses[killed]);
+                is_answered(warm)
+            });
+            keepers[killed].signal(Signal::SIGKILL);
+            keepers[killed].wait_exit();
+            let mut go_on = |until| {
+                while clock::now() < until {
+                    renew(&mut keepers[1 - killed], addresses[1 - killed]);
+                }
+            };
+            go_on(until + ms(200));
+            let now = Instant::now();
+            let arp = ArpWatch::start(&clients[0], [VIP4, OTHER4][killed]);
+            go_on(clock::now() + ms(500));
+            assert!(
+                addresses[killed].iter().all(|address| host.has(*address)),
+                "an address ended by itself: this shows nothing"
+            );
+            let late = pings.each_ref().map(|pings| pings.first_answer_after(now));
+            assert_eq!(late, [None; 2], "keeper {killed} is dead, but its addresses answer");
+            assert!(arp.last().is_none(), "keeper {killed} is dead, but ARP finds its address");
+            drop(keepers[1 - killed].link.take());
+            keepers[1 - killed].wait_exit();
+        }
     });
 }

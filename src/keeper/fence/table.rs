@@ -6,7 +6,9 @@ use super::nft_messages::{
 };
 use super::spread::{PacketLayout, SPREAD_SUFFIX, match_probe, port_protocol};
 use crate::keeper::decisions::{FenceDeadline, FenceTime};
-use crate::keeper::frames::{RENEWAL_ARP_OPERATIONS, RENEWAL_IP_PROTOCOLS};
+use crate::keeper::frames::{
+    RENEWAL_ARP_OPERATIONS, RENEWAL_ARP_TOKEN_OFFSET, RENEWAL_IP_PROTOCOLS, RenewalToken,
+};
 use crate::keeper::netlink::{NLM_F_CREATE as CREATE, NLM_F_EXCL as EXCL, NetlinkBatch};
 use crate::keeper::route_messages::address_bytes;
 use crate::spread::SpreadPort;
@@ -116,16 +118,18 @@ impl AddressSets {
 #[derive(Clone, Copy, Debug)]
 pub struct FenceTable<'a> {
     name: &'a str,
+    token: RenewalToken,
     common_timeouts: [Duration; 2],
     /// The kernel allows rules that change packets.
     can_change_packets: bool,
 }
 
 impl<'a> FenceTable<'a> {
-    /// `name` is the [`table_name`] of an address that this keeper has locked. `common_timeouts` is
-    /// how long after a renewal the common deadline ends, for each kind of frames.
-    pub fn new(name: &'a str, common_timeouts: [Duration; 2]) -> Self {
-        Self { name, common_timeouts, can_change_packets: true }
+    /// `name` is the [`table_name`] of an address that this keeper has locked. Only frames with
+    /// `token` renew the common deadline. `common_timeouts` is how long after a renewal it ends, for
+    /// each kind of frames.
+    pub fn new(name: &'a str, token: RenewalToken, common_timeouts: [Duration; 2]) -> Self {
+        Self { name, token, common_timeouts, can_change_packets: true }
     }
 
     /// Leaves out rules that change packets. The kernel refuses them in containers with their own
@@ -137,7 +141,7 @@ impl<'a> FenceTable<'a> {
     /// Returns the maximum length of a transaction with this number of addresses and open ports. A test
     /// verifies it.
     pub fn max_batch_bytes(addresses: usize, open_ports: usize) -> usize {
-        10240 + 132 * addresses + 2048 * open_ports
+        10752 + 132 * addresses + 2048 * open_ports
     }
 
     /// Creates the tables without addresses. Replaces existing tables with the same name.
@@ -286,7 +290,7 @@ impl<'a> FenceTable<'a> {
     }
 
     /// Adds the rules for [`build_renewals`](crate::keeper::frames::build_renewals): they move the
-    /// common deadline, unless that has passed.
+    /// common deadline, unless that has passed. Frames of other keepers go on to their tables.
     fn add_renewal_rules(&self, b: &mut NetlinkBatch, family: u8, chain: &str) {
         for (kind, timeout) in self.common_timeouts.into_iter().enumerate() {
             self.add_rule(b, family, chain, |b| {
@@ -294,8 +298,10 @@ impl<'a> FenceTable<'a> {
                 if family == NFPROTO_ARP {
                     let operation = [0, RENEWAL_ARP_OPERATIONS[kind]];
                     b.match_payload(PacketHeader::Network, 6, &operation);
+                    b.match_payload(PacketHeader::Network, RENEWAL_ARP_TOKEN_OFFSET, &self.token);
                 } else {
                     b.match_meta(PacketMeta::L4Proto, &[RENEWAL_IP_PROTOCOLS[kind]]);
+                    b.match_payload(PacketHeader::Transport, 0, &self.token);
                 }
                 b.load_meta(PacketMeta::Protocol);
                 b.match_set(ALIVE_SET, true);

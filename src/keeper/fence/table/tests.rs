@@ -23,6 +23,7 @@ fn at(ms: u64) -> Instant {
 const COMMON_TIMEOUTS: [Duration; 2] = [Duration::from_millis(152), Duration::from_millis(76)];
 const TABLE: FenceTable<'_> = FenceTable {
     name: "kube-vip_10.0.0.9",
+    token: [1; 6],
     common_timeouts: COMMON_TIMEOUTS,
     can_change_packets: true,
 };
@@ -186,7 +187,7 @@ fn only_the_last_message_is_acknowledged() {
 #[test]
 fn the_longest_transaction_fits_and_one_that_does_not_fit_is_an_error() {
     let name = table_name(LONGEST);
-    let table = FenceTable::new(&name, COMMON_TIMEOUTS);
+    let table = FenceTable::new(&name, TABLE.token, COMMON_TIMEOUTS);
     for count in [1, 256, 2048] {
         let addresses: Vec<IpAddr> =
             (0..count).map(|n| IpAddr::from(Ipv4Addr::from(u32::MAX - n))).collect();
