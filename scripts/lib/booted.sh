@@ -609,42 +609,76 @@ add_hook() {
     wait_for "$1 takes the address" 30 takes "$1"
 }
 
-# A service runs only on the machine with the address, as docs/recipes.md describes.
+# Debian's PostgreSQL runs only on the machine with the address, as docs/recipes.md describes. Its unit is an empty
+# shell, and the server is a part of it. Here the server needs 3 s to stop, as if it had much to write.
 service_moved() {
-    local name rule file holder token
+    local name rule file holder token watcher drop_in=/etc/systemd/system/postgresql@.service.d
     rule=$(fenced recipes.md js) file=$(sed -n '1s,// ,,p' <<<"$rule")
     for name in "${nodes[@]}"; do
-        on "$name" sh -c "cat >$file; sed -i '\$a unit: postgresql' /etc/kube-vip/config.yaml" <<<"$rule"
-        on "$name" sh -c "printf '[Service]\nEnvironmentFile=-/run/kube-vip/$vip.env\nExecStart=/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n' \
-            >/etc/systemd/system/postgresql.service; systemctl --quiet enable --now postgresql"
+        on "$name" sh -c "cat >$file; printf 'unit: postgresql\nhooks: {timeout: 30s}\n' >>/etc/kube-vip/config.yaml" <<<"$rule"
+        on "$name" sh -c "mkdir $drop_in; cat >$drop_in/override.conf; systemctl --quiet enable postgresql" <<UNIT
+$(fenced recipes.md ini)
+ExecStop=
+ExecStop=/bin/sleep 3
+ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop
+UNIT
     done
+    note_two_servers &
+    watcher=$!
     typed pi1 'kube-vip reload'
-    wait_for 'only the machine with the address runs the service' 20 service_is_at_holder
+    wait_for 'only the machine with the address runs the service' 60 service_is_at_holder
     holder=$(holders) token=$(service_token "$holder")
     on "$holder" kube-vip check -c /etc/kube-vip/config.yaml --here 2>&1 | grep 'sudo systemctl disable postgresql' >/dev/null || fail 'nothing about a service that starts at boot'
     on "$holder" kube-vip handover >/dev/null
-    wait_for 'the service has moved, too' 20 service_has_left "$holder"
+    service_leaves "$holder" 'a handover'
     ((token < $(service_token "$(holders)"))) || fail 'the fencing token has not grown'
     holder=$(holders)
-    on "$holder" systemctl kill -s KILL kube-vip
-    wait_for 'systemd kills the service if kube-vip was killed' 5 service_is_off "$holder"
-    wait_for 'another machine runs it' 20 service_is_at_holder
+    ip link set "to-$holder" nomaster
+    service_leaves "$holder" 'its machine was cut off'
+    ip link set "to-$holder" master br0
+    wait_for "$holder is connected again" 30 all_connected "$holder"
     holder=$(holders)
-    on "$holder" systemctl kill -s KILL postgresql
-    wait_for 'the address leaves a machine where the service has failed' 20 service_has_left "$holder"
-    on pi1 sed -i '/^unit: /d' /etc/kube-vip/config.yaml
+    on "$holder" systemctl kill -s KILL kube-vip
+    service_leaves "$holder" 'kube-vip was killed'
+    holder=$(holders)
+    on "$holder" systemctl kill -s KILL 'postgresql@*'
+    service_leaves "$holder" 'the server has failed'
+    kill "$watcher"
+    on pi1 sed -i '/^unit: /d; /^hooks: /d' /etc/kube-vip/config.yaml
     typed pi1 'kube-vip reload'
-    for name in "${nodes[@]}"; do on "$name" sh -c "systemctl --quiet disable postgresql; rm $file /etc/systemd/system/postgresql.service"; done
-    ok 'a service runs only on the machine with the address'
+    for name in "${nodes[@]}"; do
+        wait_for "the server on $name has stopped" 30 service_is_off "$name"
+        on "$name" sh -c "systemctl --quiet disable postgresql; rm -r $file $drop_in; systemctl reset-failed"
+    done
 }
-service_is_off() { ! on "$1" systemctl --quiet is-active postgresql; }
-service_is_at_holder() {
+
+# service_leaves NAME EVENT
+service_leaves() {
+    wait_for "the service has left $1 after $2" 60 service_has_left "$1"
+    [[ ! -e $box_home/two-servers ]] || fail "two servers ran at once after $2: $(head -n1 "$box_home/two-servers")"
+    ok "PostgreSQL moved after $2, and never ran twice"
+}
+
+note_two_servers() {
+    local running
+    while sleep 0.05; do
+        running=$(servers)
+        [[ $running != *' '* ]] || echo "$running" >>"$box_home/two-servers"
+    done
+}
+
+# Prints the machines that have a process of the server, whatever systemd says about them.
+servers() {
     local name running=()
     for name in "${nodes[@]}"; do service_is_off "$name" || running+=("$name"); done
-    [[ ${#running[@]} == 1 && ${running[0]} == "$(holders)" && $(service_token "${running[0]}") ]]
+    echo "${running[*]}"
+}
+service_is_off() { ! grep -qsx postgres "/proc/${box_pid[$1]}"/root/proc/[0-9]*/comm; }
+service_is_at_holder() {
+    one_holds && [[ $(servers) == "$(holders)" ]] && on "$(holders)" sh -c "pg_isready -q && systemctl -q is-active 'postgresql@*'"
 }
 service_has_left() { service_is_at_holder && [[ $(holders) != "$1" ]]; }
-service_token() { on "$1" sh -c 'xargs -0n1 </proc/$(systemctl show -P MainPID postgresql)/environ' 2>/dev/null | sed -n 's/^KUBE_VIP_FENCING_TOKEN=//p'; }
+service_token() { on "$1" sed -n 's/^KUBE_VIP_FENCING_TOKEN=//p' /run/fencing-token.env; }
 
 programs_as_root() {
     local name drop_in=/etc/systemd/system/kube-vip.service.d
@@ -653,6 +687,8 @@ programs_as_root() {
         on "$name" sed -i '$a user: kube-vip' /etc/kube-vip/config.yaml
         typed "$name" 'chown root /etc/kube-vip/config.yaml'
         typed "$name" 'chmod go-w /etc/kube-vip'
+        typed "$name" 'systemctl stop kube-vip'
+        typed "$name" 'find /var/lib/kube-vip -name last-config -delete'
         add_hook "$name" '{gained: [/bin/sh, -c, "id -u >/run/gained"], user: root}'
         wait_for 'the hook has run as root' 10 on "$name" grep -qs '^0$' /run/gained
         on "$name" sh -c "rm -r $drop_in; sed -i '/^user: /d; /^hooks: /d' /etc/kube-vip/config.yaml; chmod g+w /etc/kube-vip; systemctl daemon-reload; systemctl restart kube-vip" ||
@@ -787,7 +823,7 @@ shown() {
             fenced || (/^    / && before ~ /^( *|    .*|[0-9]+\. .*)$/)
             { before = $0 }' "${pages[@]}"
         cat "${pages[@]}" | tr '\n' ' ' | grep -oE '`(sudo )?(apt|chown|chmod|systemctl) [^`]*kube-vip[^`]*`' | tr -d '`'
-    } | sed -nE 's/^ *(sudo )?//; s/  +#.*//; /^(kube-vip|scripts\/|systemctl|cargo|rustup|cross|docker|curl|apt|scp|export|qemu-|ufw|firewall-cmd|chown|chmod|cat |rm |[A-Z_]+=[^ ]+ )/p' | sort -u
+    } | sed -nE 's/^ *(sudo )?//; s/  +#.*//; /^(kube-vip|scripts\/|systemctl|cargo|rustup|cross|docker|curl|apt|scp|export|qemu-|ufw|firewall-cmd|chown|chmod|cat |rm |find |[A-Z_]+=[^ ]+ )/p' | sort -u
 }
 
 if [[ ${BASH_SOURCE[0]} == "$0" ]]; then

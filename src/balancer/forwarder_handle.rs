@@ -171,7 +171,7 @@ impl ForwarderHandle {
     ///
     /// # Errors
     /// Returns an error if the program can't be started or fails.
-    pub async fn run_program(&self, program: ProgramSpec) -> Result<(), String> {
+    pub async fn run_program(&self, program: ProgramSpec) -> Result<String, String> {
         let ended = self
             .call_forwarder(move |forwarder, reply| forwarder.run_program(program, reply))
             .await;

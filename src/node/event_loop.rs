@@ -44,7 +44,7 @@ pub struct NodeParts {
 }
 
 /// Runs a program to its end, for hooks and units.
-pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<(), String>>>;
+pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<String, String>>>;
 
 /// How often the log repeats that this node requests an address.
 const REQUEST_LOG_INTERVAL: Duration = Duration::from_secs(60);

@@ -74,11 +74,6 @@ impl AddressHook {
 }
 
 impl Node {
-    /// Returns true if this node took the address over from a lost holder.
-    pub(super) fn is_takeover(&self, address: IpAddr) -> bool {
-        self.with_hook_queue(address, |queue| queue.reason.is_some())
-    }
-
     /// Returns true if no program is running or queued.
     pub(super) fn has_finished_hooks(&self) -> bool {
         !self.hook_queues.borrow().values().any(|queue| queue.is_busy())
@@ -170,7 +165,7 @@ impl Node {
         let timeout = program.timeout + HOOK_GRACE_TIME;
         let result = runtime::timeout(timeout, (self.run_program)(program)).await;
         match result.unwrap_or_else(|_| Err("no result within its timeout".to_owned())) {
-            Ok(()) => {
+            Ok(_) => {
                 let elapsed = (now() - started).as_millis();
                 debug!("{address}: hook `{key}` ({name}) took {elapsed} ms")
             }

@@ -38,6 +38,7 @@ mod spread; // writes to the log which nodes serve an address together
 mod status_snapshot; // what `kube-vip status` shows
 mod systemd_notifier; // reports the state to systemd
 mod unit; // runs a systemd unit only where the address is
+mod unit_parts; // the other systemd units that belong to one
 
 pub use daemon::{DaemonParts, run_daemon};
 pub use event_loop::{Node, NodeParts, ProgramRunner};

@@ -10,9 +10,10 @@
 
 use super::Node;
 use super::address::{AddressEvent, UnitOrder};
+use super::event_loop::ProgramRunner;
+use super::unit_parts::{COMMAND_TIMEOUT, WholeUnit};
 use crate::config::{Config, VipConfig};
 use crate::hold::HoldId;
-use crate::programs::ProgramSpec;
 use crate::reactor;
 use crate::runtime::{self, now};
 use log::{error, info, warn};
@@ -25,17 +26,9 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How often to check whether a failed unit was repaired.
 const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a command to systemd may take. Killed processes may have much memory to free.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a takeover, the unit starts this much later. By then, the lost holder has killed its own,
-/// unless it is frozen.
-const LOST_HOLDER_KILL_TIME: Duration = Duration::from_millis(500);
-
-const STOP: &[&str] = &["stop"];
-/// Kills the unit. systemd doesn't restart it (`Restart=`), because it is already stopping it. The
-/// second command fails if there is nothing to kill, so only the result of the last one counts.
-const KILL: [&[&str]; 3] = [&["stop", "--no-block"], &["kill", "--signal=KILL"], STOP];
-const IS_FAILED: &[&str] = &["is-failed"];
+/// The unit starts this much later than the address arrives. By then, an old holder that has lost
+/// the address has killed its own, unless it is frozen. That can happen during a planned move, too.
+const OLD_HOLDER_KILL_TIME: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Manages the units that `old`, the addresses before, didn't have.
@@ -53,8 +46,10 @@ impl Node {
 
     /// Runs until the unit is removed from the configuration.
     async fn manage_unit(self: Rc<Self>, address: IpAddr, unit: String) {
+        let whole = &mut WholeUnit::new(&unit, &self.run_program);
         // An earlier run may have started it, or systemd at boot.
-        if let Err(why) = self.stop_unit(address, &unit).await {
+        let _ = whole.refresh().await; // `stop_unit` reports the same error
+        if let Err(why) = self.stop_unit(address, whole).await {
             self.on_unit_failed(address, &format!("can't stop {unit}: {why}"));
         }
         loop {
@@ -62,8 +57,9 @@ impl Node {
                 None if self.has_unit(address, &unit) => None,
                 order => Some(order),
             };
-            match self.wait_for(next).or(self.watch_repairs(address, &unit)).await {
-                Some(UnitOrder::Run(hold)) => self.run_unit(address, &unit, hold).await,
+            let order = self.wait_for(next).or(self.watch_repairs(address, whole)).await;
+            match order {
+                Some(UnitOrder::Run(hold)) => self.run_unit(address, whole, hold).await,
                 Some(UnitOrder::Stop(hold)) => self.handle_event(|core, now| {
                     core.handle_event(now, address, AddressEvent::UnitStopped(hold))
                 }),
@@ -85,28 +81,30 @@ impl Node {
     }
 
     /// Runs the unit until the hold ends or the unit fails.
-    async fn run_unit(&self, address: IpAddr, unit: &str, hold: HoldId) {
+    async fn run_unit(&self, address: IpAddr, whole: &mut WholeUnit<'_>, hold: HoldId) {
+        let unit = &whole.name().to_owned();
         let has_ended = || self.unit_order(address, unit) != Some(UnitOrder::Run(hold));
         let end = self.wait_for(|| has_ended().then_some(None));
-        // It may have failed earlier, or been started too often.
-        let _ = self.systemctl(&["reset-failed"], unit, COMMAND_TIMEOUT).await;
+        let prepared = whole.prepare().await;
         let token = self.wait_for_token(address, hold).await;
-        if self.is_takeover(address) {
-            runtime::sleep(LOST_HOLDER_KILL_TIME).await;
-        }
+        runtime::sleep(OLD_HOLDER_KILL_TIME).await;
         if self.steady_hold(address) != Some(hold) {
             end.await;
             return;
         }
         self.running_units.set(self.running_units.get() + 1);
-        let problem = match self.start_unit(address, unit, token).await {
-            Ok(()) => self.wait_for_failure(unit).or(end).await,
+        let started = match prepared {
+            Ok(()) => self.start_unit(address, whole, token).await,
+            refused => refused,
+        };
+        let problem = match started {
+            Ok(()) => wait_for_failure(address, whole).or(end).await,
             Err(why) => Some(format!("can't start {unit}: {why}")),
         };
         if let Some(problem) = problem {
             self.on_unit_failed(address, &problem);
         }
-        if let Err(why) = self.stop_unit(address, unit).await {
+        if let Err(why) = self.stop_unit(address, whole).await {
             error!("{address}: can't stop {unit}: {why}");
         }
         self.running_units.set(self.running_units.get() - 1);
@@ -116,40 +114,30 @@ impl Node {
     async fn start_unit(
         &self,
         address: IpAddr,
-        unit: &str,
+        whole: &WholeUnit<'_>,
         token: Option<u64>,
     ) -> Result<(), String> {
+        let unit = whole.name();
         let file = self.runtime_dir.join(format!("{address}.env"));
         let variable = token.map(|token| format!("KUBE_VIP_FENCING_TOKEN={token}\n"));
         if let Err(e) = std::fs::write(&file, variable.unwrap_or_default()) {
             warn!("can't write {}: {e}. {unit} doesn't get its fencing token", file.display());
         }
-        self.systemctl(&["start", "--no-block"], unit, COMMAND_TIMEOUT).await?;
+        whole.start().await?;
         info!("{address}: started {unit}");
         Ok(())
     }
 
-    async fn wait_for_failure(&self, unit: &str) -> Option<String> {
-        loop {
-            runtime::sleep(CHECK_INTERVAL).await;
-            if self.systemctl(IS_FAILED, unit, COMMAND_TIMEOUT).await.is_ok() {
-                return Some(format!(
-                    "{unit} has failed. `systemctl status {unit}` shows why. After the repair, run `sudo systemctl reset-failed {unit}`"
-                ));
-            }
-        }
-    }
-
     /// While the unit doesn't run, looks whether an administrator has corrected why it failed.
-    async fn watch_repairs<T>(&self, address: IpAddr, unit: &str) -> T {
+    async fn watch_repairs<T>(&self, address: IpAddr, whole: &mut WholeUnit<'_>) -> T {
         loop {
             runtime::sleep(REPAIR_CHECK_INTERVAL).await;
             let has_failed = || self.core.borrow().address(address)?.has_failed_unit.then_some(());
             if has_failed().is_some()
-                && self.systemctl(STOP, unit, COMMAND_TIMEOUT).await.is_ok()
-                && self.systemctl(IS_FAILED, unit, COMMAND_TIMEOUT).await.is_err()
+                && whole.stop(COMMAND_TIMEOUT).await.is_ok()
+                && whole.problem().is_none()
             {
-                info!("{address}: {unit} can run on this node again");
+                info!("{address}: {} can run on this node again", whole.name());
                 self.handle_event(|core, now| {
                     core.handle_event(now, address, AddressEvent::UnitRepaired)
                 });
@@ -159,7 +147,7 @@ impl Node {
 
     /// Stops the unit in order while the address stays. If that takes too long, or if the address
     /// isn't here, the unit is killed, because it may run on another node.
-    async fn stop_unit(&self, address: IpAddr, unit: &str) -> Result<(), String> {
+    async fn stop_unit(&self, address: IpAddr, whole: &mut WholeUnit<'_>) -> Result<(), String> {
         let timeout = self
             .vips
             .borrow()
@@ -172,22 +160,18 @@ impl Node {
             until.is_none_or(|until| until <= now()).then(|| Err("the address is lost".to_owned()))
         };
         if is_lost().is_none() {
-            match self.systemctl(STOP, unit, timeout).or(self.wait_for(is_lost)).await {
+            let stopped = whole.stop(timeout).or(self.wait_for(is_lost)).await;
+            match stopped {
                 Ok(()) => return Ok(()),
-                Err(why) => warn!("{address}: killing {unit}: {why}"),
+                Err(why) => warn!("{address}: killing {}: {why}", whole.name()),
             }
         }
-        let mut result = Ok(());
-        for command in KILL {
-            result = self.systemctl(command, unit, COMMAND_TIMEOUT).await;
-        }
-        result
+        whole.kill().await;
+        whole.stop(COMMAND_TIMEOUT).await
     }
 
     fn on_unit_failed(&self, address: IpAddr, problem: &str) {
-        // systemctl explains that it isn't allowed in different words.
-        let is_denied = ["uthentication", "denied"].iter().any(|word| problem.contains(word));
-        let problem = if is_denied {
+        let problem = if is_denied(problem) {
             format!("{problem} Allow it with the polkit rule in docs/recipes.md")
         } else {
             problem.to_owned()
@@ -204,28 +188,42 @@ impl Node {
         core.address(address).filter(|local| local.has_failed_unit)?;
         self.hook_queues.borrow().get(&address)?.unit_problem.clone()
     }
+}
 
-    async fn systemctl(&self, verb: &[&str], unit: &str, timeout: Duration) -> Result<(), String> {
-        (self.run_program)(systemctl(verb, unit, timeout)).await
+async fn wait_for_failure(address: IpAddr, whole: &mut WholeUnit<'_>) -> Option<String> {
+    if let Some(why) = whole.try_signal().await.err().filter(|why| is_denied(why)) {
+        error!(
+            "{address}: if this node loses the address, it can't kill all parts of {}, and they may run on two nodes until they have stopped: {why} Allow it with the polkit rule in docs/recipes.md",
+            whole.name()
+        );
+    }
+    loop {
+        runtime::sleep(CHECK_INTERVAL).await;
+        if let Some(problem) = whole.refresh().await.ok().and_then(|()| whole.problem()) {
+            return Some(problem);
+        }
     }
 }
 
-fn systemctl(verb: &[&str], unit: &str, timeout: Duration) -> ProgramSpec {
-    let words = [&["systemctl"], verb, &["--", unit]].concat();
-    let command = words.into_iter().map(str::to_owned).collect();
-    ProgramSpec { command, user: None, variables: Vec::new(), timeout }
+/// systemctl explains that it isn't allowed in different words.
+fn is_denied(error: &str) -> bool {
+    ["uthentication", "denied"].iter().any(|word| error.contains(word))
 }
 
 /// Kills the units that an earlier run left behind. Returns a line about each.
 pub fn kill_units(config: &Config) -> Vec<String> {
+    let run_program: ProgramRunner = Box::new(|program| Box::pin(async move { program.run().await }));
+    let _entered = runtime::enter_env(runtime::real_env(Rc::default())); // for timers
     let kill = |unit: &String| {
-        let run = |command| {
-            let ended = reactor::block_on(systemctl(command, unit, COMMAND_TIMEOUT).run());
-            ended.unwrap_or_else(|e| Err(e.to_string()))
-        };
-        match KILL.map(run) {
-            [.., Ok(())] => format!("stopped {unit}"),
-            [.., Err(why)] => format!("can't stop {unit}: {why}"),
+        let mut whole = WholeUnit::new(unit, &run_program);
+        let ended = reactor::block_on(async {
+            let _ = whole.refresh().await; // `stop` reports the same error
+            whole.kill().await;
+            whole.stop(COMMAND_TIMEOUT).await
+        });
+        match ended.unwrap_or_else(|e| Err(e.to_string())) {
+            Ok(()) => format!("stopped {unit}"),
+            Err(why) => format!("can't stop {unit}: {why}"),
         }
     };
     let units = config.vips.iter().filter_map(|vip| vip.unit.as_ref());

@@ -210,7 +210,8 @@ async fn handle_request(
         // may be on another node by now.
         match ipc::receive(caller.get_ref(), &mut [0]) {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {
-                super::run_as_login(Some(&login), &request.program.1, &request.variables).await
+                let (_, command) = &request.program;
+super::run_as_login(Some(&login), command, &request.variables).await.map(drop)
             }
             _ => Err(String::new()),
         }

@@ -23,7 +23,9 @@ use std::time::Duration;
 /// How often the program checks whether a started one has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum length of a program's output in an error.
-const MAX_OUTPUT_BYTES: usize = 200;
+const MAX_ERROR_BYTES: usize = 200;
+/// How much of a program's output is kept.
+const MAX_OUTPUT_BYTES: usize = 64 * 1024;
 
 /// Maximum number of killed programs that still hang in the kernel, for example on a broken disk.
 /// No other program is started until one of them ends.
@@ -44,11 +46,11 @@ pub struct ProgramSpec {
 }
 
 impl ProgramSpec {
-    /// Runs the program to its end.
+    /// Runs the program to its end. Returns its output, unless it has a `user`.
     ///
     /// # Errors
     /// If it can't be started, exits with another code than 0 or takes longer than its timeout.
-    pub async fn run(&self) -> Result<(), String> {
+    pub async fn run(&self) -> Result<String, String> {
         let timeout = async {
             reactor::sleep(self.timeout).await;
             Err(format!("killed, because it took longer than {:?}", self.timeout))
@@ -58,6 +60,7 @@ impl ProgramSpec {
 }
 
 /// Runs a program to its end, as `user` if there is one. Dropping the future kills the program.
+/// Without `user`, returns the output.
 ///
 /// # Errors
 /// If the program can't be started or exits with another code than 0.
@@ -65,10 +68,10 @@ pub async fn run_program(
     user: Option<&str>,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<(), String> {
+) -> Result<String, String> {
     match user {
         None => run_as_login(None, command, variables).await,
-        Some(user) => launcher::run_as_user(user, command, variables).await,
+        Some(user) => launcher::run_as_user(user, command, variables).await.map(|()| String::new()),
     }
 }
 
@@ -77,11 +80,11 @@ async fn run_as_login(
     login: Option<&UserLogin>,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<(), String> {
+) -> Result<String, String> {
     match run_to_exit(login, command, variables).await {
-        Ok((status, _)) if status.success() => Ok(()),
+        Ok((status, output)) if status.success() => Ok(String::from_utf8_lossy(&output).into()),
         Ok((status, output)) => {
-            let output = String::from_utf8_lossy(&output);
+            let output = String::from_utf8_lossy(&output[..output.len().min(MAX_ERROR_BYTES)]);
             let words = output
                 .split(|c: char| c.is_whitespace() || c.is_control())
                 .filter(|word| !word.is_empty());
@@ -164,7 +167,7 @@ impl Drop for RunningProgram {
 mod tests {
     use super::*;
 
-    fn run(command: &[&str]) -> Result<(), String> {
+    fn run(command: &[&str]) -> Result<String, String> {
         let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
         reactor::block_on(run_as_login(None, &command, &[])).expect("epoll works")
     }
@@ -172,12 +175,12 @@ mod tests {
     #[test]
     fn the_exit_code_decides_and_an_error_has_the_output_on_one_line() {
         let shell = |script: &str| run(&["sh", "-c", script]);
-        assert_eq!(shell("echo fine"), Ok(()));
+        assert_eq!(shell("echo fine"), Ok("fine\n".into()));
         assert_eq!(
             shell("echo 'no  disk'; printf '\\033[1mred' >&2; exit 3"),
             Err("exit status: 3: no disk [1mred".into())
         );
-        assert_eq!(shell("sleep 100 & exit 0"), Ok(()), "background processes don't matter");
+        assert_eq!(shell("sleep 100 & exit 0"), Ok(String::new()), "background processes don't matter");
         let long_output = shell("head -c 1000000 /dev/zero | tr '\\0' x; exit 1");
         assert!(long_output.is_err_and(|error| error.len() < 300), "the program never has to wait");
         assert_eq!(run(&["/no/such"]), Err("can't run /no/such: No such file or directory".into()));

@@ -126,11 +126,12 @@ fn simulated_systemctl(effect_sender: EffectSender) -> ProgramRunner {
             let runs = match program.command[1].as_str() {
                 "start" => true,
                 "stop" | "kill" => false,
-                "is-failed" => return Err("it hasn't failed".to_owned()),
-                _ => return Ok(()),
+                // It has no parts, never fails, and has ended when `stop` returns.
+                "show" => return Ok("ActiveState=inactive\n".to_owned()),
+                _ => return Ok(String::new()),
             };
             effect_sender.effect(Effect::Unit { vip, runs });
-            Ok(())
+            Ok(String::new())
         })
     })
 }

@@ -176,7 +176,7 @@ impl HealthProbe {
                     variables.push(("backend".to_owned(), address));
                     variables.push(("backend_port".to_owned(), port));
                 }
-                Ok(programs::run_program(user.as_deref(), command, &variables).await)
+                Ok(programs::run_program(user.as_deref(), command, &variables).await.map(drop))
             }
             HealthCheckKind::Tcp => {
                 progress.stage.set("connect");
