@@ -161,12 +161,13 @@ pub fn parse_secrets(text: &str, name: &str) -> Result<Vec<ClusterSecret>, Strin
 ///
 /// # Errors
 /// Also if the file exists, because it may be the only copy of the cluster's secret.
-pub fn create_secret_file(path: &Path, text: &str) -> io::Result<()> {
+pub fn create_secret_file(path: &Path, text: &str) -> io::Result<fs::File> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o640).open(path)?;
     // again, because the umask may have removed some bits
     file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o640))?;
     file.write_all(text.as_bytes())?;
-    file.sync_all()
+    file.sync_all()?;
+    Ok(file)
 }
 
 #[cfg(test)]

@@ -87,10 +87,10 @@ user() {
 put() {
     if cmp -s "$1" "$2"; then return 0; fi
     mkdir -p "${2%/*}"
-    cp "$1" "$2.new"
-    chown "root:${4:-root}" "$2.new"
-    chmod "$3" "$2.new"
-    mv -f "$2.new" "$2"
+    # In the configuration's directory, the daemon could replace the new file by a link.
+    case $2 in "${config%/*}"/*) new=${config%/*}.new ;; *) new=$2.new ;; esac
+    install -g "${4:-root}" -m "$3" "$1" "$new"
+    mv -fT "$new" "$2"
     echo "installed $2"
 }
 

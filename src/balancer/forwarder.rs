@@ -253,7 +253,11 @@ impl Forwarder {
     }
 
     /// See [`ForwarderHandle::run_program`](super::ForwarderHandle::run_program).
-    pub(super) fn run_program(&self, program: ProgramSpec, reply: ReplySender<Result<String, String>>) {
+    pub(super) fn run_program(
+        &self,
+        program: ProgramSpec,
+        reply: ReplySender<Result<String, String>>,
+    ) {
         if let Some(task) = self.0.spawner.spawn(async move { reply.send(program.run().await) }) {
             task.detach();
         }

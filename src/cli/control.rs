@@ -206,6 +206,7 @@ pub fn manage_nodes(args: &NodeArgs) -> ProgramExit {
 /// user should do next.
 fn change_nodes(file: &Path, text: &str) -> Result<String, String> {
     let change = NodeChange::parse(text)?;
+    preflight::act_as_writer(file)?;
     let resolved = load_config(file).map_err(|problems| problems.to_string())?;
     let (config, id) = (&resolved.config, change.node_id());
     let is_witness = match &change {

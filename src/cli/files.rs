@@ -11,7 +11,7 @@ use crate::secret::{self, ClusterSecret};
 use crate::sys::capabilities;
 use std::fs::Permissions;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -194,10 +194,10 @@ pub fn create_config_directory(directory: &Path) -> io::Result<()> {
 
 /// Creates a file that only the owner and the group of the systemd unit can read.
 pub fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
-    secret::create_secret_file(file, text)?;
+    let file = secret::create_secret_file(file, text)?;
     if let Ok((_, Some(group))) = capabilities::find_user_ids(Some(SERVICE_USER)) {
         // Fails if this isn't root. The file then belongs to the user who runs the node.
-        let _ = chown(file, None, Some(group.as_raw()));
+        let _ = fchown(file, None, Some(group.as_raw()));
     }
     Ok(())
 }

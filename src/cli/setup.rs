@@ -298,7 +298,7 @@ pub fn run_witness(node: &str, file: Option<&Path>) -> ProgramExit {
             let write = |file: &Path, text: &str| {
                 std::fs::create_dir_all(&home)?;
                 let _ = std::fs::remove_file(file); // from an earlier run
-                secret::create_secret_file(file, text)
+                secret::create_secret_file(file, text).map(drop)
             };
             let result =
                 write(&secret, &secret_value.to_hex()).and_then(|()| write(&config, &text));

@@ -5,12 +5,11 @@
 
 use super::args::DEFAULT_CONFIG_PATH;
 use super::{
-    CleanupArgs, ProgramExit, StartArgs, load_running_config, logger, print, print_failure,
-    print_problems, print_usage_error,
+    CleanupArgs, ProgramExit, StartArgs, load_config, logger, print, print_failure, print_problems,
+    print_usage_error,
 };
 use crate::config::{
-    self, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
-    STATE_FILES, VipConfig,
+    self, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig, VipConfig,
 };
 use crate::hold::release_proof::ReleaseKey;
 use crate::keeper::{
@@ -18,18 +17,16 @@ use crate::keeper::{
     KeeperLink, KeeperLinkEnd, KeeperOpenErrorKind, ReloadedKeeperConfig,
 };
 use crate::node::{self, DaemonParts};
-use crate::preflight;
+use crate::preflight::{self, FileWriter};
 use crate::programs::ProgramLauncher;
 use crate::status::control_socket;
 use crate::status::explanation::describe_last_config;
 use crate::sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
 use crate::sys::service_manager::ServiceManager;
-use crate::sys::{capabilities, host, process};
+use crate::sys::writers::find_open_place;
+use crate::sys::{capabilities, process};
 use log::{error, info};
-use nix::unistd::{Gid, Pid, Uid, getgid, getuid};
-use std::fs::{File, Metadata};
-use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use nix::unistd::{Pid, getgid, getuid};
 use std::path::{Path, PathBuf};
 
 pub fn run(args: &StartArgs) -> ProgramExit {
@@ -41,6 +38,10 @@ pub fn run(args: &StartArgs) -> ProgramExit {
         return print_usage_error(&format!(
             "{DEFAULT_CONFIG_PATH} doesn't exist. Choose a configuration with `kube-vip start -c config.yaml`; `kube-vip sample config > config.yaml` creates one"
         ));
+    }
+    if let Err(reason) = become_writer(file, &overrides) {
+        eprintln!("kube-vip: {reason}");
+        return ProgramExit::BadConfig;
     }
     let resolved = config::load(file, &overrides);
     if let Ok(ResolvedConfig { config, .. }) = &resolved
@@ -85,6 +86,18 @@ pub fn run(args: &StartArgs) -> ProgramExit {
         error!("{reason}");
         exit
     })
+}
+
+/// If this is root and another user can change the file, becomes that user.
+fn become_writer(file: &Path, overrides: &ConfigOverrides) -> Result<(), String> {
+    let Some(writer) = FileWriter::find(file)? else { return Ok(()) };
+    eprintln!("kube-vip: {}", writer.explain());
+    let config = config::load(file, overrides).ok().map(|resolved| resolved.config);
+    // The directories of a node that runs stay as they are.
+    let is_running = |config: &Config| control_socket::check_not_running(&config.control_socket);
+    config.as_ref().map_or(Ok(()), is_running)?;
+    writer.make_directories(config.as_ref());
+    writer.take_role()
 }
 
 /// Returns the last configuration that worked, if this machine can still run it.
@@ -148,7 +161,9 @@ fn start_processes(
     threads: usize,
     manager: Option<ServiceManager>,
 ) -> Result<ProgramExit, StartFailure> {
-    make_directories(&config)?;
+    let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
+        .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
+    preflight::make_directories(&config, uid.unwrap_or_else(getuid), gid.unwrap_or_else(getgid));
     let key = ReleaseKey::random().map_err(failed_to("read random numbers"))?;
     if !config.can_hold() {
         return run_daemon(config, None, key, manager);
@@ -192,12 +207,15 @@ fn start_processes(
 /// Starts the process that runs programs as their own `user`, if the configuration has any.
 fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, StartFailure> {
     let (file, overrides) = (config.file.clone(), config.overrides.clone());
-    // Read the same path that was checked. Otherwise a compromised daemon could replace a part of
-    // the path in between.
     let read_programs = move || {
-        config::load(&host::require_root_owned(&file).ok()?, &overrides)
-            .ok()
-            .map(|resolved| resolved.config.programs_with_user())
+        if find_open_place(&file, None).is_some() {
+            return None;
+        }
+        let mut programs = config::load(&file, &overrides).ok()?.config.programs_with_user();
+        programs.retain(|(user, command)| {
+            preflight::find_replaceable_program(&command[0], user).is_none()
+        });
+        Some(programs)
     };
     let launcher =
         (!config.programs_with_user().is_empty()).then(|| ProgramLauncher::start(read_programs));
@@ -305,71 +323,20 @@ pub fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
     }
 }
 
-/// Creates the directories that the unprivileged daemon writes to, and makes its user their owner.
-fn make_directories(config: &Config) -> Result<(), StartFailure> {
-    let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
-        .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
-    let (uid, gid) = (uid.unwrap_or_else(getuid), gid.unwrap_or_else(getgid));
-    let directories =
-        [config.state_dir.as_path()].into_iter().chain(config.control_socket.parent());
-    for directory in directories.clone() {
-        // `preflight` has reported errors. What needs the directory reports them again.
-        let _ = std::fs::create_dir_all(directory);
-    }
-    // An earlier run may have used another user. Change the files first: without CAP_DAC_OVERRIDE,
-    // root can't reach them once the directory belongs to another user.
-    for file in STATE_FILES.iter().map(|name| config.state_dir.join(name)) {
-        change_owner(&file, uid, gid, is_only_link)?;
-    }
-    directories.into_iter().try_for_each(|directory| change_owner(directory, uid, gid, |_| true))
-}
-
-/// Changes the owner of a file if necessary and if `is_allowed` accepts it.
-///
-/// It changes the file that was checked, even if the path leads to another one by now.
-fn change_owner(
-    path: &Path,
-    uid: Uid,
-    gid: Gid,
-    is_allowed: fn(&Metadata) -> bool,
-) -> Result<(), StartFailure> {
-    let Some((file, meta)) = open_file_if(path, is_allowed) else { return Ok(()) };
-    if (meta.uid(), meta.gid()) == (uid.as_raw(), gid.as_raw()) {
-        return Ok(());
-    }
-    match std::os::unix::fs::fchown(file, Some(uid.as_raw()), Some(gid.as_raw())) {
-        // Without CAP_CHOWN, or on a read-only disk, the owner can't change. `preflight` has
-        // already checked whether the daemon can work with that.
-        Err(e)
-            if matches!(e.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
-        {
-            Ok(())
-        }
-        result => result.map_err(failed_to(&format!("change the owner of {}", path.display()))),
-    }
-}
-
-/// Opens the file if it exists and `is_allowed` accepts it. Doesn't follow symbolic links, and
-/// doesn't wait for a pipe.
-fn open_file_if(path: &Path, is_allowed: fn(&Metadata) -> bool) -> Option<(File, Metadata)> {
-    let file = File::options()
-        .read(true)
-        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-        .open(path)
-        .ok()?;
-    let meta = file.metadata().ok().filter(is_allowed)?;
-    Some((file, meta))
-}
-
-/// Returns true for a plain file without other hard links, so that no other file changes its owner.
-fn is_only_link(meta: &Metadata) -> bool {
-    meta.is_file() && meta.nlink() == 1
-}
-
 /// `cleanup`: removes shared addresses that an earlier run left on this machine, with their firewall
 /// rules, and kills their units.
 pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
-    let config = match load_running_config(&args.config) {
+    if let Err(reason) = preflight::act_as_writer(&args.config) {
+        return print_failure(&reason);
+    }
+    // If the file is invalid, the last configuration that worked names the units.
+    let last = || {
+        LastConfig::find(&args.config).filter(|last| preflight::act_as_writer(&last.path).is_ok())
+    };
+    let resolved = load_config(&args.config).or_else(|problems| {
+        last().and_then(|last| last.resolve(&ConfigOverrides::default(), "")).ok_or(problems)
+    });
+    let config = match resolved {
         Ok(resolved) => resolved.config,
         Err(problems) => return print_problems(&problems),
     };
@@ -414,25 +381,4 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
         lines.push(format!("nothing to do: {} isn't on this machine", vips.join(", ")));
     }
     print(&lines.join("\n"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_plain_files_without_other_links_change_their_owner() {
-        let dir = std::env::temp_dir().join(format!("kube-vip-give-{}", std::process::id()));
-        std::fs::create_dir(&dir).expect("the temporary directory is writable");
-        let [plain, linked, other, link, pipe] =
-            ["plain", "two", "other", "link", "pipe"].map(|name| dir.join(name));
-        [&plain, &linked].into_iter().for_each(|file| std::fs::write(file, "").expect("a file"));
-        std::fs::hard_link(&linked, other).expect("a second name");
-        std::os::unix::fs::symlink(&plain, &link).expect("a link");
-        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).expect("a pipe");
-        let opens = [&plain, &linked, &link, &pipe, &dir, &dir.join("absent")]
-            .map(|path| open_file_if(path, is_only_link).is_some());
-        std::fs::remove_dir_all(&dir).expect("it is ours");
-        assert_eq!(opens, [true, false, false, false, false, false]);
-    }
 }

@@ -3,7 +3,7 @@
 use super::diagnostics::ConfigProblem;
 use crate::sys::file::replace_keeping_mode;
 use crate::sys::host;
-use nix::unistd::{getegid, geteuid};
+use nix::unistd::geteuid;
 use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io::{Read, Write};
@@ -62,9 +62,9 @@ pub(crate) fn check_writable(path: &Path) -> Result<(), String> {
     if host::can_write(directory) || File::options().write(true).open(path).is_ok() {
         return Ok(());
     }
-    let (user, group) = (geteuid(), getegid());
+    let user = geteuid();
     Err(format!(
-        "kube-vip (uid {user}) has no permission to write to {0}. On that machine, run `sudo chgrp {group} {0} && sudo chmod g+rwxs {0}`, or copy the file there yourself",
+        "kube-vip (uid {user}) has no permission to write to {0}. On that machine, run `sudo chown {user} {0}`, or copy the file there yourself",
         directory.display()
     ))
 }

@@ -7,7 +7,8 @@
 use super::checked_file::{ResolvedConfig, check_text};
 use super::types::{Config, ConfigOverrides, STATE_ROOT};
 use crate::secret::ClusterSecret;
-use crate::sys::{file, host};
+use crate::sys::writers::find_open_place;
+use crate::sys::{capabilities, file, host};
 use crate::versions::encoding;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,9 @@ pub struct LastConfig {
     /// The user who owns the copy.
     #[serde(skip)]
     owner: u32,
+    /// Where the copy is.
+    #[serde(skip)]
+    pub path: PathBuf,
 }
 
 impl LastConfig {
@@ -45,6 +49,7 @@ impl LastConfig {
             text: config.text.to_string(),
             secrets: config.secrets.iter().map(|secret| *secret.bytes()).collect(),
             owner: geteuid().as_raw(),
+            path: path.clone(),
         };
         if Self::read(&path).as_ref() == Some(&last) {
             return Ok(());
@@ -81,15 +86,16 @@ impl LastConfig {
 
     fn read(path: &Path) -> Option<Self> {
         let last = encoding::decode(&std::fs::read(path).ok()?).ok()?;
-        Some(Self { owner: path.metadata().ok()?.uid(), ..last })
+        Some(Self { owner: path.metadata().ok()?.uid(), path: path.to_owned(), ..last })
     }
 
     /// Returns true if this user may start a node with it.
     ///
     /// If root starts kube-vip and the daemon has another user, the copy belongs to that user. A
-    /// compromised daemon could change it to get root's rights.
+    /// compromised daemon could change it, or replace it while it is read, to get root's rights.
     pub fn is_trusted(&self) -> bool {
         self.owner == geteuid().as_raw()
+            && !(capabilities::can_change_user() && find_open_place(&self.path, None).is_some())
     }
 
     pub fn secrets(&self) -> Vec<ClusterSecret> {

@@ -13,9 +13,10 @@ use std::time::Duration;
 pub const RUNTIME_DIR: &str = "/run/kube-vip";
 /// Contains the default state directory of each node, which has the node's id as its name.
 pub const STATE_ROOT: &str = "/var/lib/kube-vip";
-/// Files of the daemon in its state directory.
-pub const STATE_FILES: [&str; 7] =
-    ["agreed", "longest-promise", "last-config", "nodes", "cluster", "services", "fencing-token"];
+/// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
+/// its owner says who has written it.
+pub const STATE_FILES: [&str; 6] =
+    ["agreed", "longest-promise", "nodes", "cluster", "services", "fencing-token"];
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

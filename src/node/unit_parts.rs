@@ -235,7 +235,8 @@ mod tests {
 
     /// Each unit is one line here, with `;` between its properties. The first one is the named one.
     fn graph(units: &[&str]) -> UnitGraph {
-        let properties = |unit: &&str| Properties(format!("Id={};LoadState=loaded", unit).replace(';', "\n"));
+        let properties =
+            |unit: &&str| Properties(format!("Id={};LoadState=loaded", unit).replace(';', "\n"));
         let units: Vec<Properties> = units.iter().map(properties).collect();
         let known = units.iter().map(|unit| (unit.get("Id").to_owned(), unit.clone())).collect();
         UnitGraph { unit: units[0].get("Id").to_owned(), known }

@@ -2,8 +2,10 @@
 //!
 //! Both are checked as this process sees them: the systemd unit hides some directories.
 
+use super::rights::{self, FileWriter};
 use crate::config::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
-use crate::sys::{capabilities, host};
+use crate::sys::capabilities;
+use crate::sys::writers::{OpenPlace, Writer, find_open_place};
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, Gid, Uid, access, geteuid};
 use std::collections::BTreeSet;
@@ -15,8 +17,8 @@ use std::path::{Path, PathBuf};
 /// Where `systemctl enable` creates links to the units that start at boot.
 const UNIT_DIR: &str = "/etc/systemd/system";
 
-/// Warns about programs that can't run, and about programs that run as root although others can
-/// change them. The node works without them, and `kube-vip status` shows when they fail.
+/// Warns about programs that can't run. The node works without them, and `kube-vip status` shows
+/// when they fail.
 pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
     let problems: BTreeSet<_> =
         resolved.config.programs().filter_map(|program| find_program_problem(&program)).collect();
@@ -54,29 +56,52 @@ fn starts_at_boot(unit_dir: &Path, unit: &str) -> bool {
 /// Returns the key of the program and the problem.
 fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str, String)> {
     let name = &program.command[0];
-    let file = match find_executable(name) {
-        Ok(file) => file,
-        Err(error) => {
-            let is_hidden = ["/home/", "/root/"].iter().any(|home| name.starts_with(home));
-            let advice = if is_hidden {
-                ". The systemd unit can't see home directories. Move the program to /usr/local/bin"
-            } else {
-                ""
-            };
-            return Some((
-                program.key,
-                format!("{name} can't run on this machine: {}{advice}", error.desc()),
-            ));
-        }
+    let error = find_executable(name).err()?;
+    let is_hidden = ["/home/", "/root/"].iter().any(|home| name.starts_with(home));
+    let advice = if is_hidden {
+        ". The systemd unit can't see home directories. Move the program to /usr/local/bin"
+    } else {
+        ""
     };
-    let (uid, _) = capabilities::find_user_ids(Some(program.user?)).ok()?;
-    let writable_path =
-        host::require_root_owned(&file).err().filter(|_| uid.is_some_and(|uid| uid.is_root()))?;
-    let writable_path = writable_path.display();
-    let text = format!(
-        "other users can change {writable_path}, and so could run any program as root. To prevent that, run `sudo chown root {writable_path} && sudo chmod go-w {writable_path}`"
-    );
-    Some((program.key, text))
+    Some((program.key, format!("{name} can't run on this machine: {}{advice}", error.desc())))
+}
+
+/// Returns where others than root and `user` can replace a program, or create it if it is missing.
+pub fn find_replaceable_program(name: &str, user: &str) -> Option<OpenPlace> {
+    let file = if name.contains('/') { name.into() } else { find_executable(name).ok()? };
+    let (uid, _) = capabilities::find_user_ids(Some(user)).ok()?;
+    find_open_place(&file, None).filter(|place| Some(place.writer) != uid.map(Writer::Owner))
+}
+
+/// Reports what another user could make this process do, which is root. `start` would have become
+/// the file's writer before it gets here, but `check` hasn't, and a running daemon can't.
+pub(super) fn check_root_is_safe(
+    resolved: &ResolvedConfig,
+    daemon: Uid,
+    is_running: bool,
+    diagnostics: &mut Diagnostics,
+) {
+    let config = &resolved.config;
+    let (key, problem) = match rights::find_untrusted(&config.file) {
+        None => ("stateDir", rights::find_state_problem(config, daemon).filter(|_| !is_running)),
+        Some(place) if is_running => {
+            let (path, advice) = (place.path.display(), place.advice());
+            let text = format!(
+                "other users can change {path}, and so could run any program as root. Restart kube-vip, or run {advice}"
+            );
+            ("", Some(text))
+        }
+        Some(_) => match FileWriter::find(&config.file) {
+            Err(reason) => ("", Some(reason)),
+            Ok(writer) => {
+                let other = writer.filter(|writer| config.user.is_some() && writer.uid != daemon);
+                ("user", other.map(|writer| writer.explain() + ". Remove this key"))
+            }
+        },
+    };
+    if let Some(text) = problem {
+        diagnostics.add_problem(&resolved.location, key, text);
+    }
 }
 
 /// Reports why programs can't run as their own `user`. The daemon calls this, too, when it reloads
@@ -91,14 +116,22 @@ pub(super) fn check_program_users(resolved: &ResolvedConfig, diagnostics: &mut D
     {
         diagnostics.add_problem(&resolved.location, key, reason.to_string());
     }
-    if let Err(path) = host::require_root_owned(&config.file) {
-        let path = path.display();
-        let advice = format!("`sudo chown root {path} && sudo chmod go-w {path}`");
-        diagnostics.add_problem(
-            &resolved.location,
-            first_key,
-            format!("other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}"),
-        );
+    let programs = config.programs().filter_map(|program| {
+        let user = program.user?;
+        Some((program.key, user, find_replaceable_program(&program.command[0], user)?))
+    });
+    let file = find_open_place(&config.file, None).map(|place| (*first_key, *user, place));
+    let describe = |(key, user, place): (&'static str, &str, OpenPlace)| {
+        let (path, advice) = (place.path.display(), place.advice());
+        (
+            key,
+            format!(
+                "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}"
+            ),
+        )
+    };
+    for (key, text) in programs.chain(file).map(describe).collect::<BTreeSet<_>>() {
+        diagnostics.add_problem(&resolved.location, key, text);
     }
     let daemon_uid = capabilities::find_user_ids(config.user.as_deref())
         .map_or(None, |(uid, _)| uid)

@@ -5,6 +5,10 @@ mod lan; // network settings that could make this machine answer for an address 
 mod listeners; // services that need a setting to answer at a shared address
 mod ports; // ports that the daemon listens on
 mod requirements; // everything that can be judged from `MachineFacts` alone
+mod rights; // as whom root acts if other users can change the file
+
+pub use files::find_replaceable_program;
+pub use rights::{FileWriter, act_as_writer, make_directories};
 
 pub use listeners::{advise_on_listeners, name_server_redirects};
 
@@ -69,6 +73,7 @@ fn with_kernel_names(resolved: &ResolvedConfig) -> ResolvedConfig {
 struct StartRights {
     capabilities: Option<u64>,
     is_root: bool,
+    can_change_user: bool,
 }
 
 impl StartRights {
@@ -78,6 +83,7 @@ impl StartRights {
         *RIGHTS.get_or_init(|| Self {
             capabilities: capabilities::effective_capabilities().ok(),
             is_root: geteuid().is_root(),
+            can_change_user: capabilities::can_change_user(),
         })
     }
 }
@@ -107,7 +113,7 @@ fn gather_facts(
     diagnostics: &mut Diagnostics,
 ) -> MachineFacts {
     let config = &resolved.config;
-    let StartRights { capabilities, is_root } = StartRights::get();
+    let StartRights { capabilities, is_root, can_change_user } = StartRights::get();
     let user_ids = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| diagnostics.add_problem(&resolved.location, "user", e.to_string()));
     let (uid, gid) = user_ids.unwrap_or_default();
@@ -120,6 +126,9 @@ fn gather_facts(
         // restart, and the balancer checks its new ports when it opens them.
         files::check_directories(resolved, daemon_ids, diagnostics);
         ports::check_ports(resolved, diagnostics);
+    }
+    if can_change_user && geteuid().is_root() {
+        files::check_root_is_safe(resolved, daemon_ids.0, running.is_some(), diagnostics);
     }
     files::check_programs(resolved, diagnostics);
     files::check_units(resolved, diagnostics);

@@ -211,7 +211,7 @@ async fn handle_request(
         match ipc::receive(caller.get_ref(), &mut [0]) {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {
                 let (_, command) = &request.program;
-super::run_as_login(Some(&login), command, &request.variables).await.map(drop)
+                super::run_as_login(Some(&login), command, &request.variables).await.map(drop)
             }
             _ => Err(String::new()),
         }

@@ -180,7 +180,11 @@ mod tests {
             shell("echo 'no  disk'; printf '\\033[1mred' >&2; exit 3"),
             Err("exit status: 3: no disk [1mred".into())
         );
-        assert_eq!(shell("sleep 100 & exit 0"), Ok(String::new()), "background processes don't matter");
+        assert_eq!(
+            shell("sleep 100 & exit 0"),
+            Ok(String::new()),
+            "background processes don't matter"
+        );
         let long_output = shell("head -c 1000000 /dev/zero | tr '\\0' x; exit 1");
         assert!(long_output.is_err_and(|error| error.len() < 300), "the program never has to wait");
         assert_eq!(run(&["/no/such"]), Err("can't run /no/such: No such file or directory".into()));

@@ -1,7 +1,8 @@
 //! Users and capabilities (capabilities(7)): drops all privileges that the program doesn't need.
 
 use nix::unistd::{
-    Gid, Uid, User, getgid, getgrouplist, getgroups, getuid, setgroups, setresgid, setresuid,
+    Gid, Uid, User, geteuid, getgid, getgrouplist, getgroups, getuid, setgroups, setresgid,
+    setresuid,
 };
 use std::ffi::CString;
 use std::io;
@@ -16,6 +17,8 @@ pub const CAP_SETUID: u32 = 7;
 pub const CAP_NET_BIND_SERVICE: u32 = 10;
 pub const CAP_NET_ADMIN: u32 = 12;
 pub const CAP_NET_RAW: u32 = 13;
+/// To lock memory, to raise the priority, and to raise limits.
+const PRIORITY_CAPABILITIES: [u32; 3] = [14, 23, 24];
 
 // The sets have 64 bits. The kernel returns EINVAL for capabilities that it doesn't know.
 const LAST_CAPABILITY: u32 = 63;
@@ -102,9 +105,28 @@ fn empty_bounding_set() {
     }
 }
 
+/// Returns true if this process is root and may become other users. Root in a container often may
+/// not, and neither may root in a user namespace with only one user.
+pub fn can_change_user() -> bool {
+    let needed = 1 << CAP_SETUID | 1 << CAP_SETGID;
+    geteuid().is_root()
+        && effective_capabilities().is_ok_and(|available| available & needed == needed)
+        && !std::fs::read_to_string("/proc/self/setgroups").is_ok_and(|text| text.trim() == "deny")
+}
+
+/// Like [`drop_privileges`], but keeps the capabilities that the keeper needs.
+pub fn become_keeper_user(user: &str) -> io::Result<()> {
+    let network = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_NET_BIND_SERVICE];
+    change_user(Some(user), &[network, PRIORITY_CAPABILITIES].concat())
+}
+
 /// Changes to `user` (name or number) and its primary group if there is one, leaves all other
 /// groups then, and drops all capabilities except NET_BIND_SERVICE.
 pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
+    change_user(user, &[CAP_NET_BIND_SERVICE])
+}
+
+fn change_user(user: Option<&str>, capabilities: &[u32]) -> io::Result<()> {
     let (uid, gid) = find_user_ids(user)?;
     let (uid, gid) = (uid.unwrap_or_else(getuid), gid.unwrap_or_else(getgid));
     empty_bounding_set(); // needs CAP_SETPCAP, which is lost below
@@ -122,7 +144,7 @@ pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
         })?;
         prctl(libc::PR_SET_KEEPCAPS, 0).map_err(error_context("stop keeping capabilities"))?;
     }
-    keep_only_capabilities(&[CAP_NET_BIND_SERVICE]).map_err(error_context("drop capabilities"))
+    keep_only_capabilities(capabilities).map_err(error_context("drop capabilities"))
 }
 
 /// Returns the user's ID and the ID of its primary group. `user` is a name or number.
@@ -194,7 +216,9 @@ fn find_user(name: &str) -> io::Result<(Uid, Option<Gid>)> {
             ));
         }
         let user = User::from_uid(Uid::from_raw(number)).ok().flatten();
-        return Ok((Uid::from_raw(number), user.map(|user| user.gid)));
+        // A user without an entry must not stay in root's group.
+        let own_group = (number != getuid().as_raw()).then_some(Gid::from_raw(number));
+        return Ok((Uid::from_raw(number), user.map(|user| user.gid).or(own_group)));
     }
     let user = User::from_name(name)
         .map_err(|e| error_context(&format!("look up user {name}"))(e.into()))?;
@@ -214,7 +238,7 @@ mod tests {
     fn all_user_numbers_are_accepted_except_minus_one() {
         let found =
             find_user_ids(Some("4294967294")).expect("a number needs no entry in /etc/passwd");
-        assert_eq!(found, (Some(Uid::from_raw(u32::MAX - 1)), None));
+        assert_eq!(found, (Some(Uid::from_raw(u32::MAX - 1)), Some(Gid::from_raw(u32::MAX - 1))));
         let why = find_user_ids(Some("4294967295")).expect_err("-1").to_string();
         assert!(why.starts_with("4294967295 is not a valid user number"), "{why}");
     }

@@ -33,7 +33,7 @@ pub fn replace_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let old = std::fs::metadata(&path)?;
     let new = path.with_extension("new");
     let _ = std::fs::remove_file(&new);
-    let mut file = File::create(&new)?;
+    let mut file = File::options().write(true).create_new(true).open(&new)?;
     // Only root and members of the group may set it. For others, the directory decides.
     let _ = fchown(&file, None, Some(old.gid()));
     file.set_permissions(old.permissions())?;

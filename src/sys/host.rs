@@ -9,7 +9,6 @@ use nix::unistd::{AccessFlags, access};
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
@@ -267,29 +266,6 @@ pub fn user_state_directory() -> Option<PathBuf> {
     let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
     let default = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state"));
     configured.or_else(default).filter(|dir| dir.is_absolute()).map(|dir| dir.join("kube-vip"))
-}
-
-/// Returns the path of `file` without symbolic links, if only root can change the file and its
-/// parent directories. Then only root can change what is at this path later.
-///
-/// Directories with the sticky bit, like `/tmp`, are accepted: others can't replace root's files
-/// there.
-///
-/// # Errors
-/// Returns the file or directory that other users can change, or `file` if it doesn't exist.
-pub fn require_root_owned(file: &Path) -> Result<PathBuf, PathBuf> {
-    let file = file.canonicalize().map_err(|_| file.to_owned())?;
-    let others_can_change = |path: &&Path| {
-        let Ok(meta) = std::fs::metadata(path) else { return true };
-        let sticky = meta.is_dir() && meta.mode() & 0o1000 != 0;
-        meta.uid() != 0 || meta.mode() & 0o022 != 0 && !sticky
-    };
-    let unsafe_path = file
-        .ancestors()
-        .filter(|path| path.parent().is_some())
-        .find(others_can_change)
-        .map(Path::to_owned);
-    unsafe_path.map_or(Ok(file), Err)
 }
 
 /// Returns true if this process can write to `directory`, or create it if it doesn't exist.

@@ -17,6 +17,7 @@ pub mod splice;
 pub mod tcp;
 pub mod terminal;
 pub mod udp;
+pub mod writers;
 
 /// Returns the text of an error without its number, for example `Connection refused`.
 pub fn error_text(e: &std::io::Error) -> String {

@@ -38,6 +38,7 @@ mod packet_size; // paths that drop long packets
 mod page; // the status page, for browsers and Prometheus
 mod peers; // strangers and damaged frames on the peers' port
 mod reload; // configuration changes while a node runs
+mod rights; // what the daemon's user can make root do
 mod services; // services on the nodes, when the address moves
 mod several; // several addresses
 mod shared_config; // one configuration file for all nodes

@@ -4,7 +4,11 @@ use super::node_list::FoundNodes;
 use crate::hold::fingerprint;
 use crate::kubernetes::api::access::{ApiAccess, ApiAccessSource};
 use crate::sys::file;
-use std::io::ErrorKind;
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, openat};
+use nix::sys::stat::Mode;
+use nix::unistd::{UnlinkatFlags, unlinkat};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "nodes";
@@ -94,16 +98,22 @@ fn read_owner(state_dir: &Path) -> String {
 /// # Errors
 /// It can't be deleted. The message is for the user.
 pub fn discard_foreign_state(state_dir: &Path) -> Result<bool, String> {
-    if read_owner(state_dir) != FOREIGN {
+    // This may be root, and the daemon's user may replace the directory by a link meanwhile. So only
+    // files beside the mark are deleted.
+    let Ok(directory) = nix::fcntl::open(state_dir, OFlag::O_DIRECTORY, Mode::empty()) else {
+        return Ok(false);
+    };
+    let mark = openat(&directory, OWNER_FILE, OFlag::O_NONBLOCK, Mode::empty()).map(File::from);
+    if !mark.is_ok_and(|mark| std::io::read_to_string(mark).is_ok_and(|text| text == FOREIGN)) {
         return Ok(false);
     }
-    for path in CLUSTER_FILES.map(|name| state_dir.join(name)) {
-        if let Err(e) = std::fs::remove_file(&path)
-            && e.kind() != ErrorKind::NotFound
+    for name in CLUSTER_FILES {
+        if let Err(e) = unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir)
+            && e != Errno::ENOENT
         {
             return Err(format!(
                 "can't delete {}, which is from an earlier cluster: {e}",
-                path.display()
+                state_dir.join(name).display()
             ));
         }
     }

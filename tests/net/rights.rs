@@ -1,0 +1,141 @@
+//! An attacker has the daemon's user, and so can write the configuration. Root's commands must not
+//! run or change anything for them.
+
+use lab::node::kube_vip;
+use lab::{Host, Lab, Node, NodeConfig, STEADY, isolated_with_users, secs, sh, wait_until};
+use nix::sys::signal::Signal;
+use std::path::Path;
+
+const FILE: &str = "/run/lab/etc/config.yaml";
+const AS_NOBODY: &str = "setpriv --reuid nobody --regid nogroup --clear-groups";
+/// Records as whom programs run.
+const HOOK: &str = "hooks: {gained: [sh, -c, \"id -u >>/run/lab/said/users\"]}";
+
+/// Creates a directory for the configuration that nobody's group may write to, as the OpenWrt script
+/// describes, and one that only root can use.
+fn machine() -> (Host, NodeConfig) {
+    let host = Lab::new().host("n1");
+    sh("cd /run/lab; install -d -g nogroup -m 2775 etc; install -d -m 1777 said
+        install -m 666 /dev/null said/users; install -d -m 700 private");
+    let config = NodeConfig { timing: STEADY.into(), ..NodeConfig::single(&host) };
+    (host, config)
+}
+
+fn attacker(script: &str) {
+    sh(&format!("cd /run/lab; {AS_NOBODY} sh -ec '{script}'"));
+}
+
+fn attacker_writes(config: &NodeConfig, more: &str) {
+    std::fs::write("/run/lab/new", format!("{}{more}\n", config.yaml())).expect("writable");
+    attacker("cp new etc/new; mv -f etc/new etc/config.yaml");
+}
+
+/// Starts a node as root, and returns as whom its hook ran. `None`: it refused to start.
+fn user_of_hook(host: &Host, config: &NodeConfig, file: &str) -> Option<String> {
+    sh(": >/run/lab/said/users");
+    let node = Node::start_file(host, config, Path::new(file));
+    let said = || std::fs::read_to_string("/run/lab/said/users").expect("it exists");
+    wait_until("it runs the hook, or ends", secs(30), || node.ended() || !said().is_empty());
+    if !node.ended() {
+        node.stop(Signal::SIGTERM);
+    }
+    said().lines().next().map(str::to_owned)
+}
+
+fn assert_private_is_untouched() {
+    assert_eq!(sh("cd /run/lab; find private ! -user root -o -name 'planted*'"), "");
+}
+
+#[test]
+fn the_daemons_user_cannot_choose_as_whom_programs_run() {
+    isolated_with_users("the_daemons_user_cannot_choose_as_whom_programs_run", || {
+        let (host, config) = machine();
+        let start = || user_of_hook(&host, &config, FILE);
+        let nobody = Some("65534".to_owned());
+        std::fs::write(FILE, format!("{}user: nobody\n{HOOK}", config.yaml())).expect("writable");
+        assert_eq!(start(), nobody);
+        attacker_writes(&config, HOOK);
+        assert_eq!(start(), nobody, "without `user`");
+        // Each of these falls back to the last configuration that worked.
+        for user in ["root", "daemon"] {
+            attacker_writes(&config, &format!("user: {user}\n{HOOK}"));
+            assert_eq!(start(), nobody, "with `user: {user}`");
+        }
+        let as_root = format!("user: nobody\n{}", HOOK.replace("{", "{user: root, "));
+        attacker_writes(&config, &as_root);
+        assert_eq!(start(), nobody, "with a `user` of the hook");
+        // A link to a file of root's is the attacker's choice, too.
+        let roots = format!("{}{HOOK}", config.yaml());
+        std::fs::write("/run/lab/roots.yaml", roots).expect("writable");
+        attacker("ln -sf ../roots.yaml etc/config.yaml");
+        assert_eq!(start(), nobody, "with a link");
+        assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml").as_deref(), Some("0"));
+        sh("chmod 777 /run/lab/etc");
+        assert_eq!(start(), None, "if anyone can write the file");
+    });
+}
+
+#[test]
+fn the_daemons_user_cannot_choose_which_path_root_changes() {
+    isolated_with_users("the_daemons_user_cannot_choose_which_path_root_changes", || {
+        let (host, config) = machine();
+        sh("touch /run/lab/private/services; mkdir /var/lib/kube-vip/other");
+        for state in ["/run/lab/private", "/run/lab/private/planted", "/var/lib/kube-vip/other"] {
+            attacker_writes(&config, &format!("user: nobody\nstateDir: {state}\n{HOOK}"));
+            user_of_hook(&host, &config, FILE);
+            assert_private_is_untouched();
+        }
+        assert_eq!(sh("stat -c %U /var/lib/kube-vip/other"), "root\n");
+
+        // Only root can change this file, but the way to its state directory is the attacker's.
+        attacker("ln -s /run/lab/private etc/state");
+        let roots = format!("{}user: nobody\nstateDir: /run/lab/etc/state\n{HOOK}", config.yaml());
+        std::fs::write("/run/lab/roots.yaml", roots).expect("writable");
+        user_of_hook(&host, &config, "/run/lab/roots.yaml");
+        assert_private_is_untouched();
+
+        // Root takes its directories back, but doesn't write through what was left in them.
+        attacker("ln -s /run/lab/private/planted /run/kube-vip/n1.promises.link");
+        std::fs::write("/run/lab/roots.yaml", format!("{}{HOOK}", config.yaml()))
+            .expect("writable");
+        assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml").as_deref(), Some("0"));
+        assert_eq!(sh("find /run/kube-vip -type l"), "");
+    });
+}
+
+#[test]
+fn commands_of_root_act_as_the_writer_of_the_file() {
+    isolated_with_users("commands_of_root_act_as_the_writer_of_the_file", || {
+        let (host, config) = machine();
+        // The units that `cleanup` kills are named in the file.
+        sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\nid -u >>/run/lab/said/users; exit 1' >bin/systemctl
+            chmod 755 bin/systemctl");
+        attacker_writes(&config, "unit: ssh");
+        host.run(
+            kube_vip().args(["cleanup", "-c", FILE]).env("PATH", "/run/lab/bin:/usr/bin:/bin"),
+        );
+        assert_eq!(sh("sort -u /run/lab/said/users"), "65534\n");
+
+        // `node add` writes where the link leads.
+        let peers =
+            format!("vip: 10.99.0.100\npeers: [\"n1:{}\", \"n2:10.99.0.77\"]\n", host.ip4());
+        std::fs::write("/run/lab/private/other.yaml", peers).expect("writable");
+        attacker("ln -sf ../private/other.yaml etc/config.yaml");
+        let out = host.run(kube_vip().args(["node", "add", "n3:10.99.0.78", "-c", FILE]));
+        let error = String::from_utf8_lossy(&out.stderr);
+        assert!(error.contains("Permission denied"), "{error}");
+    });
+}
+
+#[test]
+fn a_program_that_the_daemons_user_can_replace_never_runs_as_root() {
+    isolated_with_users("a_program_that_the_daemons_user_can_replace_never_runs_as_root", || {
+        let (host, config) = machine();
+        attacker(
+            "printf \"#!/bin/sh\\nid -u >>/run/lab/said/users\" >etc/hook; chmod 755 etc/hook",
+        );
+        let hooks = "user: nobody\nhooks: {gained: /run/lab/etc/hook, user: root}";
+        std::fs::write("/run/lab/roots.yaml", config.yaml() + hooks).expect("writable");
+        assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml"), None);
+    });
+}
