@@ -59,6 +59,10 @@ install_all() {
     user
     # `kube-vip reload` on one node stores the new configuration on all of them, so the daemon needs write
     # access. Files that are copied to this directory also get its group.
+    # Files that are there already get it now, but only while nobody else can replace them by links.
+    if [ "$(stat -c %U:%a "${config%/*}" 2>/dev/null)" = root:755 ]; then
+        find "${config%/*}" -maxdepth 1 -type f \( -name config.yaml -o -name secret \) -exec chgrp kube-vip {} + -exec chmod g+r {} +
+    fi
     [ -g "${config%/*}" ] || install -d -g kube-vip -m 2775 "${config%/*}"
     put "$here/kube-vip" "$program" 755
     put "$here/kube-vip.service" "$unit" 644

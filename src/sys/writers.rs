@@ -72,8 +72,11 @@ fn find_writer(path: &Path, meta: &Metadata, administrator: Option<(Uid, Gid)>) 
     }
     // With the sticky bit, others can't replace what isn't theirs.
     let is_sticky = meta.is_dir() && meta.mode() & 0o1000 != 0;
-    // Kubernetes mounts a ConfigMap read-only, with mode 777.
-    let is_read_only = || statvfs(path).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY));
+    // Kubernetes mounts a ConfigMap read-only, as a directory with mode 777.
+    let is_read_only = || {
+        (meta.is_dir() || meta.gid() == 0)
+            && statvfs(path).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY))
+    };
     if meta.mode() & 0o022 == 0 || meta.is_symlink() || is_sticky || is_read_only() {
         None
     } else if meta.mode() & 0o002 != 0 {
