@@ -19,8 +19,8 @@ const END_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const STOPS: [&str; 3] = ["ConsistsOf", "BoundBy", "PropagatesStopTo"];
 /// The properties that list the units which this one starts.
 const STARTS: [&str; 4] = ["Wants", "Requires", "BindsTo", "Upholds"];
-/// The properties that list the units which start this one.
-const STARTED_BY: [&str; 4] = ["WantedBy", "RequiredBy", "BoundBy", "UpheldBy"];
+/// The properties that list the units which start this one. Those in `BoundBy` are its parts.
+const STARTED_BY: [&str; 3] = ["WantedBy", "RequiredBy", "UpheldBy"];
 const OTHER_PROPERTIES: [&str; 6] = ["Id", "LoadState", "ActiveState", "Job", "Type", "ExecStop"];
 
 /// What `systemctl show` prints about one unit.
@@ -248,12 +248,13 @@ mod tests {
             "app.target;ConsistsOf=db.service;Wants=db.service web.service docker.service time.target",
             r#"db.service;WantedBy=app.target;BoundBy="pool@a\\x2db.service";Wants=log.service"#,
             r"pool@a\x2db.service",
-            "web.service;WantedBy=app.target",
+            "web.service;WantedBy=app.target;BoundBy=side.service",
+            "side.service",
             "docker.service;WantedBy=app.target multi-user.target",
         ]);
         assert_eq!(
             app.members(),
-            ["app.target", "db.service", r"pool@a\x2db.service", "web.service"]
+            ["app.target", "db.service", r"pool@a\x2db.service", "web.service", "side.service"]
         );
         assert_eq!(app.to_stop(), ["app.target", "web.service"]);
         assert_eq!((app.unknown(), app.find_defect()), (vec![], None));
