@@ -161,7 +161,7 @@ fn tunnels_and_udp_services_get_their_packets_unchanged() {
                 .and_then(|()| near.set_read_timeout(Some(secs(10))))
                 .expect("bound");
             far.send_to(&[0, 0, 8, 0], &at.into()).expect("sent");
-            (&near).read(&mut [0; 99]).expect("the tunnel gets its packet");
+            (&near).read_exact(&mut [0; 4]).expect("the tunnel gets its packet");
 
             // A device keeps sending from one port, and began before its collector.
             let device = client_socket(&client, (vip, 514).into());
