@@ -5,7 +5,7 @@ use super::message::SHORT_HEARTBEATS_LEVEL;
 use super::quiet_start::QuietStart;
 use super::received_heartbeats::ReceivedHeartbeats;
 use super::release_proof::ReleaseKey;
-use super::{Assignment, ConsensusView, MemberList, NodeId, SenderInfo};
+use super::{Assignment, ConsensusView, HoldLimits, MemberList, NodeId, SenderInfo};
 use crate::sys::clock::Instant;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,10 +15,6 @@ use std::time::Duration;
 /// Nobody waits for a node that has been silent for this long. Every node sends a message each
 /// second.
 const PEER_TIMEOUT: Duration = Duration::from_millis(2500);
-
-/// A node that holds this many addresses takes no more of Services. The kernel searches all addresses
-/// of an interface for each change, so the work grows with the square of their number.
-pub const MAX_NODE_ADDRESSES: usize = 4096;
 
 /// Settings of this node.
 #[derive(Clone, Debug)]
@@ -39,6 +35,8 @@ pub struct HoldSettings {
     pub max_promise: Duration,
     /// How long after the end of a hold the kernel may keep an address that nobody removes.
     pub kernel_removal_delay: Duration,
+    /// How much the node handles at once.
+    pub limits: HoldLimits,
 }
 
 impl HoldSettings {
@@ -80,7 +78,7 @@ pub struct AddressPreference {
     /// The holder has work to finish before it removes the address. Until then it renews the
     /// promises.
     pub releases_slowly: bool,
-    /// It belongs to a Kubernetes Service, so [`MAX_NODE_ADDRESSES`] applies.
+    /// It belongs to a Kubernetes Service, so [`HoldLimits::node_addresses`] applies.
     pub is_service: bool,
 }
 

@@ -13,6 +13,8 @@ pub enum HoldFault {
     AckForNewHold,
     /// Rule 2: a member promises addresses although it doesn't know which ones the sender means.
     UnknownBase,
+    /// Rule 2: a member that got only the first parts of a batch takes them for all of it.
+    PartAsBase,
     /// Rule 3: a promise to a holder without a fence lasts no longer than others.
     ShortUnfencedPromise,
     /// Rule 3: the kernel keeps an address without a fence for as long as one with a fence.

@@ -27,6 +27,7 @@ mod context; // settings, members and peers
 pub mod faults; // breaks rules on purpose, to test the simulators
 mod hold_group; // holds without promises: single nodes and Kubernetes Leases
 mod ids; // NodeId, HoldId, Hold, EntryId, Rank
+mod limits; // how much a node handles at once
 mod message; // messages between the nodes
 mod next_step; // decides whether to request, release or yield an address
 mod promise; // what a member has promised
@@ -39,9 +40,10 @@ mod tick; // sends heartbeats and requests
 
 pub use actions::{HoldAction, HoldEvent, ReleaseReason};
 pub use consensus_view::{Assignment, ConsensusView, MemberList};
-pub use context::{AddressPreference, HoldSettings, MAX_NODE_ADDRESSES, hold_duration};
+pub use context::{AddressPreference, HoldSettings, hold_duration};
 pub use hold_group::HoldGroup;
 pub use ids::{EntryId, Hold, HoldId, NodeId, Rank, fingerprint};
+pub use limits::{HoldLimits, MAX_NODE_ADDRESSES};
 pub use message::{
     AckBatch, Fitness, Heartbeat, HeartbeatAck, HeartbeatBatch, HoldMessage, OtherAcks, QuietReply,
     SHORT_HEARTBEATS_LEVEL, SenderInfo,

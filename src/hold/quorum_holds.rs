@@ -20,13 +20,6 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Maximum number of addresses that this member keeps promises for.
-///
-/// A cluster has up to 20,480. Nodes may know different ones while the configuration changes.
-pub(super) const MAX_PROMISED_ADDRESSES: usize = 32_768;
-/// Only this many replies in one message say who else has or wants the address.
-const MAX_DETAILED_ACKS: usize = 128;
-
 /// This member's promises, and the holds of this node that depend on promises of a majority.
 #[derive(Clone, Debug)]
 pub struct QuorumHolds {
@@ -83,7 +76,7 @@ pub(super) struct Review {
     pub(super) has_urgent_heartbeats: bool,
     /// This node requests an address. Until that is decided, each tick reviews all addresses.
     pub(super) is_requesting: bool,
-    /// This node holds or requests [`MAX_NODE_ADDRESSES`](super::MAX_NODE_ADDRESSES).
+    /// This node holds or requests [as many addresses as it may](super::HoldLimits::node_addresses).
     pub(super) is_full: bool,
 }
 
@@ -275,12 +268,13 @@ impl QuorumHolds {
         run: u64,
         mut batch: HeartbeatBatch,
     ) {
+        let limits = self.context.settings.limits;
         let Some(peer) = self.context.peers.get_mut(from) else { return };
         let remembers = peer.remembers_heartbeats();
         self.must_review |= !remembers || !batch.heartbeats.is_empty();
         let mut acks = AckBatch { run, sent_at: batch.sent_at, ..AckBatch::default() };
         if remembers {
-            match peer.received.add(run, &mut batch) {
+            match peer.received.add(run, &mut batch, limits.promised_addresses) {
                 BatchState::Complete => {}
                 BatchState::Ignored => return,
                 BatchState::UnknownBase => {
@@ -300,8 +294,7 @@ impl QuorumHolds {
         self.must_review |= !acks.acks.is_empty() || self.must_save_promises;
         if remembers && let Some(peer) = self.context.peers.get_mut(from) {
             peer.received.heartbeats = batch.heartbeats;
-            // Otherwise thousands of refusals could be too long for a frame.
-            for ack in acks.acks.iter_mut().skip(MAX_DETAILED_ACKS) {
+            for ack in acks.acks.iter_mut().skip(limits.detailed_acks) {
                 (ack.best_refused, ack.holder) = (None, None);
             }
         }
@@ -317,7 +310,8 @@ impl QuorumHolds {
         heartbeat: &Heartbeat,
     ) -> HeartbeatAck {
         let ip = heartbeat.address;
-        if self.addresses.len() >= MAX_PROMISED_ADDRESSES && !self.addresses.contains_key(&ip) {
+        let is_full = self.addresses.len() >= self.context.settings.limits.promised_addresses;
+        if is_full && !self.addresses.contains_key(&ip) {
             return HeartbeatAck {
                 address: ip,
                 hold_number: heartbeat.hold_number,

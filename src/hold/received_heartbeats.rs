@@ -5,7 +5,6 @@
 //! This member adds the rest from memory, and then treats the batch like one that was complete.
 
 use super::faults::{HoldFault, has_fault};
-use super::quorum_holds::MAX_PROMISED_ADDRESSES;
 use super::{Heartbeat, HeartbeatBatch};
 use crate::sys::clock::Instant;
 
@@ -15,6 +14,8 @@ pub struct ReceivedHeartbeats {
     run: u64,
     /// When the newest batch was sent.
     sent_at: Instant,
+    /// That batch was only a part, and the rest hasn't arrived.
+    is_partial: bool,
     /// Sorted by address.
     pub heartbeats: Vec<Heartbeat>,
 }
@@ -33,19 +34,21 @@ pub enum BatchState {
 impl ReceivedHeartbeats {
     /// Adds a batch, so that `heartbeats` is what the sender would have sent without a base.
     ///
-    /// `run` identifies the sender's process.
-    pub fn add(&mut self, run: u64, batch: &mut HeartbeatBatch) -> BatchState {
+    /// `run` identifies the sender's process. With more than `max_count` heartbeats, all are forgotten.
+    pub fn add(&mut self, run: u64, batch: &mut HeartbeatBatch, max_count: usize) -> BatchState {
         let is_same_run = run == self.run;
         if is_same_run && batch.sent_at < self.sent_at {
             return BatchState::Ignored;
         }
         match batch.base {
             None => self.heartbeats.clear(),
-            Some(base) if is_same_run && base <= self.sent_at => {}
+            Some(base) if is_same_run && self.can_continue_from(base) => {}
             Some(_) if has_fault(HoldFault::UnknownBase) => {}
+            // Each reply makes the sender repeat all parts, so only the last one gets it.
+            Some(_) if batch.is_partial => return BatchState::Ignored,
             Some(_) => return BatchState::UnknownBase,
         }
-        (self.run, self.sent_at) = (run, batch.sent_at);
+        (self.run, self.sent_at, self.is_partial) = (run, batch.sent_at, batch.is_partial);
         if !batch.heartbeats.is_empty() {
             self.heartbeats.append(&mut batch.heartbeats);
             self.heartbeats.sort_by_key(|heartbeat| heartbeat.address);
@@ -58,10 +61,22 @@ impl ReceivedHeartbeats {
                 is_newer
             });
         }
-        if self.heartbeats.len() > MAX_PROMISED_ADDRESSES {
+        if self.heartbeats.len() > max_count {
             *self = Self::default();
             return BatchState::Ignored;
         }
         if batch.is_partial { BatchState::Ignored } else { BatchState::Complete }
+    }
+
+    /// Returns true if `heartbeats` and the changes since `base` are all that the sender means.
+    ///
+    /// A whole batch also stands in for earlier ones. A part doesn't: the heartbeats that it lacks may
+    /// have been in the base, so no later batch would repeat them. Only the next part can follow it.
+    fn can_continue_from(&self, base: Instant) -> bool {
+        if self.is_partial && !has_fault(HoldFault::PartAsBase) {
+            base == self.sent_at
+        } else {
+            base <= self.sent_at
+        }
     }
 }

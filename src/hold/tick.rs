@@ -1,7 +1,7 @@
 //! What a node does on its own when time passes or something has changed: it answers requests that
 //! had to wait, requests and releases addresses, and sends heartbeats.
 
-use super::context::{HoldPeer, MAX_NODE_ADDRESSES};
+use super::context::HoldPeer;
 use super::next_step::HoldStep;
 use super::promise::PromiseRequest;
 use super::quorum_address::SentHeartbeat;
@@ -14,24 +14,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Long batches are sent in several parts, so that each fits in a frame.
-const MAX_HEARTBEATS_PER_BATCH: usize = 500;
-/// Minimum difference between the times of two batches. The parts of a batch have times in between.
-const BATCH_INTERVAL: Duration = Duration::from_nanos(100);
-
-/// After a batch with more heartbeats, a member gets no other one until it has replied. Otherwise a
-/// busy member could fall behind for good, and all its replies would be too late.
-const MAX_QUICK_HEARTBEATS: usize = 32;
-
 /// Time between two looks at all addresses, for each address, up to one heartbeat. Without it, a node
 /// with a thousand addresses would be busy with nothing else while messages about them arrive.
 const REVIEW_INTERVAL_PER_ADDRESS: Duration = Duration::from_micros(40);
-/// Fewer addresses need no interval.
-const MAX_QUICK_ADDRESSES: usize = 100;
-
-/// Maximum number of Service addresses that a node requests at once. While the keeper adds thousands,
-/// it has no time to renew the others, so the node would lose them.
-const MAX_REQUESTS_PER_REVIEW: usize = 256;
 
 /// Other members get a message from this node at least this often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,8 +52,8 @@ impl QuorumHolds {
             return Some(self.earliest_review);
         }
         self.must_review = false;
-        if self.addresses.len() > MAX_QUICK_ADDRESSES {
-            let count = self.addresses.len() as u32; // at most MAX_PROMISED_ADDRESSES
+        if self.addresses.len() > self.context.settings.limits.quick_addresses {
+            let count = self.addresses.len() as u32; // see `HoldLimits::promised_addresses`
             let interval = REVIEW_INTERVAL_PER_ADDRESS * count;
             self.earliest_review = now + interval.min(self.context.settings.heartbeat);
         }
@@ -200,9 +185,10 @@ impl QuorumHolds {
                 address.own_hold.as_ref().is_some_and(|own_hold| own_hold.is_requesting());
             own_count += usize::from(address.own_hold.is_some());
         }
-        let room = MAX_NODE_ADDRESSES.saturating_sub(own_count);
+        let limits = context.settings.limits;
+        let room = limits.node_addresses.saturating_sub(own_count);
         review.is_full = room == 0;
-        if self.start_requests(requests, room.min(MAX_REQUESTS_PER_REVIEW)) {
+        if self.start_requests(requests, room.min(limits.requests_per_review)) {
             // The next review follows soon, and finds those that had to wait.
             (review.has_heartbeats, review.has_urgent_heartbeats) = (true, true);
             review.is_requesting = true;
@@ -218,7 +204,7 @@ impl QuorumHolds {
     /// was started.
     fn start_requests(&mut self, mut requests: Vec<(IpAddr, Rank)>, max_services: usize) -> bool {
         let (context, before) = (&mut self.context, self.last_hold_number);
-        if cfg!(feature = "kubernetes") && requests.len() > max_services {
+        if requests.len() > max_services {
             // Assigned addresses come first. Other nodes may want the rest too, so each begins at
             // another place.
             let (assigned, mut others): (Vec<_>, Vec<_>) =
@@ -255,7 +241,9 @@ impl QuorumHolds {
         if !self.review.has_heartbeats || !is_urgent && now < self.next_heartbeat {
             return false;
         }
-        let sent_at = now.max(self.last_heartbeat_sent + BATCH_INTERVAL);
+        // Each part of a batch has a time of its own, which is later than that of the previous batch.
+        let parts = self.addresses.len().div_ceil(self.context.settings.limits.heartbeats_per_part);
+        let sent_at = now.max(self.last_heartbeat_sent + Duration::from_nanos(parts as u64));
         let heartbeats = self.make_heartbeats(now, sent_at);
         if heartbeats.is_empty() {
             return false;
@@ -321,9 +309,10 @@ impl QuorumHolds {
         let is_new = |sent: &&SentHeartbeat| base.is_none_or(|base| sent.changed_at > base);
         let news: Vec<Heartbeat> =
             heartbeats.iter().filter(is_new).map(|sent| sent.heartbeat.clone()).collect();
-        let max_length = if peer.is_some() { MAX_HEARTBEATS_PER_BATCH } else { usize::MAX };
+        let limits = self.context.settings.limits;
+        let max_length = if peer.is_some() { limits.heartbeats_per_part } else { usize::MAX };
         if let Some(peer) = self.context.peers.get_mut(to)
-            && news.len() > MAX_QUICK_HEARTBEATS
+            && news.len() > limits.quick_heartbeats
         {
             peer.last_long_batch = sent_at;
         }

@@ -7,7 +7,7 @@ use crate::config::{ClusterNode, Config, HolderChoice, LeaseTiming, VipConfig};
 use crate::consensus::{ConfiguredNodes, VoterChoice};
 use crate::hold::faults::{HoldFault, has_fault};
 use crate::hold::release_proof::ReleaseKey;
-use crate::hold::{AddressPreference, HoldSettings, NodeId, hold_duration};
+use crate::hold::{AddressPreference, HoldLimits, HoldSettings, NodeId, hold_duration};
 use crate::keeper::{MAX_UNFENCED_ADDRESS_LIFETIME, ReleaseSenderConfig};
 use crate::peers::{MemberAddress, PeerNetworkSettings};
 use std::collections::BTreeSet;
@@ -129,6 +129,7 @@ fn timing_settings(timing: LeaseTiming) -> HoldSettings {
         lease: timing.lease,
         max_promise: Duration::ZERO,
         kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
+        limits: HoldLimits::default(),
     }
 }
 

@@ -11,8 +11,8 @@ use kube_vip::config::{self, ConfigOverrides, HealthCheckKind};
 use kube_vip::consensus::{AssignmentReason, ClusterCommand, ConsensusRequest};
 use kube_vip::hold::release_proof::ReleaseKey;
 use kube_vip::hold::{
-    AddressPreference, ConsensusView, EntryId, Fitness, HoldAction, HoldMessage, HoldSettings,
-    MemberList, QuorumHolds, ReleaseProof, SavedPromises, SenderInfo,
+    AddressPreference, ConsensusView, EntryId, Fitness, HoldAction, HoldLimits, HoldMessage,
+    HoldSettings, MemberList, QuorumHolds, ReleaseProof, SavedPromises, SenderInfo,
 };
 use kube_vip::keeper::frames;
 use kube_vip::peers::frame::{self, MAX_FRAME_BYTES};
@@ -94,6 +94,7 @@ fn holds(data: &[u8]) {
         lease,
         max_promise,
         kernel_removal_delay,
+        limits: HoldLimits { detailed_acks: 1, promised_addresses: 4, ..HoldLimits::default() },
     };
     let mut now = Instant::from_nanos(1 << 40);
     let mut machine = QuorumHolds::new(

@@ -4,7 +4,7 @@
 use crate::clock::{Chance, MS, Time};
 use crate::node::Node;
 use crate::raft::{self, EntryContent, LogPosition, Raft};
-use crate::setup::Setup;
+use crate::setup::{SMALL_LIMITS, Setup};
 use kube_vip::hold::release_proof::ReleaseKey;
 use kube_vip::hold::{
     AddressPreference, Assignment, ConsensusView, EntryId, Fitness, HoldSettings, MemberList,
@@ -85,6 +85,7 @@ fn settings(setup: &Setup, me: u8, run: u64, key: [u8; 32]) -> HoldSettings {
         lease: time(setup.lease),
         max_promise: time(setup.lease),
         kernel_removal_delay: time(crate::setup::UNFENCED_DELAY),
+        limits: setup.limits,
     };
     if setup.fences {
         set.max_promise = set.promise_duration(false);
@@ -95,9 +96,13 @@ fn settings(setup: &Setup, me: u8, run: u64, key: [u8; 32]) -> HoldSettings {
 impl Daemon {
     pub fn new(setup: &Setup, me: u8, run: u64, machine: &Node, now: Time) -> Self {
         let (key, disk, memory) = (machine.key, machine.disk.clone(), machine.memory.clone());
-        let wish =
-            AddressPreference { releases_slowly: setup.lingers, ..AddressPreference::default() };
-        let addresses: Vec<_> = (0..setup.addresses).map(|a| (ip(a), wish.clone())).collect();
+        let wish = |address| AddressPreference {
+            releases_slowly: setup.lingers,
+            // Some limits only apply to the addresses of Services.
+            is_service: setup.limits == SMALL_LIMITS && address > 0,
+            ..AddressPreference::default()
+        };
+        let addresses: Vec<_> = (0..setup.addresses).map(|a| (ip(a), wish(a))).collect();
         let holds = QuorumHolds::new(
             settings(setup, me, run, key),
             memory,

@@ -128,6 +128,7 @@ impl Plan {
             lease: time(250),
             max_promise: time(250),
             kernel_removal_delay: time(self.lingers),
+            limits: kube_vip::hold::HoldLimits::default(),
         };
         set.max_promise = set.promise_duration(false);
         set

@@ -22,7 +22,7 @@ impl World {
 
     pub fn heal(&mut self) {
         self.cut.fill(false);
-        (self.loss, self.slow, self.slow_to) = (0, 0, None);
+        (self.loss, self.slow, self.slow_to, self.loses_parts) = (0, 0, None, false);
         let thaw = (0..self.setup.nodes).map(|node| self.runs_at(node)).max().unwrap_or(0);
         if thaw >= self.now {
             return self.at(thaw + MS, Event::Heal);
@@ -107,6 +107,7 @@ impl World {
             Fault::LeaveBehind => self.leave_behind(node),
             Fault::EmptyTwo => self.empty_two(),
             Fault::VotersStartAnew => self.voters_start_anew(node),
+            Fault::LoseParts => self.lose_parts(node),
         }
     }
 
@@ -188,6 +189,18 @@ impl World {
             self.at(then, Event::FenceChanges { node });
             let soon = self.chance.below(self.setup.lease / 2);
             self.at(then + soon, Event::Freeze { node });
+        }
+    }
+
+    /// One member restarts, so the holder repeats all heartbeats. Replies are slow, and parts of the
+    /// batches get lost. Then the holder needs that member for its majority.
+    fn lose_parts(&mut self, node: u8) {
+        (self.slow_to, self.loses_parts) = (Some(node), true);
+        let (others, back) = (self.others(node), self.chance.below(MS));
+        self.kill(others[0], false, Some(back));
+        for other in &others[others.len() / 2..] {
+            let cut = Event::Cut { from: node, to: *other, cut: true };
+            self.at(self.now + 3 * self.setup.lease, cut);
         }
     }
 

@@ -26,7 +26,7 @@ use rules::Rule;
 use setup::{Event, Setup, WorldFault};
 
 /// Twelve consecutive seeds cover all kinds of worlds: three and five nodes, different timings,
-/// changing members and fences, and a raft that returns nonsense.
+/// changing members and fences, small limits, and a raft that returns nonsense.
 #[test]
 fn never_two_holders_and_soon_one_again() {
     for seed in 0..12 {
@@ -127,6 +127,7 @@ needed! {
     rule_2_a_heartbeat_counts_from_its_sending: Rule::InHold(HoldFault::CountFromReply), 1;
     rule_2_a_reply_counts_for_the_holds_in_its_heartbeats: Rule::InHold(HoldFault::AckForNewHold), 1;
     rule_2_short_heartbeats_need_a_known_base: Rule::InHold(HoldFault::UnknownBase), 1;
+    rule_2_a_part_of_a_batch_is_no_base: Rule::InHold(HoldFault::PartAsBase), 1;
     rule_3_a_promise_is_longer_without_a_fence: Rule::InHold(HoldFault::ShortUnfencedPromise), 1;
     rule_3_a_lost_fence_needs_new_promises: Rule::InHold(HoldFault::IgnoreFenceLoss), 1;
     rule_3_a_longer_lease_needs_new_promises: Rule::InHold(HoldFault::IgnoreLeaseChange), 1;

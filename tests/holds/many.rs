@@ -24,12 +24,13 @@ use std::time::Instant;
 use world::Statistics;
 
 /// The rules that `--planted` breaks, one after the other.
-const RULES: [Rule; 26] = [
+const RULES: [Rule; 27] = [
     Rule::InHold(HoldFault::PromiseToAnyone),
     Rule::InHold(HoldFault::CountWithoutVote),
     Rule::InHold(HoldFault::CountFromReply),
     Rule::InHold(HoldFault::AckForNewHold),
     Rule::InHold(HoldFault::UnknownBase),
+    Rule::InHold(HoldFault::PartAsBase),
     Rule::InHold(HoldFault::ShortUnfencedPromise),
     Rule::InHold(HoldFault::IgnoreFenceLoss),
     Rule::InHold(HoldFault::IgnoreLeaseChange),

@@ -51,6 +51,7 @@ impl Rule {
         let (seed, faults) = match self {
             Self::InHold(HoldFault::CountFromReply) => (usual, vec![Fault::SlowThenCut]),
             Self::InHold(HoldFault::UnknownBase) => (usual, vec![Fault::CutSome, Fault::End]),
+            Self::InHold(HoldFault::PartAsBase) => (12 * seed + 9, vec![Fault::LoseParts]),
             Self::InHold(HoldFault::ShortUnfencedPromise) => (fences, vec![Fault::Freeze]),
             Self::InHold(HoldFault::IgnoreFenceLoss) => (fences, vec![Fault::SlowThenCut]),
             Self::InHold(HoldFault::IgnoreLeaseChange) => (12 * seed + 6, vec![Fault::Timing]),
@@ -83,6 +84,7 @@ impl Rule {
         };
         let addresses = match self {
             Self::InHold(HoldFault::AckForNewHold) | Self::InWorld(WorldFault::SpentHold) => 4,
+            Self::InHold(HoldFault::PartAsBase) => 4,
             _ => 1,
         };
         Setup { faults, addresses, heartbeat: 50 * MS, lease: 250 * MS, ..Setup::faults(seed) }

@@ -2,12 +2,23 @@
 
 use crate::clock::{MS, SEC, Time};
 use crate::raft::NodeSet;
-use kube_vip::hold::Fitness;
 use kube_vip::hold::faults::HoldFault;
+use kube_vip::hold::{Fitness, HoldLimits};
 use std::time::Duration;
 
 /// How long an address without a fence may answer after the end of its hold.
 pub const UNFENCED_DELAY: Time = 3500 * MS;
+
+/// Limits that a world with four addresses reaches.
+pub const SMALL_LIMITS: HoldLimits = HoldLimits {
+    heartbeats_per_part: 1,
+    quick_heartbeats: 2,
+    detailed_acks: 1,
+    quick_addresses: 2,
+    requests_per_review: 1,
+    node_addresses: 4,
+    promised_addresses: 4,
+};
 
 /// A rule outside of `src/hold` that is broken on purpose, in the simulated environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,6 +131,7 @@ pub enum Fault {
     LeaveBehind,
     EmptyTwo,
     VotersStartAnew,
+    LoseParts,
 }
 
 impl Fault {
@@ -156,6 +168,7 @@ pub struct Setup {
     pub scenario: Scenario,
     pub nodes: u8,
     pub addresses: usize,
+    pub limits: HoldLimits,
     pub heartbeat: Time,
     pub lease: Time,
     pub length: Time,
@@ -205,11 +218,16 @@ impl Setup {
         if seed % 4 == 2 {
             faults.extend([Fault::Timing; 2]);
         }
+        let has_small_limits = seed % 12 > 6;
+        if has_small_limits {
+            faults.push(Fault::LoseParts);
+        }
         Self {
             seed,
             scenario: Scenario::Faults,
             nodes,
             addresses: 1 + (seed % 4) as usize,
+            limits: if has_small_limits { SMALL_LIMITS } else { HoldLimits::default() },
             heartbeat: heartbeat * MS,
             lease: lease * MS,
             length: 600 * SEC,

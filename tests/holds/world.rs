@@ -46,6 +46,10 @@ pub struct World {
     /// Maximum additional delay of frames.
     pub slow: Time,
     pub slow_to: Option<u8>,
+    /// Half of the later parts of long batches of heartbeats get lost.
+    pub loses_parts: bool,
+    /// When the last message arrives, if it was a part of a batch and the next part follows.
+    last_part: Option<Time>,
     /// Replies to the questions of a quiet start are lost between these two nodes.
     pub unanswered: Option<(u8, u8)>,
     pub failure: Option<String>,
@@ -86,6 +90,8 @@ impl World {
             loss: 0,
             slow: 0,
             slow_to: None,
+            loses_parts: false,
+            last_part: None,
             unanswered: None,
             failure: None,
             sum: Statistics::default(),
@@ -352,7 +358,11 @@ impl World {
         self.sum.raft += u64::from(matches!(body, MessageBody::Raft(_)));
         let answer = matches!(body, MessageBody::Hold(HoldMessage::QuietReply(_)))
             && self.unanswered == Some((from, to));
+        let is_later_part = matches!(&body, MessageBody::Hold(HoldMessage::Heartbeats(batch))
+            if batch.base.is_some() && !batch.heartbeats.is_empty());
+        let previous_part = self.last_part.take();
         if answer
+            || self.loses_parts && is_later_part && self.chance.one_in(2)
             || self.cut[usize::from(from) * self.nodes.len() + usize::from(to)]
             || self.chance.below(100) < self.loss
         {
@@ -374,7 +384,12 @@ impl World {
                 );
             }
         }
-        self.at(self.now + takes, Event::Arrive { from, to, sender, body });
+        // The parts of a batch are written to one connection together, so they stay in order.
+        let arrival = previous_part.map_or(self.now + takes, |previous| previous + 1);
+        if matches!(&body, MessageBody::Hold(HoldMessage::Heartbeats(batch)) if batch.is_partial) {
+            self.last_part = Some(arrival);
+        }
+        self.at(arrival, Event::Arrive { from, to, sender, body });
     }
 
     fn written(

@@ -1,7 +1,7 @@
 use super::*;
 use crate::hold::release_proof::ReleaseKey;
 use crate::hold::{
-    Assignment, EntryId, Heartbeat, Hold, MAX_NODE_ADDRESSES, MemberList, ReleaseReason,
+    Assignment, EntryId, Heartbeat, Hold, HoldLimits, MAX_NODE_ADDRESSES, MemberList, ReleaseReason,
 };
 use crate::versions::ProtocolLevels;
 
@@ -26,6 +26,7 @@ fn member(name: &str) -> QuorumHolds {
         lease: Duration::from_millis(250),
         max_promise: Duration::from_millis(5000),
         kernel_removal_delay: Duration::from_millis(3500),
+        limits: HoldLimits::default(),
     };
     let addresses = [(IP, AddressPreference::default())];
     let mut member = QuorumHolds::new(settings, Some(SavedPromises::default()), &addresses, at(0));
@@ -489,6 +490,30 @@ fn a_member_never_guesses_heartbeats() {
         deliver(at(1), &mut a, &mut b, batches);
         let is_promised = |ip: &&IpAddr| b.promised_until(at(1), **ip).is_some();
         assert_eq!(b.addresses.keys().filter(is_promised).count(), promised, "{order:?}");
+    }
+}
+
+/// A late reply lets the holder refer to a batch that the member has since replaced by a part of the
+/// next one.
+#[test]
+fn a_member_that_lacks_the_rest_of_a_batch_confirms_nothing() {
+    let (mut a, mut b) = (member_with_addresses("a", 600), member("b"));
+    a.handle_message(at(0), &node("b"), &sender(), HoldMessage::KeepAlive);
+    let mut now = at(0);
+    let whole = next_batches(&mut now, &mut a, "b");
+    let late_reply = deliver(now, &mut a.clone(), &mut b, whole).remove(0);
+    let first_part = next_batches(&mut now, &mut a, "b")[..1].to_vec();
+    assert_eq!(deliver(now, &mut a, &mut b, first_part), []);
+    a.handle_message(now, &node("b"), &sender(), HoldMessage::Acks(late_reply));
+    for (expected, count) in [(OtherAcks::UnknownBase, 0), (OtherAcks::Promised, 600)] {
+        let batches = next_batches(&mut now, &mut a, "b");
+        let reply = deliver(now, &mut a, &mut b, batches).remove(0);
+        let renewed = Some(now + a.context.settings.promise_duration(false));
+        let is_renewed = |ip: &&IpAddr| b.promised_until(now, **ip) >= renewed;
+        assert_eq!(
+            (reply.others, a.addresses.keys().filter(is_renewed).count()),
+            (expected, count)
+        );
     }
 }
 

@@ -93,6 +93,7 @@ fn a_node_that_was_promised_the_address_does_not_count_as_another_host() {
             lease: time(3000),
             max_promise: time(7000),
             kernel_removal_delay: time(3500),
+            limits: hold::HoldLimits::default(),
         };
         let mut holds = QuorumHolds::new(
             hold_settings,
