@@ -23,6 +23,7 @@ pub mod balancer; // accepts connections, picks a backend and forwards
 pub mod cli; // one file per command
 pub mod config; // reads and checks config.yaml
 pub mod consensus; // the log that all members share: members, assignments, configuration
+pub mod encoding; // the format of messages and files, in which unknown fields can be skipped (pure)
 mod faults; // breaks rules on purpose, to test the simulators
 pub mod hold; // the rules that allow only one holder of each address (pure)
 mod ip_network; // networks in CIDR notation
@@ -44,5 +45,4 @@ pub mod status; // shows a node's state as a table, JSON, metrics and a web page
 pub mod sys; // safe wrappers of system calls; the only module with `unsafe`
 mod text; // formats text for people: suggestions for typos, shortened lists
 mod url; // splits http and https URLs
-pub mod versions; // how messages and files may change from release to release
 mod yaml; // parses YAML into a tree that knows each line

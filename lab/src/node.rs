@@ -7,7 +7,7 @@ use kube_vip::status::NodeStatus;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -137,16 +137,12 @@ pub fn binary() -> OsString {
     })
 }
 
-/// Returns a command that runs [`binary`].
-pub fn kube_vip() -> Command {
-    command_of(binary())
-}
-
-/// Returns a command that runs this build. If `$TEST_RUNNER` is set (e.g. to an emulator), that
+/// Returns a command that runs [`binary`]. If `$TEST_RUNNER` is set (e.g. to an emulator), that
 /// runs it.
-fn command_of(binary: OsString) -> Command {
+pub fn kube_vip() -> Command {
     let runner = std::env::var("TEST_RUNNER").unwrap_or_default();
-    let words: Vec<OsString> = runner.split_whitespace().map(Into::into).chain([binary]).collect();
+    let words: Vec<OsString> =
+        runner.split_whitespace().map(Into::into).chain([binary()]).collect();
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).envs(kubernetes::environment());
     command
@@ -158,7 +154,6 @@ pub struct Node {
     pub config: NodeConfig,
     file: PathBuf,
     flags: Vec<String>,
-    binary: RefCell<OsString>,
     keeper: RefCell<Process>,
 }
 
@@ -181,9 +176,8 @@ impl Node {
 
     fn launch_file(host: &Host, config: &NodeConfig, file: PathBuf, flags: &[&str]) -> Node {
         let flags: Vec<String> = flags.iter().map(|f| (*f).to_owned()).collect();
-        let binary = RefCell::new(binary());
         let keeper = RefCell::new(launch(kube_vip(), host, &config.id, &file, &flags));
-        Node { host: host.clone(), config: config.clone(), file, flags, binary, keeper }
+        Node { host: host.clone(), config: config.clone(), file, flags, keeper }
     }
 
     /// Returns the id of the node.
@@ -208,14 +202,9 @@ impl Node {
             launch(self.kube_vip(), &self.host, self.id(), &self.file, &self.flags);
     }
 
-    /// Replaces the program by another build, as an upgrade does. The next start uses it.
-    pub fn install(&self, binary: &OsStr) {
-        self.binary.replace(binary.to_owned());
-    }
-
-    /// Returns a command that runs the installed build.
+    /// Returns a command that runs the program as this node.
     fn kube_vip(&self) -> Command {
-        let mut command = command_of(self.binary.borrow().clone());
+        let mut command = kube_vip();
         command.env("NODE_NAME", self.id()); // as in the Pod, where it is part of default paths
         command
     }

@@ -133,7 +133,7 @@ fn check_keys(mut file_keys: ConfigEntry<FileKeys>, diagnostics: &mut Diagnostic
     }
 }
 
-/// Warns about keys of earlier versions that no longer have an effect.
+/// Warns about keys of the Go program that have no effect here.
 fn warn_ignored_keys(diagnostics: &mut Diagnostics) {
     let Some((line, _)) = diagnostics.ignored_keys.first() else { return };
     let names: Vec<&str> = diagnostics.ignored_keys.iter().map(|(_, name)| name.as_str()).collect();

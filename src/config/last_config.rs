@@ -6,10 +6,10 @@
 
 use super::checked_file::{ResolvedConfig, check_text};
 use super::types::{Config, ConfigOverrides, STATE_ROOT};
+use crate::encoding;
 use crate::secret::ClusterSecret;
 use crate::sys::writers::find_open_place;
 use crate::sys::{capabilities, file, host};
-use crate::versions::encoding;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;

@@ -6,7 +6,6 @@ use super::types::{
     HoldReport, LogEntry, LogId, LoggedCommand, NodeId,
 };
 use crate::spread::{SpreadChange, SpreadState};
-use crate::versions::KNOWN_LEVEL;
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,14 +19,6 @@ const MAX_HISTORY_ADDRESSES: usize = 8192;
 /// This limit and that of cordoned nodes ensure that a snapshot fits into one frame, however long the
 /// names are.
 pub const MAX_ASSIGNED_ADDRESSES: usize = 20_480;
-/// The same in versions before [`LARGE_CLUSTER_LEVEL`].
-pub const MAX_ADDRESSES_AT_LEVEL_2: usize = 4096;
-/// The same as long as the log contains no command of [`GROUP_LEVEL`].
-pub const MAX_ADDRESSES_AT_LEVEL_1: usize = 256;
-/// The [level](ClusterCommand::level) of a log with more than [`MAX_ADDRESSES_AT_LEVEL_2`] addresses.
-pub const LARGE_CLUSTER_LEVEL: u8 = 5;
-/// The [level](ClusterCommand::level) of commands that contain many addresses.
-pub const GROUP_LEVEL: u8 = 2;
 const MAX_CORDONED_NODES: usize = 32;
 /// Maximum length of a configuration file. The log keeps two of them while a new one is on trial.
 pub const MAX_CONFIG_BYTES: usize = 48 << 10;
@@ -44,33 +35,8 @@ pub struct ClusterState {
     pub history: VecDeque<HistoryEntry>,
     /// The configuration file of all nodes. `None` until somebody has changed it.
     pub config: Option<SharedConfig>,
-    /// The highest [level](ClusterCommand::level) of all commands so far.
-    pub level: u8,
-    #[serde(default)]
-    pub retired: RetiredList,
     /// The nodes that serve an address together.
-    #[serde(default)]
     pub spread: SpreadState,
-}
-
-/// A list of structs that only earlier versions use. Its content is skipped, and it is sent empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<RetiredItem>", into = "Vec<RetiredItem>")]
-pub struct RetiredList;
-
-#[derive(Serialize, Deserialize)]
-struct RetiredItem {}
-
-impl From<Vec<RetiredItem>> for RetiredList {
-    fn from(_: Vec<RetiredItem>) -> Self {
-        Self
-    }
-}
-
-impl From<RetiredList> for Vec<RetiredItem> {
-    fn from(_: RetiredList) -> Self {
-        Self::new()
-    }
 }
 
 /// The configuration file that the members agreed on.
@@ -104,16 +70,10 @@ impl ClusterState {
     pub fn is_within_limits(&self) -> bool {
         let texts =
             self.config.iter().flat_map(|config| config.previous_text.iter().chain([&config.text]));
-        let max_addresses = if self.level < GROUP_LEVEL {
-            MAX_ADDRESSES_AT_LEVEL_1
-        } else {
-            MAX_ASSIGNED_ADDRESSES
-        };
-        self.assignments.len() <= max_addresses
+        self.assignments.len() <= MAX_ASSIGNED_ADDRESSES
             && self.cordoned.len() <= MAX_CORDONED_NODES
             && self.history.len() <= MAX_HISTORY_ENTRIES
             && texts.into_iter().all(|text| text.len() <= MAX_CONFIG_BYTES)
-            && self.level <= KNOWN_LEVEL
             && self.spread.is_within_limits()
     }
 
@@ -158,26 +118,16 @@ impl ClusterState {
 
     /// Applies the next log entry.
     pub fn apply_command(&mut self, id: &LogId, logged: LoggedCommand) {
-        self.level = self.level.max(logged.command.level());
         let LoggedCommand { unix_secs, requested_by, command } = logged;
         let event = match command {
-            ClusterCommand::Assign { address, to, run, reason } => {
-                let record =
-                    AssignmentRecord { id: entry_id(id), to, run, reason, was_held: false };
-                return self.assign(&[address], record, unix_secs, requested_by);
-            }
-            ClusterCommand::AssignAll { addresses, to, run, reason } => {
+            ClusterCommand::Assign { addresses, to, run, reason } => {
                 let record =
                     AssignmentRecord { id: entry_id(id), to, run, reason, was_held: false };
                 return self.assign(&addresses, record, unix_secs, requested_by);
             }
-            ClusterCommand::RemoveAddress { address } => {
-                return self.remove(&[address], unix_secs, &requested_by);
-            }
-            ClusterCommand::RemoveAll(addresses) => {
+            ClusterCommand::RemoveAddresses(addresses) => {
                 return self.remove(&addresses, unix_secs, &requested_by);
             }
-            ClusterCommand::ChangeServers(_) => return,
             ClusterCommand::ChangeSlots(changes) => {
                 return changes.iter().for_each(|change| _ = self.spread.apply(change));
             }
@@ -197,10 +147,6 @@ impl ClusterState {
             }
             ClusterCommand::EndTrial { id: of, failed } => {
                 return self.end_config_trial(entry_id(id), &of, failed);
-            }
-            ClusterCommand::ConfirmHolder { address, assignment, held_secs, outage_ms } => {
-                let report = HoldReport { address, assignment, held_secs, outage_ms };
-                return self.record_holder(&requested_by, &report, unix_secs);
             }
             ClusterCommand::ConfirmHolds(reports) => {
                 reports.iter().for_each(|r| self.record_holder(&requested_by, r, unix_secs));
@@ -230,9 +176,6 @@ impl ClusterState {
             let (to, others) = (record.to.clone(), addresses.into_iter().collect());
             let event = HistoryEvent::Assigned { address, from, to, reason: record.reason, others };
             self.add_history(unix_secs, requested_by.clone(), event);
-        }
-        if self.assignments.len() > MAX_ADDRESSES_AT_LEVEL_2 {
-            self.level = self.level.max(LARGE_CLUSTER_LEVEL);
         }
     }
 
@@ -318,7 +261,7 @@ pub fn entry_id(id: &LogId) -> EntryId {
 mod tests {
     use super::*;
     use crate::consensus::types::LeaderId;
-    use crate::versions::encoding;
+    use crate::encoding;
 
     fn node(id: &str) -> NodeId {
         NodeId::new(id).unwrap()
@@ -339,8 +282,12 @@ mod tests {
                 LoggedCommand { unix_secs: index, requested_by: node("c"), command },
             );
         };
-        let assign =
-            |to: &str, why| ClusterCommand::Assign { address, to: node(to), run: 7, reason: why };
+        let assign = |to: &str, why| ClusterCommand::Assign {
+            addresses: vec![address],
+            to: node(to),
+            run: 7,
+            reason: why,
+        };
         apply(&mut state, assign("a", AssignmentReason::First));
         apply(&mut state, assign("b", AssignmentReason::Order));
         apply(&mut state, ClusterCommand::SetCordon { node: node("a"), is_cordoned: true });
@@ -366,7 +313,7 @@ mod tests {
         );
         assert_eq!(state.history.len(), 3, "a command without effect is not in the history");
         apply(&mut state, ClusterCommand::SetCordon { node: node("a"), is_cordoned: false });
-        apply(&mut state, ClusterCommand::RemoveAddress { address });
+        apply(&mut state, ClusterCommand::RemoveAddresses(vec![address]));
         assert!(state.assignments.is_empty() && state.cordoned.is_empty());
         (0..200).for_each(|_| apply(&mut state, assign("a", AssignmentReason::Silent)));
         assert_eq!(
@@ -383,13 +330,12 @@ mod tests {
             let logged = LoggedCommand { unix_secs: index, requested_by: node(by), command };
             state.apply_command(&id(index), logged);
         };
-        let assign =
-            |addresses: std::ops::Range<u32>, to: &str, reason| ClusterCommand::AssignAll {
-                addresses: addresses.map(address).collect(),
-                to: node(to),
-                run: 7,
-                reason,
-            };
+        let assign = |addresses: std::ops::Range<u32>, to: &str, reason| ClusterCommand::Assign {
+            addresses: addresses.map(address).collect(),
+            to: node(to),
+            run: 7,
+            reason,
+        };
         apply(1, "a", assign(0..300, "a", AssignmentReason::First));
         apply(2, "a", assign(300..500, "b", AssignmentReason::First));
         apply(3, "a", assign(100..400, "c", AssignmentReason::TookOver));
@@ -415,16 +361,18 @@ mod tests {
     fn only_the_new_holder_reports_the_outage_and_the_longest_counts() {
         let (address, mut state) = ("192.168.0.12".parse().unwrap(), ClusterState::default());
         let assign = |to: &str| ClusterCommand::Assign {
-            address,
+            addresses: vec![address],
             to: node(to),
             run: 7,
             reason: AssignmentReason::Order,
         };
-        let outage = |index, ms| ClusterCommand::ConfirmHolder {
-            address,
-            assignment: entry_id(&id(index)),
-            held_secs: 45,
-            outage_ms: Some(ms),
+        let outage = |index, ms| {
+            ClusterCommand::ConfirmHolds(vec![HoldReport {
+                address,
+                assignment: entry_id(&id(index)),
+                held_secs: 45,
+                outage_ms: Some(ms),
+            }])
         };
         for (index, by, command, known) in [
             (0, "a", outage(0, 1), vec![]),
@@ -471,7 +419,7 @@ mod tests {
             // The last changes contain all addresses, and fill the history.
             let mut parts = addresses.chunks(MAX_HISTORY_ADDRESSES / 2);
             let some = parts.nth(MAX_HISTORY_ENTRIES * 2 - 1 - n).unwrap_or(&addresses[n..=n]);
-            let assign = ClusterCommand::AssignAll {
+            let assign = ClusterCommand::Assign {
                 addresses: some.to_vec(),
                 to: name(n),
                 run: u64::MAX,

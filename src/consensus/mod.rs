@@ -34,8 +34,6 @@ pub use types::{
 
 use crate::hold::{ConsensusView, EntryId, NodeId};
 use crate::runtime::{self, LocalFuture};
-use crate::versions::ProtocolLevels;
-use cluster_state::{GROUP_LEVEL, LARGE_CLUSTER_LEVEL, MAX_ADDRESSES_AT_LEVEL_1};
 use raft_supervisor::RaftSupervisor;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -76,9 +74,6 @@ pub trait ConsensusTransport {
         request: ConsensusRequest,
         limit: Duration,
     ) -> LocalFuture<Result<ConsensusResponse, String>>;
-
-    /// Returns the newest rules that a member knows. `None` if it hasn't been in contact yet.
-    fn known_level(&self, member: &NodeId) -> Option<u8>;
 }
 
 /// The state of raft on this node, for `status`.
@@ -91,8 +86,6 @@ pub struct RaftStatus {
     /// True if the vote and the log can be written to the disk.
     pub is_disk_ok: bool,
     pub has_no_log: bool,
-    /// Which versions of the program this node can work with.
-    pub levels: ProtocolLevels,
 }
 
 impl RaftStatus {
@@ -165,35 +158,10 @@ impl Consensus {
             && self.consensus_view().members.nonvoting.contains(&self.0.client.me)
     }
 
-    /// Returns true if one command can contain many addresses. `new_count`: how many will be added.
-    ///
-    /// Older versions can't read the log after such a command. So a cluster uses them only if it has
-    /// many addresses, or if its nodes find each other: older versions can't do that either.
-    pub fn can_group_addresses(&self, new_count: usize) -> bool {
-        let state = self.state();
-        let is_needed = state.level >= GROUP_LEVEL
-            || self.0.configured_members.borrow().voter_choice().is_some()
-            || state.assignments.len() + new_count > MAX_ADDRESSES_AT_LEVEL_1;
-        is_needed && self.0.check_level(GROUP_LEVEL).is_ok()
-    }
-
-    /// Returns true if all members know [`LARGE_CLUSTER_LEVEL`].
-    pub fn can_be_large(&self) -> bool {
-        self.0.check_level(LARGE_CLUSTER_LEVEL).is_ok()
-    }
-
     /// Removes addresses from the log. Errors are ignored: an old assignment has no effect.
-    ///
-    /// Each entry makes all nodes write the whole log to their disks, so many addresses share one.
-    /// But older versions can't read the log after that, so only large clusters do it.
     pub async fn remove_addresses(self, addresses: Vec<IpAddr>) {
-        let is_large = self.state().assignments.len() > 2 * MAX_ADDRESSES_AT_LEVEL_1;
-        if is_large && addresses.len() > 2 && self.can_be_large() {
-            let _ = self.write_command(ClusterCommand::RemoveAll(addresses)).await;
-            return;
-        }
-        for address in addresses {
-            let _ = self.write_command(ClusterCommand::RemoveAddress { address }).await;
+        if !addresses.is_empty() {
+            let _ = self.write_command(ClusterCommand::RemoveAddresses(addresses)).await;
         }
     }
 
@@ -209,11 +177,6 @@ impl Consensus {
                 self.0.write_command(leader, command).await
             }
             Some(leader) => {
-                // An old leader couldn't read the request. A newer one checks the other members.
-                let known = self.0.client.transport.known_level(&leader);
-                if known.is_none_or(|known| known < command.level()) {
-                    self.0.check_level(command.level())?;
-                }
                 match self
                     .0
                     .client

@@ -157,7 +157,8 @@ impl Placement {
             .newest_assignments
             .values()
             .for_each(|assignment| *address_counts.entry(assignment.to.clone()).or_default() += 1);
-        let mut commands = Vec::new();
+        // Addresses that go to the same node for the same reason share a command.
+        let mut moves = BTreeMap::<_, Vec<IpAddr>>::new();
         // The first address of a group that has a holder decides where the others go.
         let held = facts.addresses.iter().filter(|address| address.holder.is_some());
         let free = facts.addresses.iter().filter(|address| address.holder.is_none());
@@ -182,14 +183,11 @@ impl Placement {
                 address_counts.entry(previous.to.clone()).and_modify(|count| *count -= 1);
             }
             *address_counts.entry(to.id.clone()).or_default() += 1;
-            commands.push(ClusterCommand::Assign {
-                address: address.address,
-                to: to.id.clone(),
-                run: to.run,
-                reason,
-            });
+            moves.entry((reason, to.id.clone(), to.run)).or_default().push(address.address);
         }
-        commands
+        let command =
+            |((reason, to, run), addresses)| ClusterCommand::Assign { addresses, to, run, reason };
+        moves.into_iter().map(command).collect()
     }
 
     fn plan_address<'a>(
@@ -473,23 +471,6 @@ impl<'a> PlacementCase<'a, '_> {
         preferred.sort_by_key(|node| self.preference_index(node));
         preferred
     }
-}
-
-/// Combines assignments of many addresses to the same node, for the same reason.
-pub fn group_assignments(commands: Vec<ClusterCommand>) -> Vec<ClusterCommand> {
-    let (mut groups, mut others) = (BTreeMap::<_, Vec<IpAddr>>::new(), Vec::new());
-    for command in commands {
-        match command {
-            ClusterCommand::Assign { address, to, run, reason } => {
-                groups.entry((reason, to, run)).or_default().push(address)
-            }
-            other => others.push(other),
-        }
-    }
-    let grouped = groups.into_iter().map(|((reason, to, run), addresses)| {
-        ClusterCommand::AssignAll { addresses, to, run, reason }
-    });
-    grouped.chain(others).collect()
 }
 
 /// Checks a move that a user ordered, to node `to` or to the best other one. Returns that node, and

@@ -81,8 +81,8 @@ fn count_fitting_entries(entries: &[LogEntry]) -> usize {
         if let EntryPayload::Normal(logged) = &entry.payload {
             bytes += match &logged.command {
                 ClusterCommand::ChangeConfig(file) => file.text.len() + file.previous_text.len(),
-                ClusterCommand::AssignAll { addresses, .. }
-                | ClusterCommand::RemoveAll(addresses) => addresses.len() * MAX_ADDRESS_BYTES,
+                ClusterCommand::Assign { addresses, .. }
+                | ClusterCommand::RemoveAddresses(addresses) => addresses.len() * MAX_ADDRESS_BYTES,
                 ClusterCommand::ConfirmHolds(reports) => reports.len() * MAX_HOLD_REPORT_BYTES,
                 _ => 0,
             };

@@ -1,7 +1,6 @@
 //! Runs openraft. Restarts it after disk errors, and if this node's log conflicts with the other
 //! members' logs.
 
-use super::cluster_state::GROUP_LEVEL;
 use super::membership_rules::node_set_fingerprint;
 use super::raft_client::{RaftClient, RaftPeerFactory, RefusalLog};
 use super::recovery::{RecoveryAction, majorities_overlap};
@@ -16,7 +15,6 @@ use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus
 use crate::runtime::Notify;
 use crate::runtime::{self, AsyncMutex, now};
 use crate::sys::clock::{Instant, wall_time};
-use crate::versions::{self, ProtocolLevels};
 use log::{error, info, warn};
 use openraft::async_runtime::Mutex as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -238,10 +236,6 @@ impl RaftSupervisor {
             leader: metrics.and_then(|m| m.current_leader),
             is_disk_ok: self.client.store.is_writable(),
             has_no_log: self.client.store.is_empty(),
-            levels: ProtocolLevels {
-                needed: self.client.store.saved().needed_level(),
-                ..ProtocolLevels::default()
-            },
         }
     }
 
@@ -303,31 +297,13 @@ impl RaftSupervisor {
             || self.client.store.newest_membership().is_some_and(is_configured)
     }
 
-    /// Checks that all members know this [level](ClusterCommand::level).
-    ///
-    /// # Errors
-    /// Which one may not know it. The text is for the user.
-    pub fn check_level(&self, level: u8) -> Result<(), String> {
-        let is_known_to_all = level <= self.client.store.saved().needed_level()
-            || level <= GROUP_LEVEL && self.configured_members.borrow().voter_choice().is_some();
-        if is_known_to_all {
-            return Ok(()); // older versions can't connect, or can't find the other nodes
-        }
-        let list = self.client.store.newest_membership();
-        let others = list.iter().flat_map(|list| list.membership().nodes()).map(|(id, ())| id);
-        let known_levels = others
-            .filter(|id| **id != self.client.me)
-            .map(|id| (id.as_str(), self.client.transport.known_level(id)));
-        versions::check_level(level, known_levels)
-    }
-
     /// Writes a command that node `requested_by` sent to this leader.
     pub async fn write_command(
         &self,
         requested_by: NodeId,
         command: ClusterCommand,
     ) -> Result<EntryId, String> {
-        self.check_level(self.client.store.check_command(&command)?)?;
+        self.client.store.check_command(&command)?;
         let unix_secs = wall_time().as_secs();
         let written = runtime::timeout(
             LOG_WRITE_TIMEOUT,

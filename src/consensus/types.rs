@@ -94,27 +94,18 @@ impl From<Vec<NodeId>> for ConfiguredNodes {
 /// A command that the leader writes to the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Assigns an address to a node.
+    /// Assigns addresses to a node.
     Assign {
-        address: IpAddr,
+        addresses: Vec<IpAddr>,
         to: NodeId,
-        /// The random number of the daemon's process that should hold it.
+        /// The random number of the daemon's process that should hold them.
         run: u64,
         reason: AssignmentReason,
     },
-    /// The address was removed from the configuration.
-    RemoveAddress { address: IpAddr },
+    /// These addresses were removed from the configuration.
+    RemoveAddresses(Vec<IpAddr>),
     /// Cordons or uncordons a node.
     SetCordon { node: NodeId, is_cordoned: bool },
-    /// The node that requested this command holds the address, under this assignment.
-    ConfirmHolder {
-        address: IpAddr,
-        assignment: EntryId,
-        /// For how many seconds it has held the address.
-        held_secs: u64,
-        /// For how many ms no node held it before, if another node had it earlier.
-        outage_ms: Option<u32>,
-    },
     /// Gives all nodes a new configuration file.
     ChangeConfig(ConfigChange),
     /// Ends the trial of the configuration from log entry `id`.
@@ -123,58 +114,22 @@ pub enum ClusterCommand {
         /// Why all nodes return to the previous configuration. `None`: they keep the new one.
         failed: Option<String>,
     },
-    /// Assigns many addresses to a node, for the same reason.
-    AssignAll { addresses: Vec<IpAddr>, to: NodeId, run: u64, reason: AssignmentReason },
     /// The node that requested this command holds these addresses.
     ConfirmHolds(Vec<HoldReport>),
-    /// Has no effect any more. Logs of earlier versions contain it.
-    ChangeServers(ServerChange),
     /// Changes which nodes serve which clients of an address.
     ChangeSlots(Vec<SpreadChange>),
-    /// Many addresses were removed from the configuration.
-    RemoveAll(Vec<IpAddr>),
 }
 
-/// The content of [`ClusterCommand::ChangeServers`]: address, node, its Ethernet address, and whether
-/// its connections continue.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerChange {
-    pub fields: (IpAddr, NodeId, Option<[u8; 6]>, bool),
-}
-
-/// What the holder of an address reports. The same as in [`ClusterCommand::ConfirmHolder`].
+/// What the holder of an address reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldReport {
     pub address: IpAddr,
+    /// The assignment under which it holds the address.
     pub assignment: EntryId,
+    /// For how many seconds it has held the address.
     pub held_secs: u64,
+    /// For how many ms no node held it before, if another node had it earlier.
     pub outage_ms: Option<u32>,
-}
-
-impl ClusterCommand {
-    /// Returns the [protocol level](crate::versions) that all members need before the leader writes
-    /// this command. New commands need a new one.
-    pub fn level(&self) -> u8 {
-        match self {
-            Self::Assign { .. }
-            | Self::RemoveAddress { .. }
-            | Self::SetCordon { .. }
-            | Self::ConfirmHolder { .. }
-            | Self::ChangeConfig(_)
-            | Self::EndTrial { .. } => 1,
-            Self::AssignAll { .. } | Self::ConfirmHolds(_) => 2,
-            Self::ChangeServers(_) => 3,
-            Self::ChangeSlots(_) => 4,
-            Self::RemoveAll(_) => 5,
-        }
-    }
-}
-
-impl From<HoldReport> for ClusterCommand {
-    fn from(report: HoldReport) -> Self {
-        let HoldReport { address, assignment, held_secs, outage_ms } = report;
-        Self::ConfirmHolder { address, assignment, held_secs, outage_ms }
-    }
 }
 
 /// A new configuration file for all nodes.
@@ -287,7 +242,6 @@ pub enum HistoryEvent {
         to: NodeId,
         reason: AssignmentReason,
         /// More addresses that were assigned together with this one.
-        #[serde(default)]
         others: Vec<IpAddr>,
     },
     /// An address was removed from the configuration.
@@ -388,7 +342,6 @@ pub enum ConsensusResponse {
         addresses: Vec<IpAddr>,
         /// Why the node doesn't use the configuration that the members agreed on.
         problem: Option<String>,
-        #[serde(default)]
         report: NodeReport,
     },
     /// A response that only newer versions know.
@@ -409,7 +362,6 @@ pub struct NodeReport {
     /// since 1970.
     pub held_before_start: Option<u64>,
     /// Addresses in its configuration that have no holder, as far as it knows.
-    #[serde(default)]
     pub without_holder: BTreeSet<IpAddr>,
 }
 
@@ -425,7 +377,6 @@ pub struct MemberInfo {
     /// Fingerprint of the node ids in its configuration.
     pub configured_fingerprint: u64,
     /// Fingerprint of the voters of a new cluster, if those are chosen. See [`VoterChoice`].
-    #[serde(default)]
     pub founders_fingerprint: Option<u64>,
 }
 

@@ -75,10 +75,6 @@ pub enum HoldEvent {
         address: IpAddr,
         assignment: EntryId,
     },
-    /// This node stopped requesting the address, because another one goes first.
-    Yielded {
-        address: IpAddr,
-    },
     Releasing {
         address: IpAddr,
         reason: ReleaseReason,

@@ -1,7 +1,6 @@
 //! What a node needs to know to decide about any of its addresses: settings, members and peers.
 
 use super::faults::{HoldFault, has_fault};
-use super::message::SHORT_HEARTBEATS_LEVEL;
 use super::quiet_start::QuietStart;
 use super::received_heartbeats::ReceivedHeartbeats;
 use super::release_proof::ReleaseKey;
@@ -102,11 +101,6 @@ impl HoldPeer {
     /// Returns true unless the node has been silent for too long.
     pub fn is_active(&self, now: Instant) -> bool {
         self.last_seen >= now - PEER_TIMEOUT
-    }
-
-    /// Returns true if the node remembers heartbeats.
-    pub fn remembers_heartbeats(&self) -> bool {
-        self.info.levels.known >= SHORT_HEARTBEATS_LEVEL
     }
 }
 

@@ -165,7 +165,7 @@ fn deserialize_leader<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Node
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::versions::encoding;
+    use crate::encoding;
 
     #[test]
     fn node_ids_are_sent_as_strings_and_checked_when_received() {

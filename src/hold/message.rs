@@ -3,7 +3,6 @@
 use super::release_proof::{ReleaseHash, ReleaseProof};
 use super::{Assignment, EntryId, Rank};
 use crate::sys::clock::Instant;
-use crate::versions::ProtocolLevels;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -39,15 +38,11 @@ pub struct SenderInfo {
     pub awake: bool,
     /// The node has neither a vote nor a log.
     pub has_no_log: bool,
-    pub levels: ProtocolLevels,
     /// The process was asked to stop. It gives up its addresses in order.
-    #[serde(default)]
     pub is_stopping: bool,
-    /// Increases whenever the fitness for an address changes. 0 if the sender doesn't count that.
-    #[serde(default)]
+    /// Increases whenever the fitness for an address changes. 0 while the node starts.
     pub fitness_version: u64,
     /// The frame doesn't repeat the fitness. [`SenderInfo::complete`] adds it again.
-    #[serde(default)]
     pub omits_fitness: bool,
 }
 
@@ -100,10 +95,6 @@ pub enum HoldMessage {
     Unknown,
 }
 
-/// Nodes of this [protocol level](ProtocolLevels) remember each other's heartbeats, so these needn't
-/// be repeated. Older ones only understand complete batches and replies.
-pub const SHORT_HEARTBEATS_LEVEL: u8 = 2;
-
 /// Heartbeats for all addresses that the sender holds or requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatBatch {
@@ -114,10 +105,8 @@ pub struct HeartbeatBatch {
     /// If there is a `base`, only the new or changed ones.
     pub heartbeats: Vec<Heartbeat>,
     /// All other heartbeats are the same as in the batch that was sent at this time.
-    #[serde(default)]
     pub base: Option<Instant>,
     /// The next batch contains the rest, and only that one gets a reply.
-    #[serde(default)]
     pub is_partial: bool,
 }
 
@@ -147,13 +136,13 @@ pub struct AckBatch {
     /// Sorted by address.
     pub acks: Vec<HeartbeatAck>,
     /// The reply to all heartbeats that aren't in `acks`.
-    #[serde(default)]
     pub others: OtherAcks,
 }
 
 /// Reply to heartbeats that an [`AckBatch`] doesn't list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OtherAcks {
+    /// There is none: these are replies to requests that had to wait.
     #[default]
     None,
     /// The addresses are promised. Later batches can have this one as their base.

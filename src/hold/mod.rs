@@ -46,7 +46,7 @@ pub use ids::{EntryId, Hold, HoldId, NodeId, Rank, fingerprint};
 pub use limits::{HoldLimits, MAX_NODE_ADDRESSES};
 pub use message::{
     AckBatch, Fitness, Heartbeat, HeartbeatAck, HeartbeatBatch, HoldMessage, OtherAcks, QuietReply,
-    SHORT_HEARTBEATS_LEVEL, SenderInfo,
+    SenderInfo,
 };
 pub use promise::{SavedPromise, SavedPromises};
 pub use quorum_address::Holder;

@@ -5,8 +5,8 @@
 use super::faults::{HoldFault, has_fault};
 use super::release_proof::ReleaseHash;
 use super::{EntryId, Heartbeat, HeartbeatBatch, HoldId, NodeId, Rank, ReleaseProof};
+use crate::encoding::{checksum, decode, encode};
 use crate::sys::clock::Instant;
-use crate::versions::encoding::{checksum, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -251,8 +251,7 @@ impl From<&PromiseRequest> for SavedPromise {
     }
 }
 
-/// First bytes of the file. Increase the last one if older programs must not use the file, because
-/// a promise means something else. They wait then, as if there were no file.
+/// First bytes of the file. A member that finds others waits, as if there were no file.
 const PROMISE_FILE_MAGIC: [u8; 8] = *b"kvholds\x02";
 
 impl SavedPromises {

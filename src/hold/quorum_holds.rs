@@ -270,33 +270,29 @@ impl QuorumHolds {
     ) {
         let limits = self.context.settings.limits;
         let Some(peer) = self.context.peers.get_mut(from) else { return };
-        let remembers = peer.remembers_heartbeats();
-        self.must_review |= !remembers || !batch.heartbeats.is_empty();
+        self.must_review |= !batch.heartbeats.is_empty();
         let mut acks = AckBatch { run, sent_at: batch.sent_at, ..AckBatch::default() };
-        if remembers {
-            match peer.received.add(run, &mut batch, limits.promised_addresses) {
-                BatchState::Complete => {}
-                BatchState::Ignored => return,
-                BatchState::UnknownBase => {
-                    acks.others = OtherAcks::UnknownBase;
-                    return self.send_acks(now, from, acks);
-                }
+        match peer.received.add(run, &mut batch, limits.promised_addresses) {
+            BatchState::Complete => acks.others = OtherAcks::Promised,
+            BatchState::Ignored => return,
+            BatchState::UnknownBase => {
+                acks.others = OtherAcks::UnknownBase;
+                return self.send_acks(now, from, acks);
             }
-            acks.others = OtherAcks::Promised;
-            std::mem::swap(&mut batch.heartbeats, &mut peer.received.heartbeats);
         }
+        std::mem::swap(&mut batch.heartbeats, &mut peer.received.heartbeats);
         for heartbeat in &batch.heartbeats {
             let ack = self.answer_heartbeat(now, from, run, &batch, heartbeat);
-            if !remembers || !ack.is_undisputed() {
+            if !ack.is_undisputed() {
                 acks.acks.push(ack);
             }
         }
-        self.must_review |= !acks.acks.is_empty() || self.must_save_promises;
-        if remembers && let Some(peer) = self.context.peers.get_mut(from) {
+        if let Some(peer) = self.context.peers.get_mut(from) {
             peer.received.heartbeats = batch.heartbeats;
-            for ack in acks.acks.iter_mut().skip(limits.detailed_acks) {
-                (ack.best_refused, ack.holder) = (None, None);
-            }
+        }
+        self.must_review |= !acks.acks.is_empty() || self.must_save_promises;
+        for ack in acks.acks.iter_mut().skip(limits.detailed_acks) {
+            (ack.best_refused, ack.holder) = (None, None);
         }
         self.send_acks(now, from, acks);
     }
@@ -444,8 +440,8 @@ impl QuorumHolds {
         std::mem::take(&mut self.actions)
     }
 
-    /// Returns this node's state, which is part of every message. The caller sets `has_no_log`,
-    /// `levels` and `is_stopping`.
+    /// Returns this node's state, which is part of every message. The caller sets `has_no_log`
+    /// and `is_stopping`.
     pub fn sender_info(&self, now: Instant) -> SenderInfo {
         SenderInfo {
             run: self.context.settings.run,

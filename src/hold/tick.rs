@@ -295,7 +295,7 @@ impl QuorumHolds {
     /// Sends heartbeats to a voter. If it remembers an earlier batch, it only gets what has changed
     /// since.
     fn send_batch(&mut self, to: &NodeId, sent_at: Instant, heartbeats: &[SentHeartbeat]) {
-        let peer = self.context.peers.get(to).filter(|peer| peer.remembers_heartbeats());
+        let peer = self.context.peers.get(to);
         let known_batch = peer.map(|peer| peer.known_batch);
         // The connection may have been lost, and the batch with it.
         let is_busy = |peer: &HoldPeer| {
@@ -310,7 +310,7 @@ impl QuorumHolds {
         let news: Vec<Heartbeat> =
             heartbeats.iter().filter(is_new).map(|sent| sent.heartbeat.clone()).collect();
         let limits = self.context.settings.limits;
-        let max_length = if peer.is_some() { limits.heartbeats_per_part } else { usize::MAX };
+        let max_length = limits.heartbeats_per_part;
         if let Some(peer) = self.context.peers.get_mut(to)
             && news.len() > limits.quick_heartbeats
         {

@@ -75,8 +75,7 @@ use crate::sys::clock::{self, Instant};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::packet::FrameSender;
 use nft_messages::{
-    LOOPBACK_INDEX, NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV,
-    NftRequest, TableMention,
+    LOOPBACK_INDEX, NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, TableMention,
 };
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -347,14 +346,13 @@ impl KernelFence {
     /// Returns false if there were none.
     pub fn delete_tables(&mut self) -> Result<bool, i32> {
         self.state = TableState::Absent;
-        // Earlier builds had a table for network devices.
-        let has_fence = self.delete_families(&[NFPROTO_ARP, NFPROTO_INET, NFPROTO_NETDEV])?;
+        let has_fence = self.delete_families(&[NFPROTO_ARP, NFPROTO_INET])?;
         Ok(self.delete_families(&[NFPROTO_IPV4, NFPROTO_IPV6])? || has_fence)
     }
 
     /// Deletes all tables with this name, which no keeper uses.
     pub fn delete_old_copy(&mut self, name: &str) {
-        let all = [NFPROTO_ARP, NFPROTO_INET, NFPROTO_NETDEV, NFPROTO_IPV4, NFPROTO_IPV6];
+        let all = [NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6];
         if let Ok(netlink) = wait_idle(&mut self.transactions) {
             let _ = delete_tables(netlink, name, &all);
         }

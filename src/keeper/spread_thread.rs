@@ -13,6 +13,7 @@ use super::fence::{
 use super::frames::build_ping;
 use super::netlink::NetlinkClient;
 use super::route_messages::address_bytes;
+use crate::encoding;
 use crate::hold::NodeId;
 use crate::spread::{
     BusySlots, Contact, ProbeHistory, Server, SlotTable, SpreadPort, SpreadPorts, SpreadState,
@@ -22,7 +23,6 @@ use crate::sys::clock::{self, Instant, Timer};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::packet::{FrameListener, PacketSender};
 use crate::sys::{epoll, host, ipc, process};
-use crate::versions::encoding;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;

@@ -5,9 +5,7 @@ use super::Node;
 use super::cluster::Cluster;
 use super::settings;
 use crate::config::VipConfig;
-use crate::consensus::placement::{
-    self, Placement, PlacementAddress, PlacementFacts, PlacementNode,
-};
+use crate::consensus::placement::{Placement, PlacementAddress, PlacementFacts, PlacementNode};
 use crate::consensus::{AssignmentRecord, ClusterCommand, ClusterState, Consensus, HoldReport};
 use crate::hold::{Assignment, ConsensusView, Fitness, NodeId, SenderInfo};
 use crate::runtime::{self, now};
@@ -106,11 +104,6 @@ impl Node {
             let rules = cluster.placement_rules.get();
             placement.plan_assignments(&rules, now(), &view.placement_facts())
         };
-        let commands = if consensus.can_group_addresses(commands.len()) {
-            placement::group_assignments(commands)
-        } else {
-            commands
-        };
         let writes: Vec<_> = commands
             .into_iter()
             .map(|command| runtime::spawn(write_assignment(consensus.clone(), command)))
@@ -142,14 +135,9 @@ impl Node {
             runtime::sleep(CONFIRMATION_DELAY).await; // many addresses often come together
             while !cluster.new_holds.borrow().is_empty() {
                 let reports = self.collect_hold_reports(cluster, &consensus.state());
-                let commands = match &reports[..] {
-                    [_, _, ..] if consensus.can_group_addresses(0) => {
-                        vec![ClusterCommand::ConfirmHolds(reports)]
-                    }
-                    _ => reports.into_iter().map(ClusterCommand::from).collect(),
-                };
-                for command in commands {
-                    let consensus = consensus.clone();
+                if !reports.is_empty() {
+                    let (consensus, command) =
+                        (consensus.clone(), ClusterCommand::ConfirmHolds(reports));
                     runtime::spawn(async move { consensus.write_with_retry(command).await });
                 }
                 let changed = cluster.holds_changed.wait();
@@ -295,10 +283,7 @@ impl Node {
 
 async fn write_assignment(consensus: Consensus, command: ClusterCommand) {
     match (consensus.write_command(command.clone()).await, command) {
-        (Ok(_), ClusterCommand::Assign { address, to, reason, .. }) => {
-            info!("assigned {address} to {to}: {reason}")
-        }
-        (Ok(_), ClusterCommand::AssignAll { addresses, to, reason, .. }) => match &addresses[..] {
+        (Ok(_), ClusterCommand::Assign { addresses, to, reason, .. }) => match &addresses[..] {
             [address] => info!("assigned {address} to {to}: {reason}"),
             addresses => info!("assigned {} addresses to {to}: {reason}", addresses.len()),
         },

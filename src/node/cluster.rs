@@ -237,7 +237,7 @@ impl Node {
         // Until the log has been read, the peers must not take this node for a new one.
         let info = SenderInfo { is_stopping: self.is_stopping.get(), ..info };
         match &*cluster.raft_status.borrow() {
-            Some(raft) => SenderInfo { has_no_log: raft.has_no_log, levels: raft.levels, ..info },
+            Some(raft) => SenderInfo { has_no_log: raft.has_no_log, ..info },
             None => info,
         }
     }

@@ -278,7 +278,8 @@ impl Node {
         run: u64,
     ) -> Result<(), String> {
         let reason = AssignmentReason::Order;
-        let command = ClusterCommand::Assign { address, to: to.clone(), run, reason };
+        let command =
+            ClusterCommand::Assign { addresses: vec![address], to: to.clone(), run, reason };
         let consensus = self.consensus().ok_or("this node is starting")?;
         let assignment = consensus.write_with_retry(command).await?;
         self.wait_for(|| {

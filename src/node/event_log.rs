@@ -172,9 +172,6 @@ impl Node {
                     assignment.term
                 )
             }
-            HoldEvent::Yielded { address } => {
-                info!("not taking {}: another node has priority", name(address))
-            }
             HoldEvent::Releasing { address, reason } => {
                 info!("releasing {}: {reason}", name(address))
             }

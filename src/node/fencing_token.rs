@@ -4,7 +4,7 @@
 //! for example on a machine that was frozen.
 
 use super::Node;
-use crate::consensus::ClusterCommand;
+use crate::consensus::{ClusterCommand, HoldReport};
 use crate::hold::HoldId;
 use crate::runtime::{self, now};
 use crate::sys::clock::wall_time;
@@ -82,12 +82,12 @@ impl Node {
         if let Some(consensus) = self.consensus() {
             let state = consensus.state();
             let assignment = state.assignments.get(&address).map(|record| record.id.clone());
-            let command = ClusterCommand::ConfirmHolder {
+            let command = ClusterCommand::ConfirmHolds(vec![HoldReport {
                 address,
                 assignment: assignment.unwrap_or_default(),
                 held_secs: 0,
                 outage_ms: None,
-            };
+            }]);
             let written = consensus.write_with_retry(command).await;
             return written.ok().map(|entry| entry.fencing_token());
         }

@@ -9,7 +9,7 @@ use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::settings;
 use crate::config::{Config, HolderChoice, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
-use crate::consensus::cluster_state::{MAX_ADDRESSES_AT_LEVEL_2, MAX_ASSIGNED_ADDRESSES};
+use crate::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
 use crate::hold::{Fitness, MAX_NODE_ADDRESSES};
 use crate::keeper::frames::{MacAddress, format_mac};
 use crate::kubernetes::api::ApiAccessSource;
@@ -315,9 +315,8 @@ impl Node {
     /// Returns how many addresses Services may get: as many as the nodes can hold if one of them
     /// fails.
     fn service_capacity(&self, config: &Config) -> usize {
-        let Some(consensus) = self.consensus() else { return MAX_NODE_ADDRESSES };
-        if !consensus.can_be_large() {
-            return MAX_ADDRESSES_AT_LEVEL_2 - MAX_VIPS;
+        if self.cluster.is_none() {
+            return MAX_NODE_ADDRESSES;
         }
         let count = settings::all_nodes(config).filter(|node| !node.witness).count();
         (count.max(2) - 1) * MAX_NODE_ADDRESSES - config.vips.len()

@@ -9,7 +9,7 @@ use super::peer::RemotePeer;
 use super::peer_network::PeerNetwork;
 use super::transport::PeerStream;
 use crate::consensus::{ConsensusRequest, ConsensusResponse};
-use crate::hold::{HoldMessage, SHORT_HEARTBEATS_LEVEL, SenderInfo};
+use crate::hold::{HoldMessage, SenderInfo};
 use crate::runtime::{self, Notify, now, random_jitter, sleep_between, spawn};
 use crate::secret::ClusterSecret;
 use crate::sys::clock::Instant;
@@ -44,8 +44,6 @@ pub struct PeerConnection {
     unanswered_since: Cell<Option<Instant>>,
     is_ping_sent: Cell<bool>,
     answer_wanted: Notify,
-    /// The newest protocol level that the peer knows.
-    peer_level: Cell<u8>,
     /// [`SenderInfo::fitness_version`] of the last frame that contained it.
     sent_fitness: Cell<u64>,
     shutdown_reason: Cell<&'static str>,
@@ -66,7 +64,6 @@ impl PeerConnection {
             unanswered_since: Cell::new(None),
             is_ping_sent: Cell::new(false),
             answer_wanted: Notify::default(),
-            peer_level: Cell::new(0),
             sent_fitness: Cell::new(0),
             shutdown_reason: Cell::new(""),
             shutdown_requested: Notify::default(),
@@ -84,9 +81,8 @@ impl PeerConnection {
         }
         let mut authenticator = self.authenticator.borrow_mut();
         // With many addresses, the fitness is much longer than the rest.
-        let is_repeated = self.peer_level.get() >= SHORT_HEARTBEATS_LEVEL
-            && self.sent_fitness.get() == sender.fitness_version
-            && sender.fitness_version > 0;
+        let is_repeated =
+            self.sent_fitness.get() == sender.fitness_version && sender.fitness_version > 0;
         let short_info = is_repeated.then(|| sender.without_fitness());
         let info = short_info.as_ref().unwrap_or(sender);
         if !frame::append_frame(&mut queue, authenticator.as_mut(), info, body) {
@@ -239,7 +235,6 @@ impl PeerConnection {
         (sender, body): PeerFrame,
     ) -> Result<(), ProtocolError> {
         self.on_frame_received();
-        self.peer_level.set(sender.levels.known);
         let sender = peer.record_contact(sender);
         let notify_handler = |message| network.handler.on_frame(&peer.member.id, sender, message);
         match body {
@@ -393,10 +388,7 @@ mod tests {
             (length, peer.record_contact(frame::parse_payload(&frame).unwrap().0).less_fit.len())
         };
         assert!(send(&first, 1, 1000).0 > 5000);
-        assert!(send(&first, 1, 1000).0 > 5000, "the peer may run an older version");
-        first.peer_level.set(SHORT_HEARTBEATS_LEVEL);
-        second.peer_level.set(SHORT_HEARTBEATS_LEVEL);
-        assert_eq!(send(&first, 1, 1000), (17, 1000));
+        assert_eq!(send(&first, 1, 1000), (14, 1000));
         assert_eq!(send(&first, 2, 1).1, 1);
         assert_eq!(send(&second, 1, 1000).1, 1, "an older frame that arrives late");
         assert_eq!(send(&second, 2, 1).1, 1);

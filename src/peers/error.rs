@@ -49,8 +49,6 @@ impl fmt::Display for ConnectionError {
 pub enum ProtocolError {
     /// The connection doesn't start with kube-vip's preamble.
     WrongPreamble([u8; 8]),
-    /// The other node runs a version from before the first release.
-    DevelopmentVersion,
     /// The peer refused the connection, for this reason.
     Refused(String),
     /// The frame is longer than allowed. Its length in bytes.
@@ -75,9 +73,6 @@ impl fmt::Display for ProtocolError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ProtocolError::WrongPreamble(bytes) => write!(f, "it is not kube-vip (it sent \"{}\")", bytes.escape_ascii()),
-            ProtocolError::DevelopmentVersion => {
-                f.write_str("it runs a development version of kube-vip that is too old: upgrade it")
-            }
             ProtocolError::Refused(why) => f.write_str(why),
             ProtocolError::FrameTooLong(length) => write!(f, "it sent a frame of {length} bytes, which is too long"),
             ProtocolError::MalformedFrame => f.write_str("it sent an invalid frame"),

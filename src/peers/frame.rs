@@ -7,7 +7,7 @@
 //! After that, both send frames:
 //! - length of the rest: `u32`, big endian
 //! - tag: 16 bytes, only if the nodes have a secret
-//! - payload: [`SenderInfo`] and [`FrameBody`], in an [encoding](crate::versions::encoding) that
+//! - payload: [`SenderInfo`] and [`FrameBody`], in an [encoding](crate::encoding) that
 //!   lets nodes of different releases understand each other
 //!
 //! The protocol doesn't encrypt. Anything confidential would need a new kind of [`FrameBody`] with
@@ -17,15 +17,14 @@ use super::authentication::{FrameAuthenticator, FrameTag, Nonce};
 use super::error::ProtocolError;
 use super::hello::PeerHello;
 use crate::consensus::{ConsensusRequest, ConsensusResponse};
+use crate::encoding;
 use crate::hold::{HoldMessage, NodeId, SenderInfo};
-use crate::versions::encoding;
 use serde::{Deserialize, Serialize};
 
-/// Start of each connection. It never changes. Before the first release, the last byte was smaller.
+/// Start of each connection. It never changes.
 pub const PREAMBLE: [u8; 8] = *b"kubevip\x05";
 /// Maximum length of a frame without its length field. A snapshot of the log with two configuration
-/// files and thousands of addresses fits. Versions with level 1 accept up to 160 KiB,
-/// and those before level 5 up to 1,280 KiB.
+/// files and thousands of addresses fits.
 pub const MAX_FRAME_BYTES: usize = 4608 << 10;
 /// The same before the other node is authenticated.
 pub const MAX_HELLO_BYTES: usize = 4 << 10;
@@ -107,11 +106,8 @@ pub fn append_frame(
 /// haven't arrived completely.
 pub fn take_preamble(bytes: &mut Vec<u8>) -> Result<Option<Nonce>, ProtocolError> {
     let Some(first) = bytes.first_chunk::<8>().copied() else { return Ok(None) };
-    if first[..7] != PREAMBLE[..7] {
+    if first != PREAMBLE {
         return Err(ProtocolError::WrongPreamble(first));
-    }
-    if first[7] != PREAMBLE[7] {
-        return Err(ProtocolError::DevelopmentVersion);
     }
     let Some(nonce) = bytes[8..].first_chunk::<32>().copied() else { return Ok(None) };
     bytes.drain(..40);
@@ -266,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn other_programs_and_releases_are_recognized() {
+    fn other_programs_are_recognized() {
         let first = |bytes: &[u8]| take_preamble(&mut bytes.to_vec());
         let good = [&PREAMBLE[..], &[7; 32]].concat();
         assert_eq!(
@@ -275,6 +271,5 @@ mod tests {
         );
         let error_text = |bytes| first(bytes).unwrap_err().to_string();
         assert_eq!(error_text(b"GET / HTTP"), "it is not kube-vip (it sent \"GET / HT\")");
-        assert!(error_text(b"kubevip\x04").starts_with("it runs a development version"));
     }
 }

@@ -12,7 +12,6 @@ use super::peer_network::PeerNetwork;
 use super::transport::{PeerStream, PeerTransport};
 use crate::hold::{ReleaseProof, SenderInfo};
 use crate::runtime::{now, sleep, spawn};
-use crate::versions::find_outdated;
 use log::{debug, info, warn};
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -117,9 +116,6 @@ async fn greet_caller(
         &network.members.borrow(),
         own_info.has_no_log || sender.has_no_log,
     );
-    let me = network.settings.borrow().me.clone();
-    let levels = [(me.as_str(), own_info.levels), (hello.id.as_str(), sender.levels)];
-    let checked = checked.and_then(|()| find_outdated(levels).map_or(Ok(()), Err));
     let (peer_authenticator, mut own_authenticator) =
         key.as_ref().map(|key| key.authenticators(payload)).unzip();
     if let Err(why) = checked {

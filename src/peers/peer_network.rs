@@ -257,8 +257,4 @@ impl ConsensusTransport for PeerNetwork {
             }
         })
     }
-
-    fn known_level(&self, member: &NodeId) -> Option<u8> {
-        self.find_peer(member)?.view().says.map(|sender| sender.levels.known)
-    }
 }

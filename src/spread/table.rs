@@ -1,5 +1,4 @@
-//! The slots in the shared log. All members apply the same changes, so these rules belong to a
-//! [protocol level](crate::versions).
+//! The slots in the shared log. All members apply the same changes.
 
 use super::{ALL_SLOTS, MAX_SPREAD_ADDRESSES, SLOT_COUNT, Slots, SpreadFault, has_fault};
 use crate::hold::NodeId;

@@ -8,7 +8,7 @@ use std::time::Duration;
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 168, 0, 12));
 
 pub fn assign(to: &str, why: AssignmentReason) -> ClusterCommand {
-    ClusterCommand::Assign { address: ADDRESS, to: id(to), run: 7, reason: why }
+    ClusterCommand::Assign { addresses: vec![ADDRESS], to: id(to), run: 7, reason: why }
 }
 
 impl World {
@@ -149,10 +149,12 @@ fn a_leader_without_a_majority_writes_nothing() {
         .get(&ADDRESS)
         .map(|newest| newest.to.to_string());
     assert_eq!((world.assigned(&cut_off), newest.as_deref()), (None, Some("a")));
-    let leader = ["a", "b", "c"]
-        .into_iter()
-        .find(|name| *name != cut_off && world.agree(name).raft_status().leading_term() > 0);
-    world.write(leader.unwrap(), assign("b", AssignmentReason::Order)).unwrap();
+    let find_leader = |world: &World| {
+        let is_leader = |name: &&str| world.agree(name).raft_status().leading_term() > 0;
+        ["a", "b", "c"].into_iter().filter(|name| *name != cut_off).find(is_leader)
+    };
+    world.until("the others have a leader", |world| find_leader(world).is_some());
+    world.write(find_leader(&world).unwrap(), assign("b", AssignmentReason::Order)).unwrap();
     world.cut("");
     world.until_assigned("abc", "b");
 }

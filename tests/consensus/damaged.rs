@@ -9,7 +9,7 @@ use kube_vip::consensus::types::{
 use kube_vip::consensus::{
     AssignmentReason, ClusterCommand, ClusterState, ConsensusRequest, ConsensusResponse,
 };
-use kube_vip::versions::encoding;
+use kube_vip::encoding;
 use openraft::EntryPayload;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ fn world() -> World {
 fn agree_on_more(world: &mut World) {
     let leader = world.until_leader().0;
     let order = ClusterCommand::Assign {
-        address: "10.0.0.1".parse().unwrap(),
+        addresses: vec!["10.0.0.1".parse().unwrap()],
         to: id("a"),
         run: 1,
         reason: AssignmentReason::Order,

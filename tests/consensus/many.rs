@@ -2,11 +2,10 @@
 
 use crate::world::{World, id};
 use kube_vip::consensus::{AssignmentReason, ClusterCommand};
-use kube_vip::versions::KNOWN_LEVEL;
 use std::net::IpAddr;
 
 fn assign(numbers: std::ops::Range<u32>, to: &str) -> ClusterCommand {
-    ClusterCommand::AssignAll {
+    ClusterCommand::Assign {
         addresses: numbers.map(|n| IpAddr::from(n.to_be_bytes())).collect(),
         to: id(to),
         run: 7,
@@ -19,21 +18,15 @@ fn one_command_assigns_thousands_of_addresses() {
     let mut world = World::new();
     world.start("abc", "abc");
     let (leader, _) = world.until_leader();
-    assert!(!world.agree(&leader).can_group_addresses(200), "older versions could still join");
-    assert!(world.agree(&leader).can_group_addresses(300));
     world.write(&leader, assign(0..4000, "a")).unwrap();
     world.until("all know the addresses", |w| {
         ["a", "b", "c"].iter().all(|name| w.agree(name).state().assignments.len() == 4000)
     });
-    world.set_known_level(4);
-    let why = world.write(&leader, assign(4000..5000, "b")).unwrap_err();
-    assert!(why.contains("upgrade it first"), "older versions have room for 4,096: {why}");
-    world.set_known_level(KNOWN_LEVEL);
     world.write(&leader, assign(4000..5000, "b")).unwrap();
     let why = world.write(&leader, assign(5000..21_000, "c")).unwrap_err();
     assert!(why.contains("are too many addresses"), "{why}");
     let removed = (0..300_u32).map(|n| IpAddr::from(n.to_be_bytes()));
-    world.write(&leader, ClusterCommand::RemoveAll(removed.collect())).unwrap();
+    world.write(&leader, ClusterCommand::RemoveAddresses(removed.collect())).unwrap();
     world.until("all know the rest", |w| {
         ["a", "b", "c"].iter().all(|name| w.agree(name).state().assignments.len() == 4700)
     });

@@ -17,7 +17,7 @@ fn configure(world: &World, names: &str, members: &str) {
 async fn assign(agree: Consensus, why: AssignmentReason) -> Result<EntryId, String> {
     agree
         .write_command(ClusterCommand::Assign {
-            address: "192.168.0.12".parse().unwrap(),
+            addresses: vec!["192.168.0.12".parse().unwrap()],
             to: id("a"),
             run: 7,
             reason: why,

@@ -5,13 +5,11 @@ use kube_vip::consensus::store::{RaftStore, SavedRaftState};
 use kube_vip::consensus::types::{LeaderId, LogEntry, LogId, TypeConfig, Vote};
 use kube_vip::consensus::{AssignmentReason, ClusterCommand};
 use kube_vip::runtime::SmolRuntime;
-use kube_vip::versions::KNOWN_LEVEL;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, StorageError};
 use std::path::Path;
-use std::rc::Rc;
 use std::time::Duration;
 
 fn vote(term: u64, name: &str) -> Vote {
@@ -40,16 +38,11 @@ async fn append(store: &RaftStore, entries: impl IntoIterator<Item = LogEntry>) 
     store.flush().await;
 }
 
-/// Returns the node's number, its vote, and the positions of its log entries.
-async fn saved(store: &RaftStore) -> (u64, Option<Vote>, Vec<u64>) {
+/// Returns the node's vote, and the positions of its log entries.
+async fn saved(store: &RaftStore) -> (Option<Vote>, Vec<u64>) {
     let mut log = store.clone();
     let entries = log.try_get_log_entries(..).await.unwrap();
-    let number = store.saved().instance_id;
-    (
-        number,
-        log.read_vote().await.unwrap(),
-        entries.iter().map(|entry| entry.log_id.index).collect(),
-    )
+    (log.read_vote().await.unwrap(), entries.iter().map(|entry| entry.log_id.index).collect())
 }
 
 struct Builder;
@@ -79,7 +72,7 @@ fn a_new_directory_is_private_and_remembers() {
         saved(&store).await
     });
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&path).unwrap());
-    assert_eq!((mode & 0o777, &before.2), (0o700, &vec![0, 1, 2]));
+    assert_eq!((mode & 0o777, &before.1), (0o700, &vec![0, 1, 2]));
     assert_eq!(SmolRuntime::run(async { saved(&open(&path).await).await }), before);
 }
 
@@ -107,19 +100,7 @@ fn an_unusable_directory_is_refused_with_a_solution() {
 }
 
 #[test]
-fn a_log_with_commands_of_a_newer_version_stays_as_it_is() {
-    let temp = Temp::new();
-    let mut newer = SmolRuntime::run(async { open(&temp.0).await.saved().clone() });
-    Rc::make_mut(&mut newer.applied.state).level = KNOWN_LEVEL + 1;
-    std::fs::write(temp.0.join("agreed"), newer.encode()).unwrap();
-    for _ in 0..2 {
-        let text = refusal(&temp.0, "a");
-        assert!(text.contains("this version of kube-vip is too old"), "{text}");
-    }
-}
-
-#[test]
-fn a_damaged_file_makes_the_node_another_member() {
+fn a_damaged_file_is_discarded() {
     let temp = Temp::new();
     let (state, file) = (temp.0.join("state"), temp.0.join("state/agreed"));
     let rotten = |file: &[u8]| [&[file[0] ^ 4], &file[1..]].concat();
@@ -145,10 +126,7 @@ fn a_damaged_file_makes_the_node_another_member() {
         if same {
             assert_eq!(after, before, "{what}");
         } else {
-            assert!(
-                after.0 != before.0 && after.1.is_none() && after.2.is_empty(),
-                "{what}: {after:?}"
-            );
+            assert_eq!(after, (None, Vec::new()), "{what}");
         }
         std::fs::remove_dir_all(&state).unwrap();
     }
@@ -188,7 +166,7 @@ fn a_node_with_a_failing_disk_does_not_vote_until_it_works() {
         let (leader, _) = world.until_leader();
         let address = "192.168.0.12".parse().unwrap();
         let order = |to: &str| ClusterCommand::Assign {
-            address,
+            addresses: vec![address],
             to: id(to),
             run: 1,
             reason: AssignmentReason::Order,

@@ -5,10 +5,10 @@ use kube_vip::consensus::{
     ConfiguredNodes, Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings,
     ConsensusTransport,
 };
+use kube_vip::encoding;
 use kube_vip::hold::NodeId;
 use kube_vip::runtime::{self, BlockingJob, LocalFuture, RuntimeEnv, enter_env};
 use kube_vip::sys::clock::Instant;
-use kube_vip::versions::{KNOWN_LEVEL, encoding};
 use smol::LocalExecutor;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -140,8 +140,6 @@ struct Net {
     seen: RefCell<VecDeque<(NodeId, NodeId, Vec<u8>)>>,
     /// Modifies the replies of one member.
     forged: RefCell<Option<(NodeId, Forge)>>,
-    /// The level that members report, if it isn't that of this version.
-    known_level: Cell<Option<u8>>,
 }
 
 /// Changes a reply on its way.
@@ -201,10 +199,6 @@ impl ConsensusTransport for Link {
                 .unwrap_or_else(|_| Err("no answer in time".to_string()))
         })
     }
-
-    fn known_level(&self, _: &NodeId) -> Option<u8> {
-        Some(self.net.known_level.get().unwrap_or(KNOWN_LEVEL))
-    }
 }
 
 /// All members.
@@ -221,11 +215,6 @@ impl World {
         let clock = Rc::new(Clock::default());
         clock.now.set(1 << 40);
         Self { clock, net: Rc::default(), runs: BTreeMap::new(), dir: Temp::new(), seed: 1 }
-    }
-
-    /// Lets all members claim to run a version with this level.
-    pub fn set_known_level(&self, level: u8) {
-        self.net.known_level.set(Some(level));
     }
 
     /// Starts these members one after the other, with `members` in their configuration.

@@ -17,7 +17,7 @@ use kube_vip::hold::{
 use kube_vip::keeper::frames;
 use kube_vip::peers::frame::{self, MAX_FRAME_BYTES};
 use kube_vip::sys::clock::Instant;
-use kube_vip::versions::encoding;
+use kube_vip::encoding;
 use libfuzzer_sys::fuzz_target;
 use std::net::IpAddr;
 use std::path::Path;
@@ -177,7 +177,7 @@ fn agrees_on_more(world: &mut World) {
         let (agree, order) = (
             world.agree(&leader),
             ClusterCommand::Assign {
-                address: ADDRESS,
+                addresses: vec![ADDRESS],
                 to: id("a"),
                 run: 1,
                 reason: AssignmentReason::Order,

@@ -49,4 +49,3 @@ mod tables; // the host's own firewall beside the keeper's tables
 mod truth; // any node reports where an address is, and why
 mod udp; // UDP through an address that moves
 mod unit; // the systemd unit
-mod upgrade; // two versions of the program in one cluster

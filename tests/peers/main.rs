@@ -2,7 +2,6 @@
 //! network that can be cut (`virtual_time`) or has an attacker in the middle (`keys`).
 
 mod keys;
-mod recorded; // messages and files of earlier versions
 mod recorder;
 mod tcp;
 mod virtual_time;

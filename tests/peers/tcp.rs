@@ -258,15 +258,15 @@ fn refused_connections_get_a_reason_that_is_logged_once() {
             answer.starts_with(&offer) && String::from_utf8_lossy(&answer).contains(&why),
             "{answer:?}"
         );
-        let mut older = dial(b, a);
-        older.write_all(b"kubevip\x02").expect("sent");
-        assert_eq!(read_all(older), b"");
+        let mut other_program = dial(b, a);
+        other_program.write_all(b"SSH-2.0-").expect("sent");
+        assert_eq!(read_all(other_program), b"");
     }
     assert_eq!(
         logged(&format!("from {stranger}: \"x\" at {stranger} is not in the configuration")),
         1
     );
-    assert_eq!(logged(&format!("from {b} (the address of b): it runs a development version")), 1);
+    assert_eq!(logged(&format!("from {b} (the address of b): it is not kube-vip")), 1);
 }
 
 #[test]
@@ -284,10 +284,10 @@ fn many_strangers_do_not_hide_the_errors_of_a_peer() {
     let told =
         logged(&format!("refused a connection from 127.{}.{}.1", own.octets()[1], own.octets()[2]));
     assert!((10..=64).contains(&told), "{told}");
-    let mut older = dial(b, a);
-    older.write_all(b"kubevip\x02").expect("sent");
-    read_all(older);
-    assert_eq!(logged(&format!("from {b} (the address of b): it runs a development version")), 1);
+    let mut other_program = dial(b, a);
+    other_program.write_all(b"SSH-2.0-").expect("sent");
+    read_all(other_program);
+    assert_eq!(logged(&format!("from {b} (the address of b): it is not kube-vip")), 1);
 }
 
 #[test]

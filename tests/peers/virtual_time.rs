@@ -6,7 +6,6 @@ use kube_vip::hold::SenderInfo;
 use kube_vip::peers::{PeerNetwork, PeerNetworkSettings};
 use kube_vip::secret::ClusterSecret;
 use kube_vip::sys::clock::Instant;
-use kube_vip::versions::ProtocolLevels;
 use std::cell::RefCell;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -98,31 +97,6 @@ impl Node {
             .map(|(name, _)| *name)
             .find(|name| !others.iter().any(|other| other == name))
             .expect("one is missing")
-    }
-}
-
-#[test]
-fn two_nodes_with_incompatible_versions_name_the_older_one() {
-    let world = Rc::new(World::default());
-    let start = |me: usize, levels| {
-        let sender = SenderInfo { run: 1, levels, ..SenderInfo::default() };
-        Node::start_as(&world, me, sender, spec(MEMBERS[me].0, &MEMBERS, LEASE))
-    };
-    let old = ProtocolLevels::default();
-    let newer = ProtocolLevels { known: old.known + 1, ..old };
-    let too_new = ProtocolLevels { known: old.known + 2, needed: old.known + 1 };
-    let [a, b, c] = [start(0, old), start(1, newer), start(2, too_new)];
-    world.run_for(&hosts([&a, &b, &c]), Duration::from_secs(1));
-    assert_eq!(b.problems(), 0, "it understands both");
-    for (node, other) in [(&a, "c"), (&c, "a")] {
-        let peers = node.links.peers();
-        let peer = peers.iter().find(|peer| peer.id == id(other)).expect("a member");
-        let problem = peer.problem.as_deref().unwrap_or_default();
-        assert!(
-            peer.refuses
-                && problem.starts_with("a runs a version of kube-vip that is too old for c"),
-            "{problem}"
-        );
     }
 }
 

@@ -26,9 +26,10 @@ pub struct Disk {
     /// Until this time all jobs are slow.
     pub stalled_until: Time,
     pub disk_state: DiskState,
-    /// The node's number before the power cut. Only a damaged or replaced disk may change a node's
-    /// identity.
-    known: Option<u64>,
+    /// The node had the whole log at the last check. Only a damaged or replaced disk may lose it.
+    had_log: bool,
+    /// It has started with an empty state since.
+    has_lost_log: bool,
     /// The disk failed a job of this run.
     pub refused: bool,
 }
@@ -42,7 +43,8 @@ impl Disk {
             worked: 0,
             stalled_until: 0,
             disk_state: DiskState::Good,
-            known: None,
+            had_log: false,
+            has_lost_log: false,
             refused: false,
         }
     }
@@ -78,6 +80,7 @@ impl Disk {
         self.worked = now;
         self.refused |= self.disk_state != DiskState::Good;
         calls::with_disk_state(self.disk_state, job);
+        self.has_lost_log |= self.had_log && !self.has_log();
         done.mark_done();
         true
     }
@@ -158,22 +161,25 @@ impl Disk {
     /// Replaces the disk with an empty one.
     pub fn wipe(&mut self) {
         let _ = fs::remove_dir_all(&self.path);
-        self.known = None;
+        self.allow_loss();
     }
 
-    /// Returns true if the node's number hasn't changed, wasn't known, or was allowed to change.
+    /// Returns true if the file says that the node has caught up. A new state never does.
+    fn has_log(&self) -> bool {
+        let file = fs::read(self.path.join("agreed")).unwrap_or_default();
+        SavedRaftState::decode(&file).is_ok_and(|saved| saved.caught_up)
+    }
+
+    /// Returns true if the node has kept its state since the last call, or was allowed to lose it.
     /// Call it when the node has written its files.
-    pub fn has_same_number(&mut self) -> bool {
-        let now = fs::read(self.path.join("agreed"))
-            .ok()
-            .and_then(|file| Some(SavedRaftState::decode(&file).ok()?.instance_id));
-        let before = std::mem::replace(&mut self.known, now);
-        before.is_none() || before == self.known
+    pub fn has_kept_state(&mut self) -> bool {
+        self.had_log = self.has_log();
+        !self.has_lost_log
     }
 
-    /// Allows the node to have another number from now on.
-    pub fn allow_new_number(&mut self) {
-        self.known = None;
+    /// Allows the node to lose its state until the next check.
+    pub fn allow_loss(&mut self) {
+        (self.had_log, self.has_lost_log) = (false, false);
     }
 }
 

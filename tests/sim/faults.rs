@@ -362,7 +362,7 @@ impl World {
         }
         self.faults.states_lost += 1;
         self.faults.state_lost = self.hub.now();
-        self.hosts.iter_mut().for_each(|host| host.disk.allow_new_number());
+        self.hosts.iter_mut().for_each(|host| host.disk.allow_loss());
         let disk = &mut self.hosts[node].disk;
         if name == "bit rot" {
             return disk.flip_bit(&mut self.faults.rng);

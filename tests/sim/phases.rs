@@ -122,8 +122,8 @@ impl World {
             self.faults.state_lost > 0 && self.hub.now() < self.faults.state_lost + RECOVERY_EXTRA;
         for host in self.hosts.iter_mut().filter(|host| self.faults.healthy[host.index]) {
             if may_follow {
-                host.disk.allow_new_number();
-            } else if !host.disk.has_same_number() {
+                host.disk.allow_loss();
+            } else if !host.disk.has_kept_state() {
                 self.check.fail(format!(
                     "node{} has lost its state, though its disk kept what was synced",
                     host.index + 1

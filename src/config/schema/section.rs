@@ -9,14 +9,8 @@ use std::ops::{Deref, DerefMut};
 
 /// Maximum length of a list. Some checks compare each entry with all others.
 const MAX_LIST_ITEMS: usize = 1000;
-/// Keys of earlier versions whose purpose the program now serves by itself. A file with them still
-/// works.
-pub(crate) const IGNORED_KEYS: [&str; 21] = [
-    "controlSocket",
-    "drain",
-    "fence",
-    "group",
-    "realtime",
+/// Keys of the Go program that this one doesn't need. A file with them still works.
+pub(crate) const IGNORED_KEYS: [&str; 16] = [
     "gratuitousARP",
     "startAsLeader",
     "enableLeaderElection",

@@ -66,7 +66,7 @@ impl Scene {
     fn held_by(name: &str, why: AssignmentReason) -> Self {
         let mut scene = Self::new(1);
         scene.commit(ClusterCommand::Assign {
-            address: address(1),
+            addresses: vec![address(1)],
             to: id(name),
             run: 1,
             reason: why,
@@ -115,12 +115,18 @@ impl Scene {
         };
         let commands = self.placement.plan_assignments(&self.rules, self.now, &facts);
         let short = |command: &ClusterCommand| match command {
-            ClusterCommand::Assign { address: IpAddr::V4(address), to, run, reason: why } => {
-                format!("{}→{to}{} {why:?}", address.octets()[3], if *run == 1 { "" } else { "'" })
+            ClusterCommand::Assign { addresses, to, run, reason: why } => {
+                let mark = if *run == 1 { "" } else { "'" };
+                let short = |ip: &IpAddr| {
+                    let text = ip.to_string();
+                    format!("{}→{to}{mark} {why:?}", text.rsplit('.').next().unwrap_or_default())
+                };
+                addresses.iter().map(short).collect()
             }
-            other => format!("{other:?}"),
+            other => vec![format!("{other:?}")],
         };
-        let all: Vec<String> = commands.iter().map(short).collect();
+        let mut all: Vec<String> = commands.iter().flat_map(short).collect();
+        all.sort();
         commands.into_iter().for_each(|command| self.commit(command));
         all.join(", ")
     }
@@ -258,7 +264,7 @@ fn a_holder_that_still_finishes_its_work_loses_the_address() {
     let mut scene = Scene::held_by("a", AssignmentReason::First);
     scene.addresses[0].max_release_time = Duration::from_secs(10);
     scene.commit(ClusterCommand::Assign {
-        address: address(1),
+        addresses: vec![address(1)],
         to: id("b"),
         run: 1,
         reason: AssignmentReason::Order,
@@ -514,7 +520,7 @@ fn orders_are_refused_with_the_reason() {
 #[test]
 fn a_full_node_gets_no_more_addresses_of_services() {
     let mut scene = Scene::new(2);
-    scene.commit(ClusterCommand::AssignAll {
+    scene.commit(ClusterCommand::Assign {
         addresses: (0..MAX_NODE_ADDRESSES as u32).map(|n| n.to_be_bytes().into()).collect(),
         to: id("a"),
         run: 1,

@@ -22,7 +22,6 @@ use crate::runtime::{self, AsyncMutex, LocalFuture, Notify};
 use crate::sys::{clock, file};
 use log::error;
 use openraft::async_runtime::Mutex as _;
-use saved_state::StateFileError;
 use state_dir::StateDir;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,8 +50,7 @@ impl RaftStore {
                     return Err(wrong_owner_error(&directory, &saved.node, node));
                 }
                 Some(Ok(saved)) => saved,
-                Some(Err(StateFileError::TooNew)) => return Err(too_new_error(&directory)),
-                Some(Err(StateFileError::Damaged(problem))) => {
+                Some(Err(problem)) => {
                     let file = directory.file_path(STATE_FILE_NAME);
                     error!(
                         "can't use {}: {problem}. Discarding it and copying the other nodes' log",
@@ -206,12 +204,11 @@ impl RaftStore {
         ConsensusView { members, newest_assignments, committed_assignments, ever_held }
     }
 
-    /// Checks if a command may be written. Returns the [level](ClusterCommand::level) that all members
-    /// need for that.
+    /// Checks if a command may be written.
     ///
     /// # Errors
     /// Why not. The text is for the user.
-    pub fn check_command(&self, command: &ClusterCommand) -> Result<u8, String> {
+    pub fn check_command(&self, command: &ClusterCommand) -> Result<(), String> {
         let list = self.newest_membership();
         let is_member = |id: &NodeId| {
             list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
@@ -219,7 +216,6 @@ impl RaftStore {
         let mut state = ClusterState::clone(&self.saved().newest_state());
         match command {
             ClusterCommand::Assign { to: id, .. }
-            | ClusterCommand::AssignAll { to: id, .. }
             | ClusterCommand::SetCordon { node: id, is_cordoned: true }
                 if !is_member(id) =>
             {
@@ -234,7 +230,7 @@ impl RaftStore {
             _ => {}
         }
         let saved = self.saved();
-        let Some(last) = saved.log.last() else { return Ok(command.level()) };
+        let Some(last) = saved.log.last() else { return Ok(()) };
         state.apply_command(
             last,
             LoggedCommand {
@@ -244,7 +240,7 @@ impl RaftStore {
             },
         );
         match command {
-            _ if state.is_within_limits() => Ok(state.level),
+            _ if state.is_within_limits() => Ok(()),
             ClusterCommand::SetCordon { .. } => {
                 Err("too many nodes are cordoned: uncordon one first".to_string())
             }
@@ -258,13 +254,6 @@ fn wrong_owner_error(directory: &StateDir, owner: &NodeId, node: &NodeId) -> Sta
         "the state directory {} belongs to node {owner}, but this is node {node}: set stateDir to another directory, \
          or delete this one if {owner} no longer exists",
         directory.file_path("").display(),
-    ))
-}
-
-fn too_new_error(directory: &StateDir) -> StateDirError {
-    StateDirError::new(format!(
-        "{} contains decisions of the cluster that this version of kube-vip is too old for: install a version that is as new as on the other nodes",
-        directory.file_path(STATE_FILE_NAME).display(),
     ))
 }
 

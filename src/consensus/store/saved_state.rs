@@ -6,15 +6,15 @@ use crate::consensus::types::{
     StoredMembership, Vote,
 };
 use crate::consensus::validate::{are_consecutive, is_valid_membership, is_valid_snapshot};
+use crate::encoding;
 use crate::runtime;
-use crate::versions::{KNOWN_LEVEL, MIN_LEVEL, encoding};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::rc::Rc;
 
-/// The first bytes of the file. The next one is [`SavedRaftState::needed_level`].
+/// The first bytes of the file.
 const STATE_FILE_MAGIC: [u8; 4] = *b"kvip";
 
 /// Number of applied entries that stay in the log, for members that lack only a few. Up to twice as
@@ -98,20 +98,10 @@ impl RaftLog {
     }
 }
 
-/// Why the file can't be used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StateFileError {
-    Damaged(&'static str),
-    /// It contains commands that only newer versions of the program know.
-    TooNew,
-}
-
 /// Everything in the file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedRaftState {
     pub node: NodeId,
-    /// A random number. It shows if the node has started with an empty state since.
-    pub instance_id: u64,
     /// The log has contained all committed entries at least once. Before that, the lists of members
     /// in it are outdated.
     pub caught_up: bool,
@@ -160,7 +150,7 @@ impl SavedRaftState {
     /// Creates the state of a node that has never run.
     pub fn new(node: NodeId) -> Self {
         let (vote, log, applied) = Default::default();
-        Self { node, instance_id: runtime::random_u64(), caught_up: false, vote, log, applied }
+        Self { node, caught_up: false, vote, log, applied }
     }
 
     /// Returns the entries that may not be committed yet.
@@ -233,19 +223,10 @@ impl SavedRaftState {
         self.vote = Some(vote);
     }
 
-    /// Returns the [protocol level](crate::versions) that a program needs to use this state.
-    pub fn needed_level(&self) -> u8 {
-        let in_log = self.log.entries().iter().filter_map(|entry| match &entry.payload {
-            EntryPayload::Normal(logged) => Some(logged.command.level()),
-            _ => None,
-        });
-        in_log.fold(self.applied.state.level.max(MIN_LEVEL), u8::max)
-    }
-
     /// Encodes the file's contents.
     pub fn encode(&self) -> Vec<u8> {
         let content = encoding::encode(self).expect("all of our own types can be encoded");
-        let mut file = [&STATE_FILE_MAGIC[..], &[self.needed_level()], &content].concat();
+        let mut file = [&STATE_FILE_MAGIC[..], &content].concat();
         let sum = encoding::checksum(&file);
         file.extend_from_slice(&sum.to_le_bytes());
         file
@@ -255,25 +236,16 @@ impl SavedRaftState {
     ///
     /// # Errors
     /// What is wrong with the file.
-    pub fn decode(file: &[u8]) -> Result<Self, StateFileError> {
-        let damaged = |what| Err(StateFileError::Damaged(what));
-        let Some((content, sum)) = file.split_last_chunk::<4>() else {
-            return damaged("it is too short");
-        };
+    pub fn decode(file: &[u8]) -> Result<Self, &'static str> {
+        let (content, sum) = file.split_last_chunk::<4>().ok_or("it is too short")?;
         if encoding::checksum(content).to_le_bytes() != *sum {
-            return damaged("its checksum doesn't match");
+            return Err("its checksum doesn't match");
         }
-        match content.strip_prefix(&STATE_FILE_MAGIC) {
-            Some([level, _saved @ ..]) if *level > KNOWN_LEVEL => Err(StateFileError::TooNew),
-            Some([_, saved @ ..]) => match encoding::decode::<Self>(saved) {
-                Ok(mut saved) if saved.is_valid() => {
-                    saved.purge_old_entries();
-                    Ok(saved)
-                }
-                _ => damaged("its contents are inconsistent"),
-            },
-            _ => damaged("a development version of kube-vip wrote it"),
-        }
+        let saved = content.strip_prefix(&STATE_FILE_MAGIC).ok_or("it is another kind of file")?;
+        let saved = encoding::decode(saved).ok().filter(Self::is_valid);
+        let mut saved = saved.ok_or("its contents are inconsistent")?;
+        saved.purge_old_entries();
+        Ok(saved)
     }
 
     fn is_valid(&self) -> bool {
@@ -333,7 +305,6 @@ mod tests {
             LogEntry { log_id: id(0, 0), payload: EntryPayload::Membership(members(&["a", "b"])) };
         let mut saved = SavedRaftState {
             node: node("a"),
-            instance_id: 7,
             caught_up: true,
             vote: Some(Vote::new(3, node("b"))),
             log: RaftLog::default(),
@@ -356,7 +327,7 @@ mod tests {
                 flipped[bit / 8] ^= 1 << (bit % 8);
                 assert_eq!(
                     SavedRaftState::decode(&flipped),
-                    Err(StateFileError::Damaged("its checksum doesn't match")),
+                    Err("its checksum doesn't match"),
                     "bit {bit} flipped"
                 );
                 flipped[bit / 8] ^= 1 << (bit % 8);
@@ -377,7 +348,7 @@ mod tests {
             change(&mut saved);
             assert_eq!(
                 SavedRaftState::decode(&saved.encode()),
-                Err(StateFileError::Damaged("its contents are inconsistent")),
+                Err("its contents are inconsistent"),
                 "change {n}"
             );
         }

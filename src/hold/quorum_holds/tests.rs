@@ -3,7 +3,6 @@ use crate::hold::release_proof::ReleaseKey;
 use crate::hold::{
     Assignment, EntryId, Heartbeat, Hold, HoldLimits, MAX_NODE_ADDRESSES, MemberList, ReleaseReason,
 };
-use crate::versions::ProtocolLevels;
 
 const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
@@ -514,27 +513,6 @@ fn a_member_that_lacks_the_rest_of_a_batch_confirms_nothing() {
             (reply.others, a.addresses.keys().filter(is_renewed).count()),
             (expected, count)
         );
-    }
-}
-
-#[test]
-fn older_versions_get_complete_heartbeats_and_replies() {
-    let (mut a, mut b) = (member_with_addresses("a", 3), member("b"));
-    let levels = ProtocolLevels { known: 1, needed: 1 };
-    let older = SenderInfo { run: 1, levels, ..SenderInfo::default() };
-    let mut now = at(0);
-    for _ in 0..4 {
-        let batches = next_batches(&mut now, &mut a, "b");
-        assert_eq!((batches.len(), batches[0].heartbeats.len(), batches[0].base), (1, 3, None));
-        let heartbeats = HoldMessage::Heartbeats(batches[0].clone());
-        b.handle_message(now, &node("a"), &older, heartbeats);
-        for action in b.take_actions() {
-            if let HoldAction::Send { message, .. } = action {
-                let HoldMessage::Acks(reply) = &message else { panic!("{message:?}") };
-                assert_eq!((reply.acks.len(), reply.others), (3, OtherAcks::None));
-                a.handle_message(now, &node("b"), &older, message);
-            }
-        }
     }
 }
 

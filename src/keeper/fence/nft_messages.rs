@@ -21,7 +21,6 @@ const NLM_F_MULTI: u16 = 2;
 pub(super) const NFPROTO_INET: u8 = 1;
 pub(super) const NFPROTO_IPV4: u8 = 2;
 pub(super) const NFPROTO_ARP: u8 = 3;
-pub(super) const NFPROTO_NETDEV: u8 = 5;
 pub(super) const NFPROTO_IPV6: u8 = 10;
 
 const NLA_F_NESTED: u16 = 0x8000;

@@ -14,6 +14,9 @@
 //!
 //! The lengths let a program skip fields and variants that it doesn't know. If fields are missing at
 //! the end of a struct, those with `#[serde(default)]` get their default.
+//!
+//! So from the first release on, types that nodes send or store may only grow: append fields with
+//! `#[serde(default)]`, and put new variants just before `Unknown`. Never change, move or remove any.
 
 use serde::de::{self, DeserializeSeed, IntoDeserializer, Visitor};
 use serde::{Deserialize, Serialize, ser};
