@@ -38,6 +38,8 @@ use std::time::Duration;
 /// A third is enough for a keeper that is late, and it means one look for two heartbeats: a hold
 /// lasts for almost four.
 const RENEWAL_CHECK_FRACTION: u32 = 3;
+/// If there is none, it looks again whenever half of the rest has passed, down to this time.
+const LAST_RENEWAL_CHECK: Duration = Duration::from_millis(10);
 /// Pause before a request that the kernel refused is repeated.
 const KERNEL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time between restorations of an address that another program keeps removing.
@@ -466,7 +468,7 @@ impl AddressKeeper {
         let renewal_slack = if must_shorten_lifetime { Duration::ZERO } else { RENEWAL_SLACK };
         let times = [
             self.hold.map(|current| current.hold.until),
-            self.hold.map(|current| current.hold.until - current.length / RENEWAL_CHECK_FRACTION),
+            self.hold.and_then(|current| next_renewal_check(current, now)),
             held.map(|_| self.renew_at + renewal_slack),
             held.map(|_| self.restore_at),
             Some(self.retry_at),
@@ -512,6 +514,17 @@ impl AddressKeeper {
     fn queue_report(&mut self, report: KeeperReport) {
         self.reports.push(FromKeeper::Address(self.config.address, report));
     }
+}
+
+/// Returns when to look for a later deadline of the hold.
+///
+/// It may only come shortly before the old one: heartbeats were lost, or the lease is shorter now. A
+/// look at the deadline itself would be too late, because the fence has closed by then.
+fn next_renewal_check(current: CurrentHold, now: Instant) -> Option<Instant> {
+    let first = current.length / RENEWAL_CHECK_FRACTION;
+    let halve = |left: &Duration| Some(*left / 2).filter(|left| *left >= LAST_RENEWAL_CHECK);
+    let times_left = std::iter::successors(Some(first), halve);
+    times_left.map(|left| current.hold.until - left).find(|at| *at > now)
 }
 
 /// Returns when to renew an address. It is the same time for all addresses, so that one wake-up

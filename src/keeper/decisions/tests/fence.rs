@@ -262,3 +262,16 @@ fn an_address_that_cannot_be_removed_is_blocked() {
     assert_eq!(w.exit, Some(false));
     assert!(w.ours && w.fence.guarded && !w.fence.is_open(w.now));
 }
+
+/// After a change to a shorter lease, the hold is only extended shortly before its end. The keeper
+/// gets no message about that.
+#[test]
+fn a_late_renewal_is_found_before_the_fence_closes() {
+    for renewed_at in [100, 130, 150, 170] {
+        let mut w = World::new(false);
+        w.order(A, 190);
+        w.run_until(renewed_at);
+        let look = w.wake.expect("a hold has an end");
+        assert!(w.fence.is_open(look + Duration::from_millis(10)), "renewed at {renewed_at} ms");
+    }
+}
