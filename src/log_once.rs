@@ -25,6 +25,11 @@ impl<T: PartialEq> LogOnce<T> {
         Self::new(Duration::from_secs(60), usize::MAX)
     }
 
+    /// Forgets what was logged.
+    pub fn clear(&mut self) {
+        self.recent.get_mut().clear();
+    }
+
     /// Returns true if `what` should be logged now, and counts it as logged.
     pub fn should_log(&self, now: Instant, what: T) -> bool {
         let mut recent = self.recent.borrow_mut();

@@ -4,7 +4,7 @@ use super::faults::{HoldFault, has_fault};
 use super::quiet_start::QuietStart;
 use super::received_heartbeats::ReceivedHeartbeats;
 use super::release_proof::ReleaseKey;
-use super::{Assignment, ConsensusView, HoldLimits, MemberList, NodeId, SenderInfo};
+use super::{Assignment, ConsensusView, Fitness, HoldLimits, MemberList, NodeId, SenderInfo};
 use crate::sys::clock::Instant;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -174,6 +174,13 @@ impl HoldContext {
             self.own_holds_doubted_until
         };
         (now < doubted_until).then(|| self.consensus.members.without(&self.settings.me))
+    }
+
+    /// Returns true if another node says that it could take the address. So it knows a holder, or
+    /// nobody has answered its probe.
+    pub fn has_able_peer(&self, now: Instant, address: IpAddr) -> bool {
+        let is_able = |peer: &HoldPeer| peer.info.fitness_for(address) > Fitness::Barred;
+        self.peers.values().any(|peer| peer.is_active(now) && is_able(peer))
     }
 
     /// Returns how long information from a heartbeat is valid. Its sender repeats it within half of

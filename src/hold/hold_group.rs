@@ -98,6 +98,11 @@ impl HoldGroup {
         }
     }
 
+    /// Returns true if this node has the address, or is removing it.
+    pub fn has_hold(&self, address: IpAddr) -> bool {
+        self.addresses.get(&address).is_some_and(|state| state.hold.is_some())
+    }
+
     /// Returns true if this node has none of the addresses, and none is being removed.
     pub fn has_no_holds(&self) -> bool {
         self.addresses.values().all(|state| state.hold.is_none())

@@ -125,6 +125,27 @@ impl QuorumAddress {
         }
     }
 
+    /// Returns until when another node is known to have had the address, or to have it.
+    pub fn held_until(&self, now: Instant, context: &HoldContext) -> Option<Instant> {
+        let heard = self.holder.as_ref().map(|holder| {
+            let is_promised = self.promise.promised_rank().is_some_and(|r| r.node == holder.node);
+            // The promise also goes on while that node only requests the address again.
+            let latest = holder.heard_at + context.settings.promise_duration(false);
+            let promised = self.promise.ends_at().filter(|_| is_promised);
+            promised.map_or(holder.heard_at + context.settings.lease, |end| end.min(latest))
+        });
+        if !context.is_nonvoting() {
+            return heard.max(self.last_release.as_ref().map(|(_, at)| *at));
+        }
+        // An assignment alone doesn't count: its node may have found that the address is in use.
+        let is_held = |holder: &Holder| match context.peers.get(&holder.node) {
+            Some(peer) => peer.is_active(now) && peer.info.fitness_for(self.ip) > Fitness::Broken,
+            // It has no vote either. A Service may have endpoints on none of the voters.
+            None => self.is_service() || context.has_able_peer(now, self.ip),
+        };
+        heard.max(self.logged_holder(now, context).filter(is_held).map(|_| now))
+    }
+
     /// Returns the other node that holds the address according to the log.
     ///
     /// A node without a vote gets no heartbeats of other holders. Takeovers appear in the log too,

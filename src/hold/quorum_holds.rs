@@ -501,16 +501,36 @@ impl QuorumHolds {
         address.last_release.clone().into_iter().chain(holder).max_by_key(|(_, at)| *at)
     }
 
-    /// Returns true if no node is known to have held the address.
-    ///
-    /// An assignment alone doesn't count: the assigned node may have found that the address is used
-    /// by another machine.
-    pub fn was_never_held(&self, address: IpAddr) -> bool {
-        let has_known_holder = self
-            .addresses
-            .get(&address)
-            .is_some_and(|known| known.holder.is_some() || known.last_release.is_some());
-        !self.context.consensus.ever_held.contains(&address) && !has_known_holder
+    /// Returns until when another node is known to have had the address, or to have it.
+    pub fn held_until(&self, now: Instant, address: IpAddr) -> Option<Instant> {
+        self.addresses.get(&address)?.held_until(now, &self.context)
+    }
+
+    /// Returns true if a node may answer for the address, although this one knows of no holder.
+    pub fn may_have_unknown_holder(&self, now: Instant, address: IpAddr) -> bool {
+        let context = &self.context;
+        let is_promised_away = self.addresses.get(&address).is_some_and(|address| {
+            let node = address.promise.promised_rank().map(|rank| &rank.node);
+            !address.promise.is_available(now) && node != Some(&context.settings.me)
+        });
+        is_promised_away
+            || context.quiet_start.is_quiet(now)
+            || !self.hears_majority(now)
+            || context.has_able_peer(now, address)
+    }
+
+    /// Returns true if this node is in contact with a majority of the members.
+    pub fn hears_majority(&self, now: Instant) -> bool {
+        let context = &self.context;
+        let is_there = |node: &NodeId| {
+            *node == context.settings.me
+                || context.peers.get(node).is_some_and(|peer| peer.is_active(now))
+        };
+        context
+            .consensus
+            .members
+            .reached_by_majority(|node| is_there(node).then_some(now))
+            .is_some()
     }
 
     /// Raises [`HoldSettings::max_promise`]. The new value must be on disk before.

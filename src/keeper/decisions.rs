@@ -193,9 +193,9 @@ impl AddressKeeper {
             KeeperInput::Order(KeeperOrder::Hold(hold)) => self.handle_hold_order(hold, now),
             KeeperInput::Order(KeeperOrder::Release { hold }) => self.release_hold(hold, now),
             KeeperInput::Order(KeeperOrder::Probe) => {
-                self.probing = Some(FrameSchedule::probe(now));
-                // This is the first order for a new address. The daemon didn't know it yet when the
-                // first reports arrived.
+                self.start_probing(now);
+                // This may be the first order for a new address. The daemon didn't know it yet when
+                // the first reports arrived.
                 if self.lan.is_some() || self.is_foreign_reported || !self.has_link() {
                     self.report_state();
                 }

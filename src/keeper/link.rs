@@ -84,8 +84,9 @@ pub struct KeeperLink {
     keeper_ended: Cell<bool>,
     /// When the last report arrived.
     last_report: Cell<Instant>,
-    /// Wakes `receive` when a hold may end without the keeper.
-    removal_pending: Notify,
+    /// Wakes `receive` when a hold may end without the keeper, or when it has to wait for space in
+    /// the socket.
+    receiver_news: Notify,
 }
 
 impl KeeperLink {
@@ -100,7 +101,7 @@ impl KeeperLink {
             unsent: RefCell::default(),
             keeper_ended: Cell::new(false),
             last_report: Cell::default(),
-            removal_pending: Notify::default(),
+            receiver_news: Notify::default(),
         })
     }
 
@@ -125,7 +126,7 @@ impl KeeperLink {
                 // This comes first, because the keeper must not find a renewal after the order.
                 let last_read = self.deadlines.withdraw_deadline(slot, view.latest_deadline());
                 view.release_hold(hold, last_read, clock::now());
-                self.removal_pending.notify();
+                self.receiver_news.notify();
                 true
             }
             KeeperOrder::Probe | KeeperOrder::CloseConnections => true,
@@ -160,7 +161,7 @@ impl KeeperLink {
     /// Stops renewing a hold, because the keeper doesn't respond.
     fn give_up(&self, slot: usize, view: &mut KeeperView) {
         view.give_up(self.deadlines.withdraw_deadline(slot, view.latest_deadline()));
-        self.removal_pending.notify();
+        self.receiver_news.notify();
     }
 
     /// Returns when a hold has ended without the keeper, if the keeper sends no report before.
@@ -252,7 +253,10 @@ impl KeeperClient for KeeperLink {
         unsent.push_back((message, slot as u16));
         drop(unsent);
         match self.flush_unsent(self.fd.get_ref()) {
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                self.receiver_news.notify();
+                Ok(())
+            }
             result => result,
         }
     }
@@ -272,7 +276,7 @@ impl KeeperClient for KeeperLink {
                     }
                 };
                 let wake_up = async {
-                    or(timer, self.removal_pending.wait()).await;
+                    or(timer, self.receiver_news.wait()).await;
                     None
                 };
                 // Reports come first: it may be this process that was frozen, not the keeper.

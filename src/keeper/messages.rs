@@ -48,7 +48,8 @@ pub enum KeeperOrder {
     },
     /// Ask the network several times whether another host has the address.
     ///
-    /// An answer is reported as [`KeeperReport::Claimed`]. Silence isn't reported.
+    /// The reply is [`KeeperReport::Probing`]. An answer is reported as [`KeeperReport::Claimed`].
+    /// Silence isn't reported.
     Probe,
     /// Close the connections that are left from earlier holds, because another node has the address
     /// now. Ignored during a hold.
@@ -118,8 +119,11 @@ pub enum KeeperReport {
     /// Index of the address's interface, if it is Ethernet and the nodes talk to each other over
     /// another one. Sent after each change; before the first one, it is `None`.
     Lan { interface: Option<u32> },
+    /// Reply to [`KeeperOrder::Probe`].
+    Probing,
     /// Another host answers for the address or announces it, while this node holds it or probes for
-    /// it. Sent at most every 10 s for each host, and for at most four hosts in that time.
+    /// it. Sent at most every 10 s for each host, and for at most four hosts in that time,
+    /// unless there is a new order to probe.
     Claimed { mac: [u8; 6] },
     /// Another program on this host has added the address, or another keeper has locked it. Or that
     /// has ended.

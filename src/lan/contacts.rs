@@ -60,6 +60,8 @@ impl LanContacts {
 
     /// Handles a hello, which any machine can have sent. `peers` are the nodes that this one is
     /// connected to, and the random numbers of their processes.
+    ///
+    /// Returns true if the two nodes hear each other from now on.
     pub fn on_hello<'a>(
         &mut self,
         now: Instant,
@@ -67,11 +69,11 @@ impl LanContacts {
         hello: LanHello,
         me: &NodeId,
         mut peers: impl Iterator<Item = (&'a NodeId, u64)>,
-    ) {
-        let Some((id, run)) = peers.find(|(id, run)| hello.is_from(id, *run)) else { return };
+    ) -> bool {
+        let Some((id, run)) = peers.find(|(id, run)| hello.is_from(id, *run)) else { return false };
         let known = self.0.get(&(lan, id.clone())).filter(|known| known.run == run);
         if known.is_some_and(|known| hello.sent_at() <= known.hello.sent_at()) {
-            return; // recorded and sent again
+            return false; // recorded and sent again
         }
         let mutual_since = known
             .filter(|known| now < known.received_at + CONTACT_TIMEOUT)
@@ -79,6 +81,7 @@ impl LanContacts {
             .unwrap_or(now);
         let mutual_since = hello.has_heard(me).then_some(mutual_since);
         self.0.insert((lan, id.clone()), Contact { run, hello, received_at: now, mutual_since });
+        mutual_since == Some(now)
     }
 
     /// Forgets what was heard before the link failed.

@@ -11,6 +11,7 @@ mod tests;
 
 pub use super::event_log::AddressLogEvent;
 
+use super::conflict_check::ConflictCheck;
 use crate::hold::faults::{HoldFault, has_fault};
 use crate::hold::{Fitness, Hold, HoldId};
 use crate::keeper::frames::MacAddress;
@@ -29,19 +30,12 @@ const CLIENT_RESET_TIMEOUT: Duration = Duration::from_millis(20);
 /// doubles with each refusal, up to [`MAX_REFUSAL_BACKOFF`].
 const MIN_REFUSAL_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_REFUSAL_BACKOFF: Duration = Duration::from_secs(60);
-/// How long a new address isn't taken after another host has answered for it. The keeper reports
-/// such answers every 10 s.
-const IN_USE_BACKOFF: Duration = Duration::from_secs(30);
 /// How often the log repeats that a host claims the address.
 const ADDRESS_CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum number of hosts in these log lines per interval.
 const MAX_LOGGED_CLAIMANTS: usize = 16;
-/// How long a node waits after its start before it checks whether the address is in use. By then it
-/// has received the holder's heartbeats, if there is a holder, and expects its answer.
-const FIRST_PROBE_DELAY: Duration = Duration::from_millis(500);
-/// How long other hosts may take to answer. The keeper sends two probes in this time, because a
-/// frame can get lost and a host can be asleep.
-const ADDRESS_PROBE_TIMEOUT: Duration = Duration::from_millis(900);
+/// How long after the start there may be no results of health checks yet.
+const FIRST_CHECKS_TIME: Duration = Duration::from_millis(500);
 /// How long this process may take to apply a new configuration after the keeper has applied it.
 const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
 /// If the address's unit has failed, and no other node is a better choice, it is started again after
@@ -67,9 +61,13 @@ pub enum AddressEvent {
     /// An administrator has corrected that.
     UnitRepaired,
     KeeperReport(KeeperReport),
-    /// This host answers for the address, and no node is known to have held it.
-    InUse(MacAddress),
-    /// A node has held the address, so a host that answers for it may be that node.
+    /// A host answers a probe for the address.
+    Answered {
+        mac: MacAddress,
+        /// It may be a node that this one doesn't know as the holder.
+        may_be_member: bool,
+    },
+    /// A node had the address until now, so a host that has answered for it may be that node.
     WasHeld,
     /// The address doesn't return after an unplanned loss: another node has it now, or it was
     /// removed from the configuration.
@@ -233,6 +231,8 @@ pub struct LocalAddress {
     settings: AddressSettings,
     actions: Vec<AddressAction>,
     current: Option<LocalHold>,
+    /// The newest hold whose removal the keeper has reported.
+    last_removed: Option<HoldId>,
     is_serving: bool,
     /// When the address was added to this machine, if it is there.
     pub held_since: Option<Instant>,
@@ -259,8 +259,8 @@ pub struct LocalAddress {
     pub claim_count: u64,
     pub last_claimant: Option<MacAddress>,
     claimant_log: LogOnce<MacAddress>,
-    /// When to check whether another host uses the address.
-    probe_at: Option<Instant>,
+    /// Until then, the node may only seem to be able, because no service was checked yet.
+    first_checks_at: Option<Instant>,
 
     // Reasons not to hold the address:
     /// The keeper process doesn't respond, and the kernel has stopped answering for the address.
@@ -272,11 +272,11 @@ pub struct LocalAddress {
     has_contact_as_holder: bool,
     has_contact_as_candidate: bool,
     backoff_until: Option<Instant>,
-    /// Until then, the address may belong to another host: no node is known to have held it, and
-    /// the network wasn't checked yet or a host answered.
-    unconfirmed_until: Option<Instant>,
-    /// The host that answered. No node takes the address while this host uses it.
-    pub in_use_by: Option<MacAddress>,
+    conflict_check: ConflictCheck,
+    /// The address may belong to another host, according to `conflict_check`.
+    is_unconfirmed: bool,
+    /// This node reaches those who would have to agree to its hold.
+    can_get_hold: bool,
     /// Another program added the address to this machine.
     pub is_foreign: bool,
     is_cordoned: bool,
@@ -293,12 +293,13 @@ pub struct LocalAddress {
 }
 
 impl LocalAddress {
-    /// Creates the state of an address when the node starts.
+    /// Creates the state of an address when the node starts, or when the address is added.
     pub fn new(settings: AddressSettings, now: Instant) -> Self {
         let mut address = Self {
             settings,
             actions: Vec::new(),
             current: None,
+            last_removed: None,
             is_serving: false,
             held_since: None,
             lost_at: None,
@@ -313,16 +314,16 @@ impl LocalAddress {
             claim_count: 0,
             last_claimant: None,
             claimant_log: LogOnce::new(ADDRESS_CLAIM_LOG_INTERVAL, MAX_LOGGED_CLAIMANTS),
-            probe_at: (!settings.never_holds).then_some(now + FIRST_PROBE_DELAY),
+            first_checks_at: Some(now + FIRST_CHECKS_TIME),
             is_keeper_frozen: false,
             has_link: true,
             lan: None,
             has_contact_as_holder: true,
             has_contact_as_candidate: true,
             backoff_until: None,
-            unconfirmed_until: (!has_fault(HoldFault::NoConflictCheck))
-                .then_some(now + FIRST_PROBE_DELAY + ADDRESS_PROBE_TIMEOUT),
-            in_use_by: None,
+            conflict_check: ConflictCheck::new(),
+            is_unconfirmed: true,
+            can_get_hold: true,
             is_foreign: false,
             is_cordoned: false,
             has_go_program: false,
@@ -338,16 +339,6 @@ impl LocalAddress {
         address
     }
 
-    /// Creates the state of an address that is added while the node runs, by a reload or for a
-    /// Service. The network is checked at once: the user may not know that a host uses the address.
-    pub fn new_while_running(settings: AddressSettings, now: Instant) -> Self {
-        Self {
-            probe_at: (!settings.never_holds).then_some(now),
-            unconfirmed_until: Some(now + ADDRESS_PROBE_TIMEOUT),
-            ..Self::new(settings, now)
-        }
-    }
-
     pub fn configure(&mut self, settings: AddressSettings) {
         self.settings = settings;
         if settings.group.is_none() {
@@ -355,10 +346,24 @@ impl LocalAddress {
         }
     }
 
+    /// Updates what the hold source knows: until when another node had the address, and whether
+    /// this node reaches those who would have to agree to its hold.
+    pub fn set_cluster_facts(
+        &mut self,
+        now: Instant,
+        held_until: Option<Instant>,
+        can_get_hold: bool,
+    ) {
+        self.can_get_hold = can_get_hold;
+        if let Some(until) = held_until {
+            self.conflict_check.on_held(now, until);
+        }
+    }
+
     /// Handles an event, and does the same as [`LocalAddress::tick`].
     pub fn handle_event(&mut self, now: Instant, event: AddressEvent) -> Option<Instant> {
         match event {
-            AddressEvent::Hold(hold) => self.start_hold(hold),
+            AddressEvent::Hold(hold) => self.start_hold(now, hold),
             AddressEvent::Release(hold) => self.release(now, hold),
             AddressEvent::ClientsReset => self.on_clients_reset(),
             AddressEvent::HookEnded(hook, hold) => self.on_hook_ended(now, hook, hold),
@@ -370,8 +375,10 @@ impl LocalAddress {
             AddressEvent::UnitFailed => self.on_unit_failed(now),
             AddressEvent::UnitRepaired => self.has_failed_unit = false,
             AddressEvent::KeeperReport(report) => self.on_keeper_report(now, report),
-            AddressEvent::InUse(mac) => self.on_in_use(now, mac),
-            AddressEvent::WasHeld => (self.unconfirmed_until, self.in_use_by) = (None, None),
+            AddressEvent::Answered { mac, may_be_member } => {
+                self.conflict_check.on_answer(now, mac, may_be_member)
+            }
+            AddressEvent::WasHeld => self.conflict_check.on_held(now, now),
             AddressEvent::GoneForGood => self.close_old_connections(),
             AddressEvent::Cordoned(is_cordoned) => self.is_cordoned = is_cordoned,
             AddressEvent::GoProgram(may_hold) => self.has_go_program = may_hold,
@@ -415,15 +422,10 @@ impl LocalAddress {
             self.unit_retry_at = None;
             self.has_failed_unit &= self.held_since.is_none();
         }
-        if is_due(self.unconfirmed_until) {
-            (self.unconfirmed_until, self.in_use_by) = (None, None);
+        if is_due(self.first_checks_at) {
+            self.first_checks_at = None;
         }
-        if is_due(self.probe_at) {
-            self.probe_at = None;
-            if self.held_since.is_none() {
-                self.actions.push(AddressAction::OrderKeeper(KeeperOrder::Probe));
-            }
-        }
+        let next_conflict_check = self.check_conflicts(now);
         self.report_fitness();
         self.report_fault();
         let deadlines = [
@@ -432,8 +434,8 @@ impl LocalAddress {
             gaining.map(|hold| hold.until).filter(|until| now < *until),
             self.backoff_until,
             self.unit_retry_at,
-            self.unconfirmed_until,
-            self.probe_at,
+            self.first_checks_at,
+            next_conflict_check,
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -449,11 +451,17 @@ impl LocalAddress {
     ///
     /// The balancer serves before the address is added, so that clients that arrive with the first
     /// announcement are served.
-    fn start_hold(&mut self, hold: Hold) {
-        if self.is_keeper_frozen || self.settings.never_holds {
-            return self.actions.push(AddressAction::Removed(hold.id)); // it was never added
+    fn start_hold(&mut self, now: Instant, hold: Hold) {
+        if Some(hold.id) <= self.last_removed {
+            return; // the hold source extended it just before the keeper's report
         }
         let known = self.current.filter(|current| current.hold.id == hold.id);
+        // If this process was frozen, the hold source doesn't know that yet.
+        let is_unconfirmed = known.is_none() && !self.conflict_check.is_free(now);
+        if self.is_keeper_frozen || self.settings.never_holds || is_unconfirmed {
+            return self.actions.push(AddressAction::Removed(hold.id)); // it was never added
+        }
+        self.conflict_check.on_held(now, hold.until);
         if known.is_some_and(|current| current.is_releasing) {
             return;
         }
@@ -497,7 +505,7 @@ impl LocalAddress {
         current.pending_hook = None;
         let current_hold = current.hold;
         match hook {
-            AddressHook::Gaining if now < current_hold.until => self.start_hold(current_hold),
+            AddressHook::Gaining if now < current_hold.until => self.start_hold(now, current_hold),
             AddressHook::Gaining => self.cancel_hold(hold),
             _ => self.stop_unit(now, hold),
         }
@@ -603,6 +611,12 @@ impl LocalAddress {
         if std::mem::replace(&mut self.is_keeper_frozen, is_frozen) && !is_frozen {
             self.log_event(AddressLogEvent::KeeperAnswers);
         }
+        if is_frozen {
+            // It may have nothing to report when it runs again: it ignores orders that have expired.
+            self.conflict_check.ask_keeper();
+        } else {
+            self.conflict_check.on_keeper_report(now);
+        }
         match report {
             KeeperReport::Held { hold, took } if self.is_current_hold(hold) => {
                 self.held_since = Some(now);
@@ -621,7 +635,7 @@ impl LocalAddress {
                 self.has_link = up;
                 self.log_event(AddressLogEvent::Link { up });
             }
-            KeeperReport::Lan { interface } => {
+            KeeperReport::Lan { interface } if self.lan != interface => {
                 self.lan = interface;
                 (self.has_contact_as_holder, self.has_contact_as_candidate) = (true, true);
             }
@@ -648,8 +662,10 @@ impl LocalAddress {
     /// The hold source needs to know about each hold that has ended. Everything else depends on the
     /// newest hold only.
     fn on_removed(&mut self, now: Instant, hold: HoldId, reason: RemovalReason, took: Duration) {
+        self.last_removed = self.last_removed.max(Some(hold));
         if self.current.is_none_or(|current| current.hold.id <= hold) {
             self.current = None;
+            self.conflict_check.on_removed(now);
             if let Some(since) = self.held_since.take() {
                 self.log_event(AddressLogEvent::Released { reason, took, held_for: now - since });
                 self.lost_at = (!reason.ends_connections() || !self.has_link).then_some(now);
@@ -689,13 +705,20 @@ impl LocalAddress {
         self.current.is_some_and(|current| current.hold.id == hold)
     }
 
-    /// Leaves the address to a host that already uses it, and checks again later.
-    fn on_in_use(&mut self, now: Instant, mac: MacAddress) {
-        if self.held_since.is_none() {
-            self.probe_at = Some(now + IN_USE_BACKOFF / 2);
-            self.unconfirmed_until = Some(now + IN_USE_BACKOFF);
-            self.in_use_by = Some(mac);
+    /// Probes for the address if that is due, and returns the deadline for the next call.
+    fn check_conflicts(&mut self, now: Instant) -> Option<Instant> {
+        if self.settings.never_holds {
+            self.is_unconfirmed = false;
+            return None;
         }
+        let could_take = self.can_get_hold
+            && self.is_idle()
+            && matches!(self.obstacle(), None | Some(Obstacle::Unconfirmed));
+        if self.conflict_check.tick(now, self.has_link, could_take) {
+            self.actions.push(AddressAction::OrderKeeper(KeeperOrder::Probe));
+        }
+        self.is_unconfirmed = !self.conflict_check.is_free(now);
+        self.conflict_check.next_deadline(now, self.has_link, could_take)
     }
 
     // The systemd unit.
@@ -748,8 +771,7 @@ impl LocalAddress {
                 | Obstacle::Witness
                 | Obstacle::Cordoned,
             ) => return,
-            // Before the first probe, there are no results of health checks either.
-            _ => self.fault().is_none() && self.probe_at.is_none(),
+            _ => self.fault().is_none() && self.first_checks_at.is_none(),
         };
         if std::mem::replace(&mut self.was_able, is_able)
             && !is_able
@@ -777,11 +799,12 @@ impl LocalAddress {
             (self.is_keeper_frozen, Obstacle::FrozenKeeper),
             (self.is_foreign && is_idle, Obstacle::Foreign),
             (self.backoff_until.is_some(), Obstacle::Refused),
-            (self.unconfirmed_until.is_some(), Obstacle::Unconfirmed),
             (self.has_go_program, Obstacle::GoProgram),
             (self.settings.is_witness, Obstacle::Witness),
             (self.is_cordoned, Obstacle::Cordoned),
             (self.service_fitness() == Fitness::Broken, Obstacle::Service),
+            // Last, because the network is only probed when nothing else is in the way.
+            (self.is_unconfirmed, Obstacle::Unconfirmed),
         ]
         .into_iter()
         .find_map(|(applies, obstacle)| applies.then_some(obstacle))
@@ -888,7 +911,12 @@ impl LocalAddress {
 
     /// Returns true while the address may belong to another host.
     pub const fn is_unconfirmed(&self) -> bool {
-        self.unconfirmed_until.is_some()
+        self.is_unconfirmed
+    }
+
+    /// Returns the machine outside the cluster that uses the address.
+    pub const fn in_use_by(&self) -> Option<MacAddress> {
+        self.conflict_check.in_use_by()
     }
 
     /// Returns the deadline of the hold if the address is on this machine.

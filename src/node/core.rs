@@ -132,13 +132,33 @@ impl HoldSource {
         }
     }
 
-    /// Returns true if no node is known to have held the address.
-    fn was_never_held(&self, address: IpAddr) -> bool {
+    /// Returns until when another node is known to have had the address, or to have it.
+    fn held_until(&self, now: Instant, address: IpAddr) -> Option<Instant> {
         match self {
-            Self::Members(holds) => holds.was_never_held(address),
-            Self::SingleNode(holds) => holds.was_never_held(address),
+            Self::Members(holds) => holds.held_until(now, address),
+            Self::SingleNode(_) => None,
             #[cfg(feature = "kubernetes")]
-            Self::Lease(leases) => leases.was_never_held(address),
+            Self::Lease(leases) => leases.lease_of(address).held_until(),
+        }
+    }
+
+    /// Returns true if a node may answer for the address, although this one knows of no holder.
+    fn may_have_unknown_holder(&self, now: Instant, address: IpAddr) -> bool {
+        match self {
+            Self::Members(holds) => holds.may_have_unknown_holder(now, address),
+            Self::SingleNode(_) => false,
+            #[cfg(feature = "kubernetes")]
+            Self::Lease(leases) => leases.lease_of(address).may_have_unknown_holder(now),
+        }
+    }
+
+    /// Returns true if this node reaches those who would have to agree to its holds.
+    fn can_get_holds(&self, now: Instant) -> bool {
+        match self {
+            Self::Members(holds) => holds.hears_majority(now),
+            Self::SingleNode(_) => true,
+            #[cfg(feature = "kubernetes")]
+            Self::Lease(leases) => leases.has_api_server(),
         }
     }
 
@@ -177,6 +197,8 @@ pub struct NodeCore {
     has_groups: bool,
     /// The hold source needs another tick.
     has_hold_news: bool,
+    /// [`HoldSource::can_get_holds`] at the last tick.
+    can_get_holds: bool,
     /// The newest event of each kind that concerns all addresses. An address that is added later
     /// gets them too: a cordoned node doesn't take a new address either.
     events_for_all: Vec<AddressEvent>,
@@ -206,6 +228,7 @@ impl NodeCore {
             waiting: BTreeSet::new(),
             has_groups,
             has_hold_news: false,
+            can_get_holds: false,
             events_for_all: Vec::new(),
             fence_errno: None,
             duplicate: None,
@@ -304,12 +327,8 @@ impl NodeCore {
 
     pub fn on_keeper_report(&mut self, now: Instant, address: IpAddr, report: KeeperReport) {
         if let KeeperReport::Claimed { mac } = report {
-            if self.hold_source.holder(now, address).is_none()
-                && self.hold_source.was_never_held(address)
-                && !self.is_promised(now, address)
-            {
-                self.handle_event(now, address, AddressEvent::InUse(mac));
-            }
+            let may_be_member = self.hold_source.may_have_unknown_holder(now, address);
+            self.handle_event(now, address, AddressEvent::Answered { mac, may_be_member });
             if self.duplicate_mac() == Some(mac)
                 && self.held_since(address).is_some()
                 && let Some(holds) = self.holds()
@@ -332,7 +351,10 @@ impl NodeCore {
     pub fn on_hello(&mut self, now: Instant, lan: u32, hello: LanHello) {
         if let HoldSource::Members(holds) = &self.hold_source {
             let peers = holds.active_peers(now).map(|(id, info)| (id, info.run));
-            self.lan_contacts.on_hello(now, lan, hello, holds.identity().0, peers);
+            if self.lan_contacts.on_hello(now, lan, hello, holds.identity().0, peers) {
+                // Otherwise this node could get an address and count as cut off until the next check.
+                self.next_hello = now;
+            }
         }
     }
 
@@ -424,7 +446,7 @@ impl NodeCore {
     ) {
         for (settings, _) in configured {
             let new_address = || {
-                let mut local = LocalAddress::new_while_running(*settings, now);
+                let mut local = LocalAddress::new(*settings, now);
                 for event in &self.events_for_all {
                     local.handle_event(now, *event);
                 }
@@ -454,6 +476,7 @@ impl NodeCore {
         if self.duplicate.take_if(|(_, until)| now >= *until).is_some() {
             self.handle_event_for_all(now, AddressEvent::OwnAddressClaimed(false));
         }
+        self.can_get_holds = self.hold_source.can_get_holds(now);
         let next_lan_check = self.check_lans(now);
         loop {
             self.has_hold_news = false;
@@ -490,13 +513,14 @@ impl NodeCore {
     /// Passes an event to an address, or looks at it without one, and carries out what follows.
     fn update_address(&mut self, now: Instant, address: IpAddr, event: Option<AddressEvent>) {
         let Some(local) = self.addresses.get_mut(&address) else { return };
+        if local.is_idle() {
+            let held_until = self.hold_source.held_until(now, address);
+            local.set_cluster_facts(now, held_until, self.can_get_holds);
+        }
         let mut next = match event {
             Some(event) => local.handle_event(now, event),
             None => local.tick(now),
         };
-        if local.is_unconfirmed() && !self.hold_source.was_never_held(address) {
-            next = local.handle_event(now, AddressEvent::WasHeld);
-        }
         let is_removed = self.removed.contains(&address);
         if let Some(lost_at) = local.lost_at
             && (is_removed || self.hold_source.is_held_elsewhere(address, lost_at))

@@ -102,20 +102,26 @@ impl KubernetesLeases {
         self.leases.iter_mut().enumerate().flat_map(requests_of).collect()
     }
 
-    /// Returns true if no node is known to have held the address.
-    pub fn was_never_held(&self, address: IpAddr) -> bool {
-        self.leases[self.lease_index(address)].was_never_held(address)
+    /// Like [`Self::lease_for`], for reading.
+    pub fn lease_of(&self, address: IpAddr) -> &LeaseHolds {
+        &self.leases[self.lease_index(address)]
+    }
+
+    /// Returns true if this node is in contact with an API server.
+    pub fn has_api_server(&self) -> bool {
+        self.leases.iter().any(LeaseHolds::has_api_server)
     }
 
     /// Returns true if another node has the Lease that includes the address.
     pub fn is_held_elsewhere(&self, address: IpAddr) -> bool {
-        self.leases[self.lease_index(address)].is_taken()
+        self.lease_of(address).is_taken()
     }
 
     /// Returns the node whose Lease includes the address.
     pub fn holder(&self, now: Instant, address: IpAddr) -> Option<Holder> {
-        let lease = &self.leases[self.lease_index(address)];
-        let is_node = |identity: &&str| !lease.was_never_held(address) && *identity != CLOSED_BY;
+        let lease = self.lease_of(address);
+        let is_held = lease.is_taken() || lease.has_hold(address);
+        let is_node = |identity: &&str| is_held && *identity != CLOSED_BY;
         let identity = lease.holder().filter(is_node)?;
         // This program appends the number of its run to the name of the node. Others don't.
         let name = identity.rsplit_once('_').map_or(identity, |(name, _)| name);

@@ -14,6 +14,7 @@ mod assignments; // on raft's leader: writes to the log which node should have w
 mod cluster; // the connections to the peers and the log that they share
 mod commands; // `kube-vip handover`, `cordon`, `recover` and others
 mod config_trial; // applies a configuration from the log, or returns to the previous one
+mod conflict_check; // whether a machine outside the cluster uses an address
 mod core; // what a node decides about its addresses
 mod daemon; // the process: starts and stops the node, the balancer and the control socket
 mod event_log; // log lines about addresses and holds

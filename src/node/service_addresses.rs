@@ -350,7 +350,7 @@ impl Node {
             .filter_map(|(address, local)| {
                 let claimant = match local.held_since {
                     Some(_) => local.last_claimant,
-                    None => local.in_use_by.filter(|_| is_allocator),
+                    None => local.in_use_by().filter(|_| is_allocator),
                 };
                 Some((*address, claimant?))
             })

@@ -5,7 +5,6 @@
 
 use crate::hold::{Fitness, HoldAction, HoldGroup, HoldId};
 use crate::sys::clock::Instant;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -17,8 +16,6 @@ pub const SINGLE_NODE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct SingleNodeHolds {
     holds: HoldGroup,
-    /// Addresses that were configured when the node started, or that it has held since.
-    known_addresses: BTreeSet<IpAddr>,
     renew_at: Instant,
     /// The kernel stops answering at the end of a hold.
     is_fenced: bool,
@@ -26,26 +23,13 @@ pub struct SingleNodeHolds {
 
 impl SingleNodeHolds {
     pub fn new(run: u64, addresses: impl IntoIterator<Item = IpAddr>, now: Instant) -> Self {
-        let known_addresses: BTreeSet<IpAddr> = addresses.into_iter().collect();
-        Self {
-            holds: HoldGroup::new(run, known_addresses.iter().copied()),
-            known_addresses,
-            renew_at: now,
-            is_fenced: false,
-        }
+        Self { holds: HoldGroup::new(run, addresses), renew_at: now, is_fenced: false }
     }
 
     /// Replaces the addresses after the configuration has changed.
     pub fn set_addresses(&mut self, now: Instant, addresses: &[IpAddr]) {
         self.holds.set_addresses(addresses);
-        self.known_addresses.retain(|address| addresses.contains(address));
         self.renew_at = now;
-    }
-
-    /// Returns true if the address was added while the node runs and was never held: another
-    /// machine may use it.
-    pub fn was_never_held(&self, address: IpAddr) -> bool {
-        !self.known_addresses.contains(&address)
     }
 
     /// Sets how well this node could serve the address. [`Fitness::Poor`] is enough to hold it,
@@ -80,12 +64,7 @@ impl SingleNodeHolds {
 
     /// Returns what has to be done, in order.
     pub fn take_actions(&mut self) -> Vec<HoldAction> {
-        let actions = self.holds.take_actions();
-        self.known_addresses.extend(actions.iter().filter_map(|action| match action {
-            HoldAction::Hold { address, .. } => Some(*address),
-            _ => None,
-        }));
-        actions
+        self.holds.take_actions()
     }
 }
 

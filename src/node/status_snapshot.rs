@@ -300,7 +300,9 @@ impl Node {
             let claimant = match local.held_since {
                 Some(_) => local.last_claimant,
                 // Until this node has contact with the others, the host may be one of them.
-                None => local.in_use_by.filter(|_| node.leader.is_some() || core.is_single_node()),
+                None => {
+                    local.in_use_by().filter(|_| node.leader.is_some() || core.is_single_node())
+                }
             };
             status.last_claim = claimant.map(format_mac);
             status.hook_failures =

@@ -116,7 +116,7 @@ fn a_vip_added_by_hand_is_reported_and_left_alone() {
             let node = Node::start(&host, &NodeConfig::single(&host));
             let mentioned = || {
                 node.log().lines().any(|line| {
-                    line.contains(&VIP4.to_string()) && line.contains("another program has added")
+                    line.contains(&VIP4.to_string()) && line.contains("another program has")
                 })
             };
             wait_until("the log says that somebody else put the VIP there", SOON, mentioned);

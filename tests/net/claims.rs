@@ -4,7 +4,8 @@
 use kube_vip::keeper::frames::{self, FrameKind};
 use lab::net::mac_text;
 use lab::packet::{Arp, PacketSocket};
-use lab::{Cluster, Host, Lab, STEADY, isolated, ms, secs, wait_until};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, STEADY, isolated, ms, secs, wait_until};
+use nix::sys::signal::Signal;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
@@ -55,6 +56,70 @@ fn a_new_cluster_leaves_an_address_in_use_alone() {
 fn a_new_cluster_leaves_an_ipv6_address_in_use_alone() {
     isolated("a_new_cluster_leaves_an_ipv6_address_in_use_alone", || {
         a_new_cluster_leaves_it_alone(true)
+    });
+}
+
+/// Gives the address to another machine while no node has it. After `resume`, the nodes must leave
+/// it alone until that machine has given it up.
+fn assert_left_alone(lab: &Lab, nodes: &[Node], resume: impl FnOnce()) {
+    let (stranger, vip) = (lab.host("stranger"), nodes[0].config.vip);
+    add(&stranger, vip);
+    resume();
+    let mac = Some(mac_text(stranger.mac()));
+    wait_until("a node has found the other machine", secs(30), || {
+        assert!(!nodes.iter().any(Node::has_vip), "a node took the address of another machine");
+        let status = nodes[0].status();
+        status.is_some_and(|s| !s.addresses[0].held && s.addresses[0].last_claim == mac)
+    });
+    remove(&stranger, vip);
+    wait_until("a node takes the address, now that it is free", secs(40), || {
+        nodes.iter().any(Node::has_vip)
+    });
+}
+
+/// Waits until the node doesn't rely on the last holder any more.
+fn wait_unconfirmed(node: &Node) {
+    wait_until("the address has had no holder for a while", secs(20), || {
+        let obstacle = node.wait_status().addresses[0].obstacle.clone();
+        obstacle.is_some_and(|why| why.contains("another machine may be using"))
+    });
+}
+
+#[test]
+fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
+    isolated("restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile", || {
+        let lab = Lab::new();
+        let cluster = Cluster::start_with(&lab, 3, false, |config| config.timing = STEADY.into());
+        cluster.wait_settled();
+        for node in &cluster.nodes {
+            node.stop(Signal::SIGTERM);
+        }
+        assert_left_alone(&lab, &cluster.nodes, || cluster.nodes.iter().for_each(Node::restart));
+    });
+}
+
+#[test]
+fn a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
+    isolated("a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it", || {
+        let lab = Lab::new();
+        let cluster = Cluster::start_with(&lab, 2, true, |config| config.timing = STEADY.into());
+        cluster.wait_settled();
+        cluster.nodes[1].host.detach();
+        wait_until("nobody has the address", secs(20), || cluster.holders().is_empty());
+        cluster.nodes.iter().for_each(wait_unconfirmed);
+        assert_left_alone(&lab, &cluster.nodes, || cluster.nodes[1].host.attach());
+    });
+}
+
+#[test]
+fn a_single_node_that_starts_leaves_an_address_in_use_alone() {
+    isolated("a_single_node_that_starts_leaves_an_address_in_use_alone", || {
+        let lab = Lab::new();
+        let host = lab.host("n1");
+        let nodes = [Node::start(&host, &NodeConfig::single(&host))];
+        wait_until("it has the address", secs(20), || nodes[0].has_vip());
+        nodes[0].stop(Signal::SIGTERM);
+        assert_left_alone(&lab, &nodes, || nodes[0].restart());
     });
 }
 

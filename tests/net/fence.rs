@@ -534,3 +534,27 @@ fn a_renamed_interface_takes_the_vip_out_of_service() {
         k.signal(Signal::SIGKILL);
     });
 }
+
+/// The order to hold the address has expired when the keeper reads it, so it has nothing to report.
+#[test]
+fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
+    isolated("a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again", || {
+        let cluster =
+            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = lab::STEADY.into());
+        let first = cluster.wait_settled();
+        let others = [1, 2].map(|n| &cluster.nodes[(first + n) % 3]);
+        others.iter().for_each(|node| node.signal(Signal::SIGSTOP));
+        cluster.nodes[first].stop(Signal::SIGTERM);
+        for node in others {
+            wait_until("the node gives its keeper up", secs(30), || {
+                let obstacle = node.wait_status().addresses[0].obstacle.clone();
+                obstacle.is_some_and(|why| why.contains("keeper process doesn't respond"))
+            });
+        }
+        others.iter().for_each(|node| node.signal(Signal::SIGCONT));
+        cluster.wait_holder_other_than(first);
+        for node in others {
+            wait_until("each of them is fit", secs(10), || node.wait_status().addresses[0].fit);
+        }
+    });
+}

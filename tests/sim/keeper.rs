@@ -187,9 +187,11 @@ impl Keeper {
         }
     }
 
-    /// Receives an order through the socket. If that is full, the order replaces the last one.
+    /// Receives an order through the socket. If that is full, the order replaces the last one,
+    /// unless that is a probe.
     pub fn order(&mut self, order: ToKeeper) {
-        if self.orders.len() >= SOCKET_CAPACITY {
+        let is_probe = |order: &ToKeeper| matches!(order, ToKeeper::Address(_, KeeperOrder::Probe));
+        if self.orders.len() >= SOCKET_CAPACITY && !self.orders.back().is_some_and(is_probe) {
             self.orders.pop_back();
         }
         self.orders.push_back(order);

@@ -540,6 +540,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         KeeperReport::Restored { .. } => ("keeper restored it", 0),
         KeeperReport::Link { up, .. } => ("keeper saw the link", u64::from(*up)),
         KeeperReport::Lan { .. } => ("keeper saw the network", 0),
+        KeeperReport::Probing => ("keeper probes", 0),
         KeeperReport::Claimed { .. } => ("keeper heard a claim", 0),
         KeeperReport::Foreign { present } => {
             ("keeper saw another program's address", u64::from(*present))

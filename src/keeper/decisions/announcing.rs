@@ -76,7 +76,7 @@ impl FrameSchedule {
     }
 
     /// Probes before a hold.
-    pub(super) fn probe(now: Instant) -> Self {
+    fn probe(now: Instant) -> Self {
         Self::new(PROBE_OFFSETS, None, now)
     }
 
@@ -162,6 +162,14 @@ impl AddressKeeper {
         {
             announcing.send_now(now);
         }
+    }
+
+    /// Begins the probes that the daemon has ordered. A host that has answered earlier ones is
+    /// reported again, or it would seem to be gone.
+    pub(super) fn start_probing(&mut self, now: Instant) {
+        self.probing = Some(FrameSchedule::probe(now));
+        self.claims.reported.clear();
+        self.queue_report(KeeperReport::Probing);
     }
 
     pub(super) fn start_announcing(&mut self, now: Instant) {

@@ -501,10 +501,13 @@ fn claims_are_reported_once_while_probing() {
         w.run_until(n * 50);
         w.input(KeeperInput::Claim(MAC));
     }
-    assert_eq!(w.take_reports(), [KeeperReport::Claimed { mac: MAC }]);
+    assert_eq!(w.take_reports(), [KeeperReport::Probing, KeeperReport::Claimed { mac: MAC }]);
     w.run_until(5000);
     assert_eq!(w.frames, [frames::FrameKind::Probe; 4]);
-    w.run_until(11_000);
+    w.input(KeeperInput::Order(KeeperOrder::Probe));
+    w.input(KeeperInput::Claim(MAC));
+    assert_eq!(w.take_reports(), [KeeperReport::Probing, KeeperReport::Claimed { mac: MAC }]);
+    w.run_until(16_000);
     w.input(KeeperInput::Claim(MAC));
     assert_eq!(w.take_reports(), []);
 }

@@ -283,7 +283,8 @@ impl KeeperLoop {
             KeeperOrder::Release { hold } => {
                 KeeperReport::Removed { hold, why: RemovalReason::Released, took: Duration::ZERO }
             }
-            KeeperOrder::Probe | KeeperOrder::CloseConnections => return,
+            KeeperOrder::Probe => KeeperReport::Probing, // a hold would be refused
+            KeeperOrder::CloseConnections => return,
         };
         self.keeper.lifecycle.queue_report(FromKeeper::Address(address, report));
     }

@@ -128,6 +128,8 @@ pub struct LeaseClaim {
     must_read_first: bool,
     /// Since when each change is seen.
     watching_since: Option<Instant>,
+    /// The end of another node's time, by the last of its writes that was seen to happen.
+    held_until: Option<Instant>,
     renew_at: Instant,
     retry_after: Instant,
 }
@@ -143,6 +145,7 @@ impl LeaseClaim {
             is_waiting: false,
             must_read_first: false,
             watching_since,
+            held_until: None,
             renew_at: now,
             retry_after: now,
         }
@@ -169,6 +172,21 @@ impl LeaseClaim {
 
     pub fn holder(&self) -> Option<&str> {
         self.seen.as_ref()?.record.holder.as_deref()
+    }
+
+    /// Returns until when another node is known to have had the Lease, or to have it.
+    pub fn held_until(&self) -> Option<Instant> {
+        self.held_until
+    }
+
+    /// Returns true if nobody can hold by the last record any more.
+    pub fn has_expired(&self, now: Instant) -> bool {
+        self.seen.as_ref().is_some_and(|seen| now >= seen.seen_at + seen.wait)
+    }
+
+    /// Returns true while each change is seen.
+    pub fn is_watching(&self) -> bool {
+        self.watching_since.is_some()
     }
 
     // What is seen.
@@ -248,6 +266,9 @@ impl LeaseClaim {
         } else {
             record.duration.max(self.settings.advertised_duration(false))
         };
+        if looked {
+            self.held_until = Some(if released { now } else { now + wait });
+        }
         self.seen =
             Some(SeenLease { version, record, seen_at: now, wait, is_mine: mine, is_free: free });
     }

@@ -15,8 +15,6 @@ pub struct LeaseHolds {
     holds: HoldGroup,
     lease: Duration,
     addresses: BTreeSet<IpAddr>,
-    /// Some node had these, as far as this one knows.
-    ever_held: BTreeSet<IpAddr>,
     /// The kernel silences the addresses at the end of a hold.
     fenced: bool,
     /// Its service failed already when this node took the addresses: there was no better one.
@@ -37,7 +35,6 @@ impl LeaseHolds {
             claim: LeaseClaim::new(set, now),
             holds: HoldGroup::new(run, addresses.iter().copied()),
             addresses: addresses.iter().copied().collect(),
-            ever_held: addresses.iter().copied().collect(),
             fenced: false,
             accepts_poor_fitness: false,
             step_aside_until: None,
@@ -50,7 +47,6 @@ impl LeaseHolds {
     pub fn set_addresses(&mut self, addresses: &[IpAddr]) {
         self.holds.set_addresses(addresses);
         self.addresses = addresses.iter().copied().collect();
-        self.ever_held.retain(|address| addresses.contains(address));
     }
 
     /// How well this node could serve the address.
@@ -88,9 +84,6 @@ impl LeaseHolds {
     pub fn tick(&mut self, now: Instant) -> Instant {
         let taken = self.is_taken();
         self.step_aside_until = self.step_aside_until.filter(|until| now < *until && !taken);
-        if taken {
-            self.ever_held.extend(&self.addresses);
-        }
         let fitness = if self.step_aside_until.is_some() {
             Fitness::Broken
         } else if self.is_always_wanted && self.addresses.is_empty() {
@@ -148,17 +141,27 @@ impl LeaseHolds {
 
     /// What is to be done.
     pub fn take_actions(&mut self) -> Vec<HoldAction> {
-        let all = self.holds.take_actions();
-        self.ever_held.extend(all.iter().filter_map(|out| {
-            if let HoldAction::Hold { address, .. } = out { Some(*address) } else { None }
-        }));
-        all
+        self.holds.take_actions()
     }
 
-    /// Whether it was added while this node has the Lease, and was never held: another machine may
-    /// have it.
-    pub fn was_never_held(&self, address: IpAddr) -> bool {
-        !self.ever_held.contains(&address)
+    /// Returns true if this node has the address. The Lease isn't enough: another machine may use it.
+    pub fn has_hold(&self, address: IpAddr) -> bool {
+        self.holds.has_hold(address)
+    }
+
+    /// Returns until when another node is known to have had the Lease, or to have it.
+    pub fn held_until(&self) -> Option<Instant> {
+        self.claim.held_until()
+    }
+
+    /// Returns true if another node may have the Lease, even if it wasn't seen to renew it.
+    pub fn may_have_unknown_holder(&self, now: Instant) -> bool {
+        !self.has_api_server() || self.is_taken() && !self.claim.has_expired(now)
+    }
+
+    /// Returns true if this node is in contact with an API server.
+    pub fn has_api_server(&self) -> bool {
+        self.claim.is_watching() || self.claim.is_mine()
     }
 
     pub fn take_requests(&mut self) -> Vec<LeaseRequest> {

@@ -160,8 +160,9 @@ fn every_ended_hold_is_reported_but_only_the_newest_ends_serving() {
 #[test]
 fn the_backoff_doubles_with_each_refusal() {
     let mut address = LocalAddress::new(SETTINGS, at(0));
-    address.take_actions();
     let mut now = 600_000;
+    address.handle_event(at(now), AddressEvent::WasHeld);
+    address.take_actions();
     for (number, wait) in [(1, 5), (2, 10), (3, 20), (4, 40), (5, 60), (6, 60)] {
         address.handle_event(at(now), may_hold(number, now + 200));
         address.handle_event(at(now), refused(number, RefusalReason::Foreign));
@@ -175,7 +176,8 @@ fn the_backoff_doubles_with_each_refusal() {
         ];
         assert!(out.ends_with(&tail), "{out:?}");
         let next = at(now + wait * 1000);
-        assert_eq!(address.tick(at(now + 1)), Some(next));
+        address.set_cluster_facts(at(now), Some(next), true); // another node has it meanwhile
+        assert_eq!(address.tick(at(now + 1000)), Some(next));
         address.tick(next);
         assert_eq!(address.take_actions(), [SetFitness(Fitness::Fit)]);
         now += wait * 1000;
@@ -183,6 +185,7 @@ fn the_backoff_doubles_with_each_refusal() {
     address.handle_event(at(now), may_hold(7, now + 200));
     address.handle_event(at(now), held(7));
     address.handle_event(at(now), refused(7, RefusalReason::NoInterface));
+    address.set_cluster_facts(at(now), Some(at(now + 5000)), true);
     assert_eq!(address.tick(at(now)), Some(at(now + 5000)), "a successful hold resets the backoff");
 }
 
@@ -194,6 +197,18 @@ fn the_refusal_of_an_ended_hold_causes_no_backoff() {
             (1, may_hold(1, 200), &[Serve(true), hold_ordered(1, 200)]),
             (2, refused(1, RefusalReason::AlreadyEnded), &[Serve(false)]),
             (3, removed(1, RemovalReason::Deadline), &[Removed(hold(1))]),
+        ],
+    );
+}
+
+#[test]
+fn a_late_extension_does_not_begin_an_ended_hold_again() {
+    run_steps(
+        SETTINGS,
+        &[
+            (1, may_hold(1, 200), &[Serve(true), hold_ordered(1, 200)]),
+            (2, removed(1, RemovalReason::Released), &[Serve(false), Removed(hold(1))]),
+            (3, may_hold(1, 250), &[]),
         ],
     );
 }
@@ -211,13 +226,14 @@ fn a_frozen_keeper_gets_no_hold_until_it_answers_again() {
                 &[
                     log_released(RemovalReason::KeeperUnresponsive, 208),
                     Removed(hold(1)),
+                    OrderKeeper(KeeperOrder::Probe),
                     SetFitness(Fitness::Broken),
                 ],
             ),
             (211, may_hold(2, 400), &[Removed(hold(2))]),
             (
                 300,
-                AddressEvent::KeeperReport(KeeperReport::Link { up: true }),
+                AddressEvent::KeeperReport(KeeperReport::Probing),
                 &[Log(AddressLogEvent::KeeperAnswers), SetFitness(Fitness::Fit)],
             ),
         ],
@@ -283,22 +299,11 @@ fn a_node_with_a_service_in_doubt_keeps_its_address_but_takes_none() {
 }
 
 #[test]
-fn the_network_is_probed_once_and_only_a_holder_counts_claims() {
+fn only_a_holder_counts_claims() {
     let mac = [2, 0, 0, 0, 0, 1];
     let claimed = AddressEvent::KeeperReport(KeeperReport::Claimed { mac });
-    let mut address = run_steps(
-        SETTINGS,
-        &[
-            (499, AddressEvent::WasHeld, &[]),
-            (500, AddressEvent::WasHeld, &[OrderKeeper(KeeperOrder::Probe)]),
-            (501, claimed, &[]),
-        ],
-    );
-    assert_eq!(
-        (address.claim_count, address.tick(at(9000))),
-        (0, None),
-        "the host may be a node that this one can't reach"
-    );
+    let address = run_steps(SETTINGS, &[(501, claimed, &[])]);
+    assert_eq!(address.claim_count, 0, "the host may be a node that this one can't reach");
     let holds = (1, may_hold(1, 900), &[Serve(true), hold_ordered(1, 900)][..]);
     let mut holder = run_steps(
         SETTINGS,
@@ -432,7 +437,7 @@ fn after_a_failure_of_the_unit_other_nodes_are_better() {
     address.handle_event(at(time), removed(1, RemovalReason::Released));
     address.handle_event(at(time), AddressEvent::UnitFailed);
     address.take_actions();
-    address.tick(at(time + hour));
+    address.handle_event(at(time + hour), AddressEvent::WasHeld);
     assert_eq!((address.take_actions(), address.reported_fitness), (vec![], Fitness::Poor));
     address.handle_event(at(time + hour), AddressEvent::UnitRepaired);
     assert_eq!(address.reported_fitness, Fitness::Fit);
@@ -450,7 +455,7 @@ fn the_program_unable_runs_once_for_each_fault_but_not_for_decisions() {
         &[
             // At the start, no service has been checked yet.
             (1, service(Poor, Poor), &[SetFitness(Poor)]),
-            (500, service(Fit, Fit), &[OrderKeeper(KeeperOrder::Probe), SetFitness(Fit)]),
+            (500, service(Fit, Fit), &[SetFitness(Fit)]),
             (600, link(false), &[log_link(false), SetFitness(Broken), unable.clone()]),
             (601, service(Broken, Broken), &[]),
             (602, link(true), &[log_link(true)]),
@@ -466,34 +471,20 @@ fn the_program_unable_runs_once_for_each_fault_but_not_for_decisions() {
 }
 
 #[test]
-fn an_address_in_use_is_not_taken_until_a_node_has_held_it() {
+fn an_address_is_probed_before_it_is_taken() {
     let mut address = LocalAddress::new(SETTINGS, at(0));
-    address.take_actions();
-    assert_eq!(address.tick(at(500)), Some(at(1400)));
-    assert_eq!(
-        (address.take_actions(), address.reported_fitness),
-        (vec![OrderKeeper(KeeperOrder::Probe)], Fitness::Broken),
-        "the address may belong to another host"
-    );
-    address.handle_event(at(501), AddressEvent::InUse([2; 6]));
-    assert_eq!(
-        (address.tick(at(1400)), address.take_actions()),
-        (Some(at(15_501)), vec![]),
-        "the host still uses it"
-    );
-    address.handle_event(at(1401), AddressEvent::WasHeld);
-    assert_eq!(address.take_actions(), [SetFitness(Fitness::Fit)], "the host was another node");
-}
-
-#[test]
-fn an_added_address_is_probed_before_it_is_taken() {
-    let mut address = LocalAddress::new_while_running(SETTINGS, at(0));
     address.tick(at(0));
-    let first = address.take_actions();
-    assert_eq!(first, [OrderKeeper(KeeperOrder::Probe)]);
-    assert_eq!(address.tick(at(899)), Some(at(900)));
-    address.tick(at(900));
+    assert_eq!(address.take_actions(), [OrderKeeper(KeeperOrder::Probe)]);
+    address.handle_event(at(1), AddressEvent::KeeperReport(KeeperReport::Probing));
+    assert_eq!(address.tick(at(900)), Some(at(901)));
+    address.tick(at(901));
     assert_eq!(address.take_actions(), [SetFitness(Fitness::Fit)]);
+    // This process was frozen for long, and a single node gives itself a hold at once.
+    address.handle_event(at(60_000), may_hold(1, 62_000));
+    assert_eq!(
+        address.take_actions(),
+        [Removed(hold(1)), OrderKeeper(KeeperOrder::Probe), SetFitness(Fitness::Broken)]
+    );
 }
 
 #[test]

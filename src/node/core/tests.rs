@@ -23,60 +23,39 @@ fn settings(last: u8) -> AddressSettings {
     }
 }
 
-/// Returns the addresses that the keeper is ordered to hold.
+/// Returns the addresses that the keeper is ordered to hold. It replies to probes at once.
 fn ordered(core: &mut NodeCore, ms: u64) -> Vec<IpAddr> {
     core.tick(at(ms));
-    let hold = |action| {
-        if let NodeAction::OrderKeeper(address, KeeperOrder::Hold(_)) = action {
-            Some(address)
-        } else {
-            None
+    let mut held = Vec::new();
+    for action in core.take_actions() {
+        match action {
+            NodeAction::OrderKeeper(address, KeeperOrder::Hold(_)) => held.push(address),
+            NodeAction::OrderKeeper(address, KeeperOrder::Probe) => {
+                core.on_keeper_report(at(ms), address, KeeperReport::Probing)
+            }
+            _ => {}
         }
-    };
-    core.take_actions().into_iter().filter_map(hold).collect()
+    }
+    held
 }
 
 #[test]
-fn a_single_node_does_not_take_an_added_address_that_another_machine_uses() {
-    let (old, new) = (settings(1), settings(2));
-    let mut core = NodeCore::new(
-        HoldSource::SingleNode(SingleNodeHolds::new(7, [old.address], at(0))),
-        at(0),
-        &[old],
-    );
-    let claimed = |core: &mut NodeCore, ms, of| {
-        core.on_keeper_report(at(ms), of, KeeperReport::Claimed { mac: STRANGER })
+fn a_single_node_does_not_take_an_address_that_another_machine_uses() {
+    let ip = settings(1).address;
+    let holds = SingleNodeHolds::new(7, [ip], at(0));
+    let mut core = NodeCore::new(HoldSource::SingleNode(holds), at(0), &[settings(1)]);
+    let run = |core: &mut NodeCore, ms| {
+        (ordered(core, ms), core.address(ip).and_then(LocalAddress::in_use_by))
     };
-    let in_use_by =
-        |core: &NodeCore| core.addresses().map(|(_, local)| local.in_use_by).collect::<Vec<_>>();
-    claimed(&mut core, 0, old.address);
-    assert_eq!(ordered(&mut core, 0), [old.address], "this node may have held it before a restart");
-
-    core.set_addresses(
-        at(1000),
-        &[(old, AddressPreference::default()), (new, AddressPreference::default())],
-    );
-    assert_eq!(ordered(&mut core, 1000), [old.address]);
-    claimed(&mut core, 1100, new.address);
-    assert_eq!(
-        (ordered(&mut core, 15_000), in_use_by(&core)),
-        (vec![old.address], vec![None, Some(STRANGER)])
-    );
-    claimed(&mut core, 16_200, new.address);
-    assert_eq!(ordered(&mut core, 46_199), [old.address], "the other machine may still use it");
-    assert_eq!(
-        (ordered(&mut core, 46_200), in_use_by(&core)),
-        (vec![old.address, new.address], vec![None, None])
-    );
-
-    let held = |hold| KeeperReport::Held { hold, took: Duration::ZERO };
-    core.on_keeper_report(at(46_201), new.address, held(HoldId { node: 0, run: 7, number: 2 }));
-    claimed(&mut core, 47_300, new.address);
-    assert_eq!(
-        (ordered(&mut core, 47_300), in_use_by(&core)),
-        (vec![old.address, new.address], vec![None, None]),
-        "a claim doesn't end a hold"
-    );
+    let claimed = KeeperReport::Claimed { mac: STRANGER };
+    assert_eq!(run(&mut core, 0), (vec![], None));
+    core.on_keeper_report(at(100), ip, claimed);
+    for ms in [900, 10_100, 13_099] {
+        assert_eq!(run(&mut core, ms), (vec![], Some(STRANGER)), "after {ms} ms");
+    }
+    assert_eq!(run(&mut core, 13_100), (vec![ip], None), "it hasn't answered the second probe");
+    core.on_keeper_report(at(14_100), ip, claimed);
+    assert_eq!(run(&mut core, 14_100), (vec![ip], None), "a claim doesn't end a hold");
 }
 
 /// A new holder announces the address before it sends its first heartbeat as the holder.
@@ -124,17 +103,12 @@ fn a_node_that_was_promised_the_address_does_not_count_as_another_host() {
             heartbeats: vec![heartbeat],
             ..HeartbeatBatch::default()
         };
-        if promised {
-            let holds = core.holds().expect("a cluster");
-            holds.handle_message(
-                at(1000),
-                &id("b"),
-                &SenderInfo { run: 2, ..SenderInfo::default() },
-                HoldMessage::Heartbeats(heartbeats),
-            );
-        }
+        let message =
+            if promised { HoldMessage::Heartbeats(heartbeats) } else { HoldMessage::KeepAlive };
+        let sender = SenderInfo { run: 2, ..SenderInfo::default() };
+        core.holds().expect("a cluster").handle_message(at(1000), &id("b"), &sender, message);
         core.on_keeper_report(at(1001), ip, KeeperReport::Claimed { mac: STRANGER });
-        let in_use_by = core.addresses().find_map(|(_, local)| local.in_use_by);
+        let in_use_by = core.addresses().find_map(|(_, local)| local.in_use_by());
         assert_eq!(in_use_by, (!promised).then_some(STRANGER));
     }
 }
@@ -148,10 +122,10 @@ fn an_address_that_was_removed_and_configured_again_is_taken() {
             at(0),
             &[settings],
         );
-        assert_eq!(ordered(&mut core, 0), [settings.address]);
+        assert_eq!([0, 900].map(|ms| ordered(&mut core, ms)), [vec![], vec![settings.address]]);
         let hold = HoldId { node: 0, run: 7, number: 1 };
         core.on_keeper_report(
-            at(1),
+            at(901),
             settings.address,
             KeeperReport::Held { hold, took: Duration::ZERO },
         );
@@ -193,9 +167,9 @@ fn a_node_without_others_keeps_what_is_left_of_a_group() {
         at(0),
         &both,
     );
-    assert_eq!(ordered(&mut core, 0), addresses);
-    core.on_keeper_report(at(500), addresses[1], KeeperReport::Link { up: false });
-    ordered(&mut core, 500);
+    assert_eq!([0, 900].map(|ms| ordered(&mut core, ms)), [&[][..], &addresses]);
+    core.on_keeper_report(at(1000), addresses[1], KeeperReport::Link { up: false });
+    ordered(&mut core, 1000);
     assert_eq!(ordered(&mut core, 2000), addresses[..1]);
     assert!(core.address(addresses[0]).is_some_and(|local| local.missing_in_group.is_none()));
 }
