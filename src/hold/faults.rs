@@ -53,7 +53,8 @@ pub enum HoldFault {
     StayUnheard,
     /// The addresses of a group are on any nodes.
     SplitGroups,
-    /// The systemd unit of an address may still run when the address leaves.
+    /// The systemd unit of an address may still run when the address leaves, and the next holder
+    /// starts its own at once.
     UnitOutlastsAddress,
 }
 

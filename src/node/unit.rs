@@ -14,6 +14,7 @@ use super::event_loop::ProgramRunner;
 use super::unit_parts::{COMMAND_TIMEOUT, WholeUnit};
 use crate::config::{Config, VipConfig};
 use crate::hold::HoldId;
+use crate::hold::faults::{HoldFault, has_fault};
 use crate::reactor;
 use crate::runtime::{self, now};
 use log::{error, info, warn};
@@ -87,7 +88,9 @@ impl Node {
         let end = self.wait_for(|| has_ended().then_some(None));
         let prepared = whole.prepare().await;
         let token = self.wait_for_token(address, hold).await;
-        runtime::sleep(OLD_HOLDER_KILL_TIME).await;
+        if !has_fault(HoldFault::UnitOutlastsAddress) {
+            runtime::sleep(OLD_HOLDER_KILL_TIME).await;
+        }
         if self.steady_hold(address) != Some(hold) {
             end.await;
             return;
