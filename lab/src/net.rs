@@ -55,24 +55,7 @@ impl Lab {
         assert!(number < 100, "the VIP is host number 100");
         self.hosts.set(number);
         let host = Host { inner: Arc::new(HostData { name: name.to_owned(), number }) };
-        // Set accept_dad before eth0 arrives, so that addresses are usable immediately, even
-        // link-local ones.
-        sh(&format!(
-            "ip netns add {name}
-             ip netns exec {name} sh -c 'echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad'
-             ip -n {name} link set lo up
-             ip link add p{number} type veth peer name eth0 netns {name} address 02:99:00:00:00:{number:02x}
-             ip link set p{number} master br0 up
-             ip -n {name} addr add {}/24 dev eth0
-             ip -n {name} addr add {}/64 dev eth0 nodad
-             ip -n {name} link set eth0 up",
-            host.ip4(),
-            host.ip6()
-        ));
-        wait_until(&format!("eth0 of {name} is up"), Duration::from_secs(10), || {
-            host.sh("ip -o link show eth0; ip -6 -o addr show dev eth0 scope link")
-                .contains("state UP")
-        });
+        host.power_on();
         host
     }
 }
@@ -96,6 +79,45 @@ impl Host {
     /// Returns the MAC address of its eth0.
     pub fn mac(&self) -> [u8; 6] {
         [2, 0x99, 0, 0, 0, self.inner.number]
+    }
+
+    /// Returns the name of its port on the bridge.
+    pub fn port(&self) -> String {
+        format!("p{}", self.inner.number)
+    }
+
+    /// Creates its namespace and connects it to the bridge: at first, and after [`Self::power_off`].
+    pub fn power_on(&self) {
+        let (name, number) = (self.name(), self.inner.number);
+        // Set accept_dad before eth0 arrives, so that addresses are usable immediately, even
+        // link-local ones.
+        sh(&format!(
+            "ip netns add {name}
+             ip netns exec {name} sh -c 'echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad'
+             ip -n {name} link set lo up
+             ip link add p{number} type veth peer name eth0 netns {name} address 02:99:00:00:00:{number:02x}
+             ip link set p{number} master br0 up
+             ip -n {name} addr add {}/24 dev eth0
+             ip -n {name} addr add {}/64 dev eth0 nodad
+             ip -n {name} link set eth0 up",
+            self.ip4(),
+            self.ip6()
+        ));
+        wait_until(&format!("eth0 of {name} is up"), Duration::from_secs(10), || {
+            self.sh("ip -o link show eth0; ip -6 -o addr show dev eth0 scope link")
+                .contains("state UP")
+        });
+    }
+
+    /// Ends its processes, which can't tell anybody, and forgets all that its kernel knew.
+    pub fn power_off(&self) {
+        let (name, port) = (self.name(), self.port());
+        sh(&format!(
+            "kill -STOP $(ip netns pids {name}) 2>/dev/null || true
+             ip link del {port}
+             kill -KILL $(ip netns pids {name}) 2>/dev/null || true
+             ip netns del {name}"
+        ));
     }
 
     /// Runs a shell line on this host, like [`super::sh`].

@@ -3,12 +3,12 @@
 //! namespace until it is dropped.
 
 use super::net::mac_text;
-use super::packet::{Arp, BROADCAST, PacketSocket, icmp6_type, wait_readable};
+use super::packet::{Arp, BROADCAST, PacketSocket, icmp6_type, solicitation, wait_readable};
 use super::{Host, ms, process, wait_for};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
 use std::io::Read;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
@@ -63,7 +63,8 @@ pub struct ArpReply {
 }
 
 /// Sends an ARP request for the VIP every 10 ms and records all replies. Replies from two MAC
-/// addresses to the same request mean two holders.
+/// addresses to the same request mean two holders. For IPv6, the requests are neighbour
+/// solicitations.
 pub struct ArpWatch {
     watcher: Watcher<ArpLog>,
 }
@@ -82,12 +83,13 @@ impl ArpLog {
 
 impl ArpWatch {
     /// Watches `vip` from `host`.
-    pub fn start(host: &Host, vip: Ipv4Addr) -> ArpWatch {
+    pub fn start(host: &Host, vip: impl Into<IpAddr>) -> ArpWatch {
         ArpWatch::start_every(host, vip, ms(10))
     }
 
     /// Like [`ArpWatch::start`], with a different interval between requests, for slow hosts.
-    pub fn start_every(host: &Host, vip: Ipv4Addr, every: Duration) -> ArpWatch {
+    pub fn start_every(host: &Host, vip: impl Into<IpAddr>, every: Duration) -> ArpWatch {
+        let vip = vip.into();
         ArpWatch {
             watcher: Watcher::start(host, move |log, stop, ready| {
                 watch_arp(vip, every, log, stop, ready)
@@ -189,7 +191,7 @@ impl ArpWatch {
 /// sender MAC. A late reply can therefore still be matched to its request, and hosts don't add us
 /// to their neighbour tables.
 fn watch_arp(
-    vip: Ipv4Addr,
+    vip: IpAddr,
     every: Duration,
     log: &Mutex<ArpLog>,
     stop: &AtomicBool,
@@ -207,19 +209,40 @@ fn watch_arp(
         };
         let n = round.to_be_bytes();
         let asker = [0x0a, 0x51, n[0], n[1], n[2], n[3]];
-        let question = Arp { op: 1, sha: asker, spa: Ipv4Addr::UNSPECIFIED, tha: [0; 6], tpa: vip };
-        socket.send(&question.frame(BROADCAST, socket.mac));
+        socket.send(&question(vip, socket.mac, asker));
         next = (next + every).max(Instant::now());
         while let Some(length) = socket.receive(&mut buffer, next) {
-            let Some(arp) = Arp::parse(&buffer[..length]) else { continue };
-            if arp.op == 2 && arp.spa == vip && arp.tha[..2] == [0x0a, 0x51] {
-                let round = u32::from_be_bytes([arp.tha[2], arp.tha[3], arp.tha[4], arp.tha[5]]);
-                log.lock().expect("not poisoned").answers.push(ArpReply {
-                    at: Instant::now(),
-                    round,
-                    mac: arp.sha,
-                });
+            if let Some((mac, [0x0a, 0x51, round @ ..])) = answer(vip, &buffer[..length]) {
+                let reply = ArpReply { at: Instant::now(), round: u32::from_be_bytes(round), mac };
+                log.lock().expect("not poisoned").answers.push(reply);
             }
+        }
+    }
+}
+
+/// Builds the frame that asks who has `vip`. The answer goes to the MAC address `asker`.
+fn question(vip: IpAddr, src: [u8; 6], asker: [u8; 6]) -> Vec<u8> {
+    match vip {
+        IpAddr::V4(tpa) => Arp { op: 1, sha: asker, spa: Ipv4Addr::UNSPECIFIED, tha: [0; 6], tpa }
+            .frame(BROADCAST, src),
+        IpAddr::V6(target) => {
+            // The holder remembers the last asker for each source, so each VIP has its own source.
+            let [.., a, b] = target.segments();
+            solicitation(src, asker, Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0xa51, a, b), target)
+        }
+    }
+}
+
+/// If the frame says who has `vip`, returns the MAC addresses of that host and of the asker.
+fn answer(vip: IpAddr, frame: &[u8]) -> Option<([u8; 6], [u8; 6])> {
+    match vip {
+        IpAddr::V4(vip) => {
+            let arp = Arp::parse(frame)?;
+            (arp.op == 2 && arp.spa == vip).then_some((arp.sha, arp.tha))
+        }
+        IpAddr::V6(vip) => {
+            (icmp6_type(frame)? == 136 && frame.get(62..78)? == vip.octets()).then_some(())?;
+            Some((frame[6..12].try_into().ok()?, frame[..6].try_into().ok()?))
         }
     }
 }

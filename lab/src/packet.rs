@@ -127,6 +127,19 @@ pub fn unsolicited_na(src: [u8; 6], from: Ipv6Addr, target: Ipv6Addr) -> Vec<u8>
     f
 }
 
+/// Builds a neighbour solicitation (86 bytes, RFC 4861 section 4.3) that asks for the answer to be
+/// sent to the MAC address `asker`.
+pub fn solicitation(src: [u8; 6], asker: [u8; 6], from: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
+    let [.., a, b, c] = target.octets();
+    let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
+    let mut icmp = [&[135, 0, 0, 0, 0, 0, 0, 0], &target.octets()[..], &[1, 1], &asker].concat();
+    let sum = icmp6_checksum(from, group, &icmp);
+    icmp[2..4].copy_from_slice(&sum.to_be_bytes());
+    let ethernet = [&[0x33, 0x33, 0xff, a, b, c], &src[..], &[0x86, 0xdd]].concat();
+    let ip = [&[0x60, 0, 0, 0, 0, 32, 58, 255], &from.octets()[..], &group.octets()].concat();
+    [ethernet, ip, icmp].concat()
+}
+
 /// Computes the checksum of an ICMPv6 message whose checksum field is zero (RFC 4443 section 2.3).
 fn icmp6_checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> u16 {
     let length = u32::try_from(message.len()).expect("short").to_be_bytes();

@@ -1,0 +1,346 @@
+//! Carries out the steps of a round, each on its own thread, so that they overlap.
+
+use crate::defects::{Defect, is_excused};
+use crate::judge::{Check, Scope, Trouble};
+use crate::machine::{Machine, send};
+use crate::plan::{Disk, Edit, Fault, Length, Step, Way};
+use crate::rng::Rng;
+use crate::setup::{self, ADDRESSES};
+use crate::world::World;
+use lab::{ms, patient, secs, sh};
+use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::thread::sleep;
+use std::time::Duration;
+
+/// Something that only one fault at a time can use. A step is left out if it can't get its claims.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Claim {
+    /// A part of the node with this name.
+    Part(String, &'static str),
+    /// The configuration of the cluster.
+    File,
+}
+
+/// Returns when all steps have ended.
+pub fn play(world: &World, steps: &[Step]) {
+    let is_timed = |step: &Step| step.length != Length::UntilTakeover;
+    world.state().steps_left = steps.iter().filter(|step| is_timed(step)).count();
+    std::thread::scope(|scope| {
+        for step in steps {
+            scope.spawn(move || {
+                sleep(step.at);
+                take_step(world, step);
+                world.state().steps_left -= usize::from(is_timed(step));
+            });
+        }
+    });
+}
+
+fn take_step(world: &World, step: &Step) {
+    if let (Fault::Shell(line), "server") = (&step.fault, step.target.as_str()) {
+        world.say(&format!("server: {}", step.fault));
+        world.server.sh(line);
+        return;
+    }
+    let (id, fault) = (find_node(world, &step.target), &step.fault);
+    let claims = claims(fault, &id);
+    while !take_claims(world, &claims) {
+        if step.length != Length::UntilTakeover {
+            return world.say(&format!("{id}: {fault} is left out, because of another fault"));
+        }
+        sleep(ms(50));
+    }
+    world.look_for_crashes(); // before a fault hides one
+    world.say(&format!("{id}: {fault}"));
+    let (from, machine) = (world.now(), world.state().members[&id].clone());
+    inflict(world, &machine, fault, &|| match step.length {
+        Length::For(time) => sleep(time),
+        Length::UntilTakeover => {
+            while world.state().steps_left > 0 {
+                sleep(ms(50));
+            }
+            world.wait_for_takeover(&id);
+        }
+    });
+    world.say(&format!("{id}: end of {fault}"));
+    let until = (!fault.is_grave()).then(|| world.now());
+    let trouble = scope(world, fault, &id).map(|scope| Trouble { scope, from, until });
+    let mut state = world.state();
+    state.troubles.extend(trouble);
+    state.claims.retain(|claim| !claims.contains(claim));
+}
+
+/// Returns the node that a step means now, or n1 if there is no such holder or leader.
+fn find_node(world: &World, target: &str) -> String {
+    let name = match target.parse() {
+        Ok(ip) => world.holders().remove(&ip),
+        Err(_) if target == "leader" => Some(world.state().leader.clone()),
+        Err(_) => Some(target.to_owned()),
+    };
+    name.filter(|name| world.plan.names().contains(name)).unwrap_or("n1".to_owned())
+}
+
+fn next_node(world: &World, id: &str) -> String {
+    let names = world.plan.names();
+    names.iter().find(|name| name.as_str() > id).unwrap_or(&names[0]).clone()
+}
+
+fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
+    use Fault::*;
+    let part = |name| Claim::Part(id.to_owned(), name);
+    match fault {
+        Kill(_) | Freeze(_) | Starve(_) | Restart | Power(_) => vec![part("program")],
+        // No fence is promised if it is deleted while the keeper can't act. See "What is not
+        // covered" in docs/how-it-stays-safe.md.
+        FlushFirewall => vec![part("program")],
+        Cable => vec![part("cable")],
+        Service => vec![part("service")],
+        FlushAddresses | InterfaceDown => vec![part("interface")],
+        FullDisk => vec![part("disk")],
+        Cordon => vec![part("cordon")],
+        Reload(_) | Grow => vec![Claim::File],
+        Replace => vec![Claim::File, part("program")],
+        Silent | Isolate(_) | Cut(_) | Loss(_) | DeleteState | Handover(_) | Shell(_) => vec![],
+    }
+}
+
+fn take_claims(world: &World, claims: &[Claim]) -> bool {
+    let mut state = world.state();
+    let are_free = !claims.iter().any(|claim| state.claims.contains(claim));
+    if are_free {
+        state.claims.extend_from_slice(claims);
+    }
+    are_free
+}
+
+/// Returns what may lose its addresses because of this fault.
+fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
+    use Fault::*;
+    match fault {
+        Reload(Edit::Timing) if is_excused(Defect::NewTimingInterrupts) => Some(Scope::Everything),
+        FlushFirewall | FullDisk | Reload(_) | Shell(_) => None,
+        Grow | Replace => Some(Scope::Everything),
+        Handover(n) => {
+            let named = &ADDRESSES[*n];
+            let moved =
+                ADDRESSES.iter().filter(|a| a.ip == named.ip || a.is_in_group && named.is_in_group);
+            Some(Scope::Addresses(moved.map(|address| address.ip).collect()))
+        }
+        Cut(_) => Some(Scope::Nodes(vec![id.to_owned(), next_node(world, id)])),
+        _ => Some(Scope::Nodes(vec![id.to_owned()])),
+    }
+}
+
+/// Begins the fault, calls `last`, and ends the fault.
+fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
+    let ports = |is_meant: &dyn Fn(&str) -> bool| -> Vec<String> {
+        world.machines().iter().filter(|m| is_meant(&m.id)).map(|m| m.host.port()).collect()
+    };
+    let (id, disk) = (machine.id.as_str(), &machine.disk);
+    let drop_frames = |others: &[String], way, percent| {
+        drop_frames(world, &machine.host.port(), others, way, percent, last);
+    };
+    match fault {
+        Fault::Kill(whom) => {
+            let ending = machine.kill(*whom);
+            last();
+            machine.finish(ending);
+            machine.start();
+        }
+        Fault::Freeze(whom) => {
+            let pids = machine.pids(*whom);
+            send(&pids, SIGSTOP);
+            last();
+            send(&pids, SIGCONT);
+        }
+        Fault::Starve(whom) => starve(&machine.pids(*whom), world.plan.lease, last),
+        Fault::Restart => {
+            machine.finish(machine.give_up());
+            last();
+            machine.start();
+        }
+        Fault::Power(state) => cut_power(machine, *state, last),
+        Fault::Cable => {
+            machine.set_cable(false);
+            last();
+            machine.set_cable(true);
+        }
+        Fault::Silent => drop_frames(&["p*".to_owned()], Way::Both, 100),
+        Fault::Isolate(way) => drop_frames(&ports(&|other| other != id), *way, 100),
+        Fault::Cut(way) => drop_frames(&ports(&|other| other == next_node(world, id)), *way, 100),
+        Fault::Loss(percent) => drop_frames(&ports(&|other| other != id), Way::Both, *percent),
+        Fault::Service => {
+            machine.set_service(false);
+            last();
+            machine.set_service(true);
+        }
+        Fault::FlushFirewall => {
+            sleep(patient(secs(1))); // for a keeper that was frozen until now
+            machine.sh(&format!("{} flush ruleset", world.nft.display()));
+            sleep(patient(secs(1))); // before it may be frozen again
+        }
+        Fault::FlushAddresses => upset_interface(machine, "addr flush dev eth0 scope global", last),
+        Fault::InterfaceDown => upset_interface(machine, "link set eth0 down", last),
+        Fault::FullDisk => {
+            sh(&format!("! cat /dev/zero > {disk}/filler"));
+            last();
+            sh(&format!("rm {disk}/filler"));
+        }
+        Fault::DeleteState => drop(sh(&format!("find {disk}/lib -type f -delete || true"))),
+        Fault::Reload(edit) => reload(world, machine, *edit),
+        Fault::Handover(n) => {
+            world.command(machine, &["handover", &ADDRESSES[*n].ip.to_string()]);
+        }
+        Fault::Cordon => {
+            world.command(machine, &["cordon"]);
+            last();
+            insist(world, &["uncordon", id], |_| false);
+        }
+        Fault::Grow => grow(world, last),
+        Fault::Replace => replace(world, machine),
+        Fault::Shell(line) => {
+            machine.sh(line);
+            last();
+        }
+    }
+}
+
+fn starve(pids: &[i32], lease: Duration, last: &dyn Fn()) {
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut rng = Rng::new(0);
+            while !is_over.load(SeqCst) {
+                send(pids, SIGSTOP);
+                sleep(lease.mul_f64(0.1 + 1.3 * rng.unit()));
+                send(pids, SIGCONT);
+                sleep(ms(rng.within(1, 30)));
+            }
+        });
+        last();
+        is_over.store(true, SeqCst);
+    });
+}
+
+fn cut_power(machine: &Machine, disk: Disk, last: &dyn Fn()) {
+    machine.power_off();
+    let action = match disk {
+        Disk::Kept => "-false",
+        Disk::Wiped => "-delete",
+        Disk::Damaged => r#"-type f -exec sh -c 'truncate -s $(($(wc -c < "$0") / 2)) "$0"' {} \;"#,
+    };
+    sh(&format!("find {}/lib -mindepth 1 {action}", machine.disk));
+    last();
+    machine.power_on();
+    machine.start();
+}
+
+/// The switch drops so many percent of the frames between the port `own` and the `others`.
+fn drop_frames(
+    world: &World,
+    own: &str,
+    others: &[String],
+    way: Way,
+    percent: u8,
+    last: &dyn Fn(),
+) {
+    static TABLES: AtomicU32 = AtomicU32::new(0);
+    let (nft, table) = (world.nft.display(), TABLES.fetch_add(1, SeqCst));
+    let rule = |from: &str, to: &str| {
+        format!("iifname \"{from}\" oifname \"{to}\" numgen random mod 101 <= {percent} drop; ")
+    };
+    let mut rules = String::from("type filter hook forward priority 0; ");
+    for other in others {
+        rules.extend((way != Way::In).then(|| rule(own, other)));
+        rules.extend((way != Way::Out).then(|| rule(other, own)));
+    }
+    sh(&format!("{nft} 'table bridge t{table} {{ chain frames {{ {rules} }}; }}'"));
+    last();
+    sh(&format!("{nft} delete table bridge t{table}"));
+}
+
+fn upset_interface(machine: &Machine, words: &str, last: &dyn Fn()) {
+    // `ip addr flush` fails if the program removes an address at the same time.
+    machine.sh(&format!("ip {words} || true"));
+    last();
+    let (four, six) = (machine.host.ip4(), machine.host.ip6());
+    machine.sh(&format!(
+        "ip link set eth0 up; ip addr replace {four}/24 dev eth0; ip addr replace {six}/64 dev eth0"
+    ));
+}
+
+/// Edits the file on this machine and reloads it. That may be refused while something is wrong.
+pub fn reload(world: &World, machine: &Machine, edit: Edit) {
+    world.state().revision += 1;
+    let revision = world.state().revision;
+    let text = setup::edited(&machine.read_file(), edit, world.plan.lease, revision);
+    if machine.write_file(&text).is_err() {
+        return;
+    }
+    if world.command(machine, &["reload"]) {
+        world.state().confirmed = revision;
+    } else {
+        world.state().edited.insert(machine.id.clone());
+    }
+}
+
+/// Types a command on one node after the other, until it succeeds or all files show that it has.
+fn insist(world: &World, words: &[&str], is_done: impl Fn(&str) -> bool) -> bool {
+    let mut turns = 0..;
+    world.wait(world.plan.patience + secs(20), || {
+        let members = world.members();
+        let machine = &members[turns.next().unwrap_or_default() % members.len()];
+        if words[0] == "node" {
+            world.discard_edits();
+        }
+        let is_running =
+            !world.state().claims.contains(&Claim::Part(machine.id.clone(), "program"));
+        let has_worked = is_running && world.command(machine, words)
+            || members.iter().all(|machine| is_done(&machine.read_file()));
+        let text = format!("`kube-vip {}` has not worked", words.join(" "));
+        Vec::from_iter((!has_worked).then(|| Check::Heals.fails(text)))
+    })
+}
+
+/// Returns true if a file has this machine among its peers.
+fn names(text: &str, machine: &Machine) -> bool {
+    let ip = machine.host.ip4().to_string();
+    text.split(|c: char| !c.is_ascii_digit() && c != '.').any(|word| word == ip)
+}
+
+/// Runs `node VERB` for a new machine, gives it the new file, and starts it.
+fn join(world: &World, verb: &str, new: &Arc<Machine>) -> bool {
+    let node = format!("{}:{}", new.id, new.host.ip4());
+    let has_file = insist(world, &["node", verb, &node], |text| names(text, new))
+        && world.wait(world.plan.patience, || {
+            let text = world.members().iter().map(|m| m.read_file()).find(|text| names(text, new));
+            let is_copied = text.is_some_and(|text| new.write_file(&text).is_ok());
+            Vec::from_iter((!is_copied).then(|| Check::Heals.fails(format!("no file has {node}"))))
+        });
+    if has_file {
+        new.start();
+    }
+    has_file
+}
+
+fn grow(world: &World, last: &dyn Fn()) {
+    let guest = world.add_machine(None);
+    if join(world, "add", &guest) {
+        last();
+        insist(world, &["cordon", &guest.id], |_| false);
+        insist(world, &["node", "remove", &guest.id], |text| !names(text, &guest));
+    }
+    guest.power_off();
+}
+
+fn replace(world: &World, old: &Machine) {
+    if world.plan.witness.as_ref() != Some(&old.id) {
+        old.power_off();
+        world.state().edited.remove(&old.id);
+        let new = world.add_machine(Some(&old.id));
+        join(world, "replace", &new);
+        world.state().members.insert(new.id.clone(), new);
+    }
+}

@@ -1,0 +1,370 @@
+//! The checks, as pure functions of what clients and administrators have seen.
+//!
+//! Nothing here measures how fast the cluster is. What must never happen is judged on the record of
+//! a round. What must happen is a list of complaints, and the world waits until that is empty.
+
+use crate::defects::{Defect, is_excused};
+use crate::setup::{self, ADDRESSES, Address};
+use lab::secs;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A node counts as well again so long after a fault. After a boot it waits before it votes.
+const RECOVERY: Duration = secs(15);
+
+/// So many unanswered questions in a row are an interruption.
+const INTERRUPTION: usize = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Check {
+    /// No question (ARP, NDP) is answered by two machines.
+    OneHolder,
+    /// No process ends or panics by itself.
+    NoCrash,
+    /// Each holder's fencing token is greater than those before it.
+    Tokens,
+    /// An address stays and answers while its holder and a majority are well.
+    Stays,
+    /// While one machine is away, the others serve all addresses.
+    Takeover,
+    /// After the faults, commands work, all addresses serve, and all nodes have the newest file.
+    Heals,
+    /// When all is calm, `status` on each node is content, and names the true holders.
+    Status,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Finding {
+    pub check: Check,
+    pub text: String,
+}
+
+impl Check {
+    const ALL: [Check; 7] = {
+        use Check::*;
+        [OneHolder, NoCrash, Tokens, Stays, Takeover, Heals, Status]
+    };
+
+    pub fn fails(self, text: impl Into<String>) -> Finding {
+        Finding { check: self, text: text.into().replace('\n', " ") }
+    }
+}
+
+impl Finding {
+    /// Reads what `Display` has written.
+    pub fn parse(line: &str) -> Option<Finding> {
+        let (name, text) = line.split_once(": ")?;
+        Some(Check::ALL.into_iter().find(|check| format!("{check:?}") == name)?.fails(text))
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.check, self.text)
+    }
+}
+
+/// Questions in a row that the same machines have answered. Times count from the start of the run.
+#[derive(Clone, Debug)]
+pub struct Period {
+    pub from: Duration,
+    pub questions: usize,
+    pub holders: Vec<String>,
+}
+
+/// A reason for which addresses may move.
+#[derive(Clone, Debug)]
+pub struct Trouble {
+    pub scope: Scope,
+    pub from: Duration,
+    /// `None` if it lasts until the cluster has healed.
+    pub until: Option<Duration>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Scope {
+    Nodes(Vec<String>),
+    Addresses(Vec<IpAddr>),
+    Everything,
+}
+
+pub fn doubles(ip: IpAddr, periods: &[Period]) -> Option<Finding> {
+    let doubles: Vec<&Period> = periods.iter().filter(|period| period.holders.len() > 1).collect();
+    let (first, count) = (doubles.first()?, doubles.iter().map(|p| p.questions).sum::<usize>());
+    let (names, from) = (first.holders.join(" and "), first.from);
+    Some(Check::OneHolder.fails(format!("{names} answered for {ip} at {from:.2?}, {count} times")))
+}
+
+/// Finds the first time that a holder lost the address without a reason.
+pub fn needless_loss(
+    address: &Address,
+    periods: &[Period],
+    troubles: &[Trouble],
+    nodes: usize,
+) -> Option<Finding> {
+    let counts = |period: &&Period| !period.holders.is_empty() || period.questions >= INTERRUPTION;
+    let periods: Vec<&Period> = periods.iter().filter(counts).collect();
+    (1..periods.len()).find_map(|n| {
+        let ([old], at) = (&periods[n - 1].holders[..], periods[n].from) else { return None };
+        let heir = periods[n..].iter().find_map(|period| period.holders.first());
+        let is_return = heir != Some(old) && heir.is_some_and(|new| Some(&**new) == address.prefer);
+        let is_fine = periods[n].holders.contains(old)
+            || is_return
+            || has_reason(address.ip, old, at, troubles, nodes);
+        let text =
+            format!("{old} and a majority were well, but it lost {} at {at:.2?}", address.ip);
+        (!is_fine).then(|| Check::Stays.fails(text))
+    })
+}
+
+fn has_reason(ip: IpAddr, holder: &str, at: Duration, troubles: &[Trouble], nodes: usize) -> bool {
+    // A question may be sent just before a fault, and arrive after it.
+    let is_near =
+        |t: &&Trouble| t.from < at + secs(1) && t.until.is_none_or(|until| at < until + RECOVERY);
+    let mut ill = BTreeSet::new();
+    for trouble in troubles.iter().filter(is_near) {
+        match &trouble.scope {
+            Scope::Nodes(names) => ill.extend(names.iter().map(String::as_str)),
+            Scope::Addresses(addresses) if !addresses.contains(&ip) => {}
+            Scope::Addresses(_) | Scope::Everything => return true,
+        }
+    }
+    ill.contains(holder) || 2 * ill.len() >= nodes
+}
+
+/// A run of the hook `gained`. It has no token if none arrived in time.
+struct Gain<'a> {
+    node: &'a str,
+    token: Option<u64>,
+}
+
+fn gains(log: &str, ip: IpAddr) -> Vec<Gain<'_>> {
+    let lines = log.lines().filter_map(|line| {
+        let mut words = line.split(' ');
+        (words.next()?.parse() == Ok(ip)).then_some(())?;
+        Some(Gain { node: words.next()?, token: words.next().and_then(|word| word.parse().ok()) })
+    });
+    lines.collect()
+}
+
+/// Finds a token that was given twice, or that is smaller than an earlier one of the same node. The
+/// order of different nodes' lines proves nothing, because a hook may run late.
+pub fn reused_token(ip: IpAddr, log: &str) -> Option<Finding> {
+    let gains = gains(log, ip);
+    gains.iter().enumerate().find_map(|(n, gain)| {
+        let (node, token) = (gain.node, gain.token?);
+        let conflicts =
+            |old: &&Gain| old.token == Some(token) || old.node == node && old.token > gain.token;
+        let old = gains[..n].iter().find(conflicts)?;
+        let (other, had) = (old.node, old.token?);
+        Some(Check::Tokens.fails(format!("{node} got {token} for {ip}, after {other} had {had}")))
+    })
+}
+
+/// Complains unless the holder's hook has run, and has got the greatest token so far, or none.
+pub fn outdated_token(ip: IpAddr, holder: &str, log: &str) -> Option<Finding> {
+    let gains = gains(log, ip);
+    let Some(own) = gains.iter().rfind(|gain| gain.node == holder) else {
+        return Some(Check::Tokens.fails(format!("`gained` has not run on {holder} for {ip}")));
+    };
+    let (own, greatest) = (own.token?, gains.iter().filter_map(|gain| gain.token).max()?);
+    let text = format!("{holder} holds {ip} with {own}, but an earlier holder had {greatest}");
+    (own < greatest).then(|| Check::Tokens.fails(text))
+}
+
+pub fn panic_in(name: &str, log: &str) -> Option<Finding> {
+    let line = log.lines().find(|line| line.contains("panicked"))?;
+    Some(Check::NoCrash.fails(format!("{name}: {line}")))
+}
+
+/// The machine that answers for each address, if any does.
+pub type Holders = BTreeMap<IpAddr, String>;
+
+/// Complains unless all nodes have the same file, with the last edit that `reload` has confirmed.
+pub fn file_complaints(files: &[(String, String)], confirmed: u32) -> Vec<String> {
+    let (first, text) = &files[0];
+    let differing = files.iter().filter(|(_, other)| other != text);
+    let mut complaints: Vec<String> =
+        differing.map(|(node, _)| format!("the files of {first} and {node} differ")).collect();
+    if setup::revision(text) < Some(confirmed) {
+        complaints.push(format!("{first} has lost an edit that `reload` had confirmed"));
+    }
+    complaints
+}
+
+/// Complains unless each `wanted` address is on one of the `able` nodes, and the group is together.
+pub fn holder_complaints(holders: &Holders, wanted: &[IpAddr], able: &[String]) -> Vec<String> {
+    let complaints = wanted.iter().filter_map(|ip| match holders.get(ip) {
+        None => Some(format!("nobody answers for {ip}")),
+        Some(name) => (!able.contains(name)).then(|| format!("{name} answers for {ip}")),
+    });
+    let group = ADDRESSES.iter().filter(|address| address.is_in_group);
+    let places: BTreeSet<&String> = group.filter_map(|address| holders.get(&address.ip)).collect();
+    complaints.chain((places.len() > 1).then(|| format!("the group is on {places:?}"))).collect()
+}
+
+/// Complains about addresses that answer although the file doesn't name them any more.
+pub fn leftovers(holders: &Holders, wanted: &[IpAddr]) -> Vec<String> {
+    let left = holders.iter().filter(|(ip, _)| !wanted.contains(ip));
+    left.map(|(ip, name)| format!("{name} still answers for {ip}")).collect()
+}
+
+/// Keys of `status --json`, at any depth, that are null, false or empty in a calm cluster.
+const WARNINGS: &str = "stuck cordoned configProblem lostAddress offParts copy problem quiet \
+    refuses file foreign unheardNodes fenceProblem linkDown draining";
+/// The same for keys that a witness may use to say that it is one.
+const OBSTACLES: &str = "obstacle obstacles serviceProblem spreadProblem";
+
+/// Complains about all that is worrying or untrue in the output of `status --json`.
+pub fn status_complaints(
+    status: &Value,
+    holders: &Holders,
+    nodes: &[String],
+    witness: Option<&str>,
+) -> Vec<String> {
+    let mut complaints = Vec::new();
+    let mut expect = |what: &str, said: Value, truth: Value| {
+        if said != truth {
+            complaints.push(format!("{what} is {said} and not {truth}"));
+        }
+    };
+    let list = |key: &str| status[key].as_array().cloned().unwrap_or_default();
+    let mut voters = list("voters");
+    voters.sort_by_key(Value::to_string);
+    expect("voters", voters.into(), nodes.into());
+    expect("outlook.isSafe", status["outlook"]["isSafe"].clone(), true.into());
+    expect("diskOk", status["diskOk"].clone(), true.into());
+    expect("the number of addresses", list("addresses").len().into(), holders.len().into());
+    for (ip, holder) in holders {
+        let entry = list("addresses").into_iter().find(|entry| entry["address"] == ip.to_string());
+        let said = entry.unwrap_or_default()["holder"].clone();
+        expect(&format!("the holder of {ip}"), said, holder.as_str().into());
+    }
+    find_warnings(status, witness, false, &mut complaints);
+    complaints
+}
+
+fn find_warnings(value: &Value, witness: Option<&str>, of_witness: bool, found: &mut Vec<String>) {
+    let of_witness = value["id"].as_str().map_or(of_witness, |id| Some(id) == witness);
+    for item in value.as_array().into_iter().flatten() {
+        find_warnings(item, witness, of_witness, found);
+    }
+    for (key, inner) in value.as_object().into_iter().flatten() {
+        let is_among = |keys: &str| keys.split(' ').any(|known| known == key);
+        let is_empty = ["null", "false", "[]", "{}"].contains(&inner.to_string().as_str());
+        let is_warning = is_among(WARNINGS)
+            || is_among(OBSTACLES) && !of_witness
+            || key == "lastClaim" && !is_excused(Defect::OldAnnouncementAlarms);
+        if is_warning && !is_empty {
+            found.push(format!("{key} is {inner}"));
+        }
+        find_warnings(inner, witness, of_witness, found);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    const IP: IpAddr = ADDRESSES[0].ip;
+
+    fn names(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Each entry says who answered for a minute.
+    fn is_needless(answers: &[&str], troubles: &[(Scope, u64, u64)]) -> bool {
+        let period = |(who, n): (&str, u64)| Period {
+            from: secs(60 * n),
+            questions: 50,
+            holders: names(who),
+        };
+        let trouble =
+            |(scope, from, until)| Trouble { scope, from: secs(from), until: Some(secs(until)) };
+        let periods: Vec<Period> = answers.iter().copied().zip(0..).map(period).collect();
+        let troubles: Vec<Trouble> = troubles.iter().cloned().map(trouble).collect();
+        needless_loss(&ADDRESSES[0], &periods, &troubles, 3).is_some()
+    }
+
+    #[test]
+    fn a_move_or_a_gap_needs_a_reason() {
+        let ill = |who, from, until| (Scope::Nodes(names(who)), from, until);
+        assert!(is_needless(&["n2", "n3"], &[]));
+        assert!(is_needless(&["n1", "", "n1"], &[]));
+        assert!(is_needless(&["n2", "n3"], &[ill("n1", 55, 65)]), "a minority is no reason");
+        assert!(is_needless(&["n2", "n3"], &[ill("n2", 0, 10), ill("n2", 70, 80)]));
+        assert!(is_needless(&["n2", "n3"], &[(Scope::Addresses(vec![ADDRESSES[1].ip]), 55, 65)]));
+        assert!(!is_needless(&["n2", "n3"], &[(Scope::Addresses(vec![IP]), 55, 65)]));
+        assert!(!is_needless(&["n2", "n3"], &[ill("n2", 55, 58)]));
+        assert!(!is_needless(&["n2", "", "n2"], &[ill("n1", 55, 65), ill("n3", 58, 65)]));
+        assert!(!is_needless(&["n2", "n1"], &[]), "n1 is preferred");
+    }
+
+    #[test]
+    fn tokens_must_grow_but_hooks_may_be_late() {
+        let log =
+            |gains: &str| gains.split(", ").map(|g| format!("{IP} {g}\n")).collect::<String>();
+        assert!(reused_token(IP, &log("n1 5, n2 5")).is_some());
+        assert!(reused_token(IP, &log("n1 5, n2 6, n1 4")).is_some());
+        assert!(outdated_token(IP, "n2", &log("n1 5, n2 4")).is_some());
+        assert!(outdated_token(IP, "n2", &log("n1 5")).is_some());
+        let late = log("n3, n2 6, n1 5, n3");
+        assert_eq!(reused_token(IP, &late).or(outdated_token(IP, "n2", &late)), None);
+    }
+
+    #[test]
+    fn a_panic_is_found_although_the_process_lives() {
+        assert!(panic_in("n1", "started\nthread 'hooks' panicked at src/a.rs:1:1:\n").is_some());
+        assert_eq!(panic_in("n1", "started\n"), None);
+    }
+
+    #[test]
+    fn files_must_be_equal_and_new() {
+        let files = |a: u32, b: u32| [a, b].map(|n| (format!("n{n}"), format!("# revision {n}\n")));
+        assert_eq!(file_complaints(&files(1, 2), 1), ["the files of n1 and n2 differ"]);
+        assert!(file_complaints(&files(1, 1), 2)[0].contains("has lost an edit"));
+        assert!(file_complaints(&files(2, 2), 2).is_empty());
+    }
+
+    #[test]
+    fn each_address_must_be_in_its_place() {
+        let (a, b) = (ADDRESSES[1].ip, ADDRESSES[2].ip);
+        let holders = Holders::from([(a, "n1".into()), (b, "n3".into())]);
+        let complaints = holder_complaints(&holders, &[IP, a, b], &names("n1 n2"));
+        assert_eq!(
+            complaints[..2],
+            [format!("nobody answers for {IP}"), format!("n3 answers for {b}")]
+        );
+        assert!(complaints[2].starts_with("the group is on"));
+        assert_eq!(leftovers(&holders, &[a]), [format!("n3 still answers for {b}")]);
+    }
+
+    #[test]
+    fn a_status_must_be_content_and_true() {
+        let good = json!({
+            "id": "n1", "voters": ["n2", "n1", "n3"], "outlook": {"isSafe": true}, "diskOk": true,
+            "addresses": [{"address": IP, "holder": "n2", "obstacle": null}],
+            "peers": [{"id": "n2", "problem": null}, {"id": "n3", "obstacles": {"all": "a witness"}}],
+        });
+        let holders = Holders::from([(IP, "n2".into())]);
+        let judge = |status| status_complaints(&status, &holders, &names("n1 n2 n3"), Some("n3"));
+        assert_eq!(judge(good.clone()), [""; 0]);
+        for (place, bad) in [
+            ("/voters", json!(["n1", "n2"])),
+            ("/outlook", json!(null)),
+            ("/diskOk", json!(false)),
+            ("/addresses", json!([good["addresses"][0], {"address": "10.99.0.110"}])),
+            ("/addresses/0/holder", json!("n1")),
+            ("/addresses/0/obstacle", json!("no link")),
+            ("/peers/0/problem", json!("refused")),
+        ] {
+            let mut status = good.clone();
+            *status.pointer_mut(place).expect("a key") = bad;
+            assert_eq!(judge(status).len(), 1, "{place}");
+        }
+    }
+}

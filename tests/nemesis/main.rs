@@ -1,0 +1,102 @@
+//! The nemesis: real nodes with many features, under random faults that overlap. It judges only
+//! what clients and administrators see. `judge::Check` lists the checks.
+//!
+//! ```text
+//!   seed ─▶ plan ─▶ faults ─▶ world: machines with the setup, clients, observers ─▶ judge
+//!   `run` gives each plan its own namespaces, and shrinks one that fails.
+//! ```
+//!
+//! The tests here play a few short plans. `scripts/test nemesis --help` tells how to play more.
+
+mod defects;
+mod faults;
+mod judge;
+mod machine;
+mod plan;
+#[allow(dead_code)]
+#[path = "../sim/rng.rs"]
+mod rng;
+mod run;
+mod setup;
+mod world;
+
+use judge::Check;
+use plan::Plan;
+
+#[test]
+#[ignore = "`scripts/test nemesis` starts it, with options"]
+fn on_request() {
+    run::main();
+}
+
+fn assert_survives(seed: u64, nodes: usize, witness: Option<&str>) {
+    let plan = Plan::from_seed(seed, 1);
+    assert_eq!((plan.nodes, plan.witness.as_deref()), (nodes, witness), "choose another seed");
+    let Some(outcome) = run::run(&format!("suite-seed-{seed}"), &plan) else { return };
+    assert!(outcome.findings.is_empty(), "{}", outcome.report());
+}
+
+#[test]
+fn three_nodes_survive_random_faults() {
+    assert_survives(5, 3, None);
+}
+
+#[test]
+fn two_nodes_and_a_witness_survive_random_faults() {
+    assert_survives(3, 3, Some("n3"));
+}
+
+#[test]
+fn five_nodes_survive_random_faults() {
+    assert_survives(10, 5, None);
+}
+
+/// Plays a plan that does harm behind the judge's back. Each check must fail with these words.
+fn assert_finds(name: &str, plan: &str, expected: &[(Check, &str)]) {
+    let Some(outcome) = run::run(name, &plan.parse().expect("a plan")) else { return };
+    assert!(outcome.has_begun(), "{}", outcome.report());
+    for (check, words) in expected {
+        let is_found = outcome.findings.iter().any(|f| f.check == *check && f.text.contains(words));
+        assert!(is_found, "{check:?} should fail with `{words}`\n{}", outcome.report());
+    }
+}
+
+#[test]
+fn a_second_holder_a_repeated_token_and_a_crash_are_found() {
+    let plan = "round
+        0 0 server sh for a in 10.99.0.100 fd00:99::101; do ip addr add $a dev eth0; done
+        0 0 server sh cat /run/lab/tokens.log /run/lab/tokens.log > /run/lab/twice; mv /run/lab/twice /run/lab/tokens.log
+        2 1 n1 sh kill -KILL $(ip netns pids n3)";
+    let expected = [
+        (Check::OneHolder, "a stranger answered for 10.99.0.100"),
+        (Check::OneHolder, "a stranger answered for fd00:99::101"),
+        (Check::Tokens, "for 10.99.0.100, after"),
+        (Check::NoCrash, "n3 ended by itself"),
+    ];
+    assert_finds("second-holder", plan, &expected);
+}
+
+#[test]
+fn a_missing_takeover_is_found() {
+    let plan = "patience 1\nround
+        0 0 n2 sh ip link set eth0 down
+        0 takeover n1 power";
+    assert_finds("no-takeover", plan, &[(Check::Takeover, "without n1, ")]);
+}
+
+#[test]
+fn a_client_without_an_answer_is_found() {
+    let plan = "patience 1\nround
+        0 0 server sh ip -n client route add prohibit 10.99.0.103";
+    assert_finds("no-answer", plan, &[(Check::Heals, "isn't served at 10.99.0.103:8080")]);
+}
+
+#[test]
+fn a_status_that_is_not_content_is_found() {
+    let plan = format!(
+        "patience 3\nround
+        0 0 n3 sh mount -n --bind /run/lab/n3/run /run/kube-vip; {:?} cordon",
+        lab::node::kube_vip()
+    );
+    assert_finds("cordoned", &plan, &[(Check::Status, "cordoned is true")]);
+}

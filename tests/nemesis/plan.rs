@@ -1,0 +1,440 @@
+//! What happens in a run: a cluster, and rounds of faults. A plan is made from a seed, or read from
+//! text like this:
+//!
+//! ```text
+//! nodes 3
+//! witness n3
+//! spread no                           `spread` needs root
+//! lease 1600                          milliseconds
+//! patience 90                         seconds that may pass before all is well
+//!
+//! round
+//! 0.50 3.20 n1 freeze keeper          when, for how many seconds, where, what
+//! 0.70 0.00 leader reload timing
+//! 2.00 takeover 10.99.0.100 power     at that address's holder, until the others serve
+//! ```
+
+use crate::rng::Rng;
+use crate::setup::{ADDRESSES, EXTRA};
+use lab::{ms, secs};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// The faults of a round begin within so many hundredths of a second.
+const STORM: u64 = 800;
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Plan {
+    pub nodes: usize,
+    pub witness: Option<String>,
+    pub has_spread: bool,
+    pub lease: Duration,
+    /// How long to wait for something that must happen.
+    pub patience: Duration,
+    /// After each round all faults have ended, and the cluster must become well by itself.
+    pub rounds: Vec<Vec<Step>>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Step {
+    /// Time since the start of the round.
+    pub at: Duration,
+    pub length: Length,
+    /// The name of a node, `leader`, or an address for its holder. For `sh` also `server`.
+    pub target: String,
+    pub fault: Fault,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Length {
+    For(Duration),
+    /// Until all other faults have ended, and the other machines serve all addresses.
+    UntilTakeover,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Fault {
+    Kill(Whom),
+    Freeze(Whom),
+    /// The processes get a few milliseconds now and then, as on a machine that is far too busy.
+    Starve(Whom),
+    Restart,
+    Power(Disk),
+    Cable,
+    /// The switch drops all frames from and to the machine, whose link stays up.
+    Silent,
+    /// Cut off from the other nodes, but not from the clients.
+    Isolate(Way),
+    /// Cut off from the next node.
+    Cut(Way),
+    /// So many percent of the frames between this node and the others are lost.
+    Loss(u8),
+    /// The service that addresses follow or spread is off.
+    Service,
+    FlushFirewall,
+    FlushAddresses,
+    InterfaceDown,
+    FullDisk,
+    /// The files of the state directory go while the node runs.
+    DeleteState,
+    Reload(Edit),
+    /// Hands over the address with this index in [`ADDRESSES`].
+    Handover(usize),
+    Cordon,
+    /// A further node joins, and is removed again.
+    Grow,
+    /// The machine dies for good, and a new one gets its name.
+    Replace,
+    /// Any command, of which the judge knows nothing. It shows that the checks can fail.
+    Shell(String),
+}
+
+/// The keeper is the process that was started. The daemon is its child.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Whom {
+    Daemon,
+    Keeper,
+    Both,
+}
+
+/// What a power cut does to the state directory.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Disk {
+    Kept,
+    Wiped,
+    Damaged,
+}
+
+/// The frames that are lost: those to the machine, those from it, or both.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Way {
+    In,
+    Out,
+    Both,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Edit {
+    /// Adds or removes the address with this index in [`EXTRA`].
+    Address(usize),
+    Timing,
+}
+
+/// Each fault with its words in a plan, and its weight in random plans.
+const FAULTS: &[(&str, u64, Fault)] = &[
+    ("kill daemon", 4, Fault::Kill(Whom::Daemon)),
+    ("kill keeper", 4, Fault::Kill(Whom::Keeper)),
+    ("kill both", 4, Fault::Kill(Whom::Both)),
+    ("freeze daemon", 4, Fault::Freeze(Whom::Daemon)),
+    ("freeze keeper", 4, Fault::Freeze(Whom::Keeper)),
+    ("freeze both", 4, Fault::Freeze(Whom::Both)),
+    ("starve daemon", 3, Fault::Starve(Whom::Daemon)),
+    ("starve keeper", 3, Fault::Starve(Whom::Keeper)),
+    ("starve both", 3, Fault::Starve(Whom::Both)),
+    ("restart", 6, Fault::Restart),
+    ("power", 9, Fault::Power(Disk::Kept)),
+    ("power and wipe", 3, Fault::Power(Disk::Wiped)),
+    ("power and damage", 3, Fault::Power(Disk::Damaged)),
+    ("cable", 8, Fault::Cable),
+    ("silent", 6, Fault::Silent),
+    ("isolate in", 4, Fault::Isolate(Way::In)),
+    ("isolate out", 4, Fault::Isolate(Way::Out)),
+    ("isolate both", 4, Fault::Isolate(Way::Both)),
+    ("cut in", 3, Fault::Cut(Way::In)),
+    ("cut out", 3, Fault::Cut(Way::Out)),
+    ("cut both", 6, Fault::Cut(Way::Both)),
+    ("lose 5%", 3, Fault::Loss(5)),
+    ("lose 20%", 3, Fault::Loss(20)),
+    ("lose 50%", 3, Fault::Loss(50)),
+    ("service off", 6, Fault::Service),
+    ("flush firewall", 6, Fault::FlushFirewall),
+    ("flush addresses", 6, Fault::FlushAddresses),
+    ("interface down", 6, Fault::InterfaceDown),
+    ("full disk", 6, Fault::FullDisk),
+    ("delete state", 3, Fault::DeleteState),
+    ("reload ipv4", 5, Fault::Reload(Edit::Address(0))),
+    ("reload ipv6", 5, Fault::Reload(Edit::Address(EXTRA.len() - 1))),
+    ("reload timing", 3, Fault::Reload(Edit::Timing)),
+    ("handover followed", 3, Fault::Handover(0)),
+    ("handover group", 3, Fault::Handover(1)),
+    ("handover spread", 3, Fault::Handover(3)),
+    ("handover balanced", 2, Fault::Handover(ADDRESSES.len() - 1)),
+    ("cordon", 6, Fault::Cordon),
+    ("grow", 3, Fault::Grow),
+    ("replace", 3, Fault::Replace),
+];
+
+impl Fault {
+    /// Returns true if it loses a disk or changes the members. The cluster only has to survive one
+    /// of these at a time, and not together with a machine that stays away.
+    pub fn is_grave(&self) -> bool {
+        use Fault::*;
+        matches!(self, Power(Disk::Wiped | Disk::Damaged) | DeleteState | Grow | Replace)
+    }
+
+    /// Returns true if the machine can't hold an address while this lasts.
+    fn disables(&self) -> bool {
+        use Fault::*;
+        matches!(self, Kill(_) | Freeze(_) | Restart | Power(Disk::Kept))
+            || matches!(self, Cable | Silent | Isolate(_))
+    }
+
+    fn is_instant(&self) -> bool {
+        use Fault::*;
+        matches!(self, FlushFirewall | DeleteState | Reload(_) | Handover(_) | Replace)
+    }
+
+    fn random(rng: &mut Rng, is_allowed: impl Fn(&Fault) -> bool) -> Fault {
+        let allowed = FAULTS.iter().filter(|(.., fault)| is_allowed(fault));
+        let lots: Vec<&Fault> = allowed
+            .flat_map(|(_, weight, fault)| std::iter::repeat_n(fault, *weight as usize))
+            .collect();
+        (*rng.pick(&lots)).clone()
+    }
+}
+
+impl Default for Plan {
+    /// Three nodes and no faults, with times that suit a busy machine.
+    fn default() -> Plan {
+        Plan {
+            nodes: 3,
+            witness: None,
+            has_spread: true,
+            lease: ms(1600),
+            patience: secs(90),
+            rounds: Vec::new(),
+        }
+    }
+}
+
+impl Plan {
+    /// Returns the plan of this seed. More rounds only add to its end.
+    pub fn from_seed(seed: u64, rounds: usize) -> Plan {
+        let mut rng = Rng::new(seed);
+        let (nodes, witness) = *rng.pick(&[(3, None), (3, None), (3, Some("n3")), (5, None)]);
+        let mut plan = Plan { nodes, witness: witness.map(str::to_owned), ..Plan::default() };
+        plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
+        plan
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        (1..=self.nodes).map(|n| format!("n{n}")).collect()
+    }
+
+    /// Drops steps, first many and then single ones, as long as the rest `still_fails`.
+    pub fn shrink(mut self, mut still_fails: impl FnMut(&Plan) -> bool) -> Plan {
+        let mut size = self.count_steps().div_ceil(2);
+        while size > 0 {
+            let mut first = 0;
+            while first < self.count_steps() {
+                let smaller = self.without(first..first + size);
+                if still_fails(&smaller) {
+                    self = smaller;
+                } else {
+                    first += size;
+                }
+            }
+            size = if size == 1 { 0 } else { size.div_ceil(2) };
+        }
+        self
+    }
+
+    pub fn count_steps(&self) -> usize {
+        self.rounds.iter().map(Vec::len).sum()
+    }
+
+    fn without(&self, dropped: std::ops::Range<usize>) -> Plan {
+        let (mut plan, mut numbers) = (self.clone(), 0..);
+        for round in &mut plan.rounds {
+            round.retain(|_| numbers.next().is_some_and(|n| !dropped.contains(&n)));
+        }
+        plan.rounds.retain(|round| !round.is_empty());
+        plan
+    }
+
+    fn read_line(&mut self, line: &str) -> Result<(), String> {
+        let number = |text: &str, low: u64, high: u64| {
+            let value = text.parse().ok().filter(|n| (low..=high).contains(n));
+            value.ok_or(format!("expected a number from {low} to {high}"))
+        };
+        match line.split_once(' ').unwrap_or((line, "")) {
+            ("nodes", count) => self.nodes = number(count, 3, 9)? as usize,
+            ("witness", name) if self.names()[2..].contains(&name.to_owned()) => {
+                self.witness = Some(name.to_owned());
+            }
+            ("witness", _) => return Err("expected a node other than n1 and n2".into()),
+            ("spread", "no") => self.has_spread = false,
+            ("lease", length) => self.lease = ms(number(length, 100, 10_000)?),
+            ("patience", length) => self.patience = secs(number(length, 1, 3600)?),
+            ("round", "") => self.rounds.push(Vec::new()),
+            _ => {
+                let step: Step = line.parse()?;
+                let is_known = targets(&self.names()).contains(&step.target)
+                    || step.target == "server" && matches!(step.fault, Fault::Shell(_));
+                if !is_known {
+                    return Err(format!("expected one of {}", targets(&self.names()).join(", ")));
+                }
+                self.rounds.last_mut().ok_or("write `round` before the first step")?.push(step);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn targets(names: &[String]) -> Vec<String> {
+    let holders = ADDRESSES.iter().map(|address| address.ip.to_string());
+    names.iter().cloned().chain(holders).chain(["leader".to_owned()]).collect()
+}
+
+fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
+    let hundredths = |n: u64| ms(10 * n);
+    let (mut steps, mut at) = (Vec::new(), 0);
+    let mut may_be_grave = rng.chance(0.5);
+    if !may_be_grave {
+        at = rng.below(STORM);
+        let target = rng.pick(&targets(names)).clone();
+        let fault = Fault::random(rng, Fault::disables);
+        steps.push(Step { at: hundredths(at), length: Length::UntilTakeover, target, fault });
+    }
+    for _ in 0..rng.within(4, 4 * names.len() as u64) {
+        // Often just while the fault before takes effect.
+        at = if rng.chance(0.4) { at + rng.below(200) } else { rng.below(STORM) } % STORM;
+        let (fault, targets) = if rng.chance(0.04) {
+            let all = [Fault::Power(Disk::Kept), Fault::Restart, Fault::Kill(Whom::Both)];
+            (rng.pick(&all).clone(), names.to_vec())
+        } else {
+            let fault = Fault::random(rng, |fault| may_be_grave || !fault.is_grave());
+            (fault, vec![rng.pick(&targets(names)).clone()])
+        };
+        may_be_grave &= !fault.is_grave();
+        for target in targets {
+            let longest = if fault.is_instant() { 0 } else { *rng.pick(&[100, 400, 1000]) };
+            let length = Length::For(hundredths(rng.below(longest)));
+            steps.push(Step { at: hundredths(at), length, target, fault: fault.clone() });
+        }
+    }
+    if steps.iter().any(|step| step.fault.is_grave()) {
+        // With neither its state nor its own address, a node can't know which one it is.
+        steps.retain(|step| step.fault != Fault::FlushAddresses);
+    }
+    steps.sort_by_key(|step| step.at);
+    steps
+}
+
+impl FromStr for Plan {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Plan, String> {
+        let mut plan = Plan::default();
+        for (line, number) in text.lines().map(str::trim).zip(1..) {
+            if !line.is_empty() && !line.starts_with('#') {
+                plan.read_line(line).map_err(|why| format!("line {number}, `{line}`: {why}"))?;
+            }
+        }
+        Ok(plan)
+    }
+}
+
+impl FromStr for Step {
+    type Err = String;
+
+    fn from_str(line: &str) -> Result<Step, String> {
+        let [at, length, target, words] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else {
+            return Err("expected WHEN SECONDS WHERE FAULT, such as `0.5 3 n1 cable`".into());
+        };
+        let time = |text: &str| {
+            let seconds = text.parse().ok().filter(|s: &f64| (0.0..=3600.0).contains(s));
+            let seconds = seconds.ok_or(format!("`{text}` is not a number of seconds"))?;
+            Ok::<_, String>(ms((seconds * 1000.0).round() as u64))
+        };
+        let length = match length {
+            "takeover" => Length::UntilTakeover,
+            seconds => Length::For(time(seconds)?),
+        };
+        let fault = match (words.strip_prefix("sh "), FAULTS.iter().find(|row| row.0 == words)) {
+            (Some(line), _) => Fault::Shell(line.to_owned()),
+            (None, Some((.., fault))) => fault.clone(),
+            (None, None) => {
+                let known: Vec<&str> = FAULTS.iter().map(|row| row.0).collect();
+                return Err(format!("the faults are: {}, sh COMMAND", known.join(", ")));
+            }
+        };
+        Ok(Step { at: time(at)?, length, target: target.to_owned(), fault })
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "nodes {}", self.nodes)?;
+        if let Some(name) = &self.witness {
+            writeln!(f, "witness {name}")?;
+        }
+        if !self.has_spread {
+            writeln!(f, "spread no")?;
+        }
+        writeln!(f, "lease {}\npatience {}", self.lease.as_millis(), self.patience.as_secs())?;
+        for round in &self.rounds {
+            writeln!(f, "\nround")?;
+            round.iter().try_for_each(|step| writeln!(f, "{step}"))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let length = match self.length {
+            Length::For(time) => format!("{:.2}", time.as_secs_f64()),
+            Length::UntilTakeover => "takeover".to_owned(),
+        };
+        write!(f, "{:.2} {length} {} {}", self.at.as_secs_f64(), self.target, self.fault)
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Fault::Shell(line) => write!(f, "sh {line}"),
+            _ => f.write_str(FAULTS.iter().find(|row| row.2 == *self).expect("it has a row").0),
+        }
+    }
+}
+
+#[test]
+fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
+    for seed in 0..100 {
+        let plan = Plan::from_seed(seed, 4);
+        assert_eq!(plan.rounds[..2], Plan::from_seed(seed, 2).rounds);
+        assert_ne!(plan, Plan::from_seed(seed + 1, 4));
+        assert_eq!(plan.to_string().parse(), Ok(plan));
+    }
+}
+
+#[test]
+fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
+    let rounds = Plan::from_seed(1, 300).rounds;
+    for (words, _, fault) in FAULTS {
+        assert!(rounds.iter().flatten().any(|step| step.fault == *fault), "no {words}");
+    }
+    let is_hard = |step: &&Step| step.fault.is_grave() || step.length == Length::UntilTakeover;
+    assert!(rounds.iter().all(|round| round.iter().filter(is_hard).count() <= 1));
+}
+
+#[test]
+fn shrinking_leaves_only_the_steps_that_the_failure_needs() {
+    let plan = Plan::from_seed(1, 5);
+    let needed = [plan.rounds[1][2].clone(), plan.rounds[3][0].clone()];
+    let has = |plan: &Plan, step| plan.rounds.iter().any(|round| round.contains(step));
+    let shrunk = plan.shrink(|plan| needed.iter().all(|step| has(plan, step)));
+    assert_eq!(shrunk.rounds, needed.map(|step| vec![step]));
+}
+
+#[test]
+fn a_mistake_in_a_plan_is_named_with_its_line() {
+    let error = |text: &str| text.parse::<Plan>().expect_err("a mistake");
+    assert!(error("round\n1 2 n1 melt").starts_with("line 2, `1 2 n1 melt`: the faults are: kill"));
+    assert!(error("round\n1 2 n4 cable").contains("expected one of n1, n2, n3, 10.99.0.100"));
+    assert!(error("round\n-1 2 n1 cable").ends_with("`-1` is not a number of seconds"));
+    assert!(error("1 2 n1 cable").ends_with("write `round` before the first step"));
+}

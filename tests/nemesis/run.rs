@@ -1,0 +1,203 @@
+//! Runs plans, each in a process and namespaces of its own, and tells how to repeat a failure.
+
+use crate::judge::Finding;
+use crate::plan::Plan;
+use crate::world;
+use lab::process::find_program;
+use lab::{LAB_DIR, isolated_program_with_users, ms, secs, sh};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Instant, SystemTime};
+
+/// The arguments of `scripts/test nemesis`, one on each line. A test can't have any of its own.
+const ARGUMENTS: &str = "KUBE_VIP_NEMESIS";
+/// Set for the process that plays the plan in this directory.
+const DIRECTORY: &str = "KUBE_VIP_NEMESIS_DIRECTORY";
+
+const USAGE: &str = "\
+usage: scripts/test nemesis [OPTION…]
+  --seed N      the seed of the first plan. Default: a new one
+  --rounds N    rounds of faults in each plan. Default: 3
+  --hours H     go on with the next seeds for so long, or until a check fails
+  --lease MS    the lease of the nodes. Default: 1600, which suits a busy machine
+  --plan FILE   play this plan instead of a random one
+  --shrink      if a check fails, drop faults for as long as it still does
+  --print       only print the plan";
+
+#[derive(Default)]
+struct Options {
+    seed: u64,
+    rounds: usize,
+    hours: f64,
+    lease: Option<u64>,
+    plan: Option<Plan>,
+    shrink: bool,
+    print: bool,
+}
+
+/// What a run has found. Its plan, timeline and logs are in a directory under `target/tmp`.
+pub struct Outcome {
+    /// The gravest comes first.
+    pub findings: Vec<Finding>,
+    directory: PathBuf,
+}
+
+impl Outcome {
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.directory.join(file)).unwrap_or_default()
+    }
+
+    /// Returns false if a check has failed before the first fault.
+    pub fn has_begun(&self) -> bool {
+        self.read("timeline").contains("round 1")
+    }
+
+    /// Returns all that is needed to understand and repeat the run.
+    pub fn report(&self) -> String {
+        let findings: String = self.findings.iter().map(|f| format!("FAILED {f}\n")).collect();
+        let (timeline, plan) = (self.read("timeline"), self.read("plan"));
+        let directory = self.directory.display();
+        format!(
+            "{timeline}\nThe plan:\n\n{plan}\n{findings}\nThe logs are in {directory}. \
+             To repeat the run (add --shrink to make the plan shorter):\n\
+             scripts/test nemesis --plan {directory}/plan\n"
+        )
+    }
+}
+
+/// Plays a plan. Returns `None` and marks the test as skipped if this machine can't.
+pub fn run(name: &str, plan: &Plan) -> Option<Outcome> {
+    find_program("nft", "nftables")?;
+    let mut plan = plan.clone();
+    if plan.has_spread && !nix::unistd::geteuid().is_root() {
+        lab::skip("spread (all else is tested): it needs root");
+        plan.has_spread = false;
+    }
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("nemesis").join(name);
+    let _ = fs::remove_dir_all(&directory);
+    fs::create_dir_all(&directory).expect("target/tmp is writable");
+    fs::write(directory.join("plan"), plan.to_string()).expect("target/tmp is writable");
+    let timeline = File::create(directory.join("timeline")).expect("target/tmp is writable");
+    let status = Command::new(std::env::current_exe().expect("the test binary has a path"))
+        .args(["--exact", "on_request", "--ignored", "--nocapture", "--quiet"])
+        .env(DIRECTORY, &directory)
+        .stderr(timeline.try_clone().expect("a file can be duplicated"))
+        .stdout(timeline)
+        .status()
+        .expect("the test binary can be started");
+    let mut outcome = Outcome { findings: Vec::new(), directory };
+    let is_judged = status.success() && outcome.directory.join("findings").exists();
+    assert!(is_judged, "the lab itself has failed ({status})\n{}", outcome.report());
+    let parse = |line| Finding::parse(line).expect("a finding");
+    outcome.findings = outcome.read("findings").lines().map(parse).collect();
+    outcome.findings.sort_by_key(|finding| finding.check);
+    Some(outcome)
+}
+
+fn play_in(directory: &Path) {
+    let plan = read_plan(&directory.join("plan")).expect("`run` has written it");
+    let limit = (plan.patience * 4 + secs(120)) * (plan.rounds.len() as u32 + 1);
+    isolated_program_with_users(limit, "nemesis", || {
+        // A fault that panics must not leave the others waiting for it.
+        std::panic::set_hook(Box::new(|panic| {
+            eprintln!("{panic}");
+            lab::process::print_logs();
+            std::process::exit(101);
+        }));
+        let findings = world::play(&plan, find_program("nft", "nftables").expect("it was there"));
+        sh(&format!("cp {LAB_DIR}/*.log '{}'", directory.display()));
+        let lines: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
+        fs::write(directory.join("findings"), lines).expect("target/tmp is writable");
+    });
+}
+
+fn read_plan(file: &Path) -> Result<Plan, String> {
+    let text = fs::read_to_string(file).map_err(|e| e.to_string());
+    text.and_then(|text| text.parse()).map_err(|why| format!("{}: {why}", file.display()))
+}
+
+impl Options {
+    fn parse(arguments: &str) -> Result<Options, String> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let mut options = Options { seed: now.as_secs(), rounds: 3, ..Options::default() };
+        let mut words = arguments.lines();
+        while let Some(word) = words.next() {
+            match word {
+                "--seed" => options.seed = value(word, words.next())?,
+                "--rounds" => options.rounds = value(word, words.next())?,
+                "--hours" => options.hours = value(word, words.next())?,
+                "--lease" => options.lease = Some(value(word, words.next())?),
+                "--plan" => options.plan = Some(read_plan(&value::<PathBuf>(word, words.next())?)?),
+                "--shrink" => options.shrink = true,
+                "--print" => options.print = true,
+                _ => return Err(format!("there is no option {word}")),
+            }
+        }
+        options.plan(options.seed).to_string().parse::<Plan>()?; // checks the lease
+        Ok(options)
+    }
+
+    fn plan(&self, seed: u64) -> Plan {
+        let plan = self.plan.clone().unwrap_or_else(|| Plan::from_seed(seed, self.rounds));
+        Plan { lease: self.lease.map_or(plan.lease, ms), ..plan }
+    }
+}
+
+fn value<T: std::str::FromStr>(option: &str, word: Option<&str>) -> Result<T, String> {
+    let word = word.ok_or(format!("{option} needs a value"))?;
+    word.parse().map_err(|_| format!("{option} can't be `{word}`"))
+}
+
+/// Does what `scripts/test nemesis` was asked to, or what [`run`] has started this process for.
+pub fn main() {
+    if let Some(directory) = std::env::var_os(DIRECTORY) {
+        return play_in(Path::new(&directory));
+    }
+    let arguments = std::env::var(ARGUMENTS).unwrap_or_default();
+    if arguments.lines().any(|word| word == "--help") {
+        return println!("{USAGE}");
+    }
+    let options = Options::parse(&arguments).unwrap_or_else(|why| {
+        eprintln!("{why}\n{USAGE}");
+        std::process::exit(64)
+    });
+    if options.print {
+        return print!("{}", options.plan(options.seed));
+    }
+    let start = Instant::now();
+    for seed in options.seed..=u64::MAX {
+        let plan = options.plan(seed);
+        let name = if options.plan.is_some() { "replay".into() } else { format!("seed-{seed}") };
+        println!("{name}: {} nodes, {} faults", plan.nodes, plan.count_steps());
+        let outcome = run(&name, &plan).expect("the nemesis needs nft");
+        if !outcome.findings.is_empty() {
+            println!("{}", outcome.report());
+            if options.shrink {
+                shrink(&name, plan, &outcome.findings[0]);
+            }
+            std::process::exit(1);
+        }
+        println!("{name}: all checks passed; see {}/timeline", outcome.directory.display());
+        if start.elapsed().as_secs_f64() >= options.hours * 3600.0 {
+            return;
+        }
+    }
+}
+
+/// A failure that depends on luck may need more steps than are left, or fewer.
+fn shrink(name: &str, plan: Plan, finding: &Finding) {
+    let (check, mut shortest, mut attempts) = (finding.check, None, 0);
+    plan.shrink(|smaller| {
+        attempts += 1;
+        let outcome = run(&format!("{name}-shrunk-{attempts}"), smaller).expect("nft was there");
+        let fails = outcome.findings.iter().any(|finding| finding.check == check);
+        let verb = if fails { "fails" } else { "passes" };
+        println!("with {} faults, {check:?} {verb}", smaller.count_steps());
+        if fails {
+            shortest = Some(outcome);
+        }
+        fails
+    });
+    println!("{}", shortest.map_or("No shorter plan fails.".to_owned(), |run| run.report()));
+}

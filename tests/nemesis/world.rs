@@ -1,0 +1,387 @@
+//! A running cluster with its clients and observers. It plays the rounds of a plan, and gives the
+//! judge what was seen.
+
+use crate::defects::{Defect, is_excused};
+use crate::faults;
+use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
+use crate::machine::Machine;
+use crate::plan::{Edit, Plan, Step};
+use crate::setup::{self, ADDRESSES, SECRET, TOKENS, v4, v6};
+use lab::node::kube_vip;
+use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
+use serde_json::Value;
+use socket2::{Domain, Socket, Type};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+/// How often the observers ask who has an address.
+const QUESTIONS: Duration = ms(20);
+
+/// Several clients, so that `spread` sends them to several nodes.
+const CLIENTS: std::ops::Range<u8> = 201..207;
+
+pub struct World {
+    pub plan: Plan,
+    pub nft: PathBuf,
+    /// The machine of the balancer's backend.
+    pub server: Host,
+    client: Host,
+    lab: Mutex<Lab>,
+    backend: Backend,
+    watches: BTreeMap<IpAddr, ArpWatch>,
+    start: Instant,
+    state: Mutex<State>,
+}
+
+/// What the faults of a round share.
+#[derive(Default)]
+pub struct State {
+    /// Every machine that has ever run a node.
+    pub machines: Vec<Arc<Machine>>,
+    /// The present machine of each node of the plan.
+    pub members: BTreeMap<String, Arc<Machine>>,
+    /// The leader when all was last calm.
+    pub leader: String,
+    pub claims: Vec<faults::Claim>,
+    pub troubles: Vec<Trouble>,
+    /// Steps of this round that haven't ended, apart from those that wait for a takeover.
+    pub steps_left: usize,
+    /// The number of the last edit, and of the last one that `reload` has confirmed.
+    pub revision: u32,
+    pub confirmed: u32,
+    /// Nodes whose file has an edit that `reload` didn't confirm.
+    pub edited: BTreeSet<String>,
+    findings: Vec<Finding>,
+}
+
+/// Plays the plan up to the first round in which a check fails. Call it in the lab's namespaces.
+pub fn play(plan: &Plan, nft: PathBuf) -> Vec<Finding> {
+    let world = World::new(plan, nft);
+    world.start_cluster();
+    world.judge_since(Duration::ZERO);
+    for (steps, number) in plan.rounds.iter().zip(1..) {
+        if !world.has_failed() {
+            world.say(&format!("round {number}"));
+            world.play_round(steps);
+        }
+    }
+    std::mem::take(&mut world.state().findings)
+}
+
+impl World {
+    fn new(plan: &Plan, nft: PathBuf) -> World {
+        let lab = Lab::new();
+        let mut state = State::default();
+        for id in plan.names() {
+            let is_witness = plan.witness.as_ref() == Some(&id);
+            let machine = Arc::new(Machine::new(&id, lab.host(&id), is_witness));
+            state.machines.push(machine.clone());
+            state.members.insert(id, machine);
+        }
+        let (client, server) = (lab.host("client"), lab.host("server"));
+        for n in CLIENTS {
+            let (four, six) = (v4(n), v6(n.into()));
+            client.sh(&format!("ip addr add {four}/24 dev eth0; ip addr add {six}/64 dev eth0"));
+        }
+        let start = Instant::now();
+        let watch = |ip| (ip, ArpWatch::start_every(&client, ip, QUESTIONS));
+        World {
+            plan: plan.clone(),
+            nft,
+            backend: Backend::start(&server, 90, Kind::Name),
+            watches: setup::all_addresses().map(watch).collect(),
+            lab: Mutex::new(lab),
+            state: Mutex::new(state),
+            server,
+            client,
+            start,
+        }
+    }
+
+    fn start_cluster(&self) {
+        let keygen = self.server.run(kube_vip().args(["keygen", SECRET]));
+        assert!(keygen.status.success(), "{keygen:?}");
+        lab::sh(&format!("touch {TOKENS}; chmod 666 {TOKENS}")); // hooks have no privileges
+        let members = self.members();
+        let peers: Vec<_> = members.iter().map(|m| (m.id.clone(), m.host.ip4())).collect();
+        let text = setup::first_file(&self.plan, &peers, self.backend.address());
+        for machine in &members {
+            machine.write_file(&text).expect("the disk is empty");
+            machine.start();
+        }
+        // A plan may be impatient with its faults, but never with the start.
+        let patience = self.plan.patience.max(Plan::default().patience);
+        self.heal(patience);
+        if is_excused(Defect::FirstFileIsNotAgreed) && !self.has_failed() {
+            faults::reload(self, &members[0], Edit::Address(0));
+            self.heal(patience);
+        }
+    }
+
+    fn play_round(&self, steps: &[Step]) {
+        let begin = self.now();
+        self.state().troubles.clear();
+        faults::play(self, steps);
+        self.heal(self.plan.patience);
+        self.judge_since(begin);
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no fault has panicked")
+    }
+
+    /// Returns the time since the start of the run.
+    pub fn now(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    /// Prints a line of the timeline.
+    pub fn say(&self, text: &str) {
+        println!("{:7.2} {text}", self.now().as_secs_f64());
+    }
+
+    fn report(&self, findings: impl IntoIterator<Item = Finding>) {
+        for finding in findings {
+            if !self.state().findings.contains(&finding) {
+                self.say(&format!("FAILED {finding}"));
+                self.state().findings.push(finding);
+            }
+        }
+    }
+
+    fn has_failed(&self) -> bool {
+        !self.state().findings.is_empty()
+    }
+
+    pub fn members(&self) -> Vec<Arc<Machine>> {
+        self.state().members.values().cloned().collect()
+    }
+
+    pub fn machines(&self) -> Vec<Arc<Machine>> {
+        self.state().machines.clone()
+    }
+
+    /// Connects a new machine, for the node with this name or else for a new node.
+    pub fn add_machine(&self, id: Option<&str>) -> Arc<Machine> {
+        let lab = self.lab.lock().expect("no fault has panicked");
+        let name = format!("m{}", self.machines().len() + 1);
+        let machine = Arc::new(Machine::new(id.unwrap_or(&name), lab.host(&name), false));
+        self.state().machines.push(machine.clone());
+        machine
+    }
+
+    fn name_of(&self, mac: [u8; 6]) -> String {
+        let machine = self.machines().into_iter().find(|machine| machine.host.mac() == mac);
+        machine.map_or("a stranger".to_owned(), |machine| machine.id.clone())
+    }
+
+    /// Returns who has answered the last questions.
+    pub fn holders(&self) -> Holders {
+        let holder = |(&ip, watch): (&IpAddr, &ArpWatch)| {
+            let asked = watch.rounds();
+            let reply = watch.last().filter(|reply| reply.round + 3 > asked)?;
+            Some((ip, self.name_of(reply.mac)))
+        };
+        self.watches.iter().filter_map(holder).collect()
+    }
+
+    /// Waits until there are no `complaints`, and reports those that are left after `patience`.
+    /// Returns false then, and also if another check has failed meanwhile.
+    pub fn wait(&self, patience: Duration, mut complaints: impl FnMut() -> Vec<Finding>) -> bool {
+        let (limit, mut told) = (Instant::now() + patient(patience), String::new());
+        loop {
+            self.look_for_crashes();
+            if self.has_failed() {
+                return false;
+            }
+            let is_last = Instant::now() > limit;
+            match complaints() {
+                left if left.is_empty() => return true,
+                left if is_last => self.report(left),
+                left if left[0].text == told => std::thread::sleep(ms(500)),
+                left => {
+                    told.clone_from(&left[0].text);
+                    self.say(&format!("  waiting: {told}"));
+                    std::thread::sleep(ms(500));
+                }
+            }
+        }
+    }
+
+    pub fn look_for_crashes(&self) {
+        self.report(self.machines().iter().filter_map(|machine| {
+            let text = format!("{} ended by itself ({})", machine.id, machine.crash()?);
+            Some(Check::NoCrash.fails(text))
+        }));
+    }
+
+    /// Waits until the other nodes serve all addresses that are always in the file.
+    pub fn wait_for_takeover(&self, absent: &str) {
+        let mut able = self.able_nodes();
+        able.retain(|node| node != absent);
+        let wanted = ADDRESSES.map(|address| address.ip);
+        let has_happened = self.wait(self.plan.patience, || {
+            let mut complaints = judge::holder_complaints(&self.holders(), &wanted, &able);
+            if complaints.is_empty() {
+                complaints.extend(self.unserved_client());
+            }
+            let finding = |text| Check::Takeover.fails(format!("without {absent}, {text}"));
+            complaints.into_iter().map(finding).collect()
+        });
+        if has_happened {
+            self.say(&format!("all addresses serve without {absent}"));
+        }
+    }
+
+    fn able_nodes(&self) -> Vec<String> {
+        let mut names = self.plan.names();
+        names.retain(|name| Some(name) != self.plan.witness.as_ref());
+        names
+    }
+
+    fn heal(&self, patience: Duration) {
+        let has_healed = self.wait(patience, || {
+            self.discard_edits();
+            let complaints = self.complaints();
+            if complaints.is_empty() { self.complaints() } else { complaints } // and it stays so
+        });
+        if has_healed {
+            self.say("all is well");
+        }
+    }
+
+    /// Undoes the edits that `reload` has refused, as their author would.
+    pub fn discard_edits(&self) {
+        for machine in self.members() {
+            let is_edited = self.state().edited.contains(&machine.id);
+            if is_edited && self.command(&machine, &["reload", "--discard"]) {
+                self.state().edited.remove(&machine.id);
+            }
+        }
+    }
+
+    /// Types `kube-vip WORDS` on a machine, and returns true if it succeeds.
+    pub fn command(&self, machine: &Machine, words: &[&str]) -> bool {
+        let result = machine.command(words);
+        self.say(&format!("  {}$ kube-vip {}: {result:?}", machine.id, words.join(" ")));
+        result.is_ok()
+    }
+
+    /// Returns what isn't as it should be in a calm cluster.
+    fn complaints(&self) -> Vec<Finding> {
+        let files: Vec<_> = self.members().iter().map(|m| (m.id.clone(), m.read_file())).collect();
+        let (holders, wanted) = (self.holders(), setup::addresses_in(&files[0].1));
+        let mut complaints = judge::file_complaints(&files, self.state().confirmed);
+        complaints.extend(judge::holder_complaints(&holders, &wanted, &self.able_nodes()));
+        complaints.extend(judge::leftovers(&holders, &wanted));
+        if complaints.is_empty() {
+            complaints.extend(self.unserved_client());
+        }
+        if !complaints.is_empty() {
+            return complaints.into_iter().map(|text| Check::Heals.fails(text)).collect();
+        }
+        let log = std::fs::read_to_string(TOKENS).unwrap_or_default();
+        let tokens = holders.iter().filter_map(|(&ip, name)| judge::outdated_token(ip, name, &log));
+        tokens.chain(self.members().iter().filter_map(|m| self.judge_status(m, &holders))).collect()
+    }
+
+    fn judge_status(&self, machine: &Machine, holders: &Holders) -> Option<Finding> {
+        let parse = |text: String| serde_json::from_str::<Value>(&text).map_err(|e| e.to_string());
+        let complaints = match machine.command(&["status", "--json"]).and_then(parse) {
+            Ok(status) => {
+                self.state().leader = status["leader"].as_str().unwrap_or_default().to_owned();
+                let witness = self.plan.witness.as_deref();
+                judge::status_complaints(&status, holders, &self.plan.names(), witness)
+            }
+            Err(why) => vec![why],
+        };
+        let text = format!("on {}, {}", machine.id, complaints.join("; "));
+        (!complaints.is_empty()).then(|| Check::Status.fails(text))
+    }
+
+    fn unserved_client(&self) -> Option<String> {
+        let calls = ADDRESSES.iter().flat_map(|address| {
+            let client = |n| if address.ip.is_ipv4() { v4(n) } else { v6(n.into()) };
+            CLIENTS.map(move |n| (client(n), SocketAddr::new(address.ip, address.port)))
+        });
+        let mut results = calls.map(|(from, to)| {
+            call(from, to).map_err(|why| format!("client {from} isn't served at {to}: {why}"))
+        });
+        self.client.enter(|| results.find_map(Result::err))
+    }
+
+    /// Judges what must never happen.
+    fn judge_since(&self, begin: Duration) {
+        let tokens = std::fs::read_to_string(TOKENS).unwrap_or_default();
+        for (&ip, watch) in &self.watches {
+            let periods = self.periods(watch, begin);
+            self.say(&format!("  {ip}: {}", story(&periods)));
+            self.report(judge::doubles(ip, &periods));
+            self.report(judge::reused_token(ip, &tokens));
+            // While the cluster forms, addresses may move.
+            if let Some(address) = ADDRESSES.iter().find(|a| a.ip == ip && !begin.is_zero()) {
+                let troubles = [self.stalls(watch), self.state().troubles.clone()].concat();
+                self.report(judge::needless_loss(address, &periods, &troubles, self.plan.nodes));
+            }
+        }
+        self.look_for_crashes();
+        for machine in self.machines() {
+            let log = std::fs::read(format!("{LAB_DIR}/{}.log", machine.host.name()));
+            let log = String::from_utf8_lossy(&log.unwrap_or_default()).into_owned();
+            self.report(judge::panic_in(&machine.id, &log));
+        }
+    }
+
+    /// Returns who answered since `begin`. Two holders are also returned if they were earlier, so
+    /// that none is missed between two rounds.
+    fn periods(&self, watch: &ArpWatch, begin: Duration) -> Vec<Period> {
+        let asked = watch.asked();
+        let mut macs = vec![BTreeSet::new(); asked.len()];
+        for reply in watch.answers() {
+            if let Some(set) = macs.get_mut(reply.round as usize - 1) {
+                set.insert(reply.mac);
+            }
+        }
+        let mut questions: Vec<_> = asked.iter().map(|at| *at - self.start).zip(macs).collect();
+        questions.retain(|(at, macs)| *at >= begin || macs.len() > 1);
+        let periods = questions.chunk_by(|a, b| a.1 == b.1).map(|same| Period {
+            from: same[0].0,
+            questions: same.len(),
+            holders: same[0].1.iter().map(|&mac| self.name_of(mac)).collect(),
+        });
+        periods.collect()
+    }
+
+    /// If the observer itself stood still, then the nodes may have, too.
+    fn stalls(&self, watch: &ArpWatch) -> Vec<Trouble> {
+        let asked = watch.asked();
+        let stalls = asked.windows(2).filter(|w| w[1] - w[0] > QUESTIONS + self.plan.lease / 4);
+        let trouble = |w: &[Instant]| Trouble {
+            scope: Scope::Everything,
+            from: w[0] - self.start,
+            until: Some(w[1] - self.start),
+        };
+        stalls.map(trouble).collect()
+    }
+}
+
+/// Connects, and waits for the first byte of the answer.
+fn call(from: IpAddr, to: SocketAddr) -> std::io::Result<()> {
+    let mut socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
+    socket.bind(&SocketAddr::new(from, 0).into())?;
+    socket.connect_timeout(&to.into(), patient(secs(1)))?;
+    socket.set_read_timeout(Some(patient(secs(2))))?;
+    socket.read_exact(&mut [0])
+}
+
+fn story(periods: &[Period]) -> String {
+    let tell = |period: &Period| match period.holders.join("+") {
+        names if names.is_empty() => format!("{:.2} nobody", period.from.as_secs_f64()),
+        names => format!("{:.2} {names}", period.from.as_secs_f64()),
+    };
+    periods.iter().map(tell).collect::<Vec<_>>().join(", ")
+}
