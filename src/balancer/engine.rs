@@ -10,7 +10,6 @@ use super::udp_sessions::{SESSION_TOKEN_KIND, UdpSessionTable};
 use super::{ForwarderLimits, ListenError};
 use crate::config::BalancePolicy;
 use crate::log_once::LogOnce;
-use crate::random::SeededRandom;
 use crate::reactor::{self, Reactor};
 use crate::status::{BackendStatus, BalancerStatus};
 use crate::sys::clock::{self, Instant};
@@ -48,7 +47,6 @@ pub struct ForwardingEngine {
     /// Indexes of the configured listeners, in the order of the configuration.
     pub(super) listener_order: Vec<usize>,
     pub(super) host_addresses: ResolvedHosts,
-    pub(super) random: SeededRandom,
     pub(super) scratch: ScratchBuffers,
     pub(super) limits: ForwarderLimits,
     /// Maximum number of file descriptors of this process.
@@ -105,7 +103,6 @@ impl ForwardingEngine {
             closed_sockets: None,
             listener_order: Vec::new(),
             host_addresses: ResolvedHosts::new(),
-            random: SeededRandom::new(now.as_nanos()),
             scratch: ScratchBuffers::new(limits.max_pipes),
             max_fds,
             max_connections: 0,
@@ -161,7 +158,7 @@ impl ForwardingEngine {
         }
         let (key, kind) = (SlabKey { index: low >> 2, generation }, low & 3);
         if kind >= SESSION_TOKEN_KIND {
-            self.sessions.on_event(key, event);
+            self.sessions.enqueue(key);
         } else if let Some(conn) = self.connections.get_mut(key) {
             let is_client = kind == ConnectionSide::Client as u32;
             conn.side(if is_client { ConnectionSide::Client } else { ConnectionSide::Backend })

@@ -1,17 +1,16 @@
 //! UDP sessions: each forwards the datagrams between one client and a backend.
 //!
 //! Nothing in UDP marks the end of a session. It ends after `idleTimeout` without datagrams, or
-//! together with its VIP or balancer. A session with only DNS queries ends as soon as all are
-//! answered, and the next client gets its socket. If a backend goes down, its sessions end too,
-//! because their clients would continue to use it.
+//! together with its VIP or balancer. In a balancer for DNS, a session ends as soon as all its
+//! queries are answered. If a backend goes down, its sessions end too, because their clients would
+//! continue to use it.
 
 use super::client_address::ClientAddress;
 use super::engine::{ForwardingEngine, event_token};
 use super::listener::{ListenSocket, ListenerState};
 use super::pool::{NO_BACKEND_SLOT, PickRequest, PoolBackend, TriedBackends};
 use super::slab::{Slab, SlabKey};
-use crate::sys::epoll::ReadyEvent;
-use crate::sys::udp::{DatagramBatch, MAX_PIECES_PER_CALL};
+use crate::sys::udp::Endpoints;
 use crate::sys::{tcp, udp};
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind};
@@ -31,26 +30,9 @@ const SHORT_SESSION_TIMEOUT_MS: u128 = 10_000;
 /// After this many ms without an error, a backend counts as reachable even if it hasn't answered.
 /// The kernel looks for its hardware address three times, for 1 s each, before it reports an error.
 const UNREACHABLE_DELAY_MS: u128 = 4000;
-/// One in this many sockets isn't reused, so that an attacker can't rely on its port to send forged
-/// answers.
-const RETIRE_SOCKET_ONE_IN: u64 = 32;
 
 /// Marks the epoll tokens of sessions. See [`event_token`].
 pub const SESSION_TOKEN_KIND: u32 = 2;
-
-/// It isn't known yet whether the backend can be reached.
-const SESSION_UNCONFIRMED: u16 = 1;
-/// The session is in the queue for its next turn.
-pub const SESSION_QUEUED: u16 = 1 << 1;
-/// The backend may have sent something.
-pub const SESSION_READABLE: u16 = 1 << 2;
-/// epoll reported an error. It may be queued between answers, so a receive that returns fewer
-/// pieces than fit doesn't mean that the socket is empty.
-pub const SESSION_ERROR: u16 = 1 << 3;
-/// Several answers arrived at once, so the kernel was allowed to join later ones (UDP_GRO).
-pub const SESSION_BUSY: u16 = 1 << 5;
-/// The backend has answered.
-pub const SESSION_ANSWERED: u16 = 1 << 6;
 
 /// Returns the maximum number of session sockets for a process with `max_fds` file descriptors.
 ///
@@ -72,13 +54,23 @@ pub struct FlowKey {
 }
 
 impl FlowKey {
-    pub fn client_address(&self) -> SocketAddr {
-        let mut client = self.client.socket_address();
-        if let SocketAddr::V6(client) = &mut client {
-            client.set_scope_id(self.interface_index);
+    pub fn endpoints(&self) -> Endpoints {
+        let mut peer = self.client.socket_address();
+        if let SocketAddr::V6(peer) = &mut peer {
+            peer.set_scope_id(self.interface_index);
         }
-        client
+        Endpoints { peer, local_address: self.local_address }
     }
+}
+
+/// What a session knows about its backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackendContact {
+    /// It isn't known yet whether the backend can be reached.
+    Unconfirmed,
+    /// There was no error for [`UNREACHABLE_DELAY_MS`]. Some services never answer.
+    Silent,
+    Answered,
 }
 
 #[derive(Debug)]
@@ -88,10 +80,11 @@ pub struct UdpSession {
     /// The client's datagrams so far, until the backend is known to be reachable. The length of
     /// each comes first.
     unanswered: Vec<u8>,
-    pub dns_queries: PendingDnsQueries,
+    /// `None` unless the balancer is for DNS.
+    dns_queries: Option<PendingDnsQueries>,
     tried: TriedBackends,
     /// Time of the last datagram, see [`ForwardingEngine::elapsed_ms`].
-    pub last_active_ms: u32,
+    last_active_ms: u32,
     /// When the session was connected to its backend.
     connected_at_ms: u32,
     /// Index of the listener.
@@ -99,21 +92,35 @@ pub struct UdpSession {
     /// Index of the VIP, as in [`ForwardedConnection`](super::connection::ForwardedConnection).
     pub vip: u16,
     pub backend_slot: u16,
-    pub flags: u16,
-    /// Number of pieces that the client has sent, up to 255.
-    pub client_pieces: u8,
+    contact: BackendContact,
+    /// The session is in the queue for its next turn.
+    is_queued: bool,
+    /// Number of datagrams that the client has sent, up to 255.
+    client_datagrams: u8,
 }
 
 impl UdpSession {
-    /// Returns true if any of `flags` is set.
-    pub const fn has_flag(&self, flags: u16) -> bool {
-        self.flags & flags != 0
+    /// Returns true if the client expects nothing more.
+    pub fn is_finished(&self) -> bool {
+        self.dns_queries.is_some_and(PendingDnsQueries::is_all_answered)
+    }
+
+    /// Records a datagram from the backend.
+    pub fn record_answer(&mut self, datagram: &[u8], now_ms: u32) {
+        self.last_active_ms = now_ms;
+        if let Some(queries) = &mut self.dns_queries {
+            queries.record_message(datagram, true);
+        }
     }
 
     /// Records a datagram from the client.
-    pub fn record_datagram(&mut self, datagram: &[u8]) {
-        self.dns_queries.record_message(datagram, false);
-        if self.has_flag(SESSION_UNCONFIRMED)
+    pub fn record_client_datagram(&mut self, datagram: &[u8], now_ms: u32) {
+        self.last_active_ms = now_ms;
+        self.client_datagrams = self.client_datagrams.saturating_add(1);
+        if let Some(queries) = &mut self.dns_queries {
+            queries.record_message(datagram, false);
+        }
+        if self.contact == BackendContact::Unconfirmed
             && self.unanswered.len() + datagram.len() <= MAX_REPLAY_BYTES
         {
             self.unanswered.reserve_exact(2 + datagram.len());
@@ -123,52 +130,37 @@ impl UdpSession {
     }
 }
 
-/// All sessions, and the sockets that new ones can reuse.
+/// All sessions.
 #[derive(Default)]
 pub struct UdpSessionTable {
     pub slab: Slab<UdpSession>,
     by_flow: HashMap<FlowKey, SlabKey>,
     /// Sessions that wait for their turn.
     pub queue: VecDeque<SlabKey>,
-    /// Sockets of finished sessions: the backend, the socket, and when the session ended.
-    spare_sockets: VecDeque<(SocketAddr, OwnedFd, u32)>,
-    /// None until the first datagram arrives.
-    pub batch: Option<DatagramBatch>,
+    /// Room for one datagram. None until the first one arrives.
+    pub buffer: Option<Vec<u8>>,
 }
 
 impl UdpSessionTable {
     pub fn is_empty(&self) -> bool {
-        self.slab.is_empty() && self.spare_sockets.is_empty()
+        self.slab.is_empty()
     }
 
-    fn socket_count(&self) -> usize {
-        self.slab.len() + self.spare_sockets.len()
-    }
-
-    pub fn on_event(&mut self, key: SlabKey, event: ReadyEvent) {
-        if let Some(session) = self.slab.get_mut(key) {
-            session.flags |=
-                if event.has_error() { SESSION_READABLE | SESSION_ERROR } else { SESSION_READABLE };
-            self.enqueue(key);
-        }
-    }
-
-    /// Queues a session if it may have answers and isn't queued yet.
+    /// Queues a session that may have answers, unless it is queued already.
     pub fn enqueue(&mut self, key: SlabKey) {
-        if let Some(session) = self.slab.get_mut(key)
-            && session.has_flag(SESSION_READABLE)
-            && !session.has_flag(SESSION_QUEUED)
-        {
-            session.flags |= SESSION_QUEUED;
+        if let Some(session) = self.slab.get_mut(key).filter(|session| !session.is_queued) {
+            session.is_queued = true;
             self.queue.push_back(key);
         }
     }
 
-    /// Returns a socket that is already connected to `backend`.
-    fn take_spare_socket(&mut self, backend: SocketAddr) -> Option<OwnedFd> {
-        let mut candidates = self.spare_sockets.iter().take(MAX_PIECES_PER_CALL);
-        let found = candidates.position(|(address, ..)| *address == backend)?;
-        self.spare_sockets.remove(found).map(|(_, fd, _)| fd)
+    /// Returns the session whose turn it is. It may have ended since it was queued.
+    pub fn dequeue(&mut self) -> Option<SlabKey> {
+        let key = self.queue.pop_front()?;
+        if let Some(session) = self.slab.get_mut(key) {
+            session.is_queued = false;
+        }
+        Some(key)
     }
 }
 
@@ -193,11 +185,8 @@ impl ForwardingEngine {
         let &ListenSocket { listener: i, vip, .. } =
             self.sockets[usize::from(flow.socket)].as_ref()?;
         let limit = max_sessions(self.max_fds);
-        if self.sessions.socket_count() >= limit {
-            self.sessions.spare_sockets.pop_front();
-        }
         let listener = &mut self.listeners[i];
-        if self.sessions.socket_count() >= limit {
+        if self.sessions.slab.len() >= limit {
             if listener.log_once.should_log(self.now, "its limit") {
                 log::warn!(
                     "balancer {}: reached the limit of {limit} UDP sessions; ignoring new clients \
@@ -209,20 +198,22 @@ impl ForwardingEngine {
         }
         listener.counters.accepted += 1;
         listener.counters.open += 1;
+        let dns_queries = listener.config.is_for_dns().then(PendingDnsQueries::default);
         let now_ms = self.elapsed_ms();
         let session = UdpSession {
             fd: None,
             flow,
             unanswered: Vec::new(),
-            dns_queries: PendingDnsQueries::default(),
+            dns_queries,
             tried: TriedBackends::default(),
             last_active_ms: now_ms,
             connected_at_ms: now_ms,
             listener: i as u16,
             vip: self.find_client_vip(vip, || Some(flow.local_address)),
             backend_slot: NO_BACKEND_SLOT,
-            flags: SESSION_UNCONFIRMED,
-            client_pieces: 0,
+            contact: BackendContact::Unconfirmed,
+ is_queued: false,
+ client_datagrams: 0,
         };
         let key = self.sessions.slab.insert(session);
         self.sessions.by_flow.insert(flow, key);
@@ -254,16 +245,8 @@ impl ForwardingEngine {
     }
 
     fn open_session_socket(&mut self, key: SlabKey, backend: SocketAddr) -> io::Result<OwnedFd> {
-        let token = event_token(key, SESSION_TOKEN_KIND);
-        // A late answer to the socket's last client must not reach this one.
-        if let Some(fd) = self.sessions.take_spare_socket(backend)
-            && udp::discard_pending(fd.as_fd())
-        {
-            self.reactor.set_source_token(&fd, token)?;
-            return Ok(fd);
-        }
         let fd = udp::connect(backend)?;
-        self.reactor.add_source(&fd, token)?;
+        self.reactor.add_source(&fd, event_token(key, SESSION_TOKEN_KIND))?;
         Ok(fd)
     }
 
@@ -278,8 +261,7 @@ impl ForwardingEngine {
             unanswered = rest;
         }
         (session.fd, session.backend_slot, session.connected_at_ms) = (Some(fd), slot, now_ms);
-        session.flags &= !(SESSION_READABLE | SESSION_ERROR | SESSION_BUSY | SESSION_ANSWERED);
-        session.flags |= SESSION_UNCONFIRMED;
+        session.contact = BackendContact::Unconfirmed;
     }
 
     fn on_session_connect_failed(&mut self, key: SlabKey, slot: u16, e: &io::Error) {
@@ -308,33 +290,18 @@ impl ForwardingEngine {
         self.connect_session_backend(key);
     }
 
-    /// Records that the backend can be reached: it has answered, or there was no error for
-    /// [`UNREACHABLE_DELAY_MS`]. Some services never answer.
-    pub(super) fn confirm_session_backend(&mut self, key: SlabKey) {
-        if let Some(session) = self.sessions.slab.get_mut(key)
-            && session.has_flag(SESSION_UNCONFIRMED)
-        {
-            session.flags &= !SESSION_UNCONFIRMED;
+    /// Records that the backend can be reached.
+    pub(super) fn confirm_session_backend(&mut self, key: SlabKey, contact: BackendContact) {
+        let Some(session) = self.sessions.slab.get_mut(key) else { return };
+        if session.contact == BackendContact::Unconfirmed {
             session.unanswered = Vec::new();
             self.listeners[usize::from(session.listener)]
                 .on_backend_connected(session.backend_slot);
         }
+        session.contact = contact;
     }
 
-    /// Ends a session whose queries are all answered, and keeps its socket for the next client.
-    pub(super) fn finish_session(&mut self, key: SlabKey) {
-        let now_ms = self.elapsed_ms();
-        let Some(session) = self.sessions.slab.get_mut(key) else { return };
-        let backend = self.listeners[usize::from(session.listener)].pool.get(session.backend_slot);
-        if let Some((backend, fd)) = backend.zip(session.fd.take())
-            && self.random.next_below(RETIRE_SOCKET_ONE_IN) > 0
-        {
-            self.sessions.spare_sockets.push_back((backend.address, fd, now_ms));
-        }
-        self.end_session(key);
-    }
-
-    fn end_session(&mut self, key: SlabKey) {
+    pub(super) fn end_session(&mut self, key: SlabKey) {
         let Some(session) = self.sessions.slab.remove(key) else { return };
         self.sessions.by_flow.remove(&session.flow);
         self.on_client_ended(session.listener, session.backend_slot);
@@ -354,11 +321,11 @@ impl ForwardingEngine {
         let now_ms = self.elapsed_ms();
         let age = |since_ms: u32| u128::from(now_ms.wrapping_sub(since_ms));
         let is_reachable = |session: &UdpSession| {
-            session.has_flag(SESSION_UNCONFIRMED)
+            session.contact == BackendContact::Unconfirmed
                 && age(session.connected_at_ms) >= UNREACHABLE_DELAY_MS
         };
         for key in self.find_sessions(is_reachable) {
-            self.confirm_session_backend(key);
+            self.confirm_session_backend(key, BackendContact::Silent);
         }
         let idle_timeouts: Vec<u128> = self
             .listeners
@@ -367,13 +334,13 @@ impl ForwardingEngine {
             .collect();
         self.end_sessions_where(|session| {
             let idle_timeout = idle_timeouts[usize::from(session.listener)];
-            let timeout = match session.client_pieces > 1 && session.has_flag(SESSION_ANSWERED) {
+            let is_dialogue = session.client_datagrams > 1 && session.contact == BackendContact::Answered;
+ let timeout = match is_dialogue {
                 true => idle_timeout,
                 false => idle_timeout.min(SHORT_SESSION_TIMEOUT_MS),
             };
             age(session.last_active_ms) >= timeout
         });
-        self.sessions.spare_sockets.retain(|(.., since)| age(*since) < SHORT_SESSION_TIMEOUT_MS);
     }
 }
 

@@ -429,6 +429,13 @@ impl BalancerConfig {
         (self.port, self.bind, self.udp)
     }
 
+    /// Returns true if its clients speak DNS. Their datagrams can't show that: those of other
+    /// protocols may look the same.
+    pub fn is_for_dns(&self) -> bool {
+        let check = self.health_check.as_ref().map(|check| &check.kind);
+        self.port == 53 || matches!(check, Some(HealthCheckKind::Dns(_)))
+    }
+
     /// Returns true if it listens on shared addresses only.
     pub fn is_on_vip(&self) -> bool {
         self.bind != BindAddress::All

@@ -109,11 +109,6 @@ impl Reactor {
         self.epoll.borrow().add_source(fd, token)
     }
 
-    /// Changes the token of a descriptor that was registered with [`Reactor::add_source`].
-    pub fn set_source_token(&self, fd: impl AsFd, token: u64) -> io::Result<()> {
-        self.epoll.borrow().set_source_token(fd, token)
-    }
-
     /// Returns the waker with which other threads end this thread's sleep.
     pub fn waker(&self) -> Arc<EpollWaker> {
         self.waker.clone()

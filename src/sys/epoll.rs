@@ -82,13 +82,6 @@ impl Epoll {
         Ok(self.inner.add(fd, EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, token))?)
     }
 
-    /// Changes the token of a descriptor that [`Epoll::add_source`] registered.
-    pub fn set_source_token(&self, fd: impl AsFd, token: u64) -> io::Result<()> {
-        Ok(self
-            .inner
-            .modify(fd, &mut EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, token))?)
-    }
-
     /// Removes a descriptor that stays open, or that has been duplicated. Others are removed when
     /// they are closed.
     pub fn remove(&self, fd: impl AsFd) -> io::Result<()> {

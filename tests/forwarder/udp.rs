@@ -1,7 +1,7 @@
 //! UDP: each client has a session with one backend, and replies come from the address that it used.
 use super::rig::*;
 use kube_vip::balancer::Forwarder;
-use kube_vip::config::{BalancePolicy, BalancerConfig, BindAddress};
+use kube_vip::config::{BalancePolicy, BalancerConfig, BindAddress, HealthCheck, HealthCheckKind};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6, TcpListener, UdpSocket};
@@ -65,6 +65,50 @@ fn clients_are_spread_and_stay_with_their_backend() {
     let s = rig.counters();
     assert_eq!((s.open, s.accepted, s.backends[0].open, s.no_backend), (10, 10, 5, 0));
     assert!(s.listen.starts_with("UDP ") && s.bytes_out == s.bytes_in + 210, "{s:?}");
+}
+
+/// Starts a backend that sends every datagram back `times` times, changed like the answer to a DNS
+/// query.
+fn answering_backend(times: usize) -> SocketAddr {
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("bind");
+    let address = socket.local_addr().expect("address");
+    thread::spawn(move || {
+        let mut buf = [0; 512];
+        while let Ok((n, peer)) = socket.recv_from(&mut buf) {
+            buf[2] |= 0x80;
+            for _ in 0..times {
+                let _ = socket.send_to(&buf[..n], peer);
+            }
+        }
+    });
+    address
+}
+
+/// The header of RTP, for example, can look like that of a DNS query.
+const LIKE_A_DNS_QUERY: [u8; 12] = [0x80, 96, 0x10, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
+#[test]
+fn datagrams_that_look_like_dns_keep_their_session() {
+    let rig = Rig::with(spec(vec![udp(BindAddress::All, &[answering_backend(1)])]));
+    let c = client([127, 0, 0, 1], rig.ports[0]);
+    ask(&c, &LIKE_A_DNS_QUERY);
+    ask(&c, &LIKE_A_DNS_QUERY);
+    let counters = rig.counters();
+    assert_eq!((counters.accepted, counters.open), (1, 1));
+}
+
+#[test]
+fn a_dns_session_ends_with_its_answer_and_late_ones_reach_nobody_else() {
+    let kind = HealthCheckKind::Dns("example.com".into());
+    let mut dns = udp(BindAddress::All, &[answering_backend(3)]);
+    dns.health_check = Some(HealthCheck { kind, port: None, ..check() });
+    let rig = Rig::with(spec(vec![dns]));
+    let clients = [0; 5].map(|_| client([127, 0, 0, 1], rig.ports[0]));
+    for (number, c) in (0..).zip(&clients) {
+        let query = [&LIKE_A_DNS_QUERY[..], &[number]].concat();
+        assert_eq!(ask(c, &query).1.last(), Some(&number));
+    }
+    assert_eq!(rig.counters().open, 0);
 }
 
 #[test]

@@ -16,8 +16,8 @@ use std::process::Command;
 
 /// Port of all programs, which run one at a time.
 const PORT: u16 = 8000;
-/// Port for DNS queries. nginx needs to know that a session ends with its reply.
-pub const DNS_PORT: u16 = 8053;
+/// Port for DNS queries. The forwarders need to know that a session ends with its reply.
+pub const DNS_PORT: u16 = 53;
 /// Maximum number of waiting connections, for each program.
 const BACKLOG: u32 = 4096;
 /// Maximum number of open connections, for each program. More than the benchmark ever opens.

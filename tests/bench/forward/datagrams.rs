@@ -3,14 +3,14 @@
 
 use super::pin;
 use kube_vip::sys::epoll::Epoll;
-use kube_vip::sys::udp::{DatagramBatch, MAX_PIECES_PER_CALL};
 use lab::Host;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::os::fd::AsFd;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-/// Number of clients that exchange datagrams continuously, each with a batch in flight.
+/// Number of clients that exchange datagrams continuously.
 const FLOWS: usize = 4;
+/// Number of datagrams that each of them has in flight.
+const IN_FLIGHT: usize = 16;
 /// Number of ports used in turn for DNS queries. None is reused before its session could have
 /// ended.
 const ASKERS: usize = 2048;
@@ -28,34 +28,16 @@ pub fn serve(host: &Host, address: SocketAddr, cpu: Option<usize>) -> i32 {
         pin(cpu);
         let socket = UdpSocket::bind(address).expect("the server can listen");
         ready.send(nix::unistd::gettid().as_raw()).expect("the bench waits");
-        let mut batch = DatagramBatch::default().without_joining();
+        let mut datagram = [0; 2048];
         loop {
-            // Waits for a datagram without reading it.
-            let mut head = [0; 3];
-            let (n, peer) = socket.peek_from(&mut head).unwrap_or((0, address));
-            if n == head.len() && head[2] == 1 {
-                let mut question = [0; 512];
-                let n = socket.recv(&mut question).unwrap_or(0);
-                question[2] |= 0x80;
-                let _ = socket.send_to(&question[..n], peer);
-                continue;
+            let Ok((len, peer)) = socket.recv_from(&mut datagram) else { continue };
+            if datagram[2] == 1 {
+                datagram[2] |= 0x80;
             }
-            let n = batch.receive(socket.as_fd(), 0..MAX_PIECES_PER_CALL).unwrap_or(0);
-            for i in 0..n {
-                let (from, _) = batch.endpoints(i);
-                batch.set_endpoints(i, from, Ipv4Addr::UNSPECIFIED.into());
-            }
-            send(&mut batch, &socket, n);
+            let _ = socket.send_to(&datagram[..len], peer);
         }
     });
     listens.recv().expect("the server starts")
-}
-
-fn send(batch: &mut DatagramBatch, socket: &UdpSocket, n: usize) {
-    let mut next = 0;
-    while next < n {
-        next += batch.send(socket.as_fd(), next..n).unwrap_or(1);
-    }
 }
 
 /// Some clients of a forwarder.
@@ -102,20 +84,23 @@ impl Clients {
 
     /// Exchanges datagrams of `size` bytes until `count` have passed through the forwarder.
     pub fn echo(&mut self, size: usize, count: u64) -> Result<Duration, String> {
-        let (mut batch, words) = (DatagramBatch::default().without_joining(), vec![b'x'; size]);
+        let mut words = vec![b'x'; size];
         let begun = Instant::now();
         for client in &self.sockets {
-            for _ in 0..MAX_PIECES_PER_CALL {
+            for _ in 0..IN_FLIGHT {
                 client.send(&words).map_err(|e| format!("send: {e}"))?;
             }
         }
         let mut left = (count / 2) as usize;
         self.heard(left, |client| {
-            let n = batch.receive(client.as_fd(), 0..MAX_PIECES_PER_CALL).unwrap_or(0);
-            (0..n).for_each(|i| batch.set_endpoints(i, None, Ipv4Addr::UNSPECIFIED.into()));
-            left = left.saturating_sub(n);
-            send(&mut batch, client, n.min(left));
-            n
+            if client.recv(&mut words).is_err() {
+                return 0;
+            }
+            left = left.saturating_sub(1);
+            if left > 0 {
+                let _ = client.send(&words);
+            }
+            1
         })?;
         Ok(begun.elapsed())
     }
