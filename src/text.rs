@@ -1,6 +1,6 @@
 //! Formats text for people.
 
-use std::fmt::{self, Display};
+use std::fmt::Display;
 
 /// Makes a value from the file safe to print: at most 80 characters, on one line, with control
 /// characters escaped.
@@ -77,16 +77,6 @@ fn edit_distance(a: &[char], b: &[char]) -> usize {
         }
     }
     rows[a.len()][b.len()]
-}
-
-/// Tenths, written as a decimal: `3.0` for 30. Floating-point formatting would add 10 KB to the
-/// program.
-pub(crate) struct Tenths(pub(crate) u64);
-
-impl Display for Tenths {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.0 / 10, self.0 % 10)
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Tests the scripts for the static binaries: which revision they report, and when a larger binary
-//! counts as a regression.
+//! Tests the scripts for the static binaries: which revision they report, and when a binary is too
+//! large.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -52,27 +52,11 @@ fn the_revision_is_the_commit_and_marks_local_changes() {
     assert_eq!(output_of(&dir, "revision"), "", "a tarball has no revision");
 }
 
-/// Creates a "binary" of this many bytes and compares it with a table that says 1,000,000.
-fn judged(dir: &Path, bytes: u64, target: &str) -> (bool, String) {
-    let binary = dir.join(target).join("kube-vip");
-    std::fs::create_dir_all(dir.join(target)).expect("writable");
-    std::fs::File::create(&binary).and_then(|f| f.set_len(bytes)).expect("writable");
-    std::fs::write(dir.join("size.txt"), "# target bytes\nsmall 1000000 1 2\nlarge 1849999 1 2\n")
-        .expect("writable");
-    let out = bash(dir, &format!("size_budget=1850000; size_check size.txt . {target}"));
-    (out.status.success(), String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned())
-}
-
 #[test]
-fn more_than_five_percent_over_the_table_is_a_regression() {
+fn a_program_over_its_budget_is_refused() {
     let dir = fresh("size");
-    assert!(judged(&dir, 900_000, "small").0);
-    let (fine, text) = judged(&dir, 1_050_000, "small");
-    assert!(fine, "{text}");
-    let (fine, text) = judged(&dir, 1_050_001, "small");
-    assert!(!fine && text.contains("1050001 bytes, more than 5 % over the 1000000"), "{text}");
-    let (fine, text) = judged(&dir, 1_850_001, "large");
-    assert!(!fine && text.contains("over the budget of 1850000"), "{text}");
-    let (fine, text) = judged(&dir, 10, "unknown");
-    assert!(!fine && text.contains("scripts/bench size --record unknown"), "{text}");
+    output_of(&dir, "truncate -s 1000 program; size_check program 1000");
+    let out = bash(&dir, "size_check program 999");
+    let text = String::from_utf8_lossy(&out.stderr);
+    assert!(!out.status.success() && text.contains("1000 bytes, more than the budget"), "{text}");
 }

@@ -1,22 +1,17 @@
-# Pull requests get the quick checks, main gets all of them, and a day on machines with systemd.
+# Every change gets the usual checks. Those that take long run every night.
 name: test
 on:
   pull_request:
   push: {branches: [main]}
+  schedule: [{cron: "17 2 * * *"}]
 permissions: {contents: read}
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
-      - run: sudo -E env "PATH=$PATH" .ci/run ${{ github.event_name == 'pull_request' && 'quick' || 'all' }}
-
-  booted:
-    if: github.event_name == 'push'
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-      - run: sudo -E env "PATH=$PATH" scripts/test booted
+      # The tests get their Kubernetes from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo -E env "PATH=$PATH" .ci/run ${{ github.event_name == 'schedule' && 'all' || '' }}

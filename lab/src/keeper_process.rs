@@ -15,8 +15,9 @@ use nix::unistd::{ForkResult, Pid};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The longest hold in these tests. It is shorter than the lifetime of the address in the kernel.
-pub const HOLD: Duration = Duration::from_millis(500);
+/// The longest hold in these tests: long enough for a busy machine, and shorter than the lifetime
+/// of the address in the kernel.
+pub const HOLD: Duration = Duration::from_millis(1200);
 
 pub const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)

@@ -7,7 +7,7 @@
 //! ```
 
 use super::net::VIP4;
-use super::node::write_config;
+use super::node::{use_program_with_kubernetes, write_config};
 use super::{Host, LAB_DIR, Lab, Node, NodeConfig, Process, secs, sh, skip, wait_until};
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -44,10 +44,11 @@ impl Kubernetes {
             PROGRAMS.iter().find(|name| Command::new(name).arg("--version").output().is_err())
         {
             skip(&format!(
-                "there is no {missing} on PATH; `scripts/test --features kubernetes` gets it by micromamba where that is installed"
+                "there is no {missing} on PATH; `scripts/test` gets it by micromamba where that is installed"
             ));
             return None;
         }
+        use_program_with_kubernetes();
         let hosts: Vec<Host> = (1..=count).map(|n| lab.host(&format!("n{n}"))).collect();
         let database = lab.host("etcd");
         write_certificates(&hosts, &database);

@@ -275,21 +275,21 @@ fn slowness() -> u32 {
     if text.is_empty() { 1 } else { text.parse().expect("KUBE_VIP_TEST_SLOW is a whole number") }
 }
 
-/// Default timing of the nodes: the preset `lan`, slowed down on a slow machine.
-pub fn usual_timing() -> String {
-    match slowness() {
-        1 => "lan".to_owned(),
-        n => format!("{{heartbeat: {}ms, lease: {}ms}}", 50 * n, 250 * n),
-    }
-}
+/// Tests that may be skipped in CI, each with the reason.
+const MAY_SKIP_IN_CI: &[(&str, &str)] = &[];
 
 /// Reports that this test, or a part of it, can't run on this machine, and why. scripts/test shows
 /// these lines at the end.
+///
+/// # Panics
+/// In CI (`$CI` is set), unless [`MAY_SKIP_IN_CI`] names the test.
 pub fn skip(why: &str) {
     let test = std::env::var(TEST_NAME_VARIABLE)
         .ok()
         .or_else(|| std::thread::current().name().map(str::to_owned))
         .unwrap_or_default();
+    let may_skip = MAY_SKIP_IN_CI.iter().any(|(name, _)| test.ends_with(name));
+    assert!(may_skip || std::env::var_os("CI").is_none(), "CI must not skip {test}: {why}");
     println!("SKIP {test}: {why}");
     let Some(file) = std::env::var_os("KUBE_VIP_TEST_SKIPPED") else { return };
     let file = std::fs::File::options().append(true).create(true).open(file);

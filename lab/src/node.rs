@@ -2,7 +2,7 @@
 
 use super::net::{VIP4, VIP6};
 use super::process::{alive, children};
-use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, usual_timing, wait_for, wait_until};
+use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, wait_for, wait_until};
 use kube_vip::status::NodeStatus;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -12,13 +12,13 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Raft port of every node.
 pub const RAFT_PORT: u16 = 10000;
 
-/// Timing with a lease long enough for a busy test machine, for tests in which the leader must not
-/// change.
+/// The default timing in tests: its lease is long enough for a busy machine.
 pub const STEADY: &str = "{heartbeat: 200ms, lease: 1500ms}";
 
 /// Configuration of one node.
@@ -61,7 +61,7 @@ impl NodeConfig {
             single: true,
             own_file: true,
             witness: false,
-            timing: usual_timing(),
+            timing: STEADY.to_owned(),
             balancers: Vec::new(),
             extra: Vec::new(),
         }
@@ -128,9 +128,22 @@ impl NodeConfig {
     }
 }
 
-/// Returns the program to test: `$KUBE_VIP_BIN`, or else the one that Cargo built with this test.
+static NEEDS_KUBERNETES: AtomicBool = AtomicBool::new(false);
+
+/// Makes this test use the program with support for Kubernetes. Only for an isolated test, which is
+/// alone in its process.
+pub fn use_program_with_kubernetes() {
+    NEEDS_KUBERNETES.store(true, Ordering::Relaxed);
+}
+
+/// Returns the program to test: the one that `scripts/test` names in `$KUBE_VIP_BIN` or
+/// `$KUBE_VIP_KUBERNETES_BIN`, or else the one that Cargo built with this test.
 pub fn binary() -> OsString {
-    std::env::var_os("KUBE_VIP_BIN").unwrap_or_else(|| {
+    let variable = match NEEDS_KUBERNETES.load(Ordering::Relaxed) {
+        true => "KUBE_VIP_KUBERNETES_BIN",
+        false => "KUBE_VIP_BIN",
+    };
+    std::env::var_os(variable).unwrap_or_else(|| {
         let test = std::env::current_exe().expect("the test binary has a path");
         let profile = test.ancestors().nth(2).expect("tests are in target/PROFILE/deps");
         profile.join("kube-vip").into()
@@ -356,7 +369,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `count` nodes n1, n2, … with IPv4 and the timing preset `lan`.
+    /// Starts `count` nodes n1, n2, … with IPv4.
     pub fn start(lab: &Lab, count: usize) -> Cluster {
         Self::start_with(lab, count, false, |_| {})
     }

@@ -128,9 +128,11 @@ impl ArpWatch {
         by_round.into_iter().collect()
     }
 
-    /// Fails the test if two hosts ever replied to the same request.
+    /// Fails the test if two hosts ever replied to the same request, or if nobody ever replied:
+    /// then this observer may be deaf.
     #[track_caller]
     pub fn assert_one_holder(&self) {
+        assert!(self.last().is_some(), "nobody answered any of {} questions", self.rounds());
         let doubles = self.doubles();
         if !doubles.is_empty() {
             process::print_logs();

@@ -13,7 +13,7 @@ token=abcdef.0123456789abcdef key=$(printf '0123456789abcdef%.0s' 1 2 3 4)
 main() {
     ((EUID == 0)) || die 'this needs root, because kubelets create cgroups'
     find_kubernetes
-    have kubelet || { echo 'skipped: no kubelet on the PATH, and no micromamba to install one'; exit 0; }
+    have kubelet || die 'there is no kubelet on the PATH' 'install micromamba, which gets it from conda-forge'
     need containerd=containerd runc=runc nft=nftables curl=curl nginx=nginx
     [[ -x /usr/lib/cni/bridge ]] || need /usr/lib/cni/bridge=containernetworking-plugins
     KUBE_VIP_BIN=$(realpath "${KUBE_VIP_BIN:-${CARGO_TARGET_DIR:-target}/debug/kube-vip}")

@@ -10,17 +10,11 @@ target_env() {
         *) die "can't run tests for $target" 'use aarch64-unknown-linux-musl or armv7-unknown-linux-musleabihf' ;;
     esac
     export CARGO_BUILD_TARGET=$target
-    export "$(cargo_name "$target" LINKER)=rust-lld"
     # Optimize, although compiling then takes twice as long: without it, three to five emulated nodes are too slow
     # for their leases.
     export CARGO_PROFILE_DEV_OPT_LEVEL=${CARGO_PROFILE_DEV_OPT_LEVEL:-1}
     has_std "$target" || rustup target add "$target" >/dev/null 2>&1 || build_std "$target"
 }
-
-# cargo_name TARGET KEY: prints the name of cargo's environment variable for a setting of the target.
-cargo_name() { printf 'CARGO_TARGET_%s_%s' "$(tr 'a-z-' 'A-Z_' <<<"$1")" "$2"; }
-
-has_std() { compgen -G "$(rustc --print target-libdir --target "$1")/libstd-*.rlib" >/dev/null; }
 
 build_std() {
     [[ $1 == armv7-* ]] || die "no standard library for $1" "install it: rustup target add $1"

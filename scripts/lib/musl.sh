@@ -1,4 +1,10 @@
-# Unpacks Debian's musl for another architecture. Sourced by bash, after common.sh.
+# Libraries for static programs. Sourced by bash, after common.sh.
+
+# has_std TARGET: succeeds if Rust's standard library for the target is installed.
+has_std() { compgen -G "$(rustc --print target-libdir --target "$1")/libstd-*.rlib" >/dev/null; }
+
+# cargo_name TARGET KEY: prints the name of cargo's environment variable for a setting of the target.
+cargo_name() { printf 'CARGO_TARGET_%s_%s' "$(tr 'a-z-' 'A-Z_' <<<"$1")" "$2"; }
 
 # unpack_musl ARCH INTO: copies the files that a static program is linked with (start files, libc, unwinder) from
 # Debian's packages for ARCH (arm64, armhf, amd64). apt uses its own directories, so this needs no root and changes

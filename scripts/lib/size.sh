@@ -1,15 +1,13 @@
-# Functions of `scripts/bench size`: compare the static programs with a table of recorded sizes, and measure memory
+# Functions of `scripts/bench size`: compare the static programs with their budgets, and measure memory
 # and CPU of an idle cluster. Sourced after common.sh and static.sh.
 
-size_table=tests/bench/size.txt
-size_budget=2050000      # maximum bytes of a program. ARMv6 may have a tenth more, because it has no short instructions
-size_growth=5            # how many percent a program may be larger than in the table
-size_seconds=20          # how long to measure the idle cluster
+size_budget=3000000 size_budget_kubernetes=4500000 # maximum bytes of a program
+size_seconds=20 # how long to measure the idle cluster
 
 size() {
     local mode='' targets dir target
     case ${1:-} in
-    --check | --record) mode=$1 && shift ;;
+    --check) mode=$1 && shift ;;
     --idle) size_idle "${2:-$(uname -m)-unknown-linux-musl}"; return ;;
     -*) usage >&2; exit 64 ;;
     esac
@@ -17,12 +15,16 @@ size() {
     ((${#targets[@]})) || targets=("${static_targets[@]}")
     dir=$(realpath -m "${CARGO_TARGET_DIR:-target}")/static
     scripts/build-static "$dir" "${targets[@]}"
-    for target in "${targets[@]}"; do binary_facts "$dir/$target/kube-vip"; done
-    case $mode in
-    --check) size_check "$size_table" "$dir" "${targets[@]}" ;;
-    --record) size_record "$dir" "${targets[@]}" >"$dir/size.txt" && mv "$dir/size.txt" "$size_table" ;;
-    *) size_idle "$(uname -m)-unknown-linux-musl" ;;
-    esac
+    if [[ $mode == --check ]]; then
+        scripts/build-static --kubernetes "$dir" "${targets[@]}"
+        for target in "${targets[@]}"; do
+            size_check "$dir/$target/kube-vip" "$size_budget"
+            size_check "$dir/$target/kube-vip-kubernetes" "$size_budget_kubernetes"
+        done
+    else
+        for target in "${targets[@]}"; do binary_facts "$dir/$target/kube-vip"; done
+        size_idle "$(uname -m)-unknown-linux-musl"
+    fi
 }
 
 # Prints type, interpreter, shared libraries and sections of a program.
@@ -42,42 +44,12 @@ sections() {
     done
 }
 
-# Prints the new table, with one line per target. Targets that aren't listed keep their line.
-size_record() {
-    local dir=$1 kept target
-    shift
-    kept=$(grep -v '^#' "$size_table" 2>/dev/null || true)
-    printf '# Bytes of the static binaries, written by scripts/bench size --record; --check allows %s %% more.\n' "$size_growth"
-    printf '# target  bytes  .text  .rodata  (of Rust %s)\n' "$(rustc --version | cut -d' ' -f2)"
-    for target in "${static_targets[@]}"; do
-        if [[ " $* " == *" $target "* ]]; then
-            echo "$target $(stat -c %s "$dir/$target/kube-vip") $(sections "$dir/$target/kube-vip" | awk '{ s[$1] = $2 } END { print s[".text"], s[".rodata"] }')"
-        else
-            grep "^$target " <<<"$kept" || true
-        fi
-    done
-}
-
-# size_check TABLE DIR TARGET…: fails if a program isn't in the table, is much larger than there, or over the budget.
+# size_check PROGRAM BUDGET: fails if the program has more bytes.
 size_check() {
-    local table=$1 dir=$2 target bytes budget was bad=()
-    shift 2
-    for target; do
-        budget=$size_budget
-        [[ $target != arm-* ]] || budget=$((size_budget * 11 / 10))
-        bytes=$(stat -c %s "$dir/$target/kube-vip")
-        was=$(awk -v target="$target" '$1 == target { print $2 }' "$table")
-        if [[ ! $was ]]; then
-            bad+=("$target: not in $table. Record its size: scripts/bench size --record $target")
-        elif ((bytes * 100 > was * (100 + size_growth))); then
-            bad+=("$target: $bytes bytes, more than $size_growth % over the $was of $table; make it smaller, or accept the new size: scripts/bench size --record $target")
-        elif ((bytes > budget)); then
-            bad+=("$target: $bytes bytes, over the budget of $budget")
-        else
-            printf '%s%s: %s bytes, recorded %s%s\n' "$green" "$target" "$bytes" "$was" "$plain"
-        fi
-    done
-    ((${#bad[@]} == 0)) || die 'a static binary is too large' "${bad[@]}"
+    local bytes
+    bytes=$(stat -c %s "$1")
+    ((bytes <= $2)) || die "$1 has $bytes bytes, more than the budget of $2"
+    printf '%s%s: %s bytes, budget %s%s\n' "$green" "$1" "$bytes" "$2" "$plain"
 }
 
 #---------------------------------------------------------------- an idle cluster of three nodes in namespaces

@@ -1,5 +1,5 @@
-# Functions of scripts/build-static: the ways to build a static program, and their common flags. Sourced after
-# common.sh. All paths are absolute.
+# Functions of scripts/build-static: the ways to build a static program. Sourced after common.sh. All paths are
+# absolute.
 . "${BASH_SOURCE%/*}/musl.sh"
 
 static_targets=(aarch64-unknown-linux-musl armv7-unknown-linux-musleabihf arm-unknown-linux-musleabihf x86_64-unknown-linux-musl)
@@ -17,19 +17,9 @@ known_target() {
 prepare() {
     work=$1/work
     mkdir -p "$work"
-    export CARGO_TARGET_DIR=$work/cargo
     KUBE_VIP_REVISION=$(revision)
-    SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || echo 0)
-    export KUBE_VIP_REVISION SOURCE_DATE_EPOCH
+    export KUBE_VIP_REVISION
     unset CARGO_BUILD_TARGET RUSTFLAGS
-    has_std_source=
-    sysroot=$(rustc --print sysroot)
-    cargo_home=${CARGO_HOME:-$HOME/.cargo}
-    # The build removes the paths of the crates from the program, so they must have been downloaded before.
-    quietly 'cargo fetch' cargo fetch --locked --target x86_64-unknown-linux-musl || true
-    if [[ -f $sysroot/lib/rustlib/src/rust/library/std/Cargo.toml ]] || quietly rust-src rustup component add rust-src; then
-        has_std_source=1
-    fi
 }
 
 # Prints the commit, with -dirty if the sources have changed. Prints nothing outside of git, e.g. in a tarball
@@ -39,7 +29,7 @@ revision() {
     local commit
     commit=$(git rev-parse --verify --quiet HEAD) || return 0
     commit=${commit:0:10}
-    [[ -z $(git status --porcelain -- src import patches build.rs Cargo.toml Cargo.lock .cargo scripts/build-static scripts/lib) ]] || commit+=-dirty
+    [[ -z $(git status --porcelain -- src import patches build.rs Cargo.toml Cargo.lock .cargo) ]] || commit+=-dirty
     echo "$commit"
 }
 
@@ -53,91 +43,46 @@ quietly() {
     return 1
 }
 
-# build TARGET WAY…: builds $package. Tries each way until one works. Sets built, way, std and took.
+# build TARGET WAY…: builds $package in the first way whose tools can be had. Sets built, way and took.
 build() {
-    local target=$1 started
+    local target=$1 started=$SECONDS cargo
     shift
     for way; do
-        started=$SECONDS
-        if "way_$way" "$target"; then
-            built=$CARGO_TARGET_DIR/$target/release/$package took=$((SECONDS - started))
-            check_static "$built" "$target"
-            return
-        fi
+        "way_$way" "$target" || continue
+        cargo+=(--release --locked --package "$package" "${features[@]}" --target "$target")
+        printf '%s%s%s\n' "$dim" "${cargo[*]}" "$plain" >&2
+        "${cargo[@]}" || die "the build for $target failed"
+        built=${CARGO_TARGET_DIR:-target}/$target/release/$package took=$((SECONDS - started))
+        check_static "$built" "$target"
+        return
     done
     offer_cross "$target"
     return 1
 }
 
-# compile TARGET CARGO -- RUSTFLAG…: runs cargo with the flags that all ways share. The flags after -- only apply to
-# the last step, linking, so that all ways can share the other compiled files.
-compile() {
-    local target=$1 command=("$2" rustc --release --locked --package "$package" --bin "$package" "${features[@]}" --target "$1") flags crates
-    shift 3
-    # The C code needs no C library, but a compiler for the target. cargo-zigbuild has its own.
-    if [[ $way == zig ]]; then unset "CC_${target//-/_}"; else export "CC_${target//-/_}=clang"; fi
-    std=ready-made
-    if [[ $has_std_source ]]; then
-        # Stable Rust only accepts these options with RUSTC_BOOTSTRAP.
-        export RUSTC_BOOTSTRAP=1
-        # The programs have no symbols, so the code that prints them in a backtrace is useless (14 KB).
-        local std_features=optimize_for_size
-        if grep -q backtrace-trace-only "$sysroot/lib/rustlib/src/rust/library/sysroot/Cargo.toml"; then std_features+=,backtrace-trace-only; fi
-        command+=(-Zbuild-std=std,panic_abort "-Zbuild-std-features=$std_features")
-        std=own
-    fi
-    printf '%s%s, way %s: %s%s\n' "$dim" "$target" "$way" "${command[*]}" "$plain" >&2
-    # Leave out tables for unwinding: with panic = "abort", nothing uses them. Replace absolute paths of this
-    # machine. If several prefixes match, rustc uses the last one.
-    flags=(-Cforce-unwind-tables=no --remap-path-prefix="$sysroot/lib/rustlib/src/rust/library=library"
-        --remap-path-prefix="$cargo_home=cargo")
-    for crates in "$cargo_home"/registry/src/*; do flags+=(--remap-path-prefix="$crates=crates"); done
-    # Leave out the source lines of panics, which saves 65 KB: then the code for all panics with the same text can be
-    # merged. Programs built with `cargo build --release` have them.
-    [[ ! $has_std_source ]] || flags+=(-Zlocation-detail=none)
-    # Make the program smaller: merge functions that only differ in constants, and move repeated instructions into
-    # functions (outlining). Not the latter for 32-bit ARM, where some programs then crash or hang (LLVM 22).
-    local shared=--enable-global-merge-func runs=' --enable-machine-outliner=always --machine-outliner-reruns=3'
-    # x86_64 has few registers. Values that are computed early have to be kept on the stack, which costs 49 KB.
-    local fewer_spills
-    printf -v fewer_spills ' --%s' disable-machine-licm disable-machine-cse disable-licm-promotion licm-mssa-optimization-cap=0 enable-pre=false \
-        sink-insts-to-avoid-spills split-spill-mode=size inline-max-stacksize=128 tail-merge-size=1
-    case $target in
-    aarch64-*) shared+=$runs ;;
-    # Use the shorter Thumb instructions, which every ARMv7 has.
-    armv7-*) flags+=(-Ctarget-feature=+thumb-mode) ;;
-    # Outlining needs the frame pointer here, because a call changes the stack pointer.
-    x86_64-*) shared+=$runs$fewer_spills flags+=(-Cforce-frame-pointers=yes) ;;
-    esac
-    CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}") quietly "$package-$target-$way" "${command[@]}" -- -Cllvm-args="$shared" "$@"
-}
+# Each way gets its tools, and sets `cargo` to the beginning of the command that builds.
 
 way_rustup() {
-    # Merge identical functions. Leave out LLVM's unwinder, which a panic would use for its backtrace: there are no
-    # tables for it to read. getpid takes its place, because it has no effect.
-    local flags=(-Clinker=rust-lld -Clink-arg=--icf=all -Clink-arg=--defsym=_Unwind_Backtrace=getpid -Clink-arg=--defsym=_Unwind_GetIP=getpid)
-    local libc=$sysroot/lib/rustlib/$1/lib/self-contained/libc.a
-    [[ -d ${libc%/*} ]] || quietly "rustup target add $1" rustup target add "$1" || return 1
-    # Pack the relocations of position-independent programs, if this version of musl (1.2.4 or newer) supports it.
-    if [[ $1 == x86_64-* ]] && grep -aqE '1\.2\.([4-9]|[1-9][0-9])' "$libc"; then flags+=(-Clink-arg=--pack-dyn-relocs=relr); fi
-    compile "$1" cargo -- "${flags[@]}"
+    has_std "$1" || quietly "rustup target add $1" rustup target add "$1" || return 1
+    cargo=(cargo build)
 }
 
 way_zig() {
     local venv=$work/zig
-    needs_std_source || return 1
+    get_std_source || return 1
     if [[ ! -x $venv/bin/cargo-zigbuild ]]; then
         rm -rf "$venv"
         quietly 'python3 -m venv (apt-get install python3-venv)' python3 -m venv "$venv" &&
             quietly "pip install ${zig_packages[*]}" "$venv/bin/pip" install -q "${zig_packages[@]}" || { rm -rf "$venv"; return 1; }
     fi
     # Zig has its own start files, so rustc must not add any.
-    PATH=$venv/bin:$PATH compile "$1" cargo-zigbuild -- -Clink-self-contained=no
+    cargo=(env "PATH=$venv/bin:$PATH" RUSTC_BOOTSTRAP=1 "$(cargo_name "$1" RUSTFLAGS)=-Clink-self-contained=no"
+        cargo-zigbuild build -Zbuild-std=std,panic_abort)
 }
 
 way_debian() {
     local arch objects=$work/debian/$1
-    needs_std_source || return 1
+    get_std_source || return 1
     case $1 in
     arm-*) missing+=("debian: Debian's armhf needs ARMv7"); return 1 ;;
     aarch64-*) arch=arm64 ;;
@@ -145,11 +90,12 @@ way_debian() {
     x86_64-*) arch=amd64 ;;
     esac
     [[ -f $objects/libunwind.a ]] || quietly "musl-dev and libgcc-dev of $arch from Debian" unpack_musl "$arch" "$objects" || return 1
-    compile "$1" cargo -- -Clinker=rust-lld -Clink-self-contained=yes -Lnative="$objects"
+    cargo=(env RUSTC_BOOTSTRAP=1 "$(cargo_name "$1" RUSTFLAGS)=-Clink-self-contained=yes -Lnative=$objects"
+        cargo build -Zbuild-std=std,panic_abort)
 }
 
-needs_std_source() {
-    [[ $has_std_source ]] || { missing+=("$way: the source of the standard library is missing: rustup component add rust-src"); return 1; }
+get_std_source() {
+    [[ -d $(rustc --print sysroot)/lib/rustlib/src/rust/library ]] || quietly 'rustup component add rust-src' rustup component add rust-src
 }
 
 # If a container engine is running, `cross` would work as well. This only suggests it, because cross changes the

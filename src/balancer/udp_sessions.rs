@@ -212,8 +212,8 @@ impl ForwardingEngine {
             vip: self.find_client_vip(vip, || Some(flow.local_address)),
             backend_slot: NO_BACKEND_SLOT,
             contact: BackendContact::Unconfirmed,
- is_queued: false,
- client_datagrams: 0,
+            is_queued: false,
+            client_datagrams: 0,
         };
         let key = self.sessions.slab.insert(session);
         self.sessions.by_flow.insert(flow, key);
@@ -334,8 +334,9 @@ impl ForwardingEngine {
             .collect();
         self.end_sessions_where(|session| {
             let idle_timeout = idle_timeouts[usize::from(session.listener)];
-            let is_dialogue = session.client_datagrams > 1 && session.contact == BackendContact::Answered;
- let timeout = match is_dialogue {
+            let is_dialogue =
+                session.client_datagrams > 1 && session.contact == BackendContact::Answered;
+            let timeout = match is_dialogue {
                 true => idle_timeout,
                 false => idle_timeout.min(SHORT_SESSION_TIMEOUT_MS),
             };

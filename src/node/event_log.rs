@@ -6,7 +6,6 @@ use crate::keeper::frames::{MacAddress, format_mac};
 use crate::keeper::{KernelTask, RefusalReason, RemovalReason};
 use crate::runtime::now;
 use crate::status::explanation::format_elapsed;
-use crate::text::Tenths;
 use log::{Level, debug, info, warn};
 use std::io::Error;
 use std::net::IpAddr;
@@ -66,19 +65,19 @@ impl AddressLogEvent {
     /// Returns the log line. `name` is the address with its interface.
     pub fn to_text(self, name: &str) -> String {
         match self {
-            Self::Held { took } => format!("now holding {name} (added in {} ms)", to_tenths(took)),
+            Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),
             Self::Released { reason, took, held_for } => format!(
                 "released {name} after {}: {reason} (removed in {} ms)",
                 match held_for.as_millis() as u64 {
                     ms @ ..1000 => format!("{ms} ms"),
                     ms => format_elapsed(ms),
                 },
-                to_tenths(took)
+                to_millis(took)
             ),
             Self::Refused { reason } => format!("can't hold {name}: {reason}"),
             Self::Restored { took } => format!(
                 "someone removed {name} from this machine: it was added again after {} ms",
-                to_tenths(took)
+                to_millis(took)
             ),
             Self::KeeperAnswers => {
                 format!("the keeper answers again: this node can hold {name}")
@@ -121,8 +120,8 @@ impl AddressLogEvent {
     }
 }
 
-fn to_tenths(duration: Duration) -> Tenths {
-    Tenths((duration.as_micros() as u64 + 50) / 100)
+fn to_millis(duration: Duration) -> String {
+    format!("{:.1}", duration.as_secs_f64() * 1000.0)
 }
 
 impl Node {
@@ -145,8 +144,8 @@ impl Node {
         let name = |address: &IpAddr| self.name_with_interface(*address);
         match event {
             HoldEvent::QuietStartBegan(time) => info!(
-                "waiting up to {} s: promises made before the restart may still be valid",
-                Tenths(time.as_millis() as u64 / 100)
+                "waiting up to {:.1} s: promises made before the restart may still be valid",
+                time.as_secs_f64()
             ),
             HoldEvent::QuietStartEnded { early: true } => {
                 info!("no need to wait any longer: no node holds an address")

@@ -106,7 +106,6 @@ pub fn monotonic_usec() -> u64 {
 }
 
 /// Returns at most `u64::MAX`, which is 584 years.
-#[inline(never)] // a hundred places use it
 fn saturating_nanos(d: Duration) -> u64 {
     u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)
 }

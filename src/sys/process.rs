@@ -150,24 +150,6 @@ pub fn unblock_signals_for(command: &mut Command) {
     unsafe { command.pre_exec(|| Ok(SigSet::empty().thread_set_mask()?)) };
 }
 
-/// Replaces musl's function, which adds 9 KiB for a printf(3) that nothing else here needs.
-///
-/// musl's version can name other threads, through /proc. The standard library only lets a new
-/// thread name itself.
-#[cfg(target_env = "musl")]
-#[unsafe(no_mangle)]
-extern "C" fn pthread_setname_np(
-    _thread: libc::pthread_t,
-    name: *const libc::c_char,
-) -> libc::c_int {
-    // SAFETY: `name` is a C string, of which the kernel reads at most 16 bytes (prctl(2)).
-    if unsafe { libc::prctl(libc::PR_SET_NAME, name) } < 0 {
-        nix::errno::Errno::last_raw()
-    } else {
-        0
-    }
-}
-
 /// Returns true if this process has a controlling terminal that is still open (tty_ioctl(4),
 /// vhangup(2)).
 pub fn has_terminal() -> bool {

@@ -104,7 +104,10 @@ pub fn send(fd: BorrowedFd<'_>, datagram: &[u8], endpoints: Endpoints) -> io::Re
         IpAddr::V6(source) => {
             let ipi6_addr = libc::in6_addr { s6_addr: source.octets() };
             let ipi6_ifindex = interface_index(endpoints.peer);
-            send_with(&[ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo { ipi6_addr, ipi6_ifindex })])
+            send_with(&[ControlMessage::Ipv6PacketInfo(&libc::in6_pktinfo {
+                ipi6_addr,
+                ipi6_ifindex,
+            })])
         }
     }?;
     Ok(())

@@ -4,16 +4,17 @@ use super::{kube_vip, output_of, run};
 
 #[test]
 fn version_shows_target_and_commit() {
-    let commit = option_env!("KUBE_VIP_REVISION")
-        .filter(|r| !r.is_empty())
-        .map(|r| format!("{r}, "))
-        .unwrap_or_default();
-    let expected =
-        format!("kube-vip {} ({commit}{})\n", env!("CARGO_PKG_VERSION"), env!("KUBE_VIP_TARGET"));
-    for word in ["version", "--version", "-V"] {
-        assert_eq!(run(&[word]), (0, expected.clone(), String::new()));
+    let (code, line, errors) = run(&["version"]);
+    assert_eq!((code, errors.as_str()), (0, ""));
+    let details = line.strip_prefix(concat!("kube-vip ", env!("CARGO_PKG_VERSION"), " ("));
+    let details = details.and_then(|rest| rest.strip_suffix(")\n")).expect(&line);
+    // Only scripts/build-static adds the commit.
+    let (commit, target) = details.split_once(", ").unwrap_or(("", details));
+    assert!(commit.trim_end_matches("-dirty").chars().all(|c| c.is_ascii_hexdigit()), "{line}");
+    assert!(target.starts_with(std::env::consts::ARCH) && target.contains("-linux-"), "{line}");
+    for flag in ["--version", "-V"] {
+        assert_eq!(run(&[flag]).1, line);
     }
-    assert!(env!("KUBE_VIP_TARGET").contains("-linux-"), "the whole triple: {expected}");
 }
 
 #[test]

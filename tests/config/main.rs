@@ -6,7 +6,6 @@
 mod addresses; // the shared addresses
 mod balancers; // the keys of a balancer and its backends
 mod command_line;
-#[cfg(not(feature = "kubernetes"))] // it adds a command
 mod completions; // completion files for shells
 mod files; // whole files: valid ones, invalid ones, those of 2020
 mod here; // `check --here`
@@ -40,13 +39,8 @@ fn root() -> PathBuf {
 
 /// Returns the program under test, without the environment variables that `sample` reads.
 fn kube_vip(args: &[&str]) -> Command {
-    let runner = std::env::var("TEST_RUNNER").unwrap_or_default();
-    let mut words = runner
-        .split_whitespace()
-        .chain([env!("CARGO_BIN_EXE_kube-vip")])
-        .chain(args.iter().copied());
-    let mut command = Command::new(words.next().expect("the binary at least"));
-    command.args(words);
+    let mut command = lab::node::kube_vip();
+    command.args(args);
     for (name, _) in std::env::vars_os().filter(|(n, _)| {
         n.to_string_lossy().starts_with("vip_") || n.to_string_lossy().starts_with("lb_")
     }) {

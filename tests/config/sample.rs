@@ -262,39 +262,42 @@ fn the_files_in_configs_are_what_the_program_prints_or_accepts() {
 #[cfg(feature = "kubernetes")]
 #[test]
 fn a_static_pod_with_flags_is_checked() {
-    let flags = [
-        "kubeadm",
-        "init",
-        "--interface",
-        "eth0",
-        "--vip",
-        "10.0.0.9",
-        "--arp",
-        "--leaderElection",
-    ];
-    let (code, pod, err) = run(&flags);
-    assert_eq!((code, err.as_str()), (0, ""));
-    let args = r#"args: ["start", "--vip=10.0.0.9", "--follow=kube-apiserver", "--interface=eth0", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
-    assert!(pod.contains(args), "{pod}");
-    assert!(
-        pod.contains("{name: config, mountPath: \"/etc/kubernetes\", readOnly: true}"),
-        "{pod}"
-    );
-    assert!(pod.contains("hostPath: {path: \"/etc/kubernetes\", type: Directory}"), "{pod}");
-    let (code, pod, _) = run(&[
-        "sample",
-        "manifest",
-        "--vip",
-        "10.0.0.9",
-        "--interface",
-        "eth0",
-        "--peers",
-        "a:10.0.0.1,b:10.0.0.2,c:10.0.0.3",
-    ]);
-    assert!(
-        code == 0 && pod.contains("type: DirectoryOrCreate}") && !pod.contains("admin.conf"),
-        "{pod}"
-    );
-    let (code, _, err) = run(&["sample", "manifest", "--vip", "10.0.0"]);
-    assert!(code == 78 && err.contains("--vip"), "{err}");
+    lab::isolated("a_static_pod_with_flags_is_checked", || {
+        lab::node::use_program_with_kubernetes();
+        let flags = [
+            "kubeadm",
+            "init",
+            "--interface",
+            "eth0",
+            "--vip",
+            "10.0.0.9",
+            "--arp",
+            "--leaderElection",
+        ];
+        let (code, pod, err) = run(&flags);
+        assert_eq!((code, err.as_str()), (0, ""));
+        let args = r#"args: ["start", "--vip=10.0.0.9", "--follow=kube-apiserver", "--interface=eth0", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
+        assert!(pod.contains(args), "{pod}");
+        assert!(
+            pod.contains("{name: config, mountPath: \"/etc/kubernetes\", readOnly: true}"),
+            "{pod}"
+        );
+        assert!(pod.contains("hostPath: {path: \"/etc/kubernetes\", type: Directory}"), "{pod}");
+        let (code, pod, _) = run(&[
+            "sample",
+            "manifest",
+            "--vip",
+            "10.0.0.9",
+            "--interface",
+            "eth0",
+            "--peers",
+            "a:10.0.0.1,b:10.0.0.2,c:10.0.0.3",
+        ]);
+        assert!(
+            code == 0 && pod.contains("type: DirectoryOrCreate}") && !pod.contains("admin.conf"),
+            "{pod}"
+        );
+        let (code, _, err) = run(&["sample", "manifest", "--vip", "10.0.0"]);
+        assert!(code == 78 && err.contains("--vip"), "{err}");
+    });
 }

@@ -349,11 +349,11 @@ fn the_longest_table_is_held_and_released_at_once() {
             0 => format!("10.10.{}.{}", n / 256, n % 256),
             _ => format!("fd0a::{n}"),
         };
-        // With support for Kubernetes it is longer, but then a debug build needs more than the hold.
+        // With support for Kubernetes it is even longer, which a debug build needs too long for.
         let all = (0..MAX_KEEPER_ADDRESSES.min(1024))
             .map(|n| keeper_process::interface_address("v0", text(n).parse().expect("an address")));
         let places: Vec<InterfaceAddress> = all.collect();
-        let hold = Duration::from_secs(9); // nothing renews them while there are reports
+        let hold = Duration::from_secs(60);
         let config = KeeperConfig { max_hold: hold, ..keeper_process::config_for(places.clone()) };
         let mut k = KeeperProcess::up(&config, || {});
         let each = |k: &mut KeeperProcess, wanted: fn(&KeeperReport) -> bool| {
@@ -362,9 +362,9 @@ fn the_longest_table_is_held_and_released_at_once() {
             clock::now() - start
         };
         places.iter().zip(1..).for_each(|(place, n)| _ = k.hold_at(place.address, id(n), hold));
+        k.holding.clear(); // a renewal would shorten the holds
         println!("held after {:?}", each(&mut k, |r| matches!(r, KeeperReport::Held { .. })));
         assert_eq!(count_present(&places), places.len());
-        k.holding.clear();
         places
             .iter()
             .for_each(|place| k.order(place.address, KeeperOrder::Release { hold: id(10_000) }));

@@ -171,6 +171,9 @@ fn each_process_may_do_only_its_own_part() {
 #[test]
 fn the_processes_are_small() {
     isolated("the_processes_are_small", || {
+        if std::env::var_os("KUBE_VIP_BIN").is_none() {
+            return lab::skip("the limit is for the program that we ship: use scripts/test");
+        }
         let cluster = Cluster::start(&Lab::new(), 3);
         let leader = cluster.wait_settled();
         if emulated(cluster.nodes[0].keeper_pid()) {
@@ -184,20 +187,7 @@ fn the_processes_are_small() {
                 node.id(),
                 if i == leader { " leads" } else { "" }
             );
-            // The keeper locks its memory, so the whole binary counts, and debug binaries are
-            // large. Only release builds must meet the documented limit.
-            let (keeper_bound, daemon_bound) =
-                if cfg!(debug_assertions) { (96 << 10, 20 << 10) } else { (4 << 10, 4 << 10) };
-            assert!(
-                keeper < keeper_bound,
-                "{}: keeper {keeper} KiB; bound {keeper_bound}",
-                node.id()
-            );
-            assert!(
-                daemon < daemon_bound,
-                "{}: daemon {daemon} KiB; bound {daemon_bound}",
-                node.id()
-            );
+            assert!(keeper.max(daemon) < 4 << 10, "{}: more than 4 MiB", node.id());
         }
     });
 }

@@ -15,8 +15,6 @@ type TextCheck = fn(&str) -> Result<(), String>;
 pub(crate) type ValueBounds = [&'static str; 2];
 
 /// All that is known about a key, independent of the type of its value.
-///
-/// It has few fields because each pointer adds 40 bytes to the program.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyInfo {
     /// The key as a line of the file: `key: default # description`. The default may be missing.
