@@ -304,6 +304,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> O
     let limit = patient(limit);
     let end = Instant::now() + limit;
     loop {
+        let asked = Instant::now();
         if let Some(value) = condition() {
             return value;
         }
@@ -311,8 +312,14 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> O
             process::print_logs();
             panic!("waited {limit:?} in vain until {what}");
         }
-        std::thread::sleep(Duration::from_millis(5)); // poll interval
+        pause_after_poll(asked);
     }
+}
+
+/// Many conditions start programs. Polling those without a rest would use a whole core, and starve
+/// the nodes of this test and of others.
+fn pause_after_poll(asked: Instant) {
+    std::thread::sleep((asked.elapsed() * 4).clamp(ms(5), ms(100)));
 }
 
 /// Polls `condition` until it returns true, like [`wait_for`].
@@ -331,11 +338,12 @@ pub fn never_within<T: std::fmt::Debug>(
 ) {
     let end = Instant::now() + span;
     while Instant::now() < end {
+        let asked = Instant::now();
         if let Some(seen) = condition() {
             process::print_logs();
             panic!("{what}: {seen:?}");
         }
-        std::thread::sleep(Duration::from_millis(5));
+        pause_after_poll(asked);
     }
 }
 

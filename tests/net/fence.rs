@@ -188,8 +188,8 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
 
 /// The kernel changes one program's rules at a time, and kube-proxy loads thousands at once.
 #[test]
-fn loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
-    isolated("loading_thousands_of_firewall_rules_does_not_interrupt_the_address", || {
+fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
+    isolated("timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address", || {
         if emulator_has_no_fence() {
             return;
         }

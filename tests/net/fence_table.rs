@@ -41,6 +41,7 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
         let lab = Lab::new();
         let host = lab.host("n1");
         let (addresses, mut k, pings) = hold_three_addresses(&lab, &host);
+        let began = Instant::now();
         // The second address isn't renewed any more. The others are, and the kernel gets their new
         // deadlines while the second still has time left.
         let short = k.hold_at(addresses[1], id(2), HOLD);
@@ -53,15 +54,12 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
         k.signal(Signal::SIGSTOP);
         sleep_until(short + SLACK);
         let now = Instant::now();
-        // Single pings are lost while the client resolves the MAC address.
-        assert!(
-            pings[1].longest_outage() < ms(20),
-            "silent before its time: {:?}",
-            pings[1].outages()
-        );
-        std::thread::sleep(ms(50));
+        // Earlier pings may have been lost while the client resolved the MAC address.
+        let outages = pings[1].outages();
+        assert!(outages.iter().all(|o| o.from < began), "silent before its time: {outages:?}");
         let answers = || [0, 1, 2].map(|n| pings[n].first_answer_after(now).is_some());
-        assert_eq!(answers(), [true, false, true], "one is over, the others are not");
+        wait_until("the others still answer", HOLD, || answers()[0] && answers()[2]);
+        assert!(!answers()[1], "answered after its hold had ended");
         sleep_until(known + SLACK + ms(50));
         let now = Instant::now();
         std::thread::sleep(ms(200));

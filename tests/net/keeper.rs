@@ -91,8 +91,8 @@ fn a_hold_is_renewed_and_released() {
 }
 
 #[test]
-fn a_hold_ends_at_its_deadline_without_a_message() {
-    isolated("a_hold_ends_at_its_deadline_without_a_message", || {
+fn timed_a_hold_ends_at_its_deadline_without_a_message() {
+    isolated("timed_a_hold_ends_at_its_deadline_without_a_message", || {
         network();
         let mut k = start_keeper(VIP);
         let mut late = Vec::new();

@@ -139,8 +139,8 @@ fn the_kernel_removes_eight_addresses_of_a_killed_keeper_within_the_bound() {
 /// The daemon's end of the connection reports it as soon as the fence has silenced the addresses,
 /// long before their lifetimes end.
 #[test]
-fn a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
-    isolated("a_frozen_or_killed_keeper_is_reported_when_its_holds_end", || {
+fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
+    isolated("timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end", || {
         network();
         let places = eight_addresses();
         for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
@@ -328,8 +328,8 @@ fn idle_cost(places: &[InterfaceAddress]) -> (u64, u64) {
 }
 
 #[test]
-fn eight_addresses_wake_the_keeper_hardly_more_often_than_one() {
-    isolated("eight_addresses_wake_the_keeper_hardly_more_often_than_one", || {
+fn timed_eight_addresses_wake_the_keeper_hardly_more_often_than_one() {
+    isolated("timed_eight_addresses_wake_the_keeper_hardly_more_often_than_one", || {
         network();
         let places = eight_addresses();
         let (one, eight) = (idle_cost(&places[..1]), idle_cost(&places));

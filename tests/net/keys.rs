@@ -183,8 +183,7 @@ fn any_user_may_run_a_witness() {
         assert!(caps.contains("CapEff:\t0000000000000000"), "{caps}");
         assert!(lab::process::children(pid).is_empty(), "it has a keeper");
         assert_eq!(hosts[2].sh("tail -n +2 /proc/net/packet"), "", "it has a packet socket");
-        let listens =
-            hosts[2].sh("ss -Hltnp").lines().filter(|line| line.contains("kube-vip")).count();
+        let listens = hosts[2].sh("ss -Hltnp").matches(&format!("pid={pid},")).count();
         println!("{listens} TCP port, {} KiB", lab::process::rss_kib(pid));
         assert_eq!(listens, 1);
 

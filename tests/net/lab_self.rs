@@ -78,6 +78,16 @@ fn a_port_can_lose_the_frames_of_one_sender() {
 }
 
 #[test]
+fn an_observer_that_heard_nobody_proves_nothing() {
+    isolated("an_observer_that_heard_nobody_proves_nothing", || {
+        let watch = ArpWatch::start(&Lab::new().host("client"), VIP4);
+        watch.wait_silence(3, secs(10));
+        let check = std::panic::AssertUnwindSafe(|| watch.assert_one_holder());
+        assert!(std::panic::catch_unwind(check).is_err());
+    });
+}
+
+#[test]
 fn prober_measures_outages() {
     isolated("prober_measures_outages", || {
         let lab = Lab::new();

@@ -113,9 +113,9 @@ fn agreed_move(nodes: &[&Node], to: &Node) -> MoveStatus {
 }
 
 #[test]
-fn every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart() {
+fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart() {
     isolated(
-        "every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart",
+        "timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart",
         || {
             let cluster =
                 Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
