@@ -4,7 +4,7 @@
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, unsolicited_na};
 use lab::{
-    ArpWatch, Backend, Capture, Cluster, Kind, Lab, Node, NodeConfig, Prober, STEADY, isolated, ms,
+    ArpWatch, Backend, Capture, Cluster, Kind, Lab, Node, NodeConfig, Prober, isolated, ms,
     never_within, secs, wait_until,
 };
 use nix::sys::signal::Signal;
@@ -300,8 +300,7 @@ fn a_second_node_on_the_machine_leaves_the_vip_alone() {
 #[test]
 fn an_address_that_keeps_being_removed_goes_to_another_node() {
     isolated("an_address_that_keeps_being_removed_goes_to_another_node", || {
-        let steady = |config: &mut NodeConfig| config.timing = STEADY.into();
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, steady);
+        let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         let host = &cluster.nodes[first].host;
         let remove = format!("ip addr del {}/32 dev eth0 2>/dev/null", cluster.vip);

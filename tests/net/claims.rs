@@ -4,7 +4,7 @@
 use kube_vip::keeper::frames::{self, FrameKind};
 use lab::net::mac_text;
 use lab::packet::{Arp, PacketSocket};
-use lab::{Cluster, Host, Lab, Node, NodeConfig, STEADY, isolated, ms, secs, wait_until};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, ms, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -89,7 +89,7 @@ fn wait_unconfirmed(node: &Node) {
 fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
     isolated("restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile", || {
         let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, false, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start(&lab, 3);
         cluster.wait_settled();
         for node in &cluster.nodes {
             node.stop(Signal::SIGTERM);
@@ -102,7 +102,7 @@ fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
 fn a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
     isolated("a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it", || {
         let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 2, true, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start_with(&lab, 2, true, |_| {});
         cluster.wait_settled();
         cluster.nodes[1].host.detach();
         wait_until("nobody has the address", secs(20), || cluster.holders().is_empty());
@@ -161,7 +161,7 @@ fn a_new_cluster_leaves_an_address_alone_whose_owner_answers_late() {
 /// Another machine has a node's own address, e.g. because an SD card was copied.
 fn a_nodes_own_address_elsewhere_is_reported(v6: bool) {
     let lab = Lab::new();
-    let cluster = Cluster::start_with(&lab, 3, v6, |config| config.timing = STEADY.into());
+    let cluster = Cluster::start_with(&lab, 3, v6, |_| {});
     let copy = lab.host("copy");
     let before = cluster.wait_settled();
     let node = &cluster.nodes[(before + 1) % 3];
@@ -194,7 +194,7 @@ fn another_machine_with_a_nodes_own_ipv6_address_is_reported() {
 
 fn a_shared_address_added_by_hand_is_reported(v6: bool) {
     let lab = Lab::new();
-    let cluster = Cluster::start_with(&lab, 3, v6, |config| config.timing = STEADY.into());
+    let cluster = Cluster::start_with(&lab, 3, v6, |_| {});
     let before = cluster.wait_settled();
     let node = &cluster.nodes[(before + 1) % 3];
     add(&node.host, cluster.vip);
@@ -228,7 +228,7 @@ fn a_shared_ipv6_address_added_by_hand_is_reported_at_once() {
 /// machine can become its holder.
 fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
     let lab = Lab::new();
-    let cluster = Cluster::start_with(&lab, nodes, v6, |config| config.timing = STEADY.into());
+    let cluster = Cluster::start_with(&lab, nodes, v6, |_| {});
     let stranger = lab.host("stranger");
     let before = cluster.wait_settled();
     // An earlier claim would mean that the other machine had the address first.

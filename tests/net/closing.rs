@@ -3,9 +3,7 @@
 
 use kube_vip::keeper::connections::{ClosingMethod, ConnectionCloser};
 use lab::net::{VIP4, VIP6};
-use lab::{
-    Cluster, Host, Lab, Node, NodeConfig, STEADY, isolated, isolated_with_users, secs, wait_until,
-};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, isolated_with_users, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -131,7 +129,6 @@ fn open_both(cluster: &Cluster, holder: usize) -> [NewsConnection; 2] {
 /// Starts a cluster in which each node balances connections to port 8080 of the first one.
 fn start_with_balancers() -> Cluster {
     Cluster::start_with(&Lab::new(), 3, false, |config| {
-        config.timing = STEADY.into();
         let backend = format!("{{address: {}, port: 8080}}", config.address);
         config.balancer("news", 80, true, &[backend]);
     })

@@ -5,7 +5,7 @@ use crate::fence::{emulator_has_no_fence, is_solicited, start_keeper};
 use kube_vip::keeper::{HoldId, frames};
 use lab::net::{VIP4, VIP6};
 use lab::packet::PacketSocket;
-use lab::{ArpWatch, Cluster, Host, Lab, STEADY, isolated, secs, wait_until};
+use lab::{ArpWatch, Cluster, Host, Lab, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::time::Instant;
 
@@ -13,7 +13,6 @@ fn one_node_has_it_on_the_network(name: &str, interface: &str) {
     isolated(name, || {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, false, |config| {
-            config.timing = STEADY.into();
             // A bridge without ports is like a dummy interface, which some kernels don't have.
             lab::sh(&format!(
                 "ip -n {0} link add kube-ipvs0 type bridge; ip -n {0} addr add {VIP4}/32 dev {interface}
@@ -51,7 +50,6 @@ fn one_node_has_it_on_the_network(name: &str, interface: &str) {
 fn copies_stay_silent_while_the_address_moves() {
     isolated("copies_stay_silent_while_the_address_moves", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             lab::sh(&format!("ip -n {} addr add {VIP4}/32 dev lo", config.id));
         });
         wait_until("a node holds the address", secs(30), || {

@@ -2,9 +2,7 @@
 //! two.
 
 use lab::process::alive;
-use lab::{
-    ArpWatch, Cluster, Lab, Node, NodeConfig, STEADY, isolated, never_within, secs, wait_until,
-};
+use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
 
 /// Time limit for a move. Generous, because test machines are busy; the benchmark measures the real
@@ -140,7 +138,7 @@ fn a_stop_after_the_keepers_death_waits_for_the_kernel() {
 #[test]
 fn a_frozen_keeper_loses_the_vip_to_another_node() {
     isolated("a_frozen_keeper_loses_the_vip_to_another_node", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
         cluster.nodes[old].signal(Signal::SIGSTOP);
@@ -161,7 +159,7 @@ fn a_frozen_keeper_loses_the_vip_to_another_node() {
 #[test]
 fn a_frozen_daemon_loses_the_vip_and_cannot_take_it_back() {
     isolated("a_frozen_daemon_loses_the_vip_and_cannot_take_it_back", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
         cluster.nodes[old].signal_daemon(Signal::SIGSTOP);
@@ -191,7 +189,7 @@ fn a_holder_behind_a_dead_switch_port_is_replaced() {
 }
 
 fn silent_holder(silence: fn(&lab::Host), restore: fn(&lab::Host)) {
-    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+    let cluster = Cluster::start(&Lab::new(), 3);
     let watch = watch(&cluster);
     let old = cluster.wait_settled();
     silence(&cluster.nodes[old].host);
@@ -213,7 +211,7 @@ fn silent_holder(silence: fn(&lab::Host), restore: fn(&lab::Host)) {
 #[test]
 fn death_and_return_of_another_node_do_not_move_the_vip() {
     isolated("death_and_return_of_another_node_do_not_move_the_vip", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let before = cluster.wait_settled();
         let other = &cluster.nodes[(before + 1) % 3];
@@ -297,7 +295,7 @@ fn all_restarted_at_once_elect_again() {
 #[test]
 fn a_node_that_lost_its_state_returns_without_disturbance() {
     isolated("a_node_that_lost_its_state_returns_without_disturbance", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let before = cluster.wait_settled();
         let other = &cluster.nodes[(before + 1) % 3];
@@ -421,7 +419,7 @@ fn run_err(node: &Node, words: &[&str]) -> String {
 #[test]
 fn handover_moves_the_vip_to_the_given_or_the_best_node() {
     isolated("handover_moves_the_vip_to_the_given_or_the_best_node", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
         let named = (old + 1) % 3;
@@ -443,7 +441,7 @@ fn handover_moves_the_vip_to_the_given_or_the_best_node() {
 #[test]
 fn an_impossible_handover_says_why_and_changes_nothing() {
     isolated("an_impossible_handover_says_why_and_changes_nothing", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let old = cluster.wait_settled();
         let (holder, other) = (&cluster.nodes[old], &cluster.nodes[(old + 1) % 3]);
         let error = run_err(holder, &["handover", "--to", "n9"]);
@@ -460,7 +458,7 @@ fn an_impossible_handover_says_why_and_changes_nothing() {
 #[test]
 fn a_cordoned_holder_hands_over_and_stays_away_until_uncordoned() {
     isolated("a_cordoned_holder_hands_over_and_stays_away_until_uncordoned", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
         let node = &cluster.nodes[old];
@@ -499,7 +497,6 @@ fn a_cordoned_holder_hands_over_and_stays_away_until_uncordoned() {
 fn a_witness_votes_and_never_holds() {
     isolated("a_witness_votes_and_never_holds", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
-            c.timing = STEADY.into();
             // Without its witness role, this node would become the first holder.
             c.witness = c.id == "n1";
         });

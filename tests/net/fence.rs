@@ -539,8 +539,7 @@ fn a_renamed_interface_takes_the_vip_out_of_service() {
 #[test]
 fn a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again() {
     isolated("a_node_whose_keeper_was_frozen_takes_the_address_when_it_runs_again", || {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = lab::STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         let others = [1, 2].map(|n| &cluster.nodes[(first + n) % 3]);
         others.iter().for_each(|node| node.signal(Signal::SIGSTOP));

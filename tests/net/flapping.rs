@@ -1,13 +1,12 @@
 //! A node that fails again and again, for example because of a bad cable.
 
-use lab::{Cluster, Lab, STEADY, isolated, secs, wait_until};
+use lab::{Cluster, Lab, isolated, secs, wait_until};
 use std::time::Instant;
 
 #[test]
 fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
     isolated("an_address_returns_later_to_a_node_whose_link_keeps_failing", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             config.extra.push("prefer: n1".into());
         });
         let preferred = &cluster.nodes[0].host;

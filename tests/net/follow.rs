@@ -2,8 +2,8 @@
 
 use lab::net::VIP4;
 use lab::{
-    ArpWatch, Cluster, Dns, Host, Lab, Node, NodeConfig, Process, STEADY, isolated, never_within,
-    secs, skip, wait_for, wait_until,
+    ArpWatch, Cluster, Dns, Host, Lab, Node, NodeConfig, Process, isolated, never_within, secs,
+    skip, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -47,7 +47,6 @@ pub fn answering_node(cluster: &Cluster) -> Option<Ipv4Addr> {
 /// Starts two nodes with a DNS server each, and a witness.
 fn start_pair(follow: &str, more: &str) -> (Cluster, Vec<Option<Process>>) {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-        config.timing = STEADY.into();
         config.witness = config.id == "n3";
         config.extra.extend([format!("follow: {follow}"), more.into()]);
     });
@@ -120,7 +119,6 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
 fn an_address_stays_while_all_dns_servers_are_slow() {
     isolated("an_address_stays_while_all_dns_servers_are_slow", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             config.extra.push("follow: {dns: server.lan}".into());
         });
         let servers: Vec<Dns> =

@@ -2,12 +2,12 @@
 //! directory. Nodes must still take over an address from a lost holder, and answer commands.
 
 use lab::node::kube_vip;
-use lab::{Cluster, Lab, Node, NodeConfig, STEADY, isolated, secs, sh, wait_until};
+use lab::{Cluster, Lab, Node, NodeConfig, isolated, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 
 /// `trouble` is a shell line that affects all nodes.
 fn an_address_is_taken_over_after(trouble: &str) {
-    let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+    let cluster = Cluster::start(&Lab::new(), 3);
     let first = cluster.wait_settled();
     sh(trouble);
     cluster.nodes[first].host.unplug();
@@ -33,7 +33,7 @@ fn an_address_is_taken_over_while_the_disks_are_full() {
 fn a_node_starts_and_votes_while_the_disks_are_full() {
     isolated("a_node_starts_and_votes_while_the_disks_are_full", || {
         sh("mount -t tmpfs tmpfs /run/kube-vip");
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let first = cluster.wait_settled();
         let restarted = &cluster.nodes[(first + 1) % 3];
         restarted.stop(Signal::SIGTERM);

@@ -6,7 +6,7 @@ use kube_vip::keeper::frames::{self, HELLO_ETHERTYPE};
 use kube_vip::lan::LanHello;
 use kube_vip::sys::clock;
 use lab::packet::PacketSocket;
-use lab::{Cluster, Lab, STEADY, isolated, ms, never_within, secs, sh, wait_for, wait_until};
+use lab::{Cluster, Lab, isolated, ms, never_within, secs, sh, wait_for, wait_until};
 use std::time::Instant;
 
 const VIP: &str = "10.98.0.100";
@@ -33,7 +33,6 @@ fn start(count: usize, extra: &str) -> Cluster {
         connect(&config.id, "eth1");
         config.vip = VIP.parse().expect("an address");
         config.interface = "eth1".into();
-        config.timing = STEADY.into();
         config.extra.push(extra.into());
     })
 }

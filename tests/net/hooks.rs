@@ -3,7 +3,7 @@
 use lab::net::VIP4;
 use lab::process::alive;
 use lab::{
-    Backend, Cluster, Kind, LAB_DIR, Lab, Node, NodeConfig, STEADY, isolated, isolated_for,
+    Backend, Cluster, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, isolated_for,
     isolated_with_users, secs, wait_for, wait_until,
 };
 use nix::sys::signal::{Signal, kill};
@@ -37,7 +37,6 @@ fn hooks_run_in_order_in_every_move() {
         std::fs::write(&program, PROGRAM).expect("the lab's directory is writable");
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("it is ours");
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             let all = ["gaining", "gained", "losing", "lost"]
                 .map(|hook| format!("{hook}: {program}"))
                 .join(", ");
@@ -119,7 +118,6 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
             let server = lab.host("server");
             let backend = Backend::start(&server, 8080, Kind::Name);
             let cluster = Cluster::start_with(&lab, 3, false, |config| {
-                config.timing = STEADY.into();
                 config.balancer("web", 80, false, &[backend.yaml()]);
                 let losing = format!("[sh, -c, 'touch {LAB_DIR}/losing-$KUBE_VIP_NODE; sleep 1']");
                 config.extra.push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}}}"));

@@ -5,7 +5,7 @@ use kube_vip::peers::frame::{self, FrameBody, PREAMBLE};
 use kube_vip::peers::{MemberAddress, PeerHello, PeerNetworkSettings};
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::{
-    Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, STEADY, isolated, never_within, secs, wait_for,
+    Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, isolated, never_within, secs, wait_for,
     wait_until,
 };
 use nix::sys::signal::Signal;
@@ -67,7 +67,6 @@ fn only_nodes_with_the_secret_are_accepted() {
         let maker = lab.host("maker");
         let [good, bad] = ["secret", "other"].map(|name| keygen(&maker, name));
         let cluster = Cluster::start_with(&lab, 3, false, |c| {
-            c.timing = STEADY.into();
             let file = if c.id == "n3" { &bad } else { &good };
             c.extra.push(format!("secretFile: {}", file.display()));
         });
@@ -156,7 +155,6 @@ fn any_user_may_run_a_witness() {
         let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
         let config = |host: &Host| {
             let mut config = NodeConfig::member(host, &hosts, false);
-            config.timing = STEADY.into();
             config.balancer("web", 80, false, &["{address: 10.99.0.77, port: 80}".to_owned()]);
             config
         };

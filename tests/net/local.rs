@@ -4,8 +4,8 @@
 use crate::follow::{QUESTION, dnsmasq, is_missing};
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::{
-    Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, Process, STEADY, isolated, ms, secs, skip,
-    wait_for, wait_until,
+    Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, Process, isolated, ms, secs, skip, wait_for,
+    wait_until,
 };
 use nix::sys::signal::Signal;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
@@ -48,7 +48,6 @@ pub fn ask(socket: &UdpSocket, question: &[u8]) -> Option<Vec<u8>> {
 /// Starts a single node with both addresses and these lines, and waits until it has them.
 fn start_holder(host: &Host, lines: &[&str]) -> (Node, NodeConfig) {
     let mut config = NodeConfig::single(host);
-    config.timing = STEADY.into();
     config.vips = vec![VIP4.to_string(), format!("\"{VIP6}\"")];
     config.extra = lines.iter().map(|line| (*line).to_owned()).collect();
     let node = Node::start(host, &config);
@@ -341,7 +340,6 @@ fn udp_clients_are_answered_after_the_node_got_another_address() {
 fn old_flows_do_not_keep_a_client_from_the_new_holder() {
     isolated("old_flows_do_not_keep_a_client_from_the_new_holder", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             config.extra = vec!["redirect: [51820/udp]".into()];
         });
         cluster

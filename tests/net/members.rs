@@ -4,8 +4,8 @@ use crate::keys::keygen;
 use lab::net::VIP4;
 use lab::node::{NodeConfig, write_config};
 use lab::{
-    ArpWatch, Cluster, Host, Lab, Node, Prober, STEADY, isolated, isolated_for, ms, never_within,
-    secs, wait_until,
+    ArpWatch, Cluster, Host, Lab, Node, Prober, isolated, isolated_for, ms, never_within, secs,
+    wait_until,
 };
 use nix::sys::signal::Signal;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -93,7 +93,6 @@ fn one_command_changes_the_members_on_all_nodes() {
         let secret = keygen(&hosts[0], "secret");
         let config = |host: &Host, members: &[Host]| {
             let mut config = NodeConfig::member(host, members, false);
-            config.timing = STEADY.into();
             config.extra.push(format!("secretFile: {}", secret.display()));
             config
         };

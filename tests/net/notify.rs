@@ -5,8 +5,7 @@ use kube_vip::sys::clock;
 use lab::node::{kube_vip, write_config};
 use lab::process::children;
 use lab::{
-    Host, LAB_DIR, Lab, NodeConfig, Process, STEADY, isolated, ms, never_within, secs, wait_for,
-    wait_until,
+    Host, LAB_DIR, Lab, NodeConfig, Process, isolated, ms, never_within, secs, wait_for, wait_until,
 };
 use nix::cmsg_space;
 use nix::sys::signal::{Signal, kill};
@@ -214,10 +213,7 @@ fn each_node_of_a_cluster_reports_the_holder() {
         let mut managers: Vec<Manager> =
             ["n1", "n2", "n3"].iter().map(|name| Manager::listen(name)).collect();
         let start = |managers: &[Manager], i: usize| {
-            let config = NodeConfig {
-                timing: STEADY.into(),
-                ..NodeConfig::member(&hosts[i], &hosts, false)
-            };
+            let config = NodeConfig { ..NodeConfig::member(&hosts[i], &hosts, false) };
             managers[i].start(&hosts[i], &config, Some(secs(10)))
         };
         // Its peers are down. The boot continues anyway, but not immediately.

@@ -3,9 +3,7 @@
 
 use lab::net::{VIP4, mac_text};
 use lab::node::kube_vip;
-use lab::{
-    ArpWatch, Backend, Cluster, Kind, Lab, Node, STEADY, isolated, isolated_for, secs, wait_until,
-};
+use lab::{ArpWatch, Backend, Cluster, Kind, Lab, Node, isolated, isolated_for, secs, wait_until};
 use nix::sys::signal::Signal;
 
 #[track_caller]
@@ -19,7 +17,7 @@ fn run_ok(node: &Node, words: &[&str]) -> String {
 fn cordon_works_on_any_node_and_outlives_the_holder() {
     isolated("cordon_works_on_any_node_and_outlives_the_holder", || {
         let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&lab, 3);
         let holder = cluster.wait_settled();
         let (old, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
 
@@ -87,7 +85,6 @@ fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
         let cluster = Cluster::start_with(&lab, 3, false, |c| {
-            c.timing = STEADY.into();
             c.balancer("web", 80, true, &[backend.yaml()]);
         });
         let watch = ArpWatch::start(&cluster.client, VIP4);
@@ -134,7 +131,7 @@ fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
 fn a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer() {
     isolated("a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer", || {
         let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 3, false, |c| c.timing = STEADY.into());
+        let cluster = Cluster::start(&lab, 3);
         let holder = cluster.wait_settled();
         let [node, other, without_service] = [0, 1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
         let serve = |node: &Node| Backend::start_on(&node.host, [0; 4].into(), 8080, Kind::Name);
@@ -158,9 +155,7 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
         "a_node_whose_file_lacks_the_address_is_named_and_gets_nothing",
         || {
             let lab = Lab::new();
-            let cluster = Cluster::start_with(&lab, 3, false, |c| {
-                (c.timing, c.own_file) = (STEADY.into(), true)
-            });
+            let cluster = Cluster::start_with(&lab, 3, false, |c| c.own_file = true);
             let holder = cluster.wait_settled();
             // the port in use is that of this node
             run_ok(&cluster.nodes[holder], &["check", "--here"]);

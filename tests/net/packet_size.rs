@@ -1,7 +1,7 @@
 //! Paths between the nodes that drop long packets without an error, as some tunnels and switches
 //! do.
 
-use lab::{Host, Lab, Node, NodeConfig, STEADY, isolated, secs, sh, wait_until};
+use lab::{Host, Lab, Node, NodeConfig, isolated, secs, sh, wait_until};
 use std::net::Ipv6Addr;
 
 /// Heartbeats for this many addresses don't fit into one packet.
@@ -21,7 +21,6 @@ fn many_addresses_are_held_if_only_short_packets_arrive() {
             .collect();
         let start = |host: &Host| {
             let mut config = NodeConfig::member(host, &hosts, true);
-            config.timing = STEADY.into();
             config.vips = vips.iter().map(|vip| format!("\"{vip}\"")).collect();
             Node::start(host, &config)
         };

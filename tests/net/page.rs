@@ -5,9 +5,7 @@
 
 use kube_vip::sys::process::raise_fd_limit;
 use lab::browser::http;
-use lab::{
-    Backend, Browser, Host, Kind, Lab, Node, NodeConfig, STEADY, isolated, secs, wait_until,
-};
+use lab::{Backend, Browser, Host, Kind, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -21,8 +19,7 @@ const LONG: Duration = secs(60);
 fn nodes(lab: &Lab, edit: impl Fn(&mut NodeConfig)) -> (Vec<Node>, Host) {
     let hosts = ["pi1", "pi2", "pi3"].map(|name| lab.host(name));
     let start = |host: &Host| {
-        let mut config =
-            NodeConfig { timing: STEADY.into(), ..NodeConfig::member(host, &hosts, false) };
+        let mut config = NodeConfig { ..NodeConfig::member(host, &hosts, false) };
         config.extra.push("page: 8080".to_owned());
         edit(&mut config);
         Node::start(host, &config)

@@ -3,8 +3,7 @@
 
 use lab::node::RAFT_PORT;
 use lab::{
-    ArpWatch, Cluster, Host, Lab, Node, NodeConfig, STEADY, isolated, never_within, secs,
-    wait_until,
+    ArpWatch, Cluster, Host, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
@@ -12,7 +11,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 fn steady(lab: &Lab) -> Cluster {
-    Cluster::start_with(lab, 3, false, |c| c.timing = STEADY.into())
+    Cluster::start(lab, 3)
 }
 
 fn connect(from: &Host, node: &Node) -> TcpStream {
@@ -125,7 +124,6 @@ fn slow_connections_and_port_scans_disturb_nobody() {
 fn refused(edit: impl Fn(&mut NodeConfig), words: &[&str]) {
     let lab = Lab::new();
     let cluster = Cluster::start_with(&lab, 3, false, |c| {
-        c.timing = STEADY.into();
         if c.id == "n3" {
             edit(c);
         }

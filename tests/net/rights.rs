@@ -2,7 +2,7 @@
 //! run or change anything for them.
 
 use lab::node::kube_vip;
-use lab::{Host, Lab, Node, NodeConfig, STEADY, isolated_with_users, secs, sh, wait_until};
+use lab::{Host, Lab, Node, NodeConfig, isolated_with_users, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 use std::path::Path;
 
@@ -17,7 +17,7 @@ fn machine() -> (Host, NodeConfig) {
     let host = Lab::new().host("n1");
     sh("cd /run/lab; install -d -g nogroup -m 2775 etc; install -d -m 1777 said
         install -m 666 /dev/null said/users; install -d -m 700 private");
-    let config = NodeConfig { timing: STEADY.into(), ..NodeConfig::single(&host) };
+    let config = NodeConfig { ..NodeConfig::single(&host) };
     (host, config)
 }
 

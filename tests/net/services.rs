@@ -1,6 +1,6 @@
 //! Services that run on every node, and their clients, when the address moves.
 
-use lab::{Cluster, Host, Lab, STEADY, isolated, secs, wait_until};
+use lab::{Cluster, Host, Lab, isolated, secs, wait_until};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread::{self, JoinHandle};
@@ -21,7 +21,7 @@ fn send_news(host: &Host, at: IpAddr) -> JoinHandle<ErrorKind> {
 /// A client only receives. When the address moves, both it and the service notice at once that the
 /// connection is over. `at` returns where the service on a node listens.
 fn a_move_ends_connections(v6: bool, at: impl Fn(&Host) -> IpAddr) {
-    let cluster = Cluster::start_with(&Lab::new(), 3, v6, |config| config.timing = STEADY.into());
+    let cluster = Cluster::start_with(&Lab::new(), 3, v6, |_| {});
     let before = cluster.wait_settled();
     let service = send_news(&cluster.nodes[before].host, at(&cluster.nodes[before].host));
     let to = SocketAddr::from((cluster.vip, PORT));
@@ -60,7 +60,7 @@ fn a_move_ends_ipv6_connections() {
 
 /// The services start before the address arrives, as at boot.
 fn a_service_on_the_shared_address_alone_answers_after_a_move(v6: bool) {
-    let cluster = Cluster::start_with(&Lab::new(), 3, v6, |config| config.timing = STEADY.into());
+    let cluster = Cluster::start_with(&Lab::new(), 3, v6, |_| {});
     let before = cluster.wait_settled();
     let to = SocketAddr::from((cluster.vip, PORT));
     for node in &cluster.nodes {

@@ -3,7 +3,7 @@
 
 use lab::node::write_config;
 use lab::{
-    ArpWatch, Cluster, Host, Lab, Node, NodeConfig, Prober, STEADY, isolated, secs, sh, wait_for,
+    ArpWatch, Cluster, Host, Lab, Node, NodeConfig, Prober, isolated, secs, sh, wait_for,
     wait_until,
 };
 use nix::sys::signal::Signal;
@@ -17,7 +17,6 @@ const ALL: [Ipv4Addr; 3] =
 
 fn start(lab: &Lab, prefer: bool) -> Cluster {
     Cluster::start_with(lab, 3, false, |config| {
-        config.timing = STEADY.into();
         for (n, address) in ALL.iter().enumerate() {
             let prefer = if prefer { format!(", prefer: n{}", n + 1) } else { String::new() };
             config.vips.push(format!("{{address: {address}{prefer}}}"));
@@ -64,7 +63,7 @@ fn start_routers(lab: &Lab) -> Cluster {
             format!("{{address: {SINGLE}, interface: eth1}}"),
         ];
         let config = NodeConfig::member(host, &hosts[..3], false);
-        Node::start(host, &NodeConfig { vips: vips.into(), timing: STEADY.into(), ..config })
+        Node::start(host, &NodeConfig { vips: vips.into(), ..config })
     };
     let nodes = hosts[..3].iter().map(start).collect();
     Cluster { nodes, client: hosts[3].clone(), vip: INSIDE.into() }
@@ -252,7 +251,6 @@ fn a_node_with_many_addresses_stops_and_ends_their_connections() {
     isolated("a_node_with_many_addresses_stops_and_ends_their_connections", || {
         let addresses: Vec<Ipv4Addr> = (100..250).map(|n| Ipv4Addr::new(10, 99, 0, n)).collect();
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             config.vips =
                 addresses.iter().map(|ip| format!("{{address: {ip}, prefer: n1}}")).collect();
         });

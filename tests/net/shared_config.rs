@@ -260,11 +260,8 @@ fn a_file_for_one_node_stays_as_it_is() {
     isolated("a_file_for_one_node_stays_as_it_is", || {
         let lab = Lab::new();
         let net = Net::start(&lab, &format!("vip: {VIP}\n"));
-        let config = NodeConfig {
-            own_file: true,
-            timing: STEADY.into(),
-            ..NodeConfig::member(&net.hosts[2], &net.hosts, false)
-        };
+        let config =
+            NodeConfig { own_file: true, ..NodeConfig::member(&net.hosts[2], &net.hosts, false) };
         let own = config.yaml();
         std::fs::write(net.nodes[2].file(), &own).expect("the lab's directory is writable");
         net.nodes[2].kill_both();

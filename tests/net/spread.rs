@@ -10,8 +10,8 @@ use lab::packet::PacketSocket;
 use lab::process::find_program;
 use lab::sessions::{NameService, Session, SessionLoad, forget_connections, letter};
 use lab::{
-    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, STEADY, isolated,
-    isolated_with_users, ms, secs, sh, skip, wait_for, wait_until,
+    Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, isolated_with_users,
+    ms, secs, sh, skip, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -29,7 +29,6 @@ const FAR4: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
 const FAR6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x98, 0, 0, 0, 0, 0, 1);
 
 fn configure(config: &mut NodeConfig) {
-    config.timing = STEADY.into();
     config.vips = VIPS.map(|vip| format!("{{address: \"{vip}\", group: both}}")).into();
     let spread = format!("spread: [{PORT}, {OTHER_PORT}, {UDP_PORT}/udp]");
     config.extra = vec![spread, format!("follow: {{tcp: {PORT}}}"), "drainTimeout: 3s".into()];
@@ -509,7 +508,6 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
     let name = "nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service";
     isolated_with_users(name, || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             config.extra =
                 vec![format!("spread: [{PORT}, {UDP_PORT}/udp]"), "drainTimeout: 0s".into()];
         });

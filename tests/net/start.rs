@@ -1,7 +1,7 @@
 //! A node starts with whatever works on its machine.
 use crate::hearing::connect;
 
-use lab::{Cluster, Host, Lab, Node, NodeConfig, STEADY, isolated, secs, wait_until};
+use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::TcpListener;
 
@@ -150,7 +150,6 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
         let lab = Lab::new();
         let mut nodes = prepare_nodes(&lab, false);
         for (_, config) in &mut nodes {
-            config.timing = STEADY.into();
             config.balancer("web", 80, true, &["{address: 10.99.0.250, port: 80}".to_owned()]);
         }
         let listen = |host: &Host| host.enter(|| TcpListener::bind(("0.0.0.0", 80))).expect("free");
@@ -188,7 +187,7 @@ fn a_node_continues_with_the_last_configuration_that_worked() {
                 "mkdir -p /run/lab/{0}; printf '%064d\\n' 7 >/run/lab/{0}/secret",
                 host.name()
             ));
-            (config.timing, config.extra) = (STEADY.into(), vec![secret.to_owned()]);
+            config.extra = vec![secret.to_owned()];
         }
         let cluster = start(&lab, &nodes);
         cluster.wait_settled();

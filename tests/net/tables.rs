@@ -5,7 +5,7 @@ use crate::local::{ask, client_socket, echo};
 use kube_vip::keeper::fence::{RESETS_SUFFIX, table_name};
 use kube_vip::keeper::lock_address;
 use lab::net::VIP4;
-use lab::{ArpWatch, Cluster, Host, LAB_DIR, Lab, STEADY, isolated, secs, wait_until};
+use lab::{ArpWatch, Cluster, Host, LAB_DIR, Lab, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 
@@ -23,7 +23,6 @@ fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_move
     let name = "a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_moved";
     isolated(name, || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.timing = STEADY.into();
             config.extra = vec!["redirect: [53/udp]".into()];
         });
         for node in &cluster.nodes {
@@ -69,8 +68,7 @@ fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_move
 fn a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing() {
     let name = "a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing";
     isolated(name, || {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let host = &cluster.nodes[cluster.wait_settled()].host;
         let watch = ArpWatch::start(&cluster.client, VIP4);
         watch.wait_answer_by(host, secs(20));

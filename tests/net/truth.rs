@@ -3,7 +3,7 @@
 use kube_vip::status::{MoveStatus, NodeStatus};
 use lab::backend::{Backend, Kind};
 use lab::node::kube_vip;
-use lab::{Cluster, Lab, Node, Prober, STEADY, isolated, secs, wait_for, wait_until};
+use lab::{Cluster, Lab, Node, Prober, isolated, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::io::Write;
 
@@ -35,8 +35,7 @@ fn settled(cluster: &Cluster) -> usize {
 #[test]
 fn any_node_reports_the_holder_or_that_there_is_none() {
     isolated("any_node_reports_the_holder_or_that_there_is_none", || {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let holder = settled(&cluster);
         let id = cluster.nodes[holder].id();
         for (i, node) in cluster.nodes.iter().enumerate() {
@@ -117,8 +116,7 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
     isolated(
         "timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_after_a_restart",
         || {
-            let cluster =
-                Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
+            let cluster = Cluster::start(&Lab::new(), 3);
             let all: Vec<&Node> = cluster.nodes.iter().collect();
             let first = settled(&cluster);
             let pings = Prober::start(&cluster.client, cluster.vip);
@@ -176,8 +174,7 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
 #[test]
 fn history_tells_a_stop_from_a_loss_and_knows_an_outage_of_all_nodes() {
     isolated("history_tells_a_stop_from_a_loss_and_knows_an_outage_of_all_nodes", || {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let first = settled(&cluster);
         // Each node remembers on its disk that there is a holder.
         let remembers = |node: &Node| node.state_dir().join("last-held").exists();
@@ -205,8 +202,7 @@ fn history_tells_a_stop_from_a_loss_and_knows_an_outage_of_all_nodes() {
 #[test]
 fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
     isolated("any_node_tells_that_a_firewall_makes_the_holder_vital", || {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let holder = settled(&cluster);
         let last_line =
             |node: &Node| output_of(node, &["status"]).1.lines().last().map(str::to_owned);
@@ -233,8 +229,7 @@ fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
 #[test]
 fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
     isolated("an_unplugged_cable_is_reported_at_once_with_the_time_since", || {
-        let cluster =
-            Cluster::start_with(&Lab::new(), 3, false, |config| config.timing = STEADY.into());
+        let cluster = Cluster::start(&Lab::new(), 3);
         let first = settled(&cluster);
         cluster.nodes[first].host.unplug();
         // it took over without help, and remembers the previous holder
@@ -284,7 +279,6 @@ fn top_updates_live_accepts_keys_and_restores_the_terminal() {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
         let cluster = Cluster::start_with(&lab, 3, false, |config| {
-            config.timing = STEADY.into();
             config.balancer("web", 80, true, &[backend.yaml()]);
         });
         let holder = cluster.wait_settled();

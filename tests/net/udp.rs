@@ -3,7 +3,7 @@
 
 use crate::follow::{answering_node, dnsmasq, is_missing};
 use lab::net::VIP4;
-use lab::{Cluster, Host, Lab, Process, STEADY, isolated, secs, wait_until};
+use lab::{Cluster, Host, Lab, Process, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -16,7 +16,6 @@ fn cluster(lab: &Lab, port: u16, servers: &[Host], more: &str) -> Cluster {
     let backends: Vec<String> = servers.iter().map(|host| host.ip4().to_string()).collect();
     let backends = backends.join(", ");
     Cluster::start_with(lab, 3, false, |config| {
-        config.timing = STEADY.into();
         config.balancers.push(format!(
             "{{type: udp, port: {port}, bindToVip: true, backends: [{backends}], {more}}}"
         ));

@@ -6,7 +6,7 @@
 use lab::net::VIP4;
 use lab::node::{kube_vip, write_config};
 use lab::process::{children, proc_status};
-use lab::{Host, Lab, NodeConfig, Process, STEADY, isolated, secs, wait_for, wait_until};
+use lab::{Host, Lab, NodeConfig, Process, isolated, secs, wait_for, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
@@ -132,7 +132,6 @@ fn three_nodes_work_with_only_the_units_privileges() {
             .iter()
             .map(|host| {
                 let mut config = NodeConfig::member(host, &hosts, false);
-                config.timing = STEADY.into();
                 config.balancer("low", 80, false, &["{address: 10.99.0.1, port: 9}".into()]);
                 write_config(&config.id, &config.yaml())
             })
