@@ -149,7 +149,7 @@ impl RaftSupervisor {
         let (list, configured) = (stored.membership(), self.configured_members.borrow().clone());
         let answers = self.query_members().await;
         let mut lost = BTreeSet::new();
-        if configured.voter_choice().is_some() {
+        if configured.voter_choice.is_some() {
             history.record_answers(&answers);
             lost = history.silent_nodes(&configured.ids, self.lost_voter_timeout);
             lost.extend(self.is_leaving.get().then(|| self.client.me.clone()));
@@ -176,7 +176,7 @@ impl RaftSupervisor {
                 return pause.min(BUSY_MEMBERSHIP_INTERVAL);
             }
             MembershipChange::AddLearners(_)
-                if !pause.is_zero() && is_first_list && configured.voter_choice().is_some() =>
+                if !pause.is_zero() && is_first_list && configured.voter_choice.is_some() =>
             {
                 return pause.min(BUSY_MEMBERSHIP_INTERVAL);
             }
@@ -186,7 +186,7 @@ impl RaftSupervisor {
             // A node that has just started makes no promises yet, but the holders may need them as
             // soon as it has a vote.
             MembershipChange::AddVoter(id)
-                if configured.voter_choice().is_some()
+                if configured.voter_choice.is_some()
                     && !has_fault(VoterFault::VoteDuringQuietStart)
                     && history.answering_since.get(id).is_none_or(|at| now() < *at + min_pause) =>
             {
@@ -195,7 +195,7 @@ impl RaftSupervisor {
             _ => {}
         }
         let description = change.to_string();
-        let keeps_learners = configured.voter_choice().is_some();
+        let keeps_learners = configured.voter_choice.is_some();
         match runtime::timeout(
             MEMBERSHIP_CHANGE_TIMEOUT,
             run_to_completion(async move {

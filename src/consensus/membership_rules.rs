@@ -62,7 +62,7 @@ pub fn next_change(
     if !voters.contains(me) || !has_majority_same_config(me, voters, answers) {
         return None;
     }
-    let change = match configured.voter_choice() {
+    let change = match configured.voter_choice.as_ref() {
         None => next_listed_voter(list, voters, &configured.ids, answers),
         Some(choice) => {
             let is_new = |id: &&NodeId| list.get_node(id).is_none();
@@ -83,7 +83,7 @@ pub fn next_change(
 /// Returns true if the list is what the configuration asks for, as long as no node fails.
 pub fn is_complete(list: &Membership, configured: &ConfiguredNodes) -> bool {
     let voters: BTreeSet<NodeId> = list.voter_ids().collect();
-    match configured.voter_choice() {
+    match configured.voter_choice.as_ref() {
         None => voters == configured.ids,
         Some(_) => {
             list.nodes().map(|(id, ())| id).eq(&configured.ids)

@@ -154,7 +154,7 @@ impl Consensus {
 
     /// Returns true if this node has the log and needs no vote. See [`VoterChoice`].
     pub fn is_permanent_learner(&self) -> bool {
-        self.0.configured_members.borrow().voter_choice().is_some()
+        self.0.configured_members.borrow().voter_choice.is_some()
             && self.consensus_view().members.nonvoting.contains(&self.0.client.me)
     }
 

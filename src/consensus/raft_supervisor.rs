@@ -242,7 +242,7 @@ impl RaftSupervisor {
     /// Returns what this node reports about itself to the others.
     pub fn member_info(&self) -> MemberInfo {
         let (store, configured) = (&self.client.store, self.configured_members.borrow());
-        let founders = configured.voter_choice().map(|choice| choice.founders.clone());
+        let founders = configured.voter_choice.as_ref().map(|choice| choice.founders.clone());
         MemberInfo {
             caught_up: store.has_caught_up(),
             has_leader: self.has_leader(),

@@ -94,7 +94,7 @@ impl RaftSupervisor {
     pub fn voters_after_recovery(&self) -> BTreeSet<NodeId> {
         let configured = self.configured_members.borrow();
         match self.client.store.newest_membership() {
-            Some(list) if configured.voter_choice().is_some() => {
+            Some(list) if configured.voter_choice.is_some() => {
                 list.membership().get_joint_config().last().cloned().unwrap_or_default()
             }
             _ => configured.founders().clone(),
@@ -105,7 +105,7 @@ impl RaftSupervisor {
         let (mut answers, list) =
             (self.query_members().await, self.client.store.newest_membership());
         let voters = self.voters_after_recovery();
-        if self.configured_members.borrow().voter_choice().is_some() {
+        if self.configured_members.borrow().voter_choice.is_some() {
             answers.retain(|id, _| voters.contains(id) || *id == self.client.me);
         }
         find_recovery_action(

@@ -53,7 +53,7 @@ pub type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfiguredNodes {
     pub ids: BTreeSet<NodeId>,
-    /// `None`: all of them vote. Read this with [`Self::voter_choice`].
+    /// `None`: all of them vote.
     pub voter_choice: Option<VoterChoice>,
 }
 
@@ -69,19 +69,10 @@ pub struct VoterChoice {
     pub preferred: BTreeSet<NodeId>,
 }
 
-/// Only nodes that find each other through Kubernetes choose voters. A program that can't do that
-/// doesn't need the rules, but its tests do.
-const CAN_CHOOSE_VOTERS: bool = cfg!(any(feature = "kubernetes", debug_assertions));
-
 impl ConfiguredNodes {
-    /// Returns how the leader chooses the voters. `None`: all nodes vote.
-    pub fn voter_choice(&self) -> Option<&VoterChoice> {
-        self.voter_choice.as_ref().filter(|_| CAN_CHOOSE_VOTERS)
-    }
-
     /// Returns the voters of a new cluster.
     pub fn founders(&self) -> &BTreeSet<NodeId> {
-        self.voter_choice().map_or(&self.ids, |choice| &choice.founders)
+        self.voter_choice.as_ref().map_or(&self.ids, |choice| &choice.founders)
     }
 }
 
