@@ -1,8 +1,14 @@
-//! Tells the program for which target it is built. Its revision comes from who builds a release, as
-//! `KUBE_VIP_REVISION` (scripts/build-static): asking git here would compile everything again after
-//! each commit.
+//! Tells the program for which target it is built, and how to link a static release. Its revision
+//! comes from scripts/build-static, as `KUBE_VIP_REVISION`: asking git here would compile everything
+//! again after each commit.
 
 fn main() {
+    let variable = |name| std::env::var(name).unwrap_or_default();
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rustc-env=KUBE_VIP_TARGET={}", std::env::var("TARGET").unwrap_or_default());
+    println!("cargo::rustc-env=KUBE_VIP_TARGET={}", variable("TARGET"));
+    // GNU ld can't leave these tables out.
+    if variable("PROFILE") == "release" && variable("RUSTC_LINKER").ends_with("rust-lld") {
+        let script = format!("{}/.cargo/no-unwind-tables.ld", variable("CARGO_MANIFEST_DIR"));
+        println!("cargo::rustc-link-arg-bins=--script={script}");
+    }
 }
