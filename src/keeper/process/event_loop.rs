@@ -419,7 +419,9 @@ impl Keeper {
             rows.iter_mut().for_each(|row| row.has_connections |= !is_complete);
         }
         let row = &rows[row];
-        let has_nat = !row.place.redirect.is_empty() || !row.place.spread.ports.is_empty();
+        // The NAT of a Service is kube-proxy's, and its connections may have any local port.
+        let is_spread = !row.place.spread.ports.is_empty() && !row.place.spread.is_service;
+        let has_nat = is_spread || !row.place.redirect.is_empty();
         let redirected_to = row.service_address().filter(|_| has_nat);
         if (count == 1 || row.has_connections)
             && (row.address_keeper.has_address() || !connections.needs_address())
