@@ -914,6 +914,12 @@ impl LocalAddress {
         self.is_unconfirmed
     }
 
+    /// Returns true if only a probe is missing. That is no fault: it is made as soon as this node
+    /// could get the address.
+    pub fn only_lacks_probe(&self) -> bool {
+        self.obstacle() == Some(Obstacle::Unconfirmed) && self.in_use_by().is_none()
+    }
+
     /// Returns the machine outside the cluster that uses the address.
     pub const fn in_use_by(&self) -> Option<MacAddress> {
         self.conflict_check.in_use_by()

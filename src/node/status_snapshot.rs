@@ -358,7 +358,8 @@ fn is_interface_missing(vip: &VipConfig) -> bool {
 /// Returns why this node can't have the address now.
 fn describe_obstacle(core: &NodeCore, vips: &[VipConfig], vip: &VipConfig) -> Option<String> {
     let describe = |vip: &VipConfig| {
-        Some(match (core.address(vip.address)?.obstacle()?, &vip.interface[..]) {
+        let local = core.address(vip.address).filter(|local| !local.only_lacks_probe())?;
+        Some(match (local.obstacle()?, &vip.interface[..]) {
             (Obstacle::NoLink, "") => "no interface there is in its network".to_owned(),
             (Obstacle::NoLink, name) if is_interface_missing(vip) => {
                 format!("there is no interface {name}")
@@ -386,7 +387,7 @@ fn fill_local_status(
     status.held = local.held_since.is_some();
     status.hold_left_ms = local.held_until().map(|until| to_millis(until - now));
     status.gains = local.gain_count;
-    status.fit = local.reported_fitness >= Fitness::Poor;
+    status.fit = local.reported_fitness >= Fitness::Poor || local.only_lacks_probe();
     status.link_down = !local.has_link;
     status.foreign = local.is_foreign;
     status.fenced = fence_errno == Some(0);

@@ -80,8 +80,8 @@ fn assert_left_alone(lab: &Lab, nodes: &[Node], resume: impl FnOnce()) {
 /// Waits until the node doesn't rely on the last holder any more.
 fn wait_unconfirmed(node: &Node) {
     wait_until("the address has had no holder for a while", secs(20), || {
-        let obstacle = node.wait_status().addresses[0].obstacle.clone();
-        obstacle.is_some_and(|why| why.contains("another machine may be using"))
+        let status = node.wait_status();
+        status.addresses[0].nobody_since.is_some_and(|since| status.at > since + 5)
     });
 }
 
