@@ -231,7 +231,10 @@ fn inside(limit: Duration, body: impl FnOnce()) {
         process::print_logs();
         std::process::exit(102); // PID 1 of its namespace: all other processes end with it
     });
-    body();
+    if let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(body)) {
+        process::print_logs();
+        std::panic::resume_unwind(panic);
+    }
 }
 
 /// Mounts a new `/run` and `/var/lib/kube-vip`, so that the test has its own default control socket
@@ -297,7 +300,7 @@ pub fn skip(why: &str) {
         .expect("the list of skipped tests is writable");
 }
 
-/// Polls `condition` until it returns a value, and returns that. Panics with `what` and all logs
+/// Polls `condition` until it returns a value, and returns that. Panics with `what`
 /// after `limit` (scaled by [`patient`]).
 #[track_caller]
 pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
@@ -309,7 +312,6 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> O
             return value;
         }
         if Instant::now() > end {
-            process::print_logs();
             panic!("waited {limit:?} in vain until {what}");
         }
         pause_after_poll(asked);
@@ -328,7 +330,7 @@ pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bo
     wait_for(what, limit, || condition().then_some(()));
 }
 
-/// Panics with `what` and all logs if `condition` returns a value within `span`. For things that
+/// Panics with `what` if `condition` returns a value within `span`. For things that
 /// must not happen.
 #[track_caller]
 pub fn never_within<T: std::fmt::Debug>(
@@ -340,7 +342,6 @@ pub fn never_within<T: std::fmt::Debug>(
     while Instant::now() < end {
         let asked = Instant::now();
         if let Some(seen) = condition() {
-            process::print_logs();
             panic!("{what}: {seen:?}");
         }
         pause_after_poll(asked);

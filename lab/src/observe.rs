@@ -4,7 +4,7 @@
 
 use super::net::mac_text;
 use super::packet::{Arp, BROADCAST, PacketSocket, icmp6_type, solicitation, wait_readable};
-use super::{Host, ms, process, wait_for};
+use super::{Host, ms, wait_for};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -135,7 +135,6 @@ impl ArpWatch {
         assert!(self.last().is_some(), "nobody answered any of {} questions", self.rounds());
         let doubles = self.doubles();
         if !doubles.is_empty() {
-            process::print_logs();
             panic!(
                 "two holders: {} of {} questions answered twice, the first {:?}\n{}",
                 doubles.len(),
@@ -501,7 +500,6 @@ impl Capture {
                     .filter(|f| f.bytes.len() == bytes.len())
                     .map(|f| hex(&f.bytes))
                     .collect();
-                process::print_logs();
                 panic!(
                     "no {what} within {limit:?}; wanted\n  {}\nseen of that length:\n  {}",
                     hex(bytes),

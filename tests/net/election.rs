@@ -279,9 +279,6 @@ fn all_restarted_at_once_elect_again() {
             let holder = cluster.wait_settled();
             watch.wait_answer_by(&cluster.nodes[holder].host, MOVE);
             let newer = cluster.nodes[holder].term();
-            if newer <= term {
-                lab::process::print_logs();
-            }
             assert!(
                 newer > term,
                 "{signal}: term {newer} after {term}: terms must survive a restart"

@@ -47,11 +47,24 @@ pub fn start_keeper_with(
     })
 }
 
-/// Renews the hold for a while, as a daemon does, and returns the last deadline.
-fn hold_for(k: &mut KeeperProcess, span: Duration) -> clock::Instant {
+/// Returns how long the kernel will keep the address if nobody renews it, in whole seconds.
+fn lifetime(host: &Host, address: IpAddr) -> Duration {
+    let text = host.show(address);
+    let seconds = text.split("valid_lft ").nth(1).and_then(|rest| rest.split("sec").next());
+    secs(seconds.and_then(|n| n.parse().ok()).unwrap_or(0))
+}
+
+/// Returns true if the address would stay well beyond a hold, so that only the fence can silence it.
+pub fn outlives_a_hold(host: &Host, address: IpAddr) -> bool {
+    lifetime(host, address) > HOLD + secs(2)
+}
+
+/// Renews the hold as a daemon does, for `span` and until the address [`outlives_a_hold`]. Returns the
+/// last deadline.
+fn hold_for(k: &mut KeeperProcess, host: &Host, span: Duration) -> clock::Instant {
     let start = clock::now();
     let mut until = start;
-    while clock::now() - start < span {
+    while clock::now() - start < span || !outlives_a_hold(host, k.vip) {
         until = k.hold(A, HOLD);
         k.stop_renewing(k.vip); // or `report` would renew it too
         assert_eq!(k.report(ms(50)), None, "an undisturbed hold has no news");
@@ -158,7 +171,7 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
                 k.expect_held(A);
                 pings.wait_answer(secs(10));
                 own.wait_answer(secs(10));
-                let until = hold_for(&mut k, secs(1));
+                let until = hold_for(&mut k, &host, secs(1));
                 assert!(
                     pings.outages().is_empty(),
                     "{vip}: silent in the middle of a hold: {:?}",
@@ -211,7 +224,7 @@ fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
         }
         // Then the keeper can't renew the deadline without a transaction.
         host.sh("ip link set lo down");
-        let until = hold_for(&mut k, secs(1));
+        let until = hold_for(&mut k, &host, secs(1));
         assert!(pings.longest_outage() < ms(100), "{:?}", pings.outages());
         k.signal(Signal::SIGSTOP);
         assert_silent(&host, &client, VIP4.into(), Some(&watch), &pings, until);
@@ -229,10 +242,8 @@ fn the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed() {
         let host = Lab::new().host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
         wait_until("the node holds the address", secs(20), || node.held());
-        wait_until("the kernel keeps it for 6 s or more", secs(5), || {
-            let text = host.show(VIP4);
-            let seconds = text.split("valid_lft ").nth(1).and_then(|rest| rest.split("sec").next());
-            seconds.and_then(|n| n.parse().ok()).is_some_and(|seconds: u32| seconds >= 6)
+        wait_until("the kernel keeps it for long", secs(20), || {
+            lifetime(&host, VIP4.into()) >= secs(5)
         });
     });
 }
@@ -251,7 +262,7 @@ fn a_fenced_host_learns_the_next_holder() {
         let mut k = start_keeper(&host, vip);
         k.expect_held(A);
         // Linux protects a new neighbour entry from changes for 1 s
-        let until = hold_for(&mut k, ms(1100));
+        let until = hold_for(&mut k, &host, ms(1100));
         k.signal(Signal::SIGSTOP);
         sleep_until(until + SLACK);
         next.enter(|| {
@@ -341,7 +352,7 @@ fn a_deleted_table_is_restored_while_the_vip_is_held() {
             KeeperReport::KernelError { task: KernelTask::Fence, errno: libc::ENOENT }
         );
         assert!(has_table(&host, VIP4.into()));
-        let until = hold_for(&mut k, ms(500));
+        let until = hold_for(&mut k, &host, ms(500));
         k.signal(Signal::SIGSTOP);
         assert_silent(&host, &client, VIP4.into(), Some(&watch), &pings, until);
         k.signal(Signal::SIGKILL);
@@ -390,7 +401,7 @@ fn a_new_interface_is_fenced_again() {
         let (watch, pings) = (ArpWatch::start(&client, VIP4), Prober::start(&client, VIP4));
         k.expect_held(A);
         pings.wait_answer(secs(10));
-        let until = hold_for(&mut k, ms(300));
+        let until = hold_for(&mut k, &host, ms(300));
         k.signal(Signal::SIGSTOP);
         assert_silent(&host, &client, VIP4.into(), Some(&watch), &pings, until);
         k.signal(Signal::SIGKILL);

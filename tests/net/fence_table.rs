@@ -1,6 +1,6 @@
 //! One kernel fence for several addresses: each falls silent at its own deadline, and not earlier.
 
-use crate::fence::{SLACK, has_table, sleep_until, start_keeper_with};
+use crate::fence::{SLACK, has_table, outlives_a_hold, sleep_until, start_keeper_with};
 use crate::keeper::id;
 use kube_vip::keeper::{InterfaceAddress, KeeperConfig, KeeperReport, RemovalReason};
 use kube_vip::sys::clock;
@@ -41,6 +41,7 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
         let lab = Lab::new();
         let host = lab.host("n1");
         let (addresses, mut k, pings) = hold_three_addresses(&lab, &host);
+        k.renew_until("long lifetimes", || addresses.iter().all(|a| outlives_a_hold(&host, *a)));
         let began = Instant::now();
         // The second address isn't renewed any more. The others are, and the kernel gets their new
         // deadlines while the second still has time left.
@@ -137,7 +138,7 @@ fn a_keeper_renews_no_fence_but_its_own() {
             wait_until("both addresses answer", secs(20), || {
                 renew(&mut keepers[1 - killed], addresses[1 - killed]);
                 until = renew(&mut keepers[killed], addresses[killed]);
-                is_answered(warm)
+                is_answered(warm) && addresses[killed].iter().all(|a| outlives_a_hold(&host, *a))
             });
             keepers[killed].signal(Signal::SIGKILL);
             keepers[killed].wait_exit();

@@ -76,9 +76,9 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
 
 /// The nodes start with the addresses that they have saved, so this needs no API server.
 #[test]
-fn many_addresses_slow_down_the_heartbeats() {
+fn timed_many_addresses_slow_down_the_heartbeats() {
     const COUNT: usize = 301;
-    isolated_for(secs(120), "many_addresses_slow_down_the_heartbeats", || {
+    isolated_for(secs(120), "timed_many_addresses_slow_down_the_heartbeats", || {
         lab::node::use_program_with_kubernetes();
         let lab = Lab::new();
         let line = |n| format!("10.99.{}.{} true\n", 4 + n / 200, 1 + n % 200);

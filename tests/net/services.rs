@@ -58,12 +58,14 @@ fn a_move_ends_ipv6_connections() {
     });
 }
 
-/// The services start before the address arrives, as at boot.
+/// The services start before the address arrives, as at boot. The recipes name the sysctl for that.
 fn a_service_on_the_shared_address_alone_answers_after_a_move(v6: bool) {
     let cluster = Cluster::start_with(&Lab::new(), 3, v6, |_| {});
     let before = cluster.wait_settled();
     let to = SocketAddr::from((cluster.vip, PORT));
     for node in &cluster.nodes {
+        let family = if v6 { "ipv6" } else { "ipv4" };
+        node.host.sh(&format!("echo 1 > /proc/sys/net/{family}/ip_nonlocal_bind"));
         let listener = node.host.enter(|| TcpListener::bind(to).expect("the service can start"));
         let name = node.id().to_owned();
         thread::spawn(move || {
