@@ -115,9 +115,14 @@ impl UnitGraph {
             self.known.get(*name).is_some_and(|service| service.get("LoadState") == "loaded")
         };
         let (unit, services) = (&self.unit, self.collect(Properties::services_of_shell));
-        let service = services.iter().find(is_loaded).filter(|_| self.members().len() == 1)?;
+        // A target may also start its services through another target, or through a socket.
+        let others = self.collect(|member| member.units(&STARTS));
+        let others = others.iter().filter(|name| !name.ends_with(".service"));
+        let mut started =
+            services.iter().filter(is_loaded).chain(others.filter(|_| unit.ends_with(".target")));
+        let service = started.next().filter(|_| self.members().len() == 1)?;
         Some(format!(
-            "{unit} only starts {service}, which other units start too, and can't stop it. Write `unit: {service}`, or add `PartOf={unit}` to that service"
+            "{unit} only starts {service}, and can't stop it. Write `unit: {service}`, or add `PartOf={unit}` to that unit"
         ))
     }
 }
@@ -265,6 +270,8 @@ mod tests {
         let server = "db.service;WantedBy=app.service multi-user.target";
         let defect = graph(&["app.service;Type=oneshot;Wants=db.service", server]).find_defect();
         assert!(defect.is_some_and(|text| text.contains("`unit: db.service`")));
+        let defect = graph(&["app.target;Wants=db.target"]).find_defect();
+        assert!(defect.is_some_and(|text| text.contains("`unit: db.target`")));
         let stops_itself = "app.service;Type=oneshot;ExecStop={ path=/bin/x };Wants=db.service";
         assert_eq!(graph(&[stops_itself, server]).find_defect(), None);
     }

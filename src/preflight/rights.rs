@@ -8,7 +8,7 @@ use crate::config::{Config, RUNTIME_DIR, STATE_FILES, STATE_ROOT};
 use crate::sys::capabilities;
 use crate::sys::writers::{OpenPlace, Writer, find_open_place};
 use nix::unistd::{Gid, Group, Uid, User};
-use std::fs::{File, Permissions};
+use std::fs::{File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
@@ -101,6 +101,13 @@ fn find_user_of_group(gid: Gid) -> Option<Uid> {
 /// Returns why root, with a file that only root can change, can't run the daemon as `uid`.
 pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
     let state = config.state_dir.as_path();
+    let is_closed = |meta: Metadata| meta.uid() == 0 && meta.mode() & 0o002 == 0;
+    if !uid.is_root() && state.metadata().is_ok_and(is_closed) && has_other_use(state) {
+        return Some(format!(
+            "{0} contains other files, so the daemon's user (uid {uid}) doesn't get it. Set stateDir to a directory of its own, e.g. {0}/kube-vip",
+            state.display()
+        ));
+    }
     let checked = if is_default_directory(state) { Path::new(STATE_ROOT) } else { state };
     let place = find_untrusted(checked).filter(|place| match place.writer {
         Writer::Owner(owner) => owner != uid,
@@ -131,8 +138,19 @@ fn is_default_directory(path: &Path) -> bool {
     path == Path::new(RUNTIME_DIR) || path.parent() == Some(Path::new(STATE_ROOT))
 }
 
-/// Creates a directory for a user. An existing one changes its owner if it is root's, or one of
-/// kube-vip's own. Does nothing if another user could replace it by a link.
+/// Returns true if this is a shared directory like /tmp, or contains more than a node's state.
+fn has_other_use(directory: &Path) -> bool {
+    let is_state = |file: PathBuf| {
+        let mut names = STATE_FILES.iter().chain(&["last-config", "last-held", "lost+found"]);
+        names.any(|name| file.file_stem() == Some(name.as_ref()))
+    };
+    let is_shared = directory.metadata().is_ok_and(|meta| meta.mode() & 0o1000 != 0);
+    let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    !is_default_directory(directory) && (is_shared || !entries.all(|entry| is_state(entry.path())))
+}
+
+/// Creates a directory for a user. An existing one changes its owner if it is one of kube-vip's own,
+/// or root's and has no other use. Does nothing if another user could replace it by a link.
 fn give_directory(directory: &Path, uid: Uid, gid: Gid) {
     if directory.parent().is_none_or(|parent| find_untrusted(parent).is_some()) {
         return;
@@ -142,7 +160,8 @@ fn give_directory(directory: &Path, uid: Uid, gid: Gid) {
         let flags = libc::O_NOFOLLOW | libc::O_DIRECTORY;
         let opened = File::options().read(true).custom_flags(flags).open(directory)?;
         let meta = opened.metadata()?;
-        if meta.uid() == uid.as_raw() || meta.uid() != 0 && !is_default_directory(directory) {
+        let is_foreign = meta.uid() != 0 && !is_default_directory(directory);
+        if meta.uid() == uid.as_raw() || is_foreign || has_other_use(directory) {
             return Ok(());
         }
         // The old owner must not change anything from here on.

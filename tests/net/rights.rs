@@ -104,6 +104,27 @@ fn the_daemons_user_cannot_choose_which_path_root_changes() {
 }
 
 #[test]
+fn root_gives_no_directory_away_that_has_another_use() {
+    isolated_with_users("root_gives_no_directory_away_that_has_another_use", || {
+        let (host, config) = machine();
+        sh("cd /run/lab; touch private/passwd private/services; mkdir -m 1777 shared
+            mkdir state; touch state/last-config");
+        for (state, starts, owner) in [
+            ("private", false, "root 700\n"),
+            ("shared", true, "root 1777\n"),
+            ("state", true, "nobody 755\n"),
+        ] {
+            let (file, state) = (format!("/run/lab/{state}.yaml"), format!("/run/lab/{state}"));
+            let text = format!("{}user: nobody\nstateDir: {state}\n{HOOK}", config.yaml());
+            std::fs::write(&file, text).expect("writable");
+            assert_eq!(user_of_hook(&host, &config, &file).is_some(), starts, "{state}");
+            assert_eq!(sh(&format!("stat -c '%U %a' {state}")), owner, "{state}");
+        }
+        assert_private_is_untouched();
+    });
+}
+
+#[test]
 fn commands_of_root_act_as_the_writer_of_the_file() {
     isolated_with_users("commands_of_root_act_as_the_writer_of_the_file", || {
         let (host, config) = machine();
