@@ -14,6 +14,8 @@ use std::time::Duration;
 /// Nobody waits for a node that has been silent for this long. Every node sends a message each
 /// second.
 const PEER_TIMEOUT: Duration = Duration::from_millis(2500);
+/// How long a process that was frozen may need to read the messages that have waited for it.
+const BACKLOG_TIME: Duration = Duration::from_millis(500);
 
 /// Settings of this node.
 #[derive(Clone, Debug)]
@@ -128,9 +130,20 @@ pub struct HoldContext {
     pub own_promise_doubted_until: Instant,
     /// Until then, that machine may also hold a shared address.
     pub own_holds_doubted_until: Instant,
+    /// When the last tick was.
+    pub last_tick: Option<Instant>,
+    /// See [`HoldContext::backlog_end`].
+    pub backlog_end: Instant,
 }
 
 impl HoldContext {
+    /// Returns until when messages may be much older than their arrival shows, because they have
+    /// waited for this process while it was frozen.
+    pub fn backlog_end(&self, now: Instant) -> Instant {
+        let was_frozen = self.last_tick.is_some_and(|at| now > at + PEER_TIMEOUT);
+        if was_frozen { now + BACKLOG_TIME } else { self.backlog_end }
+    }
+
     /// Returns true if this node may make promises. It needs a member list from the log for that.
     pub fn may_promise(&self, now: Instant) -> bool {
         (self.consensus.members.is_agreed() || has_fault(HoldFault::UseConfiguredMembers))

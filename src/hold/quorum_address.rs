@@ -127,7 +127,8 @@ impl QuorumAddress {
 
     /// Returns until when another node is known to have had the address, or to have it.
     pub fn held_until(&self, now: Instant, context: &HoldContext) -> Option<Instant> {
-        let heard = self.holder.as_ref().map(|holder| {
+        let since = context.backlog_end(now);
+        let heard = self.holder_heard_since(since).map(|holder| {
             let is_promised = self.promise.promised_rank().is_some_and(|r| r.node == holder.node);
             // The promise also goes on while that node only requests the address again.
             let latest = holder.heard_at + context.settings.promise_duration(false);
@@ -135,7 +136,8 @@ impl QuorumAddress {
             promised.map_or(holder.heard_at + context.settings.lease, |end| end.min(latest))
         });
         if !context.is_nonvoting() {
-            return heard.max(self.last_release.as_ref().map(|(_, at)| *at));
+            let release = self.last_release.iter().find(|(node, _)| *node != context.settings.me);
+            return heard.max(release.map(|(_, at)| *at).filter(|at| *at >= since));
         }
         // An assignment alone doesn't count: its node may have found that the address is in use.
         let is_held = |holder: &Holder| match context.peers.get(&holder.node) {

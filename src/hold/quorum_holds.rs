@@ -112,6 +112,8 @@ impl QuorumHolds {
                 promised_batches: BTreeMap::new(),
                 fenced: false,
                 was_nonvoting: false,
+                last_tick: None,
+                backlog_end: Instant::default(),
                 first_takeover: now,
                 own_promise_doubted_until: Instant::default(),
                 own_holds_doubted_until: Instant::default(),
@@ -404,11 +406,13 @@ impl QuorumHolds {
             return;
         }
         self.must_review = true;
+        let longest = self.context.settings.promise_duration(false);
         let address = self.address_or_insert(proof.address);
         address.promise.release_hold(proof.hold, now);
         address.last_proven_end = Some((proof.hold, now));
         if let Some(holder) = address.holder.take_if(|holder| holder.run == proof.hold.run) {
-            address.last_release = Some((holder.node, now));
+            // A frozen holder sends the proof long after its hold has expired.
+            address.last_release = Some((holder.node, now.min(holder.heard_at + longest)));
         }
     }
 

@@ -26,6 +26,8 @@ impl QuorumHolds {
     ///
     /// Must also be called after every other method that changes something.
     pub fn tick(&mut self, now: Instant) -> Instant {
+        self.context.backlog_end = self.context.backlog_end(now);
+        self.context.last_tick = Some(now);
         let next_question = self.continue_quiet_start(now);
         let mut next_review = self.review_if_due(now);
         if self.send_heartbeats(now) {

@@ -61,9 +61,9 @@ fn a_new_cluster_leaves_an_ipv6_address_in_use_alone() {
 
 /// Gives the address to another machine while no node has it. After `resume`, the nodes must leave
 /// it alone until that machine has given it up.
-fn assert_left_alone(lab: &Lab, nodes: &[Node], resume: impl FnOnce()) {
-    let (stranger, vip) = (lab.host("stranger"), nodes[0].config.vip);
-    add(&stranger, vip);
+fn assert_left_alone(stranger: &Host, nodes: &[Node], resume: impl FnOnce()) {
+    let vip = nodes[0].config.vip;
+    add(stranger, vip);
     resume();
     let mac = Some(mac_text(stranger.mac()));
     wait_until("a node has found the other machine", secs(30), || {
@@ -71,7 +71,7 @@ fn assert_left_alone(lab: &Lab, nodes: &[Node], resume: impl FnOnce()) {
         let status = nodes[0].status();
         status.is_some_and(|s| !s.addresses[0].held && s.addresses[0].last_claim == mac)
     });
-    remove(&stranger, vip);
+    remove(stranger, vip);
     wait_until("a node takes the address, now that it is free", secs(40), || {
         nodes.iter().any(Node::has_vip)
     });
@@ -94,7 +94,9 @@ fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
         for node in &cluster.nodes {
             node.stop(Signal::SIGTERM);
         }
-        assert_left_alone(&lab, &cluster.nodes, || cluster.nodes.iter().for_each(Node::restart));
+        assert_left_alone(&lab.host("stranger"), &cluster.nodes, || {
+            cluster.nodes.iter().for_each(Node::restart)
+        });
     });
 }
 
@@ -107,7 +109,27 @@ fn a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
         cluster.nodes[1].host.detach();
         wait_until("nobody has the address", secs(20), || cluster.holders().is_empty());
         cluster.nodes.iter().for_each(wait_unconfirmed);
-        assert_left_alone(&lab, &cluster.nodes, || cluster.nodes[1].host.attach());
+        assert_left_alone(&lab.host("stranger"), &cluster.nodes, || cluster.nodes[1].host.attach());
+    });
+}
+
+/// What a frozen node says or reads when it continues is old, and doesn't show that the address is free.
+#[test]
+fn a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it() {
+    isolated("a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it", || {
+        let lab = Lab::new();
+        let cluster = Cluster::start(&lab, 2);
+        let stranger = lab.host("stranger");
+        for offset in [0, 1] {
+            let frozen = (cluster.wait_settled() + offset) % 2; // the holder, then the other one
+            cluster.nodes[frozen].signal_daemon(Signal::SIGSTOP);
+            wait_until("nobody has the address", secs(20), || {
+                !cluster.nodes.iter().any(Node::has_vip)
+            });
+            wait_unconfirmed(&cluster.nodes[1 - frozen]);
+            let resume = || cluster.nodes[frozen].signal_daemon(Signal::SIGCONT);
+            assert_left_alone(&stranger, &cluster.nodes, resume);
+        }
     });
 }
 
@@ -119,7 +141,7 @@ fn a_single_node_that_starts_leaves_an_address_in_use_alone() {
         let nodes = [Node::start(&host, &NodeConfig::single(&host))];
         wait_until("it has the address", secs(20), || nodes[0].has_vip());
         nodes[0].stop(Signal::SIGTERM);
-        assert_left_alone(&lab, &nodes, || nodes[0].restart());
+        assert_left_alone(&lab.host("stranger"), &nodes, || nodes[0].restart());
     });
 }
 
