@@ -43,11 +43,8 @@ pub fn random_bytes() -> io::Result<[u8; 32]> {
 
 /// Returns the HMAC-SHA-256 of all parts together (RFC 2104).
 pub fn hmac(key: &[u8; 32], parts: &[&[u8]]) -> Hmac<Sha256> {
-    let mut block = [0; 64]; // RFC 2104 pads shorter keys with zeros
-    block[..32].copy_from_slice(key);
-    parts.iter().fold(<Hmac<Sha256> as hmac::digest::KeyInit>::new(&block.into()), |hmac, part| {
-        hmac.chain_update(part)
-    })
+    let hmac = Hmac::new_from_slice(key).expect("keys can have any length");
+    parts.iter().fold(hmac, Mac::chain_update)
 }
 
 /// Returns the part of an HMAC that is sent.
@@ -61,6 +58,11 @@ impl ClusterSecret {
         Self(bytes)
     }
 
+    /// Creates a new secret. An error is a message for the user.
+    pub fn random() -> Result<Self, String> {
+        random_bytes().map(Self).map_err(|e| format!("can't get random numbers: {e}"))
+    }
+
     pub const fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -71,13 +73,9 @@ impl ClusterSecret {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let digits: Vec<u8> =
-            text.chars().map(|c| c.to_digit(16).map(|digit| digit as u8)).collect::<Option<_>>()?;
-        let bytes: Vec<u8> = digits
-            .chunks(2)
-            .map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit))
-            .collect();
-        (digits.len() == 64).then(|| bytes.try_into().ok().map(Self))?
+        let is_valid = text.len() == 64 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let byte = |n: usize| u8::from_str_radix(&text[2 * n..][..2], 16).unwrap_or_default();
+        is_valid.then(|| Self(std::array::from_fn(byte)))
     }
 }
 

@@ -13,17 +13,18 @@ pub(crate) fn printable_value(value: &str) -> String {
     if plain { format!("{cut}{dots}") } else { format!("{cut:?}{dots}") }
 }
 
+/// Joins all items with commas.
+pub(crate) fn join_all(items: impl IntoIterator<Item: Display>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
 /// Joins the first 20 items, so that the line doesn't become endless, and counts the others.
 pub(crate) fn join_first<T: Display>(items: &[T], separator: &str) -> String {
     const MAX_JOINED: usize = 20;
     let mut shown: Vec<String> = items.iter().take(MAX_JOINED).map(ToString::to_string).collect();
-    shown.extend(
-        items
-            .len()
-            .checked_sub(MAX_JOINED)
-            .filter(|count| *count > 0)
-            .map(|count| format!("and {count} more")),
-    );
+    if items.len() > MAX_JOINED {
+        shown.push(format!("and {} more", items.len() - MAX_JOINED));
+    }
     if shown.is_empty() { "none".to_owned() } else { shown.join(separator) }
 }
 
@@ -37,6 +38,25 @@ pub(crate) fn join_with<T: AsRef<str>>(names: impl IntoIterator<Item = T>, word:
     } else {
         format!("{} {word} {}", first.join(", "), last.as_ref())
     }
+}
+
+/// Breaks a line between words, so that its parts have at most `max_width` characters unless a word
+/// is longer. The further parts begin with `indent` spaces.
+pub(crate) fn wrap_line(line: &str, max_width: usize, indent: usize) -> String {
+    let (mut wrapped, mut width) = (String::new(), 0);
+    for (n, word) in line.split(' ').enumerate() {
+        let word_width = word.chars().count();
+        if n > 0 && width + 1 + word_width > max_width && width > indent {
+            wrapped += &format!("\n{:indent$}", "");
+            width = indent;
+        } else if n > 0 {
+            wrapped.push(' ');
+            width += 1;
+        }
+        wrapped += word;
+        width += word_width;
+    }
+    wrapped
 }
 
 /// Returns the word of `known` that `word` is probably a misspelling of.

@@ -1,8 +1,7 @@
 //! Parses YAML into a tree in which every key and value has its line number.
 //!
 //! serde's derive stops at the first error. With the tree, all problems can be reported together.
-//! It is built from the events of a parser, because a YAML crate for serde would make the program a
-//! quarter larger.
+//! It is built from the events of a parser.
 
 use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError};
 
@@ -18,6 +17,7 @@ pub(crate) struct YamlError {
 /// Maximum nesting of maps and lists. The configuration needs 5 levels.
 const MAX_DEPTH: usize = 16;
 
+const SECOND_DOCUMENT: &str = "a second YAML document starts here, but the file must contain only one. Remove the `---` line and everything after it";
 const ALIAS_UNSUPPORTED: &str =
     "`*` starts a YAML alias, which isn't supported. Write the value itself, or put it in quotes";
 
@@ -59,46 +59,17 @@ impl YamlValue {
 /// # Errors
 /// The first syntax error, with its line and column.
 pub(crate) fn parse(text: &str) -> Result<YamlNode, YamlError> {
-    let mut tree = YamlTreeBuilder::default();
+    let mut root = None;
+    // The lists and maps that haven't ended yet: their line, and their items, or keys and values in turn.
+    let mut open: Vec<(u32, Vec<YamlNode>)> = Vec::new();
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|e| syntax_problem(text, &e))?;
-        tree.handle_event(event, span.start)?;
-    }
-    Ok(tree.root.unwrap_or(YamlNode { value: YamlValue::Null, line: 1 }))
-}
-
-/// A list or map that hasn't ended yet.
-struct OpenCollection {
-    line: u32,
-    parts: CollectionParts,
-}
-
-enum CollectionParts {
-    Seq(Vec<YamlNode>),
-    /// `pending_key` is a key whose value hasn't been read yet.
-    Map {
-        entries: Vec<(YamlNode, YamlNode)>,
-        pending_key: Option<YamlNode>,
-    },
-}
-
-/// Builds the tree from the parser's events.
-#[derive(Default)]
-struct YamlTreeBuilder {
-    root: Option<YamlNode>,
-    open: Vec<OpenCollection>,
-}
-
-impl YamlTreeBuilder {
-    fn handle_event(&mut self, event: Event<'_>, marker: Marker) -> Result<(), YamlError> {
-        match event {
+        let (marker, line) = (span.start, marker_line(span.start));
+        let node = match event {
             Event::Scalar { .. } | Event::SequenceStart { .. } | Event::MappingStart { .. }
-                if self.root.is_some() =>
+                if root.is_some() =>
             {
-                Err(problem_at(
-                    marker,
-                    "a second YAML document starts here, but the file must contain only one. Remove the `---` line and everything after it",
-                ))
+                return Err(problem_at(marker, SECOND_DOCUMENT));
             }
             Event::Scalar { value: text, style, tag, .. } => {
                 let is_plain = matches!(style, ScalarStyle::Plain { .. });
@@ -107,53 +78,34 @@ impl YamlTreeBuilder {
                     && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
                 let value =
                     if is_null { YamlValue::Null } else { YamlValue::Scalar(text.to_string()) };
-                self.add_node(YamlNode { value, line: marker_line(marker) });
-                Ok(())
+                YamlNode { value, line }
             }
-            Event::SequenceStart { .. } => {
-                self.open_collection(CollectionParts::Seq(Vec::new()), marker)
+            Event::SequenceStart { .. } | Event::MappingStart { .. } => {
+                if open.len() == MAX_DEPTH {
+                    return Err(nesting_problem(marker));
+                }
+                open.push((line, Vec::new()));
+                continue;
             }
-            Event::MappingStart { .. } => self.open_collection(
-                CollectionParts::Map { entries: Vec::new(), pending_key: None },
-                marker,
-            ),
-            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
-                self.close_collection();
-                Ok(())
+            Event::SequenceEnd { .. } => {
+                let (line, items) = open.pop().unwrap_or_default();
+                YamlNode { value: YamlValue::Seq(items), line }
             }
-            Event::Alias { .. } => Err(problem_at(marker, ALIAS_UNSUPPORTED)),
-            _ => Ok(()),
-        }
-    }
-
-    fn open_collection(&mut self, parts: CollectionParts, marker: Marker) -> Result<(), YamlError> {
-        if self.open.len() == MAX_DEPTH {
-            return Err(nesting_problem(marker));
-        }
-        self.open.push(OpenCollection { line: marker_line(marker), parts });
-        Ok(())
-    }
-
-    fn close_collection(&mut self) {
-        let Some(open) = self.open.pop() else { return };
-        let value = match open.parts {
-            CollectionParts::Seq(items) => YamlValue::Seq(items),
-            CollectionParts::Map { entries, .. } => YamlValue::Map(entries),
+            Event::MappingEnd { .. } => {
+                let (line, items) = open.pop().unwrap_or_default();
+                let mut items = items.into_iter();
+                let entries = std::iter::from_fn(|| items.next().zip(items.next()));
+                YamlNode { value: YamlValue::Map(entries.collect()), line }
+            }
+            Event::Alias { .. } => return Err(problem_at(marker, ALIAS_UNSUPPORTED)),
+            _ => continue,
         };
-        self.add_node(YamlNode { value, line: open.line });
-    }
-
-    /// Adds a complete node to the list or map that contains it.
-    fn add_node(&mut self, node: YamlNode) {
-        match self.open.last_mut().map(|o| &mut o.parts) {
-            None => self.root = Some(node),
-            Some(CollectionParts::Seq(items)) => items.push(node),
-            Some(CollectionParts::Map { entries, pending_key: key }) => match key.take() {
-                None => *key = Some(node),
-                Some(key) => entries.push((key, node)),
-            },
+        match open.last_mut() {
+            Some((_, items)) => items.push(node),
+            None => root = Some(node),
         }
     }
+    Ok(root.unwrap_or(YamlNode { value: YamlValue::Null, line: 1 }))
 }
 
 fn marker_line(marker: Marker) -> u32 {

@@ -7,7 +7,7 @@ use crate::programs::ProgramSpec;
 use crate::reactor::{self, ReplyReceiver, ReplySender};
 use crate::status::BalancerStatus;
 use crate::sys::epoll::EpollWaker;
-use std::fmt;
+
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,7 +35,7 @@ use std::thread::JoinHandle;
 /// messages before it refuses a client.
 ///
 /// Dropping the last handle resets all connections and waits until that is done.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ForwarderHandle(Option<Arc<ForwarderThread>>);
 
 struct ForwarderThread {
@@ -192,18 +192,10 @@ impl ForwarderHandle {
         task: impl FnOnce(&Forwarder, ReplySender<T>) + Send + 'static,
     ) -> Option<T> {
         let (reply, receiver) = reactor::reply_channel().ok()?;
-        self.send_task(Box::new(move |forwarder| task(forwarder, reply)));
+        let thread = self.0.as_ref()?;
+        thread.inbox.tasks.push(Box::new(move |forwarder| task(forwarder, reply))).ok()?;
+        thread.waker.notify();
         receiver.await
-    }
-
-    /// Queues a task. If the queue is full, the task is dropped, and with it the sender of its
-    /// reply, so the caller gets None.
-    fn send_task(&self, task: ForwarderTask) {
-        if let Some(thread) = &self.0
-            && thread.inbox.tasks.push(task).is_ok()
-        {
-            thread.waker.notify();
-        }
     }
 }
 
@@ -216,13 +208,5 @@ impl Drop for ForwarderThread {
             std::thread::panicking() || matches!(ended, Some(Ok(()))),
             "the forwarder's thread has panicked"
         );
-    }
-}
-
-impl fmt::Debug for ForwarderThread {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ForwarderThread")
-            .field("served_addresses", &self.served_addresses)
-            .finish_non_exhaustive()
     }
 }

@@ -154,8 +154,6 @@ impl fmt::Display for ListenError {
     }
 }
 
-impl std::error::Error for ListenError {}
-
 impl From<io::Error> for ListenError {
     fn from(e: io::Error) -> Self {
         let problem = format!(

@@ -7,6 +7,7 @@
 use super::task_spawner::TaskSpawner;
 use crate::reactor::{self, sleep};
 use crate::sys::name_lookup;
+use crate::text::join_all;
 use smol::Task;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -80,20 +81,20 @@ impl NameLookup {
                 Ok(addresses) if addresses != known => {
                     let before = match known.is_empty() {
                         true => String::new(),
-                        false => format!(" (was {})", join_addresses(&known)),
+                        false => format!(" (was {})", join_all(&known)),
                     };
-                    log::info!("resolved {host} to {}{before}", join_addresses(&addresses));
+                    log::info!("resolved {host} to {}{before}", join_all(&addresses));
                     (self.on_change)(&host, &addresses);
                     (known, failing) = (addresses, false);
                 }
                 Ok(_) if failing => {
-                    log::info!("{host} can be resolved again: {}", join_addresses(&known));
+                    log::info!("{host} can be resolved again: {}", join_all(&known));
                     failing = false;
                 }
                 Err(reason) if !failing => {
                     let fallback = match known.is_empty() {
                         true => "it has no backends until a lookup succeeds".to_owned(),
-                        false => format!("keeping its last addresses: {}", join_addresses(&known)),
+                        false => format!("keeping its last addresses: {}", join_all(&known)),
                     };
                     log::warn!("can't resolve {host}: {reason}; {fallback}");
                     failing = true;
@@ -128,10 +129,6 @@ impl NameLookup {
 /// Returns the error of getaddrinfo(3).
 pub fn look_up_with_system(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok(name_lookup::look_up_host(host)?.into_iter().map(|ip| ip.to_canonical()).collect())
-}
-
-fn join_addresses(addresses: &[IpAddr]) -> String {
-    addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -54,11 +54,7 @@ impl ServiceNotifier {
     }
 
     fn all(&self) -> FailingServices {
-        [&*self.followed.borrow(), &*self.balancers.borrow()]
-            .into_iter()
-            .flatten()
-            .cloned()
-            .collect()
+        [&self.followed.borrow()[..], &self.balancers.borrow()].concat()
     }
 
     /// Replies as soon as the failing services differ from `known`.

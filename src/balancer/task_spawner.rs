@@ -4,7 +4,6 @@ use crate::random::SeededRandom;
 use crate::sys::clock;
 use smol::{LocalExecutor, Task};
 use std::cell::RefCell;
-use std::future::Future;
 use std::rc::{Rc, Weak};
 
 /// A weak reference to the forwarder's executor.

@@ -1,12 +1,10 @@
 //! Commands that ask or change the running node over its control socket: `status`, `handover`,
 //! `cordon`, `uncordon`, `drain`, `recover`, `reload` and `node`.
 
-use super::args::{
-    CordonArgs, DEFAULT_CONFIG_PATH, DrainArgs, HandOverArgs, NodeArgs, RecoverArgs, ReloadArgs,
-    StatusArgs, UncordonArgs,
-};
+use super::args::{DEFAULT_CONFIG_PATH, NodeArgs, ReloadArgs, StatusArgs};
 use super::{
-    ProgramExit, load_config, load_running_config, print, print_failure, print_problems, setup,
+    ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
+    print_result, setup,
 };
 use crate::config::{self, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use crate::preflight;
@@ -81,39 +79,11 @@ fn list_running_sockets() -> Vec<PathBuf> {
 }
 
 /// Sends a command to the running node, and prints the result.
-fn send_command(file: Option<&Path>, command: ControlCommand) -> ProgramExit {
-    let socket = match find_socket(file) {
-        Ok(socket) => socket,
-        Err(exit) => return exit,
-    };
-    control_socket::send_command(&socket, command)
-        .map_or_else(|reason| print_failure(&reason), |text| print(&text))
-}
-
-pub fn hand_over(args: &HandOverArgs) -> ProgramExit {
-    send_command(
-        args.config.as_deref(),
-        ControlCommand::HandOver { address: args.address, to: args.to.clone() },
-    )
-}
-
-pub fn cordon(args: &CordonArgs) -> ProgramExit {
-    send_command(
-        args.config.as_deref(),
-        ControlCommand::Cordon { node: args.node.clone(), force: args.force },
-    )
-}
-
-pub fn drain(args: &DrainArgs) -> ProgramExit {
-    send_command(args.config.as_deref(), ControlCommand::Drain)
-}
-
-pub fn uncordon(args: &UncordonArgs) -> ProgramExit {
-    send_command(args.config.as_deref(), ControlCommand::Uncordon { node: args.node.clone() })
-}
-
-pub fn recover(args: &RecoverArgs) -> ProgramExit {
-    send_command(args.config.as_deref(), ControlCommand::Recover)
+pub fn send_command(file: Option<PathBuf>, command: ControlCommand) -> ProgramExit {
+    match find_socket(file.as_deref()) {
+        Ok(socket) => print_result(control_socket::send_command(&socket, command)),
+        Err(exit) => exit,
+    }
 }
 
 /// `status`: prints what the running node knows. Exits with the code that the node returns.
@@ -166,7 +136,7 @@ pub(super) fn format_for_terminal(text: &str) -> String {
 pub fn reload(args: &ReloadArgs) -> ProgramExit {
     if args.discard {
         return send_command(
-            Some(&args.config),
+            Some(args.config.clone()),
             ControlCommand::Reload { fingerprint: None, discard: true },
         );
     }
@@ -191,14 +161,11 @@ pub fn reload(args: &ReloadArgs) -> ProgramExit {
 pub fn manage_nodes(args: &NodeArgs) -> ProgramExit {
     let words: Vec<&str> = [&args.what].into_iter().chain(&args.node).map(String::as_str).collect();
     match &words.join(" ")[..] {
-        "list" => send_command(args.config.as_deref(), ControlCommand::ListNodes),
-        change => match change_nodes(
+        "list" => send_command(args.config.clone(), ControlCommand::ListNodes),
+        change => print_result(change_nodes(
             args.config.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG_PATH)),
             change,
-        ) {
-            Ok(text) => print(&text),
-            Err(reason) => print_failure(&reason),
-        },
+        )),
     }
 }
 

@@ -2,7 +2,7 @@
 //! and measures how long the client had to wait.
 
 use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
-use super::{ProgramExit, load_config, print, print_failure, print_problems};
+use super::{ProgramExit, load_config, print, print_problems, print_result};
 use crate::balancer::health::ServiceProbe;
 use crate::config::Config;
 use crate::keeper::OwnerProbe;
@@ -30,10 +30,7 @@ pub fn run(args: &DrillArgs) -> ProgramExit {
             Ok(resolved) => resolved,
             Err(problems) => return print_problems(&problems),
         };
-    match run_drill(args, &resolved.config, &CONTROL_SIGNALS) {
-        Ok(report) => print(&report),
-        Err(reason) => print_failure(&reason),
-    }
+    print_result(run_drill(args, &resolved.config, &CONTROL_SIGNALS))
 }
 
 /// Prints each move, and returns the report. Each of the signals in `ends` stops the drill early.
@@ -76,7 +73,7 @@ impl AddressDrill {
         let address: IpAddr = words
             .next()
             .and_then(|address| address.parse().ok())
-            .ok_or("the running node has a different version. Restart it")?;
+            .ok_or("can't read the running node's answer. Restart it")?;
         let vip = config.vips.iter().find(|vip| vip.address == address);
         let vip = vip.ok_or_else(|| {
             format!(
@@ -113,11 +110,8 @@ impl AddressDrill {
             is_finished.store(true, Ordering::Relaxed);
             (visit, client.join().unwrap_or_default(), owners.join().unwrap_or_default())
         });
-        let results = DrillResults {
-            double_owners: owner_results.double_owners,
-            owner_checks: owner_results.owner_checks,
-            ..client_results
-        };
+        let (double_owners, owner_checks) = owner_results;
+        let results = DrillResults { double_owners, owner_checks, ..client_results };
         let report = self.format_results(moves, &results);
         let double_owner = (results.double_owners > 0).then(|| {
             format!(
@@ -203,13 +197,14 @@ impl AddressDrill {
         results
     }
 
-    fn count_owners(&self, is_finished: &AtomicBool) -> DrillResults {
-        let mut results = DrillResults::default();
+    /// Returns how often two machines answered ARP, and how often that was checked.
+    fn count_owners(&self, is_finished: &AtomicBool) -> (u64, u64) {
+        let (mut doubles, mut checks) = (0, 0);
         while let (Some(owners), false) = (&self.owners, is_finished.load(Ordering::Relaxed)) {
-            results.owner_checks += 1;
-            results.double_owners += u64::from(owners.count_owners() > 1);
+            checks += 1;
+            doubles += u64::from(owners.count_owners() > 1);
         }
-        results
+        (doubles, checks)
     }
 
     fn format_results(&self, moves: u32, results: &DrillResults) -> String {

@@ -161,9 +161,9 @@ pub fn import_config(files: &[PathBuf]) -> ProgramExit {
 
 /// `keygen`: prints a new secret, or writes it to a new file.
 pub fn create_secret(args: &KeygenArgs) -> ProgramExit {
-    let secret = match secret::random_bytes() {
-        Ok(bytes) => ClusterSecret::new(bytes),
-        Err(e) => return print_failure(&format!("can't get random numbers: {e}")),
+    let secret = match ClusterSecret::random() {
+        Ok(secret) => secret,
+        Err(reason) => return print_failure(&reason),
     };
     let Some(file) = &args.file else { return print(&secret.to_hex()) };
     let name = file.display();
@@ -185,7 +185,7 @@ pub fn create_config_directory(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     std::fs::create_dir_all(directory)?;
-    if let Ok((_, Some(group))) = capabilities::find_user_ids(Some(SERVICE_USER)) {
+    if let Ok((_, group)) = capabilities::find_user(SERVICE_USER) {
         chown(directory, None, Some(group.as_raw()))?;
         std::fs::set_permissions(directory, Permissions::from_mode(0o2775))?;
     }
@@ -195,7 +195,7 @@ pub fn create_config_directory(directory: &Path) -> io::Result<()> {
 /// Creates a file that only the owner and the group of the systemd unit can read.
 pub fn write_secret_file(file: &Path, text: &str) -> io::Result<()> {
     let file = secret::create_secret_file(file, text)?;
-    if let Ok((_, Some(group))) = capabilities::find_user_ids(Some(SERVICE_USER)) {
+    if let Ok((_, group)) = capabilities::find_user(SERVICE_USER) {
         // Fails if this isn't root. The file then belongs to the user who runs the node.
         let _ = fchown(file, None, Some(group.as_raw()));
     }

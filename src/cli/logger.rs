@@ -7,6 +7,7 @@
 //! counted, and the count is logged as soon as writing works again.
 
 use crate::sys::clock::{format_utc, wall_time};
+use crate::text::wrap_line;
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::AsFd;
@@ -16,8 +17,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const MAX_LOG_RECORD_BYTES: usize = 4096;
 /// Maximum length of a line in characters. A longer word isn't broken.
 const MAX_LOG_LINE_CHARS: usize = 200;
-/// Starts the further lines of a record.
-const LOG_INDENT: &str = "    ";
+/// Number of spaces before the further lines of a record.
+const LOG_INDENT: usize = 4;
 
 struct Logger {
     /// True if journald reads the log. It adds the time itself, and reads the level from `<N>` at
@@ -79,20 +80,8 @@ impl Logger {
             true => (format!("<{}>", syslog_severity(level)), String::new()),
             false => (String::new(), format!("{} {level:<5} ", format_utc(wall_time()))),
         };
-        let mut record = format!("{mark}{start}");
-        let mut width = start.chars().count();
-        for (n, word) in text.split(' ').enumerate() {
-            let word_width = word.chars().count();
-            if n > 0 && width + 1 + word_width > MAX_LOG_LINE_CHARS {
-                record.extend(["\n", &mark, LOG_INDENT]);
-                width = LOG_INDENT.len();
-            } else if n > 0 {
-                record.push(' ');
-                width += 1;
-            }
-            record.push_str(word);
-            width += word_width;
-        }
+        let lines = wrap_line(&(start + text), MAX_LOG_LINE_CHARS, LOG_INDENT);
+        let mut record = mark.clone() + &lines.replace('\n', &format!("\n{mark}"));
         if record.len() >= MAX_LOG_RECORD_BYTES {
             let mut ends = (0..MAX_LOG_RECORD_BYTES - 4).rev();
             record.truncate(ends.find(|n| record.is_char_boundary(*n)).unwrap_or(0));

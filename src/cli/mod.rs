@@ -13,11 +13,11 @@ mod setup; // `up`, `join` and `witness`
 mod start; // `start` and `cleanup`
 mod top; // `top`
 
-pub use args::{CleanupArgs, StartArgs, StatusArgs};
-
 use crate::config::{self, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig};
+use crate::status::protocol::ControlCommand;
 use argh::FromArgs;
-use args::{CliArgs, CliCommand, SampleCommand};
+use args::{CleanupArgs, CliArgs, CliCommand, SampleCommand, StartArgs};
+use control::send_command;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -96,7 +96,7 @@ fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
 fn parse_and_run(args: &[String]) -> ProgramExit {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match CliArgs::from_args(&["kube-vip"], &words) {
-        Ok(top) => run_command(&top.command),
+        Ok(top) => run_command(top.command),
         Err(exit) if exit.status.is_ok() => {
             print(flags::restore_flag_case(&exit.output).trim_end())
         }
@@ -104,29 +104,36 @@ fn parse_and_run(args: &[String]) -> ProgramExit {
     }
 }
 
-fn run_command(command: &CliCommand) -> ProgramExit {
+fn run_command(command: CliCommand) -> ProgramExit {
     match command {
-        CliCommand::Start(args) => start::run(args),
-        CliCommand::Status(args) => control::show_status(args),
-        CliCommand::Top(args) => top::run(args),
-        CliCommand::HandOver(args) => control::hand_over(args),
-        CliCommand::Drill(args) => drill::run(args),
-        CliCommand::Cordon(args) => control::cordon(args),
-        CliCommand::Uncordon(args) => control::uncordon(args),
-        CliCommand::Drain(args) => control::drain(args),
-        CliCommand::Reload(args) => control::reload(args),
-        CliCommand::Node(args) => control::manage_nodes(args),
-        CliCommand::Recover(args) => control::recover(args),
-        CliCommand::Cleanup(args) => start::clean_up(args),
-        CliCommand::Check(args) => check::run(args),
-        CliCommand::Sample(sample) => match &sample.what {
-            SampleCommand::Config(args) => files::print_config(args),
-            SampleCommand::Manifest(args) => files::print_manifest(args),
+        CliCommand::Start(args) => start::run(&args),
+        CliCommand::Status(args) => control::show_status(&args),
+        CliCommand::Top(args) => top::run(&args),
+        CliCommand::HandOver(args) => send_command(
+            args.config,
+            ControlCommand::HandOver { address: args.address, to: args.to },
+        ),
+        CliCommand::Drill(args) => drill::run(&args),
+        CliCommand::Cordon(args) => {
+            send_command(args.config, ControlCommand::Cordon { node: args.node, force: args.force })
+        }
+        CliCommand::Uncordon(args) => {
+            send_command(args.config, ControlCommand::Uncordon { node: args.node })
+        }
+        CliCommand::Drain(args) => send_command(args.config, ControlCommand::Drain),
+        CliCommand::Reload(args) => control::reload(&args),
+        CliCommand::Node(args) => control::manage_nodes(&args),
+        CliCommand::Recover(args) => send_command(args.config, ControlCommand::Recover),
+        CliCommand::Cleanup(args) => start::clean_up(&args),
+        CliCommand::Check(args) => check::run(&args),
+        CliCommand::Sample(sample) => match sample.what {
+            SampleCommand::Config(args) => files::print_config(&args),
+            SampleCommand::Manifest(args) => files::print_manifest(&args),
         },
-        CliCommand::Up(args) => setup::run_up(args),
+        CliCommand::Up(args) => setup::run_up(&args),
         CliCommand::Join(args) => setup::run_join(&args.node, args.secret.as_deref(), false),
         CliCommand::Witness(args) => setup::run_witness(&args.node, args.secret.as_deref()),
-        CliCommand::Keygen(args) => files::create_secret(args),
+        CliCommand::Keygen(args) => files::create_secret(&args),
         CliCommand::Import(args) => files::import_config(&args.files),
         CliCommand::Version(_) => print(&version()),
     }
@@ -151,6 +158,11 @@ fn load_running_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
         let last = LastConfig::find(file);
         last.and_then(|last| last.resolve(&ConfigOverrides::default(), "")).ok_or(problems)
     })
+}
+
+/// Prints what a command has done, or why it failed.
+fn print_result(result: Result<String, String>) -> ProgramExit {
+    result.map_or_else(|reason| print_failure(&reason), |text| print(&text))
 }
 
 /// Prints why a command failed.

@@ -13,6 +13,7 @@ use crate::status::control_socket::query_status;
 use crate::status::protocol::{OutputFormat, StatusQuery};
 use crate::sys::clock::now;
 use crate::sys::{epoll, host, tcp};
+use crate::text::join_all;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::io::{self, ErrorKind, IsTerminal};
@@ -97,7 +98,7 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
 fn redirect_for_name_server(vips: &str) -> Option<KeyOverride> {
     let vips = vips.split(',').filter_map(|vip| vip.trim().parse().ok());
     let ports = vips.map(preflight::name_server_redirects).find(|ports| !ports.is_empty())?;
-    let ports = ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let ports = join_all(ports);
     let need = format!(
         "The name server of this machine needs `redirect: [{ports}]` to answer at the shared address."
     );
@@ -113,13 +114,10 @@ fn redirect_for_name_server(vips: &str) -> Option<KeyOverride> {
 
 /// Returns an error message that contains the machine's own addresses.
 fn explain_no_network(vip: IpAddr) -> String {
-    let addresses: Vec<String> = host::list_addresses()
-        .iter()
-        .filter(|address| !address.is_loopback() && address.is_ipv4() == vip.is_ipv4())
-        .map(ToString::to_string)
-        .collect();
+    let mut addresses = host::list_addresses();
+    addresses.retain(|address| !address.is_loopback() && address.is_ipv4() == vip.is_ipv4());
     let addresses =
-        if addresses.is_empty() { "none of this kind".to_owned() } else { addresses.join(", ") };
+        if addresses.is_empty() { "none of this kind".to_owned() } else { join_all(addresses) };
     format!(
         "{vip} is not in a network of this machine, whose addresses are: {addresses}. Choose an unused address of the same network"
     )
@@ -129,9 +127,7 @@ fn explain_no_network(vip: IpAddr) -> String {
 fn read_or_create_secret() -> Result<ClusterSecret, String> {
     match secret::read_secrets(None)?.all.into_iter().next() {
         Some(secret) => Ok(secret),
-        None => secret::random_bytes()
-            .map(ClusterSecret::new)
-            .map_err(|e| format!("can't get random numbers: {e}")),
+        None => ClusterSecret::random(),
     }
 }
 
@@ -202,7 +198,7 @@ fn wait_for_joining_nodes(
     join_listener: &JoinListener,
     own_address: IpAddr,
 ) -> Result<Vec<JoiningNode>, String> {
-    let (stdin, mut nodes) = (std::io::stdin(), Vec::<JoiningNode>::new());
+    let (stdin, mut nodes) = (io::stdin(), Vec::<JoiningNode>::new());
     let mut rejections = BTreeMap::<IpAddr, u32>::new();
     loop {
         let mut descriptors = vec![stdin.as_fd(), join_listener.listener.as_fd()];
@@ -391,10 +387,10 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool
     } else if let Some(secret) = secret::read_secrets(None)?.all.into_iter().next() {
         return Ok((secret, false));
     } else {
-        if std::io::stdin().is_terminal() {
+        if io::stdin().is_terminal() {
             eprint!("The secret that `kube-vip up` printed: ");
         }
-        std::io::stdin().read_line(&mut text).map_err(|e| format!("can't read the secret: {e}"))?;
+        io::stdin().read_line(&mut text).map_err(|e| format!("can't read the secret: {e}"))?;
     }
     match (secret::parse_secrets(&text, "the secret"), file) {
         (Ok(all), _) => Ok((all[0].clone(), file.is_none())),

@@ -25,8 +25,9 @@ use crate::sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
 use crate::sys::service_manager::ServiceManager;
 use crate::sys::writers::find_open_place;
 use crate::sys::{capabilities, process};
+use crate::text::join_all;
 use log::{error, info};
-use nix::unistd::{Pid, getgid, getuid};
+use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
 
 pub fn run(args: &StartArgs) -> ProgramExit {
@@ -163,7 +164,7 @@ fn start_processes(
 ) -> Result<ProgramExit, StartFailure> {
     let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
-    preflight::make_directories(&config, uid.unwrap_or_else(getuid), gid.unwrap_or_else(getgid));
+    preflight::make_directories(&config, uid, gid);
     let key = ReleaseKey::random().map_err(failed_to("read random numbers"))?;
     if !config.can_hold() {
         return run_daemon(config, None, key, manager);
@@ -344,10 +345,9 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
     let keeps_spread = std::env::var_os("SERVICE_RESULT").is_some();
     let removed =
         keeper::remove_leftovers(&interface_addresses(&config), &state_file(&config), keeps_spread);
-    let is_running =
-        |e: &keeper::KeeperOpenError| matches!(e.kind, KeeperOpenErrorKind::OtherKeeper);
+
     let units = match &removed {
-        Err(e) if is_running(e) => Vec::new(),
+        Err(e) if e.kind == KeeperOpenErrorKind::OtherKeeper => Vec::new(),
         _ => node::kill_units(&config),
     };
     let report = match removed {
@@ -377,8 +377,8 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
     }
     lines.extend(units);
     if lines.is_empty() {
-        let vips: Vec<String> = config.vips.iter().map(|vip| vip.address.to_string()).collect();
-        lines.push(format!("nothing to do: {} isn't on this machine", vips.join(", ")));
+        let vips = join_all(config.vips.iter().map(|vip| vip.address));
+        lines.push(format!("nothing to do: {vips} isn't on this machine"));
     }
     print(&lines.join("\n"))
 }

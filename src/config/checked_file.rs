@@ -5,7 +5,7 @@ use super::checks::nodes::LocalNodeRule;
 use super::checks::{nodes, vips};
 use super::diagnostics::{ConfigError, ConfigProblem, ConfigWarning, Diagnostics, SectionLocation};
 use super::schema::file::{FileKeys, NodeKeys};
-use super::schema::key::{ConfigValue, KeyContext, key_info};
+
 use super::schema::section::ConfigEntry;
 use super::types::{
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, HolderChoice, RUNTIME_DIR, STATE_ROOT,
@@ -13,10 +13,10 @@ use super::types::{
 };
 use super::{file, overrides};
 use crate::sys::host;
-use crate::text::join_first;
+use crate::text::{join_all, join_first};
 use crate::yaml;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// A valid file. It isn't known yet which of its nodes this machine is.
 #[derive(Clone, Debug, Default)]
@@ -63,14 +63,14 @@ pub fn check_text(
         Err(problem) => diagnostics.problems.push(problem),
         Ok(mut root) => {
             diagnostics.warnings.extend(overrides::apply_overrides(&mut root, &overrides.values));
-            let mut file_keys = ConfigEntry::default();
+            let mut file_keys = ConfigEntry::<FileKeys>::default();
             if root.value == yaml::YamlValue::Null {
                 diagnostics.add_problem_on_line(
                     0,
                     "",
                     "the file is empty. `kube-vip sample config` prints a configuration to edit",
                 );
-            } else if read_keys(&root, &mut file_keys, &mut diagnostics) {
+            } else if file_keys.read_root(&root, &mut diagnostics) {
                 checked = check_keys(file_keys, &mut diagnostics);
             }
         }
@@ -86,15 +86,6 @@ pub fn check_text(
         ..checked.common
     };
     Ok(checked)
-}
-
-/// Reads all keys and their values. Returns false if the file isn't a map.
-fn read_keys(
-    root: &yaml::YamlNode,
-    file_keys: &mut ConfigEntry<FileKeys>,
-    diagnostics: &mut Diagnostics,
-) -> bool {
-    file_keys.read_node(root, &KeyContext { path: String::new(), info: &key_info("") }, diagnostics)
 }
 
 /// Runs all checks that don't depend on this machine.
@@ -157,7 +148,7 @@ impl CheckedFile {
     pub(super) fn resolve_node(&self, id: &str) -> Result<ResolvedConfig, ConfigError> {
         let node = self.nodes.iter().find(|node| node.id == id);
         let address = node.and_then(|node| node.address);
-        self.resolve_with_addresses(&address.into_iter().collect::<Vec<_>>())
+        self.resolve_with_addresses(address.as_slice())
     }
 
     fn resolve_with_addresses(&self, own: &[IpAddr]) -> Result<ResolvedConfig, ConfigError> {
@@ -222,7 +213,7 @@ impl CheckedFile {
                 None => Path::new(STATE_ROOT).join(id),
             };
         }
-        config.control_socket = default_socket(id);
+        config.control_socket = Path::new(RUNTIME_DIR).join(format!("{id}.sock"));
         Ok(ResolvedConfig {
             config,
             warnings: self.warnings.clone(),
@@ -252,10 +243,9 @@ impl CheckedFile {
                 )
             }
             _ => {
-                let names: Vec<&str> = matches.iter().map(|n| self.nodes[*n].id.as_str()).collect();
                 format!(
                     "this machine has the addresses of several nodes: {}. Each node needs its own machine; for several on one machine, use localPeer and remotePeers",
-                    names.join(", ")
+                    join_all(matches.iter().map(|n| &self.nodes[*n].id))
                 )
             }
         };
@@ -343,9 +333,4 @@ impl ResolvedConfig {
     ) -> Result<Vec<ConfigWarning>, ConfigError> {
         overrides::render_diagnostics(diagnostics, &self.config.file, &self.config.overrides.values)
     }
-}
-
-/// Returns the path of a node's control socket.
-fn default_socket(id: &str) -> PathBuf {
-    Path::new(RUNTIME_DIR).join(format!("{id}.sock"))
 }

@@ -37,13 +37,7 @@ impl ConfigProblem {
     /// Creates a syntax error. 0 means that the line or column isn't known.
     pub(crate) fn syntax(line: u32, column: u32, text: impl Into<String>) -> Self {
         let known = |n: u32| (n > 0).then_some(n);
-        Self {
-            line: known(line),
-            column: known(column),
-            key: String::new(),
-            text: text.into(),
-            is_missing_privilege: false,
-        }
+        Self { column: known(column), ..Self::new(known(line), "", text) }
     }
 
     /// Formats the problem as `file:line:column: severity: key: text`.
@@ -96,8 +90,6 @@ impl fmt::Display for ConfigError {
     }
 }
 
-impl std::error::Error for ConfigError {}
-
 /// A formatted warning: the configuration works, but probably not as intended.
 pub type ConfigWarning = String;
 
@@ -122,9 +114,8 @@ impl SectionLocation {
     pub(crate) fn key_path(&self, name: &str) -> String {
         match (self.path.as_str(), self.is_shorthand) {
             ("", _) => name.to_owned(),
-            (path, _) if name.is_empty() => path.to_owned(),
-            (path, true) => path.to_owned(),
-            (path, false) => format!("{path}.{name}"),
+            (path, is_shorthand) if is_shorthand || name.is_empty() => path.to_owned(),
+            (path, _) => format!("{path}.{name}"),
         }
     }
 
@@ -211,11 +202,7 @@ impl Diagnostics {
     /// Adds a problem if a key is missing. `advice` says what to write.
     pub(crate) fn require_key(&mut self, location: &SectionLocation, key: &str, advice: &str) {
         if location.key_line(key).is_none() {
-            self.add_problem_on_line(
-                location.line,
-                location.key_path(key),
-                format!("missing; {advice}"),
-            );
+            self.add_problem(location, key, format!("missing; {advice}"));
         }
     }
 

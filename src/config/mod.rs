@@ -22,10 +22,9 @@ mod sample; // `kube-vip sample config`
 mod schema; // all keys, with their descriptions
 mod types; // the checked configuration, as the rest of the program uses it
 
-pub use crate::ip_network::IpNetwork;
 pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
-pub use diagnostics::{ConfigError, ConfigProblem, ConfigWarning};
+pub use diagnostics::{ConfigError, ConfigWarning};
 pub(crate) use diagnostics::{Diagnostics, SectionLocation};
 pub(crate) use file::check_writable;
 pub use file::write_file;

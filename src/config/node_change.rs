@@ -7,7 +7,7 @@ use super::diagnostics::Diagnostics;
 use super::parse_node_id;
 use super::sample::quote_yaml;
 use super::schema::file::NodeKeys;
-use super::schema::key::{ConfigValue, KeyContext, key_info};
+
 use super::schema::section::ConfigEntry;
 use super::types::{ClusterNode, ConfigOverrides};
 use crate::yaml;
@@ -158,11 +158,7 @@ impl NodeChange {
 fn parse_node(text: &str) -> Result<ClusterNode, String> {
     let (mut node, mut diagnostics) = (ConfigEntry::<NodeKeys>::default(), Diagnostics::default());
     let yaml_node = yaml::YamlNode { value: yaml::YamlValue::Scalar(text.to_owned()), line: 0 };
-    node.read_node(
-        &yaml_node,
-        &KeyContext { path: String::new(), info: &key_info("") },
-        &mut diagnostics,
-    );
+    node.read_root(&yaml_node, &mut diagnostics);
     diagnostics.problems.first().map_or_else(
         || Ok(ClusterNode::from(&*node)),
         |problem| Err(format!("{text}: {}", problem.text)),

@@ -50,7 +50,7 @@ impl RefusalLog {
     pub fn log_refusal(&self, from: &NodeId, reason: RaftRefusal) -> String {
         if self.0.should_log(now(), (from.clone(), reason)) {
             warn!(
-                "refused data for the members' log from {from}: {reason} (is its state directory damaged, or does it run another version?)"
+                "refused data for the members' log from {from}: {reason} (is its state directory damaged?)"
             );
         }
         format!("refused: {reason}")

@@ -59,8 +59,7 @@ impl RaftSupervisor {
         settings: ConsensusSettings,
         transport: Rc<dyn ConsensusTransport>,
     ) -> Result<Rc<Self>, String> {
-        let store = RaftStore::open(&settings.state_dir, &settings.me)
-            .map_err(|problem| problem.to_string())?;
+        let store = RaftStore::open(&settings.state_dir, &settings.me)?;
         let client = Rc::new(RaftClient {
             me: settings.me,
             transport,
@@ -92,7 +91,7 @@ impl RaftSupervisor {
     /// Writes the state to the disk and starts raft with it.
     pub async fn start_raft(&self) -> Result<(), String> {
         let store = &self.client.store;
-        store.save_all().await.map_err(|problem| problem.to_string())?;
+        store.save_all().await?;
         let new_raft = || {
             let config = raft_config(self.can_lead());
             Raft::new(
@@ -110,7 +109,7 @@ impl RaftSupervisor {
                     "the log in the state directory is inconsistent ({error}): discarding it and copying the other nodes' log"
                 );
                 store.reset();
-                store.save_all().await.map_err(|problem| problem.to_string())?;
+                store.save_all().await?;
                 new_raft().await.map_err(|error| format!("can't start raft: {error}"))?
             }
         };

@@ -11,6 +11,7 @@
 use super::raft_supervisor::RaftSupervisor;
 use super::types::{MemberInfo, Membership, NodeId};
 use crate::runtime::sleep;
+use crate::text::join_all;
 use log::warn;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,8 +70,7 @@ fn find_recovery_action(
         return Err(format!("{id} has a newer log than this node: run `kube-vip recover` there"));
     }
     if !majorities_overlap(list, configured) {
-        let voters: BTreeSet<String> = list.voter_ids().map(|id| id.to_string()).collect();
-        let voters = voters.into_iter().collect::<Vec<_>>().join(", ");
+        let voters = join_all(list.voter_ids());
         return Err(format!(
             "the members were {voters}, and the configuration has too many other nodes: two nodes could hold the same address. \
              Set `peers` to these members on each node, recover, then change one node at a time"

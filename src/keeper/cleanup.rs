@@ -212,9 +212,7 @@ pub(super) fn ownership_rules(
 
 /// Returns true if the running kernel stores the owner of an address (IFA_PROTO).
 pub(super) fn kernel_has_proto() -> bool {
-    ownership::release_has_proto(
-        &std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default(),
-    )
+    ownership::release_has_proto(&host::read_proc("sys/kernel/osrelease").unwrap_or_default())
 }
 
 /// A file with the addresses that are ours, for kernels that don't store the owner of an address.

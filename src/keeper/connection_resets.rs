@@ -8,16 +8,15 @@
 
 use super::connections::Connection;
 use super::fence::{RESETS_SUFFIX, STRAY_SEGMENT_ACK, add_reset_table, delete_reset_table};
-use super::frames::internet_checksum;
+use super::frames::{TCP_PROTOCOL, internet_checksum};
 use super::netlink::NetlinkClient;
 use super::route_messages::address_bytes;
 use crate::spread::SpreadPort;
 use crate::sys::netlink::NetlinkSocket;
-use socket2::{Domain, Protocol, Socket, Type};
+use crate::sys::packet::PacketSender;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
-const TCP_PROTOCOL: u8 = 6;
 const IPV4_HEADER_LEN: usize = 20;
 const IPV6_HEADER_LEN: usize = 40;
 /// A TCP header and one byte. The kernel limits how often a socket answers segments without data.
@@ -30,7 +29,7 @@ pub(super) struct ConnectionResets {
     netlink: NetlinkClient,
     table_name: String,
     /// For IPv4 and IPv6. `None` if this host doesn't support the family.
-    sockets: [Option<Socket>; 2],
+    sockets: [Option<PacketSender>; 2],
 }
 
 impl ConnectionResets {
@@ -39,17 +38,13 @@ impl ConnectionResets {
     /// # Errors
     /// If nf_tables doesn't support the rules.
     pub(super) fn open(table_name: &str) -> io::Result<Self> {
-        let open_raw = |domain| {
-            let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
-            socket.set_nonblocking(true)?;
-            io::Result::Ok(socket)
-        };
+        let (ipv4, ipv6) = (IpAddr::from([0u8; 4]), IpAddr::from([0u8; 16]));
         let mut resets = Self {
             netlink: NetlinkClient::new(NetlinkSocket::open_netfilter()?, 8192, 8192),
             table_name: format!("{table_name}{RESETS_SUFFIX}"),
-            sockets: [Some(open_raw(Domain::IPV4)?), open_raw(Domain::IPV6).ok()],
+            sockets: [Some(PacketSender::open(ipv4)?), PacketSender::open(ipv6).ok()],
         };
-        for address in [IpAddr::from([0u8; 4]), IpAddr::from([0u8; 16])] {
+        for address in [ipv4, ipv6] {
             let errno = resets.install_rules(address, None, &[]);
             if errno != 0 && address.is_ipv4() {
                 return Err(io::Error::from_raw_os_error(errno));
@@ -82,10 +77,10 @@ impl ConnectionResets {
     /// Makes the local socket of a connection answer twice.
     pub(super) fn provoke_answers(&self, connection: &Connection) {
         let Some(socket) = &self.sockets[usize::from(connection.local.is_ipv6())] else { return };
-        let to = SocketAddr::new(connection.local.ip(), 0).into();
+
         for sequence in SEQUENCE_NUMBERS {
             let (packet, len) = build_stray_segment(connection, sequence);
-            let _ = socket.send_to(&packet[..len], &to); // the connection is listed again
+            let _ = socket.send(connection.local.ip(), &packet[..len]); // the connection is listed again
         }
     }
 }

@@ -6,10 +6,12 @@
 
 use super::connection_resets::ConnectionResets;
 use super::conntrack::ConntrackClient;
+use super::frames::TCP_PROTOCOL;
 use super::netlink::{
-    NLM_F_DUMP, NetlinkBatch, NetlinkClient, read_result, read_u16, read_u32, take_message,
+    NLM_F_DUMP, NLMSG_DONE, NetlinkBatch, NetlinkClient, read_result, read_u16, read_u32,
+    take_message,
 };
-use super::route_messages::{address_bytes, full_prefix_len};
+use super::route_messages::{address_bytes, address_family, full_prefix_len};
 use crate::spread::SpreadPort;
 use crate::sys::clock::{self, Instant};
 use crate::sys::netlink::NetlinkSocket;
@@ -20,11 +22,10 @@ use std::time::Duration;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-const NLMSG_DONE: u16 = 3;
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
-const TCP_PROTOCOL: u8 = 6;
+
 /// A bit for each state of a TCP connection, without TIME_WAIT (6), CLOSE (7) and LISTEN (10).
 const OPEN_STATES: u32 = 0b1011_0011_1110;
 const INET_DIAG_REQ_BYTECODE: u16 = 1;
@@ -300,7 +301,7 @@ fn add_condition(b: &mut NetlinkBatch, address: IpAddr) {
     // kernel leaves a connection out if that is behind the end.
     b.put(&[INET_DIAG_BC_S_COND, total]);
     b.put(&u16::from(total + 4).to_ne_bytes());
-    b.put(&[if address.is_ipv4() { AF_INET } else { AF_INET6 }, full_prefix_len(address), 0, 0]);
+    b.put(&[address_family(address), full_prefix_len(address), 0, 0]);
     b.put(&(-1i32).to_ne_bytes()); // any port
     b.put(&octets[..len]);
 }

@@ -2,21 +2,22 @@
 //! (linux/netfilter/nfnetlink_conntrack.h).
 
 use super::connections::Connection;
+use super::frames::TCP_PROTOCOL;
 use super::netlink::{
-    NETLINK_HEADER_LEN, NLM_F_DUMP, NetlinkAttributes, NetlinkBatch, NetlinkClient, read_result,
-    read_u16, read_u32, take_message,
+    NETLINK_HEADER_LEN, NLM_F_DUMP, NLMSG_DONE, NetlinkAttributes, NetlinkBatch, NetlinkClient,
+    read_result, read_u16, read_u32, take_message,
 };
-use super::route_messages::address_bytes;
+use super::route_messages::{address_bytes, address_family};
 use crate::sys::netlink::NetlinkSocket;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 const GET_CONNECTION: u16 = 1 << 8 | 1; // NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_GET
 const DELETE_CONNECTION: u16 = 1 << 8 | 2;
-const NLMSG_DONE: u16 = 3;
+
 /// TCP_CONNTRACK_TIME_WAIT and TCP_CONNTRACK_CLOSE
 const CLOSED_STATES: [u8; 2] = [7, 8];
-const TCP_PROTOCOL: u8 = 6;
+
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_PROTOINFO: u16 = 4;
@@ -34,42 +35,30 @@ impl ConntrackClient {
     /// Returns the address that the client of a connection has connected to. It differs from the
     /// local one if the connection was redirected. `None` if the kernel doesn't track it.
     pub(super) fn requested_address(&mut self, connection: &Connection) -> Option<IpAddr> {
-        let NetlinkClient { socket, batch, buffer } = &mut self.0;
         let Connection { local, remote } = connection;
-        let family = if local.is_ipv4() { 2 } else { 10 }; // AF_INET, AF_INET6
-        batch.clear().add_netfilter_message(GET_CONNECTION, 0, family, 0, |b| {
-            b.add_nested(CTA_TUPLE_REPLY, |b| {
-                b.add_nested(CTA_TUPLE_IP, |b| {
-                    // CTA_IP_V4_SRC, DST, V6_SRC, DST
-                    let first = if local.is_ipv4() { 1 } else { 3 };
-                    for (kind, end) in [(first, local), (first + 1, remote)] {
-                        let (octets, len) = address_bytes(end.ip());
-                        b.add_bytes(kind, &octets[..len]);
-                    }
+        let family = address_family(local.ip());
+        let write = |b: &mut NetlinkBatch| {
+            b.clear().add_netfilter_message(GET_CONNECTION, 0, family, 0, |b| {
+                b.add_nested(CTA_TUPLE_REPLY, |b| {
+                    b.add_nested(CTA_TUPLE_IP, |b| {
+                        // CTA_IP_V4_SRC, DST, V6_SRC, DST
+                        let first = if local.is_ipv4() { 1 } else { 3 };
+                        for (kind, end) in [(first, local), (first + 1, remote)] {
+                            let (octets, len) = address_bytes(end.ip());
+                            b.add_bytes(kind, &octets[..len]);
+                        }
+                    });
+                    b.add_nested(CTA_TUPLE_PROTO, |b| {
+                        b.add_bytes(1, &[TCP_PROTOCOL]); // CTA_PROTO_NUM, SRC_PORT, DST_PORT
+                        b.add_bytes(2, &local.port().to_be_bytes());
+                        b.add_bytes(3, &remote.port().to_be_bytes());
+                    });
                 });
-                b.add_nested(CTA_TUPLE_PROTO, |b| {
-                    b.add_bytes(1, &[TCP_PROTOCOL]); // CTA_PROTO_NUM, SRC_PORT, DST_PORT
-                    b.add_bytes(2, &local.port().to_be_bytes());
-                    b.add_bytes(3, &remote.port().to_be_bytes());
-                });
-            });
-        });
-        socket.send(batch.as_bytes().ok()?).ok()?;
-        loop {
-            let len = socket.receive(buffer).ok()?;
-            let mut datagram = &buffer[..len];
-            while let Some(message) = take_message(&mut datagram) {
-                if read_u32(message, 8).is_some_and(|seq| batch.contains_seq(seq)) {
-                    return match read_result(message) {
-                        Some(_) => None,
-                        None => parse_address(
-                            find(message.get(NETLINK_HEADER_LEN + 4..)?, &[CTA_TUPLE_ORIG])?,
-                            1,
-                        ),
-                    };
-                }
-            }
-        }
+            })
+        };
+        self.0.request_message(write, |message| {
+            parse_address(find(message.get(NETLINK_HEADER_LEN + 4..)?, &[CTA_TUPLE_ORIG])?, 1)
+        })
     }
 
     /// Calls `visit` for each TCP connection to an address, with the client, the port, and false if the
@@ -80,7 +69,7 @@ impl ConntrackClient {
         visit: &mut dyn FnMut(SocketAddr, u16, bool) -> bool,
     ) -> io::Result<()> {
         let NetlinkClient { socket, batch, buffer } = &mut self.0;
-        let family = if address.is_ipv4() { 2 } else { 10 };
+        let family = address_family(address);
         batch.clear().add_netfilter_message(GET_CONNECTION, NLM_F_DUMP, family, 0, |_| {});
         socket.send(batch.as_bytes()?)?;
         let mut parse = |message: &[u8]| {

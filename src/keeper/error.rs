@@ -43,5 +43,3 @@ impl fmt::Display for KeeperOpenError {
         f.write_str(&self.text)
     }
 }
-
-impl std::error::Error for KeeperOpenError {}

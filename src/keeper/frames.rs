@@ -24,6 +24,7 @@ const ARP_ETHERTYPE: [u8; 2] = [0x08, 0x06];
 const IPV6_ETHERTYPE: [u8; 2] = [0x86, 0xdd];
 const ARP_REQUEST: [u8; 2] = [0, 1];
 pub(super) const ARP_REPLY: [u8; 2] = [0, 2];
+pub(super) const TCP_PROTOCOL: u8 = 6;
 const ICMPV6_PROTOCOL: u8 = 58;
 const NEIGHBOR_SOLICITATION: u8 = 135;
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
@@ -31,8 +32,7 @@ const NEIGHBOR_ADVERTISEMENT: u8 = 136;
 /// For experiments and private protocols (IEEE 802, "Local Experimental Ethertype 1"). Switches and
 /// access points forward it like any other.
 pub const HELLO_ETHERTYPE: u16 = 0x88b5;
-/// The first bytes after the header distinguish our hellos from other private protocols. The last
-/// one is the version.
+/// The first bytes after the header distinguish our hellos from other private protocols.
 pub const HELLO_MAGIC: [u8; 4] = *b"kvh\x01";
 
 const BROADCAST_MAC: MacAddress = [0xff; 6];

@@ -7,6 +7,7 @@
 
 use super::error::{KeeperOpenError, KeeperOpenErrorKind};
 use crate::sys::tcp;
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -22,8 +23,7 @@ pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(30);
 /// to bind the port (CAP_NET_BIND_SERVICE).
 #[derive(Debug, Default)]
 pub(super) struct AddressLocks {
-    /// Sorted by address.
-    sockets: Vec<(IpAddr, Option<OwnedFd>)>,
+    sockets: BTreeMap<IpAddr, Option<OwnedFd>>,
     /// The address that was locked first.
     first: Option<IpAddr>,
 }
@@ -43,7 +43,9 @@ impl AddressLocks {
 
     /// Locks another address. Doesn't wait.
     pub(super) fn lock(&mut self, address: IpAddr) -> Result<(), KeeperOpenError> {
-        let Err(index) = self.find(address) else { return Ok(()) };
+        if self.sockets.contains_key(&address) {
+            return Ok(());
+        }
         match lock_address(address) {
             Err(e) if e.kind() == ErrorKind::AddrInUse => {
                 let text = format!(
@@ -52,7 +54,7 @@ impl AddressLocks {
                 Err(KeeperOpenError::new(KeeperOpenErrorKind::OtherKeeper, text))
             }
             lock => {
-                self.sockets.insert(index, (address, lock.ok()));
+                self.sockets.insert(address, lock.ok());
                 self.first.get_or_insert(address);
                 Ok(())
             }
@@ -66,25 +68,18 @@ impl AddressLocks {
 
     /// Returns true if no other keeper has the address.
     pub(super) fn is_ours_or_free(&self, address: IpAddr) -> bool {
-        self.find(address).is_ok() || lock_address(address).is_ok()
-    }
-
-    /// Returns the index of a locked address, or where to insert it.
-    fn find(&self, address: IpAddr) -> Result<usize, usize> {
-        self.sockets.binary_search_by_key(&address, |(locked, _)| *locked)
+        self.sockets.contains_key(&address) || lock_address(address).is_ok()
     }
 
     /// Returns true if a second keeper for one of the addresses would be detected.
     pub(super) fn can_detect_others(&self) -> bool {
-        self.sockets.iter().all(|(_, socket)| socket.is_some())
+        self.sockets.values().all(Option::is_some)
     }
 
     /// Unlocks an address, except the first one.
     pub(super) fn unlock(&mut self, address: IpAddr) {
-        if self.first != Some(address)
-            && let Ok(index) = self.find(address)
-        {
-            self.sockets.remove(index);
+        if self.first != Some(address) {
+            self.sockets.remove(&address);
         }
     }
 }

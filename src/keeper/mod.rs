@@ -43,7 +43,7 @@ mod spread_check; // whether all nodes could serve an address
 mod spread_thread; // rules and probes for addresses that all nodes serve
 
 pub use crate::hold::HoldId;
-pub use cleanup::{CleanupReport, FenceCleanup, FoundAddress, remove_leftovers};
+pub use cleanup::{FenceCleanup, FoundAddress, remove_leftovers};
 pub use decisions::{MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};
 pub use host_addresses::is_address_present;
@@ -56,7 +56,7 @@ pub use messages::{
 pub use ownership::InterfaceAddress;
 pub use probe::{OwnerProbe, describe_conflict};
 pub use process::{
-    DaemonProcess, Keeper, KeeperConfig, KeeperConfigReader, KeeperExit, ReleaseSenderConfig,
+    DaemonProcess, Keeper, KeeperConfig, KeeperConfigReader, ReleaseSenderConfig,
     ReloadedKeeperConfig,
 };
 pub use shared_deadlines::MAX_KEEPER_ADDRESSES;

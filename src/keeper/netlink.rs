@@ -10,6 +10,7 @@ use std::io;
 /// Size of struct nlmsghdr, which every message begins with.
 pub(super) const NETLINK_HEADER_LEN: usize = 16;
 const NLMSG_ERROR: u16 = 2;
+pub(super) const NLMSG_DONE: u16 = 3;
 const NLM_F_REQUEST: u16 = 0x01;
 const NLM_F_ACK: u16 = 0x04;
 pub(super) const NLM_F_DUMP: u16 = 0x300;
@@ -101,11 +102,7 @@ impl NetlinkBatch {
     /// Makes the kernel reply to the newest message even if it succeeds.
     pub(super) fn request_ack(&mut self) {
         let at = self.last_message + 6;
-        let flags = self
-            .bytes
-            .get(at..at + 2)
-            .and_then(|flags| flags.try_into().ok())
-            .map_or(0, u16::from_ne_bytes);
+        let flags = read_u16(&self.bytes, at).unwrap_or(0);
         self.write_at(at, &(flags | NLM_F_ACK).to_ne_bytes());
     }
 

@@ -3,12 +3,11 @@
 //! Numbers are in host byte order, addresses in network byte order.
 
 use super::netlink::{
-    NETLINK_HEADER_LEN, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NetlinkAttributes,
-    NetlinkBatch, read_result, read_u16, read_u32, take_message,
+    NETLINK_HEADER_LEN, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLMSG_DONE,
+    NetlinkAttributes, NetlinkBatch, read_result, read_u16, read_u32, take_message,
 };
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-const NLMSG_DONE: u16 = 3;
 const RTM_NEWLINK: u16 = 16;
 const RTM_DELLINK: u16 = 17;
 const RTM_SETLINK: u16 = 19;
@@ -121,7 +120,7 @@ pub const fn full_prefix_len(address: IpAddr) -> u8 {
     }
 }
 
-const fn address_family(address: IpAddr) -> u8 {
+pub(super) const fn address_family(address: IpAddr) -> u8 {
     match address {
         IpAddr::V4(_) => 2,  // AF_INET
         IpAddr::V6(_) => 10, // AF_INET6

@@ -12,7 +12,7 @@ use crate::consensus::{
     LOST_VOTER_TIMEOUT, NodeReport, RaftStatus,
 };
 use crate::hold::{HoldMessage, NodeId, SenderInfo};
-use crate::peers::{PeerNetwork, PeerTransport};
+use crate::peers::{PeerNetwork, PeerTransport, PeerView};
 use crate::runtime::{self, LocalFuture, Notify, now};
 use crate::status::PeerConfigStatus;
 use crate::sys::clock::Instant;
@@ -185,6 +185,16 @@ impl Node {
         runtime::spawn(self.clone().compare_addresses());
         runtime::spawn(self.clone().maintain_slots());
         Ok(())
+    }
+
+    /// Returns the connections to the peers. `None` without a cluster, and while the node starts.
+    pub(super) fn network(&self) -> Option<&Rc<PeerNetwork>> {
+        self.cluster.as_ref()?.network()
+    }
+
+    /// Returns the peers that this node should be connected to, or is.
+    pub(super) fn peers(&self) -> Vec<PeerView> {
+        self.network().map_or(Vec::new(), |network| network.peers())
     }
 
     /// Returns the log that the members share. `None` without a cluster, and while the node starts.

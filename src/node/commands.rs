@@ -1,7 +1,6 @@
 //! Commands that users send to the running node over the control socket: hand over an address,
 //! cordon a node, apply a configuration and others.
 
-use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::reload::to_one_line;
 use super::{Node, settings};
@@ -14,9 +13,10 @@ use crate::runtime::{self, now};
 use crate::status::control_socket::{self, ControlHandler};
 use crate::status::protocol::{CommandResult, ControlCommand};
 use crate::status::{NodeStatus, explanation};
+use crate::text::join_all;
 use log::{Level, debug, info, log};
 use std::net::IpAddr;
-use std::pin::Pin;
+
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -25,19 +25,9 @@ use std::time::Duration;
 const GAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ControlHandler for Daemon {
-    fn node_status(&self) -> Pin<Box<dyn Future<Output = NodeStatus> + '_>> {
-        Box::pin(self.status_snapshot())
+    async fn node_status(&self) -> NodeStatus {
+        self.status_snapshot().await
     }
-
-    fn run_command(
-        &self,
-        command: ControlCommand,
-    ) -> Pin<Box<dyn Future<Output = CommandResult> + '_>> {
-        Box::pin(self.run_command(command))
-    }
-}
-
-impl Daemon {
     /// Runs a command and logs its result.
     async fn run_command(&self, command: ControlCommand) -> CommandResult {
         if command == ControlCommand::ListNodes {
@@ -86,7 +76,9 @@ impl Daemon {
         }
         result
     }
+}
 
+impl Daemon {
     /// Waits for the connections of a node that takes no new clients, and says how that has ended.
     /// `None` if it serves nothing together with others.
     async fn drain(&self, node: &NodeId) -> Option<String> {
@@ -144,7 +136,7 @@ impl Daemon {
     fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, String> {
         let config = self.with_service_addresses(&self.running.borrow());
         let addresses: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
-        let list = || addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let list = || join_all(&addresses);
         match (address, &addresses[..]) {
             (Some(address), _) if addresses.contains(&address) => Ok(address),
             (Some(address), _) => {
@@ -167,19 +159,18 @@ impl Daemon {
                 ids.join(", ")
             ));
         }
-        NodeId::new(id).map_err(|e| e.to_string())
+        NodeId::new(id)
     }
 
     async fn cordon_node(&self, node: Option<&str>, force: bool) -> CommandResult {
         let started = now();
         let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
         self.node.cordon(&id, true, force).await?;
-        let kept: Vec<String> =
-            self.node.addresses_held_by(&id).iter().map(ToString::to_string).collect();
+        let kept = self.node.addresses_held_by(&id);
         if !kept.is_empty() {
             return Ok(format!(
                 "{id} is cordoned, but keeps {} until another node can take over",
-                kept.join(", ")
+                join_all(kept)
             ));
         }
         let argument =
@@ -287,8 +278,8 @@ impl Node {
             (holder.node == to && holder.assignment >= assignment).then_some(())
         })
         .await;
-        let network = self.cluster.as_ref().and_then(Cluster::network);
-        let answer = match network.filter(|_| to != self.me) {
+
+        let answer = match self.network().filter(|_| to != self.me) {
             Some(network) => {
                 let request = ConsensusRequest::AwaitAddress(address);
                 network.send_request(&to, request, GAIN_TIMEOUT).await

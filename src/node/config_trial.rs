@@ -186,9 +186,7 @@ impl Daemon {
 
     async fn write_file(&self, text: &str) -> ApplyResult {
         let (path, text) = (self.config.file.clone(), text.to_owned());
-        runtime::run_blocking(move || config::write_file(&path, &text))
-            .await
-            .map_err(|lost| lost.to_string())?
+        runtime::run_blocking(move || config::write_file(&path, &text)).await?
     }
 
     /// Keeps the new configuration if this node reaches a majority some time after the change.
@@ -260,10 +258,7 @@ impl Daemon {
     /// Asks all members that stay in the cluster whether they use the new configuration. The result
     /// is `None` for a member that doesn't respond or is still applying it.
     async fn request_trial_results(&self, id: &EntryId) -> BTreeMap<String, Option<ApplyResult>> {
-        let cluster = self.node.cluster.as_ref();
-        let Some((consensus, network)) =
-            cluster.and_then(|cluster| Some((cluster.consensus()?, cluster.network()?)))
-        else {
+        let Some((consensus, network)) = self.node.consensus().zip(self.node.network()) else {
             return BTreeMap::new();
         };
         let me = self.config.local.id.clone();

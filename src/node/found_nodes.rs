@@ -115,7 +115,7 @@ impl Daemon {
         let directory = self.config.state_dir.clone();
         // First, because the keeper reads it too.
         let saved = runtime::run_blocking(move || found.save(&directory)).await;
-        if let Err(why) = saved.map_err(|lost| lost.to_string()).flatten() {
+        if let Err(why) = saved.flatten() {
             warn!("{why}. This node can't restart while no API server answers");
         }
         if new == *running {

@@ -3,7 +3,7 @@
 
 use super::Node;
 use super::address::{AddressEvent, AddressHook, LocalAddress};
-use super::cluster::Cluster;
+
 use super::fencing_token::KnownToken;
 use crate::config::{Hooks, VipConfig};
 use crate::hold::{HoldEvent, HoldId, NodeId, ReleaseReason};
@@ -102,11 +102,10 @@ impl Node {
 
     /// Returns why a holder doesn't have its addresses any more.
     pub(super) fn explain_departure(&self, node: &NodeId) -> String {
-        let peers = self.cluster.as_ref().and_then(Cluster::network).map(|network| network.peers());
         let has_stopped = |peer: &PeerView| {
             peer.id == *node && peer.says.as_ref().is_some_and(|info| info.is_stopping)
         };
-        let has_stopped = peers.is_some_and(|peers| peers.iter().any(has_stopped));
+        let has_stopped = self.peers().iter().any(has_stopped);
         format!("{node} {}", if has_stopped { "was stopped" } else { "was lost" })
     }
 

@@ -5,6 +5,7 @@ use super::daemon::Daemon;
 use super::settings;
 use crate::config::{ClusterNode, NodeChange};
 use crate::consensus::Consensus;
+use crate::text::join_all;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
@@ -126,7 +127,7 @@ impl NodeListState {
             if !voters.contains(id) && !self.before.contains(id) {
                 return Err(format!(
                     "{id} is not a node of this cluster. Its nodes: {}",
-                    join_names(voters)
+                    join_all(voters)
                 ));
             }
             if matches!(change, NodeChange::Replace(..)) && self.reachable.contains(id) {
@@ -143,8 +144,8 @@ impl NodeListState {
         if remaining.len() * 2 <= voters.len() {
             return Err(format!(
                 "only {} of {} would be running, and that is no majority: start another node first",
-                join_names(&remaining),
-                join_names(voters)
+                join_all(&remaining),
+                join_all(voters)
             ));
         }
         let mut unfinished = voters ^ &self.after;
@@ -153,15 +154,11 @@ impl NodeListState {
             return Err(format!(
                 "the change of {} isn't complete yet: wait until `kube-vip node list` shows that \
                  it is",
-                join_names(&unfinished)
+                join_all(&unfinished)
             ));
         }
         Ok(())
     }
-}
-
-pub(super) fn join_names(names: &NodeNames) -> String {
-    names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -41,8 +41,8 @@ impl PromiseFile {
 
     /// Uses the boot id of the kernel. If there is none, promises of an earlier run can't be read.
     pub fn for_this_boot(path: PathBuf) -> Self {
-        let boot_id = host::boot_id()
-            .unwrap_or_else(|_| format!("unknown to process {}", std::process::id()));
+        let boot_id =
+            host::boot_id().unwrap_or_else(|| format!("unknown to process {}", std::process::id()));
         Self::new(path, boot_id)
     }
 

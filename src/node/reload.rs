@@ -78,10 +78,7 @@ impl Daemon {
             loaded
         })
         .await
-        .unwrap_or_else(|lost| {
-            self.is_reading_file.store(false, Ordering::Relaxed);
-            Err(format!("can't read {file}: {lost}"))
-        });
+        .flatten();
         let (config, warnings, fingerprint) = loaded?;
         if checked_fingerprint.is_some_and(|checked| checked != fingerprint) {
             return Err(format!(
@@ -135,7 +132,7 @@ impl Daemon {
         }
         self.report_service_fitness(); // new addresses don't have it yet
         if running.secrets != new.secrets
-            && let Some(network) = self.node.cluster.as_ref().and_then(Cluster::network)
+            && let Some(network) = self.node.network()
         {
             info!("the nodes' secrets have changed: there are {} now", new.secrets.len());
             network.set_secrets(new.secrets.clone());
@@ -193,9 +190,7 @@ impl Node {
     /// the new timing need.
     async fn prepare_timing(&self, new: &Config) -> Result<(), String> {
         let (Some(cluster), config) = (&self.cluster, new.clone()) else { return Ok(()) };
-        let max_promise = runtime::run_blocking(move || settings::max_promise(&config))
-            .await
-            .map_err(|lost| lost.to_string())??;
+        let max_promise = runtime::run_blocking(move || settings::max_promise(&config)).await??;
         let rules = PlacementRules { max_promise, ..cluster.placement_rules.get() };
         cluster.placement_rules.set(rules);
         if let Some(consensus) = cluster.consensus() {

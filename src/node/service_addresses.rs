@@ -5,7 +5,7 @@
 //! accepts addresses from that file if they lie in the `services` ranges of the configuration.
 
 use super::Node;
-use super::cluster::Cluster;
+
 use super::daemon::Daemon;
 use super::settings;
 use crate::config::{Config, HolderChoice, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
@@ -55,8 +55,8 @@ fn format_service_list(addresses: &ServiceAddresses) -> String {
     let mut text = String::new();
     for (address, ServiceAddress { lacks_pod, spread }) in addresses {
         text += &format!("{address} {}", !lacks_pod);
-        for SpreadPort { port, is_udp } in spread {
-            text += &format!(" {port}{}", if *is_udp { "/udp" } else { "" });
+        for port in spread {
+            text += &format!(" {port}");
         }
         text.push('\n');
     }
@@ -226,7 +226,7 @@ impl Daemon {
         let result = match written {
             Ok(Ok(())) => self.apply_service_addresses().await,
             Ok(Err(e)) => Err(e.to_string()),
-            Err(lost) => Err(lost.to_string()),
+            Err(lost) => Err(lost),
         };
         let max = max_service_addresses(&self.config);
         match &result {
@@ -330,8 +330,8 @@ impl Node {
         let own = core.addresses().filter(|(_, local)| is_poor(local.reported_fitness));
         let mut failing: BTreeSet<IpAddr> = own.map(|(address, _)| *address).collect();
         let oldest = now() - NODE_TIMEOUT;
-        let peers = self.cluster.as_ref().and_then(Cluster::network).map(|network| network.peers());
-        for peer in peers.into_iter().flatten().filter(|peer| peer.last_contact > Some(oldest)) {
+
+        for peer in self.peers().into_iter().filter(|peer| peer.last_contact > Some(oldest)) {
             if let Some(info) = peer.says.filter(|info| info.best_fitness == Fitness::Fit) {
                 let poor = info.less_fit.into_iter().filter(|(_, fitness)| is_poor(*fitness));
                 let poor: BTreeSet<IpAddr> = poor.map(|(address, _)| address).collect();

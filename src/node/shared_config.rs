@@ -9,7 +9,7 @@
 
 use super::config_trial::AdoptedConfig;
 use super::daemon::Daemon;
-use super::node_list::join_names;
+
 use super::settings;
 use crate::config::{self, ClusterNode, Config, NodeChange, ResolvedConfig, diff};
 use crate::consensus::cluster_state::{MAX_CONFIG_BYTES, SharedConfig};
@@ -24,6 +24,7 @@ use crate::runtime::{self, now};
 use crate::secret::{self, ClusterSecret};
 use crate::status::explanation;
 use crate::sys::file;
+use crate::text::join_all;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -101,7 +102,7 @@ impl Daemon {
             others += &format!("; {id} has a file of its own (`localPeer`): change it there");
         }
         let changes = if changes.is_empty() { "no key has changed" } else { &changes };
-        Ok(format!("{file} was applied on {}{others}: {changes}", join_names(&updated)))
+        Ok(format!("{file} was applied on {}{others}: {changes}", join_all(&updated)))
     }
 
     /// Replaces this node's file with the configuration that the nodes agreed on.
@@ -130,7 +131,7 @@ impl Daemon {
         Ok(format!("{file} has the configuration that the nodes agreed on"))
     }
 
-    /// Returns the log if all nodes share one file. Older files are different on each node, because
+    /// Returns the log if all nodes share one file. Files of the Go program are different on each node, because
     /// they name it in `localPeer`.
     pub(super) fn consensus_if_shared(&self) -> Option<&Consensus> {
         self.node.consensus().filter(|_| self.running.borrow().is_shared)
@@ -142,8 +143,7 @@ impl Daemon {
             std::fs::read_to_string(&path)
                 .map_err(|e| format!("can't read {}: {e}", path.display()))
         })
-        .await
-        .map_err(|lost| lost.to_string())?
+        .await?
     }
 
     /// Asks all nodes that are in both configurations whether they can use the new one. Returns the
@@ -155,9 +155,7 @@ impl Daemon {
         &self,
         new: &Config,
     ) -> Result<(BTreeSet<String>, BTreeSet<String>), String> {
-        let cluster = self.node.cluster.as_ref();
-        let network =
-            cluster.and_then(|cluster| cluster.network()).ok_or("this node is starting")?;
+        let network = self.node.network().ok_or("this node is starting")?;
         let running = self.running.borrow().clone();
         let nonce = secret::random_bytes().map_err(|e| format!("can't get random numbers: {e}"))?;
         let request = ConsensusRequest::CheckConfig {
@@ -214,9 +212,7 @@ impl Daemon {
     /// Checks whether this node can use a configuration.
     pub(super) async fn check_config(&self, text: String) -> Result<Config, String> {
         let running = (**self.running.borrow()).clone();
-        runtime::run_blocking(move || check_config_text(&running, &text))
-            .await
-            .map_err(|lost| lost.to_string())?
+        runtime::run_blocking(move || check_config_text(&running, &text)).await?
     }
 
     /// Starts to follow the configuration in the log, and to answer the peers' requests about it.

@@ -116,16 +116,14 @@ impl Node {
             disk_ok: true,
             ..NodeStatus::default()
         };
-        if let Some(cluster) = &self.cluster
-            && let Some(network) = cluster.network()
-        {
+        if let Some(cluster) = &self.cluster {
             let differences = cluster.config_differences.borrow();
             let reports = cluster.reports.borrow();
             let peer_status = |peer: &PeerView| PeerStatus {
                 file: differences.get(&peer.id).map(|difference| (**difference).clone()),
                 ..peer_status(peer, reports.get(&peer.id).map(|peer| &peer.report), now)
             };
-            status.peers = network.peers().iter().map(peer_status).collect();
+            status.peers = self.peers().iter().map(peer_status).collect();
         }
         status.majority = self.has_majority(&status, now);
         if let Some(raft) = self.cluster.as_ref().and_then(Cluster::raft_status) {
@@ -146,7 +144,7 @@ impl Node {
             status.role = if holder.node == self.me { "leader" } else { "follower" }.to_string();
             status.leader = Some(holder.node.to_string());
         }
-        status.voters = match self.consensus().map(|consensus| consensus.consensus_view()) {
+        status.voters = match self.consensus().map(Consensus::consensus_view) {
             Some(view) if view.members.is_agreed() => {
                 view.members.unique_voters().iter().map(ToString::to_string).collect()
             }
@@ -159,7 +157,7 @@ impl Node {
         let loop_delay = self.loop_delay.borrow();
         status.loop_delay_ms = Some(to_millis(loop_delay.longest(now)));
         status.last_delay_us = Some(loop_delay.last().as_micros() as u64);
-        let state = self.consensus().map(|consensus| consensus.state()).unwrap_or_default();
+        let state = self.consensus().map(Consensus::state).unwrap_or_default();
         status.cordoned = state.cordoned.contains(&self.me);
         status.history = state.history.iter().map(change_status).collect();
         status.addresses = self
@@ -175,14 +173,14 @@ impl Node {
     /// Returns what the other nodes can only learn from this one.
     pub(super) fn own_report(&self) -> NodeReport {
         let (now, core, vips) = (now(), self.core.borrow(), self.vips.borrow());
-        let peers = self.cluster.as_ref().and_then(Cluster::network).map(|network| network.peers());
+
         let is_connected = |peer: &PeerView| peer_status(peer, None, now).is_reachable();
         let obstacle = |vip: &VipConfig| Some((vip.address, describe_obstacle(&core, &vips, vip)?));
         let held_secs = |(address, local): (&IpAddr, &LocalAddress)| {
             Some((*address, (now - local.held_since?).as_secs()))
         };
         NodeReport {
-            connected: peers.into_iter().flatten().filter(is_connected).map(|p| p.id).collect(),
+            connected: self.peers().into_iter().filter(is_connected).map(|p| p.id).collect(),
             obstacles: vips.iter().filter_map(obstacle).collect(),
             held_secs: core.addresses().filter_map(held_secs).collect(),
             held_before_start: self.held_before_start.get(),
@@ -200,7 +198,7 @@ impl Node {
         let is_reachable = |id: &str| {
             id == status.id || status.peers.iter().any(|peer| peer.id == id && peer.is_reachable())
         };
-        match self.consensus().map(|consensus| consensus.consensus_view()) {
+        match self.consensus().map(Consensus::consensus_view) {
             Some(view) if view.members.is_agreed() => view
                 .members
                 .reached_by_majority(|node| is_reachable(node.as_str()).then_some(now))
@@ -215,8 +213,7 @@ impl Node {
     /// Returns true if this node waits for the log of its peers, or for a vote that it should get.
     fn is_joining(&self) -> bool {
         let has_log = |peer: &PeerView| peer.says.as_ref().is_some_and(|info| !info.has_no_log);
-        let network = self.cluster.as_ref().and_then(Cluster::network);
-        network.is_some_and(|network| network.peers().iter().any(has_log))
+        self.peers().iter().any(has_log)
             && !self.consensus().is_some_and(Consensus::is_permanent_learner)
     }
 
@@ -413,11 +410,10 @@ fn address_moves(state: &ClusterState, wanted: IpAddr) -> Vec<MoveStatus> {
 }
 
 fn peer_status(peer: &PeerView, report: Option<&NodeReport>, now: Instant) -> PeerStatus {
-    let to_text = |id: &NodeId| id.to_string();
     let to_obstacle =
         |(address, reason): (&IpAddr, &String)| (address.to_string(), to_printable(reason));
     PeerStatus {
-        connected: report.map(|report| report.connected.iter().map(to_text).collect()),
+        connected: report.map(|report| report.connected.iter().map(NodeId::to_string).collect()),
         obstacles: report.iter().flat_map(|report| &report.obstacles).map(to_obstacle).collect(),
         id: peer.id.to_string(),
         address: peer.address.to_string(),

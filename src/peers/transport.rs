@@ -3,13 +3,11 @@
 use super::peer_network::PeerNetworkSettings;
 use crate::reactor::AsyncFd;
 use crate::sys::tcp;
-use smol::io::{AsyncRead, AsyncWriteExt};
+use smol::io::{AsyncReadExt, AsyncWriteExt};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
-use std::future::{Future, poll_fn};
+
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::pin::Pin;
-use std::task::ready;
 
 /// Connects one node to the others.
 pub trait PeerTransport: 'static {
@@ -104,21 +102,10 @@ impl PeerTransport for PeerSockets {
 
 impl PeerStream for AsyncFd<TcpStream> {
     async fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
-        let old_length = buffer.len();
-        poll_fn(|cx| {
-            buffer.resize(old_length + READ_CHUNK_BYTES, 0);
-            let mut stream = self;
-            let read = Pin::new(&mut stream).poll_read(cx, &mut buffer[old_length..]);
-            buffer.truncate(
-                old_length
-                    + if let std::task::Poll::Ready(Ok(length)) = &read { *length } else { 0 },
-            );
-            match ready!(read)? {
-                0 => Err(ErrorKind::UnexpectedEof.into()).into(),
-                _ => Ok(()).into(),
-            }
-        })
-        .await
+        let (mut stream, mut chunk) = (self, [0; READ_CHUNK_BYTES]);
+        let length = AsyncReadExt::read(&mut stream, &mut chunk).await?;
+        buffer.extend_from_slice(&chunk[..length]);
+        if length == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
     }
 
     async fn write(&self, frames: &[u8]) -> io::Result<()> {

@@ -7,7 +7,7 @@ use crate::config::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig
 use crate::sys::capabilities;
 use crate::sys::writers::{OpenPlace, Writer, find_open_place};
 use nix::errno::Errno;
-use nix::unistd::{AccessFlags, Gid, Uid, access, geteuid};
+use nix::unistd::{AccessFlags, Gid, Uid, access};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
@@ -69,8 +69,8 @@ fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str
 /// Returns where others than root and `user` can replace a program, or create it if it is missing.
 pub fn find_replaceable_program(name: &str, user: &str) -> Option<OpenPlace> {
     let file = if name.contains('/') { name.into() } else { find_executable(name).ok()? };
-    let (uid, _) = capabilities::find_user_ids(Some(user)).ok()?;
-    find_open_place(&file, None).filter(|place| Some(place.writer) != uid.map(Writer::Owner))
+    let (uid, _) = capabilities::find_user(user).ok()?;
+    find_open_place(&file, None).filter(|place| place.writer != Writer::Owner(uid))
 }
 
 /// Reports what another user could make this process do, which is root. `start` would have become
@@ -106,7 +106,11 @@ pub(super) fn check_root_is_safe(
 
 /// Reports why programs can't run as their own `user`. The daemon calls this, too, when it reloads
 /// the file.
-pub(super) fn check_program_users(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
+pub(super) fn check_program_users(
+    resolved: &ResolvedConfig,
+    daemon: Uid,
+    diagnostics: &mut Diagnostics,
+) {
     let config = &resolved.config;
     let users_by_key = config.programs().filter_map(|program| Some((program.key, program.user?)));
     let users: BTreeSet<(&'static str, &str)> = users_by_key.collect();
@@ -133,10 +137,7 @@ pub(super) fn check_program_users(resolved: &ResolvedConfig, diagnostics: &mut D
     for (key, text) in programs.chain(file).map(describe).collect::<BTreeSet<_>>() {
         diagnostics.add_problem(&resolved.location, key, text);
     }
-    let daemon_uid = capabilities::find_user_ids(config.user.as_deref())
-        .map_or(None, |(uid, _)| uid)
-        .unwrap_or_else(geteuid);
-    if daemon_uid.is_root() {
+    if daemon.is_root() {
         let reason = "programs can only have their own `user` if the daemon doesn't run as root. Add e.g. `user: nobody` at the top level of the file";
         diagnostics.add_problem(&resolved.location, first_key, reason);
     }

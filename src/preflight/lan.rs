@@ -83,7 +83,8 @@ fn find_arp_conflict(vip: &VipConfig, interface: &HostInterface) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ConfigOverrides, IpNetwork, check_text};
+    use crate::config::{ConfigOverrides, check_text};
+    use crate::ip_network::IpNetwork;
 
     fn interface(name: &str, own: [u8; 4]) -> HostInterface {
         let networks = vec![IpNetwork { address: own.into(), prefix_len: 24 }];

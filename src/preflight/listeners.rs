@@ -36,14 +36,12 @@ struct Listeners(Vec<(SpreadPort, IpAddr)>);
 
 impl Listeners {
     fn read() -> Self {
-        let mut all = Vec::new();
-        for (file, is_udp) in [("tcp", false), ("tcp6", false), ("udp", true), ("udp6", true)] {
-            let text =
-                std::fs::read_to_string(format!("/proc/self/net/{file}")).unwrap_or_default();
-            let sockets = text.lines().filter_map(parse_listener);
-            all.extend(sockets.map(|at| (SpreadPort { port: at.port(), is_udp }, at.ip())));
-        }
-        Self(all)
+        let list = |is_udp| {
+            host::list_listeners(is_udp)
+                .into_iter()
+                .map(move |at| (SpreadPort { port: at.port(), is_udp }, at.ip()))
+        };
+        Self(list(false).chain(list(true)).collect())
     }
 
     fn find_obstacle(&self, port: SpreadPort, vip: IpAddr, own: &[IpAddr]) -> Option<Obstacle> {
@@ -60,22 +58,6 @@ impl Listeners {
     }
 }
 
-/// Returns the local address in a line of /proc/net/tcp or udp, if there is no remote one.
-fn parse_listener(line: &str) -> Option<SocketAddr> {
-    let mut fields = line.split_whitespace().skip(1);
-    let (hex, port) = fields.next()?.split_once(':')?;
-    fields.next().filter(|remote| remote.ends_with(":0000"))?;
-    let mut octets = Vec::new();
-    for start in (0..hex.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(hex.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let address = match <[u8; 4]>::try_from(&octets[..]) {
-        Ok(ipv4) => IpAddr::from(ipv4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?).to_canonical(),
-    };
-    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
-}
-
 /// Asks the name server at a second loopback address, and looks where the answer comes from.
 fn ask_name_server() -> Option<Obstacle> {
     let server = SocketAddr::from(([127, 0, 0, 2], DNS_PORT.port));
@@ -90,15 +72,9 @@ fn ask_name_server() -> Option<Obstacle> {
     }
 }
 
-/// Returns this machine's own addresses in the network of a shared one.
-fn own_addresses(vip: IpAddr) -> Vec<IpAddr> {
-    let networks = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
-    networks.filter(|n| n.address != vip && n.contains(vip)).map(|n| n.address).collect()
-}
-
 /// Returns the ports that this machine's name server certainly needs in `redirect` for this address.
 pub fn name_server_redirects(vip: IpAddr) -> Vec<SpreadPort> {
-    let (listeners, own) = (Listeners::read(), own_addresses(vip));
+    let (listeners, own) = (Listeners::read(), host::own_addresses_near(vip));
     let is_needed = |port: &SpreadPort| {
         let obstacle = listeners.find_obstacle(*port, vip, &own);
         matches!(obstacle, Some(Obstacle::OnlyOwn | Obstacle::WrongSource))
@@ -113,7 +89,7 @@ pub fn advise_on_listeners(config: &Config) -> Vec<String> {
     let ports: BTreeSet<SpreadPort> = listeners.0.iter().map(|(port, _)| *port).collect();
     let mut lines = Vec::new();
     for vip in &config.vips {
-        let own = own_addresses(vip.address);
+        let own = host::own_addresses_near(vip.address);
         for &port in ports.iter().filter(|port| may_need_setting(config, vip, **port)) {
             let obstacle = listeners.find_obstacle(port, vip.address, &own);
             let line = obstacle.and_then(|obstacle| advise(obstacle, port, vip));
@@ -154,9 +130,9 @@ fn advise(obstacle: Obstacle, port: SpreadPort, vip: &VipConfig) -> Option<Strin
 
 fn advise_nonlocal_bind(port: SpreadPort, vip: &VipConfig) -> Option<String> {
     let family = if vip.address.is_ipv4() { "ipv4" } else { "ipv6" };
-    let setting = std::fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
+    let setting = host::read_number(&format!("sys/net/{family}/ip_nonlocal_bind"));
     // A `unit` only starts where the address is.
-    (vip.unit.is_none() && setting.is_ok_and(|text| text.trim() == "0")).then(|| {
+    (vip.unit.is_none() && setting == Some(0)).then(|| {
         format!(
             "the service on port {port} listens only on {}. To let it start while another machine has that address, write `net.{family}.ip_nonlocal_bind = 1` into /etc/sysctl.d/kube-vip.conf on all machines, and run `sysctl --system`",
             vip.address

@@ -116,11 +116,11 @@ fn gather_facts(
     let StartRights { capabilities, is_root, can_change_user } = StartRights::get();
     let user_ids = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| diagnostics.add_problem(&resolved.location, "user", e.to_string()));
-    let (uid, gid) = user_ids.unwrap_or_default();
+
     let secrets = find_secrets(config, running)
         .map_err(|reason| diagnostics.add_problem(&resolved.location, "secretFile", reason))
         .unwrap_or_default();
-    let daemon_ids = (uid.unwrap_or_else(geteuid), gid.unwrap_or_else(getegid));
+    let daemon_ids = user_ids.unwrap_or((geteuid(), getegid()));
     if running.is_none() {
         // A running node uses its directories and ports already. They can't change without a
         // restart, and the balancer checks its new ports when it opens them.
@@ -132,7 +132,7 @@ fn gather_facts(
     }
     files::check_programs(resolved, diagnostics);
     files::check_units(resolved, diagnostics);
-    files::check_program_users(resolved, diagnostics);
+    files::check_program_users(resolved, daemon_ids.0, diagnostics);
     MachineFacts {
         interfaces: list_interfaces(),
         capabilities,
@@ -188,7 +188,5 @@ fn list_interfaces() -> Option<Vec<HostInterface>> {
 }
 
 fn first_unprivileged_port() -> u16 {
-    let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start")
-        .unwrap_or_default();
-    text.trim().parse().unwrap_or(1024)
+    host::read_number("sys/net/ipv4/ip_unprivileged_port_start").map_or(1024, |port| port as u16)
 }

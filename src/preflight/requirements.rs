@@ -202,7 +202,8 @@ fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{self, ConfigOverrides, IpNetwork};
+    use crate::config::{self, ConfigOverrides};
+    use crate::ip_network::IpNetwork;
     use crate::secret::ClusterSecret;
     use crate::sys::host::HostInterface;
     use std::path::Path;

@@ -56,7 +56,7 @@ impl FileWriter {
     /// Creates the default directories for this user. `config` isn't trusted, so nothing that it
     /// names is created elsewhere, or taken from its owner.
     pub fn make_directories(&self, config: Option<&Config>) {
-        let Ok((_, Some(gid))) = capabilities::find_user_ids(Some(&self.uid.to_string())) else {
+        let Ok((_, gid)) = capabilities::find_user(&self.uid.to_string()) else {
             return;
         };
         let state = config.map(|config| config.state_dir.as_path());

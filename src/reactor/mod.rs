@@ -27,7 +27,6 @@ use crate::sys::epoll::{Epoll, EpollWaker, ReadyEvent};
 use async_fd::IoSourceTable;
 use reply_channel::ReplyWaiters;
 use std::cell::{OnceCell, RefCell};
-use std::future::Future;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::pin::pin;

@@ -8,7 +8,6 @@
 use super::{Reactor, current_reactor};
 use crate::sys::epoll::EpollWaker;
 use std::cell::RefCell;
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;

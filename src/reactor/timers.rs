@@ -3,7 +3,6 @@
 use super::{Reactor, current_reactor};
 use crate::sys::clock::{self, Instant};
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};

@@ -10,7 +10,6 @@ use crate::reactor;
 use crate::sys::clock::{self, Instant};
 use smol::LocalExecutor;
 use std::cell::RefCell;
-use std::future::Future;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::marker::PhantomData;
 use std::pin::Pin;

@@ -15,34 +15,29 @@ pub use env::{
     EnvGuard, LocalFuture, RuntimeEnv, enter_env, now, random_jitter, random_u64, real_env,
 };
 pub use sync::{
-    AsyncMutex, AsyncMutexGuard, MpscChannel, MpscReceiver, Notify, OneshotChannel,
-    OneshotReceiver, OneshotSender, WatchChannel, WatchReceiver, WatchSender,
+    AsyncMutex, MpscChannel, Notify, OneshotChannel, OneshotSender, WatchChannel, WatchReceiver,
+    WatchSender,
 };
 pub use tasks::{
-    JoinError, JoinHandle, TimedOut, Timeout, run_blocking, sleep, sleep_between, sleep_until,
-    spawn, timeout, timeout_at,
+    JoinHandle, TimedOut, Timeout, run_blocking, sleep, sleep_between, sleep_until, spawn, timeout,
+    timeout_at,
 };
 
 use crate::sys::clock::Instant;
+use futures_channel::oneshot::Canceled;
 use openraft::async_runtime::AsyncRuntime;
 use rand_core::TryRng;
 use smol::LocalExecutor;
 use std::convert::Infallible;
-use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// openraft's runtime, which uses this thread's [`RuntimeEnv`].
 ///
 /// openraft needs only the type. Its tests also create a value.
+#[derive(Debug)]
 pub struct SmolRuntime {
     executor: Rc<LocalExecutor<'static>>,
-}
-
-impl std::fmt::Debug for SmolRuntime {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SmolRuntime")
-    }
 }
 
 /// How much later than requested raft's timers may fire.
@@ -52,12 +47,12 @@ const RAFT_TIMER_SLACK: Duration = Duration::from_millis(100);
 
 impl openraft::async_runtime::Instant for Instant {
     fn now() -> Self {
-        env::now()
+        now()
     }
 }
 
 impl AsyncRuntime for SmolRuntime {
-    type JoinError = JoinError;
+    type JoinError = Canceled;
     type JoinHandle<T: 'static> = JoinHandle<T>;
     type Sleep = LocalFuture<()>;
     type Instant = Instant;
@@ -74,26 +69,26 @@ impl AsyncRuntime for SmolRuntime {
         T: Future + 'static,
         T::Output: 'static,
     {
-        tasks::spawn(future)
+        spawn(future)
     }
 
     fn sleep(duration: Duration) -> LocalFuture<()> {
-        Self::sleep_until(env::now() + duration)
+        Self::sleep_until(now() + duration)
     }
 
     fn sleep_until(deadline: Instant) -> LocalFuture<()> {
-        tasks::sleep_between(deadline, deadline + RAFT_TIMER_SLACK)
+        sleep_between(deadline, deadline + RAFT_TIMER_SLACK)
     }
 
     fn timeout<R, F: Future<Output = R>>(duration: Duration, future: F) -> Timeout<F> {
-        tasks::timeout(duration, future)
+        timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R>>(deadline: Instant, future: F) -> Timeout<F> {
-        tasks::timeout_at(deadline, future)
+        timeout_at(deadline, future)
     }
 
-    fn is_panic(_: &JoinError) -> bool {
+    fn is_panic(_: &Canceled) -> bool {
         false // a panic ends the process or the test; it is never caught here
     }
 
@@ -111,18 +106,6 @@ impl AsyncRuntime for SmolRuntime {
     {
         let _entered = enter_env(real_env(self.executor.clone()));
         crate::reactor::block_on(self.executor.run(future)).expect("epoll works")
-    }
-
-    /// # Errors
-    /// If `f` panics.
-    fn spawn_blocking<F, T>(f: F) -> impl Future<Output = std::io::Result<T>> + Send
-    where
-        F: FnOnce() -> T + Send + 'static,
-        T: Send + 'static,
-    {
-        let (tx, rx) = smol::channel::bounded(1);
-        blocking::start_job(move || drop(tx.try_send(f()))); // fails if nothing waits any more
-        async move { rx.recv().await.map_err(std::io::Error::other) }
     }
 }
 

@@ -85,29 +85,20 @@ pub struct OneshotChannel;
 
 impl rt::Oneshot for OneshotChannel {
     type Sender<T> = OneshotSender<T>;
-    type Receiver<T> = OneshotReceiver<T>;
+    type Receiver<T> = oneshot::Receiver<T>;
     type ReceiverError = oneshot::Canceled;
 
-    fn channel<T>() -> (OneshotSender<T>, OneshotReceiver<T>) {
+    fn channel<T>() -> (OneshotSender<T>, oneshot::Receiver<T>) {
         let (sender, receiver) = oneshot::channel();
         (OneshotSender(sender), receiver)
     }
 }
 
-pub type OneshotReceiver<T> = oneshot::Receiver<T>;
-
 pub struct OneshotSender<T>(oneshot::Sender<T>);
-
-impl<T> OneshotSender<T> {
-    /// Sends the value, or returns it if the receiver was dropped.
-    pub fn send(self, value: T) -> Result<(), T> {
-        self.0.send(value)
-    }
-}
 
 impl<T> rt::OneshotSender<T> for OneshotSender<T> {
     fn send(self, value: T) -> Result<(), T> {
-        Self::send(self, value)
+        self.0.send(value)
     }
 }
 

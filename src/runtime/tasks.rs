@@ -1,13 +1,12 @@
 //! Tasks, sleeping and timeouts in this thread's [`RuntimeEnv`](super::RuntimeEnv).
 
 use super::env::{self, LocalFuture};
-use super::sync::{OneshotChannel, OneshotReceiver};
+
 use crate::sys::clock::Instant;
-use openraft::async_runtime::Oneshot as _;
+use futures_channel::oneshot;
 use std::fmt;
-use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,35 +16,23 @@ where
     F: Future + 'static,
     F::Output: 'static,
 {
-    let (tx, rx) = OneshotChannel::channel();
+    let (tx, rx) = oneshot::channel();
     env::current_env().spawn(Box::pin(async move {
         let _ = tx.send(future.await); // fails if the handle was dropped
     }));
     JoinHandle(rx)
 }
 
-/// Waits for a task's result.
-pub struct JoinHandle<T>(OneshotReceiver<T>);
+/// Waits for a task's result. There is none if its executor was dropped.
+pub struct JoinHandle<T>(oneshot::Receiver<T>);
 
 impl<T> Future for JoinHandle<T> {
-    type Output = Result<T, JoinError>;
+    type Output = Result<T, oneshot::Canceled>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx).map_err(|_| JoinError)
+        Pin::new(&mut self.0).poll(cx)
     }
 }
-
-/// A task or blocking work ended without a result: it panicked, or its executor was dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct JoinError;
-
-impl fmt::Display for JoinError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the task ended without a result")
-    }
-}
-
-impl std::error::Error for JoinError {}
 
 /// Completes after `duration`, which begins with this call and not with the first poll.
 pub fn sleep(duration: Duration) -> LocalFuture<()> {
@@ -105,25 +92,16 @@ impl fmt::Display for TimedOut {
     }
 }
 
-impl std::error::Error for TimedOut {}
-
 /// Runs `work` on a thread where it may block, and returns its result.
 ///
 /// The work runs to its end even if this future is dropped.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, JoinError> {
-    // One of the standard library's channels would add a kilobyte of code per result type.
-    let result = Arc::new(Mutex::new(None));
-    let result_slot = result.clone();
-    let job = Box::new(move || {
-        let output = work();
-        if let Ok(mut slot) = result_slot.lock() {
-            *slot = Some(output);
-        }
-    });
+) -> Result<T, String> {
+    let (tx, mut rx) = oneshot::channel();
     // As in `sleep_between`, the task must not own its environment while it waits.
-    let ended = env::current_env().run_blocking(job);
+    let ended = env::current_env().run_blocking(Box::new(move || drop(tx.send(work()))));
     ended.await;
-    result.lock().ok().and_then(|mut slot| slot.take()).ok_or(JoinError)
+    // Not awaited: the other thread must not wake a task (see `reactor::reply_channel`).
+    rx.try_recv().ok().flatten().ok_or_else(|| "the task ended without a result".to_owned())
 }

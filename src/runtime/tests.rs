@@ -7,8 +7,8 @@ use super::{
 use super::{enter_env, now, real_env, run_blocking, sleep, spawn, timeout};
 use crate::sys::clock::Instant;
 use openraft::async_runtime::{
-    AsyncRuntime, Mpsc as _, MpscReceiver as _, Mutex as _, Oneshot as _, TryRecvError, Watch as _,
-    WatchReceiver as _, WatchSender as _,
+    AsyncRuntime, Mpsc as _, MpscReceiver as _, Mutex as _, Oneshot as _, OneshotSender as _,
+    TryRecvError, Watch as _, WatchReceiver as _, WatchSender as _,
 };
 use smol::{LocalExecutor, future::poll_once};
 use std::cell::{Cell, RefCell};
@@ -38,7 +38,7 @@ fn a_task_outlives_its_handle_but_not_its_executor() {
         spawn(std::future::pending::<()>())
     };
     drop(executor);
-    assert_eq!(smol::block_on(handle), Err(crate::runtime::JoinError));
+    assert_eq!(smol::block_on(handle), Err(futures_channel::oneshot::Canceled));
 }
 
 #[test]

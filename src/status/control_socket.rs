@@ -1,7 +1,7 @@
 //! The control socket: a Unix socket for `kube-vip status` and other commands.
 //!
 //! Each connection has one request and one response. The response is a text that the command prints
-//! as it is, so the command may have another version than the daemon.
+//! as it is.
 
 use super::protocol::{
     self, CommandResult, ControlCommand, ControlRequest, EXIT_HELD_ELSEWHERE, EXIT_NO_HOLDER,
@@ -18,7 +18,7 @@ use std::net::{IpAddr, Shutdown};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
+
 use std::time::Duration;
 
 /// Maximum time for a client to send its request, and also to read the response.
@@ -37,12 +37,9 @@ pub const MAX_CONTROL_CLIENTS: usize = 4;
 
 /// Handles requests from the control socket.
 pub trait ControlHandler {
-    fn node_status(&self) -> Pin<Box<dyn Future<Output = NodeStatus> + '_>>;
+    fn node_status(&self) -> impl Future<Output = NodeStatus>;
     /// Runs a command and returns its result, within [`command_timeout`].
-    fn run_command(
-        &self,
-        command: ControlCommand,
-    ) -> Pin<Box<dyn Future<Output = CommandResult> + '_>>;
+    fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult>;
 }
 
 /// Returns how long a command may take: a move of an address, and if that fails an election. After
@@ -192,10 +189,7 @@ async fn answer_client(
         Some(ControlRequest::Command(command)) => {
             handler.run_command(command).await.map(|text| (text, 0))
         }
-        None => Err(format!(
-            "the running kube-vip has version {} and doesn't know this command. Restart it",
-            env!("CARGO_PKG_VERSION")
-        )),
+        None => Err("the running kube-vip doesn't know this command. Restart it".to_owned()),
     };
     with_timeout((&stream).write_all(&protocol::encode_message(&response))).await
 }
@@ -268,10 +262,7 @@ pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -
 /// # Errors
 /// A message for the user.
 pub fn query_status(path: &Path, what: StatusQuery, form: OutputFormat) -> QueryResult {
-    decode_answer(
-        path,
-        &send_request(path, &ControlRequest::Query(what, form), CONTROL_CLIENT_TIMEOUT * 2)?,
-    )
+    send_request(path, &ControlRequest::Query(what, form), CONTROL_CLIENT_TIMEOUT * 2)
 }
 
 /// Sends a command to the running daemon, waits until it is finished, and returns what was done.
@@ -283,28 +274,21 @@ pub fn send_command(path: &Path, command: ControlCommand) -> CommandResult {
     // The daemon uses its own lease here, which can't be longer.
     let may_drain = matches!(command, ControlCommand::Cordon { .. } | ControlCommand::Drain);
     let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * may_drain.into();
-    decode_answer(
-        path,
-        &send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)?,
-    )
-    .map(|(text, _)| text)
+    send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)
+        .map(|(text, _)| text)
 }
 
 fn decode_answer(path: &Path, bytes: &[u8]) -> QueryResult {
     protocol::decode_message(bytes).unwrap_or_else(|| match bytes {
         [] => Err("the daemon stopped before it could answer. Its log and `kube-vip status` may show why".to_string()),
         _ => Err(format!(
-            "can't read the answer on {}: it is incomplete, or the daemon has another version. The command may have worked; the log shows that. If the daemon is older than this program, restart it",
+            "can't read the answer on {}: it is incomplete. The command may have worked; the log shows that",
             path.display()
         )),
     })
 }
 
-fn send_request(
-    path: &Path,
-    request: &ControlRequest,
-    timeout: Duration,
-) -> Result<Vec<u8>, String> {
+fn send_request(path: &Path, request: &ControlRequest, timeout: Duration) -> QueryResult {
     let result = || -> io::Result<Vec<u8>> {
         let mut stream = connect(path)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -315,7 +299,7 @@ fn send_request(
         stream.take(4 << 20).read_to_end(&mut response)?;
         Ok(response)
     };
-    result().map_err(|e| match e.kind() {
+    let response = result().map_err(|e| match e.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
             format!(
                 "kube-vip isn't running with this configuration (nothing answers on {}). Start it with `sudo systemctl start kube-vip`, or `kube-vip start -c FILE`",
@@ -329,7 +313,8 @@ fn send_request(
             format!("no answer on {} within {} s. The daemon is busy or hangs", path.display(), timeout.as_secs())
         }
         _ => format!("can't use {}: {e}", path.display()),
-    })
+    })?;
+    decode_answer(path, &response)
 }
 
 #[cfg(test)]
@@ -346,14 +331,11 @@ mod tests {
     }
 
     impl ControlHandler for Slow {
-        fn node_status(&self) -> Pin<Box<dyn Future<Output = NodeStatus> + '_>> {
+        fn node_status(&self) -> impl Future<Output = NodeStatus> {
             Box::pin(async { NodeStatus { id: "n1".to_string(), ..NodeStatus::default() } })
         }
 
-        fn run_command(
-            &self,
-            command: ControlCommand,
-        ) -> Pin<Box<dyn Future<Output = CommandResult> + '_>> {
+        fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {
             Box::pin(async move {
                 let _ = self.begun.send(command).await;
                 self.end.recv().await.unwrap_or(Err("the test is over".to_string()))

@@ -3,7 +3,7 @@
 
 use super::outlook::Outlook;
 use super::{AddressStatus, NodeStatus, PeerStatus};
-use crate::text::{join_first, join_with};
+use crate::text::{join_all, join_first, join_with};
 use log::Level;
 use std::collections::BTreeMap;
 
@@ -297,9 +297,7 @@ impl HolderAlarm {
         }
         messages
     }
-}
 
-impl HolderAlarm {
     /// Returns the outlook if it has changed for good. A node that restarts is no news.
     fn update_outlook(&mut self, s: &NodeStatus) -> Option<(Level, String)> {
         let outlook = s.outlook.as_ref()?;
@@ -352,7 +350,7 @@ pub fn describe_servers(servers: &[super::ServerStatus]) -> String {
         };
         format!("{} ({} %{state})", server.node, server.percent)
     };
-    servers.iter().map(describe).collect::<Vec<_>>().join(", ")
+    join_all(servers.iter().map(describe))
 }
 
 #[cfg(test)]

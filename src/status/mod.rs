@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 /// Everything that a node knows about itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
     pub version: String,
     pub id: String,
@@ -72,7 +72,7 @@ pub struct NodeStatus {
 
 /// A shared address, as this node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct AddressStatus {
     pub address: String,
     pub interface: String,
@@ -135,7 +135,7 @@ pub struct AddressStatus {
 
 /// A node that serves an address together with others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct ServerStatus {
     pub node: String,
     /// Its share of the new clients, rounded.
@@ -148,7 +148,7 @@ pub struct ServerStatus {
 
 /// A move of an address to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct MoveStatus {
     /// Seconds since 1970, on the clock of the node that recorded it.
     pub at: u64,
@@ -161,7 +161,7 @@ pub struct MoveStatus {
 
 /// A change that the members agreed on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct ChangeStatus {
     /// Seconds since 1970, on the clock of the node that recorded it.
     pub at: u64,
@@ -170,7 +170,7 @@ pub struct ChangeStatus {
 
 /// Another node, as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct PeerStatus {
     pub id: String,
     pub address: String,
@@ -226,7 +226,7 @@ impl PeerStatus {
 
 /// A load balancer and its counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct BalancerStatus {
     pub name: String,
     pub listen: String,
@@ -249,7 +249,7 @@ pub struct BalancerStatus {
 
 /// One address of a backend and its counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(rename_all = "camelCase")]
 pub struct BackendStatus {
     pub address: String,
     /// The host name in the configuration, if it isn't an address.

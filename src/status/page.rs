@@ -122,16 +122,15 @@ impl PageServer {
     ) -> (&'static str, &'static str, String) {
         let mut cache = self.cached.borrow_mut();
         cache.retain(|(_, at, _)| now() < *at + PAGE_CACHE_DURATION);
-        if !cache.iter().any(|(of, ..)| *of == format) {
+        let known = cache.iter().position(|(of, ..)| *of == format);
+        let index = known.unwrap_or_else(|| {
             let response = query_status(&self.socket, StatusQuery::Everything, format);
             cache.push((format, now(), response));
-        }
-        match cache.iter().find(|(of, ..)| *of == format) {
-            Some((_, _, Ok((text, _)))) => ("200 OK", content_type, text.clone()),
-            Some((_, _, Err(reason))) => {
-                ("503 Service Unavailable", "text/plain", format!("{reason}\n"))
-            }
-            None => unreachable!("it was just added"),
+            cache.len() - 1
+        });
+        match &cache[index].2 {
+            Ok((text, _)) => ("200 OK", content_type, text.clone()),
+            Err(reason) => ("503 Service Unavailable", "text/plain", format!("{reason}\n")),
         }
     }
 }

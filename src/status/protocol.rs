@@ -7,9 +7,6 @@ use std::net::IpAddr;
 
 /// Maximum size of a request: a command and two names.
 pub const MAX_CONTROL_REQUEST_BYTES: u64 = 2048;
-/// First byte of each message. Change it if an older program would misunderstand the new format.
-/// New commands at the end of an `enum` don't need that.
-const CONTROL_PROTOCOL_VERSION: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlRequest {
@@ -94,13 +91,12 @@ pub type CommandResult = Result<String, String>;
 pub fn encode_message(message: &impl Serialize) -> Vec<u8> {
     // This can't fail: it writes to memory, and the messages only contain types that postcard
     // supports.
-    [vec![CONTROL_PROTOCOL_VERSION], postcard::to_allocvec(message).unwrap_or_default()].concat()
+    postcard::to_allocvec(message).unwrap_or_default()
 }
 
 /// Decodes a message. Returns `None` if it is incomplete or something else.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (message, rest) =
-        postcard::take_from_bytes(bytes.strip_prefix(&[CONTROL_PROTOCOL_VERSION])?).ok()?;
+    let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
     rest.is_empty().then_some(message)
 }
 
@@ -151,13 +147,8 @@ mod tests {
         );
         let answer: CommandResult = Err("no\nway".to_owned());
         assert_eq!(decode_message(&encode_message(&answer)), Some(answer));
-        for bad in [
-            &bytes[1..],
-            &bytes[..bytes.len() - 1],
-            &[&bytes[..], b"x"].concat(),
-            b"status json\n",
-            b"",
-        ] {
+        for bad in [&bytes[..bytes.len() - 1], &[&bytes[..], b"x"].concat(), b"status json\n", b""]
+        {
             assert_eq!(decode_message::<ControlRequest>(bad), None, "{bad:?}");
         }
     }

@@ -3,7 +3,7 @@
 use super::{
     AddressStatus, BackendStatus, BalancerStatus, NodeStatus, PeerStatus, explanation, outlook,
 };
-use crate::text::join_first;
+use crate::text::{join_first, wrap_line};
 use explanation::format_elapsed;
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -50,24 +50,7 @@ pub fn render_table(s: &NodeStatus) -> String {
 
 /// Breaks long lines between words, to the width of a terminal.
 pub fn wrap_text(text: &str) -> String {
-    let mut wrapped = String::with_capacity(text.len());
-    for line in text.lines() {
-        let mut width = 0;
-        for (n, word) in line.split(' ').enumerate() {
-            let word_width = word.chars().count();
-            if n > 0 && width + 1 + word_width > TABLE_WIDTH && width > TABLE_INDENT {
-                wrapped.push_str(&format!("\n{:TABLE_INDENT$}", ""));
-                width = TABLE_INDENT;
-            } else if n > 0 {
-                wrapped.push(' ');
-                width += 1;
-            }
-            wrapped.push_str(word);
-            width += word_width;
-        }
-        wrapped.push('\n');
-    }
-    wrapped
+    text.lines().map(|line| wrap_line(line, TABLE_WIDTH, TABLE_INDENT) + "\n").collect()
 }
 
 /// Returns which addresses the peer can't have, and why.

@@ -1,5 +1,6 @@
 //! Users and capabilities (capabilities(7)): drops all privileges that the program doesn't need.
 
+use super::{check, host};
 use nix::unistd::{
     Gid, Uid, User, geteuid, getgid, getgrouplist, getgroups, getuid, setgroups, setresgid,
     setresuid,
@@ -53,9 +54,8 @@ fn join_words([low, high]: [u32; 2]) -> u64 {
 fn get_capabilities() -> io::Result<[CapabilityWords; 2]> {
     let mut words = [CapabilityWords::default(); 2];
     // SAFETY: version 3 reads one header and writes two `CapabilityWords`.
-    let result =
-        unsafe { libc::syscall(libc::SYS_capget, &capability_header(), words.as_mut_ptr()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(words) }
+    check(unsafe { libc::syscall(libc::SYS_capget, &capability_header(), words.as_mut_ptr()) })?;
+    Ok(words)
 }
 
 fn set_capabilities(mask: u64) -> io::Result<()> {
@@ -66,15 +66,14 @@ fn set_capabilities(mask: u64) -> io::Result<()> {
     };
     let words = [word(mask), word(mask >> 32)];
     // SAFETY: version 3 reads one header and two `CapabilityWords`.
-    let result = unsafe { libc::syscall(libc::SYS_capset, &capability_header(), words.as_ptr()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    check(unsafe { libc::syscall(libc::SYS_capset, &capability_header(), words.as_ptr()) })
+        .map(drop)
 }
 
 fn prctl(option: libc::c_int, argument: libc::c_ulong) -> io::Result<()> {
     let zero: libc::c_ulong = 0;
     // SAFETY: the options used here take integers, no pointers.
-    let result = unsafe { libc::prctl(option, argument, zero, zero, zero) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    check(unsafe { libc::prctl(option, argument, zero, zero, zero) }).map(drop)
 }
 
 /// Drops all other capabilities, and makes sure that this process and its programs can't get new
@@ -111,7 +110,7 @@ pub fn can_change_user() -> bool {
     let needed = 1 << CAP_SETUID | 1 << CAP_SETGID;
     geteuid().is_root()
         && effective_capabilities().is_ok_and(|available| available & needed == needed)
-        && !std::fs::read_to_string("/proc/self/setgroups").is_ok_and(|text| text.trim() == "deny")
+        && host::read_proc("self/setgroups").is_none_or(|text| text != "deny")
 }
 
 /// Like [`drop_privileges`], but keeps the capabilities that the keeper needs.
@@ -128,29 +127,26 @@ pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
 
 fn change_user(user: Option<&str>, capabilities: &[u32]) -> io::Result<()> {
     let (uid, gid) = find_user_ids(user)?;
-    let (uid, gid) = (uid.unwrap_or_else(getuid), gid.unwrap_or_else(getgid));
+
     empty_bounding_set(); // needs CAP_SETPCAP, which is lost below
     if (uid, gid) != (getuid(), getgid()) {
         prctl(libc::PR_SET_KEEPCAPS, 1)
             .map_err(error_context("keep capabilities when changing the user"))?;
-        setgroups(&[]).map_err(|e| {
-            error_context("leave all supplementary groups (needs CAP_SETGID)")(e.into())
-        })?;
-        setresgid(gid, gid, gid).map_err(|e| {
-            error_context(&format!("become group {gid} (needs CAP_SETGID)"))(e.into())
-        })?;
-        setresuid(uid, uid, uid).map_err(|e| {
-            error_context(&format!("become user {uid} (needs CAP_SETUID)"))(e.into())
-        })?;
+        setgroups(&[])
+            .map_err(error_context("leave all supplementary groups (needs CAP_SETGID)"))?;
+        setresgid(gid, gid, gid)
+            .map_err(error_context(&format!("become group {gid} (needs CAP_SETGID)")))?;
+        setresuid(uid, uid, uid)
+            .map_err(error_context(&format!("become user {uid} (needs CAP_SETUID)")))?;
         prctl(libc::PR_SET_KEEPCAPS, 0).map_err(error_context("stop keeping capabilities"))?;
     }
     keep_only_capabilities(capabilities).map_err(error_context("drop capabilities"))
 }
 
-/// Returns the user's ID and the ID of its primary group. `user` is a name or number.
-pub fn find_user_ids(user: Option<&str>) -> io::Result<(Option<Uid>, Option<Gid>)> {
-    let found = user.map(find_user).transpose()?;
-    Ok((found.map(|(uid, _)| uid), found.and_then(|(_, gid)| gid)))
+/// Returns the user's ID and the ID of its primary group. `user` is a name or number. By default,
+/// it is the user of this process.
+pub fn find_user_ids(user: Option<&str>) -> io::Result<(Uid, Gid)> {
+    user.map_or(Ok((getuid(), getgid())), find_user)
 }
 
 /// A user with all its groups, as after a login.
@@ -165,14 +161,13 @@ pub struct UserLogin {
 /// If there is no such user.
 pub fn find_login(name: &str) -> io::Result<UserLogin> {
     let (uid, _) = find_user(name)?;
-    let user = User::from_uid(uid)
-        .map_err(|e| error_context(&format!("look up user {name}"))(e.into()))?;
+    let user = User::from_uid(uid).map_err(error_context(&format!("look up user {name}")))?;
     let user = user.ok_or_else(|| {
         io::Error::new(io::ErrorKind::NotFound, format!("there is no user with number {name}"))
     })?;
     let name = CString::new(user.name.as_str())?;
-    let groups = getgrouplist(&name, user.gid)
-        .map_err(|e| error_context("look up the user's groups")(e.into()))?;
+    let groups =
+        getgrouplist(&name, user.gid).map_err(error_context("look up the user's groups"))?;
     Ok(UserLogin { user, groups })
 }
 
@@ -201,12 +196,15 @@ impl UserLogin {
     }
 }
 
-fn error_context(action: &str) -> impl FnOnce(io::Error) -> io::Error {
-    let action = action.to_owned();
-    move |e| io::Error::new(e.kind(), format!("can't {action}: {e}"))
+fn error_context<E: Into<io::Error>>(action: &str) -> impl FnOnce(E) -> io::Error {
+    move |e| {
+        let e = e.into();
+        io::Error::new(e.kind(), format!("can't {action}: {e}"))
+    }
 }
 
-fn find_user(name: &str) -> io::Result<(Uid, Option<Gid>)> {
+/// Like [`find_user_ids`], for a user that is named.
+pub fn find_user(name: &str) -> io::Result<(Uid, Gid)> {
     if let Ok(number) = name.parse() {
         if number == u32::MAX {
             // setresuid(2) wouldn't change the user
@@ -215,14 +213,14 @@ fn find_user(name: &str) -> io::Result<(Uid, Option<Gid>)> {
                 format!("{name} is not a valid user number; use another one"),
             ));
         }
-        let user = User::from_uid(Uid::from_raw(number)).ok().flatten();
+        let uid = Uid::from_raw(number);
+        let user = User::from_uid(uid).ok().flatten();
         // A user without an entry must not stay in root's group.
-        let own_group = (number != getuid().as_raw()).then_some(Gid::from_raw(number));
-        return Ok((Uid::from_raw(number), user.map(|user| user.gid).or(own_group)));
+        let own_group = if uid == getuid() { getgid() } else { Gid::from_raw(number) };
+        return Ok((uid, user.map_or(own_group, |user| user.gid)));
     }
-    let user = User::from_name(name)
-        .map_err(|e| error_context(&format!("look up user {name}"))(e.into()))?;
-    user.map(|user| (user.uid, Some(user.gid))).ok_or_else(|| {
+    let user = User::from_name(name).map_err(error_context(&format!("look up user {name}")))?;
+    user.map(|user| (user.uid, user.gid)).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::NotFound,
             format!("there is no user {name}; create it or use another one"),
@@ -238,7 +236,7 @@ mod tests {
     fn all_user_numbers_are_accepted_except_minus_one() {
         let found =
             find_user_ids(Some("4294967294")).expect("a number needs no entry in /etc/passwd");
-        assert_eq!(found, (Some(Uid::from_raw(u32::MAX - 1)), Some(Gid::from_raw(u32::MAX - 1))));
+        assert_eq!(found, (Uid::from_raw(u32::MAX - 1), Gid::from_raw(u32::MAX - 1)));
         let why = find_user_ids(Some("4294967295")).expect_err("-1").to_string();
         assert!(why.starts_with("4294967295 is not a valid user number"), "{why}");
     }

@@ -37,11 +37,15 @@ impl Instant {
 }
 
 pub fn now() -> Instant {
+    Instant(read_nanos(libc::CLOCK_BOOTTIME))
+}
+
+fn read_nanos(clock: libc::clockid_t) -> u64 {
     let mut ts = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `ts` is a valid, writable timespec. CLOCK_BOOTTIME exists since Linux 2.6.39, so the
-    // call can't fail.
-    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut ts) };
-    Instant(ts.tv_sec as u64 * 1_000_000_000 + ts.tv_nsec as u64)
+    // SAFETY: `ts` is a valid, writable timespec. Our clocks exist since Linux 2.6.39, so the call
+    // can't fail.
+    unsafe { libc::clock_gettime(clock, &mut ts) };
+    ts.tv_sec as u64 * 1_000_000_000 + ts.tv_nsec as u64
 }
 
 /// Returns the time since 1970 on the wall clock, only for people to read.
@@ -98,11 +102,7 @@ fn date_from_days(days: u64) -> (u64, u64, u64) {
 
 /// Returns microseconds on CLOCK_MONOTONIC, which service managers use (sd_notify(3)).
 pub fn monotonic_usec() -> u64 {
-    let mut ts = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `ts` is a valid, writable timespec. Every kernel has this clock, so the call can't
-    // fail.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &mut ts) };
-    ts.tv_sec as u64 * 1_000_000 + ts.tv_nsec as u64 / 1000
+    read_nanos(libc::CLOCK_MONOTONIC) / 1000
 }
 
 /// Returns at most `u64::MAX`, which is 584 years.

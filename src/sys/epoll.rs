@@ -159,7 +159,7 @@ impl EpollWaker {
 }
 
 impl AsFd for EpollWaker {
-    fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
+    fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
 }
@@ -168,16 +168,14 @@ impl std::task::Wake for EpollWaker {
     fn wake(self: std::sync::Arc<Self>) {
         self.notify();
     }
-    fn wake_by_ref(self: &std::sync::Arc<Self>) {
-        self.notify();
-    }
 }
 
 /// What [`wait_ready`] waits for, besides errors and a closed other end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(i16)]
 pub enum PollInterest {
-    Read,
-    ReadOrWrite,
+    Read = libc::POLLIN,
+    ReadOrWrite = libc::POLLIN | libc::POLLOUT,
 }
 
 /// Waits until at least one of the descriptors is ready or has an error, and returns which ones. A
@@ -187,11 +185,8 @@ pub fn wait_ready<const N: usize>(
 ) -> io::Result<[bool; N]> {
     let mut polled = fds.map(|slot| match slot {
         None => libc::pollfd { fd: -1, events: 0, revents: 0 },
-        Some((fd, PollInterest::Read)) => {
-            libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 }
-        }
-        Some((fd, PollInterest::ReadOrWrite)) => {
-            libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN | libc::POLLOUT, revents: 0 }
+        Some((fd, interest)) => {
+            libc::pollfd { fd: fd.as_raw_fd(), events: interest as i16, revents: 0 }
         }
     });
     poll(&mut polled)?;

@@ -7,7 +7,7 @@ use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use nix::unistd::{AccessFlags, access};
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -47,28 +47,29 @@ impl HostInterface {
     /// interface counts (ip-sysctl.rst).
     pub fn read_settings(&mut self) {
         let setting = |key: &str| {
-            let value = |conf: &str| {
-                std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{conf}/{key}"))
-                    .ok()?
-                    .trim()
-                    .parse()
-                    .ok()
-            };
+            let value = |conf: &str| read_number(&format!("sys/net/ipv4/conf/{conf}/{key}"));
             value("all").max(value(&self.name)).unwrap_or(0u32)
         };
         (self.proxy_arp, self.arp_ignore) = (setting("proxy_arp") > 0, setting("arp_ignore"));
-        let ipv6 = format!("/proc/sys/net/ipv6/conf/{}/disable_ipv6", self.name);
-        self.ipv6_disabled = std::fs::read_to_string(ipv6).map_or(true, |text| text.trim() != "0");
+        self.ipv6_disabled =
+            read_number(&format!("sys/net/ipv6/conf/{}/disable_ipv6", self.name)) != Some(0);
     }
+}
+
+/// Returns the text of a file in /proc, without the end of its last line.
+pub fn read_proc(path: &str) -> Option<String> {
+    Some(std::fs::read_to_string(format!("/proc/{path}")).ok()?.trim().to_owned())
+}
+
+/// Returns the number in a file in /proc.
+pub fn read_number(path: &str) -> Option<u32> {
+    read_proc(path)?.parse().ok()
 }
 
 /// Returns true if the setting `promote_secondaries` of an interface is known to be on.
 pub fn promotes_secondaries(index: u32) -> bool {
-    nix::net::if_::if_indextoname(index).is_ok_and(|name| {
-        let file =
-            format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", name.to_string_lossy());
-        std::fs::read_to_string(file).is_ok_and(|text| text.trim() != "0")
-    })
+    let read = |name| read_number(&format!("sys/net/ipv4/conf/{name}/promote_secondaries"));
+    interface_name(index).and_then(read) > Some(0)
 }
 
 /// Returns all interfaces, without their settings, or `None` if the kernel doesn't list them.
@@ -110,6 +111,35 @@ pub fn list_addresses() -> Vec<IpAddr> {
         .flat_map(|i| i.networks)
         .map(|network| network.address)
         .collect()
+}
+
+/// Returns the addresses of the TCP or UDP sockets that wait for clients.
+pub fn list_listeners(is_udp: bool) -> Vec<SocketAddr> {
+    let protocol = if is_udp { "udp" } else { "tcp" };
+    let read = |family| read_proc(&format!("self/net/{protocol}{family}")).unwrap_or_default();
+    ["", "6"].map(read).join("\n").lines().filter_map(parse_listener).collect()
+}
+
+/// Returns the local address in a line of /proc/net/tcp or udp, if there is no remote one.
+pub(crate) fn parse_listener(line: &str) -> Option<SocketAddr> {
+    let mut fields = line.split_whitespace().skip(1);
+    let (hex, port) = fields.next()?.split_once(':')?;
+    fields.next().filter(|remote| remote.ends_with(":0000"))?;
+    let mut octets = Vec::new();
+    for start in (0..hex.len()).step_by(8) {
+        octets.extend(u32::from_str_radix(hex.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let address = match <[u8; 4]>::try_from(&octets[..]) {
+        Ok(ipv4) => IpAddr::from(ipv4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?).to_canonical(),
+    };
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Returns this machine's own addresses in the network of a shared one.
+pub fn own_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
+    let networks = list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
+    networks.filter(|n| n.address != vip && n.contains(vip)).map(|n| n.address).collect()
 }
 
 /// Returns the interface whose network contains `address`, if possible one that is turned on.
@@ -199,9 +229,7 @@ impl InterfaceQuery {
             *slot = byte as libc::c_char;
         }
         // SAFETY: `request` is a complete ifreq with a terminated name, as these ioctls expect.
-        if unsafe { libc::ioctl(self.0.as_raw_fd(), request_code, &mut request) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
+        super::check(unsafe { libc::ioctl(self.0.as_raw_fd(), request_code, &mut request) })?;
         // SAFETY: the union has at least 16 bytes (a sockaddr) and was zeroed before the call.
         Ok(unsafe { (&raw const request.ifr_ifru).cast::<[u8; 8]>().read_unaligned() })
     }
@@ -244,15 +272,13 @@ pub fn is_pod() -> bool {
 
 /// Returns this node's name: `$NODE_NAME`, which a Pod's manifest may set, or the hostname.
 pub fn node_name() -> String {
-    let host = || {
-        std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
-    };
+    let host = || read_proc("sys/kernel/hostname").unwrap_or_default();
     std::env::var("NODE_NAME").ok().filter(|name| !name.is_empty()).unwrap_or_else(host)
 }
 
 /// Returns the kernel's random identifier of the current boot.
-pub fn boot_id() -> io::Result<String> {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned())
+pub fn boot_id() -> Option<String> {
+    read_proc("sys/kernel/random/boot_id")
 }
 
 /// Returns the first directory in `$STATE_DIRECTORY`, which systemd sets (systemd.exec(5)).

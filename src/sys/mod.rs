@@ -19,8 +19,25 @@ pub mod terminal;
 pub mod udp;
 pub mod writers;
 
+use nix::errno::{Errno, ErrnoSentinel};
+use std::io;
+
+/// Returns the result of a system call, or its error if that is -1.
+fn check<T: ErrnoSentinel + PartialEq>(result: T) -> io::Result<T> {
+    Ok(Errno::result(result)?)
+}
+
+/// Repeats a system call as long as signals interrupt it.
+fn retry_interrupted(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
+    loop {
+        match call() {
+            Err(Errno::EINTR) => {}
+            other => return Ok(other?),
+        }
+    }
+}
+
 /// Returns the text of an error without its number, for example `Connection refused`.
-pub fn error_text(e: &std::io::Error) -> String {
-    e.raw_os_error()
-        .map_or_else(|| e.to_string(), |code| nix::errno::Errno::from_raw(code).desc().to_string())
+pub fn error_text(e: &io::Error) -> String {
+    e.raw_os_error().map_or_else(|| e.to_string(), |code| Errno::from_raw(code).desc().to_string())
 }

@@ -15,9 +15,7 @@ pub struct FrameSender(Socket);
 
 impl FrameSender {
     pub fn open() -> io::Result<Self> {
-        let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
-        socket.set_nonblocking(true)?;
-        Ok(Self(socket))
+        Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None).map(Self)
     }
 
     /// Sends a frame, including its headers. Fails with ENETDOWN if the interface is down.
@@ -69,8 +67,7 @@ impl FrameListener {
     }
 
     fn open(ethertype: u16, filter: &[SockFilter]) -> io::Result<Self> {
-        let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
-        socket.set_nonblocking(true)?;
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
         socket.attach_filter(filter)?; // before bind, so that no unfiltered frame arrives
         socket.bind(&link_address(0, ethertype))?;
         Ok(Self(socket))
@@ -86,7 +83,7 @@ impl FrameListener {
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, u32)> {
         // SAFETY: sockaddr_ll consists of integers, for which zero is valid.
         let mut from: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-        let mut size = std::mem::size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+        let mut size = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
         // SAFETY: `buffer` is writable for its length, and `size` is the size of `from`.
         let got = unsafe {
             let (fd, data) = (self.0.as_raw_fd(), buffer.as_mut_ptr().cast());
@@ -99,9 +96,7 @@ impl FrameListener {
                 &mut size,
             )
         };
-        usize::try_from(got)
-            .map(|n| (n, from.sll_ifindex as u32))
-            .map_err(|_| io::Error::last_os_error())
+        Ok((super::check(got)? as usize, from.sll_ifindex as u32))
     }
 }
 
@@ -121,14 +116,11 @@ fn link_address(interface_index: u32, protocol: u16) -> SockAddr {
             (*ll).sll_protocol = protocol.to_be();
             (*ll).sll_ifindex = interface_index as libc::c_int;
             (*ll).sll_halen = 6;
-            *len = std::mem::size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+            *len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
             Ok(())
         })
     };
-    result.map_or_else(
-        |e: io::Error| unreachable!("the closure always returns Ok: {e}"),
-        |((), address)| address,
-    )
+    result.expect("the closure can't fail").1
 }
 
 // Classic BPF: load a half word, byte or word from an absolute offset, jump if equal, greater or

@@ -1,7 +1,7 @@
 //! Processes and threads: fork, signals, limits, locked memory and priorities.
 
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, rlim_t, setrlimit};
-use nix::sys::signal::{SigSet, SigmaskHow, Signal, kill, pthread_sigmask};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
@@ -114,8 +114,8 @@ impl SignalReader {
     /// Blocks the signals, so that none is lost or interrupts the program, and opens the
     /// descriptor. Call it before starting threads.
     pub fn open(signals: &[Signal]) -> io::Result<Self> {
-        block_signals(signals)?;
         let set: SigSet = signals.iter().copied().collect();
+        set.thread_block()?;
         Ok(Self(SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?))
     }
 
@@ -135,7 +135,7 @@ impl AsFd for SignalReader {
 /// Blocks signals in this thread, and in all threads and processes that it starts later.
 pub fn block_signals(signals: &[Signal]) -> io::Result<()> {
     let set: SigSet = signals.iter().copied().collect();
-    Ok(pthread_sigmask(SigmaskHow::SIG_BLOCK, Some(&set), None)?)
+    Ok(set.thread_block()?)
 }
 
 /// Blocks all signals in this thread. Only SIGKILL and SIGSTOP still work.
@@ -196,7 +196,7 @@ pub fn lock_growing_memory() -> io::Result<()> {
 
 fn mlockall(flags: libc::c_int) -> io::Result<()> {
     // SAFETY: mlockall takes no pointers.
-    if unsafe { libc::mlockall(flags) } < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    super::check(unsafe { libc::mlockall(flags) }).map(drop)
 }
 
 /// Gives the calling thread real-time priority (SCHED_RR), from 1 to 99. The threads and processes
@@ -230,9 +230,10 @@ fn set_scheduler(policy: libc::c_int, priority: u8) -> io::Result<()> {
     // threads. So this makes the system call itself.
     // SAFETY: `param` begins with the priority, which is all that the kernel reads, and outlives
     // the call. 0 is the calling thread.
-    let result =
-        unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const param) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    super::check(unsafe {
+        libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const param)
+    })
+    .map(drop)
 }
 
 /// Values for [`set_realtime_priority`]. The keeper, which removes addresses in time, has priority

@@ -1,5 +1,6 @@
 //! Moves bytes between sockets through a pipe with splice(2), without copying them to user space.
 
+use super::retry_interrupted;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use std::io;
@@ -56,14 +57,5 @@ impl Pipe {
         })?;
         self.len = self.len.saturating_sub(n);
         Ok(n)
-    }
-}
-
-fn retry_interrupted(mut call: impl FnMut() -> nix::Result<usize>) -> io::Result<usize> {
-    loop {
-        match call() {
-            Err(Errno::EINTR) => {}
-            other => return Ok(other?),
-        }
     }
 }

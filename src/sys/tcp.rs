@@ -3,12 +3,12 @@
 //! Some kernels and emulators don't support all options. Functions that set an optional one return
 //! nothing, because forwarding works without it.
 
-use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, setsockopt, sockopt};
+use super::retry_interrupted;
+use nix::sys::socket::{self, MsgFlags, setsockopt, sockopt};
 use socket2::{Domain, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 /// Opens a non-blocking listener.
@@ -100,19 +100,9 @@ pub fn local_address(fd: impl AsFd) -> Option<SocketAddr> {
 
 /// Accepts a connection. Returns its non-blocking socket and the client's address.
 pub fn accept(listener: impl AsFd) -> io::Result<(OwnedFd, SocketAddr)> {
-    let fd = listener.as_fd().as_raw_fd();
-    let flags = libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
-    // SAFETY: the kernel writes an address of at most `len` bytes to `storage` and its length to
-    // `len`. Both outlive the call.
-    let (fd, peer) = unsafe {
-        SockAddr::try_init(|storage, len| {
-            let fd = Errno::result(libc::accept4(fd, storage.cast(), len, flags))?;
-            // SAFETY: accept4 has just returned this descriptor, and nothing else uses it.
-            Ok(OwnedFd::from_raw_fd(fd))
-        })
-    }?;
-    let peer = peer.as_socket().ok_or(io::ErrorKind::ConnectionAborted)?;
-    Ok((fd, peer))
+    let (socket, peer) =
+        SockRef::from(&listener).accept4(libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC)?;
+    Ok((socket.into(), peer.as_socket().ok_or(io::ErrorKind::ConnectionAborted)?))
 }
 
 /// Starts a connect. The socket becomes writable when it has ended, and [`take_error`] returns the
@@ -138,12 +128,9 @@ pub fn connect(address: SocketAddr) -> io::Result<OwnedFd> {
 /// works, because UDP has its own ports.
 pub fn has_no_source_address(address: SocketAddr, e: &io::Error) -> bool {
     const UNREACHABLE: [i32; 3] = [libc::EADDRNOTAVAIL, libc::ENETUNREACH, libc::EAFNOSUPPORT];
-    let connect_udp = || {
-        Socket::new(Domain::for_address(address), Type::DGRAM.cloexec(), None)?
-            .connect(&address.into())
-    };
+
     e.raw_os_error() == Some(libc::EADDRNOTAVAIL)
-        && connect_udp()
+        && super::udp::connect(address)
             .is_err_and(|e| e.raw_os_error().is_some_and(|code| UNREACHABLE.contains(&code)))
 }
 
@@ -201,12 +188,7 @@ pub fn take_error(fd: impl AsFd) -> Option<io::Error> {
 
 /// Receives bytes into `buffer`. Returns their number, or 0 after a FIN.
 pub fn recv(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
-    loop {
-        match nix::sys::socket::recv(fd.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT) {
-            Err(Errno::EINTR) => {}
-            other => return Ok(other?),
-        }
-    }
+    retry_interrupted(|| socket::recv(fd.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT))
 }
 
 /// Sends bytes and returns how many were sent.
@@ -215,21 +197,13 @@ pub fn recv(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
 /// must send more, shut down this direction or call [`flush_pending`].
 pub fn send(fd: BorrowedFd<'_>, bytes: &[u8], more: bool) -> io::Result<usize> {
     let more = if more { MsgFlags::from_bits_retain(libc::MSG_MORE) } else { MsgFlags::empty() };
-    loop {
-        match nix::sys::socket::send(
-            fd.as_raw_fd(),
-            bytes,
-            MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL | more,
-        ) {
-            Err(Errno::EINTR) => {}
-            other => return Ok(other?),
-        }
-    }
+    let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL | more;
+    retry_interrupted(|| socket::send(fd.as_raw_fd(), bytes, flags))
 }
 
 /// Sends a FIN. The other direction stays open.
 pub fn shutdown_write(fd: impl AsFd) -> io::Result<()> {
-    Ok(nix::sys::socket::shutdown(fd.as_fd().as_raw_fd(), nix::sys::socket::Shutdown::Write)?)
+    SockRef::from(&fd).shutdown(Shutdown::Write)
 }
 
 /// Closes a connection with a RST (SO_LINGER 0), so that the peer doesn't mistake this for the

@@ -22,9 +22,7 @@ impl Terminal {
         // SAFETY: termios consists of integers and arrays of them, for which zero is valid.
         let mut original_settings: libc::termios = unsafe { mem::zeroed() };
         // SAFETY: `original_settings` is a complete termios, which the call fills.
-        if unsafe { libc::tcgetattr(file.as_raw_fd(), &mut original_settings) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
+        super::check(unsafe { libc::tcgetattr(file.as_raw_fd(), &mut original_settings) })?;
         let terminal = Self { file, original_settings };
         let mut settings = original_settings;
         settings.c_lflag &= !(libc::ICANON | libc::ECHO | libc::ISIG);

@@ -49,22 +49,9 @@ struct ProbeProgress {
 /// Returns true if a UDP socket of this machine gets datagrams for this address. Sending one would show
 /// that too, but many services would log it.
 fn has_udp_socket(to: SocketAddr) -> bool {
-    let own = match to.ip() {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    };
-    let read = |file| std::fs::read_to_string(file).unwrap_or_default();
-    let sockets = read("/proc/self/net/udp") + &read("/proc/self/net/udp6");
     // A socket for all IPv6 addresses usually gets IPv4, too.
-    [&own[..], &[0; 16][..own.len()], &[0; 16]].into_iter().any(|address| {
-        // The local address, and the beginning of a remote one that is zero. See udp4_format_sock in
-        // net/ipv4/udp.c.
-        let mut pattern = ": ".to_owned();
-        for word in address.as_chunks().0 {
-            pattern += &format!("{:08X}", u32::from_ne_bytes(*word));
-        }
-        sockets.contains(&format!("{pattern}:{:04X} 00000000", to.port()))
-    })
+    let has_all = |at: &SocketAddr| at.ip().is_unspecified() && (at.is_ipv6() || to.is_ipv4());
+    host::list_listeners(true).iter().any(|at| *at == to || at.port() == to.port() && has_all(at))
 }
 
 async fn check_ports(address: IpAddr, ports: &[SpreadPort]) -> CheckVerdict {
@@ -144,12 +131,7 @@ impl HealthProbe {
     /// Returns this node's own addresses in the network of the shared one, or else the one that it has
     /// for other nodes. The kernel redirects clients to one of them.
     fn own_addresses(&self) -> Vec<IpAddr> {
-        let (shared, mut own) = (self.to.ip(), Vec::new());
-        for interface in host::list_interfaces().unwrap_or_default() {
-            let near =
-                interface.networks.iter().filter(|n| n.address != shared && n.contains(shared));
-            own.extend(near.map(|network| network.address));
-        }
+        let mut own = host::own_addresses_near(self.to.ip());
         if own.is_empty() {
             own.extend(self.fallback_to.map(|node| node.ip()));
         }

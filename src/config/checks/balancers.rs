@@ -9,7 +9,7 @@ use crate::config::schema::hosts::ServerHost;
 use crate::config::schema::section::ConfigEntry;
 use crate::config::schema::values::BalancerProtocol;
 use crate::config::types::{BackendConfig, BackendTarget, BalancerConfig, BindAddress, VipConfig};
-use crate::text::printable_value;
+use crate::text::{join_all, printable_value};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -152,11 +152,11 @@ impl BalancerChecker<'_> {
             return if entry.bind_to_vip { BindAddress::Vips } else { BindAddress::All };
         };
         if !self.vips.is_empty() && !self.vips.iter().any(|shared| shared.address == vip) {
-            let all: Vec<String> = self.vips.iter().map(|vip| vip.address.to_string()).collect();
+            let all = join_all(self.vips.iter().map(|vip| vip.address));
             self.diagnostics.add_problem(
                 &entry.location,
                 "vip",
-                format!("{vip} is not a shared address. Choose one of {}", all.join(", ")),
+                format!("{vip} is not a shared address. Choose one of {all}"),
             );
         }
         BindAddress::Vip(vip)

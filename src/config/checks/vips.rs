@@ -8,7 +8,7 @@ use crate::config::schema::section::ConfigEntry;
 use crate::config::schema::values::BalancerProtocol;
 use crate::config::types::{FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig};
 use crate::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
-use crate::text::{find_nearest, printable_value};
+use crate::text::{find_nearest, join_all, printable_value};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -258,10 +258,7 @@ fn check_preferred_nodes(
             Some(_) => continue,
             None => match find_nearest(id, ids()) {
                 Some(nearest) => format!("there is no node {id}; did you mean {nearest}?"),
-                None => format!(
-                    "there is no node {id}. The nodes are {}",
-                    ids().collect::<Vec<_>>().join(", ")
-                ),
+                None => format!("there is no node {id}. The nodes are {}", join_all(ids())),
             },
         };
         diagnostics.add_problem(location, "prefer", text);

@@ -3,6 +3,7 @@
 //! Each key has one row, a [`SchemaKey`]. From the rows come the parser, suggestions for misspelled
 //! keys, command-line flags, `kube-vip sample config` and `docs/configuration.md`.
 
+use super::section::read_items;
 use crate::config::diagnostics::Diagnostics;
 use crate::text::printable_value;
 use crate::yaml::{YamlNode, YamlValue};
@@ -110,7 +111,14 @@ pub(crate) trait ConfigValue {
     ///
     /// # Errors
     /// Why the value is invalid. The message continues a sentence that starts with the value.
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String>;
+    fn set_from_text(&mut self, _text: &str, _info: &KeyInfo) -> Result<(), String> {
+        Err("is a section with several keys".to_owned())
+    }
+
+    /// Returns true if the value is a list, , each of whose items goes to [`Self::set_from_text`].
+    fn is_list(&self) -> bool {
+        false
+    }
 
     /// Reads and stores the value at `node`. If it is invalid, adds the problem to `diagnostics`
     /// and returns false.
@@ -120,29 +128,38 @@ pub(crate) trait ConfigValue {
         context: &KeyContext<'_>,
         diagnostics: &mut Diagnostics,
     ) -> bool {
-        read_scalar(node, context, diagnostics, &mut |text| self.set_from_text(text, context.info))
-    }
-}
-
-/// Reads a single value, not a list or map, and passes it to `store`.
-pub(crate) fn read_scalar(
-    node: &YamlNode,
-    context: &KeyContext<'_>,
-    diagnostics: &mut Diagnostics,
-    store: &mut dyn FnMut(&str) -> Result<(), String>,
-) -> bool {
-    let reason = match &node.value {
-        YamlValue::Scalar(text) => {
-            match context.info.check.map_or(Ok(()), |check| check(text)).and_then(|()| store(text))
-            {
-                Ok(()) => return true,
-                Err(reason) => format!("{} {reason}", printable_value(text)),
-            }
+        if self.is_list() {
+            return read_items(node, context, diagnostics, &mut |node, context, diagnostics| {
+                self.read_scalar(node, context, diagnostics)
+            });
         }
-        other => format!("is {}, but must be a single value", other.kind()),
-    };
-    diagnostics.add_problem_on_line(node.line, &*context.path, reason);
-    false
+        self.read_scalar(node, context, diagnostics)
+    }
+
+    /// Like [`Self::read_node`] for a single value, not a list or map.
+    fn read_scalar(
+        &mut self,
+        node: &YamlNode,
+        context: &KeyContext,
+        diagnostics: &mut Diagnostics,
+    ) -> bool {
+        let reason = match &node.value {
+            YamlValue::Scalar(text) => {
+                match context
+                    .info
+                    .check
+                    .map_or(Ok(()), |check| check(text))
+                    .and_then(|()| self.set_from_text(text, context.info))
+                {
+                    Ok(()) => return true,
+                    Err(reason) => format!("{} {reason}", printable_value(text)),
+                }
+            }
+            other => format!("is {}, but must be a single value", other.kind()),
+        };
+        diagnostics.add_problem_on_line(node.line, &*context.path, reason);
+        false
+    }
 }
 
 /// The key that is being read: its path from the top of the file, and its description.

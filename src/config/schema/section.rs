@@ -1,8 +1,8 @@
 //! Reads maps of keys, and lists of such maps. Adds each problem to [`Diagnostics`] and continues.
 
-use super::key::{ConfigSection, ConfigValue, KeyContext, KeyInfo, KeyValues, SchemaKey};
+use super::key::{ConfigSection, ConfigValue, KeyContext, KeyInfo, KeyValues, SchemaKey, key_info};
 use crate::config::diagnostics::{Diagnostics, SectionLocation};
-use crate::text::{find_nearest, printable_value};
+use crate::text::{find_nearest, join_all, printable_value};
 use crate::yaml::{YamlNode, YamlValue};
 use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
@@ -56,6 +56,13 @@ impl<T> ConfigEntry<T> {
     }
 }
 
+impl<T: ConfigSection> ConfigEntry<T> {
+    /// Reads a section that isn't the value of a key. Returns false if it is no map or short form.
+    pub(crate) fn read_root(&mut self, node: &YamlNode, diagnostics: &mut Diagnostics) -> bool {
+        self.read_node(node, &KeyContext { path: String::new(), info: &key_info("") }, diagnostics)
+    }
+}
+
 impl<T> Deref for ConfigEntry<T> {
     type Target = T;
 
@@ -89,10 +96,6 @@ impl<T: ConfigSection> Default for ConfigEntry<T> {
 }
 
 impl<T: ConfigSection> ConfigValue for ConfigEntry<T> {
-    fn set_from_text(&mut self, _: &str, _: &KeyInfo) -> Result<(), String> {
-        Err("is a section with several keys".to_owned())
-    }
-
     fn read_node(
         &mut self,
         node: &YamlNode,
@@ -134,8 +137,8 @@ fn expand_shorthand<'a>(
             Err(reason) => format!("{} {reason}", printable_value(text)),
         },
         other => {
-            let names: Vec<&str> = keys.iter().map(|info| info.name()).collect();
-            format!("is {}, but must have these keys: {}", other.kind(), names.join(", "))
+            let names = join_all(keys.iter().map(|info| info.name()));
+            format!("is {}, but must have these keys: {names}", other.kind())
         }
     };
     diagnostics.add_problem_on_line(node.line, &*context.path, reason);
@@ -184,7 +187,7 @@ fn find_key<'a>(
     keys: &KeyInfos,
     diagnostics: &mut Diagnostics,
 ) -> Option<(usize, &'a str)> {
-    let names = || keys.iter().map(|info| info.name()).collect::<Vec<_>>().join(", ");
+    let names = || join_all(keys.iter().map(|info| info.name()));
     let YamlValue::Scalar(name) = &key.value else {
         diagnostics.add_problem_on_line(
             key.line,
@@ -231,10 +234,6 @@ fn find_key<'a>(
 
 /// A list of sections. Also accepts a single section, or short forms separated by commas.
 impl<T: ConfigSection> ConfigValue for Vec<ConfigEntry<T>> {
-    fn set_from_text(&mut self, _: &str, _: &KeyInfo) -> Result<(), String> {
-        Err("is not a list".to_owned())
-    }
-
     fn read_node(
         &mut self,
         node: &YamlNode,

@@ -2,13 +2,13 @@
 
 use super::file::Election;
 use super::hosts::{self, ServerAddress};
-use super::key::{ConfigValue, KeyContext, KeyInfo, read_scalar};
+use super::key::{ConfigValue, KeyContext, KeyInfo};
 use super::section::read_items;
 use super::validators::{self, parse_duration, parse_status_range};
 use crate::config::diagnostics::Diagnostics;
 use crate::config::types::{BalancePolicy, PreferredNodes, ProxyVersion};
 use crate::spread::SpreadPort;
-use crate::text::find_nearest;
+use crate::text::{find_nearest, join_all};
 use crate::yaml::{YamlNode, YamlValue};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -38,14 +38,14 @@ impl ConfigValue for Duration {
 
 impl ConfigValue for u32 {
     fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
-        *self = parse_number(text, info)?.try_into().map_err(|_| "is much too large".to_owned())?;
+        *self = parse_number(text, info)?;
         Ok(())
     }
 }
 
 impl ConfigValue for u16 {
     fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
-        *self = parse_number(text, info)?.try_into().map_err(|_| "is much too large".to_owned())?;
+        *self = parse_number(text, info)?;
         Ok(())
     }
 }
@@ -116,17 +116,8 @@ impl ConfigValue for PreferredNodes {
         Ok(())
     }
 
-    fn read_node(
-        &mut self,
-        node: &YamlNode,
-        context: &KeyContext<'_>,
-        diagnostics: &mut Diagnostics,
-    ) -> bool {
-        read_items(node, context, diagnostics, &mut |node, context, diagnostics| {
-            read_scalar(node, context, diagnostics, &mut |text| {
-                self.set_from_text(text, context.info)
-            })
-        })
+    fn is_list(&self) -> bool {
+        true
     }
 }
 
@@ -140,17 +131,8 @@ impl ConfigValue for Vec<SpreadPort> {
         Ok(())
     }
 
-    fn read_node(
-        &mut self,
-        node: &YamlNode,
-        context: &KeyContext<'_>,
-        diagnostics: &mut Diagnostics,
-    ) -> bool {
-        read_items(node, context, diagnostics, &mut |node, context, diagnostics| {
-            read_scalar(node, context, diagnostics, &mut |text| {
-                self.set_from_text(text, context.info)
-            })
-        })
+    fn is_list(&self) -> bool {
+        true
     }
 }
 
@@ -167,20 +149,15 @@ impl ConfigValue for Vec<String> {
         context: &KeyContext<'_>,
         diagnostics: &mut Diagnostics,
     ) -> bool {
-        let mut word = |text: &str| {
-            self.push(text.to_owned());
-            Ok(())
-        };
-        match &node.value {
-            YamlValue::Seq(_) => {
-                read_items(node, context, diagnostics, &mut |node, context, diagnostics| {
-                    read_scalar(node, context, diagnostics, &mut word)
-                })
-            }
-            _ => read_scalar(node, context, diagnostics, &mut |text| {
-                self.set_from_text(text, context.info)
-            }),
+        if !matches!(node.value, YamlValue::Seq(_)) {
+            return self.read_scalar(node, context, diagnostics);
         }
+        let mut words = TextList::default();
+        let is_valid = read_items(node, context, diagnostics, &mut |node, context, diagnostics| {
+            words.read_scalar(node, context, diagnostics)
+        });
+        self.extend(words.0);
+        is_valid
     }
 }
 
@@ -206,9 +183,7 @@ impl ConfigValue for TextList {
         };
         let mut all_valid = true;
         for node in list {
-            all_valid &= read_scalar(node, context, diagnostics, &mut |text| {
-                self.set_from_text(text, context.info)
-            });
+            all_valid &= self.read_scalar(node, context, diagnostics);
         }
         all_valid
     }
@@ -260,7 +235,7 @@ named_values!(BalancerProtocol: BalancerProtocol::Tcp, BalancerProtocol::Http, B
 /// Returns the position of `text` among the choices of the key, ignoring case.
 fn find_choice(text: &str, info: &KeyInfo) -> Result<usize, String> {
     info.choices().position(|word| word.eq_ignore_ascii_case(text)).ok_or_else(|| {
-        let words = info.choices().collect::<Vec<_>>().join(", ");
+        let words = join_all(info.choices());
         match find_nearest(text, info.choices()).filter(|near| near.len() > 2) {
             Some(near) => format!("is not one of {words}; did you mean {near}?"),
             None => format!("is not one of {words}. {}", info.description()),
@@ -268,10 +243,10 @@ fn find_choice(text: &str, info: &KeyInfo) -> Result<usize, String> {
     })
 }
 
-fn parse_number(text: &str, info: &KeyInfo) -> Result<i64, String> {
+fn parse_number<T: TryFrom<i64>>(text: &str, info: &KeyInfo) -> Result<T, String> {
     let value = parse_decimal(text)?;
     check_bounds(value, info, ["less", "more"], &|text| text.parse().unwrap_or(0))?;
-    Ok(value)
+    value.try_into().map_err(|_| "is much too large".to_owned())
 }
 
 /// Parses a plain decimal integer. Refuses ambiguous ones: `010` is eight in YAML 1.1 and ten

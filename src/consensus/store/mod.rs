@@ -9,9 +9,8 @@ mod raft_storage;
 mod saved_state;
 mod state_dir;
 
-pub use raft_storage::{Raft, SnapshotBuilder};
+pub use raft_storage::Raft;
 pub use saved_state::{RETAINED_LOG_ENTRIES, SavedRaftState};
-pub use state_dir::StateDirError;
 
 use super::cluster_state::{AssignmentRecord, ClusterState, entry_id};
 use super::types::{
@@ -41,7 +40,7 @@ impl RaftStore {
     ///
     /// # Errors
     /// The directory can't be used, is in use, or belongs to another node.
-    pub fn open(path: &Path, node: &NodeId) -> Result<Self, StateDirError> {
+    pub fn open(path: &Path, node: &NodeId) -> Result<Self, String> {
         let directory = StateDir::open(path)?;
         let saved =
             match directory.read_file(STATE_FILE_NAME)?.map(|file| SavedRaftState::decode(&file)) {
@@ -66,12 +65,11 @@ impl RaftStore {
     ///
     /// # Errors
     /// The disk can't be written.
-    pub async fn save_all(&self) -> Result<(), StateDirError> {
+    pub async fn save_all(&self) -> Result<(), String> {
         let written = self.0.change(|_| ()).await;
         self.0.is_writable.set(written.is_ok());
-        written.map_err(|error| {
-            StateDirError::from_io("write to", &self.0.directory.file_path(""), error)
-        })
+        written
+            .map_err(|error| state_dir::explain("write to", &self.0.directory.file_path(""), error))
     }
 
     /// Deletes everything, as if the disk were new.
@@ -249,12 +247,12 @@ impl RaftStore {
     }
 }
 
-fn wrong_owner_error(directory: &StateDir, owner: &NodeId, node: &NodeId) -> StateDirError {
-    StateDirError::new(format!(
+fn wrong_owner_error(directory: &StateDir, owner: &NodeId, node: &NodeId) -> String {
+    format!(
         "the state directory {} belongs to node {owner}, but this is node {node}: set stateDir to another directory, \
          or delete this one if {owner} no longer exists",
         directory.file_path("").display(),
-    ))
+    )
 }
 
 impl From<&AssignmentRecord> for Assignment {

@@ -2,60 +2,30 @@
 //! executor runs.
 
 use nix::fcntl::{Flock, FlockArg};
-use std::fmt;
+
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Why the state directory can't be used, and how to fix it.
-#[derive(Debug)]
-pub struct StateDirError {
-    message: String,
-    /// The error from the operating system, if there was one.
-    pub source: Option<io::Error>,
-}
-
-impl StateDirError {
-    /// Creates an error that doesn't come from the operating system.
-    pub(super) fn new(message: String) -> Self {
-        Self { message, source: None }
-    }
-
-    /// Creates an error for a failed operation, for example "read".
-    pub(super) fn from_io(what: &str, path: &Path, error: io::Error) -> Self {
-        let advice = match error.kind() {
-            ErrorKind::ReadOnlyFilesystem => {
-                "remount its file system for writing, or set stateDir to another directory"
-            }
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-                "free some space on its file system, or set stateDir to another directory"
-            }
-            ErrorKind::PermissionDenied => {
-                "change the directory's owner to this user, or set stateDir to another directory"
-            }
-            ErrorKind::NotADirectory | ErrorKind::AlreadyExists => {
-                "a file has the same name: remove it, or set stateDir to another directory"
-            }
-            _ => "set stateDir to another directory if this can't be fixed",
-        };
-        Self {
-            message: format!("can't {what} {}: {error} ({advice})", path.display()),
-            source: Some(error),
+/// Says why an operation, for example "read", has failed, and how to fix it.
+pub(super) fn explain(what: &str, path: &Path, error: io::Error) -> String {
+    let advice = match error.kind() {
+        ErrorKind::ReadOnlyFilesystem => {
+            "remount its file system for writing, or set stateDir to another directory"
         }
-    }
-}
-
-impl fmt::Display for StateDirError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for StateDirError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.source.as_ref().map(|error| error as _)
-    }
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            "free some space on its file system, or set stateDir to another directory"
+        }
+        ErrorKind::PermissionDenied => {
+            "change the directory's owner to this user, or set stateDir to another directory"
+        }
+        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => {
+            "a file has the same name: remove it, or set stateDir to another directory"
+        }
+        _ => "set stateDir to another directory if this can't be fixed",
+    };
+    format!("can't {what} {}: {error} ({advice})", path.display())
 }
 
 /// The state directory, locked for this process until dropped.
@@ -66,16 +36,15 @@ pub struct StateDir {
 
 impl StateDir {
     /// Locks the directory. Creates it with mode 0700 if it doesn't exist.
-    pub fn open(path: &Path) -> Result<Self, StateDirError> {
+    pub fn open(path: &Path) -> Result<Self, String> {
         if !path.is_dir() {
             create_directory(path)?;
         }
-        let file = File::open(path)
-            .map_err(|e| StateDirError::from_io("open the state directory", path, e))?;
+        let file = File::open(path).map_err(|e| explain("open the state directory", path, e))?;
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
             |(file, error)| match error {
-                nix::errno::Errno::EWOULDBLOCK => StateDirError::new(in_use_message(path, &file)),
-                error => StateDirError::from_io("lock the state directory", path, error.into()),
+                nix::errno::Errno::EWOULDBLOCK => in_use_message(path, &file),
+                error => explain("lock the state directory", path, error.into()),
             },
         )?;
         Ok(Self { path: path.to_path_buf(), _lock: lock })
@@ -86,25 +55,25 @@ impl StateDir {
     }
 
     /// Returns a file's contents, or `None` if it doesn't exist.
-    pub fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, StateDirError> {
+    pub fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, String> {
         let path = self.file_path(name);
         match std::fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(StateDirError::from_io("read", &path, e)),
+            Err(e) => Err(explain("read", &path, e)),
         }
     }
 }
 
-fn create_directory(path: &Path) -> Result<(), StateDirError> {
+fn create_directory(path: &Path) -> Result<(), String> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|e| StateDirError::from_io("create the state directory", path, e))?;
+    created.map_err(|e| explain("create the state directory", path, e))?;
     // Otherwise a power failure could remove the new directory with the votes in it. The parent of
     // a relative path with one part is "".
     let parent =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let synced = File::open(parent).and_then(|parent| parent.sync_all());
-    synced.map_err(|e| StateDirError::from_io("sync the directory", parent, e))
+    synced.map_err(|e| explain("sync the directory", parent, e))
 }
 
 fn in_use_message(path: &Path, file: &File) -> String {
@@ -153,10 +122,8 @@ mod tests {
 
     #[test]
     fn errors_say_how_to_fix_the_problem() {
-        let text = |kind| {
-            StateDirError::from_io("write", Path::new("/state/vote"), io::Error::from(kind))
-                .to_string()
-        };
+        let text =
+            |kind| explain("write", Path::new("/state/vote"), io::Error::from(kind)).to_string();
         assert!(text(ErrorKind::ReadOnlyFilesystem).contains("remount"));
         assert!(text(ErrorKind::StorageFull).contains("free some space"));
         assert!(

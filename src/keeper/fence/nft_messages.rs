@@ -79,6 +79,7 @@ pub(super) const FIRST_WORD: u32 = 8;
 pub(super) const NF_INET_PRE_ROUTING: u32 = 0;
 pub(super) const NF_INET_LOCAL_IN: u32 = 1;
 pub(super) const NF_INET_LOCAL_OUT: u32 = 3;
+pub(super) const NF_INET_POST_ROUTING: u32 = 4;
 pub(super) const TCP_PROTOCOL: u8 = 6;
 pub(super) const UDP_PROTOCOL: u8 = 17;
 /// The index of `lo`.

@@ -20,8 +20,9 @@
 
 use super::KernelFence;
 use super::nft_messages::{
-    FIRST_WORD, NF_INET_LOCAL_OUT, NF_INET_PRE_ROUTING, NftRequest, PacketHeader, PacketMeta,
-    TCP_PROTOCOL, UDP_PROTOCOL, VALUE_REGISTER, redirect_to_register, set_conntrack_zone,
+    FIRST_WORD, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING, NftRequest,
+    PacketHeader, PacketMeta, TCP_PROTOCOL, UDP_PROTOCOL, VALUE_REGISTER, redirect_to_register,
+    set_conntrack_zone,
 };
 use super::spread::{PacketLayout, port_protocol};
 use super::table::MAX_ELEMENTS_PER_MESSAGE;
@@ -33,7 +34,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::BorrowedFd;
 
-const NF_INET_POST_ROUTING: u32 = 4;
 /// Name, type, hook and priority. `apart` comes before connection tracking, and the others after the
 /// rules that publish ports of containers.
 const CHAINS: [(&str, &str, u32, i32); 4] = [

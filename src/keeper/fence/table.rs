@@ -1,8 +1,8 @@
 //! Encodes the requests that create the fence's tables and set its deadlines.
 
 use super::nft_messages::{
-    LOOPBACK_INDEX, NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest,
-    PacketHeader, PacketMeta, VALUE_REGISTER,
+    LOOPBACK_INDEX, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING, NFPROTO_ARP, NFPROTO_INET,
+    NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, PacketHeader, PacketMeta, VALUE_REGISTER,
 };
 use super::spread::{PacketLayout, SPREAD_SUFFIX, match_probe, port_protocol};
 use crate::keeper::decisions::{FenceDeadline, FenceTime};
@@ -22,8 +22,6 @@ const FIRST_PRIORITY: i32 = -500;
 const LAST_PRIORITY: i32 = 500;
 const NF_ARP_IN: u32 = 0;
 const NF_ARP_OUT: u32 = 1;
-const NF_INET_PRE_ROUTING: u32 = 0;
-const NF_INET_POST_ROUTING: u32 = 4;
 
 /// Minimum timeout of an element. With the kernel's coarsest tick (100 Hz), a shorter one could be
 /// rounded to 0, which means no timeout.

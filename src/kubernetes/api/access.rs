@@ -52,7 +52,7 @@ impl ApiAccessSource {
 
 /// Returns the namespace of this Pod. `None` without a service account.
 pub fn pod_namespace() -> Option<String> {
-    let text = std::fs::read_to_string(Path::new(SERVICE_ACCOUNT_DIR).join("namespace")).ok()?;
+    let text = read_to_string(Path::new(SERVICE_ACCOUNT_DIR).join("namespace")).ok()?;
     Some(text.trim().to_owned())
 }
 

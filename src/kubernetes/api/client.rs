@@ -171,10 +171,8 @@ impl ApiClient {
 
     async fn connect(&mut self) -> Result<ApiConnection, String> {
         let (source, uses_super_admin) = (self.source.clone(), self.uses_super_admin);
-        let read = runtime::run_blocking(move || ApiAccess::read(&source, uses_super_admin)).await;
-        let access = read
-            .map_err(|_| "can't read the credentials: the disk does not respond".to_owned())
-            .flatten()?;
+        let access =
+            runtime::run_blocking(move || ApiAccess::read(&source, uses_super_admin)).await??;
         let config = tls::client_config(&access)?;
         let mut problems = Vec::new();
         for offset in 0..access.servers.len() {

@@ -29,12 +29,14 @@ pub struct ApiError {
     pub retry_after: Duration,
 }
 
-impl ApiError {
-    /// There was no valid response.
-    pub fn no_response(message: String) -> Self {
+/// There was no valid response, for this reason.
+impl From<String> for ApiError {
+    fn from(message: String) -> Self {
         Self { message, is_refusal: false, retry_after: Duration::ZERO }
     }
+}
 
+impl ApiError {
     /// The server returned an error.
     pub fn from_response(response: &ApiResponse) -> Self {
         let (message, retry_after) = (

@@ -41,7 +41,7 @@ pub struct CollectionWatch {
 }
 
 #[derive(Deserialize)]
-#[serde(bound(deserialize = "T: Deserialize<'de>"))]
+
 struct ObjectList<T> {
     #[serde(default)]
     metadata: ListMeta,
@@ -98,18 +98,11 @@ impl CollectionWatch {
             self.path
         ));
         let response = runtime::timeout(LIST_TIMEOUT, self.client.open_response(&request)).await;
-        let no_response = |text: &str| ApiError::no_response(text.to_owned());
-        let mut head = response
-            .map_err(|_| no_response("the API server does not answer"))?
-            .map_err(ApiError::no_response)?;
+
+        let mut head = response.map_err(|_| "the API server does not answer".to_owned())??;
         let mut received = Vec::new();
         if head.status != 200 {
-            while !self
-                .client
-                .read_body(&mut head.body, &mut received)
-                .await
-                .map_err(ApiError::no_response)?
-            {}
+            while !self.client.read_body(&mut head.body, &mut received).await? {}
             let response =
                 ApiResponse { status: head.status, retry_after: head.retry_after, body: received };
             return if head.status == HTTP_GONE {
@@ -125,13 +118,10 @@ impl CollectionWatch {
                 self.client.read_body(&mut head.body, &mut received),
             )
             .await;
-            let is_complete = result
-                .map_err(|_| no_response("the API server stopped responding"))?
-                .map_err(ApiError::no_response)?;
+            let is_complete =
+                result.map_err(|_| "the API server stopped responding".to_owned())??;
             while let Some(end) = received.iter().position(|byte| *byte == b'\n') {
-                let continues = self
-                    .handle_line(&received[..end], &mut on_event)
-                    .map_err(ApiError::no_response)?;
+                let continues = self.handle_line(&received[..end], &mut on_event)?;
                 received.drain(..=end);
                 if !continues {
                     return Ok(());
@@ -153,15 +143,11 @@ impl CollectionWatch {
                 "{}limit={LIST_PAGE_SIZE}&continue={continue_token}",
                 self.path
             ));
-            let page = self
-                .client
-                .send_request(&request, LIST_TIMEOUT)
-                .await
-                .map_err(ApiError::no_response)?;
+            let page = self.client.send_request(&request, LIST_TIMEOUT).await?;
             if !page.is_success() {
                 return Err(ApiError::from_response(&page));
             }
-            let list: ObjectList<T> = parse_json(&page.body).map_err(ApiError::no_response)?;
+            let list: ObjectList<T> = parse_json(&page.body)?;
             objects.extend(list.items.into_iter().flatten());
             continue_token = list.metadata.r#continue;
             if continue_token.is_empty() {

@@ -342,8 +342,7 @@ async fn check_lease(
     limit: Duration,
 ) -> Result<LeaseState, ApiError> {
     let path = format!("{LEASES_PATH}/{name}");
-    let response = client.send_request(&ApiRequest::get(&*path), limit).await;
-    let response = response.map_err(ApiError::no_response)?;
+    let response = client.send_request(&ApiRequest::get(&*path), limit).await?;
     if !response.is_success() && response.status != 404 {
         return Err(ApiError::from_response(&response));
     }
@@ -359,8 +358,7 @@ async fn check_lease(
         Some(_) => ApiRequest::with_body("PUT", path, json),
         None => ApiRequest::with_body("POST", LEASES_PATH, json),
     };
-    let response = client.send_request(&request, RESPONSE_TIMEOUT).await;
-    let response = response.map_err(ApiError::no_response)?;
+    let response = client.send_request(&request, RESPONSE_TIMEOUT).await?;
     match response.status {
         200 | 201 => Ok(LeaseState::Closed),
         409 => Ok(LeaseState::Abandoned), // another node may have closed it: the next check shows it
@@ -380,7 +378,7 @@ async fn is_preferred_voter(client: &mut ApiClient, me: &str) -> bool {
                 return nodes.is_empty() || nodes.iter().any(|node| node.metadata.name == me);
             }
             Ok(response) => ApiError::from_response(&response),
-            Err(why) => ApiError::no_response(why),
+            Err(why) => ApiError::from(why),
         };
         error.log_error("find out whether this node belongs to the control plane");
         if error.is_refusal {
@@ -416,8 +414,7 @@ async fn send_change(
             ApiRequest::with_body("PATCH", path, body.to_string())
         }
     };
-    let response = client.send_request(&request, RESPONSE_TIMEOUT).await;
-    let response = response.map_err(ApiError::no_response)?;
+    let response = client.send_request(&request, RESPONSE_TIMEOUT).await?;
     // After a conflict, the watch shows what somebody else has written.
     let is_ok = response.is_success() || response.status == 409;
     if is_ok { Ok(()) } else { Err(ApiError::from_response(&response)) }

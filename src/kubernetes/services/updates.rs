@@ -7,6 +7,7 @@ use crate::kubernetes::api::http::{ApiRequest, ApiResponse};
 use crate::kubernetes::api::objects::ObjectMeta;
 use crate::runtime;
 use crate::sys::clock::{format_utc, wall_time};
+use crate::text::join_all;
 use log::Level;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,12 +23,9 @@ pub fn describe_update(
     update: &ServiceUpdate,
     count: u32,
 ) -> Option<(Level, &'static str, String)> {
-    let join = |addresses: &[IpAddr]| {
-        addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
-    };
-    let current = join(&service.status_addresses());
+    let current = join_all(service.status_addresses());
     Some(match update {
-        ServiceUpdate::SetStatus(_, addresses) => match (count, join(addresses)) {
+        ServiceUpdate::SetStatus(_, addresses) => match (count, join_all(addresses)) {
             (0, list) if list.is_empty() => {
                 (Level::Info, "Address", "its addresses are free again".to_owned())
             }
@@ -132,7 +130,7 @@ async fn check_response(
             return Ok(());
         }
         Ok(response) => ApiError::from_response(&response),
-        Err(why) => ApiError::no_response(why),
+        Err(why) => ApiError::from(why),
     };
     error.log_error(&format!("write {}", request.path));
     runtime::sleep(error.retry_after).await;
