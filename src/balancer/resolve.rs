@@ -10,7 +10,7 @@ use crate::sys::name_lookup;
 use crate::text::join_all;
 use smol::Task;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -34,7 +34,7 @@ pub type LookupFn = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
 /// Keeps the addresses of host names up to date.
 pub struct Resolver {
     lookup: NameLookup,
-    names: RefCell<Vec<(String, Option<Task<()>>)>>,
+    names: RefCell<BTreeMap<String, Option<Task<()>>>>,
 }
 
 #[derive(Clone)]
@@ -63,12 +63,10 @@ impl Resolver {
     /// Replaces the set of names. New ones are looked up immediately.
     pub fn set_names(&self, hosts: &BTreeSet<String>) {
         let mut names = self.names.borrow_mut();
-        names.retain(|(host, _)| hosts.contains(host));
+        names.retain(|host, _| hosts.contains(host));
         for host in hosts {
-            if !names.iter().any(|(known, _)| known == host) {
-                let task = self.lookup.spawner.spawn(self.lookup.clone().run(host.clone()));
-                names.push((host.clone(), task));
-            }
+            let start = || self.lookup.spawner.spawn(self.lookup.clone().run(host.clone()));
+            names.entry(host.clone()).or_insert_with(start);
         }
     }
 }

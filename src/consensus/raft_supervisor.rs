@@ -362,20 +362,12 @@ impl RaftSupervisor {
             ConsensusRequest::Write(command) => {
                 ConsensusResponse::Written(self.write_command(from.clone(), command).await)
             }
-            ConsensusRequest::CheckConfig { .. }
-            | ConsensusRequest::HasAdoptedConfig(_)
-            | ConsensusRequest::AwaitAddress(_)
-            | ConsensusRequest::AwaitSlots(_)
-            | ConsensusRequest::GetConfigStatus => ConsensusResponse::Refused(
-                "it has no configuration file and no interface".to_string(),
-            ),
-            ConsensusRequest::Unknown => ConsensusResponse::Refused(
-                "its version of kube-vip is too old for this".to_string(),
-            ),
+
             ConsensusRequest::Raft(voters, _) if !self.accepts_voters(voters) => {
                 ConsensusResponse::DifferentMembers
             }
             ConsensusRequest::Raft(_, request) => self.forward_to_raft(from, request).await,
+            _ => ConsensusResponse::Refused("it can't answer this request".to_string()),
         }
     }
 

@@ -434,12 +434,9 @@ fn change_status(entry: &HistoryEntry) -> ChangeStatus {
                 Some(from) if from != to => format!("{from} "),
                 _ => String::new(),
             };
-            let outage = match entry.outage_ms {
-                Some(ms) => {
-                    format!("; {} without an answer", explanation::format_outage(ms.into()))
-                }
-                None => String::new(),
-            };
+            let outage = entry.outage_ms.map_or(String::new(), |ms| {
+                format!("; {} without an answer", explanation::format_outage(ms.into()))
+            });
             let others = match others.len() {
                 0 => String::new(),
                 count => format!(" and {count} more"),

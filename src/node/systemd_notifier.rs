@@ -33,7 +33,7 @@ fn is_settled(node: &NodeStatus) -> bool {
 }
 
 /// What was reported so far.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct NotifierState {
     started: Instant,
     last_check: Option<Instant>,
@@ -45,14 +45,7 @@ struct NotifierState {
 
 impl NotifierState {
     fn new(now: Instant) -> Self {
-        Self {
-            started: now,
-            last_check: None,
-            last_watchdog: now,
-            is_ready: false,
-            is_stopping: false,
-            status: String::new(),
-        }
+        Self { started: now, last_watchdog: now, ..Self::default() }
     }
 
     fn is_check_due(&self, now: Instant, check_interval: Duration, is_stopping: bool) -> bool {

@@ -370,10 +370,11 @@ pub(super) const CT_DIRECTION: u32 = 1;
 pub(super) fn load_conntrack_address(b: &mut NetlinkBatch, address: ConntrackAddress, len: u32) {
     // NFT_CT_SRC_IP, DST_IP, SRC_IP6, DST_IP6. nft(8) can't print the keys for both families.
     let (source, destination) = if len == 4 { (19, 20) } else { (21, 22) };
-    match address {
-        ConntrackAddress::Client => load_conntrack(b, source, Some(0)),
-        ConntrackAddress::Requested => load_conntrack(b, destination, Some(0)),
-    }
+    let key = match address {
+        ConntrackAddress::Client => source,
+        ConntrackAddress::Requested => destination,
+    };
+    load_conntrack(b, key, Some(0));
 }
 
 pub(super) fn load_conntrack(b: &mut NetlinkBatch, key: u32, direction: Option<u8>) {

@@ -17,7 +17,7 @@ use super::nft_messages::{
     VALUE_REGISTER, load_conntrack_address,
 };
 use crate::keeper::netlink::{NLM_F_CREATE as CREATE, NetlinkBatch};
-use crate::keeper::route_messages::address_bytes;
+use crate::keeper::route_messages::{address_bytes, address_family};
 use crate::spread::SpreadPort;
 use std::net::IpAddr;
 
@@ -109,5 +109,5 @@ pub fn delete_reset_table(b: &mut NetlinkBatch, name: &str, address: IpAddr) {
 }
 
 fn table_id(name: &str, address: IpAddr) -> (u8, &str) {
-    (if address.is_ipv4() { 2 } else { 10 }, name) // NFPROTO_*
+    (address_family(address), name) // NFPROTO_* has the numbers of AF_*
 }

@@ -225,9 +225,7 @@ async fn resolve_server(server: &ApiServer) -> Result<SocketAddr, String> {
         return Ok(SocketAddr::new(address, server.port));
     }
     let host = server.host.clone();
-    match runtime::run_blocking(move || name_lookup::look_up_host(&host)).await {
-        Ok(Ok(found)) if !found.is_empty() => Ok(SocketAddr::new(found[0], server.port)),
-        Ok(Err(e)) => Err(e.to_string()),
-        _ => Err("its name has no IP address".into()),
-    }
+    let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await?;
+    let found = found.map_err(|e| e.to_string())?;
+    Ok(SocketAddr::new(*found.first().ok_or("its name has no IP address")?, server.port))
 }
