@@ -68,7 +68,7 @@ vip: 192.168.0.100
 # only addresses that they request
 #services:
 
-# true: this is the only node. It takes the address immediately
+# true: this is the only node. It needs no other node to take the address
 #singleNode: false
 
 # Directory in which the node remembers its votes. Default: /var/lib/kube-vip/ID, or systemd's $STATE_DIRECTORY

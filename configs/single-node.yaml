@@ -1,4 +1,4 @@
-# A single node: it takes the address immediately, and doesn't need other nodes.
+# A single node: it takes the address without asking other nodes.
 singleNode: true
 vip: 192.168.0.100
 loadBalancers:

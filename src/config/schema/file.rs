@@ -70,7 +70,7 @@ impl ConfigSection for FileKeys {
         define_key(|t| &mut t.election, key_info("election: nodes # Who decides which node has the address: nodes (the nodes themselves, even while no API server answers), or lease (a Lease of the Kubernetes cluster, as in the Go program kube-vip; not together with peers or singleNode)").one_of("nodes lease")),
         define_key(|t| &mut t.config.services, key_info("services: # Addresses for Kubernetes Services of type LoadBalancer, e.g. 10.0.0.200-10.0.0.250, or `requested` if Services get only addresses that they request")
             .checked_by(validators::check_ranges)),
-        define_key(|t| &mut t.single_node, key_info("singleNode: false # true: this is the only node. It takes the address immediately")
+        define_key(|t| &mut t.single_node, key_info("singleNode: false # true: this is the only node. It needs no other node to take the address")
             .legacy_name("vip_singlenode")),
         define_key(|t| &mut t.config.state_dir, key_info("stateDir: # Directory in which the node remembers its votes. Default: /var/lib/kube-vip/ID, or systemd's $STATE_DIRECTORY")
             .checked_by(validators::check_path)),

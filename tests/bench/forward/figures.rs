@@ -213,7 +213,7 @@ pub fn expected((job, what): Row) -> Option<f64> {
         (Quantity::Rss, _) => 0.3,
         (Quantity::MemoryEach, Job::Sessions) => 1.0,
         (Quantity::MemoryEach, _) => 0.1,
-        (Quantity::Cpu, Job::Bulk(_)) => 1.0,
+        (Quantity::Cpu, Job::Bulk(_) | Job::Datagrams(_)) => 1.0,
         (Quantity::Cpu, Job::Connects) => 0.85,
         (Quantity::Cpu, Job::Requests(64)) => 0.9,
         (Quantity::Cpu, _) => 0.95,
