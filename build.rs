@@ -6,9 +6,10 @@ fn main() {
     let variable = |name| std::env::var(name).unwrap_or_default();
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rustc-env=KUBE_VIP_TARGET={}", variable("TARGET"));
-    // GNU ld can't leave these tables out.
+    // GNU ld can do neither.
     if variable("PROFILE") == "release" && variable("RUSTC_LINKER").ends_with("rust-lld") {
         let script = format!("{}/.cargo/no-unwind-tables.ld", variable("CARGO_MANIFEST_DIR"));
         println!("cargo::rustc-link-arg-bins=--script={script}");
+        println!("cargo::rustc-link-arg-bins=--icf=all"); // merges identical functions
     }
 }
