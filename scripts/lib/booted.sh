@@ -38,6 +38,7 @@ main() {
 }
 
 skip() {
+    [[ -z ${CI:-} ]] || die "CI must not skip this: $1"
     printf '%sskipped: %s%s\n' "$red" "$1" "$plain"
     exit
 }
@@ -784,11 +785,12 @@ all_typed() {
     because 'it needs the Internet' "${online[@]}"
     because 'it takes minutes, and CI runs it or something similar' 'scripts/test' 'scripts/demo' 'scripts/build-static' 'scripts/bench size' 'scripts/release 0.1.0' \
         'scripts/build-static out aarch64-unknown-linux-musl' 'scripts/build-static out armv7-unknown-linux-musleabihf' \
-        'cargo build --release --target aarch64-unknown-linux-musl'
+        'cargo build --release --target aarch64-unknown-linux-musl' 'scripts/test nemesis --seed 7 --hours 2' \
+        'scripts/test nemesis --plan FILE --shrink'
     because 'scripts/release --check tests it' 'curl -fsSL URL/install.sh | sh' \
         'docker run -d --restart always --network host --user 65534 -e vip_secret -v kube-vip:/var/lib/kube-vip kube-vip:0.1.0 witness 192.168.0.1'
     mapfile -t in_cluster < <(grep '^kube-vip manifest ' "$box_home/shown")
-    because 'it is for a Kubernetes cluster' "${in_cluster[@]}"
+    because 'it is for a Kubernetes cluster' "${in_cluster[@]}" 'rm -rf /var/lib/kube-vip'
     because 'the tests of the importer convert such files' 'kube-vip import /etc/nginx/nginx.conf > config.yaml' \
         'kube-vip import haproxy.cfg > config.yaml'
     because 'it opens an editor' 'systemctl edit kube-vip'
