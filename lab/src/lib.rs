@@ -43,7 +43,6 @@ pub use observe::{ArpWatch, Capture, Prober};
 pub use process::Process;
 
 use std::io::Write as _;
-use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -241,15 +240,13 @@ fn inside(limit: Duration, body: impl FnOnce()) {
 /// and state directory.
 fn private_directories() {
     sh("mount -t tmpfs -o mode=755 tmpfs /run && mkdir -p /run/lab /run/kube-vip");
-    if !Path::new("/var/lib/kube-vip").is_dir() {
-        // An ordinary user can't create the directory in the real /var/lib, so mount a new one
-        // there. Tests need nothing else from it, unless the build itself is in there.
-        if std::env::current_exe().is_ok_and(|exe| exe.starts_with("/var/lib")) {
-            return;
-        }
+    // A mount on the real /var/lib/kube-vip would vanish if somebody removed that directory. Tests
+    // need nothing else from /var/lib, unless the build itself is in there.
+    if std::env::current_exe().is_ok_and(|exe| exe.starts_with("/var/lib")) {
+        sh("[ ! -d /var/lib/kube-vip ] || mount -t tmpfs -o mode=755 tmpfs /var/lib/kube-vip");
+    } else {
         sh("mount -t tmpfs -o mode=755 tmpfs /var/lib && mkdir /var/lib/kube-vip");
     }
-    sh("mount -t tmpfs -o mode=755 tmpfs /var/lib/kube-vip");
 }
 
 /// Runs a shell line in this namespace and returns its standard output. Panics with all output if
