@@ -242,11 +242,10 @@ fn private_directories() {
     sh("mount -t tmpfs -o mode=755 tmpfs /run && mkdir -p /run/lab /run/kube-vip");
     // A mount on the real /var/lib/kube-vip would vanish if somebody removed that directory. Tests
     // need nothing else from /var/lib, unless the build itself is in there.
-    if std::env::current_exe().is_ok_and(|exe| exe.starts_with("/var/lib")) {
-        sh("[ ! -d /var/lib/kube-vip ] || mount -t tmpfs -o mode=755 tmpfs /var/lib/kube-vip");
-    } else {
+    if !std::env::current_exe().is_ok_and(|exe| exe.starts_with("/var/lib")) {
         sh("mount -t tmpfs -o mode=755 tmpfs /var/lib && mkdir /var/lib/kube-vip");
     }
+    sh("[ ! -d /var/lib/kube-vip ] || mount -t tmpfs -o mode=755 tmpfs /var/lib/kube-vip");
 }
 
 /// Runs a shell line in this namespace and returns its standard output. Panics with all output if
