@@ -58,10 +58,20 @@ fn losing_an_address_waits_until_its_clients_are_reset() {
     rig.hold(true);
     let clients: Vec<_> = (0..30).map(|_| rig.connect()).collect();
     rig.until("all are connected", |s| s.backends[0].open == 30);
-    clients.iter().for_each(|client| client.set_nonblocking(true).expect("option"));
+    // A busy kernel delivers the resets later, but it forgets the forwarder's sockets at once.
+    let open_sockets = || {
+        let sockets = std::fs::read_to_string("/proc/self/net/tcp").expect("procfs");
+        let is_open = |client: &&TcpStream| {
+            let port = client.local_addr().expect("an address").port();
+            sockets.contains(&format!(":{:04X} 0100007F:{port:04X} ", rig.ports[0]))
+        };
+        clients.iter().filter(is_open).count()
+    };
+    assert!(open_sockets() > 0, "the kernel lists them");
     rig.hold(false);
+    assert_eq!(open_sockets(), 0, "it returned too early");
     for mut client in clients {
-        assert_eq!(read_out(&mut client).1, Err(ErrorKind::ConnectionReset), "it has left already");
+        assert_eq!(read_out(&mut client).1, Err(ErrorKind::ConnectionReset));
     }
 }
 
