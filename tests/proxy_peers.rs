@@ -7,7 +7,7 @@
 #[path = "forwarder/rig.rs"]
 mod rig;
 
-use kube_vip::config::{BalancerConfig, ProxyVersion};
+use kube_vip_config::{BalancerConfig, ProxyVersion};
 use lab::process::find_program;
 use lab::{LAB_DIR, Process, isolated, secs, skip, wait_until};
 use rig::*;

@@ -2,7 +2,7 @@
 
 use crate::source::SourceFile;
 use crate::{convert, keepalived, table};
-use kube_vip::config::{ConfigOverrides, check_text};
+use kube_vip_config::{ConfigOverrides, check_text};
 use std::path::Path;
 
 /// Converts files, and returns the configuration and the summary.

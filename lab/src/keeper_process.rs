@@ -2,13 +2,13 @@
 #![allow(unsafe_code)] // the keeper needs its own process: fork
 
 use super::patient;
-use kube_vip::hold::Hold;
-use kube_vip::keeper::{
+use kube_vip_holds::Hold;
+use kube_vip_keeper::{
     self, DaemonProcess, FromKeeper, HoldId, InterfaceAddress, Keeper, KeeperClient, KeeperConfig,
     KeeperLink, KeeperOrder, KeeperReport, RemovalReason, ToKeeper,
 };
-use kube_vip::reactor;
-use kube_vip::sys::clock::{self, Instant};
+use kube_vip_sys::reactor;
+use kube_vip_sys::clock::{self, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};

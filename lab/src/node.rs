@@ -3,7 +3,7 @@
 use super::net::{VIP4, VIP6};
 use super::process::{alive, children};
 use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, wait_for, wait_until};
-use kube_vip::status::NodeStatus;
+use kube_vip_status::NodeStatus;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;

@@ -1,7 +1,7 @@
 //! A service that runs on every node, and clients that count their broken connections.
 
 use super::{Host, ms, secs};
-use kube_vip::sys::netlink::NetlinkSocket;
+use kube_vip_sys::netlink::NetlinkSocket;
 use socket2::SockRef;
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};

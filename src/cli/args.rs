@@ -4,7 +4,7 @@
 //! spelling: `--disableVIP` and `--disable-vip` become `--disablevip`, and help texts show the
 //! former.
 
-use crate::config::{self, ConfigOverrides, KeyOverride, parse_node_id};
+use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, parse_node_id};
 use argh::FromArgs;
 use std::net::IpAddr;
 use std::path::PathBuf;

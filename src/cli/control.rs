@@ -6,10 +6,10 @@ use super::{
     ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, setup,
 };
-use crate::config::{self, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
-use crate::preflight;
-use crate::status::protocol::{ControlCommand, EXIT_NO_HOLDER, OutputFormat, StatusQuery};
-use crate::status::{control_socket, table};
+use kube_vip_config::{self as config, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
+use kube_vip_config::preflight;
+use kube_vip_status::protocol::{ControlCommand, EXIT_NO_HOLDER, OutputFormat, StatusQuery};
+use kube_vip_status::{control_socket, table};
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -3,13 +3,13 @@
 
 use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
 use super::{ProgramExit, load_config, print, print_problems, print_result};
-use crate::balancer::health::ServiceProbe;
-use crate::config::Config;
-use crate::keeper::OwnerProbe;
-use crate::status::control_socket;
-use crate::status::protocol::{ControlCommand, OutputFormat, StatusQuery};
-use crate::sys::clock::now;
-use crate::sys::process::{CONTROL_SIGNALS, SignalReader};
+use kube_vip_balancer::health::ServiceProbe;
+use kube_vip_config::Config;
+use kube_vip_keeper::OwnerProbe;
+use kube_vip_status::control_socket;
+use kube_vip_status::protocol::{ControlCommand, OutputFormat, StatusQuery};
+use kube_vip_sys::clock::now;
+use kube_vip_sys::process::{CONTROL_SIGNALS, SignalReader};
 use nix::sys::signal::Signal;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

@@ -5,10 +5,10 @@ use super::args::{KeygenArgs, SampleConfigArgs, SampleManifestArgs, collect_over
 use super::go_program::ADMIN_KUBECONFIG;
 use super::{ProgramExit, print, print_failure, print_problems, print_usage_error};
 #[cfg(feature = "kubernetes")]
-use crate::config::KeyOverride;
-use crate::config::{self, ConfigOverrides};
-use crate::secret::{self, ClusterSecret};
-use crate::sys::capabilities;
+use kube_vip_config::KeyOverride;
+use kube_vip_config::{self as config, ConfigOverrides};
+use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_sys::capabilities;
 use std::fs::Permissions;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{PermissionsExt, chown, fchown};

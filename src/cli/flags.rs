@@ -8,8 +8,8 @@
 use super::args::CliArgs;
 #[cfg(feature = "kubernetes")]
 use super::go_program;
-use crate::config;
-use crate::text::find_nearest;
+use kube_vip_config as config;
+use kube_vip_common::text::find_nearest;
 use argh::FromArgs;
 
 /// Flags whose documented spelling has capital letters. argh only supports lower case.

@@ -5,9 +5,9 @@
 //! and `docs/from-go-kube-vip.md`.
 
 use super::{ProgramExit, print_failure, print_usage_error};
-use crate::kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace};
-use crate::kubernetes::nodes::{CLOSED_BY, GoProgramLeases, LEASE_NAMES};
-use crate::secret::SECRET_ENV_VAR;
+use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace};
+use kube_vip_kubernetes::nodes::{CLOSED_BY, GoProgramLeases, LEASE_NAMES};
+use kube_vip_common::secret::SECRET_ENV_VAR;
 use crate::{config, reactor, runtime};
 use smol::LocalExecutor;
 use std::collections::BTreeMap;

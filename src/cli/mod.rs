@@ -13,8 +13,8 @@ mod setup; // `up`, `join` and `witness`
 mod start; // `start` and `cleanup`
 mod top; // `top`
 
-use crate::config::{self, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig};
-use crate::status::protocol::ControlCommand;
+use kube_vip_config::{self as config, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig};
+use kube_vip_status::protocol::ControlCommand;
 use argh::FromArgs;
 use args::{CleanupArgs, CliArgs, CliCommand, SampleCommand, StartArgs};
 use control::send_command;

@@ -8,24 +8,24 @@ use super::{
     CleanupArgs, ProgramExit, StartArgs, load_config, logger, print, print_failure, print_problems,
     print_usage_error,
 };
-use crate::config::{
+use kube_vip_config::{
     self, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig, VipConfig,
 };
-use crate::hold::release_proof::ReleaseKey;
-use crate::keeper::{
+use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_keeper::{
     self, DaemonProcess, FenceCleanup, InterfaceAddress, Keeper, KeeperConfig, KeeperConfigReader,
     KeeperLink, KeeperLinkEnd, KeeperOpenErrorKind, ReloadedKeeperConfig,
 };
-use crate::node::{self, DaemonParts};
-use crate::preflight::{self, FileWriter};
-use crate::programs::ProgramLauncher;
-use crate::status::control_socket;
-use crate::status::explanation::describe_last_config;
-use crate::sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
-use crate::sys::service_manager::ServiceManager;
-use crate::sys::writers::find_open_place;
-use crate::sys::{capabilities, process};
-use crate::text::join_all;
+use kube_vip_node::{self as node, DaemonParts};
+use kube_vip_config::preflight::{self, FileWriter};
+use kube_vip_sys::programs::ProgramLauncher;
+use kube_vip_status::control_socket;
+use kube_vip_status::explanation::describe_last_config;
+use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
+use kube_vip_sys::service_manager::ServiceManager;
+use kube_vip_sys::writers::find_open_place;
+use kube_vip_sys::{capabilities, process};
+use kube_vip_common::text::join_all;
 use log::{error, info};
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ pub fn run(args: &StartArgs) -> ProgramExit {
     }
     #[cfg(feature = "kubernetes")]
     if let Ok(ResolvedConfig { config, .. }) = &resolved {
-        match crate::kubernetes::nodes::discard_foreign_state(&config.state_dir) {
+        match kube_vip_kubernetes::nodes::discard_foreign_state(&config.state_dir) {
             Ok(false) => {}
             Ok(true) => {
                 eprintln!("kube-vip: deleted the votes of an earlier Kubernetes cluster");

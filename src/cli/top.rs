@@ -3,10 +3,10 @@
 use super::args::{DEFAULT_CONFIG_PATH, DrillArgs, TopArgs};
 use super::control::{self, format_for_terminal};
 use super::{ProgramExit, drill, load_config, print, print_failure};
-use crate::status::protocol::{ControlCommand, OutputFormat, StatusQuery};
-use crate::status::{control_socket, table};
-use crate::sys::process::{CONTROL_SIGNALS, SignalReader};
-use crate::sys::terminal::Terminal;
+use kube_vip_status::protocol::{ControlCommand, OutputFormat, StatusQuery};
+use kube_vip_status::{control_socket, table};
+use kube_vip_sys::process::{CONTROL_SIGNALS, SignalReader};
+use kube_vip_sys::terminal::Terminal;
 use nix::sys::signal::Signal;
 use std::io;
 use std::net::IpAddr;
@@ -170,7 +170,7 @@ fn drill_address(file: &Path, address: Option<IpAddr>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::{AddressStatus, NodeStatus, metrics};
+    use kube_vip_status::{AddressStatus, NodeStatus, metrics};
 
     #[test]
     fn the_metrics_contain_all_addresses_in_their_order() {

@@ -1,7 +1,7 @@
 //! An emulated board: its emulator, its network connection to the bridge, and its console.
 
 use super::machine::Machine;
-use kube_vip::status::NodeStatus;
+use kube_vip_status::NodeStatus;
 use lab::{LAB_DIR, sh, wait_for, wait_until};
 use std::fs::File;
 use std::io::Write;

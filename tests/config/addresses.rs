@@ -1,6 +1,6 @@
 //! The shared addresses, and configuration files printed by the program of 2020.
 
-use kube_vip::config::{
+use kube_vip_config::{
     BindAddress, Config, ConfigOverrides, HealthCheckKind, HolderChoice, VipConfig, check_text,
 };
 use std::path::Path;

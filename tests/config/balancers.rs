@@ -1,6 +1,6 @@
 //! The keys of a balancer and its backends: how each is read, and the error for each invalid value.
 
-use kube_vip::config::{
+use kube_vip_config::{
     BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress, Config,
     ConfigOverrides, HealthCheck, HealthCheckKind, ProxyVersion, check_text,
 };

@@ -2,7 +2,7 @@
 
 use super::hostile::Rng;
 use super::{OLD, kube_vip, load, output_of, root};
-use kube_vip::config::{ConfigOverrides, check_text};
+use kube_vip_config::{ConfigOverrides, check_text};
 use std::path::Path;
 
 #[test]

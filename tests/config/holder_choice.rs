@@ -1,6 +1,6 @@
 //! The keys that say who chooses the holder, in all combinations.
 
-use kube_vip::config::{ConfigOverrides, HolderChoice, KeyOverride, VoterNames, check_text};
+use kube_vip_config::{ConfigOverrides, HolderChoice, KeyOverride, VoterNames, check_text};
 use std::path::Path;
 
 const PEERS: &str = "peers: [{id: a, address: 10.0.0.1}, {id: b, address: 10.0.0.2}]\n";

@@ -1,7 +1,7 @@
 //! Files that no person would write: random changes, and endless files.
 
 use super::{OLD, load, root, run};
-use kube_vip::config::{Config, HealthCheckKind};
+use kube_vip_config::{Config, HealthCheckKind};
 use std::time::Duration;
 
 /// An additional balancer for [`OLD`] with every key that has been added since.

@@ -15,7 +15,7 @@ mod imported; // files of other programs
 mod sample; // `sample`, flags and environment variables
 mod witnesses; // nodes that only vote, and keys without effect // help, version and error messages
 
-use kube_vip::config::{Config, ConfigOverrides, check_text};
+use kube_vip_config::{Config, ConfigOverrides, check_text};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

@@ -1,7 +1,7 @@
 //! `sample`, and how flags and environment variables override a file.
 
 use super::{OLD, kube_vip, load, output_of, root, run};
-use kube_vip::config::{ConfigOverrides, HolderChoice, KeyOverride, check_text};
+use kube_vip_config::{ConfigOverrides, HolderChoice, KeyOverride, check_text};
 use std::path::Path;
 
 #[test]

@@ -1,7 +1,7 @@
 //! Which nodes are witnesses, and keys that have no effect.
 
 use super::{OLD, load};
-use kube_vip::config::{ConfigOverrides, check_text};
+use kube_vip_config::{ConfigOverrides, check_text};
 use std::path::Path;
 
 #[test]

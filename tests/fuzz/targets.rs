@@ -6,18 +6,18 @@
 #[allow(dead_code)]
 mod world;
 
-use kube_vip::balancer::health;
-use kube_vip::config::{self, ConfigOverrides, HealthCheckKind};
-use kube_vip::consensus::{AssignmentReason, ClusterCommand, ConsensusRequest};
-use kube_vip::hold::release_proof::ReleaseKey;
-use kube_vip::hold::{
+use kube_vip_balancer::health;
+use kube_vip_config::{self as config, ConfigOverrides, HealthCheckKind};
+use kube_vip_cluster::consensus::{AssignmentReason, ClusterCommand, ConsensusRequest};
+use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_holds::{
     AddressPreference, ConsensusView, EntryId, Fitness, HoldAction, HoldLimits, HoldMessage,
     HoldSettings, MemberList, QuorumHolds, ReleaseProof, SavedPromises, SenderInfo,
 };
-use kube_vip::keeper::frames;
-use kube_vip::peers::frame::{self, MAX_FRAME_BYTES};
-use kube_vip::sys::clock::Instant;
-use kube_vip::encoding;
+use kube_vip_keeper::frames;
+use kube_vip_cluster::peers::frame::{self, MAX_FRAME_BYTES};
+use kube_vip_sys::clock::Instant;
+use kube_vip_common::encoding;
 use libfuzzer_sys::fuzz_target;
 use std::net::IpAddr;
 use std::path::Path;

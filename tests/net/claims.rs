@@ -1,7 +1,7 @@
 //! Other machines that use one of the cluster's addresses: a typing mistake, a copied SD card, or
 //! an administrator's own command.
 
-use kube_vip::keeper::frames::{self, FrameKind};
+use kube_vip_keeper::frames::{self, FrameKind};
 use lab::net::mac_text;
 use lab::packet::{Arp, PacketSocket};
 use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, ms, secs, wait_until};

@@ -1,7 +1,7 @@
 //! Connections to an address end on both sides when the address has left for good, also those on
 //! which only the server talks.
 
-use kube_vip::keeper::connections::{ClosingMethod, ConnectionCloser};
+use kube_vip_keeper::connections::{ClosingMethod, ConnectionCloser};
 use lab::net::{VIP4, VIP6};
 use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, isolated_with_users, secs, wait_until};
 use nix::sys::signal::Signal;

@@ -2,7 +2,7 @@
 //! to `kube-ipvs0`, and direct routing by LVS needs it on `lo`.
 use crate::fence::{emulator_has_no_fence, is_solicited, start_keeper};
 
-use kube_vip::keeper::{HoldId, frames};
+use kube_vip_keeper::{HoldId, frames};
 use lab::net::{VIP4, VIP6};
 use lab::packet::PacketSocket;
 use lab::{ArpWatch, Cluster, Host, Lab, isolated, secs, wait_until};

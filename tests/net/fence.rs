@@ -2,13 +2,13 @@
 //! nothing else is affected.
 #![allow(unsafe_code)] // seccomp simulates a kernel without nf_tables
 
-use kube_vip::keeper::fence::{KernelFence, table_name};
-use kube_vip::keeper::{
+use kube_vip_keeper::fence::{KernelFence, table_name};
+use kube_vip_keeper::{
     self, FromKeeper, HoldId, KeeperConfig, KeeperOrder, KeeperReport, KernelTask, RemovalReason,
     frames,
 };
-use kube_vip::sys::clock;
-use kube_vip::sys::netlink::NetlinkSocket;
+use kube_vip_sys::clock;
+use kube_vip_sys::netlink::NetlinkSocket;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms};
 use lab::net::{VIP4, VIP6};
 use lab::packet::{PacketSocket, icmp6_type};

@@ -2,8 +2,8 @@
 
 use crate::fence::{SLACK, has_table, outlives_a_hold, sleep_until, start_keeper_with};
 use crate::keeper::id;
-use kube_vip::keeper::{InterfaceAddress, KeeperConfig, KeeperReport, RemovalReason};
-use kube_vip::sys::clock;
+use kube_vip_keeper::{InterfaceAddress, KeeperConfig, KeeperReport, RemovalReason};
+use kube_vip_sys::clock;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms};
 use lab::net::{VIP4, VIP6};
 use lab::{ArpWatch, Host, Lab, Prober, isolated, secs, wait_until};

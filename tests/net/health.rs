@@ -1,7 +1,7 @@
 //! Backends that die, fail and come back, and backends with host names: what clients notice, and
 //! what the status shows.
 
-use kube_vip::status::BackendStatus;
+use kube_vip_status::BackendStatus;
 use lab::net::VIP4;
 use lab::{
     Backend, Cluster, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, ms, never_within,

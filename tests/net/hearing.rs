@@ -1,10 +1,10 @@
 //! The nodes talk to each other over eth0. The address is on eth1, in another network, which can
 //! fail by itself.
 
-use kube_vip::hold::NodeId;
-use kube_vip::keeper::frames::{self, HELLO_ETHERTYPE};
-use kube_vip::lan::LanHello;
-use kube_vip::sys::clock;
+use kube_vip_holds::NodeId;
+use kube_vip_keeper::frames::{self, HELLO_ETHERTYPE};
+use kube_vip_keeper::LanHello;
+use kube_vip_sys::clock;
 use lab::packet::PacketSocket;
 use lab::{Cluster, Lab, isolated, ms, never_within, secs, sh, wait_for, wait_until};
 use std::time::Instant;

@@ -1,18 +1,18 @@
 //! The keeper with the real kernel. Each test has its own namespaces and plays the daemon over the
 //! socket pair.
 
-use kube_vip::hold::release_proof::ReleaseKey;
-use kube_vip::hold::{Hold, ReleaseProof};
-use kube_vip::keeper::netlink::NetlinkBatch;
-use kube_vip::keeper::{
+use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_holds::{Hold, ReleaseProof};
+use kube_vip_keeper::netlink::NetlinkBatch;
+use kube_vip_keeper::{
     self, FromKeeper, HoldId, Keeper, KeeperClient, KeeperConfig, KeeperOpenErrorKind, KeeperOrder,
     KeeperReport, RefusalReason, ReleaseSenderConfig, RemovalReason, ToKeeper, route_messages,
 };
-use kube_vip::reactor;
-use kube_vip::sys::capabilities;
-use kube_vip::sys::clock;
-use kube_vip::sys::host::InterfaceQuery;
-use kube_vip::sys::netlink::NetlinkSocket;
+use kube_vip_sys::reactor;
+use kube_vip_sys::capabilities;
+use kube_vip_sys::clock;
+use kube_vip_sys::host::InterfaceQuery;
+use kube_vip_sys::netlink::NetlinkSocket;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
 use lab::{isolated, patient, sh};
 use nix::sys::signal::Signal;

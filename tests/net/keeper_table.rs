@@ -2,13 +2,13 @@
 //! added and removed while others are held, and eight cost little more than one.
 
 use crate::keeper::{A, id, network, present, start_keeper};
-use kube_vip::hold::Hold;
-use kube_vip::keeper::{
+use kube_vip_holds::Hold;
+use kube_vip_keeper::{
     self, FromKeeper, InterfaceAddress, KeeperConfig, KeeperConfigReader, KeeperOrder,
     KeeperReloadError, KeeperReport, MAX_KEEPER_ADDRESSES, RefusalReason, ReloadedKeeperConfig,
     RemovalReason, ToKeeper,
 };
-use kube_vip::sys::clock;
+use kube_vip_sys::clock;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
 use lab::{isolated, patient, sh};
 use nix::sys::signal::Signal;

@@ -1,7 +1,7 @@
 //! Messages to the service manager: what the program reports, from which process, and when the
 //! watchdog messages stop.
 
-use kube_vip::sys::clock;
+use kube_vip_sys::clock;
 use lab::node::{kube_vip, write_config};
 use lab::process::children;
 use lab::{

@@ -3,7 +3,7 @@
 //!
 //! `KUBE_VIP_PICTURES=DIRECTORY` saves screenshots of it and of `top`; see scripts/pictures.
 
-use kube_vip::sys::process::raise_fd_limit;
+use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
 use lab::{Backend, Browser, Host, Kind, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use std::io::{Read, Write};

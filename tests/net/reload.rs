@@ -236,7 +236,7 @@ fn health_checks_follow_reloads() {
     isolated("health_checks_follow_reloads", || {
         let rig = Rig::web(&Lab::new());
         let states = || {
-            let status: kube_vip::status::NodeStatus =
+            let status: kube_vip_status::NodeStatus =
                 serde_json::from_str(&rig.run_ok(&["status", "--json"])).expect("JSON");
             status.balancers[0].backends.iter().map(|b| b.state.clone()).collect::<Vec<_>>()
         };

@@ -1,9 +1,9 @@
 //! Addresses that all nodes serve at the same time.
 
 use crate::local::{ask, client_socket, echo};
-use kube_vip::keeper::frames::{build_ping, internet_checksum};
-use kube_vip::status::ServerStatus;
-use kube_vip::status::metrics::render_metrics;
+use kube_vip_keeper::frames::{build_ping, internet_checksum};
+use kube_vip_status::ServerStatus;
+use kube_vip_status::metrics::render_metrics;
 use lab::net::{VIP4, VIP6};
 use lab::node::{kube_vip, write_config};
 use lab::packet::PacketSocket;

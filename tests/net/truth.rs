@@ -1,6 +1,6 @@
 //! Any node can report where an address is, also if no node has it, and why.
 
-use kube_vip::status::{MoveStatus, NodeStatus};
+use kube_vip_status::{MoveStatus, NodeStatus};
 use lab::backend::{Backend, Kind};
 use lab::node::kube_vip;
 use lab::{Cluster, Lab, Node, Prober, isolated, secs, wait_for, wait_until};

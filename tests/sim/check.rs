@@ -5,8 +5,8 @@ use super::clock::{MS, SEC, Time};
 use super::host::Host;
 use super::keeper::Keeper;
 use super::setup::Setup;
-use kube_vip::hold::{Hold, HoldId};
-use kube_vip::keeper::KeeperOrder;
+use kube_vip_holds::{Hold, HoldId};
+use kube_vip_keeper::KeeperOrder;
 use std::collections::BTreeMap;
 
 /// Lifetimes that the keeper gives an address with and without a fence.

@@ -1,6 +1,6 @@
 //! True time, and the clock of each node.
 
-use kube_vip::sys::clock::Instant;
+use kube_vip_sys::clock::Instant;
 use std::time::Duration;
 
 /// True time in ns since the start of the simulation.

@@ -10,8 +10,8 @@ use super::phases::{Phase, id};
 use super::rng::Rng;
 use super::setup::Setup;
 use super::world::World;
-use kube_vip::hold::release_proof::ReleaseKey;
-use kube_vip::keeper::decisions::KeeperInput;
+use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_keeper::decisions::KeeperInput;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 

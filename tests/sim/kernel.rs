@@ -4,7 +4,7 @@
 
 use super::clock::{Clock, MS, Time, US};
 use super::hub::{Hub, SimEvent};
-use kube_vip::keeper::route_messages::AddressChange;
+use kube_vip_keeper::route_messages::AddressChange;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;

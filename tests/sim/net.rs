@@ -3,7 +3,7 @@
 
 use super::clock::{MS, SEC, Time, US};
 use super::hub::{Hub, SimEvent};
-use kube_vip::lan::LanHello;
+use kube_vip_keeper::LanHello;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 

@@ -10,8 +10,8 @@ use super::hub::SimEvent;
 use super::net::NetworkFault;
 use super::setup::Plan;
 use super::world::World;
-use kube_vip::hold::NodeId;
-use kube_vip::status::NodeStatus;
+use kube_vip_holds::NodeId;
+use kube_vip_status::NodeStatus;
 
 /// How often the current phase is checked.
 const CHECK_INTERVAL: Time = 100 * MS;

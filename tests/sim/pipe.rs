@@ -4,11 +4,11 @@
 
 use super::env::EffectSender;
 use super::hub::Effect;
-use kube_vip::hold::{Hold, HoldId};
-use kube_vip::keeper::keeper_view::{KeeperView, OrderDelivery};
-use kube_vip::keeper::{FromKeeper, KeeperClient, KeeperOrder, ToKeeper};
-use kube_vip::runtime::{self, Notify};
-use kube_vip::sys::clock::Instant;
+use kube_vip_holds::{Hold, HoldId};
+use kube_vip_keeper::keeper_view::{KeeperView, OrderDelivery};
+use kube_vip_keeper::{FromKeeper, KeeperClient, KeeperOrder, ToKeeper};
+use kube_vip_sys::runtime::{self, Notify};
+use kube_vip_sys::clock::Instant;
 use smol::future::FutureExt;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

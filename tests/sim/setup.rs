@@ -3,7 +3,7 @@
 use super::clock::{MS, SEC, Time};
 use super::faults;
 use super::rng::Rng;
-use kube_vip::hold::faults::HoldFault;
+use kube_vip_holds::faults::HoldFault;
 use std::net::IpAddr;
 use std::time::Duration;
 

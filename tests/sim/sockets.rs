@@ -3,8 +3,8 @@
 use super::env::EffectSender;
 use super::hub::Effect;
 use super::net::{Content, Packet};
-use kube_vip::peers::{PeerStream, PeerTransport};
-use kube_vip::runtime::Notify;
+use kube_vip_cluster::peers::{PeerStream, PeerTransport};
+use kube_vip_sys::runtime::Notify;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};

@@ -12,7 +12,7 @@ use super::phases::Phase;
 use super::rng::Rng;
 use super::run;
 use super::setup::{InjectedFault, Setup};
-use kube_vip::hold::faults::inject_fault;
+use kube_vip_holds::faults::inject_fault;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;

@@ -3,7 +3,7 @@
 use super::contest::{Contestant, Kind, Setting};
 use super::fault::Fault;
 use super::scene::{Scene, steady, until};
-use kube_vip::status::NodeStatus;
+use kube_vip_status::NodeStatus;
 use lab::node::kube_vip;
 use lab::process::{alive, children};
 use lab::{Node, NodeConfig, ms, secs};

@@ -2,7 +2,7 @@
 //! that send DNS queries, and many clients that have sent only one datagram.
 
 use super::pin;
-use kube_vip::sys::epoll::Epoll;
+use kube_vip_sys::epoll::Epoll;
 use lab::Host;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};

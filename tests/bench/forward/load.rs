@@ -2,8 +2,8 @@
 //! checks every response.
 
 use super::pattern::{Pattern, request, start_of};
-use kube_vip::sys::epoll::{Epoll, ReadyEvent};
-use kube_vip::sys::tcp;
+use kube_vip_sys::epoll::{Epoll, ReadyEvent};
+use kube_vip_sys::tcp;
 use nix::sys::socket::MsgFlags;
 use std::collections::VecDeque;
 use std::io::ErrorKind::WouldBlock;

@@ -3,8 +3,8 @@
 
 use super::pattern::{PIECE, Pattern, REQUEST, parse, start_of};
 use super::pin;
-use kube_vip::sys::epoll::{Epoll, ReadyEvent};
-use kube_vip::sys::tcp;
+use kube_vip_sys::epoll::{Epoll, ReadyEvent};
+use kube_vip_sys::tcp;
 use lab::Host;
 use std::collections::VecDeque;
 use std::io::ErrorKind::WouldBlock;

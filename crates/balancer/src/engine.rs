@@ -1,0 +1,317 @@
+//! The forwarder's event loop: handles events, accepts clients, and gives connections their turns.
+
+use super::connection::{CONN_MUST_RESET, CONN_QUEUED, ConnectionSide, ForwardedConnection};
+use super::forwarder_handle::{AddressHoldChange, ForwarderInbox};
+use super::listener::{BalancerListener, ClosedSocket, ListenSocket};
+use super::pool::{PoolBackend, ResolvedHosts};
+use super::slab::{Slab, SlabKey};
+use super::transfer::ScratchBuffers;
+use super::udp_sessions::{SESSION_TOKEN_KIND, UdpSessionTable};
+use super::{ForwarderLimits, ListenError};
+use kube_vip_config::BalancePolicy;
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_sys::reactor::{self, Reactor};
+use kube_vip_status::{BackendStatus, BalancerStatus};
+use kube_vip_sys::clock::{self, Instant};
+use kube_vip_sys::epoll::{MAX_EVENTS_PER_WAIT, ReadyEvent};
+use kube_vip_sys::process;
+use std::collections::VecDeque;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Approximate time limit for a batch of connections, so that health checks and messages get their
+/// turn.
+const MAX_BATCH_TIME: Duration = Duration::from_millis(1);
+/// How long the engine may spend on resetting the clients of a lost address before it serves other
+/// clients again. The removal of the address waits for it.
+const MAX_RESET_TIME: Duration = Duration::from_millis(3);
+/// How often the engine checks timeouts and resumes accepting.
+pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Forwards connections and datagrams. Owns all sockets, connections and backend pools.
+pub struct ForwardingEngine {
+    pub(super) reactor: Rc<Reactor>,
+    pub(super) connections: Slab<ForwardedConnection>,
+    pub(super) sessions: UdpSessionTable,
+    ready_queue: VecDeque<SlabKey>,
+    /// Connections refer to their listener by its index, so a listener never moves.
+    pub(super) listeners: Vec<BalancerListener>,
+    /// Events refer to a socket by its index, so a socket never moves.
+    pub(super) sockets: Vec<Option<ListenSocket>>,
+    /// The configured sockets that can't be opened. None before the first configuration.
+    pub(super) closed_sockets: Option<Vec<ClosedSocket>>,
+    /// Indexes of the configured listeners, in the order of the configuration.
+    pub(super) listener_order: Vec<usize>,
+    pub(super) host_addresses: ResolvedHosts,
+    pub(super) scratch: ScratchBuffers,
+    pub(super) limits: ForwarderLimits,
+    /// Maximum number of file descriptors of this process.
+    pub(super) max_fds: usize,
+    pub(super) max_connections: usize,
+    /// A reserved descriptor: an accepted client can always get a socket to its backend.
+    pub(super) spare_fd: Option<OwnedFd>,
+    /// Connections refer to a VIP by its index, so none is ever removed.
+    pub(super) vips: Vec<VipState>,
+    pub(super) serve_vip_always: bool,
+    /// The forwarder is shutting down and accepts no more connections.
+    pub(super) stopped: bool,
+    inbox: Arc<ForwarderInbox>,
+    started_at: Instant,
+    pub(super) now: Instant,
+    pub(super) next_sweep: Instant,
+    pub(super) accept_paused: bool,
+    pub(super) accept_pauses: u64,
+    pub(super) log_once: LogOnce<&'static str>,
+}
+
+#[derive(Debug)]
+pub struct VipState {
+    pub address: IpAddr,
+    /// This node has the address, or is about to add it.
+    pub held: bool,
+}
+
+/// The epoll token of a connection's socket or a UDP session.
+///
+/// It consists of the generation (32 bits, never 0), the index (30 bits) and `kind`: a
+/// [`ConnectionSide`] or [`SESSION_TOKEN_KIND`]. The token of a listening socket is its index.
+pub(super) fn event_token(key: SlabKey, kind: u32) -> u64 {
+    u64::from(key.generation) << 32 | u64::from(key.index << 2 | kind)
+}
+
+impl ForwardingEngine {
+    /// Creates an engine without balancers.
+    pub(super) fn open(
+        limits: ForwarderLimits,
+        serve_vip_always: bool,
+        inbox: Arc<ForwarderInbox>,
+    ) -> Result<Self, ListenError> {
+        let max_fds =
+            process::raise_fd_limit().map_or(1024, |n| usize::try_from(n).unwrap_or(usize::MAX));
+        let now = clock::now();
+        Ok(Self {
+            reactor: reactor::current_reactor()?,
+            connections: Slab::new(),
+            sessions: UdpSessionTable::default(),
+            ready_queue: VecDeque::new(),
+            listeners: Vec::new(),
+            sockets: Vec::new(),
+            closed_sockets: None,
+            listener_order: Vec::new(),
+            host_addresses: ResolvedHosts::new(),
+            scratch: ScratchBuffers::new(limits.max_pipes),
+            max_fds,
+            max_connections: 0,
+            limits,
+            spare_fd: None,
+            vips: Vec::new(),
+            serve_vip_always,
+            stopped: false,
+            inbox,
+            started_at: now,
+            now,
+            next_sweep: now,
+            accept_paused: false,
+            accept_pauses: 0,
+            log_once: LogOnce::once_a_minute(),
+        })
+    }
+
+    /// Waits until there is work, then does one batch of it.
+    pub fn run_turn(&mut self) -> io::Result<()> {
+        let reactor = self.reactor.clone();
+        self.now = reactor.wait(self.sleep_timeout(), |event| self.on_event(event))?;
+        self.apply_hold_changes();
+        self.accept_connections();
+        self.run_sessions();
+        self.run_connections();
+        if self.now >= self.next_sweep {
+            self.sweep_timeouts();
+        }
+        Ok(())
+    }
+
+    /// Returns how long the loop may sleep, or None if only an event can bring new work.
+    fn sleep_timeout(&self) -> Option<Duration> {
+        let can_accept = (0..self.sockets.len()).any(|s| self.can_accept(s));
+        if can_accept || !self.ready_queue.is_empty() || self.has_session_work() {
+            return Some(Duration::ZERO);
+        }
+        let needs_sweep = !self.connections.is_empty()
+            || !self.sessions.is_empty()
+            || self.accept_paused
+            || !self.scratch.pipes.is_empty();
+        needs_sweep.then(|| self.next_sweep.since(clock::now()))
+    }
+
+    fn on_event(&mut self, event: ReadyEvent) {
+        let (generation, low) = ((event.token >> 32) as u32, event.token as u32);
+        if generation == 0 {
+            if let Some(Some(socket)) = self.sockets.get_mut(low as usize) {
+                socket.ready = true;
+            }
+            return;
+        }
+        let (key, kind) = (SlabKey { index: low >> 2, generation }, low & 3);
+        if kind >= SESSION_TOKEN_KIND {
+            self.sessions.enqueue(key);
+        } else if let Some(conn) = self.connections.get_mut(key) {
+            let is_client = kind == ConnectionSide::Client as u32;
+            conn.side(if is_client { ConnectionSide::Client } else { ConnectionSide::Backend })
+                .on_event(event);
+            self.enqueue_connection(key);
+        }
+    }
+
+    /// Adds a connection to the end of the queue, unless it is in the queue already.
+    pub(super) fn enqueue_connection(&mut self, key: SlabKey) {
+        if let Some(conn) = self.connections.get_mut(key)
+            && !conn.has_flag(CONN_QUEUED)
+        {
+            conn.flags |= CONN_QUEUED;
+            self.ready_queue.push_back(key);
+        }
+    }
+
+    fn run_connections(&mut self) {
+        let deadline = self.now + MAX_BATCH_TIME;
+        let mut bytes_since_check = 0;
+        for turns in 1..=self.ready_queue.len().min(MAX_EVENTS_PER_WAIT) {
+            let Some(key) = self.ready_queue.pop_front() else { return };
+            bytes_since_check += self.run_connection(key);
+            // Reading the clock is a system call on some ARM boards, so not after each small turn.
+            if turns % 8 == 0 || bytes_since_check > 128 << 10 {
+                bytes_since_check = 0;
+                if clock::now() > deadline {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Logs that there was no free local port to connect to `backend`. That isn't the backend's
+    /// fault, so its state stays the same.
+    pub(super) fn log_ports_exhausted(&self, backend: SocketAddr, e: &io::Error) {
+        if self.log_once.should_log(self.now, "no ports") {
+            log::warn!(
+                "no free local port to connect to backend {backend} ({e}); trying other backends. \
+                 Widen sysctl net.ipv4.ip_local_port_range or add backends (logged once a minute)"
+            );
+        }
+    }
+
+    /// Milliseconds since the forwarder started. Wraps around after 49 days.
+    pub(super) fn elapsed_ms(&self) -> u32 {
+        self.now.since(self.started_at).as_millis() as u32
+    }
+
+    /// Applies the daemon's messages about addresses that this node got or lost.
+    pub(super) fn apply_hold_changes(&mut self) {
+        while let Some(AddressHoldChange { address, held, done }) = self.inbox.hold_changes.pop() {
+            let vip = self.find_or_add_vip(address);
+            let lost = self.vips[vip].held && !held && !self.serve_vip_always;
+            self.vips[vip].held = held;
+            if lost {
+                self.reset_vip_clients(vip as u16);
+            }
+            drop(done);
+        }
+    }
+
+    /// Returns the index of a VIP, after adding it if it is new.
+    pub(super) fn find_or_add_vip(&mut self, address: IpAddr) -> usize {
+        let known = self.vips.iter().position(|vip| vip.address == address);
+        known.unwrap_or_else(|| {
+            self.vips.push(VipState { address, held: false });
+            self.vips.len() - 1
+        })
+    }
+
+    /// Resets all clients of a lost address. If that takes more than [`MAX_RESET_TIME`], the rest
+    /// are reset when they have their turn.
+    fn reset_vip_clients(&mut self, vip: u16) {
+        self.end_sessions_where(|session| session.vip == vip);
+        let mut lost = Vec::new();
+        for (key, conn) in self.connections.iter_mut().filter(|(_, conn)| conn.vip == vip) {
+            conn.flags |= CONN_MUST_RESET;
+            lost.push(key);
+        }
+        let deadline = clock::now() + MAX_RESET_TIME;
+        let mut late = false;
+        for (i, key) in lost.into_iter().enumerate() {
+            late |= i % 16 == 15 && clock::now() > deadline;
+            match late {
+                true => self.enqueue_connection(key),
+                false => self.end_connection(key, true),
+            }
+        }
+    }
+
+    /// Closes the listeners and resets every connection.
+    pub fn close_all(&mut self) {
+        self.stopped = true;
+        (0..self.sockets.len()).for_each(|s| self.close_socket(s));
+        let keys: Vec<SlabKey> = self.connections.iter_mut().map(|(key, _)| key).collect();
+        for key in keys {
+            self.end_connection(key, true);
+        }
+    }
+
+    pub fn open_connections(&self) -> usize {
+        self.connections.len()
+    }
+
+    /// How often accepting was paused because the limit on connections, open files or memory was
+    /// reached.
+    pub fn accept_pauses(&self) -> u64 {
+        self.accept_pauses
+    }
+
+    /// Returns the number of pipes, and how often a connection had to copy because none was free.
+    pub fn pipe_counts(&self) -> (usize, u64) {
+        (self.scratch.pipes.count(), self.scratch.pipes.refused)
+    }
+
+    /// See [`ForwarderHandle::counters`](super::ForwarderHandle::counters).
+    pub fn counters(&self) -> Vec<BalancerStatus> {
+        let status = |&index: &usize| {
+            let listener = &self.listeners[index];
+            BalancerStatus {
+                name: listener.config.name.clone(),
+                policy: policy_name(listener.config.balance).to_string(),
+                serving: (0..self.sockets.len())
+                    .any(|s| self.is_socket_of(s, index) && self.is_served(s)),
+                backends: listener.pool.backends().map(backend_status).collect(),
+                ..listener.counters.clone()
+            }
+        };
+        self.listener_order.iter().map(status).collect()
+    }
+}
+
+/// The policy's name in the configuration.
+const fn policy_name(balance: BalancePolicy) -> &'static str {
+    match balance {
+        BalancePolicy::RoundRobin => "roundRobin",
+        BalancePolicy::LeastConnections => "leastConnections",
+        BalancePolicy::SourceHash => "sourceHash",
+    }
+}
+
+fn backend_status(backend: &PoolBackend) -> BackendStatus {
+    BackendStatus {
+        address: backend.address.to_string(),
+        host: backend.host().map(str::to_string),
+        state: backend.state().to_string(),
+        why: backend.down_reason.clone(),
+        weight: backend.weight,
+        backup: backend.backup,
+        open: backend.open_connections,
+        connected: backend.connect_successes,
+        failed: backend.connect_failures,
+    }
+}

@@ -1,0 +1,242 @@
+//! Runs health checks at their intervals: one task for each.
+
+use super::probe::{HealthProbe, ProbeOutcome};
+use super::rise_fall::RiseFallCounter;
+use crate::CheckedBackend;
+use crate::task_spawner::TaskSpawner;
+use kube_vip_config::{BackendTarget, HealthCheck};
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_sys::reactor::sleep_until;
+use kube_vip_sys::clock::{Instant, now};
+use smol::Task;
+use smol::future::{or, pending};
+use smol::lock::Semaphore;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Maximum number of checks that run at once, each with a descriptor. Others wait.
+///
+/// With a thousand dead backends, checking all of them once takes 16 × `timeout`.
+pub const MAX_PARALLEL_CHECKS: usize = 64;
+
+/// The first checks of new backends are spread over this time per backend, at most over
+/// [`MAX_START_SPREAD`].
+const START_SPREAD_PER_CHECK: Duration = Duration::from_millis(8);
+const MAX_START_SPREAD: Duration = Duration::from_millis(500);
+
+/// Receives the results of checks.
+pub type FindingCallback = Box<dyn Fn(&CheckSubject, HealthFinding<'_>)>;
+
+/// The result of a check, together with earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HealthFinding<'a> {
+    /// The service works. Reported after each good check of a service that is up, because failed
+    /// connections may have marked it as down meanwhile.
+    Up,
+    /// The service doesn't work, for this reason. Reported again when the reason changes.
+    Down(&'a str),
+    /// `true` while the service is unreliable: an address that follows it may stay on this node,
+    /// but none should move here. Reported after each check.
+    InDoubt(bool),
+}
+
+type RunningChecks = HashMap<(CheckSubject, HealthProbe), Option<Task<()>>>;
+
+/// A set of running checks. Dropping it ends them.
+pub struct HealthChecker {
+    context: Rc<CheckerContext>,
+    checks: RefCell<RunningChecks>,
+}
+
+/// What all checks share.
+struct CheckerContext {
+    spawner: TaskSpawner,
+    report: FindingCallback,
+    check_slots: Semaphore,
+    shortage_log: LogOnce<()>,
+}
+
+/// A check to run from now on.
+#[derive(Debug)]
+pub struct RequestedCheck {
+    pub(super) subject: CheckSubject,
+    pub(super) probe: HealthProbe,
+    /// The service worked according to the check that this one replaces.
+    pub(super) was_up: bool,
+}
+
+/// What a check is about.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum CheckSubject {
+    Backend(CheckedBackendId),
+    /// A service on this node that an address follows: the address and the key in `follow`.
+    Service(IpAddr, &'static str),
+}
+
+/// Identifies one address of a backend.
+///
+/// Two host names of one balancer may have the same address. Each has its own checks, because the
+/// requests contain the name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct CheckedBackendId {
+    pub balancer: String,
+    pub address: SocketAddr,
+    /// The backend as configured.
+    pub target: BackendTarget,
+}
+
+struct HealthCheckTask {
+    subject: CheckSubject,
+    probe: HealthProbe,
+    counter: Cell<RiseFallCounter>,
+    /// Counts the same results with stricter limits, for [`HealthFinding::InDoubt`].
+    strict_counter: Cell<RiseFallCounter>,
+    /// The last reported reason, while the service is down.
+    down_reason: RefCell<Option<String>>,
+}
+
+impl HealthChecker {
+    pub fn new(spawner: TaskSpawner, report: FindingCallback) -> Self {
+        let check_slots = Semaphore::new(MAX_PARALLEL_CHECKS);
+        let context =
+            CheckerContext { spawner, report, check_slots, shortage_log: LogOnce::once_a_minute() };
+        Self { context: Rc::new(context), checks: RefCell::default() }
+    }
+
+    /// Checks these backends from now on, and no others. Backends without a check are skipped.
+    ///
+    /// Checks that haven't changed continue. New ones start soon.
+    pub fn check_backends(&self, backends: Vec<CheckedBackend>) {
+        let request_check = |backend: CheckedBackend| {
+            let probe = HealthProbe::new(backend.check.as_ref()?, &backend);
+            let was_up = backend.is_in_use;
+            let subject = CheckSubject::Backend(CheckedBackendId {
+                balancer: backend.balancer,
+                address: backend.address,
+                target: backend.target,
+            });
+            Some(RequestedCheck { subject, probe, was_up })
+        };
+        self.set_checks(backends.into_iter().filter_map(request_check).collect());
+    }
+
+    /// Runs these checks from now on, and no others. Checks that haven't changed continue.
+    pub fn set_checks(&self, requested: Vec<RequestedCheck>) {
+        let (mut running, mut checks) = (self.checks.take(), HashMap::new());
+        let start_spread = START_SPREAD_PER_CHECK
+            .saturating_mul(u32::try_from(requested.len()).unwrap_or(u32::MAX))
+            .min(MAX_START_SPREAD);
+        for RequestedCheck { subject, probe, was_up } in requested {
+            let key = (subject, probe);
+            let start = || {
+                let (subject, probe) = key.clone();
+                let delay = start_spread
+                    .min(probe.check.interval)
+                    .mul_f64(self.context.spawner.random_fraction());
+                let counter =
+                    if was_up { RiseFallCounter::KNOWN_UP } else { RiseFallCounter::default() };
+                let check = HealthCheckTask {
+                    subject,
+                    probe,
+                    counter: Cell::new(counter),
+                    strict_counter: Cell::new(counter),
+                    down_reason: RefCell::default(),
+                };
+                self.context.spawner.spawn(check.run(self.context.clone(), now() + delay))
+            };
+            checks.entry(key.clone()).or_insert_with(|| running.remove(&key).unwrap_or_else(start));
+        }
+        self.checks.replace(checks);
+    }
+
+    pub fn check_count(&self) -> usize {
+        self.checks.borrow().len()
+    }
+}
+
+impl fmt::Debug for HealthChecker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HealthChecker").field("checks", &self.check_count()).finish_non_exhaustive()
+    }
+}
+
+impl HealthCheckTask {
+    /// Runs the check forever.
+    ///
+    /// Intervals begin when a check starts. A check that is late or slow delays the next one, so
+    /// that checks never overlap.
+    async fn run(self, context: Rc<CheckerContext>, first_start: Instant) {
+        let mut next_start = first_start;
+        loop {
+            sleep_until(next_start).await;
+            let slot = context.check_slots.acquire().await;
+            let jitter = 0.9 + 0.2 * context.spawner.random_fraction();
+            next_start = now() + self.probe.check.interval.mul_f64(jitter);
+            let outcome = or(self.probe.run_probe(), self.report_slow_response(&context)).await;
+            drop(slot);
+            self.record_outcome(outcome, &context);
+        }
+    }
+
+    /// Reports a name server as unreliable if half of the timeout passes without a response.
+    ///
+    /// When the upstream of name servers is slow, they are slow on all nodes at once, so moving an
+    /// address wouldn't help.
+    async fn report_slow_response<T>(&self, context: &CheckerContext) -> T {
+        if self.probe.is_dns() {
+            sleep_until(now() + self.probe.check.timeout / 2).await;
+            self.report_finding(HealthFinding::InDoubt(true), context);
+        }
+        pending().await
+    }
+
+    fn report_finding(&self, finding: HealthFinding<'_>, context: &CheckerContext) {
+        (context.report)(&self.subject, finding);
+    }
+
+    fn record_outcome(&self, outcome: ProbeOutcome, context: &CheckerContext) {
+        let HealthCheck { rise, fall, .. } = self.probe.check;
+        let failure = match outcome {
+            ProbeOutcome::Good => None,
+            ProbeOutcome::Bad(reason) => Some(reason),
+            ProbeOutcome::Inconclusive(reason) => return context.log_shortage(&reason),
+        };
+        log::trace!("check of {}: {}", self.probe.to, failure.as_deref().unwrap_or("good"));
+        let is_good = failure.is_none();
+        let (mut counter, mut strict_counter) = (self.counter.get(), self.strict_counter.get());
+        counter.record_result(is_good, rise, fall);
+        // One bad result is enough for doubt. Name servers fail and recover on all nodes at once.
+        // Two more good results before the doubt ends keep addresses from moving then.
+        let extra_rise = if self.probe.is_dns() { 2 } else { 0 };
+        strict_counter.record_result(is_good, rise.saturating_add(extra_rise), 1);
+        self.counter.set(counter);
+        self.strict_counter.set(strict_counter);
+        let in_doubt = strict_counter.is_up() == Some(false);
+        self.report_finding(HealthFinding::InDoubt(in_doubt), context);
+        match (&failure, counter.is_up()) {
+            (None, Some(true)) => {
+                self.down_reason.take();
+                self.report_finding(HealthFinding::Up, context);
+            }
+            (Some(reason), Some(false)) if *self.down_reason.borrow() != failure => {
+                self.down_reason.replace(failure.clone());
+                self.report_finding(HealthFinding::Down(reason), context);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl CheckerContext {
+    fn log_shortage(&self, reason: &str) {
+        if self.shortage_log.should_log(now(), ()) {
+            log::warn!(
+                "can't run health checks ({reason}); keeping the last known state of the backends"
+            );
+        }
+    }
+}

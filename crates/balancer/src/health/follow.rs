@@ -1,0 +1,174 @@
+//! Checks of the services that addresses follow on this node, and the check that a client of an
+//! address would make.
+
+use super::checker::{CheckSubject, RequestedCheck};
+use super::probe::{HealthProbe, ProbeOutcome};
+use kube_vip_config::{BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, VipConfig};
+use kube_vip_sys::reactor;
+use kube_vip_sys::clock::now;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+/// Returns the checks of the services that `address` follows on this node.
+///
+/// `was_up` returns true if the service with this key has worked so far.
+pub fn build_follow_checks(
+    address: IpAddr,
+    follow: &FollowConfig,
+    node_address: IpAddr,
+    mut was_up: impl FnMut(&'static str) -> bool,
+) -> Vec<RequestedCheck> {
+    let request_check = |(key, probe)| RequestedCheck {
+        subject: CheckSubject::Service(address, key),
+        probe,
+        was_up: was_up(key),
+    };
+    build_follow_probes(address, follow, node_address).map(request_check).collect()
+}
+
+/// Checks once each service that an address follows, and returns the problems.
+///
+/// Skips programs, because the caller may have more rights than they should run with. Stops after a
+/// few seconds, because the user waits.
+pub fn probe_services_once(config: &Config) -> Vec<String> {
+    let node_address = config.local.address.ip();
+    let deadline = now() + Duration::from_secs(5);
+    let mut problems = Vec::new();
+    for (vip, follow) in config.vips.iter().filter_map(|vip| Some((vip, vip.follow.as_ref()?))) {
+        for (key, mut probe) in build_follow_probes(vip.address, follow, node_address) {
+            if key == "command" || now() > deadline {
+                continue;
+            }
+            probe.check.timeout = probe.check.timeout.min(Duration::from_secs(1));
+            if let Ok(ProbeOutcome::Bad(reason)) = reactor::block_on(probe.run_probe()) {
+                let address = vip.address;
+                problems
+                    .push(format!("{address}: follow: {key} fails on this machine now: {reason}"));
+            }
+        }
+    }
+    problems
+}
+
+/// The port of the discard protocol. Usually nothing listens there, so the machine that has the
+/// address refuses the connection, which proves that it is reachable.
+const DISCARD_PORT: u16 = 9;
+
+/// Checks an address as a client would.
+pub struct ServiceProbe(HealthProbe);
+
+impl ServiceProbe {
+    /// Connects to `port` if there is one. Otherwise it uses the first service that the address
+    /// follows, then the first port of `spread` or balancer. If there is none either, it only checks whether any
+    /// machine has the address.
+    pub fn new(config: &Config, vip: &VipConfig, port: Option<u16>) -> Self {
+        let probe = |port: u16, kind| HealthProbe {
+            check: HealthCheck { kind, ..HealthCheck::default() },
+            to: (vip.address, port).into(),
+            fallback_to: None,
+            proxy_version: None,
+        };
+        let followed = vip.follow.iter().flat_map(|follow| &follow.checks);
+        let followed =
+            followed.filter_map(|(_, check)| Some(probe(check.port?, check.kind.clone())));
+        let serves_vip =
+            |bind: &BindAddress| !matches!(bind, BindAddress::Vip(other) if *other != vip.address);
+        let balancers = config
+            .balancers
+            .iter()
+            .filter(|balancer| serves_vip(&balancer.bind))
+            .map(|balancer| probe(balancer.port, HealthCheckKind::Tcp));
+        let spread = vip.spread.ports.iter().filter(|port| !port.is_udp);
+        let first = port
+            .map(|port| probe(port, HealthCheckKind::Tcp))
+            .into_iter()
+            .chain(followed)
+            .chain(spread.map(|port| probe(port.port, HealthCheckKind::Tcp)))
+            .chain(balancers)
+            .next();
+        Self(first.unwrap_or_else(|| probe(DISCARD_PORT, HealthCheckKind::Tcp)))
+    }
+
+    /// Returns true if this only checks whether any machine has the address.
+    pub fn is_machine_probe(&self) -> bool {
+        self.0.to.port() == DISCARD_PORT
+    }
+
+    /// Checks the address once.
+    ///
+    /// # Errors
+    /// If there is no good response within `timeout`.
+    pub fn run_probe(&self, timeout: Duration) -> Result<(), String> {
+        let mut probe = self.0.clone();
+        probe.check.timeout = timeout;
+        match reactor::block_on(probe.run_probe()).map_err(|e| e.to_string())? {
+            ProbeOutcome::Good => Ok(()),
+            ProbeOutcome::Bad(reason)
+                if self.is_machine_probe() && reason.contains("Connection refused") =>
+            {
+                Ok(())
+            }
+            ProbeOutcome::Bad(reason) | ProbeOutcome::Inconclusive(reason) => Err(reason),
+        }
+    }
+
+    /// Returns the time after which a response counts as lost: four times as long as the slowest of
+    /// 20 responses takes now.
+    ///
+    /// # Errors
+    /// If there is no good response.
+    pub fn measure_timeout(&self) -> Result<Duration, String> {
+        let mut longest = Duration::from_millis(5);
+        for _ in 0..20 {
+            let start = now();
+            self.run_probe(Duration::from_secs(1))?;
+            longest = longest.max(now() - start);
+        }
+        Ok(longest * 4)
+    }
+}
+
+/// Returns the probe for each check of `follow`, and its key.
+///
+/// Probes try the loopback address first and then `node_address`, because a server may listen on
+/// only one of them.
+fn build_follow_probes(
+    address: IpAddr,
+    follow: &FollowConfig,
+    node_address: IpAddr,
+) -> impl Iterator<Item = (&'static str, HealthProbe)> {
+    follow.checks.iter().map(move |(key, check)| {
+        let port = check.port.unwrap_or_default();
+        let is_spread = matches!(check.kind, HealthCheckKind::Ports(_));
+        let probe = HealthProbe {
+            check: check.clone(),
+            to: (if is_spread { address } else { Ipv4Addr::LOCALHOST.into() }, port).into(),
+            fallback_to: Some((node_address, port).into()),
+            proxy_version: None,
+        };
+        (*key, probe)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_listens_only_on_the_nodes_address_is_found() {
+        let node_address = IpAddr::from([127, 0, 0, 2]);
+        let listener = std::net::TcpListener::bind((node_address, 0)).expect("a loopback address");
+        let port = Some(listener.local_addr().expect("bound").port());
+        let check =
+            HealthCheck { port, timeout: Duration::from_secs(60), ..HealthCheck::default() };
+        let follow = FollowConfig { checks: vec![("tcp", check)], strict: false };
+        let run_probe = || {
+            let (_, probe) =
+                build_follow_probes(node_address, &follow, node_address).next().expect("a check");
+            reactor::block_on(probe.run_probe()).expect("epoll works")
+        };
+        assert_eq!(run_probe(), ProbeOutcome::Good);
+        drop(listener);
+        assert_eq!(run_probe(), ProbeOutcome::Bad("connect: Connection refused".into()));
+    }
+}

@@ -1,0 +1,259 @@
+//! A single check: connects to a service, sends a request and waits for the response.
+
+use super::protocol::{self, CheckVerdict};
+use crate::{CheckedBackend, proxy_protocol};
+use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
+use kube_vip_sys::programs;
+use kube_vip_sys::reactor::{self, AsyncFd};
+use kube_vip_common::spread::SpreadPort;
+use kube_vip_sys::{error_text, host, tcp, udp};
+use smol::future::or;
+use smol::io::{AsyncReadExt, AsyncWriteExt};
+use socket2::{Domain, Socket, Type};
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+/// Within this time, this machine or one of its containers refuses a datagram to a closed port.
+const UDP_REFUSAL_TIME: Duration = Duration::from_millis(20);
+
+/// What to check, and where.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct HealthProbe {
+    pub(super) check: HealthCheck,
+    /// Port 0 for a program that needs no address. For the ports of `spread`, the shared address.
+    pub(super) to: SocketAddr,
+    /// Tried if `to` can't be reached.
+    pub(super) fallback_to: Option<SocketAddr>,
+    /// Version of the PROXY protocol header that the service expects first.
+    pub(super) proxy_version: Option<ProxyVersion>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ProbeOutcome {
+    Good,
+    /// The service doesn't work, for this reason.
+    Bad(String),
+    /// The check couldn't run, because this machine lacks descriptors, memory or ports. That says
+    /// nothing about the service.
+    Inconclusive(String),
+}
+
+/// How far a check has come, for the case that it fails.
+struct ProbeProgress {
+    stage: Cell<&'static str>,
+    response: RefCell<Vec<u8>>,
+}
+
+/// Returns true if a UDP socket of this machine gets datagrams for this address. Sending one would show
+/// that too, but many services would log it.
+fn has_udp_socket(to: SocketAddr) -> bool {
+    // A socket for all IPv6 addresses usually gets IPv4, too.
+    let has_all = |at: &SocketAddr| at.ip().is_unspecified() && (at.is_ipv6() || to.is_ipv4());
+    host::list_listeners(true).iter().any(|at| *at == to || at.port() == to.port() && has_all(at))
+}
+
+async fn check_ports(address: IpAddr, ports: &[SpreadPort]) -> CheckVerdict {
+    for SpreadPort { port, is_udp } in ports.iter().copied() {
+        let (to, name) = (SocketAddr::new(address, port), if is_udp { "UDP" } else { "TCP" });
+        check_port(to, is_udp).await.map_err(|e| format!("{name} to {to}: {}", error_text(&e)))?;
+    }
+    Ok(())
+}
+
+/// Checks that a service has this port. Ports that Docker or kube-proxy publish may have no socket.
+async fn check_port(to: SocketAddr, is_udp: bool) -> io::Result<()> {
+    if !is_udp {
+        AsyncFd::<TcpStream>::connect(tcp::open_probe_socket(to)?, to).await?;
+    } else if !has_udp_socket(to) {
+        let socket = UdpSocket::from(udp::connect(to)?);
+        socket.send(&[])?;
+        reactor::sleep(UDP_REFUSAL_TIME).await;
+        socket.take_error()?.map_or(Ok(()), Err)?;
+    }
+    Ok(())
+}
+
+impl HealthProbe {
+    /// Creates the probe for a backend's health check.
+    ///
+    /// If the check has a port of its own, no PROXY protocol header is sent there.
+    pub(super) fn new(check: &HealthCheck, backend: &CheckedBackend) -> Self {
+        let mut check = check.clone();
+        let port = check.port.unwrap_or(backend.address.port());
+        if let HealthCheckKind::Http { host: host @ None, .. } | HealthCheckKind::Tls(host @ None) =
+            &mut check.kind
+        {
+            *host = Some(host_header(&backend.target, port));
+        }
+        Self {
+            to: SocketAddr::new(backend.address.ip(), port),
+            fallback_to: None,
+            proxy_version: backend.send_proxy.filter(|_| check.port.is_none()),
+            check,
+        }
+    }
+
+    pub(super) fn is_dns(&self) -> bool {
+        matches!(self.check.kind, HealthCheckKind::Dns(_))
+    }
+
+    pub(super) async fn run_probe(&self) -> ProbeOutcome {
+        let progress =
+            ProbeProgress { stage: Cell::new("no answer"), response: RefCell::default() };
+        // `or` polls the probe first. So a response that arrived in time counts, even if this
+        // machine was too busy to read it before the timeout.
+        let finished = or(async { Some(self.try_addresses(&progress).await) }, async {
+            reactor::sleep(self.check.timeout).await;
+            None
+        });
+        match finished.await {
+            Some(Ok(Ok(()))) => ProbeOutcome::Good,
+            Some(Ok(Err(reason))) => ProbeOutcome::Bad(reason),
+            Some(Err(e)) if tcp::is_local_failure(self.to, &e) => {
+                ProbeOutcome::Inconclusive(error_text(&e))
+            }
+            Some(Err(e)) => {
+                ProbeOutcome::Bad(format!("{}: {}", progress.stage.get(), error_text(&e)))
+            }
+            None => {
+                let response = progress.response.take();
+                let verdict = protocol::judge_response(&self.check.kind, &response, true);
+                ProbeOutcome::Bad(match verdict {
+                    Some(Err(reason)) if !response.is_empty() => reason,
+                    _ => format!("no answer within {:?}", self.check.timeout),
+                })
+            }
+        }
+    }
+
+    /// Returns this node's own addresses in the network of the shared one, or else the one that it has
+    /// for other nodes. The kernel redirects clients to one of them.
+    fn own_addresses(&self) -> Vec<IpAddr> {
+        let mut own = host::own_addresses_near(self.to.ip());
+        if own.is_empty() {
+            own.extend(self.fallback_to.map(|node| node.ip()));
+        }
+        own
+    }
+
+    async fn try_addresses(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
+        match (self.try_address(self.to, progress).await, self.fallback_to) {
+            (Err(_), Some(fallback)) => self.try_address(fallback, progress).await,
+            (result, _) => result,
+        }
+    }
+
+    async fn try_address(
+        &self,
+        to: SocketAddr,
+        progress: &ProbeProgress,
+    ) -> io::Result<CheckVerdict> {
+        match &self.check.kind {
+            HealthCheckKind::Command { command, user } => {
+                let [address, port] = [to.ip().to_string(), to.port().to_string()];
+                let mut variables = Vec::new();
+                if to.port() > 0 {
+                    variables.push(("backend".to_owned(), address));
+                    variables.push(("backend_port".to_owned(), port));
+                }
+                Ok(programs::run_program(user.as_deref(), command, &variables).await.map(drop))
+            }
+            HealthCheckKind::Tcp => {
+                progress.stage.set("connect");
+                AsyncFd::connect(tcp::open_probe_socket(to)?, to).await.map(|_| Ok(()))
+            }
+            HealthCheckKind::Ports(ports) => {
+                let mut verdict = Ok(());
+                for own in self.own_addresses() {
+                    verdict = check_ports(own, ports).await;
+                    if verdict.is_ok() {
+                        break;
+                    }
+                }
+                Ok(verdict)
+            }
+            _ => self.send_request(to, progress).await,
+        }
+    }
+
+    async fn send_request(
+        &self,
+        to: SocketAddr,
+        progress: &ProbeProgress,
+    ) -> io::Result<CheckVerdict> {
+        let proxy_version = self.proxy_version.filter(|_| !self.is_dns());
+        let mut request = proxy_version
+            .map(|version| proxy_protocol::proxy_header(version, None))
+            .unwrap_or_default();
+        request.extend(protocol::build_request(&self.check.kind));
+        progress.stage.set("connect");
+        progress.response.take();
+        #[cfg(feature = "kubernetes")]
+        if let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind {
+            let name = protocol::server_name(host.as_deref().unwrap_or_default());
+            return self.send_over_tls(to, &name, &request, progress).await;
+        }
+        let socket_type = if self.is_dns() { Type::DGRAM } else { Type::STREAM };
+        let socket = Socket::new(Domain::for_address(to), socket_type, None)?;
+        if !request.is_empty() {
+            let _ = socket.set_tcp_quickack(false); // the request carries the ACK
+        }
+        // also sends and receives datagrams
+        let mut stream = &AsyncFd::<TcpStream>::connect(socket, to).await?;
+        progress.stage.set("no answer");
+        stream.write_all(&request).await?;
+        let mut chunk = [0; 4096];
+        loop {
+            let n = stream.read(&mut chunk).await?;
+            if let Some(verdict) = self.record_response(&chunk[..n], n == 0, progress) {
+                return Ok(verdict);
+            }
+        }
+    }
+
+    #[cfg(feature = "kubernetes")]
+    async fn send_over_tls(
+        &self,
+        to: SocketAddr,
+        name: &str,
+        request: &[u8],
+        progress: &ProbeProgress,
+    ) -> io::Result<CheckVerdict> {
+        use kube_vip_kubernetes::api::tls;
+        let mut stream =
+            tls::TlsStream::connect(to, name, tls::unverified_client_config()?).await?;
+        progress.stage.set("no answer");
+        stream.write(request).await?;
+        loop {
+            let mut chunk = Vec::new();
+            let is_open = stream.read(&mut chunk).await?;
+            if let Some(verdict) = self.record_response(&chunk, !is_open, progress) {
+                return Ok(verdict);
+            }
+        }
+    }
+
+    /// Adds a part of the response, and judges what there is so far.
+    fn record_response(
+        &self,
+        chunk: &[u8],
+        is_complete: bool,
+        progress: &ProbeProgress,
+    ) -> Option<CheckVerdict> {
+        let mut response = progress.response.borrow_mut();
+        response.extend_from_slice(chunk);
+        protocol::judge_response(&self.check.kind, &response, is_complete)
+    }
+}
+
+/// Returns the `Host` header for a backend, without the default port of http.
+fn host_header(target: &BackendTarget, port: u16) -> String {
+    let host = match target {
+        BackendTarget::Address(SocketAddr::V6(address)) => format!("[{}]", address.ip()),
+        BackendTarget::Address(address) => address.ip().to_string(),
+        BackendTarget::Name { host, .. } => host.clone(),
+    };
+    if port == 80 { host } else { format!("{host}:{port}") }
+}

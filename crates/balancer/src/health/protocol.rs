@@ -1,0 +1,317 @@
+//! What checks send, and which responses are good. Pure: a server can send anything.
+
+use kube_vip_config::HealthCheckKind;
+use kube_vip_common::url::HttpUrl;
+use std::net::IpAddr;
+
+/// Maximum length of a response that is searched for a text.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+const MAX_RESPONSE_HEADERS: usize = 100;
+/// Size of the header of DNS queries and responses (RFC 1035 §4.1.1).
+const DNS_HEADER_BYTES: usize = 12;
+/// The ID of each query.
+const DNS_QUERY_ID: &[u8; 2] = b"kv";
+
+/// `Ok` if a service works, otherwise what is wrong.
+pub(super) type CheckVerdict = Result<(), String>;
+
+/// Returns what to send to the service.
+pub(super) fn build_request(kind: &HealthCheckKind) -> Vec<u8> {
+    match kind {
+        HealthCheckKind::Tcp | HealthCheckKind::Ports(_) | HealthCheckKind::Command { .. } => {
+            Vec::new()
+        }
+        HealthCheckKind::Text { send, .. } => send.clone().into_bytes(),
+        HealthCheckKind::Tls(host) => build_client_hello(host.as_deref().unwrap_or_default()),
+        HealthCheckKind::Http { path, host, .. } => {
+            build_http_request(path, host.as_deref().unwrap_or_default()).into_bytes()
+        }
+        HealthCheckKind::Dns(name) => build_dns_query(name),
+    }
+}
+
+/// Judges the response to a check. Returns `None` if that takes more than the bytes received so
+/// far, and never if `is_complete` is true.
+///
+/// # Errors
+/// What is wrong with the service.
+pub fn judge_response(
+    kind: &HealthCheckKind,
+    response: &[u8],
+    is_complete: bool,
+) -> Option<Result<(), String>> {
+    let is_complete = is_complete || response.len() >= MAX_RESPONSE_BYTES;
+    let verdict = match kind {
+        _ if response.is_empty() => None,
+        HealthCheckKind::Text { expected, .. } => {
+            find_texts("response", response, expected, is_complete)
+        }
+        HealthCheckKind::Tls(_) => judge_tls_response(response),
+        HealthCheckKind::Http { status, text, .. } => {
+            judge_http_response(response, is_complete, *status, text)
+        }
+        HealthCheckKind::Dns(_) => Some(judge_dns_response(response)),
+        // These need no response.
+        HealthCheckKind::Tcp | HealthCheckKind::Ports(_) | HealthCheckKind::Command { .. } => {
+            Some(Ok(()))
+        }
+    };
+    let reason =
+        if response.is_empty() { "closed without an answer" } else { "incomplete response" };
+    verdict.or_else(|| is_complete.then(|| Err(reason.to_owned())))
+}
+
+/// Searches `data` for texts in this order. Returns `None` if the rest of the data may have them.
+fn find_texts(
+    what: &str,
+    mut data: &[u8],
+    texts: &[String],
+    is_complete: bool,
+) -> Option<CheckVerdict> {
+    for text in texts {
+        let found = data.windows(text.len().max(1)).position(|part| part == text.as_bytes());
+        let Some(start) = found else {
+            return is_complete.then(|| Err(format!("{what} lacks {text:?}")));
+        };
+        data = &data[start + text.len()..];
+    }
+    Some(Ok(()))
+}
+
+/// Returns the name or address in a `Host` header, without the port.
+pub(super) fn server_name(host: &str) -> String {
+    HttpUrl::parse(&format!("https://{host}")).map_or("", |url| url.host).to_owned()
+}
+
+/// Returns a TLS record with the first message of a handshake (RFC 8446 §4.1.2) with any version of
+/// TLS.
+///
+/// It contains no key. A server with TLS 1.3 then asks for one, which costs it no cryptography.
+fn build_client_hello(host: &str) -> Vec<u8> {
+    let name = server_name(host);
+    let mut extensions = Vec::new();
+    if !name.is_empty() && name.parse::<IpAddr>().is_err() {
+        let entry = [&[0][..], &with_length(name.as_bytes())].concat(); // 0: a host name
+        extensions = [&[0, 0][..], &with_length(&with_length(&entry))].concat(); // server_name
+    }
+    extensions.extend_from_slice(TLS_EXTENSIONS);
+    let hello = [
+        &[3, 3][..], // TLS 1.2; later versions are in an extension
+        &[b'k'; 32], // a random number, which nothing depends on here
+        &[0],        // no session to resume
+        &with_length(TLS_CIPHERS),
+        &[1, 0], // no compression
+        &with_length(&extensions),
+    ]
+    .concat();
+    let message = [&[1, 0][..], &with_length(&hello)].concat(); // ClientHello, and a longer length
+    [&[22, 3, 1][..], &with_length(&message)].concat() // a handshake record
+}
+
+/// Returns `bytes` after their length, which takes two bytes.
+fn with_length(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as u16).to_be_bytes(), bytes].concat()
+}
+
+/// The usual ciphers of TLS 1.3 and 1.2, with all types of keys (IANA, "TLS Cipher Suites").
+const TLS_CIPHERS: &[u8] = b"\x13\x01\x13\x02\x13\x03\
+    \xc0\x2b\xc0\x2c\xc0\x2f\xc0\x30\xcc\xa8\xcc\xa9\xc0\x09\xc0\x0a\xc0\x13\xc0\x14\
+    \x00\x9e\x00\x9f\x00\x9c\x00\x9d\x00\x2f\x00\x35\x00\xff";
+
+/// Extensions without which some servers refuse a handshake. Each has its type and length first.
+const TLS_EXTENSIONS: &[u8] = b"\
+    \x00\x0a\x00\x0a\x00\x08\x00\x1d\x00\x17\x00\x18\x00\x19\
+    \x00\x0b\x00\x02\x01\x00\
+    \x00\x0d\x00\x18\x00\x16\x04\x03\x05\x03\x06\x03\x08\x07\x08\x04\x08\x05\x08\x06\
+    \x04\x01\x05\x01\x06\x01\x02\x01\
+    \x00\x17\x00\x00\
+    \x00\x2b\x00\x05\x04\x03\x04\x03\x03\
+    \x00\x33\x00\x02\x00\x00";
+
+/// Judges the first record that a TLS server sends (RFC 8446 §5.1): a message of the handshake is
+/// good, an alert isn't.
+fn judge_tls_response(response: &[u8]) -> Option<CheckVerdict> {
+    match *response {
+        [22, 3, _, high, low, _, ..] if (high, low) >= (0, 4) => Some(Ok(())),
+        [21, 3, _, 0, 2, _, alert, ..] => {
+            let meaning = match alert {
+                40 => " (handshake failure)",
+                70 => " (protocol version)",
+                80 => " (internal error)",
+                112 => " (unrecognized name)",
+                _ => "",
+            };
+            Some(Err(format!("TLS alert {alert}{meaning}")))
+        }
+        [21 | 22] => None,
+        [21 | 22, 3, ..] if response.len() < 7 => None,
+        _ => Some(Err(unexpected_protocol("TLS", response))),
+    }
+}
+
+/// Describes a response that isn't `expected`, with its first line.
+fn unexpected_protocol(expected: &str, response: &[u8]) -> String {
+    let line = response.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let line = line.trim_ascii_end();
+    format!("not {expected}: \"{}\"", line[..line.len().min(24)].escape_ascii())
+}
+
+/// Returns an HTTP request. The configuration ensures that `path` and `host` have no spaces or
+/// control characters.
+fn build_http_request(path: &str, host: &str) -> String {
+    let version = env!("CARGO_PKG_VERSION");
+    format!(
+        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kube-vip/{version}\r\nAccept: */*\r\nConnection: close\r\n\r\n"
+    )
+}
+
+/// Judges an HTTP response.
+///
+/// It is good if its status is in `expected_status` (first and last) and its body contains
+/// `expected_texts`. Chunks of the body aren't joined, so a text that the server splits isn't found.
+fn judge_http_response(
+    response: &[u8],
+    is_complete: bool,
+    expected_status: (u16, u16),
+    expected_texts: &[String],
+) -> Option<CheckVerdict> {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_RESPONSE_HEADERS];
+    let mut head = httparse::Response::new(&mut headers);
+    let body = match head.parse(response) {
+        Ok(httparse::Status::Complete(head_len)) => &response[head_len..],
+        Ok(httparse::Status::Partial) => &[],
+        Err(_) => return Some(Err(unexpected_protocol("HTTP", response))),
+    };
+    let status = head.code?;
+    if !(expected_status.0..=expected_status.1).contains(&status) {
+        return Some(Err(format!("status {status}")));
+    }
+    find_texts("body", body, expected_texts, is_complete)
+}
+
+/// Returns a DNS query for the IPv4 address of `name` (RFC 1035 §4.1). The configuration ensures
+/// that the name is valid.
+fn build_dns_query(name: &str) -> Vec<u8> {
+    let mut query = DNS_QUERY_ID.to_vec();
+    query.extend_from_slice(b"\x01\0\0\x01\0\0\0\0\0\0"); // recursion desired, one question
+    for label in name.trim_end_matches('.').split('.') {
+        query.push(label.len() as u8);
+        query.extend_from_slice(label.as_bytes());
+    }
+    query.extend_from_slice(&[0, 0, 1, 0, 1]); // type A, class IN
+    query
+}
+
+/// Judges the response to a DNS query. "No such name" is a good response too.
+fn judge_dns_response(response: &[u8]) -> CheckVerdict {
+    if response.len() < DNS_HEADER_BYTES || response[..2] != *DNS_QUERY_ID || response[2] < 0x80 {
+        return Err("not a DNS response".into());
+    }
+    match response[3] & 15 {
+        2 => Err("SERVFAIL".into()),
+        5 => Err("REFUSED".into()),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bad(reason: &str) -> Option<CheckVerdict> {
+        Some(Err(reason.to_owned()))
+    }
+
+    fn http(text: Option<&str>) -> HealthCheckKind {
+        HealthCheckKind::Http {
+            path: "/".into(),
+            host: None,
+            uses_tls: false,
+            status: (200, 399),
+            text: text.into_iter().map(Into::into).collect(),
+        }
+    }
+
+    #[test]
+    fn http_responses_are_judged_as_early_as_possible() {
+        for (response, is_complete, text, verdict) in [
+            (&b"HTTP/1.1 200 OK\r\n"[..], false, None, Some(Ok(()))),
+            (b"HTTP/1.0 204 \n", false, None, Some(Ok(()))),
+            (b"HTTP/1.1 2", false, None, None),
+            (b"HTTP/1.1 2", true, None, bad("incomplete response")),
+            (b"HTTP/1.1 503 Busy\r\n", false, Some("ok"), bad("status 503")),
+            (b"", true, None, bad("closed without an answer")),
+            (b"220 mail.lan ESMTP\r\n", false, None, bad("not HTTP: \"220 mail.lan ESMTP\"")),
+            (b"\x15\x03\x01", true, None, bad("not HTTP: \"\\x15\\x03\\x01\"")),
+            (b"HTTP/1.1 200 OK\r\nX: ok\r\n\r\n", false, Some("ok"), None),
+            (b"HTTP/1.1 200 OK\r\nX: ok\r\n\r\n", true, Some("ok"), bad("body lacks \"ok\"")),
+            (b"HTTP/1.1 200 OK\r\n\r\nall is ok", false, Some("ok"), Some(Ok(()))),
+        ] {
+            assert_eq!(
+                judge_response(&http(text), response, is_complete),
+                verdict,
+                "{}",
+                response.escape_ascii()
+            );
+        }
+        let endless = [&b"HTTP/1.1 200 OK\r\n\r\n"[..], &[b'x'; MAX_RESPONSE_BYTES]].concat();
+        assert_eq!(judge_response(&http(Some("ok")), &endless, false), bad("body lacks \"ok\""));
+    }
+
+    #[test]
+    fn a_tls_server_must_begin_a_handshake() {
+        let judge = |response: &[u8]| judge_response(&HealthCheckKind::Tls(None), response, false);
+        let server_hello = b"\x16\x03\x03\0\x7a\x02\0\0\x76\x03\x03";
+        for len in 0..server_hello.len() {
+            let verdict = if len < 6 { None } else { Some(Ok(())) };
+            assert_eq!(judge(&server_hello[..len]), verdict, "{len}");
+        }
+        let alert = b"\x15\x03\x03\0\x02\x02\x70";
+        assert_eq!(judge(&alert[..6]), None);
+        assert_eq!(judge(alert), bad("TLS alert 112 (unrecognized name)"));
+        assert_eq!(
+            judge(b"HTTP/1.1 400 Bad Request\r\n"),
+            bad("not TLS: \"HTTP/1.1 400 Bad Request\"")
+        );
+        assert_eq!(
+            judge(b"\x16\x03\x03\0\0\0\0"),
+            bad("not TLS: \"\\x16\\x03\\x03\\x00\\x00\\x00\\x00\"")
+        );
+    }
+
+    /// Only a host name is sent, and each length in the greeting fits.
+    #[test]
+    fn a_tls_greeting_names_the_server() {
+        let greeting = |host: &str| build_request(&HealthCheckKind::Tls(Some(host.into())));
+        let (without_name, with_name) = (greeting("10.0.0.7:443"), greeting("db.lan:5432"));
+        assert_eq!(greeting("[2001:db8::7]:443"), without_name);
+        assert_eq!(with_name.len(), without_name.len() + 9 + "db.lan".len());
+        assert!(with_name.windows(9).any(|part| part == b"\0\x09\0\0\x06db.l"));
+        for greeting in [without_name, with_name] {
+            let length = |at: usize| usize::from(greeting[at]) << 8 | usize::from(greeting[at + 1]);
+            assert_eq!((length(3), length(7)), (greeting.len() - 5, greeting.len() - 9));
+            let extensions = 46 + length(44) + 2;
+            assert_eq!(length(extensions), greeting.len() - extensions - 2);
+        }
+    }
+
+    #[test]
+    fn a_dns_query_has_the_standard_format() {
+        assert_eq!(
+            build_dns_query("a.lan."),
+            b"kv\x01\0\0\x01\0\0\0\0\0\0\x01a\x03lan\0\0\x01\0\x01"
+        );
+    }
+
+    #[test]
+    fn a_dns_response_is_good_unless_the_server_failed_or_refused() {
+        for (code, is_good) in [(0, true), (1, true), (2, false), (3, true), (5, false)] {
+            let response = [b'k', b'v', 0x81, 0x80 | code, 0, 1, 0, 1, 0, 0, 0, 0];
+            assert_eq!(judge_dns_response(&response).is_ok(), is_good, "{code}");
+        }
+        let query = build_dns_query("a.lan");
+        for invalid in [&b""[..], b"kv", &query, b"xy\x81\x80\0\x01\0\0\0\0\0\0"] {
+            assert!(judge_dns_response(invalid).is_err(), "{invalid:?}");
+        }
+    }
+}

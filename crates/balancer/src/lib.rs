@@ -1,0 +1,145 @@
+//! The forwarder: accepts TCP connections and UDP datagrams on the VIPs (or on all addresses),
+//! picks a backend for each client, and passes the traffic on in both directions.
+//!
+//! ```text
+//!  daemon's thread │ forwarder's thread: one epoll loop, normal priority
+//!  ForwarderHandle ┼─▶ forwarder ─┬▶ resolve: addresses of host names
+//!                  │       │      ├▶ health: which backends work
+//!                  │       │      └▶ service_monitor: services that addresses follow
+//!                  │       ▼
+//!                  │    engine ─┬▶ pool: picks a backend
+//!                  │            ├▶ accept ─▶ connection ─▶ transfer: copies or splices
+//!                  │            └▶ udp, udp_sessions
+//! ```
+//!
+//! Connections aren't async tasks. They are small entries in a slab, with a queue of those that
+//! have work to do, and each socket is registered once with an edge-triggered epoll. The engine
+//! works in batches (64 turns or about 1 ms), so that health checks and messages get their turn in
+//! between. Without connections, the forwarder never wakes up on its own.
+
+mod accept;
+mod client_address;
+mod connection;
+mod engine;
+mod forwarder;
+mod forwarder_handle;
+pub mod health;
+mod listener;
+mod pipe_pool;
+mod pool;
+mod proxy_protocol;
+mod queue;
+mod reload;
+pub mod resolve;
+mod service_monitor;
+mod slab;
+mod task_spawner;
+mod transfer;
+mod udp;
+mod udp_sessions;
+
+pub use engine::ForwardingEngine;
+pub use forwarder::Forwarder;
+pub use forwarder_handle::{ForwarderHandle, start_forwarder};
+pub use listener::ListenError;
+pub use service_monitor::{FailingService, FailingServices};
+
+use kube_vip_config::{
+    BackendTarget, BalancerConfig, Config, FollowConfig, HealthCheck, ProxyVersion,
+};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// Everything that the forwarder needs to start.
+#[derive(Clone, Debug)]
+pub struct ForwarderOptions {
+    /// The part that can change while the forwarder runs.
+    pub config: ForwarderConfig,
+    /// Serve the VIPs even while this node doesn't hold them. Set with `disableVIP`, where another
+    /// program manages the addresses.
+    pub serve_vip_always: bool,
+    pub limits: ForwarderLimits,
+}
+
+/// What to forward, according to the configuration.
+#[derive(Clone, Debug, Default)]
+pub struct ForwarderConfig {
+    pub balancers: Vec<BalancerConfig>,
+    /// The addresses on which a balancer with [`BindAddress::Vips`](kube_vip_config::BindAddress)
+    /// listens, even before this node holds them.
+    pub vips: Vec<IpAddr>,
+    /// The services on this node that each VIP follows.
+    pub follow: Vec<(IpAddr, FollowConfig)>,
+    /// This node's own address. The followed services may listen there.
+    pub node_address: Option<IpAddr>,
+}
+
+impl From<&Config> for ForwarderConfig {
+    fn from(config: &Config) -> Self {
+        let followed = config.vips.iter().filter(|_| config.can_hold());
+        Self {
+            balancers: config.balancers.clone(),
+            vips: config.vips.iter().map(|vip| vip.address).collect(),
+            follow: followed.filter_map(|vip| Some((vip.address, vip.follow.clone()?))).collect(),
+            node_address: Some(config.local.address.ip()),
+        }
+    }
+}
+
+impl From<&Config> for ForwarderOptions {
+    fn from(config: &Config) -> Self {
+        Self {
+            config: config.into(),
+            serve_vip_always: config.disable_vip,
+            limits: ForwarderLimits::default(),
+        }
+    }
+}
+
+/// Limits that all balancers share. The limits of a single balancer are in its configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwarderLimits {
+    /// How long sent data may stay unacknowledged, or undelivered because the receiver doesn't read
+    /// (TCP_USER_TIMEOUT). The default of 120 s is the time that keepalive needs to detect a dead
+    /// peer (60 s + 6 × 10 s).
+    pub user_timeout: Duration,
+    /// Maximum number of pipes for splice(2). Each can hold 1 MiB of kernel memory. Connections
+    /// that get no pipe copy their data instead. Default: 64.
+    pub max_pipes: usize,
+    /// Maximum number of connections per listener that wait to be accepted. The kernel limits it to
+    /// net.core.somaxconn. Default: 4096.
+    pub backlog: i32,
+    /// Maximum number of open connections of all balancers. The limit on open files can reduce it.
+    /// Default: 65536.
+    pub max_connections: usize,
+    /// How long a half-closed connection may stay open without receiving data. Default: 30 s.
+    pub half_close_timeout: Duration,
+}
+
+impl Default for ForwarderLimits {
+    fn default() -> Self {
+        Self {
+            user_timeout: Duration::from_secs(120),
+            max_pipes: 64,
+            backlog: 4096,
+            max_connections: 65536,
+            half_close_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+/// A backend address, and how to check it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedBackend {
+    pub balancer: String,
+    pub address: SocketAddr,
+    /// The configured backend that the address belongs to.
+    pub target: BackendTarget,
+    /// None if the balancer has no health checks.
+    pub check: Option<HealthCheck>,
+    /// Version of the PROXY protocol header that the backend expects first.
+    pub send_proxy: Option<ProxyVersion>,
+    /// True if the backend works for its clients. After a change of the configuration, a single
+    /// failed check then doesn't take it down.
+    pub is_in_use: bool,
+}

@@ -1,0 +1,234 @@
+//! A balancer's listening sockets, its backends and its counters.
+
+use super::ForwarderLimits;
+use super::pool::{BackendChange, BackendPool, BackendState};
+use kube_vip_config::{BalancerConfig, BindAddress, ListenKey};
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_status::BalancerStatus;
+use kube_vip_sys::clock::Instant;
+use kube_vip_sys::{tcp, udp};
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListenerState {
+    Open,
+    /// No longer configured, but some of its connections are still open.
+    Draining,
+    /// The next new balancer can use this entry.
+    Vacant,
+}
+
+#[derive(Debug)]
+pub struct ListenSocket {
+    /// Index of the listener that the socket belongs to.
+    pub listener: usize,
+    /// The VIP that the socket is bound to, or None if it listens on all addresses.
+    pub vip: Option<IpAddr>,
+    /// The configured port.
+    pub port: u16,
+    pub udp: bool,
+    pub fd: OwnedFd,
+    pub ready: bool,
+}
+
+impl ListenSocket {
+    /// Opens a socket for a balancer. The error explains how to fix the problem.
+    pub fn open(
+        balancer: &BalancerConfig,
+        vip: Option<IpAddr>,
+        limits: &ForwarderLimits,
+    ) -> Result<Self, String> {
+        let address = SocketAddr::new(vip.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), balancer.port);
+        let opened = if balancer.udp {
+            udp::bind(address, vip.is_some())
+        } else {
+            tcp::listen(address, vip.is_some(), limits.backlog)
+        };
+        let fd = opened.map_err(|e| explain_listen_error(balancer, address, &e))?;
+        if !balancer.udp {
+            tcp::set_timeouts(&fd, limits.user_timeout);
+        }
+        Ok(Self { listener: 0, vip, port: balancer.port, udp: balancer.udp, fd, ready: false })
+    }
+
+    /// Returns true if connections may be waiting to be accepted.
+    pub const fn has_clients(&self) -> bool {
+        self.ready && !self.udp
+    }
+
+    /// Returns true if datagrams may be waiting.
+    pub const fn has_datagrams(&self) -> bool {
+        self.ready && self.udp
+    }
+}
+
+/// A configured socket that can't be opened at the moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClosedSocket {
+    /// The VIP that it belongs to, or None if it would listen on all addresses.
+    pub vip: Option<IpAddr>,
+    pub port: u16,
+    pub udp: bool,
+    /// What is wrong, and how to fix it.
+    pub reason: String,
+}
+
+impl ClosedSocket {
+    /// Returns true if both are the same configured socket. The reasons may differ.
+    pub fn is_same(&self, other: &Self) -> bool {
+        (self.vip, self.port, self.udp) == (other.vip, other.port, other.udp)
+    }
+}
+
+/// One balancer at work.
+#[derive(Debug)]
+pub struct BalancerListener {
+    pub config: BalancerConfig,
+    pub state: ListenerState,
+    pub pool: BackendPool,
+    /// Only the counters are kept up to date here.
+    /// [`ForwardingEngine::counters`](super::ForwardingEngine::counters) fills in the rest.
+    pub counters: BalancerStatus,
+    pub log_once: LogOnce<&'static str>,
+}
+
+impl BalancerListener {
+    pub fn new(config: BalancerConfig) -> Self {
+        Self {
+            config,
+            state: ListenerState::Open,
+            pool: BackendPool::default(),
+            counters: BalancerStatus::default(),
+            log_once: LogOnce::once_a_minute(),
+        }
+    }
+
+    /// Records that the backend in `slot` accepted a connection or answered a datagram.
+    pub fn on_backend_connected(&mut self, slot: u16) {
+        let change = self.pool.on_connected(slot);
+        self.log_backend_changes(change);
+    }
+
+    /// Records that the backend in `slot` can't be reached.
+    pub fn on_backend_failed(&mut self, slot: u16, now: Instant, e: &io::Error) {
+        let change = self.pool.on_connect_failed(slot, now, || e.to_string());
+        self.log_backend_changes(change);
+    }
+
+    pub fn log_backend_changes(&self, changes: impl IntoIterator<Item = BackendChange>) {
+        let balancer = &self.config.name;
+        for BackendChange { address, host, state, reason, up_count } in changes {
+            let host = host.map(|host| format!(" ({host})")).unwrap_or_default();
+            let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+            match (state, up_count) {
+                (BackendState::Up, _) => {
+                    log::info!("balancer {balancer}: backend {address}{host} is up")
+                }
+                (_, 0) => log::warn!(
+                    "balancer {balancer}: backend {address}{host} is {state}{reason}; \
+                     all backends are down now"
+                ),
+                _ => log::info!(
+                    "balancer {balancer}: backend {address}{host} is {state}{reason}; \
+                     new connections go to the other backends"
+                ),
+            }
+        }
+    }
+}
+
+/// Why the forwarder can't start or apply a new configuration.
+///
+/// Has a line for each socket that can't be opened, with the cause and a way to fix it.
+#[derive(Debug)]
+pub struct ListenError {
+    pub problems: Vec<String>,
+}
+
+impl fmt::Display for ListenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.problems.join("\n"))
+    }
+}
+
+impl From<io::Error> for ListenError {
+    fn from(e: io::Error) -> Self {
+        let problem = format!(
+            "can't open the forwarder's epoll instance: {e}; raise the limit on open files \
+             (ulimit -n)"
+        );
+        Self { problems: vec![problem] }
+    }
+}
+
+/// Finds the listener that each new balancer takes over: the one with the same port and binding.
+///
+/// `old` has the index of each open listener and where it listens.
+pub fn match_listeners(old: &[(usize, ListenKey)], new: &[BalancerConfig]) -> Vec<Option<usize>> {
+    let mut free = old.to_vec();
+    let mut take = |balancer: &BalancerConfig| {
+        let i = free.iter().position(|(_, key)| *key == balancer.listen_key())?;
+        Some(free.remove(i).0)
+    };
+    new.iter().map(&mut take).collect()
+}
+
+/// Returns the VIPs that a balancer listens on. None stands for all addresses of this machine.
+pub fn listen_addresses(balancer: &BalancerConfig, vips: &[IpAddr]) -> Vec<Option<IpAddr>> {
+    match balancer.bind {
+        BindAddress::All => vec![None],
+        BindAddress::Vips => vips.iter().copied().map(Some).collect(),
+        BindAddress::Vip(vip) => vec![Some(vip)],
+    }
+}
+
+fn explain_listen_error(balancer: &BalancerConfig, address: SocketAddr, e: &io::Error) -> String {
+    let port = address.port();
+    let fix = match e.raw_os_error() {
+        Some(libc::EADDRINUSE) => format!(
+            "find the program that uses port {port} with `ss -l{}np 'sport = :{port}'` and stop \
+             it, or choose another port for this balancer",
+            if balancer.udp { 'u' } else { 't' }
+        ),
+        Some(libc::EACCES) => format!(
+            "port {port} needs CAP_NET_BIND_SERVICE. Run kube-vip as root or with that capability, \
+             choose a port from 1024 up, or lower sysctl net.ipv4.ip_unprivileged_port_start"
+        ),
+        Some(libc::EMFILE | libc::ENFILE) => {
+            "raise the limit on open files (ulimit -n, LimitNOFILE=)".into()
+        }
+        Some(libc::EAFNOSUPPORT) => {
+            "this kernel doesn't support the address family. Is IPv6 disabled?".into()
+        }
+        _ => "fix the cause and try again".into(),
+    };
+    format!("balancer {}: can't listen on {address}: {e}; {fix}", balancer.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kube_vip_config::BindAddress;
+
+    #[test]
+    fn a_listener_is_kept_if_port_and_binding_stay_the_same() {
+        let balancer = |port, bind| BalancerConfig::new("b".into(), port, bind, Vec::new());
+        let old = [
+            (0, (80, BindAddress::Vips, false)),
+            (3, (80, BindAddress::All, false)),
+            (4, (443, BindAddress::Vips, false)),
+        ];
+        let quic = BalancerConfig { udp: true, ..balancer(443, BindAddress::Vips) };
+        let new = [
+            quic,
+            balancer(443, BindAddress::Vips),
+            balancer(80, BindAddress::All),
+            balancer(81, BindAddress::Vips),
+            balancer(443, BindAddress::Vips),
+        ];
+        assert_eq!(match_listeners(&old, &new), [None, Some(4), Some(3), None, None]);
+    }
+}

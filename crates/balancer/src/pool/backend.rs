@@ -1,0 +1,189 @@
+//! A backend with its state: may it get connections?
+
+use super::policy;
+use kube_vip_config::{BackendConfig, BackendTarget};
+use kube_vip_sys::clock::Instant;
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// How long a backend comes last after a failed connect. So a dead backend delays one connection
+/// per second instead of all.
+pub const CONNECT_BACKOFF: Duration = Duration::from_secs(1);
+/// How often failed connects may log that a backend is down, because its state may change with
+/// every client.
+pub const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A backend's state in the log and in the status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackendState {
+    Up,
+    /// Health checks fail, or the last connect failed.
+    Down,
+    /// Removed from the configuration. Open connections continue.
+    Draining,
+}
+
+impl fmt::Display for BackendState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            BackendState::Up => "up",
+            BackendState::Down => "down",
+            BackendState::Draining => "draining",
+        })
+    }
+}
+
+/// One address of a configured backend.
+///
+/// A host name with several addresses becomes several of these.
+#[derive(Debug)]
+pub struct PoolBackend {
+    pub address: SocketAddr,
+    /// The address or host name in the configuration.
+    pub target: BackendTarget,
+    /// Gets connections only while no other backend can take any.
+    pub backup: bool,
+    /// Removed from the configuration. Leaves the pool when its last connection has ended.
+    pub draining: bool,
+    pub failing_checks: bool,
+    pub down_reason: Option<String>,
+    /// Includes connections that are still being established.
+    pub open_connections: u64,
+    pub connect_successes: u64,
+    pub connect_failures: u64,
+    /// For weighted round robin; see [`policy`].
+    pub round_robin_credit: i64,
+    pub hash: u64,
+    max_connections: Option<u32>,
+    pub weight: u16,
+    /// Set if the last connect failed: until then, this backend comes last.
+    pub backoff_until: Option<Instant>,
+    pub logged_state: BackendState,
+    /// When the log last reported failed connects.
+    down_logged_at: Option<Instant>,
+}
+
+impl PoolBackend {
+    pub fn new(address: SocketAddr, backend: &BackendConfig) -> Self {
+        Self {
+            address,
+            target: backend.target.clone(),
+            backup: backend.backup,
+            draining: false,
+            failing_checks: false,
+            down_reason: None,
+            open_connections: 0,
+            connect_successes: 0,
+            connect_failures: 0,
+            round_robin_credit: 0,
+            hash: policy::hash_backend(address),
+            max_connections: backend.max_connections,
+            weight: backend.weight,
+            backoff_until: None,
+            logged_state: BackendState::Up,
+            down_logged_at: None,
+        }
+    }
+
+    /// Applies a changed configuration.
+    pub fn configure(&mut self, backend: &BackendConfig) {
+        (self.weight, self.max_connections, self.backup) =
+            (backend.weight, backend.max_connections, backend.backup);
+        self.target.clone_from(&backend.target);
+        self.draining = false;
+    }
+
+    /// Returns the host name if the backend is configured with one.
+    pub fn host(&self) -> Option<&str> {
+        match &self.target {
+            BackendTarget::Name { host, .. } => Some(host),
+            BackendTarget::Address(_) => None,
+        }
+    }
+
+    pub const fn state(&self) -> BackendState {
+        if self.draining {
+            BackendState::Draining
+        } else if self.is_down() {
+            BackendState::Down
+        } else {
+            BackendState::Up
+        }
+    }
+
+    /// Returns true if the backend is configured, and its checks don't fail.
+    pub const fn is_usable(&self) -> bool {
+        !self.draining && !self.failing_checks
+    }
+
+    /// Returns true if the backend can get connections, apart from its `maxConnections` and failed
+    /// connects.
+    pub const fn can_take_connections(&self) -> bool {
+        self.is_usable() && self.weight > 0
+    }
+
+    /// Returns true if the backend comes last because a connect failed.
+    pub fn is_backing_off(&self, now: Instant) -> bool {
+        self.backoff_until.is_some_and(|until| now < until)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.max_connections.is_some_and(|max| self.open_connections >= u64::from(max))
+    }
+
+    /// Counts a new connection.
+    ///
+    /// After a backoff, only one connection tries the backend again. The others wait for its
+    /// result, so this extends the backoff.
+    pub fn on_connect_started(&mut self, now: Instant) {
+        self.open_connections += 1;
+        if let Some(until) = &mut self.backoff_until {
+            *until = (*until).max(now + CONNECT_BACKOFF);
+        }
+    }
+
+    /// Returns true if this is the first failure since the last success.
+    pub fn on_connect_failed(&mut self, now: Instant) -> bool {
+        self.connect_failures += 1;
+        self.backoff_until.replace(now + CONNECT_BACKOFF).is_none()
+    }
+
+    /// Returns true if failed connects may be logged now, and remembers that they were.
+    pub fn can_log_down(&mut self, now: Instant) -> bool {
+        let can_log = self.logged_state != BackendState::Down
+            && self.down_logged_at.is_none_or(|at| now.since(at) >= DOWN_LOG_INTERVAL);
+        if can_log {
+            self.down_logged_at = Some(now);
+        }
+        can_log
+    }
+
+    /// Must be called when health checks succeed, or when they are removed from the configuration.
+    /// Returns true if checks failed before. Then earlier failed connects don't count any more.
+    pub fn mark_healthy(&mut self) -> bool {
+        let was_failing = std::mem::take(&mut self.failing_checks);
+        if was_failing {
+            self.clear_failure();
+        }
+        was_failing
+    }
+
+    /// Returns true if health checks or the last connect failed.
+    pub const fn is_down(&self) -> bool {
+        self.failing_checks || self.backoff_until.is_some()
+    }
+
+    /// Ends the effect of a failed connect if the backoff is over. For a good health check of a
+    /// backend whose checks didn't fail.
+    pub fn on_check_passed(&mut self, now: Instant) {
+        if self.backoff_until.is_some_and(|until| now >= until) {
+            self.clear_failure();
+        }
+    }
+
+    /// Forgets that a connect failed.
+    pub fn clear_failure(&mut self) {
+        (self.down_reason, self.backoff_until) = (None, None);
+    }
+}

@@ -1,0 +1,300 @@
+//! Chooses the backend for each connection. Pure: has no clock, no sockets and no randomness.
+//!
+//! ```text
+//!   configuration, host names ─▶ merge.rs ─▶ BackendPool ◀─ on_health_result ◀─ health checks
+//!                                             │       ▲
+//!                  pick_backend: counts one ◀─┘       └─ on_connected, on_connect_failed,
+//!                  more connection                       on_connection_closed
+//! ```
+//!
+//! The forwarder calls [`BackendPool::pick_backend`] until a connect succeeds or no backend is
+//! left.
+//!
+//! Each backend has a slot number, which is all that a connection remembers. A backend that is
+//! removed from the configuration keeps its slot until its last connection has ended.
+//!
+//! Backends marked as `backup` are in a second tier. They get connections only while no other
+//! backend can take any.
+
+mod backend;
+mod merge;
+mod policy;
+#[cfg(test)]
+mod random_walk;
+#[cfg(test)]
+mod tests;
+
+pub use backend::{BackendState, PoolBackend};
+pub use merge::{PoolChanges, ResolvedHosts};
+
+use super::client_address::ClientAddress;
+use kube_vip_config::{BackendTarget, BalancePolicy};
+use kube_vip_sys::clock::Instant;
+use policy::{BackendCandidate, pick_candidate};
+use std::net::SocketAddr;
+
+/// A slot number that no backend has.
+pub const NO_BACKEND_SLOT: u16 = u16::MAX;
+
+/// The connection that needs a backend.
+#[derive(Debug)]
+pub struct PickRequest<'a> {
+    pub now: Instant,
+    pub client: &'a ClientAddress,
+    /// Backends that this connection has tried. The chosen one is added.
+    pub tried: &'a mut TriedBackends,
+}
+
+/// The slots that one connection has tried, as one bit each.
+///
+/// Slots from 64 on share these bits. So with more than 64 backends, a connection fails after at
+/// most 64 tries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TriedBackends(u64);
+
+impl TriedBackends {
+    pub const fn contains(self, slot: usize) -> bool {
+        self.0 & (1 << (slot % 64)) != 0
+    }
+
+    pub const fn insert(&mut self, slot: usize) {
+        self.0 |= 1 << (slot % 64);
+    }
+
+    pub const fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+}
+
+/// A new state of a backend, for the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackendChange {
+    pub address: SocketAddr,
+    /// The host name in the configuration, if there is one. Several names may have this address.
+    pub host: Option<String>,
+    pub state: BackendState,
+    /// Why the backend is down.
+    pub reason: Option<String>,
+    /// Number of backends in the pool that are up now.
+    pub up_count: usize,
+}
+
+/// Backends that can get connections, either the normal ones or the backups.
+#[derive(Debug, Default)]
+struct PoolTier {
+    /// Slots in the order of the configuration.
+    ring: Vec<u16>,
+    /// Index in `ring` where the next choice begins.
+    next: usize,
+    has_equal_weights: bool,
+}
+
+/// The backends of one balancer.
+#[derive(Debug, Default)]
+pub struct BackendPool {
+    slots: Vec<Option<PoolBackend>>,
+    /// Slots in the order of the configuration, followed by draining backends.
+    order: Vec<u16>,
+    /// Normal backends, and backups.
+    tiers: [PoolTier; 2],
+    balance: BalancePolicy,
+    has_checks: bool,
+    /// Reused by each choice, to save allocations.
+    candidates: Vec<BackendCandidate>,
+}
+
+impl BackendPool {
+    /// Returns the slot of the backend to connect to next, and counts the connection.
+    ///
+    /// Backends whose latest connect failed come last. With health checks they still come before
+    /// the backups, so that one lost connect doesn't move everybody to a backup.
+    pub fn pick_backend(&mut self, request: &mut PickRequest<'_>) -> Option<u16> {
+        let attempts = match self.has_checks {
+            true => [(0, false), (0, true), (1, false), (1, true)],
+            false => [(0, false), (1, false), (0, true), (1, true)],
+        };
+        let slot = attempts
+            .into_iter()
+            .find_map(|(tier, backing_off)| self.pick_from_tier(tier, backing_off, request))?;
+        request.tried.insert(usize::from(slot));
+        self.get_mut(slot)?.on_connect_started(request.now);
+        Some(slot)
+    }
+
+    /// Returns true if a new connection should wait, because all backends that could take it have
+    /// reached their `maxConnections`.
+    pub fn is_full(&self, now: Instant) -> bool {
+        let mut usable = self
+            .tiers
+            .iter()
+            .flat_map(|tier| &tier.ring)
+            .filter_map(|&slot| self.get(slot))
+            .filter(|backend| !backend.is_backing_off(now));
+        usable.next().is_some_and(PoolBackend::is_full) && usable.all(PoolBackend::is_full)
+    }
+
+    /// Chooses among those backends of a tier that are backing off, or among those that aren't.
+    fn pick_from_tier(
+        &mut self,
+        tier: usize,
+        backing_off: bool,
+        request: &mut PickRequest<'_>,
+    ) -> Option<u16> {
+        let Self { slots, tiers, balance, candidates, .. } = self;
+        let PoolTier { ring, next, has_equal_weights } = &mut tiers[tier];
+        let (len, start, tried, now) = (ring.len(), *next, *request.tried, request.now);
+        let is_candidate = |backend: &&PoolBackend, slot: usize| {
+            !tried.contains(slot)
+                && backend.is_backing_off(now) == backing_off
+                && !backend.is_full()
+        };
+        let candidate = |offset: usize| {
+            let ring_index =
+                if start + offset < len { start + offset } else { start + offset - len };
+            let slot = usize::from(ring[ring_index]);
+            let backend = slots[slot].as_ref().filter(|backend| is_candidate(backend, slot))?;
+            Some(BackendCandidate { ring_index, slot, weight: backend.weight.into() })
+        };
+        let picked = if *has_equal_weights && *balance == BalancePolicy::RoundRobin {
+            (0..len).find_map(candidate) // the usual case: the first candidate is the right one
+        } else {
+            candidates.clear();
+            candidates.extend((0..len).filter_map(candidate));
+            pick_candidate(*balance, slots, candidates, *has_equal_weights, request.client)
+        };
+        let picked = picked?;
+        if tried.is_empty() {
+            *next = if picked.ring_index + 1 < len { picked.ring_index + 1 } else { 0 };
+        }
+        Some(picked.slot as u16)
+    }
+
+    /// Must be called when the connect to the backend in `slot` has succeeded.
+    pub fn on_connected(&mut self, slot: u16) -> Option<BackendChange> {
+        let backend = self.get_mut(slot)?;
+        backend.connect_successes += 1;
+        if backend.backoff_until.take().is_some() && !backend.failing_checks {
+            backend.down_reason = None;
+        }
+        self.take_state_change(slot)
+    }
+
+    /// Must be called instead of [`BackendPool::on_connection_closed`] when a connect has failed.
+    ///
+    /// Returns changes only from time to time if connects alternately fail and succeed.
+    pub fn on_connect_failed(
+        &mut self,
+        slot: u16,
+        now: Instant,
+        reason: impl FnOnce() -> String,
+    ) -> Option<BackendChange> {
+        let backend = self.get_mut(slot)?;
+        let is_first_failure = backend.on_connect_failed(now);
+        if is_first_failure && !backend.failing_checks {
+            backend.down_reason = Some(reason());
+        }
+        let should_log =
+            !backend.draining && backend.state() == BackendState::Down && backend.can_log_down(now);
+        self.on_connection_closed(slot);
+        if should_log { self.take_state_change(slot) } else { None }
+    }
+
+    /// Must be called when a connection has ended, or when its connect was cancelled.
+    pub fn on_connection_closed(&mut self, slot: u16) {
+        let Some(backend) = self.get_mut(slot) else { return };
+        backend.open_connections -= 1;
+        if backend.draining && backend.open_connections == 0 {
+            self.remove_backend(slot);
+        }
+    }
+
+    /// Records the result of a health check.
+    ///
+    /// It applies to all backends with this address and target. Another host name with the same
+    /// address has its own checks.
+    pub fn on_health_result(
+        &mut self,
+        (address, target): (SocketAddr, &BackendTarget),
+        is_up: bool,
+        reason: &str,
+        now: Instant,
+    ) -> Vec<BackendChange> {
+        let mut updated = Vec::new();
+        for (slot, backend) in self.slots.iter_mut().enumerate() {
+            let Some(backend) = backend else { continue };
+            let is_checked = backend.address == address && backend.target == *target;
+            if !is_checked || backend.draining || is_up && !backend.is_down() {
+                continue;
+            }
+            if !is_up {
+                backend.failing_checks = true;
+                backend.down_reason = Some(reason.to_string());
+            } else if !backend.mark_healthy() {
+                backend.on_check_passed(now);
+            }
+            updated.push(slot as u16);
+        }
+        self.refresh_tiers();
+        updated.into_iter().filter_map(|slot| self.take_state_change(slot)).collect()
+    }
+
+    /// Returns the state of the backend in `slot` if it differs from the last one that was logged.
+    fn take_state_change(&mut self, slot: u16) -> Option<BackendChange> {
+        let backend = self.get_mut(slot)?;
+        let state = backend.state();
+        if backend.draining || state == backend.logged_state {
+            return None;
+        }
+        backend.logged_state = state;
+        let backend = self.get(slot)?;
+        Some(BackendChange {
+            address: backend.address,
+            host: backend.host().map(str::to_owned),
+            state,
+            reason: backend.down_reason.clone().filter(|_| state == BackendState::Down),
+            up_count: self.backends().filter(|other| other.state() == BackendState::Up).count(),
+        })
+    }
+
+    pub fn get(&self, slot: u16) -> Option<&PoolBackend> {
+        self.slots.get(usize::from(slot))?.as_ref()
+    }
+
+    /// Returns the slots of the backends that fulfil a condition.
+    pub fn find_slots(&self, condition: impl Fn(&PoolBackend) -> bool) -> Vec<u16> {
+        let is_match = |slot: &u16| self.get(*slot).is_some_and(&condition);
+        self.order.iter().copied().filter(is_match).collect()
+    }
+
+    fn get_mut(&mut self, slot: u16) -> Option<&mut PoolBackend> {
+        self.slots.get_mut(usize::from(slot))?.as_mut()
+    }
+
+    /// Returns all backends in the order of the configuration, followed by draining ones.
+    pub fn backends(&self) -> impl Iterator<Item = &PoolBackend> {
+        self.order.iter().filter_map(|&slot| self.get(slot))
+    }
+
+    fn remove_backend(&mut self, slot: u16) {
+        self.slots[usize::from(slot)] = None;
+        self.order.retain(|&s| s != slot);
+    }
+
+    /// Assigns the backends that can get connections to their tiers. Must be called after every
+    /// change of a backend except a connect.
+    fn refresh_tiers(&mut self) {
+        for (i, tier) in self.tiers.iter_mut().enumerate() {
+            let belongs_here = |slot: &u16| {
+                let backend = self.slots[usize::from(*slot)].as_ref();
+                backend.is_some_and(|b| b.can_take_connections() && usize::from(b.backup) == i)
+            };
+            tier.ring.clear();
+            tier.ring.extend(self.order.iter().filter(|slot| belongs_here(slot)));
+            if tier.next >= tier.ring.len() {
+                tier.next = 0;
+            }
+            let weight = |slot: &u16| self.slots[usize::from(*slot)].as_ref().map(|b| b.weight);
+            tier.has_equal_weights = tier.ring.windows(2).all(|w| weight(&w[0]) == weight(&w[1]));
+        }
+    }
+}

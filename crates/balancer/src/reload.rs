@@ -1,0 +1,329 @@
+//! Changes while the forwarder runs: a new configuration, new addresses of host names, and results
+//! of health checks.
+
+use super::connection::CONN_EXPIRED;
+use super::engine::ForwardingEngine;
+use super::health::{self, CheckedBackendId};
+use super::listener::{
+    self, BalancerListener, ClosedSocket, ListenError, ListenSocket, ListenerState,
+};
+use super::pool::{PoolBackend, PoolChanges};
+use super::{CheckedBackend, ForwarderConfig, udp_sessions};
+use kube_vip_config::{BackendTarget, BalancerConfig};
+use kube_vip_sys::tcp;
+use std::net::IpAddr;
+
+/// File descriptors reserved for the rest of the process: raft, control socket, files, standard
+/// streams.
+const RESERVED_FDS: usize = 64;
+
+/// The sockets of a balancer: the index of each, and the socket itself if it was just opened.
+type ListenerSockets = Vec<(usize, Option<ListenSocket>)>;
+
+impl ForwardingEngine {
+    /// Applies a new configuration.
+    ///
+    /// At the start, everything else works without the sockets that can't be opened. Apply the same
+    /// configuration again to try them again. Later, nothing changes if a new socket can't be
+    /// opened, because that is more likely a mistake in the file.
+    pub fn apply_config(&mut self, config: ForwarderConfig) -> Result<(), ListenError> {
+        let ForwarderConfig { balancers, vips, .. } = config;
+        let old = self.listeners.iter().enumerate().filter(|(_, l)| l.state == ListenerState::Open);
+        let old: Vec<_> = old.map(|(i, l)| (i, l.config.listen_key())).collect();
+        let kept = listener::match_listeners(&old, &balancers);
+        let (sockets, closed) = self.prepare_sockets(&balancers, &kept, &vips);
+        if let Some(known) = &self.closed_sockets {
+            let is_new = |socket: &&ClosedSocket| !known.iter().any(|old| old.is_same(socket));
+            let problems: Vec<String> =
+                closed.iter().filter(is_new).map(|socket| socket.reason.clone()).collect();
+            if !problems.is_empty() {
+                return Err(ListenError { problems });
+            }
+        }
+        for (s, socket) in sockets.iter().flatten() {
+            if let Some(socket) = socket {
+                // If this fails, dropping the new sockets also removes them from epoll.
+                self.reactor.add_source(&socket.fd, *s as u64)?;
+            }
+        }
+        // Nothing can fail from here on.
+        self.log_closed_sockets(&closed);
+        self.closed_sockets = Some(closed);
+        let socket_count = sockets.iter().map(Vec::len).sum();
+        self.max_connections = self.connection_limit(&balancers, socket_count);
+        self.accept_paused = false; // the next accept checks the new limit
+        for vip in vips {
+            self.find_or_add_vip(vip);
+        }
+        self.host_addresses.retain(|host, _| balancers.iter().any(|b| has_backend_host(b, host)));
+        for s in 0..self.sockets.len() {
+            if !sockets.iter().flatten().any(|(used, _)| *used == s) {
+                self.close_socket(s);
+            }
+        }
+        for i in (0..self.listeners.len()).filter(|&i| !kept.contains(&Some(i))) {
+            self.drain_listener(i);
+        }
+        self.listener_order.clear();
+        for ((balancer, kept), sockets) in balancers.into_iter().zip(kept).zip(sockets) {
+            let i = match kept {
+                Some(i) => self.update_listener(i, balancer),
+                None if self.stopped => continue,
+                None => self.add_listener(balancer),
+            };
+            self.listener_order.push(i);
+            self.attach_sockets(i, sockets);
+        }
+        // Another listener may have taken over the last socket of a draining one.
+        (0..self.listeners.len()).for_each(|i| self.free_drained_listener(i));
+        Ok(())
+    }
+
+    /// Logs which sockets can't be opened any more, and which ones are open now.
+    fn log_closed_sockets(&self, closed: &[ClosedSocket]) {
+        let old = self.closed_sockets.as_deref().unwrap_or_default();
+        for socket in closed.iter().filter(|socket| !old.contains(socket)) {
+            log::warn!("{}. Until then, everything else works", socket.reason);
+        }
+        for socket in old.iter().filter(|old| !closed.iter().any(|socket| socket.is_same(old))) {
+            log::info!("port {} is free now, or no longer configured", socket.port);
+        }
+    }
+
+    /// Finds or opens the sockets of each balancer. Also returns those that can't be opened.
+    fn prepare_sockets(
+        &self,
+        balancers: &[BalancerConfig],
+        kept: &[Option<usize>],
+        vips: &[IpAddr],
+    ) -> (Vec<ListenerSockets>, Vec<ClosedSocket>) {
+        let entries = || self.sockets.iter().enumerate();
+        let mut old: Vec<(usize, &ListenSocket)> =
+            entries().filter_map(|(s, socket)| Some((s, socket.as_ref()?))).collect();
+        let vacant = entries().filter(|(_, socket)| socket.is_none()).map(|(s, _)| s);
+        let mut free_indexes = vacant.chain(self.sockets.len()..);
+        let (mut all, mut closed) = (Vec::new(), Vec::new());
+        for (balancer, kept) in balancers.iter().zip(kept) {
+            let mut sockets = ListenerSockets::new();
+            for vip in listener::listen_addresses(balancer, vips) {
+                let fits = |socket: &ListenSocket| {
+                    (socket.vip, socket.port, socket.udp) == (vip, balancer.port, balancer.udp)
+                };
+                let is_own = |socket: &ListenSocket| Some(socket.listener) == *kept;
+                let own = old.iter().position(|(_, socket)| fits(socket) && is_own(socket));
+                let reusable = own.or_else(|| old.iter().position(|(_, socket)| fits(socket)));
+                if let Some(found) = reusable {
+                    sockets.push((old.remove(found).0, None));
+                    continue;
+                }
+                if self.stopped {
+                    continue;
+                }
+                match ListenSocket::open(balancer, vip, &self.limits) {
+                    Ok(socket) => sockets.extend(free_indexes.next().map(|s| (s, Some(socket)))),
+                    Err(problem) => closed.push(ClosedSocket {
+                        vip,
+                        port: balancer.port,
+                        udp: balancer.udp,
+                        reason: self.explain_rebind(balancer, vip).unwrap_or(problem),
+                    }),
+                }
+            }
+            all.push(sockets);
+        }
+        (all, closed)
+    }
+
+    /// Explains why a socket can't be opened if this process already listens on the port, but on
+    /// other addresses.
+    fn explain_rebind(&self, balancer: &BalancerConfig, vip: Option<IpAddr>) -> Option<String> {
+        let BalancerConfig { name, port, udp, .. } = balancer;
+        let conflicts = |socket: &ListenSocket| {
+            (socket.port, socket.udp) == (*port, *udp)
+                && *port != 0
+                && socket.vip.is_none() != vip.is_none()
+        };
+        self.sockets.iter().flatten().any(conflicts).then(|| {
+            format!(
+                "balancer {name}: bindToVip of port {port} can't change while running; \
+                 restart kube-vip or choose another port"
+            )
+        })
+    }
+
+    /// Returns the maximum number of open connections. Each needs two file descriptors, and the
+    /// rest of the process needs some as well.
+    fn connection_limit(&self, balancers: &[BalancerConfig], listen_sockets: usize) -> usize {
+        let has_checks = balancers.iter().any(|balancer| balancer.health_check.is_some());
+        let has_udp = balancers.iter().any(|balancer| balancer.udp);
+        let check_fds = if has_checks { health::MAX_PARALLEL_CHECKS } else { 0 };
+        let udp_fds = if has_udp { 2 * udp_sessions::max_sessions(self.max_fds) } else { 0 };
+        let pipe_fds = 2 * self.limits.max_pipes;
+        let other_fds = RESERVED_FDS + check_fds + udp_fds + pipe_fds + listen_sockets;
+        (self.max_fds.saturating_sub(other_fds) / 2).max(16).min(self.limits.max_connections)
+    }
+
+    /// Adds a listener without sockets, and returns its index.
+    fn add_listener(&mut self, balancer: BalancerConfig) -> usize {
+        let mut listener = BalancerListener::new(balancer);
+        listener.pool.configure(&listener.config, &self.host_addresses);
+        match self.listeners.iter().position(|l| l.state == ListenerState::Vacant) {
+            Some(i) => {
+                self.listeners[i] = listener;
+                i
+            }
+            None => {
+                self.listeners.push(listener);
+                self.listeners.len() - 1
+            }
+        }
+    }
+
+    fn update_listener(&mut self, i: usize, balancer: BalancerConfig) -> usize {
+        let listener = &mut self.listeners[i];
+        (listener.config, listener.state) = (balancer, ListenerState::Open);
+        self.update_backends(i);
+        i
+    }
+
+    /// Assigns sockets to listener `i`.
+    fn attach_sockets(&mut self, i: usize, sockets: ListenerSockets) {
+        let mut addresses = Vec::new();
+        for (s, opened) in sockets {
+            if self.sockets.len() <= s {
+                self.sockets.resize_with(s + 1, || None);
+            }
+            if opened.is_some() {
+                self.sockets[s] = opened;
+            }
+            if let Some(socket) = &mut self.sockets[s] {
+                socket.listener = i;
+                addresses.extend(tcp::local_address(&socket.fd).map(|address| address.to_string()));
+            }
+        }
+        let listener = &mut self.listeners[i];
+        let protocol = if listener.config.udp { "UDP " } else { "" };
+        listener.counters.listen = format!("{protocol}{}", addresses.join(", "));
+    }
+
+    fn drain_listener(&mut self, i: usize) {
+        let listener = &mut self.listeners[i];
+        if listener.state == ListenerState::Open {
+            log::info!(
+                "balancer {}: removed from the configuration; {}",
+                listener.config.name,
+                describe_drain(listener.counters.open, &listener.config)
+            );
+            listener.state = ListenerState::Draining;
+            self.close_lost_clients(i);
+        }
+    }
+
+    /// Updates the backends of listener `i` after its configuration or an address has changed.
+    fn update_backends(&mut self, i: usize) {
+        let listener = &mut self.listeners[i];
+        let PoolChanges { joined, left } =
+            listener.pool.configure(&listener.config, &self.host_addresses);
+        let name = &listener.config.name;
+        for address in joined {
+            log::info!("balancer {name}: added backend {address}");
+        }
+        for (address, open) in left {
+            let drain = describe_drain(open, &listener.config);
+            log::info!("balancer {name}: removed backend {address}; {drain}");
+        }
+        self.close_lost_clients(i);
+    }
+
+    /// With `closeWhenDown`, ends the connections and sessions of listener `i` to backends that are
+    /// down according to their checks, or no longer configured. Returns their number.
+    fn close_lost_clients(&mut self, i: usize) -> usize {
+        let BalancerListener { config, state, pool, .. } = &self.listeners[i];
+        let is_removed = *state != ListenerState::Open;
+        let lost_slots = pool.find_slots(|backend| is_removed || !backend.is_usable());
+        if !config.close_when_down || lost_slots.is_empty() {
+            return 0;
+        }
+        let is_lost =
+            |listener: u16, slot: u16| usize::from(listener) == i && lost_slots.contains(&slot);
+        let session_count = self.sessions.slab.len();
+        self.end_sessions_where(|session| is_lost(session.listener, session.backend_slot));
+        let mut lost = Vec::new();
+        for (key, conn) in self.connections.iter_mut() {
+            if is_lost(conn.listener, conn.backend_slot) {
+                conn.flags |= CONN_EXPIRED;
+                lost.push(key);
+            }
+        }
+        lost.iter().for_each(|key| self.enqueue_connection(*key));
+        lost.len() + session_count - self.sessions.slab.len()
+    }
+
+    /// Replaces the addresses of a host name. Each address is a backend of its own.
+    pub fn on_name_resolved(&mut self, host: &str, addresses: &[IpAddr]) {
+        if self.host_addresses.get(host).is_some_and(|old| old == addresses) {
+            return;
+        }
+        self.host_addresses.insert(host.to_string(), addresses.to_vec());
+        for i in self.listener_order.clone() {
+            if has_backend_host(&self.listeners[i].config, host) {
+                self.update_backends(i);
+            }
+        }
+    }
+
+    /// Returns all configured backends, with their health checks.
+    pub fn backends_to_check(&self) -> Vec<CheckedBackend> {
+        let mut all = Vec::new();
+        for &i in &self.listener_order {
+            let BalancerListener { config, pool, .. } = &self.listeners[i];
+            let checked = |backend: &PoolBackend| CheckedBackend {
+                balancer: config.name.clone(),
+                address: backend.address,
+                target: backend.target.clone(),
+                check: config.health_check.clone(),
+                send_proxy: config.send_proxy,
+                is_in_use: backend.is_usable() && backend.open_connections > 0,
+            };
+            all.extend(pool.backends().filter(|backend| !backend.draining).map(checked));
+        }
+        all
+    }
+
+    /// Records the result of a health check, which may be the same as before. `reason` explains why
+    /// the backend is down.
+    pub fn on_health_result(&mut self, backend: &CheckedBackendId, up: bool, reason: &str) {
+        let CheckedBackendId { balancer, address, target } = backend;
+        // A late result for a balancer whose checks were just removed is ignored. If it marked the
+        // backend as down, no later check would mark it as up again.
+        let is_checked = |i: &usize| {
+            let config = &self.listeners[*i].config;
+            config.name == *balancer && config.health_check.is_some()
+        };
+        let Some(i) = self.listener_order.iter().copied().find(is_checked) else { return };
+        let listener = &mut self.listeners[i];
+        let changes = listener.pool.on_health_result((*address, target), up, reason, self.now);
+        listener.log_backend_changes(changes);
+        let closed = if up { 0 } else { self.close_lost_clients(i) };
+        if closed > 0 {
+            log::info!("balancer {balancer}: closing {closed} open connections to {address}");
+        }
+    }
+}
+
+/// Describes what happens to the clients of a removed balancer or backend.
+fn describe_drain(open: u64, config: &BalancerConfig) -> String {
+    match (config.udp, config.close_when_down) {
+        (true, _) => format!("closing its {open} sessions"),
+        (_, true) => format!("closing its {open} open connections"),
+        _ => format!("its {open} open connections continue"),
+    }
+}
+
+/// Returns true if the balancer has a backend with this host name.
+fn has_backend_host(balancer: &BalancerConfig, host: &str) -> bool {
+    balancer
+        .backends
+        .iter()
+        .any(|b| matches!(&b.target, BackendTarget::Name { host: name, .. } if name == host))
+}

@@ -1,0 +1,226 @@
+//! Looks up the host names of backends at regular intervals. Each lookup gets its own thread,
+//! because the system's resolver blocks.
+//!
+//! All addresses are used, even IPv6 addresses on a machine that can't reach them: connects and
+//! health checks detect that.
+
+use super::task_spawner::TaskSpawner;
+use kube_vip_sys::reactor::{self, sleep};
+use kube_vip_sys::name_lookup;
+use kube_vip_common::text::join_all;
+use smol::Task;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+/// Time between two lookups of a name.
+pub const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time until the next attempt after a failed lookup.
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of addresses used per name.
+const MAX_ADDRESSES_PER_NAME: usize = 64;
+
+/// Called with a host name and its addresses when they change. They are sorted, without duplicates
+/// and never empty.
+pub type ResolveCallback = Rc<dyn Fn(&str, &[IpAddr])>;
+/// Looks up a host name. May block.
+pub type LookupFn = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
+
+/// Keeps the addresses of host names up to date.
+pub struct Resolver {
+    lookup: NameLookup,
+    names: RefCell<BTreeMap<String, Option<Task<()>>>>,
+}
+
+#[derive(Clone)]
+struct NameLookup {
+    spawner: TaskSpawner,
+    interval: Duration,
+    look_up: LookupFn,
+    on_change: ResolveCallback,
+}
+
+impl Resolver {
+    /// Creates a resolver without names. Only tests use another `look_up` than
+    /// [`look_up_with_system`].
+    pub fn new(
+        spawner: TaskSpawner,
+        interval: Duration,
+        look_up: LookupFn,
+        on_change: ResolveCallback,
+    ) -> Self {
+        Self {
+            lookup: NameLookup { spawner, interval, look_up, on_change },
+            names: RefCell::default(),
+        }
+    }
+
+    /// Replaces the set of names. New ones are looked up immediately.
+    pub fn set_names(&self, hosts: &BTreeSet<String>) {
+        let mut names = self.names.borrow_mut();
+        names.retain(|host, _| hosts.contains(host));
+        for host in hosts {
+            let start = || self.lookup.spawner.spawn(self.lookup.clone().run(host.clone()));
+            names.entry(host.clone()).or_insert_with(start);
+        }
+    }
+}
+
+impl NameLookup {
+    async fn run(self, host: String) {
+        let (mut known, mut failing) = (Vec::new(), false);
+        loop {
+            match self.look_up_host(&host).await {
+                Ok(addresses) if addresses != known => {
+                    let before = match known.is_empty() {
+                        true => String::new(),
+                        false => format!(" (was {})", join_all(&known)),
+                    };
+                    log::info!("resolved {host} to {}{before}", join_all(&addresses));
+                    (self.on_change)(&host, &addresses);
+                    (known, failing) = (addresses, false);
+                }
+                Ok(_) if failing => {
+                    log::info!("{host} can be resolved again: {}", join_all(&known));
+                    failing = false;
+                }
+                Err(reason) if !failing => {
+                    let fallback = match known.is_empty() {
+                        true => "it has no backends until a lookup succeeds".to_owned(),
+                        false => format!("keeping its last addresses: {}", join_all(&known)),
+                    };
+                    log::warn!("can't resolve {host}: {reason}; {fallback}");
+                    failing = true;
+                }
+                _ => {}
+            }
+            let pause =
+                if failing { self.interval.min(RESOLVE_RETRY_INTERVAL) } else { self.interval };
+            sleep(pause.mul_f64(0.9 + 0.2 * self.spawner.random_fraction())).await;
+        }
+    }
+
+    async fn look_up_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
+        let (look_up, host) = (self.look_up.clone(), host.to_owned());
+        let (reply, result) = reactor::reply_channel().map_err(|e| e.to_string())?;
+        thread::Builder::new()
+            .name("look-up".into())
+            .spawn(move || reply.send(look_up(&host)))
+            .map_err(|e| format!("can't start a thread: {e}"))?;
+        let mut addresses =
+            result.await.ok_or("the lookup thread has ended")?.map_err(|e| e.to_string())?;
+        addresses.sort_unstable();
+        addresses.dedup();
+        addresses.truncate(MAX_ADDRESSES_PER_NAME);
+        if addresses.is_empty() { Err("no addresses found".to_owned()) } else { Ok(addresses) }
+    }
+}
+
+/// Looks up a name in the system's configured sources, such as /etc/hosts and DNS.
+///
+/// # Errors
+/// Returns the error of getaddrinfo(3).
+pub fn look_up_with_system(host: &str) -> io::Result<Vec<IpAddr>> {
+    Ok(name_lookup::look_up_host(host)?.into_iter().map(|ip| ip.to_canonical()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use smol::LocalExecutor;
+    use smol::channel::{Receiver, unbounded};
+    use smol::future::or;
+    use std::sync::{Mutex, mpsc};
+
+    type ResolvedName = (String, Vec<IpAddr>);
+
+    /// Runs `test` with a resolver and the changes that it reports.
+    fn with_resolver<F: Future<Output = ()>>(
+        look_up: LookupFn,
+        test: impl FnOnce(Resolver, Receiver<ResolvedName>) -> F,
+    ) {
+        let executor = Rc::new(LocalExecutor::new());
+        let (sender, changes) = unbounded();
+        let on_change: ResolveCallback =
+            Rc::new(move |host, addresses| drop(sender.try_send((host.into(), addresses.into()))));
+        let interval = Duration::from_millis(5);
+        let resolver = Resolver::new(TaskSpawner::new(&executor), interval, look_up, on_change);
+        reactor::block_on(executor.run(test(resolver, changes))).expect("epoll works");
+    }
+
+    async fn next(changes: &Receiver<ResolvedName>) -> ResolvedName {
+        let timeout = async {
+            sleep(Duration::from_secs(60)).await;
+            panic!("no change was reported");
+        };
+        or(async { changes.recv().await.expect("the resolver is running") }, timeout).await
+    }
+
+    fn set(hosts: &[&str]) -> BTreeSet<String> {
+        hosts.iter().map(|host| (*host).to_string()).collect()
+    }
+
+    fn ip(last: u8) -> IpAddr {
+        [10, 0, 0, last].into()
+    }
+
+    #[test]
+    fn the_system_resolves_localhost_and_explains_an_unknown_name() {
+        with_resolver(Arc::new(look_up_with_system), async |resolver, changes| {
+            resolver.set_names(&set(&["localhost"]));
+            let (host, addresses) = next(&changes).await;
+            assert!(
+                host == "localhost" && addresses.iter().all(IpAddr::is_loopback),
+                "{addresses:?}"
+            );
+        });
+        let e = look_up_with_system("host.invalid").expect_err("RFC 6761 reserves the name");
+        assert!(!e.to_string().is_empty());
+    }
+
+    #[test]
+    fn only_changed_addresses_are_reported_and_failures_change_nothing() {
+        let answers = Mutex::new(vec![
+            vec![ip(7)],
+            vec![ip(6), ip(8), ip(6)],
+            vec![],
+            vec![ip(8), ip(6)],
+            vec![ip(5)],
+        ]);
+        let look_up = move |_: &str| {
+            answers.lock().expect("not poisoned").pop().ok_or(io::Error::other("gone"))
+        };
+        with_resolver(Arc::new(look_up), async |resolver, changes| {
+            resolver.set_names(&set(&["x"]));
+            for addresses in [vec![ip(5)], vec![ip(6), ip(8)], vec![ip(7)]] {
+                assert_eq!(next(&changes).await, ("x".into(), addresses));
+            }
+        });
+    }
+
+    #[test]
+    fn a_slow_lookup_delays_no_other_and_is_ignored_after_its_name_was_removed() {
+        let (release, hangs) = mpsc::channel::<()>();
+        let hangs = Mutex::new(hangs);
+        let look_up = move |host: &str| {
+            if host == "hangs" {
+                let _ = hangs.lock().expect("not poisoned").recv();
+            }
+            Ok(vec![ip(1)])
+        };
+        with_resolver(Arc::new(look_up), async move |resolver, changes| {
+            resolver.set_names(&set(&["hangs", "other"]));
+            assert_eq!(next(&changes).await.0, "other");
+            resolver.set_names(&set(&["new"]));
+            drop(release);
+            assert_eq!(next(&changes).await.0, "new");
+            sleep(Duration::from_millis(20)).await;
+            assert!(changes.is_empty());
+        });
+    }
+}

@@ -1,0 +1,180 @@
+//! Reports to the daemon which services fail on this node: those that an address follows, which are
+//! checked here, and balancers that can't listen. Another node should then have the address.
+
+use super::health::{self, CheckSubject, HealthChecker, HealthFinding};
+use super::task_spawner::TaskSpawner;
+use kube_vip_config::FollowConfig;
+use kube_vip_sys::reactor::ReplySender;
+use log::{info, warn};
+use std::cell::{Cell, RefCell};
+use std::net::IpAddr;
+use std::rc::Rc;
+
+/// After a start, a service counts as failing until its first check succeeds, so that no address
+/// comes to a node whose services may not work.
+const NOT_CHECKED_YET: &str = "not checked yet";
+
+pub type FailingServices = Vec<FailingService>;
+
+/// An address with a service that fails on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailingService {
+    pub address: IpAddr,
+    /// No node should have the address unless its service works there.
+    pub strict: bool,
+    /// For example `dns: SERVFAIL`, or why a balancer can't listen. None if the last checks are
+    /// inconclusive: this node may keep the address, but shouldn't get it.
+    pub reason: Option<String>,
+}
+
+/// Reports changes of the failing services to the daemon.
+#[derive(Default)]
+pub struct ServiceNotifier {
+    followed: RefCell<FailingServices>,
+    balancers: RefCell<FailingServices>,
+    waiters: RefCell<Vec<ReplySender<FailingServices>>>,
+}
+
+impl ServiceNotifier {
+    fn update_followed(&self, services: FailingServices) {
+        if self.followed.replace(services.clone()) != services {
+            self.notify_waiters();
+        }
+    }
+
+    /// Replaces the balancers that can't listen.
+    pub fn update_balancers(&self, services: FailingServices) {
+        if self.balancers.replace(services.clone()) != services {
+            self.notify_waiters();
+        }
+    }
+
+    fn notify_waiters(&self) {
+        self.waiters.take().into_iter().for_each(|reply| reply.send(self.all()));
+    }
+
+    fn all(&self) -> FailingServices {
+        [&self.followed.borrow()[..], &self.balancers.borrow()].concat()
+    }
+
+    /// Replies as soon as the failing services differ from `known`.
+    pub fn notify_on_change(&self, known: &FailingServices, reply: ReplySender<FailingServices>) {
+        let current = self.all();
+        if current != *known {
+            return reply.send(current);
+        }
+        let mut waiters = self.waiters.borrow_mut();
+        waiters.retain(ReplySender::is_awaited);
+        waiters.push(reply);
+    }
+}
+
+/// What an address follows.
+struct FollowedService {
+    address: IpAddr,
+    /// The configuration key of the check.
+    key: &'static str,
+    strict: bool,
+    /// Why the service fails, or None if it works.
+    failure: Option<String>,
+    in_doubt: bool,
+}
+
+/// Checks the services that addresses follow.
+pub struct ServiceMonitor {
+    /// Not the checker of the backends: a thousand dead backends would delay these checks.
+    checker: HealthChecker,
+    services: Rc<RefCell<Vec<FollowedService>>>,
+    notifier: Rc<ServiceNotifier>,
+    started: Cell<bool>,
+}
+
+impl ServiceMonitor {
+    pub fn new(spawner: TaskSpawner, notifier: Rc<ServiceNotifier>) -> Self {
+        let services = Rc::<RefCell<Vec<FollowedService>>>::default();
+        let (checked_services, result_notifier) = (services.clone(), notifier.clone());
+        let on_finding = move |subject: &CheckSubject, finding: HealthFinding<'_>| {
+            if let CheckSubject::Service(address, key) = subject
+                && let Some(service) =
+                    checked_services.borrow_mut().iter_mut().find(|known| known.is(*address, key))
+            {
+                match finding {
+                    HealthFinding::InDoubt(in_doubt) => service.in_doubt = in_doubt,
+                    HealthFinding::Up if service.record_result(None) => {
+                        info!("{address} follows a service that works on this node: {key}")
+                    }
+                    HealthFinding::Down(reason) if service.record_result(Some(reason)) => {
+                        warn!(
+                            "{address} follows a service that fails on this node: {key}: {reason}"
+                        )
+                    }
+                    HealthFinding::Up | HealthFinding::Down(_) => {}
+                }
+            }
+            result_notifier.update_followed(failing_services(&checked_services.borrow()));
+        };
+        Self {
+            checker: HealthChecker::new(spawner, Box::new(on_finding)),
+            services,
+            notifier,
+            started: Cell::default(),
+        }
+    }
+
+    /// Replaces the set of services to check. They are expected at `node_address`.
+    ///
+    /// A service that a reload adds to an existing address counts as working until a check fails:
+    /// the address must not move just because of a new line in the configuration.
+    pub fn monitor_services(&self, follow: &[(IpAddr, FollowConfig)], node_address: IpAddr) {
+        let is_reload = self.started.replace(true);
+        let mut old_services = self.services.take();
+        let (mut services, mut checks) = (Vec::new(), Vec::new());
+        for (address, follow) in follow {
+            let (address, strict) = (*address, follow.strict);
+            let add_service = |key| {
+                let known = old_services.iter().position(|known| known.is(address, key));
+                let service = match known {
+                    Some(index) => FollowedService { strict, ..old_services.swap_remove(index) },
+                    None => {
+                        let failure = (!is_reload).then(|| NOT_CHECKED_YET.to_owned());
+                        FollowedService { address, key, strict, failure, in_doubt: false }
+                    }
+                };
+                let works = service.failure.is_none();
+                services.push(service);
+                works
+            };
+            let new_checks =
+                health::build_follow_checks(address, follow, node_address, add_service);
+            checks.extend(new_checks);
+        }
+        self.services.replace(services);
+        self.checker.set_checks(checks);
+        self.notifier.update_followed(failing_services(&self.services.borrow()));
+    }
+}
+
+impl FollowedService {
+    fn is(&self, address: IpAddr, key: &str) -> bool {
+        (self.address, self.key) == (address, key)
+    }
+
+    /// Records the result of a check. Returns true if it should be logged: the first result, and
+    /// each change between working and failing.
+    fn record_result(&mut self, failure: Option<&str>) -> bool {
+        let before = std::mem::replace(&mut self.failure, failure.map(str::to_owned));
+        before.is_some() != failure.is_some()
+            || before.is_some_and(|reason| reason == NOT_CHECKED_YET)
+    }
+}
+
+fn failing_services(services: &[FollowedService]) -> FailingServices {
+    let mut failing = Vec::new();
+    for FollowedService { address, key, strict, failure, in_doubt } in services {
+        let reason = failure.as_ref().map(|failure| format!("{key}: {failure}"));
+        if reason.is_some() || *in_doubt {
+            failing.push(FailingService { address: *address, strict: *strict, reason });
+        }
+    }
+    failing
+}

@@ -1,0 +1,408 @@
+//! UDP sessions: each forwards the datagrams between one client and a backend.
+//!
+//! Nothing in UDP marks the end of a session. It ends after `idleTimeout` without datagrams, or
+//! together with its VIP or balancer. In a balancer for DNS, a session ends as soon as all its
+//! queries are answered. If a backend goes down, its sessions end too, because their clients would
+//! continue to use it.
+
+use super::client_address::ClientAddress;
+use super::engine::{ForwardingEngine, event_token};
+use super::listener::{ListenSocket, ListenerState};
+use super::pool::{NO_BACKEND_SLOT, PickRequest, PoolBackend, TriedBackends};
+use super::slab::{Slab, SlabKey};
+use kube_vip_sys::udp::Endpoints;
+use kube_vip_sys::{tcp, udp};
+use std::collections::{HashMap, VecDeque};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
+
+/// Maximum number of bytes that a session stores of its client's first datagrams. If the backend
+/// can't be reached, another one gets them.
+const MAX_REPLAY_BYTES: usize = 4 << 10;
+/// After this many ms without datagrams, a session ends if its client has sent only one, as with
+/// NTP, or if the backend has never answered. There can be very many such sessions, even as an
+/// attack.
+///
+/// For a service that never answers, such as syslog, the next datagram starts a new session. With
+/// `sourceHash` it gets the same backend.
+const SHORT_SESSION_TIMEOUT_MS: u128 = 10_000;
+/// After this many ms without an error, a backend counts as reachable even if it hasn't answered.
+/// The kernel looks for its hardware address three times, for 1 s each, before it reports an error.
+const UNREACHABLE_DELAY_MS: u128 = 4000;
+
+/// Marks the epoll tokens of sessions. See [`event_token`].
+pub const SESSION_TOKEN_KIND: u32 = 2;
+
+/// Returns the maximum number of session sockets for a process with `max_fds` file descriptors.
+///
+/// 14,000 is half of the ports that Linux assigns automatically. The rest is for other programs.
+pub fn max_sessions(max_fds: usize) -> usize {
+    (max_fds / 8).min(14_000)
+}
+
+/// Identifies a session by the addresses of its datagrams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FlowKey {
+    pub client: ClientAddress,
+    /// The address that the client sends to. Unspecified if the socket is bound to one address.
+    pub local_address: IpAddr,
+    /// The network interface if one of the addresses is link-local, otherwise 0.
+    pub interface_index: u32,
+    /// Index of the listening socket.
+    pub socket: u16,
+}
+
+impl FlowKey {
+    pub fn endpoints(&self) -> Endpoints {
+        let mut peer = self.client.socket_address();
+        if let SocketAddr::V6(peer) = &mut peer {
+            peer.set_scope_id(self.interface_index);
+        }
+        Endpoints { peer, local_address: self.local_address }
+    }
+}
+
+/// What a session knows about its backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackendContact {
+    /// It isn't known yet whether the backend can be reached.
+    Unconfirmed,
+    /// There was no error for [`UNREACHABLE_DELAY_MS`]. Some services never answer.
+    Silent,
+    Answered,
+}
+
+#[derive(Debug)]
+pub struct UdpSession {
+    pub fd: Option<OwnedFd>,
+    pub flow: FlowKey,
+    /// The client's datagrams so far, until the backend is known to be reachable. The length of
+    /// each comes first.
+    unanswered: Vec<u8>,
+    /// `None` unless the balancer is for DNS.
+    dns_queries: Option<PendingDnsQueries>,
+    tried: TriedBackends,
+    /// Time of the last datagram, see [`ForwardingEngine::elapsed_ms`].
+    last_active_ms: u32,
+    /// When the session was connected to its backend.
+    connected_at_ms: u32,
+    /// Index of the listener.
+    pub listener: u16,
+    /// Index of the VIP, as in [`ForwardedConnection`](super::connection::ForwardedConnection).
+    pub vip: u16,
+    pub backend_slot: u16,
+    contact: BackendContact,
+    /// The session is in the queue for its next turn.
+    is_queued: bool,
+    /// Number of datagrams that the client has sent, up to 255.
+    client_datagrams: u8,
+}
+
+impl UdpSession {
+    /// Returns true if the client expects nothing more.
+    pub fn is_finished(&self) -> bool {
+        self.dns_queries.is_some_and(PendingDnsQueries::is_all_answered)
+    }
+
+    /// Records a datagram from the backend.
+    pub fn record_answer(&mut self, datagram: &[u8], now_ms: u32) {
+        self.last_active_ms = now_ms;
+        if let Some(queries) = &mut self.dns_queries {
+            queries.record_message(datagram, true);
+        }
+    }
+
+    /// Records a datagram from the client.
+    pub fn record_client_datagram(&mut self, datagram: &[u8], now_ms: u32) {
+        self.last_active_ms = now_ms;
+        self.client_datagrams = self.client_datagrams.saturating_add(1);
+        if let Some(queries) = &mut self.dns_queries {
+            queries.record_message(datagram, false);
+        }
+        if self.contact == BackendContact::Unconfirmed
+            && self.unanswered.len() + datagram.len() <= MAX_REPLAY_BYTES
+        {
+            self.unanswered.reserve_exact(2 + datagram.len());
+            self.unanswered.extend_from_slice(&(datagram.len() as u16).to_ne_bytes());
+            self.unanswered.extend_from_slice(datagram);
+        }
+    }
+}
+
+/// All sessions.
+#[derive(Default)]
+pub struct UdpSessionTable {
+    pub slab: Slab<UdpSession>,
+    by_flow: HashMap<FlowKey, SlabKey>,
+    /// Sessions that wait for their turn.
+    pub queue: VecDeque<SlabKey>,
+    /// Room for one datagram. None until the first one arrives.
+    pub buffer: Option<Vec<u8>>,
+}
+
+impl UdpSessionTable {
+    pub fn is_empty(&self) -> bool {
+        self.slab.is_empty()
+    }
+
+    /// Queues a session that may have answers, unless it is queued already.
+    pub fn enqueue(&mut self, key: SlabKey) {
+        if let Some(session) = self.slab.get_mut(key).filter(|session| !session.is_queued) {
+            session.is_queued = true;
+            self.queue.push_back(key);
+        }
+    }
+
+    /// Returns the session whose turn it is. It may have ended since it was queued.
+    pub fn dequeue(&mut self) -> Option<SlabKey> {
+        let key = self.queue.pop_front()?;
+        if let Some(session) = self.slab.get_mut(key) {
+            session.is_queued = false;
+        }
+        Some(key)
+    }
+}
+
+impl ForwardingEngine {
+    /// Returns the session for `flow`, after starting it if necessary. Returns None if the client
+    /// can't be served.
+    pub(super) fn find_or_start_session(&mut self, flow: FlowKey) -> Option<SlabKey> {
+        if let Some(&key) = self.sessions.by_flow.get(&flow) {
+            let session = self.sessions.slab.get_mut(key)?;
+            let listener = &self.listeners[usize::from(session.listener)];
+            let backend = listener.pool.get(session.backend_slot);
+            if backend.is_some_and(PoolBackend::is_usable) && listener.state == ListenerState::Open
+            {
+                return Some(key);
+            }
+            self.end_session(key);
+        }
+        self.start_session(flow)
+    }
+
+    fn start_session(&mut self, flow: FlowKey) -> Option<SlabKey> {
+        let &ListenSocket { listener: i, vip, .. } =
+            self.sockets[usize::from(flow.socket)].as_ref()?;
+        let limit = max_sessions(self.max_fds);
+        let listener = &mut self.listeners[i];
+        if self.sessions.slab.len() >= limit {
+            if listener.log_once.should_log(self.now, "its limit") {
+                log::warn!(
+                    "balancer {}: reached the limit of {limit} UDP sessions; ignoring new clients \
+                     (logged once a minute)",
+                    listener.config.name
+                );
+            }
+            return None;
+        }
+        listener.counters.accepted += 1;
+        listener.counters.open += 1;
+        let dns_queries = listener.config.is_for_dns().then(PendingDnsQueries::default);
+        let now_ms = self.elapsed_ms();
+        let session = UdpSession {
+            fd: None,
+            flow,
+            unanswered: Vec::new(),
+            dns_queries,
+            tried: TriedBackends::default(),
+            last_active_ms: now_ms,
+            connected_at_ms: now_ms,
+            listener: i as u16,
+            vip: self.find_client_vip(vip, || Some(flow.local_address)),
+            backend_slot: NO_BACKEND_SLOT,
+            contact: BackendContact::Unconfirmed,
+            is_queued: false,
+            client_datagrams: 0,
+        };
+        let key = self.sessions.slab.insert(session);
+        self.sessions.by_flow.insert(flow, key);
+        self.connect_session_backend(key);
+        self.sessions.by_flow.get(&flow).copied()
+    }
+
+    /// Connects a session to the next backend that it hasn't tried. Ends it if there is none.
+    fn connect_session_backend(&mut self, key: SlabKey) {
+        while let Some(session) = self.sessions.slab.get_mut(key) {
+            let listener = &mut self.listeners[usize::from(session.listener)];
+            let mut request = PickRequest {
+                now: self.now,
+                client: &session.flow.client,
+                tried: &mut session.tried,
+            };
+            let Some(slot) = listener.pool.pick_backend(&mut request) else {
+                listener.counters.no_backend += 1;
+                return self.end_session(key);
+            };
+            let Some(address) = listener.pool.get(slot).map(|backend| backend.address) else {
+                continue;
+            };
+            match self.open_session_socket(key, address) {
+                Ok(fd) => return self.on_session_connected(key, slot, fd),
+                Err(e) => self.on_session_connect_failed(key, slot, &e),
+            }
+        }
+    }
+
+    fn open_session_socket(&mut self, key: SlabKey, backend: SocketAddr) -> io::Result<OwnedFd> {
+        let fd = udp::connect(backend)?;
+        self.reactor.add_source(&fd, event_token(key, SESSION_TOKEN_KIND))?;
+        Ok(fd)
+    }
+
+    /// Assigns a backend to a session, and sends it the datagrams that the last one didn't answer.
+    fn on_session_connected(&mut self, key: SlabKey, slot: u16, fd: OwnedFd) {
+        let now_ms = self.elapsed_ms();
+        let Some(session) = self.sessions.slab.get_mut(key) else { return };
+        let mut unanswered = &session.unanswered[..];
+        while let Some((len, rest)) = unanswered.split_first_chunk() {
+            let (datagram, rest) = rest.split_at(u16::from_ne_bytes(*len).into());
+            let _ = tcp::send(fd.as_fd(), datagram, false);
+            unanswered = rest;
+        }
+        (session.fd, session.backend_slot, session.connected_at_ms) = (Some(fd), slot, now_ms);
+        session.contact = BackendContact::Unconfirmed;
+    }
+
+    fn on_session_connect_failed(&mut self, key: SlabKey, slot: u16, e: &io::Error) {
+        let Some(session) = self.sessions.slab.get_mut(key) else { return };
+        let listener = &mut self.listeners[usize::from(session.listener)];
+        // connect(2) returns EAGAIN if there is no free local port.
+        let no_port = e.kind() == ErrorKind::WouldBlock;
+        if !no_port && !tcp::is_local_shortage(e) {
+            return listener.on_backend_failed(slot, self.now, e);
+        }
+        let address = listener.pool.get(slot).map(|backend| backend.address);
+        listener.pool.on_connection_closed(slot);
+        self.end_session(key);
+        match address.filter(|_| no_port) {
+            Some(address) => self.log_ports_exhausted(address, e),
+            None => self.pause_accepting(&format!("can't connect to backends: {e}")),
+        }
+    }
+
+    /// Connects a session to another backend after the network has reported an error for this one.
+    pub(super) fn switch_session_backend(&mut self, key: SlabKey, e: &io::Error) {
+        let Some(session) = self.sessions.slab.get_mut(key) else { return };
+        session.fd = None;
+        let slot = std::mem::replace(&mut session.backend_slot, NO_BACKEND_SLOT);
+        self.listeners[usize::from(session.listener)].on_backend_failed(slot, self.now, e);
+        self.connect_session_backend(key);
+    }
+
+    /// Records that the backend can be reached.
+    pub(super) fn confirm_session_backend(&mut self, key: SlabKey, contact: BackendContact) {
+        let Some(session) = self.sessions.slab.get_mut(key) else { return };
+        if session.contact == BackendContact::Unconfirmed {
+            session.unanswered = Vec::new();
+            self.listeners[usize::from(session.listener)]
+                .on_backend_connected(session.backend_slot);
+        }
+        session.contact = contact;
+    }
+
+    pub(super) fn end_session(&mut self, key: SlabKey) {
+        let Some(session) = self.sessions.slab.remove(key) else { return };
+        self.sessions.by_flow.remove(&session.flow);
+        self.on_client_ended(session.listener, session.backend_slot);
+    }
+
+    pub(super) fn end_sessions_where(&mut self, condition: impl Fn(&UdpSession) -> bool) {
+        self.find_sessions(condition).into_iter().for_each(|key| self.end_session(key));
+    }
+
+    fn find_sessions(&mut self, condition: impl Fn(&UdpSession) -> bool) -> Vec<SlabKey> {
+        let sessions = self.sessions.slab.iter_mut();
+        sessions.filter(|(_, session)| condition(session)).map(|(key, _)| key).collect()
+    }
+
+    /// Runs once a second: confirms backends and ends idle sessions.
+    pub(super) fn sweep_sessions(&mut self) {
+        let now_ms = self.elapsed_ms();
+        let age = |since_ms: u32| u128::from(now_ms.wrapping_sub(since_ms));
+        let is_reachable = |session: &UdpSession| {
+            session.contact == BackendContact::Unconfirmed
+                && age(session.connected_at_ms) >= UNREACHABLE_DELAY_MS
+        };
+        for key in self.find_sessions(is_reachable) {
+            self.confirm_session_backend(key, BackendContact::Silent);
+        }
+        let idle_timeouts: Vec<u128> = self
+            .listeners
+            .iter()
+            .map(|listener| listener.config.timeouts.idle.as_millis())
+            .collect();
+        self.end_sessions_where(|session| {
+            let idle_timeout = idle_timeouts[usize::from(session.listener)];
+            let is_dialogue =
+                session.client_datagrams > 1 && session.contact == BackendContact::Answered;
+            let timeout = match is_dialogue {
+                true => idle_timeout,
+                false => idle_timeout.min(SHORT_SESSION_TIMEOUT_MS),
+            };
+            age(session.last_active_ms) >= timeout
+        });
+    }
+}
+
+/// Detects when all DNS queries of a session are answered.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PendingDnsQueries {
+    /// Number of unanswered queries, or [`PendingDnsQueries::NOT_DNS`].
+    count: u8,
+    /// XOR of their IDs (RFC 1035 §4.1.1). An answer has the ID of its query, which removes it.
+    id_xor: u16,
+}
+
+impl PendingDnsQueries {
+    /// The session has other messages too, or too many queries.
+    const NOT_DNS: u8 = u8::MAX;
+
+    pub fn record_message(&mut self, datagram: &[u8], is_answer: bool) {
+        self.count = match *datagram {
+            [a, b, flags, _, _, _, _, _, _, _, _, _, ..]
+                if (flags & 0x80 != 0) == is_answer && self.count != Self::NOT_DNS =>
+            {
+                self.id_xor ^= u16::from_be_bytes([a, b]);
+                if is_answer { self.count.wrapping_sub(1) } else { self.count + 1 }
+            }
+            _ => Self::NOT_DNS,
+        }
+    }
+
+    pub const fn is_all_answered(self) -> bool {
+        self.count == 0 && self.id_xor == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_is_finished_when_all_its_dns_queries_are_answered() {
+        const QUERY: u8 = 1;
+        const ANSWER: u8 = 0x81;
+        let dns = |id: u16, flags: u8| {
+            [&id.to_be_bytes()[..], &[flags, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat()
+        };
+        let is_finished_after = |messages: &[(u16, u8, bool)]| {
+            let mut queries = PendingDnsQueries::default();
+            for &(id, flags, from_backend) in messages {
+                queries.record_message(&dns(id, flags), from_backend);
+            }
+            queries.is_all_answered()
+        };
+        let (query, answer) = (|id| (id, QUERY, false), |id| (id, ANSWER, true));
+        assert!(is_finished_after(&[query(7), answer(7)]));
+        assert!(is_finished_after(&[query(7), query(8), answer(8), answer(7)]), "in any order");
+        assert!(!is_finished_after(&[query(7), query(8), answer(8)]));
+        assert!(!is_finished_after(&[query(7), answer(9)]), "the answer to another query");
+        assert!(!is_finished_after(&[query(7), (7, QUERY, true)]), "the backend sends a query");
+        assert!(!is_finished_after(&[(7, ANSWER, false), answer(7)]), "the client sends an answer");
+        assert!(!is_finished_after(&[query(7), answer(7), answer(7), query(7)]), "answered twice");
+        let mut queries = PendingDnsQueries::default();
+        queries.record_message(b"ping", false);
+        assert!(!queries.is_all_answered(), "not a DNS message");
+    }
+}

@@ -1,0 +1,261 @@
+//! Creates the list of members, and adapts it to the configuration.
+
+use super::faults::{VoterFault, has_fault};
+use super::membership_rules::{self, MembershipChange};
+use super::raft_supervisor::{RaftSupervisor, run_to_completion};
+use super::recovery::RecoveryAction;
+use super::store::Raft;
+use super::types::{ConsensusRequest, ConsensusResponse, MemberInfo, NodeId, StoredMembership};
+use kube_vip_sys::runtime::{self, now, sleep};
+use kube_vip_sys::clock::Instant;
+use log::{debug, info};
+use openraft::ChangeMembers;
+use openraft::async_runtime::watch::WatchReceiver;
+use smol::future::FutureExt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long to wait for the other nodes' state.
+const MEMBER_INFO_TIMEOUT: Duration = Duration::from_millis(200);
+/// First interval between checks on a node without a log. It grows with each check.
+const FIRST_MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
+/// Longest interval while the list has to change.
+const BUSY_MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval while the list matches the configuration. A member may still lose its state.
+const IDLE_MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(30);
+/// How long to wait until a majority has confirmed a change.
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What this node has observed as the leader.
+struct MembershipHistory {
+    term: u64,
+    list: StoredMembership,
+    /// Since when the list has been the same.
+    since: Instant,
+    /// When each node last answered. Before the first answer, this is the start of the term.
+    last_answers: BTreeMap<NodeId, Instant>,
+    /// Since when each node has answered every time.
+    answering_since: BTreeMap<NodeId, Instant>,
+    term_start: Instant,
+}
+
+impl MembershipHistory {
+    fn new(term: u64, list: StoredMembership) -> Self {
+        let now = now();
+        let (last_answers, answering_since) = Default::default();
+        Self { term, list, since: now, last_answers, answering_since, term_start: now }
+    }
+
+    fn record_answers(&mut self, answers: &BTreeMap<NodeId, MemberInfo>) {
+        let now = now();
+        self.last_answers.extend(answers.keys().map(|id| (id.clone(), now)));
+        self.answering_since.retain(|id, _| answers.contains_key(id));
+        for id in answers.keys() {
+            self.answering_since.entry(id.clone()).or_insert(now);
+        }
+    }
+
+    /// Returns the nodes that have been silent for `timeout`.
+    fn silent_nodes(&self, ids: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
+        let timeout = if has_fault(VoterFault::ReplaceAtOnce) { timeout / 100 } else { timeout };
+        let last_answer = |id| *self.last_answers.get(id).unwrap_or(&self.term_start);
+        ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().collect()
+    }
+}
+
+impl RaftSupervisor {
+    /// Runs until this node stops.
+    pub async fn maintain_membership(self: Rc<Self>) {
+        let (mut history, mut interval) = (None, FIRST_MEMBERSHIP_INTERVAL);
+        while !self.is_stopping() {
+            let pause = if self.client.store.is_empty() {
+                self.bootstrap_cluster().await;
+                interval = (interval * 5 / 4).min(BUSY_MEMBERSHIP_INTERVAL);
+                interval
+            } else {
+                self.apply_next_change(&mut history).await
+            };
+            // a minimum pause, or this node and another one could wake each other with their
+            // queries all the time
+            sleep(FIRST_MEMBERSHIP_INTERVAL.min(pause)).await;
+            let woken = self.client.membership_wakeup.wait();
+            woken.or(async { sleep(pause.saturating_sub(FIRST_MEMBERSHIP_INTERVAL)).await }).await;
+        }
+    }
+
+    /// Asks all nodes for their state. Returns what those that answer report, including this one.
+    pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
+        let mut ids = self.configured_ids();
+        ids.extend(
+            self.client
+                .store
+                .newest_membership()
+                .iter()
+                .flat_map(|list| list.nodes().map(|(id, _)| id.clone())),
+        );
+        let query = |id: &NodeId| {
+            let response = self.client.transport.send_request(
+                id,
+                ConsensusRequest::GetMemberInfo,
+                MEMBER_INFO_TIMEOUT,
+            );
+            let id = id.clone();
+            runtime::spawn(async move { response.await.ok().map(|response| (id, response)) })
+        };
+        let queries: Vec<_> = ids.iter().filter(|id| **id != self.client.me).map(query).collect();
+        let mut answers = BTreeMap::from([(self.client.me.clone(), self.member_info())]);
+        for answer in queries {
+            if let Ok(Some((id, ConsensusResponse::MemberInfo(info)))) = answer.await {
+                answers.insert(id, info);
+            }
+        }
+        self.last_answered.replace(answers.keys().cloned().collect());
+        answers
+    }
+
+    /// Writes the first list of members if that is up to this node. The others get it from raft.
+    async fn bootstrap_cluster(&self) {
+        let configured = self.configured_members.borrow().clone();
+        if !configured.founders().contains(&self.client.me) {
+            return;
+        }
+        let answers = self.query_members().await;
+        if membership_rules::is_bootstrap_node(&self.client.me, &configured, &answers)
+            && self.client.store.is_empty()
+        {
+            let count = configured.founders().len();
+            info!("new cluster: this node writes the first list of {count} members");
+            self.restart(RecoveryAction::StartLog);
+        }
+    }
+
+    /// Makes the next change to the list, if this node is the leader. Returns when to check again.
+    async fn apply_next_change(&self, history: &mut Option<MembershipHistory>) -> Duration {
+        let leading_term = self.raft_status().leading_term();
+        let (Some(raft), Some(stored)) =
+            (self.raft().filter(|_| leading_term > 0), self.client.store.newest_membership())
+        else {
+            *history = None;
+            return IDLE_MEMBERSHIP_INTERVAL;
+        };
+        let history = match history {
+            Some(history) if history.term == leading_term => history,
+            _ => history.insert(MembershipHistory::new(leading_term, stored.clone())),
+        };
+        if history.list != stored {
+            (history.list, history.since) = (stored.clone(), now());
+        }
+        let (list, configured) = (stored.membership(), self.configured_members.borrow().clone());
+        let answers = self.query_members().await;
+        let mut lost = BTreeSet::new();
+        if configured.voter_choice.is_some() {
+            history.record_answers(&answers);
+            lost = history.silent_nodes(&configured.ids, self.lost_voter_timeout);
+            lost.extend(self.is_leaving.get().then(|| self.client.me.clone()));
+        }
+        let Some(change) =
+            membership_rules::next_change(&self.client.me, list, &configured, &answers, &lost)
+        else {
+            return if membership_rules::is_complete(list, &configured) {
+                IDLE_MEMBERSHIP_INTERVAL
+            } else {
+                BUSY_MEMBERSHIP_INTERVAL
+            };
+        };
+        // By then, every holder that counted its majority according to the previous list has given
+        // up its address or uses this list. The first list stays for as long, because the nodes of a
+        // new cluster are only sure of each other's start while it is in use.
+        let min_pause = self.max_promise.get() * 5 / 4;
+        let pause = (history.since + min_pause).since(now());
+        let is_first_list = stored.log_id().as_ref().is_some_and(|id| id.index == 0);
+        match &change {
+            MembershipChange::AddVoter(_) | MembershipChange::RemoveVoter(_)
+                if !pause.is_zero() =>
+            {
+                return pause.min(BUSY_MEMBERSHIP_INTERVAL);
+            }
+            MembershipChange::AddLearners(_)
+                if !pause.is_zero() && is_first_list && configured.voter_choice.is_some() =>
+            {
+                return pause.min(BUSY_MEMBERSHIP_INTERVAL);
+            }
+            MembershipChange::AddVoter(id) if !is_learner_caught_up(&raft, id, &stored) => {
+                return BUSY_MEMBERSHIP_INTERVAL;
+            }
+            // A node that has just started makes no promises yet, but the holders may need them as
+            // soon as it has a vote.
+            MembershipChange::AddVoter(id)
+                if configured.voter_choice.is_some()
+                    && !has_fault(VoterFault::VoteDuringQuietStart)
+                    && history.answering_since.get(id).is_none_or(|at| now() < *at + min_pause) =>
+            {
+                return BUSY_MEMBERSHIP_INTERVAL;
+            }
+            _ => {}
+        }
+        let description = change.to_string();
+        let keeps_learners = configured.voter_choice.is_some();
+        match runtime::timeout(
+            MEMBERSHIP_CHANGE_TIMEOUT,
+            run_to_completion(async move {
+                raft.change_membership(change.into_raft_change(), keeps_learners).await
+            }),
+        )
+        .await
+        {
+            Ok(Ok(Ok(_))) => {
+                info!("members: {description}");
+                return FIRST_MEMBERSHIP_INTERVAL;
+            }
+            Ok(Ok(Err(why))) => debug!("members: {description}: {why}"),
+            Ok(Err(_)) => {}
+            Err(_) => {
+                info!("members: waiting for a majority to confirm that {description}")
+            }
+        }
+        BUSY_MEMBERSHIP_INTERVAL
+    }
+}
+
+/// Returns true if this learner has received the log entry that added it.
+fn is_learner_caught_up(raft: &Raft, id: &NodeId, list: &StoredMembership) -> bool {
+    let metrics = raft.metrics();
+    let matched = metrics
+        .borrow_watched()
+        .replication
+        .as_ref()
+        .and_then(|all| all.get(id).cloned().flatten());
+    matched.is_some_and(|matched| Some(&matched) >= list.log_id().as_ref())
+}
+
+impl MembershipChange {
+    fn into_raft_change(self) -> ChangeMembers<NodeId, ()> {
+        match self {
+            MembershipChange::FinishChange(voters) => ChangeMembers::ReplaceAllVoters(voters),
+            MembershipChange::AddLearners(ids) => {
+                ChangeMembers::SetNodes(ids.into_iter().map(|id| (id, ())).collect())
+            }
+            MembershipChange::AddVoter(id) => ChangeMembers::AddVoterIds([id].into()),
+            MembershipChange::RemoveVoter(id) => ChangeMembers::RemoveVoters([id].into()),
+            MembershipChange::RemoveLearner(id) => ChangeMembers::RemoveNodes([id].into()),
+        }
+    }
+}
+
+impl std::fmt::Display for MembershipChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            MembershipChange::FinishChange(_) => {
+                f.write_str("a change by an earlier leader is complete")
+            }
+            MembershipChange::AddLearners(ids) => {
+                let ids: Vec<&str> = ids.iter().map(NodeId::as_str).collect();
+                write!(f, "sending the log to {}", ids.join(", "))
+            }
+            MembershipChange::AddVoter(id) => write!(f, "{id} has a vote now"),
+            MembershipChange::RemoveVoter(id) => write!(f, "{id} has no vote any more"),
+            MembershipChange::RemoveLearner(id) => write!(f, "{id} no longer receives the log"),
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! The log that all members share, kept by openraft.
+//!
+//! It records who the members are, which node should have each address, and which nodes are
+//! cordoned.
+//!
+//! Apart from the list of members, nothing here is needed to keep an address on only one node: this
+//! part decides only which node it should be. Holders count their majority according to the list of
+//! members.
+//!
+//! ```text
+//! placement, membership ─▶ commands ─▶ openraft ◀─▶ raft_client ─▶ other members
+//!                                        │ ▲ validate ◀──────── their requests
+//!                                        ▼ │
+//!                                       store (vote and log on disk) ─▶ cluster_state
+//! ```
+
+pub mod cluster_state; // the result of all log entries
+pub mod faults; // rules that tests break on purpose
+mod membership; // creates and updates the list of members
+mod membership_rules; // decides how that list changes (pure)
+pub mod placement; // decides which node should have each address (pure)
+mod raft_client; // sends openraft's requests to the other members
+mod raft_supervisor; // runs openraft and restarts it
+mod recovery; // `kube-vip recover`
+pub mod store; // the state directory on disk
+pub mod types; // commands, requests and openraft's types
+mod validate; // rejects data that would crash openraft
+
+pub use cluster_state::{AssignmentRecord, ClusterState};
+pub use types::{
+    AssignmentReason, ClusterCommand, ConfigChange, ConfiguredNodes, ConsensusRequest,
+    ConsensusResponse, HistoryEntry, HistoryEvent, HoldReport, MemberInfo, NodeReport, VoterChoice,
+};
+
+use kube_vip_holds::{ConsensusView, EntryId, NodeId};
+use kube_vip_sys::runtime::{self, LocalFuture};
+use raft_supervisor::RaftSupervisor;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long to wait until a majority has confirmed a command. It may still be executed later.
+const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A new leader is elected within this time, even if the first attempt fails.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// The usual [`ConsensusSettings::lost_voter_timeout`]. Large servers need several minutes to
+/// restart.
+pub const LOST_VOTER_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Debug)]
+pub struct ConsensusSettings {
+    /// This node's id, one of `members`.
+    pub me: NodeId,
+    /// All nodes in the configuration, including this one.
+    pub members: ConfiguredNodes,
+    /// Directory for the vote, the log and the snapshot.
+    pub state_dir: PathBuf,
+    /// The longest promise that any member may have made. The list of members changes more slowly
+    /// than this.
+    pub max_promise: Duration,
+    /// If the leader chooses the voters, it replaces one that has been silent for this long.
+    pub lost_voter_timeout: Duration,
+}
+
+/// Sends requests to the other members.
+pub trait ConsensusTransport {
+    /// Sends a request to one member and waits up to `limit` for the response. The text of an error
+    /// is for the log.
+    fn send_request(
+        &self,
+        to: &NodeId,
+        request: ConsensusRequest,
+        limit: Duration,
+    ) -> LocalFuture<Result<ConsensusResponse, String>>;
+}
+
+/// The state of raft on this node, for `status`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RaftStatus {
+    /// `leader`, `follower`, `candidate`, `learner` (without a vote) or `stopped`.
+    pub role: &'static str,
+    pub term: u64,
+    pub leader: Option<NodeId>,
+    /// True if the vote and the log can be written to the disk.
+    pub is_disk_ok: bool,
+    pub has_no_log: bool,
+}
+
+impl RaftStatus {
+    /// Returns the term in which this node is the leader, or 0 if it isn't.
+    pub fn leading_term(&self) -> u64 {
+        if self.role == "leader" { self.term } else { 0 }
+    }
+}
+
+/// This node's part in the consensus. Clones share the same state.
+#[derive(Clone)]
+pub struct Consensus(Rc<RaftSupervisor>);
+
+impl Consensus {
+    /// Opens the state directory and starts raft on the current executor.
+    ///
+    /// If there is a log already, this also succeeds if the disk can't be written. Until it can,
+    /// this node only reads what was agreed on.
+    ///
+    /// # Errors
+    /// The directory can't be used. The text is for the user.
+    pub async fn start(
+        settings: ConsensusSettings,
+        transport: Rc<dyn ConsensusTransport>,
+    ) -> Result<Self, String> {
+        let supervisor = RaftSupervisor::start(settings, transport).await?;
+        runtime::spawn(supervisor.clone().keep_running());
+        runtime::spawn(supervisor.clone().maintain_membership());
+        Ok(Self(supervisor))
+    }
+
+    /// Answers a member's request. Refuses requests that would crash openraft.
+    pub async fn handle_request(
+        &self,
+        from: &NodeId,
+        request: ConsensusRequest,
+    ) -> ConsensusResponse {
+        self.0.handle_request(from, request).await
+    }
+
+    /// Returns the newest list of members and the newest assignments in the log.
+    pub fn consensus_view(&self) -> Rc<ConsensusView> {
+        self.0.client.store.consensus_view(self.0.configured_members.borrow().founders())
+    }
+
+    /// Asks all nodes for their state. Returns what those that answer report, including this one.
+    pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
+        self.0.query_members().await
+    }
+
+    /// Returns the result of all committed log entries.
+    pub fn state(&self) -> Rc<ClusterState> {
+        self.0.client.store.state()
+    }
+
+    /// Waits until [`consensus_view`](Self::consensus_view), [`state`](Self::state) or
+    /// [`raft_status`](Self::raft_status) may have changed since the last call. Only one task may
+    /// use it.
+    pub async fn wait_for_change(&self) {
+        self.0.client.store.wait_for_change().await;
+    }
+
+    pub fn raft_status(&self) -> RaftStatus {
+        self.0.raft_status()
+    }
+
+    /// Returns true if this node has the log and needs no vote. See [`VoterChoice`].
+    pub fn is_permanent_learner(&self) -> bool {
+        self.0.configured_members.borrow().voter_choice.is_some()
+            && self.consensus_view().members.nonvoting.contains(&self.0.client.me)
+    }
+
+    /// Removes addresses from the log. Errors are ignored: an old assignment has no effect.
+    pub async fn remove_addresses(self, addresses: Vec<IpAddr>) {
+        if !addresses.is_empty() {
+            let _ = self.write_command(ClusterCommand::RemoveAddresses(addresses)).await;
+        }
+    }
+
+    /// Writes a command to the log and waits until a majority has it. If another node is the
+    /// leader, the command is sent there.
+    ///
+    /// # Errors
+    /// There is no leader, or no majority answered. The text is for the user.
+    pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, String> {
+        match self.0.raft_status().leader {
+            None => Err("there is no leader at the moment: try again in a few seconds".to_string()),
+            Some(leader) if leader == self.0.client.me => {
+                self.0.write_command(leader, command).await
+            }
+            Some(leader) => {
+                match self
+                    .0
+                    .client
+                    .transport
+                    .send_request(&leader, ConsensusRequest::Write(command), LOG_WRITE_TIMEOUT)
+                    .await?
+                {
+                    ConsensusResponse::Written(result) => result,
+                    _ => Err(format!("the leader, {leader}, sent an unexpected response")),
+                }
+            }
+        }
+    }
+
+    /// Does the same as [`write_command`](Self::write_command), but retries until an election
+    /// should be over. Only for commands that may be written twice.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn write_with_retry(&self, command: ClusterCommand) -> Result<EntryId, String> {
+        let deadline = runtime::now() + ELECTION_TIMEOUT;
+        loop {
+            match self.write_command(command.clone()).await {
+                Err(_) if runtime::now() < deadline => runtime::sleep(ELECTION_TIMEOUT / 40).await,
+                done => return done,
+            }
+        }
+    }
+
+    /// Sets the configured nodes after a reload.
+    ///
+    /// The leader adapts the list of members, one node at a time, as soon as a majority has the
+    /// same nodes configured.
+    pub fn set_configured_members(&self, members: impl Into<ConfiguredNodes>) {
+        self.0.configured_members.replace(members.into());
+        self.0.client.membership_wakeup.notify();
+    }
+
+    /// If the leader chooses the voters and is this node, it chooses others from now on. Returns how
+    /// long that takes at most.
+    pub fn give_up_vote(&self) -> Duration {
+        self.0.is_leaving.set(true);
+        self.0.client.membership_wakeup.notify();
+        self.0.max_promise.get() * 3 + ELECTION_TIMEOUT
+    }
+
+    /// Allows for longer promises from now on.
+    pub fn raise_max_promise(&self, max_promise: Duration) {
+        self.0.max_promise.set(max_promise.max(self.0.max_promise.get()));
+    }
+
+    /// Returns true if the members can't agree on anything any more although most of them are
+    /// running. Then [`recover`](Self::recover) is needed.
+    pub fn is_stuck(&self) -> bool {
+        self.0.is_stuck()
+    }
+
+    /// Does what `kube-vip recover` orders, and returns a description of it.
+    ///
+    /// # Errors
+    /// Why it isn't possible, and what to do instead. The text is for the user.
+    pub async fn recover(&self) -> Result<String, String> {
+        self.0.recover().await
+    }
+
+    /// Stops raft and waits until everything is on the disk.
+    pub async fn stop(&self) {
+        self.0.stop().await;
+    }
+}

@@ -1,0 +1,244 @@
+//! Sends openraft's requests to the other members and checks their responses.
+
+use super::ConsensusTransport;
+use super::cluster_state::{ClusterState, MAX_CONFIG_BYTES};
+use super::membership_rules::voters_fingerprint_for;
+use super::store::RaftStore;
+use super::types::{
+    AppendEntriesRequest, AppendEntriesResponse, ClusterCommand, ConsensusRequest,
+    ConsensusResponse, LogEntry, NodeId, RPCError, RaftRequest, RaftSnapshot, SnapshotResponse,
+    StreamingError, TypeConfig, Unreachable, Vote, VoteRequest, VoteResponse,
+};
+use super::validate::{self, RaftRefusal};
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_sys::runtime::{Notify, now, sleep};
+use log::warn;
+use openraft::errors::ReplicationClosed;
+use openraft::network::RPCOption;
+use openraft::{EntryPayload, RaftNetworkFactory, RaftNetworkV2};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Minimum duration of a failed request. openraft repeats some of them immediately.
+const RPC_FAILURE_DELAY: Duration = Duration::from_millis(20);
+/// Maximum length of an address in a message.
+const MAX_ADDRESS_BYTES: usize = 20;
+/// Maximum length of a report about a hold in a message.
+const MAX_HOLD_REPORT_BYTES: usize = 128;
+
+/// What is needed to reach the other members.
+pub struct RaftClient {
+    pub me: NodeId,
+    pub transport: Rc<dyn ConsensusTransport>,
+    pub store: RaftStore,
+    pub refusals: RefusalLog,
+    /// Wakes the task that maintains the list of members.
+    pub membership_wakeup: Notify,
+}
+
+/// Logs refused data once per member and reason.
+pub struct RefusalLog(LogOnce<(NodeId, RaftRefusal)>);
+
+impl Default for RefusalLog {
+    fn default() -> Self {
+        Self(LogOnce::new(Duration::from_secs(600), 64))
+    }
+}
+
+impl RefusalLog {
+    /// Logs a refusal if it is new. Returns the text for the sender.
+    pub fn log_refusal(&self, from: &NodeId, reason: RaftRefusal) -> String {
+        if self.0.should_log(now(), (from.clone(), reason)) {
+            warn!(
+                "refused data for the members' log from {from}: {reason} (is its state directory damaged?)"
+            );
+        }
+        format!("refused: {reason}")
+    }
+}
+
+/// Creates a [`RaftPeer`] for each member. Never blocks, because openraft waits for it.
+pub struct RaftPeerFactory(pub Rc<RaftClient>);
+
+pub struct RaftPeer {
+    client: Rc<RaftClient>,
+    target: NodeId,
+}
+
+impl RaftNetworkFactory<TypeConfig> for RaftPeerFactory {
+    type Network = RaftPeer;
+
+    async fn new_client(&mut self, target: NodeId, _node: &()) -> RaftPeer {
+        RaftPeer { client: self.0.clone(), target }
+    }
+}
+
+/// Returns how many of these entries fit into one frame. Most are small, but some contain a whole
+/// configuration file or thousands of addresses.
+fn count_fitting_entries(entries: &[LogEntry]) -> usize {
+    let mut bytes = 0;
+    let fits = |entry: &&LogEntry| {
+        if let EntryPayload::Normal(logged) = &entry.payload {
+            bytes += match &logged.command {
+                ClusterCommand::ChangeConfig(file) => file.text.len() + file.previous_text.len(),
+                ClusterCommand::Assign { addresses, .. }
+                | ClusterCommand::RemoveAddresses(addresses) => addresses.len() * MAX_ADDRESS_BYTES,
+                ClusterCommand::ConfirmHolds(reports) => reports.len() * MAX_HOLD_REPORT_BYTES,
+                _ => 0,
+            };
+        }
+        bytes <= 2 * MAX_CONFIG_BYTES
+    };
+    entries.iter().take_while(fits).count().max(1.min(entries.len()))
+}
+
+impl RaftPeer {
+    /// Sends a request. `parse_response` extracts and checks the matching kind of response.
+    async fn send_raft_request<T>(
+        &self,
+        request: RaftRequest,
+        limit: Duration,
+        parse_response: impl FnOnce(ConsensusResponse) -> Result<T, Option<RaftRefusal>>,
+    ) -> Result<T, Unreachable> {
+        let list = self.client.store.newest_membership();
+        let voters = list.and_then(|list| voters_fingerprint_for(list.membership(), &self.target));
+        let result = self
+            .client
+            .transport
+            .send_request(&self.target, ConsensusRequest::Raft(voters, request), limit)
+            .await;
+        let why = match result.map(|response| (response.refusal_reason(), parse_response(response)))
+        {
+            Ok((_, Ok(answer))) => return Ok(answer),
+            Ok((_, Err(Some(reason)))) => self.client.refusals.log_refusal(&self.target, reason),
+            Ok((Some(why), _)) => why,
+            Ok((None, _)) => "the response does not match the request".to_string(),
+            Err(why) => why,
+        };
+        sleep(RPC_FAILURE_DELAY).await;
+        Err(Unreachable::from_string(why))
+    }
+
+    async fn request_vote(
+        &self,
+        rpc: VoteRequest,
+        is_pre_vote: bool,
+        limit: Duration,
+    ) -> Result<VoteResponse, RPCError> {
+        let sent = rpc.vote.clone();
+        let request = if is_pre_vote { RaftRequest::PreVote(rpc) } else { RaftRequest::Vote(rpc) };
+        let answer = |response| match response {
+            ConsensusResponse::Vote(mut answer) => {
+                validate::check_vote_response(&answer)?;
+                if answer.vote != sent {
+                    answer.vote = self.attribute_vote(answer.vote);
+                }
+                Ok(answer)
+            }
+            _ => Err(None),
+        };
+        Ok(self.send_raft_request(request, limit, answer).await?)
+    }
+
+    /// If a response contains a vote for this node, puts the id of the member that responded in its
+    /// place.
+    ///
+    /// If this node lost its state, that vote may be from long ago. openraft would take it
+    /// for a current candidacy or even a leadership.
+    fn attribute_vote(&self, vote: Vote) -> Vote {
+        if vote.leader_id.node_id == self.client.me {
+            Vote::new(vote.leader_id.term, self.target.clone())
+        } else {
+            vote
+        }
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for RaftPeer {
+    type SnapshotData = ClusterState;
+
+    async fn append_entries(
+        &mut self,
+        mut rpc: AppendEntriesRequest,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse, RPCError> {
+        let entry_count = rpc.entries.len();
+        rpc.entries.truncate(count_fitting_entries(&rpc.entries));
+        let last_sent = rpc
+            .entries
+            .last()
+            .filter(|_| rpc.entries.len() < entry_count)
+            .map(|entry| entry.log_id.clone());
+        let sent = AppendEntriesRequest { entries: Vec::new(), ..rpc.clone() };
+        let answer = |response| match response {
+            ConsensusResponse::Append(answer) => {
+                validate::check_append_response(&sent, &answer)?;
+                Ok(match answer {
+                    AppendEntriesResponse::HigherVote(vote) => {
+                        AppendEntriesResponse::HigherVote(self.attribute_vote(vote))
+                    }
+                    AppendEntriesResponse::Success if last_sent.is_some() => {
+                        AppendEntriesResponse::PartialSuccess(last_sent)
+                    }
+                    answer => answer,
+                })
+            }
+            _ => Err(None),
+        };
+        Ok(self.send_raft_request(RaftRequest::Append(rpc), option.hard_ttl(), answer).await?)
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RPCError> {
+        self.request_vote(rpc, false, option.hard_ttl()).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RPCError> {
+        self.request_vote(rpc, true, option.hard_ttl()).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: RaftSnapshot,
+        _cancel: impl Future<Output = ReplicationClosed> + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse, StreamingError> {
+        let sent = vote.clone();
+        let answer = |response| match response {
+            ConsensusResponse::Snapshot(answer) => {
+                validate::check_vote(&answer.vote)?;
+                Ok(SnapshotResponse {
+                    vote: if answer.vote == sent { sent } else { self.attribute_vote(answer.vote) },
+                })
+            }
+            _ => Err(None),
+        };
+        Ok(self
+            .send_raft_request(
+                RaftRequest::Snapshot(vote, snapshot.meta, snapshot.snapshot),
+                option.hard_ttl(),
+                answer,
+            )
+            .await?)
+    }
+}
+
+impl ConsensusResponse {
+    fn refusal_reason(&self) -> Option<String> {
+        match self {
+            ConsensusResponse::Refused(why) => Some(why.clone()),
+            ConsensusResponse::DifferentMembers => {
+                Some("it lost its state, and its configuration has other nodes than the current list of members".to_string())
+            }
+            _ => None,
+        }
+    }
+}

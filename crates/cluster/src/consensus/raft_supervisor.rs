@@ -1,0 +1,490 @@
+//! Runs openraft. Restarts it after disk errors, and if this node's log conflicts with the other
+//! members' logs.
+
+use super::membership_rules::node_set_fingerprint;
+use super::raft_client::{RaftClient, RaftPeerFactory, RefusalLog};
+use super::recovery::{RecoveryAction, majorities_overlap};
+use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
+use super::types::{
+    AppendEntriesResponse, ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse,
+    EntryId, LoggedCommand, MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot,
+    ServerState, SnapshotResponse, StoredMembership, Vote,
+};
+use super::validate;
+use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
+use kube_vip_sys::runtime::Notify;
+use kube_vip_sys::runtime::{self, AsyncMutex, now};
+use kube_vip_sys::clock::{Instant, wall_time};
+use log::{error, info, warn};
+use openraft::async_runtime::Mutex as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Config, SnapshotPolicy};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Pause between attempts to write to a disk that returned an error.
+const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause before a command that raft didn't accept is tried again.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// A leader counts as lost if it was silent, or not confirmed by a majority, for longer than this.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Without a leader for longer than this, the members are stuck. An election takes only a few
+/// seconds.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// This node's member, whether or not raft is running.
+pub struct RaftSupervisor {
+    pub client: Rc<RaftClient>,
+    pub configured_members: RefCell<ConfiguredNodes>,
+    pub max_promise: Cell<Duration>,
+    pub lost_voter_timeout: Duration,
+    /// This node is about to stop, and wants no vote.
+    pub is_leaving: Cell<bool>,
+    /// The nodes that answered the last query of all members.
+    pub last_answered: RefCell<BTreeSet<NodeId>>,
+    /// When this node last received something from a leader whose entries it has.
+    last_followed: Cell<Instant>,
+    raft: RefCell<Option<Raft>>,
+    /// Serializes requests, because each is checked against the result of the one before.
+    request_lock: AsyncMutex<()>,
+    recovery: Cell<Option<RecoveryAction>>,
+    stopping: Cell<bool>,
+}
+
+impl RaftSupervisor {
+    pub async fn start(
+        settings: ConsensusSettings,
+        transport: Rc<dyn ConsensusTransport>,
+    ) -> Result<Rc<Self>, String> {
+        let store = RaftStore::open(&settings.state_dir, &settings.me)?;
+        let client = Rc::new(RaftClient {
+            me: settings.me,
+            transport,
+            store,
+            refusals: RefusalLog::default(),
+            membership_wakeup: Notify::default(),
+        });
+        let supervisor = Rc::new(Self {
+            client,
+            configured_members: RefCell::new(settings.members),
+            max_promise: Cell::new(settings.max_promise),
+            lost_voter_timeout: settings.lost_voter_timeout,
+            is_leaving: Cell::new(false),
+            last_answered: RefCell::default(),
+            last_followed: Cell::new(now() - LEADER_TIMEOUT),
+            raft: RefCell::default(),
+            request_lock: AsyncMutex::new(()),
+            recovery: Cell::default(),
+            stopping: Cell::new(false),
+        });
+        // With an existing log, this node can work before raft runs. So `keep_running` starts raft
+        // later, and it may wait for the disk.
+        if supervisor.client.store.is_empty() {
+            supervisor.start_raft().await?;
+        }
+        Ok(supervisor)
+    }
+
+    /// Writes the state to the disk and starts raft with it.
+    pub async fn start_raft(&self) -> Result<(), String> {
+        let store = &self.client.store;
+        store.save_all().await?;
+        let new_raft = || {
+            let config = raft_config(self.can_lead());
+            Raft::new(
+                self.client.me.clone(),
+                config,
+                RaftPeerFactory(self.client.clone()),
+                store.clone(),
+                store.clone(),
+            )
+        };
+        let raft = match new_raft().await {
+            Ok(raft) => raft,
+            Err(error) => {
+                error!(
+                    "the log in the state directory is inconsistent ({error}): discarding it and copying the other nodes' log"
+                );
+                store.reset();
+                store.save_all().await?;
+                new_raft().await.map_err(|error| format!("can't start raft: {error}"))?
+            }
+        };
+        self.raft.replace(Some(raft));
+        store.notify_change();
+        Ok(())
+    }
+
+    /// Starts raft whenever it isn't running, until this node stops.
+    pub async fn keep_running(self: Rc<Self>) {
+        while !self.stopping.get() {
+            let Some(raft) = self.raft() else {
+                self.start_raft_or_wait().await;
+                continue;
+            };
+            self.watch_raft(&raft).await;
+            self.raft.replace(None);
+            self.client.store.notify_change();
+        }
+    }
+
+    async fn start_raft_or_wait(&self) {
+        let (store, voters) = (&self.client.store, self.voters_after_recovery());
+        let action = self.recovery.take();
+        // The log or the configuration may have changed since this was ordered.
+        match (action, store.newest_membership()) {
+            (Some(RecoveryAction::StartLog), None) => {
+                store.create_log(&self.configured_members.borrow())
+            }
+            (Some(RecoveryAction::CopyFromOthers), _) => store.reset(),
+            (Some(RecoveryAction::ContinueLog), Some(list))
+                if majorities_overlap(list.membership(), &voters) =>
+            {
+                store.continue_log(&voters).await
+            }
+            _ => {}
+        }
+        let was_writable = self.client.store.is_writable();
+        match self.start_raft().await {
+            Ok(()) if was_writable => {}
+            Ok(()) => {
+                info!("the disk works again: this node takes part in the cluster's decisions again")
+            }
+            Err(why) => {
+                if was_writable {
+                    warn!(
+                        "{why}: this node takes no part in the cluster's decisions until this works"
+                    );
+                }
+                return runtime::sleep(DISK_RETRY_INTERVAL).await;
+            }
+        }
+        if let (Some(RecoveryAction::StartLog | RecoveryAction::ContinueLog), Some(raft)) =
+            (action, self.raft())
+        {
+            // the others wait for this election. It only fails if raft has ended again
+            let _ = raft.trigger().elect(true).await;
+        }
+    }
+
+    async fn watch_raft(&self, raft: &Raft) {
+        let mut metrics = raft.metrics();
+        let mut last_view = None;
+        loop {
+            let (view, has_all) = {
+                let m = metrics.borrow_watched();
+                if m.running_state.is_err() {
+                    return;
+                }
+                (Some((m.state, m.current_term, m.current_leader.clone())), has_all_committed(&m))
+            };
+            if has_all {
+                self.client.store.mark_caught_up().await;
+            }
+            raft.runtime_config().elect(self.can_lead());
+            if last_view != view {
+                last_view = view;
+                self.client.store.notify_change();
+                self.client.membership_wakeup.notify();
+            }
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Restarts raft after changing the log in this way.
+    pub fn restart(&self, action: RecoveryAction) {
+        self.recovery.set(Some(action));
+        if let Some(raft) = self.raft() {
+            runtime::spawn(async move { raft.shutdown().await }); // then `keep_running` continues
+        }
+    }
+
+    pub async fn stop(&self) {
+        self.stopping.set(true);
+        self.client.membership_wakeup.notify();
+        if let Some(raft) = self.raft() {
+            // an error means that it has ended already
+            let _ = run_to_completion(async move { raft.shutdown().await }).await;
+        }
+        self.client.store.flush().await;
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.get()
+    }
+
+    pub fn raft(&self) -> Option<Raft> {
+        self.raft.borrow().clone()
+    }
+
+    fn metrics(&self) -> Option<RaftMetrics> {
+        self.raft.borrow().as_ref().map(|raft| raft.metrics().borrow_watched().clone())
+    }
+
+    pub fn raft_status(&self) -> RaftStatus {
+        let metrics = self.metrics().filter(|m| m.running_state.is_ok());
+        let saved = self.client.store.saved().vote.as_ref().map_or(0, |vote| vote.leader_id.term);
+        RaftStatus {
+            role: metrics.as_ref().map_or("stopped", |m| role_name(m.state)),
+            term: metrics.as_ref().map_or(saved, |m| m.current_term),
+            leader: metrics.and_then(|m| m.current_leader),
+            is_disk_ok: self.client.store.is_writable(),
+            has_no_log: self.client.store.is_empty(),
+        }
+    }
+
+    /// Returns what this node reports about itself to the others.
+    pub fn member_info(&self) -> MemberInfo {
+        let (store, configured) = (&self.client.store, self.configured_members.borrow());
+        let founders = configured.voter_choice.as_ref().map(|choice| choice.founders.clone());
+        MemberInfo {
+            caught_up: store.has_caught_up(),
+            has_leader: self.has_leader(),
+            last_entry: store.saved().log.last().cloned(),
+            configured_fingerprint: node_set_fingerprint(configured.ids.clone()),
+            founders_fingerprint: founders.map(node_set_fingerprint),
+        }
+    }
+
+    /// Returns how long ago this node followed a leader, or was one with a majority.
+    ///
+    /// An elected leader that can't commit anything doesn't count.
+    fn leaderless_time(&self) -> Duration {
+        let last_acked = |m: RaftMetrics| {
+            // The only voter gets no replies, so openraft doesn't update that time.
+            let is_alone = m.membership_config.voter_ids().count() == 1;
+            m.last_quorum_acked.map(|acked| if is_alone { now() } else { *acked })
+        };
+        let acked = self.metrics().filter(has_all_committed).and_then(last_acked);
+        now() - acked.max(Some(self.last_followed.get())).unwrap_or_default()
+    }
+
+    fn has_leader(&self) -> bool {
+        self.leaderless_time() < LEADER_TIMEOUT
+    }
+
+    /// Returns true if there has been no leader for so long that none will be elected, provided
+    /// that most nodes are running.
+    pub fn is_stuck(&self) -> bool {
+        self.leaderless_time() > STUCK_TIMEOUT
+    }
+
+    pub fn configured_ids(&self) -> BTreeSet<NodeId> {
+        self.configured_members.borrow().ids.clone()
+    }
+
+    /// Returns true if this node accepts a leader or candidate with these voters. See
+    /// [`voters_fingerprint_for`](super::membership_rules::voters_fingerprint_for).
+    fn accepts_voters(&self, voters: Option<u64>) -> bool {
+        voters.is_none_or(|voters| {
+            self.client.store.has_caught_up() || voters == self.member_info().accepted_voters()
+        })
+    }
+
+    /// Returns true if this node may stand for election. Like others, it may not if it lost its
+    /// state and its voters aren't the nodes in its configuration.
+    fn can_lead(&self) -> bool {
+        let is_configured = |list: StoredMembership| {
+            node_set_fingerprint(list.voter_ids()) == self.member_info().accepted_voters()
+        };
+        self.client.store.has_caught_up()
+            || self.client.store.newest_membership().is_some_and(is_configured)
+    }
+
+    /// Writes a command that node `requested_by` sent to this leader.
+    pub async fn write_command(
+        &self,
+        requested_by: NodeId,
+        command: ClusterCommand,
+    ) -> Result<EntryId, String> {
+        self.client.store.check_command(&command)?;
+        let unix_secs = wall_time().as_secs();
+        let written = runtime::timeout(
+            LOG_WRITE_TIMEOUT,
+            self.try_write_command(LoggedCommand { unix_secs, requested_by, command }),
+        )
+        .await;
+        let timed_out = |_| {
+            format!(
+                "no majority has confirmed this within {} s, but it may still be done later: check with `kube-vip status`",
+                LOG_WRITE_TIMEOUT.as_secs()
+            )
+        };
+        written.map_err(timed_out)?
+    }
+
+    /// Writes a command. Retries while this node is the leader, because a leader accepts nothing
+    /// until a majority has answered it, for example just after its election.
+    async fn try_write_command(&self, written: LoggedCommand) -> Result<EntryId, String> {
+        loop {
+            let raft = self.raft().ok_or("this node can't write to its disk")?;
+            let written = written.clone();
+            match run_to_completion(async move { raft.client_write(written).await }).await {
+                Ok(Ok(answer)) => return Ok(super::cluster_state::entry_id(&answer.log_id)),
+                _ if self.raft_status().leading_term() > 0 => {
+                    runtime::sleep(WRITE_RETRY_INTERVAL).await
+                }
+                _ => {
+                    return Err(format!(
+                        "{} is not the leader any more: try again",
+                        self.client.me
+                    ));
+                }
+            }
+        }
+    }
+
+    pub async fn handle_request(
+        &self,
+        from: &NodeId,
+        request: ConsensusRequest,
+    ) -> ConsensusResponse {
+        match request {
+            _ if *from == self.client.me => {
+                ConsensusResponse::Refused("this request comes from the node itself".to_string())
+            }
+            // A node that can't write what was agreed on doesn't count as available.
+            ConsensusRequest::GetMemberInfo if self.raft().is_none() => {
+                ConsensusResponse::Refused("it can't write to its disk".to_string())
+            }
+            ConsensusRequest::GetMemberInfo => {
+                if !self.last_answered.borrow().contains(from) {
+                    // it has just started, and may be the one that others wait for
+                    self.client.membership_wakeup.notify();
+                }
+                ConsensusResponse::MemberInfo(self.member_info())
+            }
+            ConsensusRequest::Write(command) => {
+                ConsensusResponse::Written(self.write_command(from.clone(), command).await)
+            }
+
+            ConsensusRequest::Raft(voters, _) if !self.accepts_voters(voters) => {
+                ConsensusResponse::DifferentMembers
+            }
+            ConsensusRequest::Raft(_, request) => self.forward_to_raft(from, request).await,
+            _ => ConsensusResponse::Refused("it can't answer this request".to_string()),
+        }
+    }
+
+    async fn forward_to_raft(&self, from: &NodeId, request: RaftRequest) -> ConsensusResponse {
+        let _turn = self.request_lock.lock().await;
+        let Some(raft) = self.raft() else {
+            return ConsensusResponse::Refused("it can't write to its disk".to_string());
+        };
+        if let Some(answer) = self.refuse_request(from, &request, &raft) {
+            return answer;
+        }
+        let answer = match request {
+            RaftRequest::Append(rpc) => {
+                raft.append_entries(rpc).await.map(ConsensusResponse::Append)
+            }
+            RaftRequest::Vote(rpc) => raft.vote(rpc).await.map(ConsensusResponse::Vote),
+            RaftRequest::PreVote(rpc) => raft.pre_vote(rpc).await.map(ConsensusResponse::Vote),
+            RaftRequest::Snapshot(vote, meta, snapshot) => raft
+                .install_full_snapshot(vote, RaftSnapshot { meta, snapshot })
+                .await
+                .map(ConsensusResponse::Snapshot)
+                .map_err(Into::into),
+        };
+        // A leader's heartbeats succeed even if its entries are refused, so this isn't enough.
+        if matches!(answer, Ok(ConsensusResponse::Append(AppendEntriesResponse::Success)))
+            && has_all_committed(&raft.metrics().borrow_watched())
+        {
+            self.last_followed.set(now());
+        }
+        answer.unwrap_or_else(|error| ConsensusResponse::Refused(error.to_string()))
+    }
+
+    /// Returns the response to a request that must not, or need not, reach openraft.
+    fn refuse_request(
+        &self,
+        from: &NodeId,
+        request: &RaftRequest,
+        raft: &Raft,
+    ) -> Option<ConsensusResponse> {
+        let saved = self.client.store.saved();
+        // openraft may know newer committed entries than the applied ones.
+        let committed =
+            saved.last_committed().max(raft.metrics().borrow_watched().local_committed.clone());
+        answer_outvoted(request, saved.vote.as_ref()).or_else(|| {
+            let reason =
+                validate::check_request(from, request, &saved, committed.as_ref()).err()?;
+            Some(ConsensusResponse::Refused(self.client.refusals.log_refusal(from, reason)))
+        })
+    }
+}
+
+/// Returns true if this node has everything that was committed before the current leader.
+///
+/// A leader first commits an entry of its own, which comes after all earlier ones.
+fn has_all_committed(m: &RaftMetrics) -> bool {
+    m.local_committed.as_ref().is_some_and(|id| id.leader_id == m.vote.leader_id)
+}
+
+/// Runs a call to openraft to its end, even if the caller stops waiting.
+///
+/// If a call were dropped while openraft ends, the next caller would panic
+/// (`RaftInner::join_core_task`).
+pub fn run_to_completion<T: 'static>(
+    call: impl Future<Output = T> + 'static,
+) -> runtime::JoinHandle<T> {
+    runtime::spawn(call)
+}
+
+/// Returns what openraft would answer to a leader with an outdated vote. openraft itself examines
+/// more than the vote first.
+fn answer_outvoted(request: &RaftRequest, own: Option<&Vote>) -> Option<ConsensusResponse> {
+    let own = own?;
+    match request {
+        RaftRequest::Append(rpc) if rpc.vote < *own => {
+            Some(ConsensusResponse::Append(AppendEntriesResponse::HigherVote(own.clone())))
+        }
+        RaftRequest::Snapshot(vote, ..) if vote < own => {
+            Some(ConsensusResponse::Snapshot(SnapshotResponse { vote: own.clone() }))
+        }
+        _ => None,
+    }
+}
+
+fn role_name(state: ServerState) -> &'static str {
+    match state {
+        ServerState::Leader => "leader",
+        ServerState::Candidate => "candidate",
+        ServerState::Follower => "follower",
+        ServerState::Learner => "learner",
+        ServerState::Shutdown => "stopped",
+    }
+}
+
+/// Returns openraft's settings.
+///
+/// No outage waits for these times, because a lost holder is replaced without raft.
+fn raft_config(can_lead: bool) -> Arc<Config> {
+    Arc::new(Config {
+        cluster_name: "kube-vip".to_string(),
+        heartbeat_interval: 500,
+        election_timeout_min: 1500,
+        election_timeout_max: 3000,
+        enable_elect: can_lead,
+        enable_pre_vote: Some(true),
+        // A restarted leader has to be elected like any other node.
+        enable_leader_restore: Some(false),
+        // Allows a member that lost its state to receive the log again.
+        allow_log_reversion: Some(true),
+        quorum_loss_probe_interval: Some(6000),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(RETAINED_LOG_ENTRIES),
+        max_in_snapshot_log_to_keep: RETAINED_LOG_ENTRIES,
+        max_payload_entries: 64,
+        install_snapshot_timeout: 2000,
+        backoff: "50ms 100ms 200ms ...1s".to_string(),
+        api_channel_size: Some(256),
+        notification_channel_size: Some(256),
+        state_machine_channel_size: Some(256),
+        ..Config::default()
+    })
+}

@@ -1,0 +1,238 @@
+//! `kube-vip recover`: lets the members agree again after disks were lost or restored from a
+//! backup, or after the list of members changed at a bad moment. It never runs on its own.
+//!
+//! Meanwhile each address stays on one node, because every member promises it to one node only,
+//! whatever the lists of members are. But holders count their majority according to the list of
+//! members. So a new list is only used if
+//! - it has a node in common with every majority of the last list,
+//! - no majority has agreed on a newer list, and
+//! - no node holds an address according to an older list any more.
+
+use super::raft_supervisor::RaftSupervisor;
+use super::types::{MemberInfo, Membership, NodeId};
+use kube_vip_sys::runtime::sleep;
+use kube_vip_common::text::join_all;
+use log::warn;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What to do with this node's log before raft starts again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecoveryAction {
+    /// No node has a log: start one, with the members in this node's configuration.
+    StartLog,
+    /// The others agree, but this node can't follow them: discard its log and copy theirs.
+    CopyFromOthers,
+    /// No node can become leader: continue this node's log so that it is newer than all others,
+    /// with the members in its configuration.
+    ContinueLog,
+}
+
+/// Decides how to recover. `configured`: the nodes in this node's configuration. `answers`: what
+/// the nodes report about themselves, including this one.
+///
+/// # Errors
+/// There is nothing to recover, or another node has to do it. The text is for the user.
+fn find_recovery_action(
+    me: &NodeId,
+    configured: &BTreeSet<NodeId>,
+    list: Option<&Membership>,
+    answers: &BTreeMap<NodeId, MemberInfo>,
+) -> Result<RecoveryAction, String> {
+    let own = answers.get(me).ok_or("this node can't report its own state")?;
+    if own.has_leader {
+        return Err(
+            "nothing to recover: this node and most others follow the same leader".to_string()
+        );
+    }
+    let same_config: Vec<_> = answers
+        .iter()
+        .filter(|(_, info)| info.configured_fingerprint == own.configured_fingerprint)
+        .collect();
+    if same_config.iter().filter(|(_, info)| info.has_leader).count() * 2 > configured.len() {
+        return Ok(RecoveryAction::CopyFromOthers);
+    }
+    if same_config.len() * 2 <= configured.len() {
+        let (answering, all) = (same_config.len(), configured.len());
+        return Err(format!(
+            "{answering} of {all} nodes answer and have the same `peers` in their configuration, but more than half are needed: start more nodes, or correct their `peers`"
+        ));
+    }
+    let Some(list) = list else {
+        return Err(
+            "this node has no log: run `kube-vip recover` on a node that has one".to_string()
+        );
+    };
+    if let Some((id, _)) = answers
+        .iter()
+        .filter(|(_, info)| info.last_entry > own.last_entry)
+        .max_by_key(|(_, info)| &info.last_entry)
+    {
+        return Err(format!("{id} has a newer log than this node: run `kube-vip recover` there"));
+    }
+    if !majorities_overlap(list, configured) {
+        let voters = join_all(list.voter_ids());
+        return Err(format!(
+            "the members were {voters}, and the configuration has too many other nodes: two nodes could hold the same address. \
+             Set `peers` to these members on each node, recover, then change one node at a time"
+        ));
+    }
+    Ok(RecoveryAction::ContinueLog)
+}
+
+/// Returns true if every majority of `configured` has a node in common with every majority of the
+/// list.
+pub fn majorities_overlap(list: &Membership, configured: &BTreeSet<NodeId>) -> bool {
+    let overlaps = |set: &BTreeSet<NodeId>| {
+        set.len() / 2 + configured.len() / 2 + 2 > set.union(configured).count()
+    };
+    list.get_joint_config().iter().all(overlaps)
+}
+
+impl RaftSupervisor {
+    /// Returns the voters after a recovery: the listed nodes, or the same as before if the leader
+    /// chooses them.
+    pub fn voters_after_recovery(&self) -> BTreeSet<NodeId> {
+        let configured = self.configured_members.borrow();
+        match self.client.store.newest_membership() {
+            Some(list) if configured.voter_choice.is_some() => {
+                list.membership().get_joint_config().last().cloned().unwrap_or_default()
+            }
+            _ => configured.founders().clone(),
+        }
+    }
+
+    async fn find_recovery_action(&self) -> Result<RecoveryAction, String> {
+        let (mut answers, list) =
+            (self.query_members().await, self.client.store.newest_membership());
+        let voters = self.voters_after_recovery();
+        if self.configured_members.borrow().voter_choice.is_some() {
+            answers.retain(|id, _| voters.contains(id) || *id == self.client.me);
+        }
+        find_recovery_action(
+            &self.client.me,
+            &voters,
+            list.as_ref().map(|list| list.membership()),
+            &answers,
+        )
+    }
+
+    /// Does what `kube-vip recover` orders, and returns a description of it.
+    pub async fn recover(&self) -> Result<String, String> {
+        let (action, list) =
+            (self.find_recovery_action().await?, self.client.store.newest_membership());
+        let description = if action == RecoveryAction::CopyFromOthers {
+            "this node's log conflicts with the cluster's: discarding it and copying theirs"
+        } else {
+            // after this, no node holds an address according to an older list
+            sleep(self.max_promise.get() * 5 / 4).await;
+            if self.find_recovery_action().await? != action
+                || self.client.store.newest_membership() != list
+            {
+                return Err(
+                    "the nodes have agreed on something in the meantime: check `kube-vip status` and try again".to_string()
+                );
+            }
+            "continuing this node's log with the members in its configuration. Assignments and cordons that only other nodes had are lost. \
+             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip recover` again to copy their log"
+        };
+        warn!("recover: {description}");
+        self.restart(action);
+        Ok(description.to_string())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::consensus::types::{LeaderId, LogId};
+
+    fn set(ids: &str) -> BTreeSet<NodeId> {
+        ids.chars().map(|id| NodeId::new(&id.to_string()).unwrap()).collect()
+    }
+
+    /// Nodes that answer: id, whether it has a leader, the term of its last entry (0: none),
+    /// fingerprint of its configuration.
+    type Answering<'a> = &'a [(&'a str, bool, u64, u64)];
+
+    fn answers(all: Answering) -> BTreeMap<NodeId, MemberInfo> {
+        let last = |at| {
+            (at > 0).then(|| LogId {
+                leader_id: LeaderId { term: at, node_id: NodeId::default() },
+                index: at,
+            })
+        };
+        let info = |has_leader, at, configured| MemberInfo {
+            caught_up: true,
+            has_leader,
+            last_entry: last(at),
+            configured_fingerprint: configured,
+            founders_fingerprint: None,
+        };
+        all.iter()
+            .map(|(id, has_leader, at, file)| {
+                (NodeId::new(id).unwrap(), info(*has_leader, *at, *file))
+            })
+            .collect()
+    }
+
+    #[test]
+    fn the_newest_log_continues_or_one_node_copies_the_others() {
+        let (yes, no) = (true, false);
+        type Case<'a> = (&'a str, &'a [&'a str], Answering<'a>, Result<RecoveryAction, &'a str>);
+        let table: [Case; 11] = [
+            (
+                "abc",
+                &["abc"],
+                &[("a", yes, 9, 1), ("b", yes, 9, 1), ("c", yes, 9, 1)],
+                Err("nothing to recover"),
+            ),
+            ("abc", &["abc"], &[("a", no, 9, 1), ("b", no, 8, 1)], Ok(RecoveryAction::ContinueLog)),
+            ("abc", &["abc"], &[("a", no, 9, 1), ("b", no, 9, 1)], Ok(RecoveryAction::ContinueLog)),
+            ("abc", &["abc"], &[("a", no, 9, 1), ("b", no, 10, 1)], Err("b has a newer log")),
+            (
+                "abc",
+                &["abc"],
+                &[("a", no, 9, 1), ("b", no, 0, 1), ("c", yes, 0, 1)],
+                Ok(RecoveryAction::ContinueLog),
+            ),
+            ("abc", &["abc"], &[("a", no, 9, 1)], Err("1 of 3 nodes answer")),
+            ("abc", &["abc"], &[("a", no, 9, 1), ("b", no, 8, 2)], Err("1 of 3 nodes answer")),
+            ("ac", &["ab"], &[("a", no, 1, 1), ("c", no, 0, 1)], Ok(RecoveryAction::ContinueLog)),
+            (
+                "ab",
+                &["abc", "ab"],
+                &[("a", no, 9, 1), ("b", no, 0, 1)],
+                Ok(RecoveryAction::ContinueLog),
+            ),
+            (
+                "abcde",
+                &["abc"],
+                &[("a", no, 9, 1), ("d", no, 0, 1), ("e", no, 0, 1)],
+                Err("the members were a, b, c"),
+            ),
+            (
+                "abc",
+                &["abc"],
+                &[("a", no, 9, 1), ("b", yes, 5, 1), ("c", yes, 5, 1)],
+                Ok(RecoveryAction::CopyFromOthers),
+            ),
+        ];
+        for (file, sets, answering, action) in table {
+            let nodes: BTreeMap<_, _> =
+                sets.iter().flat_map(|ids| set(ids)).map(|id| (id, ())).collect();
+            let list = Membership::new(sets.iter().map(|ids| set(ids)).collect(), nodes).unwrap();
+            let found = find_recovery_action(
+                &NodeId::new("a").unwrap(),
+                &set(file),
+                Some(&list),
+                &answers(answering),
+            );
+            match (&found, action) {
+                (Ok(found), Ok(action)) => assert_eq!(*found, action, "{answering:?}"),
+                (Err(why), Err(starts)) => assert!(why.starts_with(starts), "{answering:?}: {why}"),
+                _ => panic!("{answering:?}: {found:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Time, tasks, random numbers and blocking work.
+//!
+//! All of this goes through one trait, [`RuntimeEnv`], which a simulator implements with a virtual
+//! clock. openraft uses it too, through its `AsyncRuntime` trait.
+
+mod blocking;
+mod env;
+mod sync;
+mod tasks;
+#[cfg(test)]
+mod tests;
+
+pub use blocking::BlockingJob;
+pub use env::{
+    EnvGuard, LocalFuture, RuntimeEnv, enter_env, now, random_jitter, random_u64, real_env,
+};
+pub use sync::{
+    AsyncMutex, MpscChannel, Notify, OneshotChannel, OneshotSender, WatchChannel, WatchReceiver,
+    WatchSender,
+};
+pub use tasks::{
+    JoinHandle, TimedOut, Timeout, run_blocking, sleep, sleep_between, sleep_until, spawn, timeout,
+    timeout_at,
+};
+
+use kube_vip_sys::clock::Instant;
+use futures_channel::oneshot::Canceled;
+use openraft::async_runtime::AsyncRuntime;
+use rand_core::TryRng;
+use smol::LocalExecutor;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// openraft's runtime, which uses this thread's [`RuntimeEnv`].
+///
+/// openraft needs only the type. Its tests also create a value.
+#[derive(Debug)]
+pub struct SmolRuntime {
+    executor: Rc<LocalExecutor<'static>>,
+}
+
+/// How much later than requested raft's timers may fire.
+///
+/// Raft's elections take seconds, so its timers can wait until a heartbeat wakes the thread anyway.
+const RAFT_TIMER_SLACK: Duration = Duration::from_millis(100);
+
+impl openraft::async_runtime::Instant for Instant {
+    fn now() -> Self {
+        now()
+    }
+}
+
+impl AsyncRuntime for SmolRuntime {
+    type JoinError = Canceled;
+    type JoinHandle<T: 'static> = JoinHandle<T>;
+    type Sleep = LocalFuture<()>;
+    type Instant = Instant;
+    type TimeoutError = TimedOut;
+    type Timeout<R, T: Future<Output = R>> = Timeout<T>;
+    type ThreadLocalRng = RuntimeRng;
+    type Mpsc = MpscChannel;
+    type Watch = WatchChannel;
+    type Oneshot = OneshotChannel;
+    type Mutex<T: 'static> = AsyncMutex<T>;
+
+    fn spawn<T>(future: T) -> JoinHandle<T::Output>
+    where
+        T: Future + 'static,
+        T::Output: 'static,
+    {
+        spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> LocalFuture<()> {
+        Self::sleep_until(now() + duration)
+    }
+
+    fn sleep_until(deadline: Instant) -> LocalFuture<()> {
+        sleep_between(deadline, deadline + RAFT_TIMER_SLACK)
+    }
+
+    fn timeout<R, F: Future<Output = R>>(duration: Duration, future: F) -> Timeout<F> {
+        timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R>>(deadline: Instant, future: F) -> Timeout<F> {
+        timeout_at(deadline, future)
+    }
+
+    fn is_panic(_: &Canceled) -> bool {
+        false // a panic ends the process or the test; it is never caught here
+    }
+
+    fn thread_rng() -> RuntimeRng {
+        RuntimeRng
+    }
+
+    fn new(_threads: usize) -> Self {
+        Self { executor: Rc::new(LocalExecutor::new()) }
+    }
+
+    fn block_on<F, T>(&mut self, future: F) -> T
+    where
+        F: Future<Output = T>,
+    {
+        let _entered = enter_env(real_env(self.executor.clone()));
+        kube_vip_sys::reactor::block_on(self.executor.run(future)).expect("epoll works")
+    }
+}
+
+/// Random numbers from this thread's [`RuntimeEnv`].
+#[derive(Clone, Copy, Debug)]
+pub struct RuntimeRng;
+
+impl TryRng for RuntimeRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok((random_u64() >> 32) as u32)
+    }
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(random_u64())
+    }
+
+    fn try_fill_bytes(&mut self, dst: &mut [u8]) -> Result<(), Infallible> {
+        for chunk in dst.chunks_mut(8) {
+            chunk.copy_from_slice(&random_u64().to_le_bytes()[..chunk.len()]);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,300 @@
+//! openraft's test suite for runtimes, and the cases that it leaves out.
+
+use super::{
+    AsyncMutex, BlockingJob, LocalFuture, MpscChannel, OneshotChannel, RuntimeEnv, SmolRuntime,
+    WatchChannel,
+};
+use super::{enter_env, now, real_env, run_blocking, sleep, spawn, timeout};
+use kube_vip_sys::clock::Instant;
+use openraft::async_runtime::{
+    AsyncRuntime, Mpsc as _, MpscReceiver as _, Mutex as _, Oneshot as _, OneshotSender as _,
+    TryRecvError, Watch as _, WatchReceiver as _, WatchSender as _,
+};
+use smol::{LocalExecutor, future::poll_once};
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+fn run<T>(future: impl Future<Output = T>) -> T {
+    SmolRuntime::run(future)
+}
+
+#[test]
+fn passes_openrafts_test_suite() {
+    openraft::testing::runtime::Suite::<SmolRuntime>::test_all();
+}
+
+#[test]
+fn a_task_outlives_its_handle_but_not_its_executor() {
+    run(async {
+        let (tx, rx) = OneshotChannel::channel();
+        drop(spawn(async move { tx.send(7) }));
+        assert_eq!(rx.await, Ok(7));
+    });
+    let executor = Rc::new(LocalExecutor::new());
+    let handle = {
+        let _entered = enter_env(real_env(executor.clone()));
+        spawn(std::future::pending::<()>())
+    };
+    drop(executor);
+    assert_eq!(smol::block_on(handle), Err(futures_channel::oneshot::Canceled));
+}
+
+#[test]
+fn a_sender_waits_while_the_queue_is_full_and_the_order_is_kept() {
+    run(async {
+        let (tx, mut rx) = MpscChannel::channel(2);
+        for n in 0..2 {
+            assert!(poll_once(tx.send(n)).await.is_some(), "there is room for {n}");
+        }
+        let mut third = Box::pin(tx.send(2));
+        assert!(poll_once(third.as_mut()).await.is_none(), "the queue is full");
+        let cancelled = poll_once(tx.send(99)).await;
+        assert!(cancelled.is_none(), "a cancelled send must not leave a message");
+        assert_eq!(rx.recv().await, Some(0));
+        assert!(poll_once(third.as_mut()).await.is_some_and(|sent| sent.is_ok()));
+        drop(third);
+        assert_eq!((rx.recv().await, rx.recv().await), (Some(1), Some(2)));
+        assert_eq!(rx.try_recv(), Err(TryRecvError::Empty));
+        drop(tx);
+        assert_eq!((rx.try_recv(), rx.recv().await), (Err(TryRecvError::Disconnected), None));
+    });
+}
+
+#[test]
+fn a_waiting_sender_wakes_even_if_another_one_was_dropped() {
+    run(async {
+        let (tx, mut rx) = MpscChannel::channel(1);
+        assert!(tx.send(0).await.is_ok());
+        let mut dropped = Box::pin(tx.send(1));
+        assert!(poll_once(dropped.as_mut()).await.is_none());
+        let waiting = spawn({
+            let tx = tx.clone();
+            async move { tx.send(2).await.is_ok() }
+        });
+        smol::future::yield_now().await;
+        drop(dropped);
+        assert_eq!(rx.recv().await, Some(0));
+        assert_eq!(waiting.await, Ok(true));
+        assert_eq!(rx.recv().await, Some(2));
+    });
+}
+
+#[test]
+fn a_dropped_receiver_fails_waiting_senders_and_drops_what_was_queued() {
+    run(async {
+        let (tx, rx) = MpscChannel::channel(1);
+        let (reply, response) = OneshotChannel::channel::<()>();
+        assert!(tx.send(Some(reply)).await.is_ok());
+        let waiting = spawn({
+            let tx = tx.clone();
+            async move { tx.send(None).await.is_err() }
+        });
+        smol::future::yield_now().await;
+        drop(rx);
+        assert!(response.await.is_err(), "the reply sender in the queued message was dropped");
+        assert_eq!(waiting.await, Ok(true));
+        assert!(tx.send(None).await.is_err());
+    });
+}
+
+#[test]
+fn a_weak_sender_does_not_keep_the_queue_open() {
+    run(async {
+        let (tx, mut rx) = MpscChannel::channel::<u8>(1);
+        let weak = tx.downgrade();
+        let upgraded = weak.upgrade().expect("a sender exists");
+        drop(tx);
+        assert!(upgraded.send(1).await.is_ok());
+        drop(upgraded);
+        assert!(weak.clone().upgrade().is_none());
+        assert_eq!((rx.recv().await, rx.recv().await), (Some(1), None));
+    });
+}
+
+#[test]
+fn the_receiver_wakes_when_the_last_sender_is_dropped() {
+    run(async {
+        let (tx, mut rx) = MpscChannel::channel::<u8>(1);
+        let receiving = spawn(async move { rx.recv().await });
+        smol::future::yield_now().await;
+        drop(tx);
+        assert_eq!(receiving.await, Ok(None));
+    });
+}
+
+#[test]
+fn a_watch_reports_the_last_value_before_it_ends() {
+    run(async {
+        let (tx, mut rx) = WatchChannel::channel(0);
+        assert!(poll_once(rx.changed()).await.is_none(), "the initial value counts as seen");
+        assert!(tx.send(1).is_ok() && tx.send(2).is_ok());
+        drop(tx);
+        assert!(rx.changed().await.is_ok());
+        assert_eq!(*rx.borrow_watched(), 2, "only the newest value is kept");
+        assert!(rx.changed().await.is_err());
+    });
+}
+
+#[test]
+fn each_receiver_of_a_watch_has_seen_its_own_version() {
+    run(async {
+        let (tx, mut first) = WatchChannel::channel(0);
+        assert!(tx.send(1).is_ok());
+        let (mut copy, mut late) = (first.clone(), tx.subscribe());
+        assert!(
+            poll_once(copy.changed()).await.is_some(),
+            "a clone has seen what its original had seen"
+        );
+        assert!(
+            poll_once(late.changed()).await.is_none(),
+            "a new subscriber has seen the current value"
+        );
+        assert_eq!(*first.borrow_and_update(), 1);
+        assert!(poll_once(first.changed()).await.is_none());
+        assert!(!tx.send_if_modified(|value| {
+            *value = 9;
+            false
+        }));
+        assert!(
+            poll_once(first.changed()).await.is_none(),
+            "an unreported change must not wake anyone"
+        );
+        assert_eq!(*first.borrow_watched(), 9);
+    });
+}
+
+#[test]
+fn a_watch_without_receivers_rejects_a_new_value() {
+    let (tx, rx) = WatchChannel::channel(1);
+    drop(rx);
+    assert!(tx.send(2).is_err());
+    assert_eq!(*tx.borrow_watched(), 1);
+    assert!(tx.send_if_modified(|value| {
+        *value = 3;
+        true
+    }));
+    assert_eq!(*tx.subscribe().borrow_watched(), 3);
+}
+
+#[test]
+fn a_mutex_serves_all_waiting_tasks_even_if_one_was_cancelled() {
+    run(async {
+        let lock = Rc::new(AsyncMutex::new(0));
+        let held = lock.lock().await;
+        let mut cancelled = Box::pin(lock.lock());
+        assert!(poll_once(cancelled.as_mut()).await.is_none());
+        let tasks: Vec<_> = (0..3)
+            .map(|_| {
+                let lock = lock.clone();
+                spawn(async move { *lock.lock().await += 1 })
+            })
+            .collect();
+        smol::future::yield_now().await;
+        drop(cancelled);
+        drop(held);
+        for task in tasks {
+            assert_eq!(task.await, Ok(()));
+        }
+        assert_eq!(*lock.lock().await, 3);
+    });
+}
+
+#[test]
+fn blocking_work_runs_on_another_thread_even_if_nobody_waits_for_it() {
+    run(async {
+        let here = std::thread::current().id();
+        let there = run_blocking(|| std::thread::current().id()).await.expect("it ran");
+        assert_ne!(here, there);
+        let (tx, rx) = std::sync::mpsc::channel();
+        {
+            let mut dropped = pin!(run_blocking(move || tx.send(())));
+            let _ = poll_once(dropped.as_mut()).await;
+        }
+        run_blocking(move || rx.recv_timeout(Duration::from_secs(10)))
+            .await
+            .expect("it ran")
+            .expect("the dropped work ran too");
+    });
+}
+
+/// An environment whose clock jumps to the next deadline when no task can run.
+struct VirtualEnv {
+    executor: Rc<LocalExecutor<'static>>,
+    now: Cell<Instant>,
+    sleepers: RefCell<Vec<(Instant, super::OneshotSender<()>)>>,
+}
+
+impl RuntimeEnv for Rc<VirtualEnv> {
+    fn now(&self) -> Instant {
+        self.now.get()
+    }
+    fn sleep_between(&self, _: Instant, deadline: Instant) -> LocalFuture<()> {
+        let env = self.clone();
+        Box::pin(async move {
+            if deadline > env.now.get() {
+                let (tx, rx) = OneshotChannel::channel();
+                env.sleepers.borrow_mut().push((deadline, tx));
+                let _ = rx.await;
+            }
+        })
+    }
+    fn spawn(&self, task: LocalFuture<()>) {
+        self.executor.spawn(task).detach();
+    }
+    fn random_u64(&self) -> u64 {
+        4
+    }
+    fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {
+        job();
+        Box::pin(async {})
+    }
+}
+
+impl VirtualEnv {
+    fn advance(&self) -> bool {
+        while self.executor.try_tick() {}
+        let mut sleepers = self.sleepers.borrow_mut();
+        sleepers.sort_by_key(|(deadline, _)| std::cmp::Reverse(*deadline));
+        let next = sleepers.pop();
+        drop(sleepers);
+        next.is_some_and(|(deadline, tx)| {
+            self.now.set(deadline);
+            let _ = tx.send(());
+            true
+        })
+    }
+}
+
+#[test]
+fn a_virtual_env_replaces_clock_tasks_and_randomness() {
+    let env = Rc::new(VirtualEnv {
+        executor: Rc::new(LocalExecutor::new()),
+        now: Cell::new(Instant::from_nanos(5)),
+        sleepers: RefCell::default(),
+    });
+    let _entered = enter_env(Rc::new(env.clone()));
+    let log = Rc::new(RefCell::new(Vec::new()));
+    for hours in [2u64, 1] {
+        let log = log.clone();
+        spawn(async move {
+            sleep(Duration::from_secs(3600 * hours)).await;
+            log.borrow_mut().push((hours, now().as_nanos()));
+        });
+    }
+    let log_of_timeout = log.clone();
+    spawn(async move {
+        let result = timeout(Duration::from_secs(10), std::future::pending::<()>()).await;
+        assert!(result.is_err());
+        let random = run_blocking(super::random_u64).await.expect("it ran");
+        log_of_timeout.borrow_mut().push((random, now().as_nanos()));
+    });
+    while env.advance() {}
+    let second = 1_000_000_000u64;
+    assert_eq!(
+        *log.borrow(),
+        [(4, 10 * second + 5), (1, 3600 * second + 5), (2, 7200 * second + 5)]
+    );
+    assert_eq!(<Instant as openraft::async_runtime::Instant>::now(), now());
+}

@@ -1,0 +1,364 @@
+//! The state directory. One file contains the vote, the log and the result of the log's entries.
+//!
+//! Every change replaces the whole file, and nothing is acknowledged before it is on the disk.
+//!
+//! If the file is damaged, the node starts with an empty state, as with a new disk. If writing
+//! fails, raft stops. It is started again as soon as [`RaftStore::save_all`] succeeds.
+
+mod raft_storage;
+mod saved_state;
+mod state_dir;
+
+pub use raft_storage::Raft;
+pub use saved_state::{RETAINED_LOG_ENTRIES, SavedRaftState};
+
+use super::cluster_state::{AssignmentRecord, ClusterState, entry_id};
+use super::types::{
+    Assignment, ClusterCommand, ConfiguredNodes, ConsensusView, LoggedCommand, MemberList, NodeId,
+    StoredMembership,
+};
+use kube_vip_sys::runtime::{self, AsyncMutex, LocalFuture, Notify};
+use kube_vip_sys::{clock, file};
+use log::error;
+use openraft::async_runtime::Mutex as _;
+use state_dir::StateDir;
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+
+/// The state directory, open and locked until the last clone is dropped. All clones are the same
+/// store.
+#[derive(Clone)]
+pub struct RaftStore(Rc<StoreInner>);
+
+impl RaftStore {
+    /// Opens and reads the state directory of `node`. Creates it if it doesn't exist.
+    ///
+    /// This blocks, so call it before the executor runs.
+    ///
+    /// # Errors
+    /// The directory can't be used, is in use, or belongs to another node.
+    pub fn open(path: &Path, node: &NodeId) -> Result<Self, String> {
+        let directory = StateDir::open(path)?;
+        let saved =
+            match directory.read_file(STATE_FILE_NAME)?.map(|file| SavedRaftState::decode(&file)) {
+                None => SavedRaftState::new(node.clone()),
+                Some(Ok(saved)) if saved.node != *node => {
+                    return Err(wrong_owner_error(&directory, &saved.node, node));
+                }
+                Some(Ok(saved)) => saved,
+                Some(Err(problem)) => {
+                    let file = directory.file_path(STATE_FILE_NAME);
+                    error!(
+                        "can't use {}: {problem}. Discarding it and copying the other nodes' log",
+                        file.display()
+                    );
+                    SavedRaftState::new(node.clone())
+                }
+            };
+        Ok(Self(StoreInner::new(directory, saved)))
+    }
+
+    /// Writes everything to the disk. Required before raft starts.
+    ///
+    /// # Errors
+    /// The disk can't be written.
+    pub async fn save_all(&self) -> Result<(), String> {
+        let written = self.0.change(|_| ()).await;
+        self.0.is_writable.set(written.is_ok());
+        written
+            .map_err(|error| state_dir::explain("write to", &self.0.directory.file_path(""), error))
+    }
+
+    /// Deletes everything, as if the disk were new.
+    ///
+    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    pub fn reset(&self) {
+        drop(self.0.change(|saved| *saved = SavedRaftState::new(saved.node.clone())));
+    }
+
+    /// Starts a log with these members. The founders vote.
+    ///
+    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    pub fn create_log(&self, members: &ConfiguredNodes) {
+        let unix_secs = clock::wall_time().as_secs();
+        drop(self.0.change(|saved| saved.create_log(members, unix_secs)));
+    }
+
+    /// Replaces the log by its result, committed or not, with these members. It then counts as
+    /// newer than the logs of all other nodes.
+    ///
+    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    pub async fn continue_log(&self, members: &BTreeSet<NodeId>) {
+        // `save_all` reports an error
+        let _ = self.0.change_durably(|saved| saved.continue_log(members)).await;
+    }
+
+    /// Waits until everything so far is on the disk.
+    pub async fn flush(&self) {
+        let _ = self.0.flush().await; // an error was logged when it happened
+    }
+
+    pub fn saved(&self) -> Ref<'_, SavedRaftState> {
+        self.0.saved()
+    }
+
+    /// Returns true if this node has no log.
+    pub fn is_empty(&self) -> bool {
+        self.saved().log.is_empty()
+    }
+
+    /// Returns true unless writing has failed.
+    pub fn is_writable(&self) -> bool {
+        self.0.is_writable.get()
+    }
+
+    /// Returns the result of all committed log entries.
+    pub fn state(&self) -> Rc<ClusterState> {
+        self.saved().applied.state.clone()
+    }
+
+    /// Waits until the log or the state has changed since the last call. Only one task may use it.
+    pub async fn wait_for_change(&self) {
+        self.0.changed.wait().await;
+    }
+
+    /// Ends [`RaftStore::wait_for_change`].
+    pub fn notify_change(&self) {
+        self.0.changed.notify();
+    }
+
+    /// Returns the newest list of members, committed or not.
+    pub fn newest_membership(&self) -> Option<StoredMembership> {
+        self.saved().newest_membership()
+    }
+
+    /// Returns true if the log has contained all committed entries at least once.
+    pub fn has_caught_up(&self) -> bool {
+        self.saved().caught_up
+    }
+
+    /// Records permanently that the log has contained all committed entries.
+    pub async fn mark_caught_up(&self) {
+        if !self.has_caught_up() {
+            // after an error, the next heartbeat tries again
+            let _ = self.0.change_durably(|saved| saved.caught_up = true).await;
+        }
+    }
+
+    /// Returns what `hold` has to know.
+    ///
+    /// Until the log has caught up, its lists of members are outdated. Then the `founders` count as
+    /// the members.
+    pub fn consensus_view(&self, founders: &BTreeSet<NodeId>) -> Rc<ConsensusView> {
+        let mut cached = self.0.view.borrow_mut();
+        match &*cached {
+            Some((known, view)) if known == founders => view.clone(),
+            _ => {
+                let view = Rc::new(self.make_consensus_view(founders));
+                *cached = Some((founders.clone(), view.clone()));
+                view
+            }
+        }
+    }
+
+    fn make_consensus_view(&self, founders: &BTreeSet<NodeId>) -> ConsensusView {
+        let list = self.newest_membership().filter(|_| self.has_caught_up());
+        let members = list.and_then(|list| {
+            let voters = list
+                .membership()
+                .get_joint_config()
+                .iter()
+                .map(|set| set.iter().cloned().collect());
+            Some(MemberList {
+                id: entry_id(list.log_id().as_ref()?),
+                voters: voters.collect(),
+                nonvoting: list.membership().learner_ids().collect(),
+            })
+        });
+        let members = members.unwrap_or_else(|| MemberList {
+            id: Default::default(),
+            voters: vec![founders.iter().cloned().collect()],
+            nonvoting: Vec::new(),
+        });
+        let assignments = |state: &ClusterState| {
+            state.assignments.iter().map(|(address, record)| (*address, record.into())).collect()
+        };
+        let (state, newest) = (self.state(), self.saved().newest_state());
+        let ever_held = state
+            .assignments
+            .iter()
+            .filter(|(_, record)| record.was_held)
+            .map(|(address, _)| *address)
+            .collect();
+        let committed_assignments: BTreeMap<_, _> = assignments(&state);
+        let newest_assignments = if Rc::ptr_eq(&state, &newest) {
+            committed_assignments.clone()
+        } else {
+            assignments(&newest)
+        };
+        ConsensusView { members, newest_assignments, committed_assignments, ever_held }
+    }
+
+    /// Checks if a command may be written.
+    ///
+    /// # Errors
+    /// Why not. The text is for the user.
+    pub fn check_command(&self, command: &ClusterCommand) -> Result<(), String> {
+        let list = self.newest_membership();
+        let is_member = |id: &NodeId| {
+            list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
+        };
+        let mut state = ClusterState::clone(&self.saved().newest_state());
+        match command {
+            ClusterCommand::Assign { to: id, .. }
+            | ClusterCommand::SetCordon { node: id, is_cordoned: true }
+                if !is_member(id) =>
+            {
+                return Err(format!("{id} is not a member of this cluster"));
+            }
+            ClusterCommand::ChangeConfig(_)
+                if state.config.as_ref().is_some_and(|config| config.previous_text.is_some()) =>
+            {
+                return Err("another new configuration is still on trial: try again in a minute"
+                    .to_string());
+            }
+            _ => {}
+        }
+        let saved = self.saved();
+        let Some(last) = saved.log.last() else { return Ok(()) };
+        state.apply_command(
+            last,
+            LoggedCommand {
+                unix_secs: 0,
+                requested_by: NodeId::default(),
+                command: command.clone(),
+            },
+        );
+        match command {
+            _ if state.is_within_limits() => Ok(()),
+            ClusterCommand::SetCordon { .. } => {
+                Err("too many nodes are cordoned: uncordon one first".to_string())
+            }
+            _ => Err(format!("{} are too many addresses", state.assignments.len())),
+        }
+    }
+}
+
+fn wrong_owner_error(directory: &StateDir, owner: &NodeId, node: &NodeId) -> String {
+    format!(
+        "the state directory {} belongs to node {owner}, but this is node {node}: set stateDir to another directory, \
+         or delete this one if {owner} no longer exists",
+        directory.file_path("").display(),
+    )
+}
+
+impl From<&AssignmentRecord> for Assignment {
+    fn from(record: &AssignmentRecord) -> Self {
+        Self { id: record.id.clone(), to: record.to.clone(), run: record.run }
+    }
+}
+
+const STATE_FILE_NAME: &str = "agreed";
+
+/// The state that all clones of a [`RaftStore`] share.
+struct StoreInner {
+    directory: StateDir,
+    saved: RefCell<SavedRaftState>,
+    /// The result of [`RaftStore::consensus_view`] since the last change, and its argument.
+    view: RefCell<Option<(BTreeSet<NodeId>, Rc<ConsensusView>)>>,
+    /// False after writing has failed.
+    is_writable: Cell<bool>,
+    /// Notified when something has changed.
+    changed: Notify,
+    /// Number of changes so far.
+    change_count: Cell<u64>,
+    /// How many of them are on the disk.
+    written_count: AsyncMutex<u64>,
+}
+
+impl StoreInner {
+    fn new(directory: StateDir, saved: SavedRaftState) -> Rc<Self> {
+        Rc::new(Self {
+            directory,
+            saved: RefCell::new(saved),
+            view: RefCell::default(),
+            is_writable: Cell::new(true),
+            changed: Notify::default(),
+            change_count: Cell::new(0),
+            written_count: AsyncMutex::new(0),
+        })
+    }
+
+    fn saved(&self) -> Ref<'_, SavedRaftState> {
+        self.saved.borrow()
+    }
+
+    /// Changes the state in memory immediately and starts writing it.
+    ///
+    /// The returned future ends when the change is on the disk. It is written even if the future is
+    /// dropped.
+    fn change(
+        self: &Rc<Self>,
+        change: impl FnOnce(&mut SavedRaftState),
+    ) -> LocalFuture<io::Result<()>> {
+        change(&mut self.saved.borrow_mut());
+        self.view.take();
+        self.change_count.set(self.change_count.get() + 1);
+        self.changed.notify();
+        self.flush()
+    }
+
+    /// Writes all changes so far, in the same way.
+    fn flush(self: &Rc<Self>) -> LocalFuture<io::Result<()>> {
+        let (inner, wanted) = (self.clone(), self.change_count.get());
+        let written = runtime::spawn(async move {
+            let mut written = inner.written_count.lock().await;
+            if *written < wanted {
+                let (newest, file) = (inner.change_count.get(), inner.saved().encode());
+                inner.replace_file(file).await?;
+                *written = newest;
+            }
+            Ok(())
+        });
+        Box::pin(async move { written.await.map_err(io::Error::other)? })
+    }
+
+    async fn replace_file(&self, file: Vec<u8>) -> io::Result<()> {
+        let path = self.directory.file_path(STATE_FILE_NAME);
+        runtime::run_blocking(move || file::replace_file(&path, &file))
+            .await
+            .map_err(io::Error::other)?
+    }
+
+    /// Changes the state on the disk first, then in memory.
+    ///
+    /// For what determines which members this node accepts: that must be the same after a power
+    /// failure.
+    async fn change_durably(&self, change: impl Fn(&mut SavedRaftState)) -> io::Result<()> {
+        let _guard = self.written_count.lock().await;
+        let mut saved = self.saved().clone();
+        change(&mut saved);
+        self.replace_file(saved.encode()).await?;
+        change(&mut self.saved.borrow_mut());
+        self.view.take();
+        self.changed.notify();
+        Ok(())
+    }
+
+    /// Logs the first of several write errors. Raft stops after an error.
+    fn log_write_error(&self, result: io::Result<()>) -> io::Result<()> {
+        if let Err(error) = &result
+            && self.is_writable.replace(false)
+        {
+            let path = self.directory.file_path("");
+            log::error!(
+                "can't write to {}: {error}. This node takes no part in the cluster's decisions until this works",
+                path.display()
+            );
+        }
+        result
+    }
+}

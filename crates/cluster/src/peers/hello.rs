@@ -1,0 +1,203 @@
+//! Decides whether a node may connect to this one. Pure.
+
+use super::peer_network::{MemberAddress, PeerNetworkSettings};
+use kube_vip_holds::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// How a node introduces itself when it connects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerHello {
+    pub id: NodeId,
+    /// The node that it wants to reach.
+    pub called_id: NodeId,
+    /// All nodes in its configuration, including itself. Empty if they aren't listed there.
+    pub members: BTreeSet<NodeId>,
+    /// Heartbeat and lease in ms. `None` if the members agreed on them.
+    pub timing: Option<(u64, u64)>,
+}
+
+impl PeerHello {
+    pub fn new(
+        settings: &PeerNetworkSettings,
+        members: &[MemberAddress],
+        called_id: &NodeId,
+    ) -> Self {
+        let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+        let listed = if settings.are_members_listed { members } else { &[] };
+        Self {
+            id: settings.me.clone(),
+            called_id: called_id.clone(),
+            members: listed.iter().map(|member| member.id.clone()).collect(),
+            timing: (!settings.is_timing_agreed)
+                .then(|| (millis(settings.heartbeat), millis(settings.lease))),
+        }
+    }
+}
+
+/// Checks if a node may connect from address `from`.
+///
+/// `forming`: one of both nodes has no log yet. Then both must have the same nodes in their
+/// configuration, or two clusters could form. Later, the lists may differ while nodes are added or
+/// removed, because the list in the log counts.
+///
+/// # Errors
+/// Why the node is refused. The text is logged on both nodes, so it doesn't say "this node".
+pub fn check_hello(
+    hello: &PeerHello,
+    from: IpAddr,
+    settings: &PeerNetworkSettings,
+    members: &[MemberAddress],
+    forming: bool,
+) -> Result<(), String> {
+    let own = PeerHello::new(settings, members, &settings.me);
+    let peer = format!("\"{}\" at {from}", hello.id);
+    if hello.id == own.id {
+        return Err(format!(
+            "{peer} has the same id as the node it connects to. Is one a copy of the other's disk? Give each node its own id and address"
+        ));
+    }
+    let Some(member) = members.iter().find(|member| member.id == hello.id) else {
+        if !settings.are_members_listed {
+            return Err(format!("{peer} is new, and \"{}\" hasn't found it yet", own.id));
+        }
+        return Err(format!(
+            "{peer} is not in the configuration of \"{}\". To add it, run `kube-vip node add {}:{from}` there",
+            own.id, hello.id
+        ));
+    };
+    let expected_ip = member.address.ip().to_canonical();
+    if expected_ip != from.to_canonical() {
+        return Err(format!(
+            "{peer} should have the address {expected_ip}. If it has moved, run `kube-vip node replace {}:{from}` on a running node. \
+             If another machine replaced it, turn it off or give it a new id",
+            hello.id
+        ));
+    }
+    if hello.called_id != own.id {
+        return Err(format!(
+            "{peer} connected to \"{}\" but expected \"{}\". Correct the addresses in their configurations",
+            own.id, hello.called_id
+        ));
+    }
+    if forming && hello.members != own.members {
+        return Err(format!(
+            "{peer} has different nodes in its configuration: {}",
+            describe_difference(&hello.members, &own.members)
+        ));
+    }
+    if let (Some((heartbeat, lease)), Some((own_heartbeat, own_lease))) = (hello.timing, own.timing)
+        && (heartbeat, lease) != (own_heartbeat, own_lease)
+    {
+        return Err(format!(
+            "{peer} and \"{}\" have different timing: heartbeat {heartbeat} ms and {own_heartbeat} ms, lease {lease} ms and {own_lease} ms. \
+             Set the same values in both configurations",
+            own.id
+        ));
+    }
+    Ok(())
+}
+
+/// Describes which nodes are in only one of the lists.
+fn describe_difference(theirs: &BTreeSet<NodeId>, ours: &BTreeSet<NodeId>) -> String {
+    let only = |these: &BTreeSet<NodeId>, others| {
+        let ids: Vec<String> =
+            these.difference(others).take(9).map(|id| format!("\"{id}\"")).collect();
+        if ids.is_empty() { "none".to_owned() } else { ids.join(", ") }
+    };
+    format!(
+        "in addition: {}, missing: {}. List the same nodes on every node",
+        only(theirs, ours),
+        only(ours, theirs)
+    )
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn settings(me: &str, ids: &[&str]) -> PeerNetworkSettings {
+        let node = |id: &str| NodeId::new(id).unwrap();
+        let member = |id: &str| MemberAddress {
+            id: node(id),
+            address: ([10, 0, 0, id.as_bytes()[0] - b'a' + 1], 10000).into(),
+        };
+        PeerNetworkSettings {
+            me: node(me),
+            members: ids.iter().map(|id| member(id)).collect(),
+            are_members_listed: true,
+            heartbeat: Duration::from_millis(50),
+            lease: Duration::from_millis(250),
+            is_timing_agreed: false,
+            secrets: Vec::new(),
+        }
+    }
+
+    fn hello(me: &str, ids: &[&str], called_id: &str) -> PeerHello {
+        let settings = settings(me, ids);
+        PeerHello::new(&settings, &settings.members, &NodeId::new(called_id).unwrap())
+    }
+
+    /// Checks a hello as node "a" of the nodes a, b and c.
+    fn check(hello: &PeerHello, from: &str, forming: bool) -> Result<(), String> {
+        let own = settings("a", &["a", "b", "c"]);
+        check_hello(hello, from.parse().unwrap(), &own, &own.members, forming)
+    }
+
+    #[test]
+    fn refusals_say_how_to_fix_the_problem() {
+        let all = ["a", "b", "c"];
+        let good = hello("b", &all, "a");
+        assert_eq!(check(&good, "10.0.0.2", true), Ok(()));
+        assert_eq!(check(&good, "::ffff:10.0.0.2", true), Ok(()));
+        let cases = [
+            (
+                hello("a", &all, "a"),
+                "10.0.0.9",
+                "\"a\" at 10.0.0.9 has the same id as the node it connects to. Is one a copy of the other's disk?",
+            ),
+            (
+                hello("x", &all, "a"),
+                "10.0.0.9",
+                "\"x\" at 10.0.0.9 is not in the configuration of \"a\". To add it, run `kube-vip node add x:10.0.0.9`",
+            ),
+            (good.clone(), "10.0.0.9", "\"b\" at 10.0.0.9 should have the address 10.0.0.2"),
+            (hello("b", &all, "c"), "10.0.0.2", "connected to \"a\" but expected \"c\""),
+            (
+                hello("b", &["a", "b", "d"], "a"),
+                "10.0.0.2",
+                "in addition: \"d\", missing: \"c\". List the same nodes on every node",
+            ),
+            (hello("b", &["a", "b"], "a"), "10.0.0.2", "in addition: none, missing: \"c\""),
+            (
+                PeerHello { timing: Some((50, 60)), ..good },
+                "10.0.0.2",
+                "different timing: heartbeat 50 ms and 50 ms, lease 60 ms and 250 ms",
+            ),
+        ];
+        for (hello, from, part) in cases {
+            let why = check(&hello, from, true).unwrap_err();
+            assert!(why.contains(part), "{why}");
+        }
+    }
+
+    #[test]
+    fn members_may_differ_if_both_nodes_have_a_log() {
+        let other = hello("b", &["a", "b", "c", "d"], "a");
+        assert!(check(&other, "10.0.0.2", true).is_err());
+        assert_eq!(check(&other, "10.0.0.2", false), Ok(()));
+    }
+
+    #[test]
+    fn nodes_that_find_each_other_may_have_found_different_ones() {
+        let with_found =
+            |me, ids| PeerNetworkSettings { are_members_listed: false, ..settings(me, ids) };
+        let (own, other) = (with_found("a", &["a", "b", "c"]), with_found("b", &["a", "b"]));
+        let hello = PeerHello::new(&other, &other.members, &own.me);
+        let from = "10.0.0.2".parse().unwrap();
+        assert_eq!(check_hello(&hello, from, &own, &own.members, true), Ok(()));
+    }
+}

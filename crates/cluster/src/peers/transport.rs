@@ -1,0 +1,115 @@
+//! How the bytes get to other nodes: TCP and UDP sockets. A simulator replaces them.
+
+use super::peer_network::PeerNetworkSettings;
+use kube_vip_sys::reactor::AsyncFd;
+use kube_vip_sys::tcp;
+use smol::io::{AsyncReadExt, AsyncWriteExt};
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+
+/// Connects one node to the others.
+pub trait PeerTransport: 'static {
+    type Stream: PeerStream;
+    fn connect(&self, to: SocketAddr) -> impl Future<Output = io::Result<Self::Stream>>;
+    /// Waits for the next connection. Returns it with its sender's address.
+    fn accept(&self) -> impl Future<Output = io::Result<(Self::Stream, IpAddr)>>;
+    /// Waits for the next datagram. Returns its length and its sender's address.
+    fn receive_datagram(
+        &self,
+        buffer: &mut [u8],
+    ) -> impl Future<Output = io::Result<(usize, IpAddr)>>;
+}
+
+/// One end of a connection. Dropping it closes the connection.
+pub trait PeerStream: 'static {
+    /// Waits for bytes and appends them to `buffer`. Cancel-safe.
+    fn read(&self, buffer: &mut Vec<u8>) -> impl Future<Output = io::Result<()>>;
+    /// Sends `frames`, which are always complete, so that a simulator may lose or delay each write
+    /// separately.
+    fn write(&self, frames: &[u8]) -> impl Future<Output = io::Result<()>>;
+}
+
+const READ_CHUNK_BYTES: usize = 1024;
+
+/// The sockets for other nodes, bound to this node's configured address.
+pub struct PeerSockets {
+    address: IpAddr,
+    tcp: AsyncFd<TcpListener>,
+    udp: AsyncFd<UdpSocket>,
+}
+
+impl PeerSockets {
+    /// Listens on this node's configured address.
+    ///
+    /// # Errors
+    /// The address can't be used. The text is for the user.
+    pub fn open(settings: &PeerNetworkSettings) -> Result<Self, String> {
+        let own = settings.members.iter().find(|member| member.id == settings.me);
+        let address = own
+            .ok_or_else(|| format!("this node's id, {}, is not in the configuration", settings.me))?
+            .address;
+        let tcp = listen_tcp(address).map_err(|e| {
+            format!("can't listen on {address} for other nodes: {e} (does another program use the port?)")
+        })?;
+        let udp = listen_udp(address).map_err(|e| {
+            format!("can't listen on {address} (UDP) for other nodes' keepers: {e} (does another program use the port?)")
+        })?;
+        Ok(Self { address: address.ip(), tcp, udp })
+    }
+}
+
+// At boot, the kernel may still check whether another machine has this node's IPv6 address. With
+// `freebind`, the sockets can be opened before that ends.
+
+fn listen_tcp(address: SocketAddr) -> io::Result<AsyncFd<TcpListener>> {
+    let socket = tcp::bind_socket(Type::STREAM, address, true)?;
+    socket.set_tcp_nodelay(true)?; // accepted connections inherit it
+    tcp::limit_packet_size(&socket);
+    socket.listen(256)?;
+    AsyncFd::new(TcpListener::from(socket))
+}
+
+fn listen_udp(address: SocketAddr) -> io::Result<AsyncFd<UdpSocket>> {
+    let socket = tcp::bind_socket(Type::DGRAM, address, true)?;
+    // Room for a few notices from each peer. The kernel drops what exceeds that.
+    socket.set_recv_buffer_size(16 << 10)?;
+    AsyncFd::new(UdpSocket::from(socket))
+}
+
+impl PeerTransport for PeerSockets {
+    type Stream = AsyncFd<TcpStream>;
+
+    /// Connects from this node's configured address, because peers check it.
+    async fn connect(&self, to: SocketAddr) -> io::Result<Self::Stream> {
+        let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
+        socket.set_tcp_nodelay(true)?;
+        socket.bind(&SockAddr::from(SocketAddr::new(self.address, 0)))?;
+        AsyncFd::connect(socket, to).await
+    }
+
+    async fn accept(&self) -> io::Result<(Self::Stream, IpAddr)> {
+        let (stream, from) = self.tcp.accept().await?;
+        Ok((stream, from.ip()))
+    }
+
+    async fn receive_datagram(&self, buffer: &mut [u8]) -> io::Result<(usize, IpAddr)> {
+        let (length, from) = self.udp.read_with(|socket| socket.recv_from(buffer)).await?;
+        Ok((length, from.ip()))
+    }
+}
+
+impl PeerStream for AsyncFd<TcpStream> {
+    async fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
+        let (mut stream, mut chunk) = (self, [0; READ_CHUNK_BYTES]);
+        let length = AsyncReadExt::read(&mut stream, &mut chunk).await?;
+        buffer.extend_from_slice(&chunk[..length]);
+        if length == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+    }
+
+    async fn write(&self, frames: &[u8]) -> io::Result<()> {
+        let mut stream = self;
+        stream.write_all(frames).await
+    }
+}

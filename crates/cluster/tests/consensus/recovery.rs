@@ -1,0 +1,186 @@
+//! Configurations, member lists and disks that change at a bad moment: what the members solve
+//! themselves, and what needs `kube-vip recover`.
+
+use crate::world::{World, id, ids};
+use kube_vip_cluster::consensus::{AssignmentReason, ClusterCommand, Consensus};
+use kube_vip_holds::EntryId;
+use kube_vip_sys::runtime;
+use std::time::Duration;
+
+/// Configures all running members for `members`.
+fn configure(world: &World, names: &str, members: &str) {
+    ids(names)
+        .iter()
+        .for_each(|name| world.agree(name.as_str()).set_configured_members(ids(members)));
+}
+
+async fn assign(agree: Consensus, why: AssignmentReason) -> Result<EntryId, String> {
+    agree
+        .write_command(ClusterCommand::Assign {
+            addresses: vec!["192.168.0.12".parse().unwrap()],
+            to: id("a"),
+            run: 7,
+            reason: why,
+        })
+        .await
+}
+
+fn write(world: &mut World, why: AssignmentReason) {
+    let leader = world.until_leader().0;
+    let agree = world.agree(&leader);
+    world.on(&id(&leader), assign(agree, why)).unwrap();
+}
+
+/// Waits until all of these members use this list.
+fn agree_on(world: &mut World, names: &str, list: &str) {
+    for name in ids(names) {
+        world.until(&format!("{name} goes by {list}"), |w| {
+            w.members(name.as_str()) == list && w.leader().is_some()
+        });
+    }
+    write(world, AssignmentReason::Order);
+}
+
+fn begin(names: &str) -> World {
+    let mut world = World::new();
+    world.start(names, names);
+    agree_on(&mut world, names, names);
+    world
+}
+
+/// Runs `kube-vip recover` on a member.
+fn recover(world: &mut World, name: &str) -> Result<String, String> {
+    let agree = world.agree(name);
+    world.on(&id(name), async move { agree.recover().await })
+}
+
+fn is_stuck(world: &mut World, name: &str) -> bool {
+    let agree = world.agree(name);
+    world.on(&id(name), async move { agree.is_stuck() })
+}
+
+/// Checks that each of these members reports after a minute that it is stuck. Then recovers them on
+/// this node, as an administrator would.
+fn recover_from(world: &mut World, names: &str, name: &str) {
+    world.run(Duration::from_secs(70));
+    ids(names).iter().for_each(|id| assert!(is_stuck(world, id.as_str()), "{id}"));
+    recover(world, name).unwrap();
+}
+
+#[test]
+fn a_new_disk_gets_a_log_of_any_length() {
+    let mut world = begin("ab");
+    let leader = world.until_leader().0;
+    let agree = world.agree(&leader);
+    world.on(&id(&leader), async move {
+        for _ in 0..42 {
+            let all: Vec<_> = (0..100)
+                .map(|_| runtime::spawn(assign(agree.clone(), AssignmentReason::Order)))
+                .collect();
+            for one in all {
+                one.await.unwrap().unwrap();
+            }
+        }
+    });
+    world.kill("b");
+    world.wipe("b");
+    world.start("b", "ab");
+    agree_on(&mut world, "ab", "ab");
+}
+
+#[test]
+fn one_member_is_away_while_another_is_added_and_removed() {
+    let mut world = begin("abc");
+    world.kill("c");
+    configure(&world, "ab", "abcd");
+    world.start("d", "abcd");
+    agree_on(&mut world, "abd", "abcd");
+    world.kill("d");
+    configure(&world, "ab", "abc");
+    world.start("c", "abc");
+    agree_on(&mut world, "abc", "abc");
+}
+
+#[test]
+fn a_disk_is_lost_while_three_members_become_two() {
+    let mut world = begin("abc");
+    configure(&world, "ab", "ab");
+    let leader = world.until_leader().0;
+    world.until("the change has begun", |w| w.members(&leader) == "abc+ab");
+    world.kill("abc");
+    let (stays, lost) = if leader == "a" { ("a", "b") } else { ("b", "a") };
+    world.wipe(lost);
+    world.start(stays, "ab");
+    world.start(lost, "ab");
+    assert!(
+        recover(&mut world, lost)
+            .unwrap_err()
+            .contains("run `kube-vip recover` on a node that has one")
+    );
+    recover_from(&mut world, "ab", stays);
+    agree_on(&mut world, "ab", "ab");
+}
+
+#[test]
+fn two_of_three_lose_their_disks_after_the_list_has_changed() {
+    let mut world = begin("abcd");
+    configure(&world, "abcd", "abc");
+    agree_on(&mut world, "abc", "abc");
+    world.kill("abcd");
+    world.wipe("b");
+    world.wipe("c");
+    world.start("abc", "abc");
+    agree_on(&mut world, "abc", "abc");
+    assert!(
+        world.agree("b").state().history.iter().any(|change| change.unix_secs > 0),
+        "a's log went on"
+    );
+}
+
+/// c was away while a and b agreed on something. b has lost that, and has since agreed on more with
+/// c.
+#[test]
+fn a_member_left_behind_by_the_majority_copies_its_log() {
+    let mut world = begin("abc");
+    world.kill("c");
+    write(&mut world, AssignmentReason::Silent);
+    write(&mut world, AssignmentReason::Silent);
+    world.kill("ab");
+    world.wipe("b");
+    world.start("bc", "abc");
+    (0..8).for_each(|_| write(&mut world, AssignmentReason::First));
+    world.start("a", "abc");
+    recover_from(&mut world, "a", "a");
+    world.until("a has the same past", |w| {
+        w.agree("a").state().history == w.agree("c").state().history
+    });
+    agree_on(&mut world, "abc", "abc");
+    assert!(recover(&mut world, "a").unwrap_err().starts_with("nothing to recover"));
+}
+
+/// a started both logs, so only the random first term distinguishes their entries.
+#[test]
+fn a_log_from_before_a_disk_loss_is_distinguished_from_the_new_one() {
+    let mut world = begin("abc");
+    (0..4).for_each(|_| write(&mut world, AssignmentReason::Silent));
+    world.kill("abc");
+    world.wipe("a");
+    world.wipe("c");
+    world.start("ac", "abc");
+    write(&mut world, AssignmentReason::First);
+    world.start("b", "abc");
+    // If b's term is higher, b is elected but the others reject its entries, so there is no leader.
+    // If it continues with its log, the others may agree without it, and it must then copy their
+    // log.
+    for name in ["a", "b", "c", "b"] {
+        world.run(Duration::from_secs(70));
+        if is_stuck(&mut world, name) {
+            let _ = recover(&mut world, name);
+        }
+    }
+    agree_on(&mut world, "abc", "abc");
+    let history = |w: &World, name: &str| w.agree(name).state().history.clone();
+    world.until("all have the same past", |w| {
+        history(w, "a") == history(w, "b") && history(w, "b") == history(w, "c")
+    });
+}

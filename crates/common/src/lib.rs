@@ -1,0 +1,12 @@
+//! Formats and small decisions that several parts of kube-vip share.
+
+pub mod encoding; // the format of messages and files, in which unknown fields can be skipped
+pub mod exit_notice; // proves that a daemon has ended and its addresses are gone
+pub mod ip_network; // networks in CIDR notation
+pub mod log_once; // limits repeated log lines
+pub mod random; // pseudo-random numbers and bit mixing
+pub mod secret; // the secret that the nodes of a cluster share
+pub mod spread; // which node serves which clients, if all nodes serve an address
+pub mod text; // formats text for people: suggestions for typos, shortened lists
+pub mod url; // splits http and https URLs
+pub mod yaml; // parses YAML into a tree that knows each line

@@ -1,0 +1,336 @@
+//! Turns the text of a file into a [`CheckedFile`], and that into this node's [`Config`].
+
+use super::checks::balancers::BalancerChecker;
+use super::checks::nodes::LocalNodeRule;
+use super::checks::{nodes, vips};
+use super::diagnostics::{ConfigError, ConfigProblem, ConfigWarning, Diagnostics, SectionLocation};
+use super::schema::file::{FileKeys, NodeKeys};
+
+use super::schema::section::ConfigEntry;
+use super::types::{
+    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, HolderChoice, RUNTIME_DIR, STATE_ROOT,
+    VipConfig,
+};
+use super::{file, overrides};
+use kube_vip_sys::host;
+use kube_vip_common::text::{join_all, join_first};
+use kube_vip_common::yaml;
+use std::net::IpAddr;
+use std::path::Path;
+
+/// A valid file. It isn't known yet which of its nodes this machine is.
+#[derive(Clone, Debug, Default)]
+pub struct CheckedFile {
+    pub warnings: Vec<ConfigWarning>,
+    fingerprint: u64,
+    pub(super) nodes: Vec<ConfigEntry<NodeKeys>>,
+    local: LocalNodeRule,
+    location: SectionLocation,
+    balancer_locations: Vec<SectionLocation>,
+    /// `interface` of the file: for addresses and nodes without their own.
+    interface: String,
+    /// Everything that is the same on all nodes. `resolve` fills in the rest.
+    common: Config,
+}
+
+/// A node's configuration, with its locations in the file.
+#[derive(Clone, Debug)]
+pub struct ResolvedConfig {
+    pub config: Config,
+    pub warnings: Vec<ConfigWarning>,
+    /// Hash of the text, to find out whether another process has read the same file.
+    pub fingerprint: u64,
+    /// The top level of the file.
+    pub(crate) location: SectionLocation,
+    pub(crate) local_location: SectionLocation,
+    /// One for each of `config.balancers`, in the same order.
+    pub(crate) balancer_locations: Vec<SectionLocation>,
+}
+
+/// Checks the text of a configuration file. `file` is only used in messages.
+///
+/// # Errors
+/// All problems at once.
+pub fn check_text(
+    file: &Path,
+    text: &str,
+    overrides: &ConfigOverrides,
+) -> Result<CheckedFile, ConfigError> {
+    let (mut diagnostics, mut checked) = (Diagnostics::default(), CheckedFile::default());
+    let foreign_file = file::explain_foreign_file(text)
+        .map(|explanation| ConfigProblem::new(None, "", explanation));
+    match foreign_file.map_or_else(|| yaml::parse(text).map_err(ConfigProblem::from), Err) {
+        Err(problem) => diagnostics.problems.push(problem),
+        Ok(mut root) => {
+            diagnostics.warnings.extend(overrides::apply_overrides(&mut root, &overrides.values));
+            let mut file_keys = ConfigEntry::<FileKeys>::default();
+            if root.value == yaml::YamlValue::Null {
+                diagnostics.add_problem_on_line(
+                    0,
+                    "",
+                    "the file is empty. `kube-vip sample config` prints a configuration to edit",
+                );
+            } else if file_keys.read_root(&root, &mut diagnostics) {
+                checked = check_keys(file_keys, &mut diagnostics);
+            }
+        }
+    }
+    checked.warnings = overrides::render_diagnostics(diagnostics, file, &overrides.values)?;
+    checked.fingerprint = file::text_fingerprint(text);
+    checked.common = Config {
+        file: file.to_owned(),
+        text: text.into(),
+        is_shared: matches!(checked.local, LocalNodeRule::ByAddress),
+        overrides: overrides.clone(),
+        disable_vip: overrides.disable_vip,
+        ..checked.common
+    };
+    Ok(checked)
+}
+
+/// Runs all checks that don't depend on this machine.
+fn check_keys(mut file_keys: ConfigEntry<FileKeys>, diagnostics: &mut Diagnostics) -> CheckedFile {
+    file_keys.config.holder_choice = nodes::check_holder_choice(&file_keys, diagnostics);
+    let (nodes, local) = match file_keys.config.holder_choice {
+        HolderChoice::ListedNodes | HolderChoice::SingleNode => {
+            nodes::check_nodes(&file_keys, diagnostics)
+        }
+        HolderChoice::FoundNodes(_) | HolderChoice::Lease => {
+            nodes::check_kubernetes(&mut file_keys, diagnostics);
+            (Vec::new(), LocalNodeRule::Unnamed)
+        }
+    };
+    let vips = vips::check_vips(&file_keys, &nodes, diagnostics);
+    let balancers =
+        BalancerChecker { file_keys: &file_keys, nodes: &nodes, vips: &vips, diagnostics }
+            .check_all();
+    if file_keys.config.holder_choice == HolderChoice::Lease {
+        nodes::check_lease_timing(&mut file_keys.timing, diagnostics);
+    } else {
+        nodes::check_timing(&file_keys.timing, diagnostics);
+    }
+    warn_ignored_keys(diagnostics);
+    let common = Config { timing: *file_keys.timing, vips, balancers, ..file_keys.config.clone() };
+    let balancer_locations =
+        file_keys.balancers.iter().map(|balancer| balancer.location.clone()).collect();
+    CheckedFile {
+        nodes,
+        local,
+        location: file_keys.location.clone(),
+        balancer_locations,
+        interface: file_keys.interface.clone(),
+        common,
+        ..CheckedFile::default()
+    }
+}
+
+/// Warns about keys of the Go program that have no effect here.
+fn warn_ignored_keys(diagnostics: &mut Diagnostics) {
+    let Some((line, _)) = diagnostics.ignored_keys.first() else { return };
+    let names: Vec<&str> = diagnostics.ignored_keys.iter().map(|(_, name)| name.as_str()).collect();
+    let (verb, object) = if names.len() == 1 { ("has", "it") } else { ("have", "them") };
+    let text = format!("{} {verb} no effect any more. Remove {object}", names.join(", "));
+    let warning = ConfigProblem::new(Some(*line), "", text);
+    diagnostics.warnings.push(warning);
+}
+
+impl CheckedFile {
+    /// Finds out which node this machine is, and returns its configuration.
+    ///
+    /// # Errors
+    /// None or several of its nodes are this machine.
+    pub fn resolve_here(&self) -> Result<ResolvedConfig, ConfigError> {
+        self.resolve_with_addresses(&host::list_addresses())
+    }
+
+    /// Returns the configuration of this node if its id is known. Its address may be missing at the
+    /// moment.
+    pub(super) fn resolve_node(&self, id: &str) -> Result<ResolvedConfig, ConfigError> {
+        let node = self.nodes.iter().find(|node| node.id == id);
+        let address = node.and_then(|node| node.address);
+        self.resolve_with_addresses(address.as_slice())
+    }
+
+    fn resolve_with_addresses(&self, own: &[IpAddr]) -> Result<ResolvedConfig, ConfigError> {
+        let mut resolved = self.resolve(own, host::state_directory().as_deref())?;
+        resolved.find_interfaces();
+        #[cfg(feature = "kubernetes")]
+        if resolved.config.voter_names().is_some() {
+            resolved.config.find_nodes();
+        }
+        if resolved.config.witness {
+            resolved.use_home_directory();
+        }
+        Ok(resolved)
+    }
+
+    /// Finds out which node a machine is, and returns its configuration.
+    ///
+    /// `own_addresses` are the addresses of the machine. They only matter if the file has `peers`.
+    ///
+    /// `state_directory` is systemd's `$STATE_DIRECTORY`. The state goes into a sub-directory named
+    /// after the node's id, unless the directory itself has that name. With
+    /// `StateDirectory=kube-vip`, that is the default directory.
+    ///
+    /// # Errors
+    /// None or several of `peers` are this machine.
+    pub fn resolve(
+        &self,
+        own_addresses: &[IpAddr],
+        state_directory: Option<&Path>,
+    ) -> Result<ResolvedConfig, ConfigError> {
+        let index = self
+            .find_local_node(own_addresses)
+            .map_err(|problem| ConfigError::new(&self.common.file, vec![problem]))?;
+        let (mut config, mut balancer_locations, mut local_location) =
+            (self.common.clone(), self.balancer_locations.clone(), SectionLocation::default());
+        let mut interface = &self.interface;
+        (config.weight, config.weights) = (1, self.nodes.iter().map(|node| node.weight).collect());
+        if let Some(node) = index.and_then(|n| self.nodes.get(n)) {
+            config.local = ClusterNode::from(&**node);
+            (config.witness, config.weight) = (node.witness, node.weight as u8); // at most 100
+            local_location = node.location.clone();
+            interface = Some(&node.interface).filter(|name| !name.is_empty()).unwrap_or(interface);
+        }
+        config.interface.clone_from(interface);
+        for vip in config.vips.iter_mut().filter(|vip| vip.interface.is_empty()) {
+            vip.interface.clone_from(interface);
+        }
+        if config.witness {
+            // A witness only needs the port for other nodes.
+            config.balancers.clear();
+            balancer_locations.clear();
+        }
+        let others = self.nodes.iter().enumerate().filter(|(n, _)| Some(*n) != index);
+        config.remotes = others.map(|(_, node)| ClusterNode::from(&**node)).collect();
+        let id = &config.local.id;
+        if self.location.key_line("stateDir").is_none() {
+            config.state_dir = match state_directory {
+                Some(dir) if dir.file_name().is_some_and(|name| name == id.as_str()) => {
+                    dir.to_owned()
+                }
+                Some(dir) => dir.join(id),
+                None => Path::new(STATE_ROOT).join(id),
+            };
+        }
+        config.control_socket = Path::new(RUNTIME_DIR).join(format!("{id}.sock"));
+        Ok(ResolvedConfig {
+            config,
+            warnings: self.warnings.clone(),
+            fingerprint: self.fingerprint,
+            location: self.location.clone(),
+            local_location,
+            balancer_locations,
+        })
+    }
+
+    fn find_local_node(&self, own_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
+        match self.local {
+            LocalNodeRule::Unnamed => return Ok(None),
+            LocalNodeRule::First => return Ok(Some(0)),
+            LocalNodeRule::ByAddress => {}
+        }
+        let is_local = |n: &usize| {
+            self.nodes[*n].address.is_some_and(|address| own_addresses.contains(&address))
+        };
+        let matches: Vec<usize> = (0..self.nodes.len()).filter(is_local).collect();
+        let text = match matches[..] {
+            [index] => return Ok(Some(index)),
+            [] => {
+                format!(
+                    "none of these nodes has an address of this machine. Add a node with one of its addresses: {}",
+                    join_first(own_addresses, ", ")
+                )
+            }
+            _ => {
+                format!(
+                    "this machine has the addresses of several nodes: {}. Each node needs its own machine; for several on one machine, use localPeer and remotePeers",
+                    join_all(matches.iter().map(|n| &self.nodes[*n].id))
+                )
+            }
+        };
+        Err(ConfigProblem::new(self.location.key_line("peers"), "peers", text))
+    }
+
+    /// Returns all programs that nodes with this file run, each with its user.
+    pub fn list_programs(&self) -> Vec<(Vec<String>, Option<String>)> {
+        let program = |program: ConfiguredProgram<'_>| {
+            (program.command.to_vec(), program.user.map(str::to_owned))
+        };
+        let start_unit = |vip: &VipConfig| {
+            Some((vec!["systemctl".to_owned(), "start".to_owned(), vip.unit.clone()?], None))
+        };
+        let units = self.common.vips.iter().filter_map(start_unit);
+        self.common.programs().map(program).chain(units).collect()
+    }
+
+    /// Returns true if the file has a node with this id.
+    pub fn has_node(&self, id: &str) -> bool {
+        self.nodes.iter().any(|node| node.id == id)
+    }
+
+    /// Describes the configuration in one line, for `kube-vip check`.
+    pub fn summarize(&self) -> String {
+        let nodes: Vec<&str> = self.nodes.iter().map(|n| n.id.as_str()).collect();
+        let nodes = match self.common.holder_choice {
+            HolderChoice::FoundNodes(_) | HolderChoice::Lease => "nodes from Kubernetes".to_owned(),
+            HolderChoice::SingleNode if nodes.is_empty() => "one node".to_owned(),
+            HolderChoice::SingleNode | HolderChoice::ListedNodes => {
+                format!("nodes {}", nodes.join(", "))
+            }
+        };
+        let describe = |vip: &VipConfig| match vip.moves_with() {
+            Some(first) => format!("{} (moves together with {first})", vip.address),
+            None => vip.address.to_string(),
+        };
+        let mut vips: Vec<String> = self.common.vips.iter().map(describe).collect();
+        if vips.is_empty() {
+            vips.push("of Services only".to_owned());
+        }
+        let balancers = match self.common.balancers.len() {
+            0 => String::new(),
+            1 => "; 1 load balancer".to_owned(),
+            count => format!("; {count} load balancers"),
+        };
+        format!("{nodes}; address {}{balancers}", vips.join(", "))
+    }
+}
+
+impl ResolvedConfig {
+    /// For each address without an interface, finds the one that is in the same network. If there
+    /// is none at the moment, the name stays empty.
+    fn find_interfaces(&mut self) {
+        for vip in self.config.vips.iter_mut().filter(|vip| vip.interface.is_empty()) {
+            if let Some((interface, _)) = host::find_interface_for(vip.address) {
+                vip.interface = interface;
+            }
+        }
+    }
+
+    /// Any user may run a witness. If this one can't write to the usual directories, the files go
+    /// into their home directory.
+    fn use_home_directory(&mut self) {
+        let Self { config, location, .. } = self;
+        let Some(home) = host::user_state_directory().map(|home| home.join(&config.local.id))
+        else {
+            return;
+        };
+        if !host::can_write(&config.control_socket) {
+            config.control_socket = home.join("control.sock");
+        }
+        if location.key_line("stateDir").is_none() && !host::can_write(&config.state_dir) {
+            config.state_dir = home;
+        }
+    }
+
+    /// Formats the warnings of checks that run later, like those of this machine.
+    ///
+    /// # Errors
+    /// All problems.
+    pub(crate) fn render_diagnostics(
+        &self,
+        diagnostics: Diagnostics,
+    ) -> Result<Vec<ConfigWarning>, ConfigError> {
+        overrides::render_diagnostics(diagnostics, &self.config.file, &self.config.overrides.values)
+    }
+}

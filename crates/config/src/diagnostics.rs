@@ -1,0 +1,242 @@
+//! Problems and warnings about a configuration, and the location of each section.
+
+use kube_vip_common::yaml::YamlError;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+/// Maximum number of problems to print. A file with more is probably not a configuration.
+const MAX_PRINTED_PROBLEMS: usize = 100;
+
+/// A problem in a configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigProblem {
+    /// Line in the file, starting at 1. `None` if the problem isn't on a certain line.
+    pub line: Option<u32>,
+    /// Column, starting at 1. Only set for syntax errors.
+    pub column: Option<u32>,
+    /// Path of the key, e.g. `loadBalancers[0].backends[1].port`. Empty for syntax errors.
+    pub key: String,
+    /// The value, what is wrong with it, and how to fix it.
+    pub text: String,
+    /// True if kube-vip lacks a privilege. The exit code is then 77 instead of 78.
+    pub is_missing_privilege: bool,
+}
+
+impl From<YamlError> for ConfigProblem {
+    fn from(error: YamlError) -> Self {
+        Self::syntax(error.line, error.column, error.reason)
+    }
+}
+
+impl ConfigProblem {
+    /// Creates a problem with a key.
+    pub(crate) fn new(line: Option<u32>, key: impl Into<String>, text: impl Into<String>) -> Self {
+        Self { line, column: None, key: key.into(), text: text.into(), is_missing_privilege: false }
+    }
+
+    /// Creates a syntax error. 0 means that the line or column isn't known.
+    pub(crate) fn syntax(line: u32, column: u32, text: impl Into<String>) -> Self {
+        let known = |n: u32| (n > 0).then_some(n);
+        Self { column: known(column), ..Self::new(known(line), "", text) }
+    }
+
+    /// Formats the problem as `file:line:column: severity: key: text`.
+    pub(crate) fn format_line(&self, file: &Path, severity: &str) -> String {
+        let name = if file.as_os_str().is_empty() { Path::new("kube-vip") } else { file };
+        let position =
+            [self.line, self.column].into_iter().flatten().map(|number| format!("{number}:"));
+        let labels = [severity, &self.key]
+            .into_iter()
+            .filter(|label| !label.is_empty())
+            .map(|label| format!(" {label}:"));
+        format!("{}:{} {}", name.display(), position.chain(labels).collect::<String>(), self.text)
+    }
+}
+
+/// All problems of a file. Displayed in the order of the file, one per line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigError {
+    file: PathBuf,
+    problems: Vec<ConfigProblem>,
+}
+
+impl ConfigError {
+    /// Sorts the problems by line, with those that have no line at the end. There must be at least
+    /// one.
+    pub(crate) fn new(file: &Path, mut problems: Vec<ConfigProblem>) -> Self {
+        problems.sort_by_key(|p| (p.line.unwrap_or(u32::MAX), p.column));
+        Self { file: file.to_owned(), problems }
+    }
+
+    /// Returns true if missing privileges are the only problems.
+    pub fn lacks_only_privileges(&self) -> bool {
+        self.problems.iter().all(|p| p.is_missing_privilege)
+    }
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines: Vec<String> = self
+            .problems
+            .iter()
+            .take(MAX_PRINTED_PROBLEMS)
+            .map(|problem| problem.format_line(&self.file, ""))
+            .collect();
+        f.write_str(&lines.join("\n"))?;
+        match self.problems.len().saturating_sub(MAX_PRINTED_PROBLEMS) {
+            0 => Ok(()),
+            count => write!(f, "\n{}: … and at least {count} more problems", self.file.display()),
+        }
+    }
+}
+
+/// A formatted warning: the configuration works, but probably not as intended.
+pub type ConfigWarning = String;
+
+/// Maximum number of problems to collect. A file with more is probably not a configuration.
+const MAX_CONFIG_PROBLEMS: usize = 1000;
+
+/// Where a section is in the file, and which keys it has.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SectionLocation {
+    pub(crate) path: String,
+    /// 0 for the top level, and for sections that aren't from the file.
+    pub(crate) line: u32,
+    /// True if the section was written in its short form, without keys.
+    pub(crate) is_shorthand: bool,
+    /// The keys in the file: name, line, and true if the value is valid. Invalid values were
+    /// already reported, so nothing else reports these keys as missing.
+    pub(crate) keys: Vec<(&'static str, u32, bool)>,
+}
+
+impl SectionLocation {
+    /// Returns the path of a key, or of the section itself if `name` is empty.
+    pub(crate) fn key_path(&self, name: &str) -> String {
+        match (self.path.as_str(), self.is_shorthand) {
+            ("", _) => name.to_owned(),
+            (path, is_shorthand) if is_shorthand || name.is_empty() => path.to_owned(),
+            (path, _) => format!("{path}.{name}"),
+        }
+    }
+
+    /// Returns the line of a key, if the file has it.
+    pub(crate) fn key_line(&self, name: &str) -> Option<u32> {
+        self.keys.iter().find(|(key, ..)| *key == name).map(|(_, line, _)| *line)
+    }
+
+    /// Returns the line of a key, if the file has it with a valid value.
+    pub(crate) fn valid_key_line(&self, name: &str) -> Option<u32> {
+        self.keys
+            .iter()
+            .find(|(key, _, is_valid)| *key == name && *is_valid)
+            .map(|(_, line, _)| *line)
+    }
+}
+
+/// Collects problems, which prevent a start, and warnings, which don't.
+#[derive(Debug, Default)]
+pub(crate) struct Diagnostics {
+    pub(crate) problems: Vec<ConfigProblem>,
+    pub(crate) warnings: Vec<ConfigProblem>,
+    /// Keys from 2020 that no longer have an effect.
+    pub(crate) ignored_keys: Vec<(u32, String)>,
+}
+
+impl Diagnostics {
+    /// Returns true if there are so many problems that more wouldn't help anybody.
+    pub(crate) fn is_full(&self) -> bool {
+        self.problems.len() >= MAX_CONFIG_PROBLEMS
+    }
+
+    /// Adds a problem. Line 0 means the whole file.
+    pub(crate) fn add_problem_on_line(
+        &mut self,
+        line: u32,
+        key: impl Into<String>,
+        text: impl Into<String>,
+    ) {
+        if !self.is_full() {
+            self.problems.push(ConfigProblem::new((line > 0).then_some(line), key, text));
+        }
+    }
+
+    /// Adds a problem with a key. If the section doesn't have the key, it is on the section's line.
+    pub(crate) fn add_problem(
+        &mut self,
+        location: &SectionLocation,
+        key: &str,
+        text: impl Into<String>,
+    ) {
+        self.add_problem_on_line(
+            location.key_line(key).unwrap_or(location.line),
+            location.key_path(key),
+            text,
+        );
+    }
+
+    /// Adds a problem that is caused by a missing privilege.
+    pub(crate) fn add_missing_privilege(&mut self, text: String) {
+        self.problems.push(ConfigProblem {
+            is_missing_privilege: true,
+            ..ConfigProblem::new(None, "", text)
+        });
+    }
+
+    /// Adds a warning about a key.
+    pub(crate) fn add_warning(
+        &mut self,
+        location: &SectionLocation,
+        key: &str,
+        text: impl Into<String>,
+    ) {
+        if self.warnings.len() < MAX_CONFIG_PROBLEMS {
+            let line = location.key_line(key).unwrap_or(location.line);
+            self.warnings.push(ConfigProblem::new(
+                (line > 0).then_some(line),
+                location.key_path(key),
+                text,
+            ));
+        }
+    }
+
+    /// Adds a problem if a key is missing. `advice` says what to write.
+    pub(crate) fn require_key(&mut self, location: &SectionLocation, key: &str, advice: &str) {
+        if location.key_line(key).is_none() {
+            self.add_problem(location, key, format!("missing; {advice}"));
+        }
+    }
+
+    /// Adds the same problem if `is_missing` is true, unless the value was already reported as
+    /// invalid.
+    pub(crate) fn add_missing_if(
+        &mut self,
+        is_missing: bool,
+        location: &SectionLocation,
+        key: &str,
+        advice: &str,
+    ) {
+        if is_missing
+            && (location.key_line(key).is_none() || location.valid_key_line(key).is_some())
+        {
+            self.add_problem(location, key, format!("missing; {advice}"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sorted_by_line_with_the_whole_file_last() {
+        let list = vec![
+            ConfigProblem::new(None, "vip", "missing"),
+            ConfigProblem::new(Some(3), "a", "x"),
+            ConfigProblem::syntax(2, 5, "y"),
+        ];
+        assert_eq!(
+            ConfigError::new(Path::new("f"), list).to_string(),
+            "f:2:5: y\nf:3: a: x\nf: vip: missing"
+        );
+    }
+}

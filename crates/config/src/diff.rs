@@ -1,0 +1,133 @@
+//! Compares the running configuration with a new one: what has changed, and does it need a restart?
+
+use super::types::Config;
+use std::mem::discriminant;
+
+/// Returns the names of the changed keys; empty if there are none.
+///
+/// # Errors
+/// Some of the changes need a restart. The message names them.
+pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
+    let has_new_interface = |vip: &super::VipConfig| {
+        new.vips.iter().any(|other| {
+            let is_known = !vip.interface.is_empty() && !other.interface.is_empty();
+            other.address == vip.address && is_known && other.interface != vip.interface
+        })
+    };
+    let need_restart = [
+        ("this node's own entry", old.local != new.local),
+        ("interface", old.vips.iter().any(has_new_interface)),
+        ("kubeconfig", old.kubeconfig != new.kubeconfig),
+        ("services", old.services != new.services),
+        (
+            "who chooses the holder (singleNode, election, or whether nodes are listed)",
+            discriminant(&old.holder_choice) != discriminant(&new.holder_choice),
+        ),
+        ("stateDir", old.state_dir != new.state_dir),
+        ("page", old.page != new.page),
+        ("user", old.user != new.user),
+        // Such programs need a process that is started before kube-vip drops its privileges.
+        (
+            "the first program with its own `user`",
+            old.programs_with_user().is_empty() && !new.programs_with_user().is_empty(),
+        ),
+        ("timing (on all nodes at once)", !new.is_shared && old.timing != new.timing),
+    ];
+    let has_other_ports = old.vips.iter().any(|vip| {
+        new.vips.iter().any(|other| other.address == vip.address && other.spread != vip.spread)
+    });
+    let can_change = [
+        ("nodes", old.remotes != new.remotes),
+        ("addresses", old.vips != new.vips),
+        ("spread (connections to ports that were added or removed have ended)", has_other_ports),
+        ("timing", old.timing != new.timing),
+        ("loadBalancers", old.balancers != new.balancers),
+        ("weight", old.remotes == new.remotes && old.weights != new.weights),
+        ("drainTimeout", old.drain_timeout != new.drain_timeout),
+        ("secretFile", old.secret_file != new.secret_file),
+    ];
+    let join_changed = |keys: &[(&str, bool)]| {
+        keys.iter()
+            .filter(|(_, has_changed)| *has_changed)
+            .map(|(key, _)| *key)
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
+    match join_changed(&need_restart) {
+        keys if keys.is_empty() => Ok(join_changed(&can_change)),
+        keys => {
+            Err(format!("a change of {keys} needs a restart. Restart kube-vip, or undo the change"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ConfigOverrides, HolderChoice, VoterNames, check_text};
+    use std::path::Path;
+
+    const FILE: &str = "vip: 10.0.0.9
+interface: eth0
+peers:
+- {id: a, address: 10.0.0.1, port: 1}
+- {id: b, address: 10.0.0.2, port: 1}
+loadBalancers:
+- {name: web, port: 80, bindToVip: true, backends: [{address: 10.0.0.7, port: 1}, {address: 10.0.0.8, port: 1}]}
+";
+
+    fn config(text: &str) -> Config {
+        let checked = check_text(Path::new("f"), text, &ConfigOverrides::default())
+            .unwrap_or_else(|e| panic!("{e}"));
+        checked.resolve(&["10.0.0.1".parse().expect("an address")], None).expect("placed").config
+    }
+
+    #[test]
+    fn who_chooses_the_holder_never_changes_without_a_restart() {
+        use HolderChoice::{FoundNodes, Lease, ListedNodes, SingleNode};
+        let with = |holder_choice| Config { holder_choice, ..config(FILE) };
+        let all = [ListedNodes, FoundNodes(VoterNames::default()), Lease, SingleNode].map(with);
+        for (old, new) in all.iter().flat_map(|old| all.iter().map(move |new| (old, new))) {
+            let choices = (&old.holder_choice, &new.holder_choice);
+            assert_eq!(list_changes(old, new).is_ok(), old == new, "{choices:?}");
+        }
+        let founders = ["a".to_owned()].into();
+        let found_more = with(FoundNodes(VoterNames { founders, ..VoterNames::default() }));
+        assert_eq!(list_changes(&all[1], &found_more), Ok(String::new()));
+    }
+
+    #[test]
+    fn names_changes_and_refuses_those_that_need_a_restart() {
+        let restart_error = |keys: &str| {
+            Err(format!("a change of {keys} needs a restart. Restart kube-vip, or undo the change"))
+        };
+        for (from, to, expected) in [
+            ("", "", Ok("")),
+            ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("addresses")),
+            ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("addresses")),
+            ("{id: b, address: 10.0.0.2,", "{id: b, address: 10.0.0.3,", Ok("nodes")),
+            (
+                "{address: 10.0.0.8, port: 1}",
+                "{address: 10.0.0.8, port: 1, weight: 3}",
+                Ok("loadBalancers"),
+            ),
+            ("{id: b,", "{id: b, weight: 2,", Ok("weight")),
+            ("interface: eth0", "interface: eth1", Err("interface")),
+            ("interface: eth0", "interface: eth0\nstateDir: /x\nuser: x", Err("stateDir, user")),
+            (
+                "{id: a, address: 10.0.0.1, port: 1}",
+                "{id: a, address: 10.0.0.1, port: 2}",
+                Err("this node's own entry"),
+            ),
+            (
+                "interface: eth0",
+                "interface: eth0\nhooks: {lost: x, user: root}",
+                Err("the first program with its own `user`"),
+            ),
+        ] {
+            assert!(FILE.contains(from), "{from}");
+            let result = list_changes(&config(FILE), &config(&FILE.replacen(from, to, 1)));
+            assert_eq!(result, expected.map(str::to_owned).or_else(restart_error), "{to}");
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Adds, removes or replaces a node in the text of a configuration file.
+//!
+//! Only the node's own lines change: comments and formatting stay.
+
+use super::checked_file::{CheckedFile, check_text};
+use super::diagnostics::Diagnostics;
+use super::parse_node_id;
+use super::sample::quote_yaml;
+use super::schema::file::NodeKeys;
+
+use super::schema::section::ConfigEntry;
+use super::types::{ClusterNode, ConfigOverrides};
+use kube_vip_common::yaml;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::path::Path;
+
+/// A change to the list of nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeChange {
+    Add(ClusterNode),
+    Remove(String),
+    /// Replaces the machine of a node, perhaps with one at another address.
+    Replace(String, Option<IpAddr>),
+}
+
+impl NodeChange {
+    /// Parses `add ID:ADDRESS`, `remove ID` or `replace ID:ADDRESS`.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        match text.split_once(' ') {
+            Some(("add", node)) => Ok(Self::Add(parse_node(node)?)),
+            Some(("replace", node)) if node.contains(':') => {
+                parse_node(node).map(|peer| Self::Replace(peer.id, Some(peer.address.ip())))
+            }
+            Some((verb @ ("remove" | "replace"), id)) => {
+                let id = parse_node_id(id).map_err(|reason| format!("{id:?} {reason}"))?;
+                Ok(if verb == "remove" { Self::Remove(id) } else { Self::Replace(id, None) })
+            }
+            _ => {
+                Err("write `list`, `add ID:ADDRESS`, `remove ID` or `replace ID:ADDRESS`"
+                    .to_owned())
+            }
+        }
+    }
+
+    /// Finds the difference between two lists of nodes. Returns `None` if there is none.
+    ///
+    /// # Errors
+    /// More than one node differs.
+    pub fn find_change(
+        before: &[ClusterNode],
+        after: &[ClusterNode],
+    ) -> Result<Option<Self>, String> {
+        let find_address = |nodes: &[ClusterNode], id: &str| {
+            nodes.iter().find(|node| node.id == id).map(|node| node.address)
+        };
+        let added = after
+            .iter()
+            .filter(|node| find_address(before, &node.id).is_none())
+            .map(|node| Self::Add(node.clone()));
+        let removed = before
+            .iter()
+            .filter(|node| find_address(after, &node.id).is_none())
+            .map(|node| Self::Remove(node.id.clone()));
+        let moved = after.iter().filter(|node| {
+            find_address(before, &node.id).is_some_and(|address| address != node.address)
+        });
+        let moved = moved.map(|node| Self::Replace(node.id.clone(), Some(node.address.ip())));
+        let mut changes: Vec<Self> = added.chain(removed).chain(moved).collect();
+        if changes.len() > 1 {
+            let ids: Vec<&str> = changes.iter().map(Self::node_id).collect();
+            return Err(format!(
+                "several nodes have changed: {}. Add, remove or replace one node at a time",
+                ids.join(", ")
+            ));
+        }
+        Ok(changes.pop())
+    }
+
+    /// Returns the id of the node that changes.
+    pub fn node_id(&self) -> &str {
+        match self {
+            Self::Add(ClusterNode { id, .. }) | Self::Remove(id) | Self::Replace(id, _) => id,
+        }
+    }
+
+    /// Changes `nodes`, unless they are already as wanted.
+    pub fn apply(&self, nodes: &mut Vec<ClusterNode>) {
+        match self {
+            Self::Add(node) if nodes.contains(node) => {}
+            Self::Add(node) => nodes.push(node.clone()),
+            Self::Remove(id) => nodes.retain(|node| node.id != *id),
+            Self::Replace(id, address) => {
+                let node = nodes.iter_mut().find(|node| node.id == *id);
+                node.into_iter()
+                    .zip(*address)
+                    .for_each(|(node, address)| node.address.set_ip(address));
+            }
+        }
+    }
+
+    /// Returns the text of the file after the change. `text` must be valid.
+    ///
+    /// # Errors
+    /// The new text would be invalid, or the nodes aren't on lines of their own.
+    pub fn edit_text(
+        &self,
+        file: &Path,
+        text: &str,
+        overrides: &ConfigOverrides,
+    ) -> Result<String, String> {
+        let check =
+            |text: &str| check_text(file, text, overrides).map_err(|problems| problems.to_string());
+        let old = check(text)?;
+        let mut wanted = list_nodes(&old);
+        self.apply(&mut wanted);
+        if wanted == list_nodes(&old) {
+            return Ok(text.to_owned());
+        }
+        let unsupported = || {
+            format!(
+                "can't edit {}: each node must start on its own line. Edit the file yourself",
+                file.display()
+            )
+        };
+        let new = self.edit_lines(&old, text).ok_or_else(unsupported)?;
+        if list_nodes(&check(&new)?) == wanted { Ok(new) } else { Err(unsupported()) }
+    }
+
+    fn edit_lines(&self, old: &CheckedFile, text: &str) -> Option<String> {
+        let mut lines: Vec<String> = text.split_inclusive('\n').map(str::to_owned).collect();
+        let node = old
+            .nodes
+            .iter()
+            .rfind(|node| matches!(self, Self::Add(_)) || node.id == self.node_id())?;
+        let range = find_node_lines(&lines, node.location.line)?;
+        match self {
+            Self::Add(new) => {
+                let last = &mut lines[range.end - 1];
+                *last = format!("{}\n", last.trim_end());
+                let indent = lines[range.start].split('-').next()?.to_owned();
+                lines.insert(range.end, format!("{indent}{}\n", format_node(new)));
+            }
+            Self::Remove(_) => drop(lines.drain(range)),
+            Self::Replace(_, address) => {
+                let (from, to) = (node.address?.to_string(), (*address)?.to_string());
+                let line = lines[range].iter_mut().find(|line| line.contains(&from))?;
+                *line = line.replacen(&from, &to, 1);
+            }
+        }
+        Some(lines.concat())
+    }
+}
+
+fn parse_node(text: &str) -> Result<ClusterNode, String> {
+    let (mut node, mut diagnostics) = (ConfigEntry::<NodeKeys>::default(), Diagnostics::default());
+    let yaml_node = yaml::YamlNode { value: yaml::YamlValue::Scalar(text.to_owned()), line: 0 };
+    node.read_root(&yaml_node, &mut diagnostics);
+    diagnostics.problems.first().map_or_else(
+        || Ok(ClusterNode::from(&*node)),
+        |problem| Err(format!("{text}: {}", problem.text)),
+    )
+}
+
+fn list_nodes(checked: &CheckedFile) -> Vec<ClusterNode> {
+    checked.nodes.iter().map(|node| ClusterNode::from(&**node)).collect()
+}
+
+/// Formats a node as a line of the file.
+fn format_node(node: &ClusterNode) -> String {
+    let port = if node.address.port() == 10000 {
+        String::new()
+    } else {
+        format!(", port: {}", node.address.port())
+    };
+    let witness = if node.witness { ", witness: true" } else { "" };
+    format!(
+        "- {{id: {}, address: {}{port}{witness}}}",
+        quote_yaml(&node.id),
+        quote_yaml(&node.address.ip().to_string())
+    )
+}
+
+/// Returns the lines of the list entry that starts on `line`, without comments after it.
+fn find_node_lines(lines: &[String], line: u32) -> Option<Range<usize>> {
+    let start = (line as usize).checked_sub(1)?;
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let first = lines.get(start).filter(|line| line.trim_start().starts_with("- "))?;
+    let is_comment = |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#');
+    let following = lines[start + 1..]
+        .iter()
+        .take_while(|line| is_comment(line) || indent(line) > indent(first));
+    let last = following.enumerate().filter(|(_, line)| !is_comment(line)).last();
+    Some(start..start + 1 + last.map_or(0, |(n, _)| n + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn edit(text: &str, change: &str) -> Result<String, String> {
+        NodeChange::parse(change)?.edit_text(Path::new("f"), text, &ConfigOverrides::default())
+    }
+
+    #[test]
+    fn only_the_line_of_the_node_changes() {
+        let text = "vip: 10.0.0.9 # ours\npeers:\n  # the first\n  - {id: a, address: 10.0.0.1}\n  - id: b # in the attic\n\n    address: 10.0.0.2\n  # old\n  - c:10.0.0.3\n\n# the rest\ninterface: eth0";
+        for (change, from, to) in [
+            ("add d:10.0.0.4", "c:10.0.0.3\n", "c:10.0.0.3\n  - {id: d, address: 10.0.0.4}\n"),
+            (
+                "add d:fd00::4:witness",
+                "c:10.0.0.3\n",
+                "c:10.0.0.3\n  - {id: d, address: \"fd00::4\", witness: true}\n",
+            ),
+            ("add a:10.0.0.1", "", ""),
+            ("remove b", "  - id: b # in the attic\n\n    address: 10.0.0.2\n", ""),
+            ("remove c", "  - c:10.0.0.3\n", ""),
+            ("remove x", "", ""),
+            ("replace b:10.0.0.7", "10.0.0.2", "10.0.0.7"),
+            ("replace c:10.0.0.7", "10.0.0.3", "10.0.0.7"),
+        ] {
+            assert_eq!(edit(text, change), Ok(text.replacen(from, to, 1)), "{change}");
+        }
+        let old =
+            "vip: 10.0.0.9\ninterface: eth0\nlocalPeer: a:10.0.0.1\nremotePeers:\n- b:10.0.0.2";
+        assert_eq!(
+            edit(old, "add c:10.0.0.3:7"),
+            Ok(format!("{old}\n- {{id: c, address: 10.0.0.3, port: 7}}\n"))
+        );
+    }
+
+    #[test]
+    fn invalid_changes_are_refused() {
+        let text = "vip: 10.0.0.9\ninterface: eth0\npeers:\n- a:10.0.0.1\n- b:10.0.0.2\n";
+        let flow = "vip: 10.0.0.9\ninterface: eth0\npeers: [a:10.0.0.1, b:10.0.0.2]\n";
+        for (text, change, expected) in [
+            (text, "add a:10.0.0.3", "a is also the id"),
+            (text, "add c:10.0.0.2", "10.0.0.2 is also the address"),
+            (text, "add c:10.0.0.9", "10.0.0.9"),
+            (text, "add c:x y", "address"),
+            (text, "add c\n:10.0.0.3", "id"),
+            (text, "add c", "is not a node"),
+            (text, "remove ../x", "contains '/'"),
+            (text, "remove b", "at least two nodes"),
+            (text, "drop b", "write `list`"),
+            (flow, "add c:10.0.0.3", "must start on its own line"),
+        ] {
+            let error = edit(text, change).expect_err(change);
+            assert!(error.contains(expected), "{change}: {error}");
+        }
+    }
+}

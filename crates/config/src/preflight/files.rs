@@ -1,0 +1,228 @@
+//! Checks the directories that the daemon writes to, and the programs that the configuration names.
+//!
+//! Both are checked as this process sees them: the systemd unit hides some directories.
+
+use super::rights::{self, FileWriter};
+use crate::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
+use kube_vip_sys::capabilities;
+use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place};
+use nix::errno::Errno;
+use nix::unistd::{AccessFlags, Gid, Uid, access};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+/// Where `systemctl enable` creates links to the units that start at boot.
+const UNIT_DIR: &str = "/etc/systemd/system";
+
+/// Warns about programs that can't run. The node works without them, and `kube-vip status` shows
+/// when they fail.
+pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
+    let problems: BTreeSet<_> =
+        resolved.config.programs().filter_map(|program| find_program_problem(&program)).collect();
+    for (key, text) in problems {
+        diagnostics.add_warning(&resolved.location, key, text);
+    }
+}
+
+/// Warns about units that also run without their address, or that this program can't start.
+pub(super) fn check_units(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
+    let units: Vec<&String> =
+        resolved.config.vips.iter().filter_map(|vip| vip.unit.as_ref()).collect();
+    if resolved.config.can_hold() && !units.is_empty() && find_executable("systemctl").is_err() {
+        let text = "this machine has no systemctl, so the unit can't run here";
+        diagnostics.add_warning(&resolved.location, "unit", text);
+    }
+    for unit in units.into_iter().filter(|unit| starts_at_boot(Path::new(UNIT_DIR), unit)) {
+        let text = format!(
+            "{unit} starts whenever this machine boots, also without the address. To leave that to kube-vip, run `sudo systemctl disable {unit}`"
+        );
+        diagnostics.add_warning(&resolved.location, "unit", text);
+    }
+}
+
+/// Returns true if another unit, for example `multi-user.target`, starts this one.
+fn starts_at_boot(unit_dir: &Path, unit: &str) -> bool {
+    let directories = std::fs::read_dir(unit_dir).into_iter().flatten().flatten();
+    let starts_others =
+        |name: &Path| name.extension().is_some_and(|kind| kind == "wants" || kind == "requires");
+    directories
+        .map(|entry| entry.path())
+        .any(|path| starts_others(&path) && path.join(unit).is_symlink())
+}
+
+/// Returns the key of the program and the problem.
+fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str, String)> {
+    let name = &program.command[0];
+    let error = find_executable(name).err()?;
+    let is_hidden = ["/home/", "/root/"].iter().any(|home| name.starts_with(home));
+    let advice = if is_hidden {
+        ". The systemd unit can't see home directories. Move the program to /usr/local/bin"
+    } else {
+        ""
+    };
+    Some((program.key, format!("{name} can't run on this machine: {}{advice}", error.desc())))
+}
+
+/// Returns where others than root and `user` can replace a program, or create it if it is missing.
+pub fn find_replaceable_program(name: &str, user: &str) -> Option<OpenPlace> {
+    let file = if name.contains('/') { name.into() } else { find_executable(name).ok()? };
+    let (uid, _) = capabilities::find_user(user).ok()?;
+    find_open_place(&file, None).filter(|place| place.writer != Writer::Owner(uid))
+}
+
+/// Reports what another user could make this process do, which is root. `start` would have become
+/// the file's writer before it gets here, but `check` hasn't, and a running daemon can't.
+pub(super) fn check_root_is_safe(
+    resolved: &ResolvedConfig,
+    daemon: Uid,
+    is_running: bool,
+    diagnostics: &mut Diagnostics,
+) {
+    let config = &resolved.config;
+    let (key, problem) = match rights::find_untrusted(&config.file) {
+        None => ("stateDir", rights::find_state_problem(config, daemon).filter(|_| !is_running)),
+        Some(place) if is_running => {
+            let (path, advice) = (place.path.display(), place.advice());
+            let text = format!(
+                "other users can change {path}, and so could run any program as root. Restart kube-vip, or run {advice}"
+            );
+            ("", Some(text))
+        }
+        Some(_) => match FileWriter::find(&config.file) {
+            Err(reason) => ("", Some(reason)),
+            Ok(writer) => {
+                let other = writer.filter(|writer| config.user.is_some() && writer.uid != daemon);
+                ("user", other.map(|writer| writer.explain() + ". Remove this key"))
+            }
+        },
+    };
+    if let Some(text) = problem {
+        diagnostics.add_problem(&resolved.location, key, text);
+    }
+}
+
+/// Reports why programs can't run as their own `user`. The daemon calls this, too, when it reloads
+/// the file.
+pub(super) fn check_program_users(
+    resolved: &ResolvedConfig,
+    daemon: Uid,
+    diagnostics: &mut Diagnostics,
+) {
+    let config = &resolved.config;
+    let users_by_key = config.programs().filter_map(|program| Some((program.key, program.user?)));
+    let users: BTreeSet<(&'static str, &str)> = users_by_key.collect();
+    let Some((first_key, user)) = users.first() else { return };
+    for (key, reason) in
+        users.iter().filter_map(|(key, user)| Some((key, capabilities::find_login(user).err()?)))
+    {
+        diagnostics.add_problem(&resolved.location, key, reason.to_string());
+    }
+    let programs = config.programs().filter_map(|program| {
+        let user = program.user?;
+        Some((program.key, user, find_replaceable_program(&program.command[0], user)?))
+    });
+    let file = find_open_place(&config.file, None).map(|place| (*first_key, *user, place));
+    let describe = |(key, user, place): (&'static str, &str, OpenPlace)| {
+        let (path, advice) = (place.path.display(), place.advice());
+        (
+            key,
+            format!(
+                "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}"
+            ),
+        )
+    };
+    for (key, text) in programs.chain(file).map(describe).collect::<BTreeSet<_>>() {
+        diagnostics.add_problem(&resolved.location, key, text);
+    }
+    if daemon.is_root() {
+        let reason = "programs can only have their own `user` if the daemon doesn't run as root. Add e.g. `user: nobody` at the top level of the file";
+        diagnostics.add_problem(&resolved.location, first_key, reason);
+    }
+}
+
+/// Finds the program of a command, like execvp(3).
+fn find_executable(name: &str) -> Result<PathBuf, Errno> {
+    let check_executable = |file: &Path| {
+        access(file, AccessFlags::X_OK)?;
+        if file.is_dir() { Err(Errno::EISDIR) } else { Ok(file.to_owned()) }
+    };
+    if name.contains('/') {
+        return check_executable(Path::new(name));
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path)
+        .map(|dir| check_executable(&dir.join(name)))
+        .find(Result::is_ok)
+        .unwrap_or(Err(Errno::ENOENT))
+}
+
+/// Reports if the daemon can't write to its state directory or to that of its control socket.
+/// `start` creates missing directories, and makes the daemon's user their owner.
+///
+/// The node also works while these disks are full or read-only.
+pub(super) fn check_directories(
+    resolved: &ResolvedConfig,
+    (uid, gid): (Uid, Gid),
+    diagnostics: &mut Diagnostics,
+) {
+    let config = &resolved.config;
+    let state = (config.holder_choice != HolderChoice::SingleNode).then_some((
+        "stateDir",
+        config.state_dir.as_path(),
+        "set stateDir to another directory",
+    ));
+    let socket = config.control_socket.parent().map(|directory| ("", directory, "start as root"));
+    for (key, directory, advice) in state.into_iter().chain(socket) {
+        let existing =
+            directory.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(directory);
+        let Err(error) = try_write(existing) else { continue };
+        // Without CAP_DAC_OVERRIDE, root can't write to a directory that an earlier start gave to
+        // the daemon's user. That's fine: the daemon can.
+        let belongs_to_daemon = existing
+            .metadata()
+            .is_ok_and(|meta| meta.uid() == uid.as_raw() && meta.mode() & 0o300 == 0o300);
+        if error.kind() == io::ErrorKind::PermissionDenied && belongs_to_daemon {
+            continue;
+        }
+        let path = directory.display();
+        if matches!(
+            error.kind(),
+            io::ErrorKind::ReadOnlyFilesystem
+                | io::ErrorKind::StorageFull
+                | io::ErrorKind::QuotaExceeded
+        ) {
+            let text = format!(
+                "can't write to {path}: {error}. Until that works, this node forgets its votes when it restarts, and then has to wait before it can vote again"
+            );
+            diagnostics.add_warning(&resolved.location, key, text);
+            continue;
+        }
+        let existing = existing.display();
+        let text = format!(
+            "can't write to {existing}: {error}. Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`"
+        );
+        if key.is_empty() {
+            // The control socket can be in another directory.
+            diagnostics.add_warning(&resolved.location, key, text);
+            continue;
+        }
+        diagnostics.add_problem(&resolved.location, key, text);
+        if let (io::ErrorKind::PermissionDenied, Some(problem)) =
+            (error.kind(), diagnostics.problems.last_mut())
+        {
+            problem.is_missing_privilege = true;
+        }
+    }
+}
+
+/// Creates a file without a name, which disappears when it is closed.
+fn try_write(directory: &Path) -> io::Result<()> {
+    match File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory) {
+        // The permissions are fine, but this file system doesn't support files without a name.
+        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
+        opened => opened.map(drop),
+    }
+}

@@ -1,0 +1,156 @@
+//! Checks whether other machines can reach the shared addresses, and whether this machine might
+//! answer for them without holding them: on another interface, or by proxy ARP. The keeper can't
+//! prevent the latter.
+
+use crate::{Diagnostics, ResolvedConfig, VipConfig};
+use kube_vip_sys::host::HostInterface;
+use kube_vip_common::text::join_first;
+use std::net::IpAddr;
+
+/// Warns about each shared address that isn't in a network of its interface. The interface may have
+/// shared addresses itself at the moment; those don't count.
+pub(super) fn warn_unreachable_vips(
+    resolved: &ResolvedConfig,
+    interfaces: &[HostInterface],
+    diagnostics: &mut Diagnostics,
+) {
+    let vips = &resolved.config.vips;
+    for vip in vips.iter().filter(|_| resolved.config.can_hold()) {
+        let Some(mut interface) = interfaces.iter().find(|i| i.name == vip.interface).cloned()
+        else {
+            continue;
+        };
+        interface.networks.retain(|own| {
+            own.is_ipv4() == vip.address.is_ipv4()
+                && !vips.iter().any(|vip| vip.address == own.address)
+        });
+        if !interface.networks.is_empty() && !interface.is_in_network_of(vip.address) {
+            let own_addresses: Vec<&IpAddr> =
+                interface.networks.iter().map(|own| &own.address).collect();
+            let text = format!(
+                "{} is not in the network of {}, whose addresses are {}. Other machines can't reach it, unless a router has a route to it. Choose an unused address \
+                 of that network",
+                vip.address,
+                vip.interface,
+                join_first(&own_addresses, ", ")
+            );
+            diagnostics.add_warning(&resolved.location, "vip", text);
+        }
+    }
+}
+
+/// Also warns about each interface that would answer ARP for a shared address that this machine
+/// doesn't hold there.
+pub(super) fn check_networks(
+    resolved: &ResolvedConfig,
+    all: &[HostInterface],
+    diagnostics: &mut Diagnostics,
+) {
+    if !resolved.config.can_hold() {
+        return;
+    }
+    warn_unreachable_vips(resolved, all, diagnostics);
+    let mut reported: Vec<String> = Vec::new();
+    for vip in resolved.config.vips.iter().filter(|vip| vip.address.is_ipv4()) {
+        for text in
+            all.iter().filter(|i| i.up).filter_map(|interface| find_arp_conflict(vip, interface))
+        {
+            // Several addresses of one network cause the same warning.
+            if !reported.contains(&text) {
+                diagnostics.add_warning(&resolved.location, "interface", &text);
+                reported.push(text);
+            }
+        }
+    }
+}
+
+/// Returns a warning if `interface` would answer ARP for `vip` although it shouldn't.
+fn find_arp_conflict(vip: &VipConfig, interface: &HostInterface) -> Option<String> {
+    let (name, vip_interface) = (&interface.name, &vip.interface);
+    match (name == vip_interface, interface.is_in_network_of(vip.address)) {
+        (false, true) if interface.arp_ignore == 0 => Some(format!(
+            "{name} is in the same network as {vip_interface}, and answers ARP requests for its addresses. kube-vip can't stop that in an emergency. \
+             To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.arp_ignore=1`"
+        )),
+        (true, false) if interface.proxy_arp => Some(format!(
+            "{name} has proxy_arp turned on and isn't in the network of the shared address, so it may answer while another node has the address. \
+             To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.proxy_arp=0`"
+        )),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ConfigOverrides, check_text};
+    use kube_vip_common::ip_network::IpNetwork;
+
+    fn interface(name: &str, own: [u8; 4]) -> HostInterface {
+        let networks = vec![IpNetwork { address: own.into(), prefix_len: 24 }];
+        HostInterface { name: name.into(), up: true, networks, ..HostInterface::default() }
+    }
+
+    fn warnings_for(vip: &str, all: &[HostInterface]) -> Vec<String> {
+        let text = format!(
+            "localPeer: {{id: a, address: 10.0.0.1, port: 10000}}\nremotePeers: [{{id: b, address: 10.0.0.2, port: 10000}}]\n\
+             vip: \"{vip}\"\ninterface: eth0\n"
+        );
+        let checked =
+            check_text(std::path::Path::new("c.yaml"), &text, &ConfigOverrides::default())
+                .expect("the configuration is valid");
+        let mut diagnostics = Diagnostics::default();
+        check_networks(
+            &checked.resolve(&[], None).expect("it has a local node"),
+            all,
+            &mut diagnostics,
+        );
+        diagnostics.warnings.into_iter().map(|w| w.text).collect()
+    }
+
+    #[test]
+    fn warns_if_a_second_interface_answers_arp() {
+        let (eth0, eth1) = (interface("eth0", [10, 0, 0, 1]), interface("eth1", [10, 0, 0, 9]));
+        let warned = warnings_for("10.0.0.100", &[eth0.clone(), eth1.clone()]);
+        assert!(
+            warned.len() == 1 && warned[0].contains("net.ipv4.conf.eth1.arp_ignore=1"),
+            "{warned:?}"
+        );
+        for fine in
+            [HostInterface { arp_ignore: 1, ..eth1.clone() }, interface("eth1", [10, 0, 1, 9])]
+        {
+            assert_eq!(warnings_for("10.0.0.100", &[eth0.clone(), fine]), [""; 0]);
+        }
+        assert_eq!(
+            warnings_for("fd00::100", &[eth0, eth1]),
+            [""; 0],
+            "these settings only affect IPv4"
+        );
+    }
+
+    #[test]
+    fn warns_if_the_address_is_in_another_network() {
+        let mut eth0 = interface("eth0", [10, 0, 0, 1]);
+        // The interface holds the shared address at the moment.
+        eth0.networks.push(IpNetwork { address: [10, 0, 7, 100].into(), prefix_len: 32 });
+        let warned = warnings_for("10.0.7.100", &[eth0]);
+        assert!(
+            warned.len() == 1
+                && warned[0].starts_with(
+                    "10.0.7.100 is not in the network of eth0, whose addresses are 10.0.0.1."
+                ),
+            "{warned:?}"
+        );
+    }
+
+    #[test]
+    fn warns_about_proxy_arp_if_the_vip_is_in_another_network() {
+        let with_proxy_arp = |own| HostInterface { proxy_arp: true, ..interface("eth0", own) };
+        assert_eq!(warnings_for("10.0.0.100", &[with_proxy_arp([10, 0, 0, 1])]), [""; 0]);
+        let warned = warnings_for("10.0.0.100", &[with_proxy_arp([10, 0, 7, 1])]);
+        assert!(
+            warned.len() == 2 && warned[1].contains("net.ipv4.conf.eth0.proxy_arp=0"),
+            "{warned:?}"
+        );
+    }
+}

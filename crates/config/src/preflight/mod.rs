@@ -1,0 +1,192 @@
+//! Checks whether this machine can run a configuration, before anything is changed.
+
+mod files; // directories that the daemon writes to, and programs that it runs
+mod lan; // network settings that could make this machine answer for an address it doesn't hold
+mod listeners; // services that need a setting to answer at a shared address
+mod ports; // ports that the daemon listens on
+mod requirements; // everything that can be judged from `MachineFacts` alone
+mod rights; // as whom root acts if other users can change the file
+
+pub use files::find_replaceable_program;
+pub use rights::{FileWriter, act_as_writer, make_directories};
+
+pub use listeners::{advise_on_listeners, name_server_redirects};
+
+use crate::{
+    Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, LastConfig, ResolvedConfig,
+};
+use kube_vip_common::secret::{self, ClusterSecrets};
+use kube_vip_sys::capabilities;
+use kube_vip_sys::host::{self, HostInterface};
+use nix::unistd::{getegid, geteuid};
+use std::fs::File;
+use std::io::ErrorKind;
+use std::sync::OnceLock;
+
+/// Checks whether this machine can run the configuration. Adds warnings and the cluster's secrets to
+/// the result.
+///
+/// `check`, `start` and `reload` all use this, so that none accepts what another one refuses. Parts
+/// that can't work now are only warnings: they are off, and the others work. But if the
+/// configuration replaces the `running` one, a new part that can't work is more likely a mistake.
+///
+/// # Errors
+/// All problems. [`ConfigError::lacks_only_privileges`] determines the exit code.
+pub fn check_machine(
+    mut resolved: ResolvedConfig,
+    running: Option<&Config>,
+) -> Result<ResolvedConfig, ConfigError> {
+    let mut diagnostics = Diagnostics::default();
+    let facts = gather_facts(&resolved, running, &mut diagnostics);
+    let named = with_kernel_names(&resolved);
+    requirements::check_requirements(&named, &facts, running, &mut diagnostics);
+    resolved.warnings.extend(resolved.render_diagnostics(diagnostics)?);
+    resolved.config.secrets = facts.secrets.all;
+    Ok(resolved)
+}
+
+/// Returns a warning for each shared address that other machines in the network can't reach.
+pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
+    let mut diagnostics = Diagnostics::default();
+    lan::warn_unreachable_vips(
+        &with_kernel_names(resolved),
+        &host::list_interfaces().unwrap_or_default(),
+        &mut diagnostics,
+    );
+    resolved.render_diagnostics(diagnostics).unwrap_or_default()
+}
+
+/// Replaces alternative names of interfaces with those that the kernel lists.
+fn with_kernel_names(resolved: &ResolvedConfig) -> ResolvedConfig {
+    let mut resolved = resolved.clone();
+    for vip in &mut resolved.config.vips {
+        if let Some(name) = host::find_interface_name(&vip.interface) {
+            vip.interface = name;
+        }
+    }
+    resolved
+}
+
+/// The rights with which this program was started. The daemon gives most of them up, but the next
+/// start has them again.
+#[derive(Clone, Copy, Debug)]
+struct StartRights {
+    capabilities: Option<u64>,
+    is_root: bool,
+    can_change_user: bool,
+}
+
+impl StartRights {
+    /// The first call is that of the `start` command. Processes that it forks inherit the result.
+    fn get() -> Self {
+        static RIGHTS: OnceLock<StartRights> = OnceLock::new();
+        *RIGHTS.get_or_init(|| Self {
+            capabilities: capabilities::effective_capabilities().ok(),
+            is_root: geteuid().is_root(),
+            can_change_user: capabilities::can_change_user(),
+        })
+    }
+}
+
+/// What the checks need to know about this machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct MachineFacts {
+    /// The network interfaces. `None` if the kernel didn't return them; they aren't checked then.
+    pub interfaces: Option<Vec<HostInterface>>,
+    /// Effective capabilities as a bit set. `None` if unknown.
+    pub capabilities: Option<u64>,
+    /// True if this process is root.
+    pub is_root: bool,
+    /// Ports below this need CAP_NET_BIND_SERVICE (sysctl net.ipv4.ip_unprivileged_port_start).
+    pub first_unprivileged_port: u16,
+    /// True if the daemon will run as another user or group than this process.
+    pub changes_user: bool,
+    pub secrets: ClusterSecrets,
+}
+
+/// Collects what the checks need to know, and reports problems that it notices on the way.
+///
+/// It opens the configured ports for a moment, but changes nothing.
+fn gather_facts(
+    resolved: &ResolvedConfig,
+    running: Option<&Config>,
+    diagnostics: &mut Diagnostics,
+) -> MachineFacts {
+    let config = &resolved.config;
+    let StartRights { capabilities, is_root, can_change_user } = StartRights::get();
+    let user_ids = capabilities::find_user_ids(config.user.as_deref())
+        .map_err(|e| diagnostics.add_problem(&resolved.location, "user", e.to_string()));
+
+    let secrets = find_secrets(config, running)
+        .map_err(|reason| diagnostics.add_problem(&resolved.location, "secretFile", reason))
+        .unwrap_or_default();
+    let daemon_ids = user_ids.unwrap_or((geteuid(), getegid()));
+    if running.is_none() {
+        // A running node uses its directories and ports already. They can't change without a
+        // restart, and the balancer checks its new ports when it opens them.
+        files::check_directories(resolved, daemon_ids, diagnostics);
+        ports::check_ports(resolved, diagnostics);
+    }
+    if can_change_user && geteuid().is_root() {
+        files::check_root_is_safe(resolved, daemon_ids.0, running.is_some(), diagnostics);
+    }
+    files::check_programs(resolved, diagnostics);
+    files::check_units(resolved, diagnostics);
+    files::check_program_users(resolved, daemon_ids.0, diagnostics);
+    MachineFacts {
+        interfaces: list_interfaces(),
+        capabilities,
+        is_root,
+        first_unprivileged_port: first_unprivileged_port(),
+        changes_user: daemon_ids != (geteuid(), getegid()),
+        secrets,
+    }
+}
+
+/// Returns the cluster's secrets.
+///
+/// # Errors
+/// They can't be read. Or this node had a secret and finds none now: without it, the node would
+/// trust any program that uses the address of another node.
+fn find_secrets(config: &Config, running: Option<&Config>) -> Result<ClusterSecrets, String> {
+    if config.holder_choice == HolderChoice::SingleNode {
+        return Ok(ClusterSecrets::default());
+    }
+    if config.file_problem.is_some() || config.voter_names().is_some() {
+        // They belong to the last configuration that worked, or come from the Kubernetes cluster.
+        let all = config.secrets.clone();
+        return Ok(ClusterSecrets { all, world_readable_file: None });
+    }
+    let path = config.secret_file.as_deref().unwrap_or(secret::DEFAULT_SECRET_PATH.as_ref());
+    if let Some(running) = running
+        && running.secret_file == config.secret_file
+        && StartRights::get().is_root
+        && File::open(path).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied)
+    {
+        // The daemon has given up the right to read it. The next start has it again.
+        return Ok(ClusterSecrets { all: running.secrets.clone(), world_readable_file: None });
+    }
+    let secrets = secret::read_secrets(config.secret_file.as_deref())?;
+    let had_secret = || match running {
+        Some(running) => !running.secrets.is_empty(),
+        None => LastConfig::find(&config.file).is_some_and(|last| !last.secrets().is_empty()),
+    };
+    if secrets.all.is_empty() && config.holder_choice != HolderChoice::Lease && had_secret() {
+        return Err(format!(
+            "this node had a secret, and finds none now. Copy {} from another node. If the nodes no longer use a secret, stop kube-vip, remove {} and start it again",
+            secret::DEFAULT_SECRET_PATH,
+            config.state_dir.join("last-config").display()
+        ));
+    }
+    Ok(secrets)
+}
+
+fn list_interfaces() -> Option<Vec<HostInterface>> {
+    let mut interfaces = host::list_interfaces();
+    interfaces.iter_mut().flatten().for_each(HostInterface::read_settings);
+    interfaces
+}
+
+fn first_unprivileged_port() -> u16 {
+    host::read_number("sys/net/ipv4/ip_unprivileged_port_start").map_or(1024, |port| port as u16)
+}

@@ -1,0 +1,369 @@
+//! Checks whether this machine fits the configuration. Everything it needs to know is in
+//! [`MachineFacts`].
+
+use super::MachineFacts;
+use super::lan;
+use crate::{Config, Diagnostics, ResolvedConfig, VipConfig};
+use kube_vip_common::secret::{self, ClusterSecrets};
+use kube_vip_sys::capabilities;
+use kube_vip_sys::host::HostInterface;
+use kube_vip_common::text::join_first;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+type NamedCapability = (u32, &'static str);
+const SETGID_CAPABILITY: NamedCapability = (capabilities::CAP_SETGID, "SETGID");
+const SETUID_CAPABILITY: NamedCapability = (capabilities::CAP_SETUID, "SETUID");
+const KILL_CAPABILITY: NamedCapability = (capabilities::CAP_KILL, "KILL");
+/// Capabilities that `start` needs if it doesn't run as root.
+const REQUIRED_CAPABILITIES: [NamedCapability; 3] = [
+    (capabilities::CAP_NET_ADMIN, "NET_ADMIN"),
+    (capabilities::CAP_NET_RAW, "NET_RAW"),
+    (capabilities::CAP_NET_BIND_SERVICE, "NET_BIND_SERVICE"),
+];
+
+/// Reports everything that prevents the configuration from working on this machine, and warnings.
+pub(super) fn check_requirements(
+    resolved: &ResolvedConfig,
+    facts: &MachineFacts,
+    running: Option<&Config>,
+    diagnostics: &mut Diagnostics,
+) {
+    check_interfaces(resolved, facts.interfaces.as_deref(), running, diagnostics);
+    check_own_address(resolved, facts, diagnostics);
+    check_privileges(&resolved.config, facts, diagnostics);
+    check_secrets(resolved, facts, diagnostics);
+    lan::check_networks(resolved, facts.interfaces.as_deref().unwrap_or_default(), diagnostics);
+}
+
+/// Reports each address that this machine can't have, because its interface is missing or turned
+/// off.
+///
+/// This doesn't prevent a start: the node votes, and can have the address as soon as the interface
+/// works. But if a reload adds the address, it is more likely a mistake in the file.
+fn check_interfaces(
+    resolved: &ResolvedConfig,
+    interfaces: Option<&[HostInterface]>,
+    running: Option<&Config>,
+    diagnostics: &mut Diagnostics,
+) {
+    let Some(interfaces) = interfaces.filter(|_| resolved.config.can_hold()) else { return };
+    let vips = &resolved.config.vips;
+    let problems: BTreeSet<_> = vips
+        .iter()
+        .filter_map(|vip| {
+            let is_used = |old: &VipConfig| {
+                old.address == vip.address
+                    || !vip.interface.is_empty() && old.interface == vip.interface
+            };
+            let is_new = running.is_some_and(|running| !running.vips.iter().any(is_used));
+            let key = if vip.interface.is_empty() { "vip" } else { "interface" };
+            Some((key, find_interface_problem(vip, interfaces)?, is_new))
+        })
+        .collect();
+    for (key, text, is_new) in problems {
+        match is_new {
+            true => diagnostics.add_problem(&resolved.location, key, text),
+            false => diagnostics.add_warning(&resolved.location, key, text),
+        }
+    }
+}
+
+fn find_interface_problem(vip: &VipConfig, interfaces: &[HostInterface]) -> Option<String> {
+    let VipConfig { address, interface: name, .. } = vip;
+    match interfaces.iter().find(|i| i.name == *name) {
+        None if name.is_empty() => {
+            let own: Vec<IpAddr> =
+                interfaces.iter().flat_map(|i| &i.networks).map(|own| own.address).collect();
+            Some(format!(
+                "{address} is not in a network of this machine, whose addresses are {}. Choose an unused address of the same network, or set `interface`",
+                join_first(&own, ", ")
+            ))
+        }
+        None => {
+            let existing: Vec<&String> = interfaces.iter().map(|i| &i.name).collect();
+            Some(format!(
+                "{name} doesn't exist on this machine. Choose one of {}",
+                join_first(&existing, ", ")
+            ))
+        }
+        Some(interface) if !interface.up => {
+            Some(format!("{name} is turned off. Turn it on with `sudo ip link set {name} up`"))
+        }
+        Some(interface) if address.is_ipv6() && interface.ipv6_disabled => Some(format!(
+            "{name} can't have {address}, because IPv6 is disabled. Enable it with `sudo sysctl -w net.ipv6.conf.{name}.disable_ipv6=0`"
+        )),
+        Some(_) => None,
+    }
+}
+
+fn check_own_address(
+    resolved: &ResolvedConfig,
+    facts: &MachineFacts,
+    diagnostics: &mut Diagnostics,
+) {
+    let Some(interfaces) = facts.interfaces.as_ref().filter(|_| resolved.config.has_cluster())
+    else {
+        return;
+    };
+    let own_addresses: Vec<IpAddr> =
+        interfaces.iter().flat_map(|i| &i.networks).map(|network| network.address).collect();
+    let wanted = resolved.config.local.address.ip();
+    if !own_addresses.contains(&wanted) && !wanted.is_loopback() {
+        let addresses = join_first(&own_addresses, ", ");
+        let text = format!(
+            "{wanted} is not an address of this machine. Write the one that the other nodes can reach: {addresses}"
+        );
+        match resolved.config.file_problem {
+            // This node has worked with the address before, so it waits for it.
+            Some(_) => diagnostics.add_warning(&resolved.local_location, "address", text),
+            None => diagnostics.add_problem(&resolved.local_location, "address", text),
+        }
+    }
+}
+
+fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Diagnostics) {
+    let Some(available) = facts.capabilities else { return };
+    let first_free_port = facts.first_unprivileged_port;
+    let node_port = config.has_cluster().then_some(config.local.address.port());
+    let page = config.page.map(|hint| hint.port());
+    let privileged_port = config
+        .balancers
+        .iter()
+        .map(|b| b.port)
+        .chain(node_port)
+        .chain(page)
+        .find(|port| *port < first_free_port);
+    let [admin, raw, bind] = REQUIRED_CAPABILITIES;
+    let mut required = Vec::new();
+    if config.can_hold() {
+        required.extend([
+            (admin, "to add and remove addresses".to_owned()),
+            (raw, "to announce addresses".to_owned()),
+        ]);
+    }
+    if facts.changes_user {
+        required.extend(
+            [SETUID_CAPABILITY, SETGID_CAPABILITY]
+                .map(|c| (c, "to run the daemon as another `user`".to_owned())),
+        );
+    }
+    if config.can_hold() && !config.programs_with_user().is_empty() {
+        let hint = "for the systemd unit, see \"Programs as root\" in docs/operations.md";
+        if !facts.is_root {
+            diagnostics.add_missing_privilege(format!(
+                "programs can only have a `user` if root starts kube-vip; {hint}"
+            ));
+        } else {
+            required.extend(
+                [SETUID_CAPABILITY, SETGID_CAPABILITY, KILL_CAPABILITY]
+                    .map(|c| (c, format!("to run programs as their own `user` ({hint})"))),
+            );
+        }
+    }
+    required.extend(
+        privileged_port
+            .map(|port| (bind, format!("to listen on port {port}, below {first_free_port}"))),
+    );
+    for ((_, name), reason) in
+        required.into_iter().filter(|((bit, _), _)| available & (1 << bit) == 0)
+    {
+        let mut names: Vec<&str> = REQUIRED_CAPABILITIES.iter().map(|(_, name)| *name).collect();
+        names.extend((!names.contains(&name)).then_some(name));
+        let advice =
+            format!("Start kube-vip as root, or with the capabilities {}", names.join(", "));
+        diagnostics.add_missing_privilege(format!(
+            "CAP_{name} is missing. It is needed {reason}. {advice}"
+        ));
+    }
+}
+
+/// Warns if others could pretend to be one of the nodes.
+fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &mut Diagnostics) {
+    let ClusterSecrets { all, world_readable_file: exposed } = &facts.secrets;
+    if !resolved.config.has_cluster() || resolved.config.voter_names().is_some() {
+        // This node doesn't talk to other nodes, or finds their secret.
+    } else if let Some(file) = exposed {
+        let file = file.display();
+        let text = format!(
+            "every user of this machine can read the secret in {file}, and could pretend to be a node. To prevent that, run `sudo chmod 640 {file}`"
+        );
+        diagnostics.add_warning(&resolved.location, "secretFile", text);
+    } else if all.is_empty() {
+        let text = format!(
+            "the nodes have no secret, so any machine could pretend to be one. Run `sudo kube-vip keygen {}`, copy that file to all nodes, then run \
+             `sudo kube-vip reload`",
+            secret::DEFAULT_SECRET_PATH
+        );
+        diagnostics.add_warning(&resolved.location, "secretFile", text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{self, ConfigOverrides};
+    use kube_vip_common::ip_network::IpNetwork;
+    use kube_vip_common::secret::ClusterSecret;
+    use kube_vip_sys::host::HostInterface;
+    use std::path::Path;
+
+    const FILE: &str = "vip: 10.0.0.9
+interface: eth0
+stateDir: /var/lib/x
+localPeer: {id: a, address: 10.0.0.1, port: 10000}
+remotePeers: [{id: b, address: 10.0.0.2, port: 1}, {id: c, address: 10.0.0.3, port: 1}]
+loadBalancers:
+- {port: 80, bindToVip: true, backends: [{address: 10.0.0.7, port: 1}]}
+- {port: 8080, backends: [{address: 10.0.0.7, port: 1}]}
+";
+
+    fn resolve(text: &str, overrides: ConfigOverrides) -> ResolvedConfig {
+        let checked = config::check_text(Path::new("f"), text, &overrides)
+            .expect("the configuration is valid");
+        checked.resolve(&[], None).expect("it has a local node")
+    }
+
+    fn suitable_machine() -> MachineFacts {
+        let interface = |name: &str, own: [u8; 4]| {
+            let networks = vec![IpNetwork { address: own.into(), prefix_len: 24 }];
+            HostInterface {
+                name: name.into(),
+                up: true,
+                networks,
+                arp_ignore: 1,
+                ..HostInterface::default()
+            }
+        };
+        let interfaces =
+            Some(vec![interface("eth0", [10, 0, 0, 1]), interface("lo", [127, 0, 0, 1])]);
+        let secrets =
+            ClusterSecrets { all: vec![ClusterSecret::new([1; 32])], world_readable_file: None };
+        MachineFacts {
+            interfaces,
+            capabilities: Some(u64::MAX),
+            first_unprivileged_port: 1024,
+            secrets,
+            ..MachineFacts::default()
+        }
+    }
+
+    fn check(resolved: &ResolvedConfig, facts: &MachineFacts) -> Diagnostics {
+        let mut diagnostics = Diagnostics::default();
+        check_requirements(resolved, facts, None, &mut diagnostics);
+        diagnostics
+    }
+
+    /// Returns the problems, or the warnings if there is no problem.
+    fn messages(facts: &MachineFacts) -> Vec<String> {
+        let diagnostics = check(&resolve(FILE, ConfigOverrides::default()), facts);
+        let all = if diagnostics.problems.is_empty() {
+            diagnostics.warnings
+        } else {
+            diagnostics.problems
+        };
+        all.iter().map(|p| format!("{:?} {}: {}", p.line, p.key, p.text)).collect()
+    }
+
+    fn assert_starts(all: &[String], wanted: &[&str]) {
+        assert_eq!(all.len(), wanted.len(), "{all:#?}");
+        for (got, want) in all.iter().zip(wanted) {
+            assert!(got.starts_with(want), "{got}\nshould start with\n{want}");
+        }
+    }
+
+    #[test]
+    fn a_suitable_machine_has_no_problem() {
+        assert_eq!(messages(&suitable_machine()), [""; 0]);
+        let unknown = MachineFacts { interfaces: None, capabilities: None, ..suitable_machine() };
+        assert_eq!(messages(&unknown), [""; 0], "unknown is never a reason to refuse");
+    }
+
+    #[test]
+    fn problems_name_the_line_and_possible_values() {
+        let mut facts = suitable_machine();
+        let eth0 = &mut facts.interfaces.as_mut().expect("known")[0];
+        (eth0.name, eth0.networks[0].address) = ("ens3".into(), [10, 0, 0, 4].into());
+        assert_starts(
+            &messages(&facts),
+            &[
+                "Some(4) localPeer.address: 10.0.0.1 is not an address of this machine. Write the one that the other nodes can reach: 10.0.0.4, 127.0.0.1",
+            ],
+        );
+    }
+
+    #[test]
+    fn a_missing_interface_is_only_a_problem_if_a_reload_adds_it() {
+        let off = HostInterface { name: "eth0".into(), ..HostInterface::default() };
+        let (new, mut running) = (resolve(FILE, ConfigOverrides::default()), Config::default());
+        let found = |interfaces: &[HostInterface], running: Option<&Config>| {
+            let mut diagnostics = Diagnostics::default();
+            check_interfaces(&new, Some(interfaces), running, &mut diagnostics);
+            let [problems, warnings] = [diagnostics.problems, diagnostics.warnings]
+                .map(|all| all.into_iter().map(|p| p.text).collect::<Vec<_>>().join("; "));
+            (problems, warnings)
+        };
+        let missing = "eth0 doesn't exist on this machine. Choose one of none".to_owned();
+        let turned_off =
+            "eth0 is turned off. Turn it on with `sudo ip link set eth0 up`".to_owned();
+        assert_eq!(found(&[], None), (String::new(), missing.clone()));
+        assert_eq!(found(std::slice::from_ref(&off), None), (String::new(), turned_off.clone()));
+        assert_eq!(found(&[], Some(&running)), (missing, String::new()));
+        running.vips = new.config.vips.clone();
+        assert_eq!(found(&[off], Some(&running)), (String::new(), turned_off));
+    }
+
+    #[test]
+    fn warns_if_the_secret_is_missing_or_readable_by_everybody() {
+        let mut facts = MachineFacts { secrets: ClusterSecrets::default(), ..suitable_machine() };
+        assert!(messages(&facts)[0].contains("`sudo kube-vip keygen /etc/kube-vip/secret`"));
+        let mut alone = resolve(FILE, ConfigOverrides::default());
+        alone.config.holder_choice = crate::HolderChoice::SingleNode;
+        assert_eq!(check(&alone, &facts).warnings, []);
+        facts.secrets.world_readable_file = Some("/s".into());
+        assert!(messages(&facts)[0].ends_with("`sudo chmod 640 /s`"));
+    }
+
+    #[test]
+    fn reports_each_missing_privilege() {
+        let missing = |resolved: &ResolvedConfig, have: u64, changes_user| {
+            let facts =
+                MachineFacts { capabilities: Some(have), changes_user, ..suitable_machine() };
+            let diagnostics = check(resolved, &facts);
+            assert!(diagnostics.problems.iter().all(|p| p.is_missing_privilege
+                && p.text.contains("NET_ADMIN, NET_RAW, NET_BIND_SERVICE")));
+            let names = diagnostics
+                .problems
+                .iter()
+                .map(|p| p.text.split(' ').next().unwrap_or_default().to_owned());
+            names.collect::<Vec<_>>().join(" ")
+        };
+        let node = resolve(FILE, ConfigOverrides::default());
+        assert_eq!(missing(&node, 0, false), "CAP_NET_ADMIN CAP_NET_RAW CAP_NET_BIND_SERVICE");
+        assert_eq!(missing(&node, 1 << 13 | 1 << 10, false), "CAP_NET_ADMIN");
+        assert_eq!(missing(&node, 1 << 10 | 1 << 12 | 1 << 13, true), "CAP_SETUID CAP_SETGID");
+        let disabled =
+            resolve(FILE, ConfigOverrides { disable_vip: true, ..ConfigOverrides::default() });
+        assert_eq!(missing(&disabled, 1 << 10, false), "", "-d needs no network privileges");
+        let users = resolve(
+            &format!("{FILE}hooks: {{gained: x, user: root}}\n"),
+            ConfigOverrides::default(),
+        );
+        let plain = check(&users, &suitable_machine()).problems;
+        assert!(
+            plain[0].is_missing_privilege
+                && plain[0].text.starts_with("programs can only have a `user` if root starts"),
+            "{plain:?}"
+        );
+        assert_eq!(
+            check(&users, &MachineFacts { is_root: true, ..suitable_machine() }).problems,
+            []
+        );
+        let low_ports_free = MachineFacts {
+            capabilities: Some(1 << 12 | 1 << 13),
+            first_unprivileged_port: 80,
+            ..suitable_machine()
+        };
+        assert_eq!(messages(&low_ports_free), [""; 0]);
+    }
+}

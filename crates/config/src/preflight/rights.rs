@@ -1,0 +1,184 @@
+//! Root never acts on a file that another user can change: it becomes that user first.
+//!
+//! The daemon may write its configuration, so that `reload` reaches all nodes. Whoever takes the
+//! daemon over can then name any `user`, program, unit or path there. That does no harm in a process
+//! with only the rights that the systemd unit gives the same user.
+
+use crate::{Config, RUNTIME_DIR, STATE_FILES, STATE_ROOT};
+use kube_vip_sys::capabilities;
+use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place};
+use nix::unistd::{Gid, Group, Uid, User};
+use std::fs::{File, Metadata, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown};
+use std::path::{Path, PathBuf};
+
+/// The user as whom root has to act, because that user can change a file.
+pub struct FileWriter {
+    pub(super) uid: Uid,
+    /// What this user can change: the file, or a directory on the way to it.
+    place: PathBuf,
+}
+
+impl FileWriter {
+    /// Returns `None` if only root can change the file, or if this process can't become another
+    /// user. It is then the daemon's user itself, as in a container.
+    ///
+    /// # Errors
+    /// Others can change the file, but they aren't one user. The message is for the user.
+    pub fn find(file: &Path) -> Result<Option<Self>, String> {
+        let place = find_untrusted(file).filter(|_| capabilities::can_change_user());
+        let Some(place) = place else { return Ok(None) };
+        let uid = match place.writer {
+            Writer::Owner(uid) => Some(uid),
+            Writer::Group(gid) => find_user_of_group(gid),
+            Writer::Anyone => None,
+        };
+        match uid {
+            Some(uid) => Ok(Some(Self { uid, place: place.path })),
+            None if !place.path.exists() => Err(format!("{} doesn't exist", file.display())),
+            None => Err(format!(
+                "other users can change {}, and so could run any program as root. Give it to the user that kube-vip should run as, or run {}",
+                place.path.display(),
+                place.advice()
+            )),
+        }
+    }
+
+    /// Makes this process that user for good, with only the capabilities for addresses.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn take_role(&self) -> Result<(), String> {
+        capabilities::become_keeper_user(&self.uid.to_string()).map_err(|e| e.to_string())
+    }
+
+    /// Creates the default directories for this user. `config` isn't trusted, so nothing that it
+    /// names is created elsewhere, or taken from its owner.
+    pub fn make_directories(&self, config: Option<&Config>) {
+        let Ok((_, gid)) = capabilities::find_user(&self.uid.to_string()) else {
+            return;
+        };
+        let state = config.map(|config| config.state_dir.as_path());
+        let new_state = state.filter(|path| is_default_directory(path) && !path.exists());
+        for directory in new_state.into_iter().chain([Path::new(RUNTIME_DIR)]) {
+            give_directory(directory, self.uid, gid);
+        }
+    }
+
+    /// Returns a sentence that says why the program doesn't run as root.
+    pub fn explain(&self) -> String {
+        let user = User::from_uid(self.uid).ok().flatten();
+        let name = user.map_or_else(|| self.uid.to_string(), |user| user.name);
+        let place = self.place.display();
+        format!("the user {name} can change {place}, so everything runs as {name}, not as root")
+    }
+}
+
+/// Becomes the [`FileWriter`] of `file`, if there is one. Call it before reading the file.
+///
+/// # Errors
+/// A message for the user.
+pub fn act_as_writer(file: &Path) -> Result<(), String> {
+    FileWriter::find(file)?.map_or(Ok(()), |writer| writer.take_role())
+}
+
+/// Like [`find_open_place`]. Whoever has typed `sudo` is trusted, having root's rights anyway.
+pub(super) fn find_untrusted(path: &Path) -> Option<OpenPlace> {
+    let number = |name| std::env::var(name).ok()?.parse().ok();
+    let ids = number("SUDO_UID").zip(number("SUDO_GID"));
+    find_open_place(path, ids.map(|(uid, gid)| (Uid::from_raw(uid), Gid::from_raw(gid))))
+}
+
+/// Returns the user whose own group this is: it has the same name, or like nobody the same number.
+fn find_user_of_group(gid: Gid) -> Option<Uid> {
+    let group = Group::from_gid(gid).ok().flatten()?;
+    let users = [User::from_name(&group.name), User::from_uid(Uid::from_raw(gid.as_raw()))];
+    let mut users = users.into_iter().flatten().flatten();
+    users.find(|user| user.gid == gid && !user.uid.is_root()).map(|user| user.uid)
+}
+
+/// Returns why root, with a file that only root can change, can't run the daemon as `uid`.
+pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
+    let state = config.state_dir.as_path();
+    let is_closed = |meta: Metadata| meta.uid() == 0 && meta.mode() & 0o002 == 0;
+    if !uid.is_root() && state.metadata().is_ok_and(is_closed) && has_other_use(state) {
+        return Some(format!(
+            "{0} contains other files, so the daemon's user (uid {uid}) doesn't get it. Set stateDir to a directory of its own, e.g. {0}/kube-vip",
+            state.display()
+        ));
+    }
+    let checked = if is_default_directory(state) { Path::new(STATE_ROOT) } else { state };
+    let place = find_untrusted(checked).filter(|place| match place.writer {
+        Writer::Owner(owner) => owner != uid,
+        Writer::Group(_) => uid.is_root(),
+        Writer::Anyone => false, // as in a Pod's emptyDir
+    })?;
+    Some(format!(
+        "{} belongs to other users than the daemon's (uid {uid}). Set stateDir to another directory, or `user` to its owner",
+        place.path.display()
+    ))
+}
+
+/// Creates the directories that the daemon writes to, and makes its user their owner.
+///
+/// Errors don't matter here: `check_machine` has reported them, and the node works without.
+pub fn make_directories(config: &Config, uid: Uid, gid: Gid) {
+    for directory in [config.state_dir.as_path()].into_iter().chain(config.control_socket.parent())
+    {
+        if capabilities::can_change_user() {
+            give_directory(directory, uid, gid);
+        } else {
+            let _ = std::fs::create_dir_all(directory);
+        }
+    }
+}
+
+fn is_default_directory(path: &Path) -> bool {
+    path == Path::new(RUNTIME_DIR) || path.parent() == Some(Path::new(STATE_ROOT))
+}
+
+/// Returns true if this is a shared directory like /tmp, or contains more than a node's state.
+fn has_other_use(directory: &Path) -> bool {
+    let is_state = |file: PathBuf| {
+        let mut names = STATE_FILES.iter().chain(&["last-config", "last-held", "lost+found"]);
+        names.any(|name| file.file_stem() == Some(name.as_ref()))
+    };
+    let is_shared = directory.metadata().is_ok_and(|meta| meta.mode() & 0o1000 != 0);
+    let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    !is_default_directory(directory) && (is_shared || !entries.all(|entry| is_state(entry.path())))
+}
+
+/// Creates a directory for a user. An existing one changes its owner if it is one of kube-vip's own,
+/// or root's and has no other use. Does nothing if another user could replace it by a link.
+fn give_directory(directory: &Path, uid: Uid, gid: Gid) {
+    if directory.parent().is_none_or(|parent| find_untrusted(parent).is_some()) {
+        return;
+    }
+    let give = || -> io::Result<()> {
+        std::fs::create_dir_all(directory)?;
+        let flags = libc::O_NOFOLLOW | libc::O_DIRECTORY;
+        let opened = File::options().read(true).custom_flags(flags).open(directory)?;
+        let meta = opened.metadata()?;
+        let is_foreign = meta.uid() != 0 && !is_default_directory(directory);
+        if meta.uid() == uid.as_raw() || is_foreign || has_other_use(directory) {
+            return Ok(());
+        }
+        // The old owner must not change anything from here on.
+        fchown(&opened, Some(0), None)?;
+        opened.set_permissions(Permissions::from_mode(meta.mode() & !0o022))?;
+        for entry in std::fs::read_dir(directory)?.flatten() {
+            let Ok(meta) = entry.metadata() else { continue };
+            let is_state = STATE_FILES.iter().any(|name| entry.file_name() == *name);
+            if meta.is_symlink() && meta.uid() != 0 {
+                std::fs::remove_file(entry.path())?; // the next daemon would write through it
+            } else if is_state && meta.is_file() && meta.nlink() == 1 {
+                lchown(entry.path(), Some(uid.as_raw()), Some(gid.as_raw()))?;
+            }
+        }
+        fchown(&opened, Some(uid.as_raw()), Some(gid.as_raw()))
+    };
+    if let Err(e) = give() {
+        log::debug!("can't give {} to uid {uid}: {e}", directory.display());
+    }
+}

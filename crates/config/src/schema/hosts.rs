@@ -1,0 +1,318 @@
+//! Parses IP addresses and host names. Each error message continues a sentence that starts with the
+//! value.
+
+use kube_vip_common::url::HttpUrl;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+/// Parses an IP address that a machine can have: no multicast, broadcast or link-local address.
+pub(crate) fn parse_host_address(text: &str) -> Result<IpAddr, String> {
+    let address = parse_address(text)?;
+    check_unicast(address)?;
+    Ok(address)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ServerHost {
+    Address(IpAddr),
+    Name(String),
+}
+
+/// A server in one value: a host, optionally with a port, or a URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ServerAddress {
+    pub(crate) host: ServerHost,
+    pub(crate) port: Option<u16>,
+    /// The path of a URL.
+    pub(crate) path: Option<String>,
+    /// True for https.
+    pub(crate) uses_tls: bool,
+}
+
+/// Parses `10.0.0.7`, `web.lan:8080`, `[2001:db8::7]:80` or `http://web.lan/healthz`.
+pub(crate) fn parse_server(text: &str) -> Result<ServerAddress, String> {
+    if !text.contains("://") {
+        let (host, port) = parse_host_port(text)?;
+        return Ok(ServerAddress { host, port, path: None, uses_tls: false });
+    }
+    let url = HttpUrl::parse(text)
+        .ok_or("is a URL, but not http or https. Write address and port instead")?;
+    let (host, port) =
+        parse_host_port(url.authority).map_err(|why| format!("has a host name that {why}"))?;
+    Ok(ServerAddress {
+        host,
+        port: port.or(Some(url.port)),
+        path: Some(url.path.to_owned()),
+        uses_tls: url.is_https,
+    })
+}
+
+fn parse_host_port(text: &str) -> Result<(ServerHost, Option<u16>), String> {
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return Ok((
+            ServerHost::Address(parse_host_address(&address.ip().to_string())?),
+            Some(address.port()),
+        ));
+    }
+    let (name, port) = match text.split_once(':').map(|(name, port)| (name, port.parse())) {
+        Some((name, Ok(port))) if looks_like_name(name) => (name, Some(port)),
+        _ => (text, None),
+    };
+    let host = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name);
+    Ok((
+        if looks_like_name(host) {
+            ServerHost::Name(parse_host_name(host)?)
+        } else {
+            ServerHost::Address(parse_host_address(host)?)
+        },
+        port,
+    ))
+}
+
+/// Parses a host name: labels of letters, digits and dashes (RFC 1123 §2.1), at most 253 bytes
+/// without a final dot. Underscores are allowed, because containers often have them.
+///
+/// Refuses names that end in a number, because other programs read them as IP addresses.
+pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    if name.len() > 253 {
+        return Err(format!(
+            "is too long for a host name ({} bytes, the maximum is 253)",
+            name.len()
+        ));
+    }
+    if let Some(invalid) =
+        name.chars().find(|c| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.' | '_'))
+    {
+        return Err(format!(
+            "contains {invalid:?}. Host names consist of letters a-z, digits, '-', '_' and '.'"
+        ));
+    }
+    for label in name.split('.') {
+        match label.len() {
+            0 => {
+                return Err(
+                    "has two dots in a row, or starts with one. Write a name like web1.lan"
+                        .to_owned(),
+                );
+            }
+            1..=63 => {}
+            n => {
+                return Err(format!(
+                    "has a part of {n} bytes. Between two dots, the maximum is 63"
+                ));
+            }
+        }
+        if label.starts_with('-') || label.ends_with('-') {
+            return Err(
+                "has a part that starts or ends with '-', which isn't allowed in host names"
+                    .to_owned(),
+            );
+        }
+    }
+    let last = name.rsplit('.').next().unwrap_or(name);
+    let hex = last.strip_prefix("0x").or(last.strip_prefix("0X"));
+    let digits = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
+    if digits(last) || hex.is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit())) {
+        return Err(
+            "ends in a number, which only IP addresses do. Write a name like web1.lan, or an address like 192.168.0.10"
+                .to_owned(),
+        );
+    }
+    Ok(text.to_ascii_lowercase())
+}
+
+/// Returns true if `text` looks like a host name, not like an address.
+fn looks_like_name(text: &str) -> bool {
+    text.contains(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
+}
+
+/// Parses a shared address: an IP address, alone or with `/32` (IPv4) or `/128` (IPv6).
+pub(crate) fn parse_vip(text: &str) -> Result<IpAddr, String> {
+    let (host, prefix) =
+        text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
+    let address = parse_host_address(host)?;
+    if address.is_loopback() {
+        return Err("is a loopback address, which no other machine can reach. Choose an unused address of your network".to_owned());
+    }
+    let full_length = if address.is_ipv4() { "32" } else { "128" };
+    match prefix {
+        None => Ok(address),
+        Some(prefix) if prefix == full_length => Ok(address),
+        Some(_) => Err(format!(
+            "has a prefix length. The shared address is always added as /{full_length}, so that it doesn't change any routes. Write {address}"
+        )),
+    }
+}
+
+fn parse_address(text: &str) -> Result<IpAddr, String> {
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return match address {
+            IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => {
+                Err(format!("is an IPv4 address written as IPv6. Write {}", v6.to_canonical()))
+            }
+            _ => Ok(address),
+        };
+    }
+    Err(explain_bad_address(text))
+}
+
+/// Guesses what was meant, and returns how to fix it.
+fn explain_bad_address(text: &str) -> String {
+    if text.contains("://") {
+        return "is a URL. Write the IP address here, and its port under `port`".to_owned();
+    }
+    if let Ok(address) = text.parse::<std::net::SocketAddr>() {
+        return format!(
+            "includes a port. Write {} here and {} under `port`",
+            address.ip(),
+            address.port()
+        );
+    }
+    if text.contains('/') {
+        return "has a prefix length. Write only the address".to_owned();
+    }
+    if text.contains('%') {
+        return "has a zone (the part after %), which isn't supported. Use an address that isn't link-local"
+            .to_owned();
+    }
+    let digits_only = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+    if digits_only || text.contains(':') {
+        return "is not an IP address. Write it like 192.168.0.10 (four numbers up to 255, without leading zeros) or 2001:db8::10"
+            .to_owned();
+    }
+    if looks_like_name(text) {
+        return "is a host name. Write its IP address instead: nodes must find each other even if DNS doesn't work"
+            .to_owned();
+    }
+    "is not an IP address. Write it like 192.168.0.10 or 2001:db8::10".to_owned()
+}
+
+fn check_unicast(address: IpAddr) -> Result<(), String> {
+    let reason = match address {
+        _ if address.is_unspecified() => "stands for all addresses",
+        _ if address.is_multicast() => "is a multicast address",
+        IpAddr::V4(v4) if v4 == Ipv4Addr::BROADCAST => "is the broadcast address",
+        IpAddr::V4(v4) if v4.octets()[0] == 0 => "is in 0.0.0.0/8, which is reserved",
+        IpAddr::V6(v6) if v6.is_unicast_link_local() => {
+            "is a link-local address, which isn't supported"
+        }
+        _ => return Ok(()),
+    };
+    Err(format!("{reason}. Write a normal address like 192.168.0.10"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses() {
+        for good in ["192.168.0.1", "127.0.0.1", "2001:db8::1", "::1", "240.0.0.1", "169.254.1.1"] {
+            assert!(parse_host_address(good).is_ok(), "{good}");
+        }
+        for (bad, expected) in [
+            ("node1", "host name"),
+            ("node-1.lan", "host name"),
+            ("192.168.0.1:80", "Write 192.168.0.1 here and 80 under `port`"),
+            ("192.168.000.1", "leading zeros"),
+            ("192.168.0", "four numbers"),
+            ("192.168.0.256", "up to 255"),
+            ("http://10.0.0.1:80", "URL"),
+            ("10.0.0.0/24", "prefix"),
+            ("fe80::1%eth0", "zone"),
+            ("fe80::1", "link-local"),
+            ("::ffff:10.0.0.1", "Write 10.0.0.1"),
+            ("0.0.0.0", "all addresses"),
+            ("::", "all addresses"),
+            ("224.0.0.1", "multicast"),
+            ("ff02::1", "multicast"),
+            ("255.255.255.255", "broadcast"),
+            ("0.1.2.3", "0.0.0.0/8"),
+            ("", "not an IP address"),
+            ("ü", "not an IP address"),
+        ] {
+            let error = parse_host_address(bad).expect_err(bad);
+            assert!(error.contains(expected), "{bad}: {error}");
+        }
+    }
+
+    #[test]
+    fn servers() {
+        let host = |text: &str| parse_server(text).map(|server| server.host);
+        for good in [
+            "web1",
+            "WEB-1.lan",
+            "web.lan.",
+            "1.example",
+            "a",
+            "3com.example",
+            "0x.example",
+            "xn--bcher-kva.example",
+            "pg_primary",
+        ] {
+            assert_eq!(host(good), Ok(ServerHost::Name(good.to_ascii_lowercase())));
+        }
+        let long = |n: usize| format!("{}.lan", vec!["a".repeat(49); n].join("."));
+        assert!(host(&long(4)).is_ok());
+        assert!(
+            matches!(host("2001:db8::1"), Ok(ServerHost::Address(_)))
+                && matches!(host("10.0.0.1"), Ok(ServerHost::Address(_)))
+        );
+        for (bad, expected) in [
+            ("10.0.0.300", "is not an IP address. Write it like"),
+            ("10.0.0", "is not an IP address. Write it like"),
+            ("10.0.0.1a.2", "ends in a number"),
+            ("web.1", "ends in a number"),
+            ("0x7f000001", "ends in a number"),
+            ("web.0x", "ends in a number"),
+            ("web..lan", "two dots"),
+            (".lan", "two dots"),
+            ("-web", "starts or ends with '-'"),
+            ("web-.lan", "starts or ends with '-'"),
+            (&"a".repeat(64), "a part of 64 bytes"),
+            (&long(6), "the maximum is 253"),
+            ("web 1", "not an IP address"),
+            ("bücher.example", "not an IP address"),
+            ("ftp://web", "not http or https"),
+            ("http://web-/x", "has a host name that has a part that starts or ends"),
+            ("abcd::1x", "not an IP address"),
+            ("fe80::1%eth0", "zone"),
+            ("", "not an IP address"),
+        ] {
+            let error = host(bad).expect_err(bad);
+            assert!(error.contains(expected), "{bad}: {error}");
+        }
+        for (text, port, path) in [
+            ("web:80", Some(80), None),
+            ("10.0.0.7:80", Some(80), None),
+            ("[2001:db8::7]:80", Some(80), None),
+            ("[2001:db8::7]", None, None),
+            ("http://web", Some(80), Some("/")),
+            ("https://web/x", Some(443), Some("/x")),
+            ("HTTP://10.0.0.7:8080/healthz?a=b", Some(8080), Some("/healthz?a=b")),
+        ] {
+            let server = parse_server(text).expect(text);
+            assert_eq!((server.port, server.path.as_deref()), (port, path), "{text}");
+        }
+    }
+
+    #[test]
+    fn vips() {
+        for good in ["10.0.0.9", "10.0.0.9/32", "2001:db8::9", "2001:db8::9/128"] {
+            assert!(parse_vip(good).is_ok(), "{good}");
+        }
+        for bad in [
+            "10.0.0.9/24",
+            "10.0.0.9/128",
+            "2001:db8::9/64",
+            "127.0.0.1",
+            "::1",
+            "10.0.0.9/",
+            "0.0.0.0",
+            "x/32",
+        ] {
+            assert!(parse_vip(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! Checks and parses single values: durations, names, paths. Each error message continues a
+//! sentence that starts with the value.
+
+use super::hosts;
+use kube_vip_holds::NodeId;
+use std::path::Path;
+use std::time::Duration;
+
+/// Some servers refuse longer paths.
+const MAX_HTTP_PATH_BYTES: usize = 1024;
+/// Maximum length of a text that a health check sends or expects.
+const MAX_TEXT_BYTES: usize = 1024;
+/// What to do instead of a check by https. Continues a sentence.
+pub(crate) const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`, which checks whether the server begins a TLS handshake";
+/// Explains where to get a program with Kubernetes support.
+pub(crate) const BUILT_WITHOUT_KUBERNETES: &str = "this program was built without Kubernetes support. Use the program `kube-vip-kubernetes` of a release, or the container image";
+
+pub(crate) fn check_id(text: &str) -> Result<(), String> {
+    NodeId::new(text).map(drop)
+}
+
+/// Checks the name of a network interface, which may be an alternative name, with the kernel's
+/// rules (`dev_valid_name`, net/core/dev.c, and ALTIFNAMSIZ).
+pub(crate) fn check_interface(text: &str) -> Result<(), String> {
+    if text.is_empty() {
+        return Err(
+            "is empty. Write the interface that gets the shared address, e.g. eth0".to_owned()
+        );
+    }
+    if text.len() > 127 {
+        return Err(format!(
+            "is too long for an interface name ({} bytes, the maximum is 127). `ip link` lists the interfaces",
+            text.len()
+        ));
+    }
+    let is_invalid = |c: char| matches!(c, '/' | ':' | '\0') || c.is_whitespace();
+    if text == "." || text == ".." || text.contains(is_invalid) {
+        return Err("is not an interface name. `ip link` lists the interfaces".to_owned());
+    }
+    Ok(())
+}
+
+/// Parses a duration such as `50ms`, `3s`, `1m`, `2h` or `7d`; at most 30 days.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (digits, unit) = text.split_at(split);
+    let millis = match unit {
+        "ms" => 1,
+        "s" => 1_000,
+        "m" => 60_000,
+        "h" => 3_600_000,
+        "d" => 86_400_000,
+        "" if !digits.is_empty() => {
+            return Err(format!("has no unit. Write {digits}ms or {digits}s"));
+        }
+        _ => {
+            return Err("is not a duration. Write a whole number and a unit, e.g. 50ms, 3s or 1m"
+                .to_owned());
+        }
+    };
+    let number: u64 =
+        digits.parse().map_err(|_| "is not a duration. Write it like 50ms or 3s".to_owned())?;
+    let millis = number.checked_mul(millis).filter(|ms| *ms <= 30 * 86_400_000);
+    millis.map(Duration::from_millis).ok_or_else(|| "is longer than 30 days".to_owned())
+}
+
+/// Accepts only absolute paths without `..`.
+pub(crate) fn check_path(text: &str) -> Result<(), String> {
+    let path = Path::new(text);
+    if text.contains('\0') || !path.is_absolute() {
+        return Err("must be an absolute path, starting with /".to_owned());
+    }
+    if path.components().any(|c| c == std::path::Component::ParentDir) {
+        return Err("contains `..`. Write the path without it".to_owned());
+    }
+    Ok(())
+}
+
+/// Checks the name or number of a user or group.
+pub(crate) fn check_account(text: &str) -> Result<(), String> {
+    let is_valid = !text.is_empty()
+        && text.len() <= 32
+        && !text.contains(|c: char| c == ':' || c == '/' || c.is_whitespace() || c.is_control());
+    if is_valid
+        && text.bytes().all(|b| b.is_ascii_digit())
+        && text.parse().unwrap_or(u32::MAX) == u32::MAX
+    {
+        // To setresuid(2), u32::MAX means "don't change": the daemon would stay root.
+        Err(format!("is not the number of a user or group. The largest one is {}", u32::MAX - 1))
+    } else if is_valid {
+        Ok(())
+    } else {
+        Err("is not a user or group. Write a name or a number, e.g. kube-vip or 998".to_owned())
+    }
+}
+
+/// Checks the name of a systemd unit (systemd.unit(5)).
+pub(crate) fn check_unit(text: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
+    if text.is_empty() || text.starts_with('-') || text.len() > 255 || !text.chars().all(is_allowed)
+    {
+        return Err("is not a systemd unit. Write a name like nginx or nginx.service".to_owned());
+    }
+    Ok(())
+}
+
+/// Checks the path and query of an HTTP request (RFC 9112 §3.2.1).
+pub(crate) fn check_http_path(text: &str) -> Result<(), String> {
+    if text.contains("://") {
+        return Err(
+            "is a URL. Write only its path here, the host under `host` and the port under `port`"
+                .to_owned(),
+        );
+    }
+    if !text.starts_with('/') {
+        return Err("must start with /, e.g. /healthz".to_owned());
+    }
+    if let Some(invalid) = text.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
+        return Err(format!(
+            "contains {invalid:?}, which isn't allowed in a path. Write it as % and two hexadecimal digits"
+        ));
+    }
+    if text.len() > MAX_HTTP_PATH_BYTES {
+        return Err(format!(
+            "is too long ({} bytes, the maximum is {MAX_HTTP_PATH_BYTES})",
+            text.len()
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the URL of a web server on this node.
+pub(crate) fn check_http_url(text: &str) -> Result<(), String> {
+    let server = hosts::parse_server(text)?;
+    if server.uses_tls && !cfg!(feature = "kubernetes") {
+        return Err(HTTPS_ADVICE.to_owned());
+    }
+    match server.path {
+        Some(path) => check_http_path(&path),
+        None => Err("is not a URL. Write e.g. http://localhost/healthz".to_owned()),
+    }
+}
+
+/// Checks the value of a `Host` header: a name or address, optionally with a port.
+pub(crate) fn check_http_host(text: &str) -> Result<(), String> {
+    let is_allowed =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
+    if text.is_empty() || text.len() > 260 || !text.chars().all(is_allowed) {
+        return Err(
+            "is not a valid Host header. Write a name like web.example, or web.example:8080"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
+/// Parses an HTTP status code, or a range of them.
+pub(crate) fn parse_status_range(text: &str) -> Result<(u16, u16), String> {
+    let code = |text: &str| {
+        let digits = text.len() == 3 && text.bytes().all(|b| b.is_ascii_digit());
+        text.parse::<u16>().ok().filter(|code| digits && (100..=599).contains(code))
+    };
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (code(first.trim()), code(last.trim())) {
+        (Some(first), Some(last)) if first <= last => Ok((first, last)),
+        (Some(first), Some(last)) => Err(format!("ends before it starts. Write {last}-{first}")),
+        _ => Err("is not an HTTP status code. Write one from 100 to 599, or a range like 200-399"
+            .to_owned()),
+    }
+}
+
+/// Checks a text that a health check sends or expects.
+pub(crate) fn check_text(text: &str) -> Result<(), String> {
+    match text.len() {
+        0 => Err("is empty. Write a text, or remove the key".to_owned()),
+        n if n > MAX_TEXT_BYTES => {
+            Err(format!("is too long ({n} bytes, the maximum is {MAX_TEXT_BYTES})"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Explains values for `type` of a health check that people expect, but that don't exist.
+pub(crate) fn check_health_type(text: &str) -> Result<(), String> {
+    match text.to_ascii_lowercase().as_str() {
+        "https" | "tls" | "ssl" => Err("is not a type. Write `{type: tcp, tls: true}`".to_owned()),
+        "none" | "off" | "false" | "no" => {
+            Err("is not a health check. To turn checks off, remove healthCheck".to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks a list of address ranges.
+#[cfg(feature = "kubernetes")]
+pub(crate) fn check_ranges(text: &str) -> Result<(), String> {
+    match kube_vip_kubernetes::services::AddressRange::parse_list(text)?[..] {
+        // This machine may have no network yet.
+        [] if text != "requested" => {
+            Err("contains no address. Write e.g. 10.0.0.200-10.0.0.250".to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Always fails, because this program has no Kubernetes support.
+#[cfg(not(feature = "kubernetes"))]
+pub(crate) fn check_ranges(_: &str) -> Result<(), String> {
+    Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}"))
+}
+
+/// Formats a duration like in the configuration.
+pub(crate) fn format_duration(duration: Duration) -> String {
+    match duration.as_millis() {
+        0 => "0s".to_owned(),
+        ms if !ms.is_multiple_of(1000) => format!("{ms}ms"),
+        ms if ms.is_multiple_of(86_400_000) => format!("{}d", ms / 86_400_000),
+        ms if ms.is_multiple_of(3_600_000) => format!("{}h", ms / 3_600_000),
+        ms if ms.is_multiple_of(60_000) && ms > 60_000 => format!("{}m", ms / 60_000),
+        ms => format!("{}s", ms / 1000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations() {
+        for (text, ms) in [
+            ("50ms", 50),
+            ("3s", 3000),
+            ("1m", 60_000),
+            ("0ms", 0),
+            ("2h", 7_200_000),
+            ("30d", 2_592_000_000),
+        ] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)));
+            assert_eq!(
+                parse_duration(&format_duration(Duration::from_millis(ms))),
+                Ok(Duration::from_millis(ms))
+            );
+        }
+        for bad in [
+            "",
+            "50",
+            "ms",
+            "1.5s",
+            "5w",
+            "721h",
+            "31d",
+            "-1s",
+            "99999999999999999999ms",
+            "18446744073709551615m",
+            "5 s",
+        ] {
+            assert!(parse_duration(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn names() {
+        for good in ["server1", "1", "_a", "A.b-c", &"x".repeat(64)] {
+            assert!(check_id(good).is_ok(), "{good}");
+        }
+        for bad in ["", "a b", "ä", "..", "-a", "a/b", &"x".repeat(65)] {
+            assert!(check_id(bad).is_err(), "{bad}");
+        }
+        for good in ["eth0", "br-1234567890ab", "wlan0.5", "enp3s0", "enx0123456789abcdef"] {
+            assert!(check_interface(good).is_ok(), "{good}");
+        }
+        for bad in ["", &"x".repeat(128), "a/b", "a b", "..", "a\tb", "eth0:1"] {
+            assert!(check_interface(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn statuses() {
+        for (good, range) in [
+            ("200", (200, 200)),
+            ("200-399", (200, 399)),
+            ("200 - 204", (200, 204)),
+            ("599", (599, 599)),
+        ] {
+            assert_eq!(parse_status_range(good), Ok(range));
+        }
+        for bad in [
+            "",
+            "20",
+            "2000",
+            "099",
+            "600",
+            "200-",
+            "-200",
+            "200-600",
+            "2xx",
+            "200,201",
+            "+20",
+            "200-300-400",
+        ] {
+            assert!(parse_status_range(bad).is_err(), "{bad}");
+        }
+        assert_eq!(
+            parse_status_range("399-200"),
+            Err("ends before it starts. Write 200-399".to_owned())
+        );
+    }
+
+    #[test]
+    fn urls_of_this_node() {
+        assert_eq!(check_http_url("http://localhost:8080/healthz"), Ok(()));
+        let result = check_http_url("https://localhost:6443/livez");
+        if cfg!(feature = "kubernetes") {
+            assert_eq!(result, Ok(()));
+        } else {
+            assert!(result.is_err_and(|reason| reason == HTTPS_ADVICE));
+        }
+        assert!(check_http_url("localhost:80").is_err() && check_http_url("https://a b/").is_err());
+    }
+
+    #[test]
+    fn paths_and_hosts_cannot_add_header_lines() {
+        for good in ["/", "/healthz?full=1&x=%20", "/a/b;c"] {
+            assert!(check_http_path(good).is_ok(), "{good}");
+        }
+        for bad in [
+            "",
+            "healthz",
+            "/a b",
+            "/a\r\nX: 1",
+            "/ä",
+            "/a#b",
+            "http://a/b",
+            "/\u{7f}",
+            &format!("/{}", "x".repeat(1024)),
+        ] {
+            assert!(check_http_path(bad).is_err(), "{bad}");
+        }
+        for good in ["web", "web.example:80", "[2001:db8::1]:80", "10.0.0.1"] {
+            assert!(check_http_host(good).is_ok(), "{good}");
+        }
+        for bad in ["", "a b", "a\r\nX: 1", "a/b", &"x".repeat(261)] {
+            assert!(check_http_host(bad).is_err(), "{bad}");
+        }
+    }
+}

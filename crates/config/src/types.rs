@@ -1,0 +1,480 @@
+//! The checked configuration. Other parts of the program use it without checking anything again.
+
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_common::spread::{SpreadPort, SpreadPorts};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Directory of the control sockets. Created if it is missing.
+pub const RUNTIME_DIR: &str = "/run/kube-vip";
+/// Contains the default state directory of each node, which has the node's id as its name.
+pub const STATE_ROOT: &str = "/var/lib/kube-vip";
+/// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
+/// its owner says who has written it.
+pub const STATE_FILES: [&str; 6] =
+    ["agreed", "longest-promise", "nodes", "cluster", "services", "fencing-token"];
+
+/// Settings from flags and environment variables. They take precedence over the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConfigOverrides {
+    pub disable_vip: bool,
+    pub values: Vec<KeyOverride>,
+}
+
+/// A value for a key, and the flag or variable it comes from, e.g. `--lbPort` or `lb_port`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyOverride {
+    pub source: String,
+    pub value: String,
+}
+
+/// The checked configuration of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Config {
+    /// The configuration file, for messages and for reloading.
+    pub file: PathBuf,
+    /// The text of the file.
+    pub text: Arc<str>,
+    /// Why the file can't be used. This is then the last configuration that worked.
+    pub file_problem: Option<String>,
+    /// True if the file lists all nodes in `peers`, so that it can be the same on all of them.
+    pub is_shared: bool,
+    /// Settings from flags of `start`.
+    pub overrides: ConfigOverrides,
+    /// Who decides which node has an address.
+    pub holder_choice: HolderChoice,
+    /// This node. With `singleNode` and no name in the file, it has a default id and an
+    /// unspecified address.
+    pub local: ClusterNode,
+    /// The other nodes. Empty without a [cluster](Self::has_cluster), and as long as this node has
+    /// found no other one.
+    pub remotes: Vec<ClusterNode>,
+    /// The shared addresses, without duplicates. There is at least one, unless `services` is set.
+    pub vips: Vec<VipConfig>,
+    /// `interface` of this node or of the file, for addresses of Services. Empty if there is none.
+    pub interface: String,
+    /// Address ranges for Kubernetes Services of type LoadBalancer.
+    pub services: Option<String>,
+    /// Path of the kubeconfig file. `None`: use the Pod's service account.
+    pub kubeconfig: Option<PathBuf>,
+    /// Never hold an address (`-d`).
+    pub disable_vip: bool,
+    /// The load balancers.
+    pub balancers: Vec<BalancerConfig>,
+    pub timing: LeaseTiming,
+    /// This node votes, but never holds an address.
+    pub witness: bool,
+    /// This node's share of the clients of `spread`, compared with the other nodes.
+    pub weight: u8,
+    /// Those of all nodes.
+    pub weights: Vec<u16>,
+    /// How long a node that stops or is cordoned waits for these clients.
+    pub drain_timeout: Duration,
+    /// Directory for votes and the log.
+    pub state_dir: PathBuf,
+    /// The daemon's control socket, for `kube-vip status` and other commands.
+    pub control_socket: PathBuf,
+    /// Address of the status page and of the metrics.
+    pub page: Option<SocketAddr>,
+    /// File with the cluster's secrets. `None`: the default locations.
+    pub secret_file: Option<PathBuf>,
+    /// The cluster's secrets. Only `start` and a reload read them.
+    pub secrets: Vec<ClusterSecret>,
+    /// User (name or number) of the daemon process, which also gets this user's group. Only works
+    /// if kube-vip may change its user.
+    pub user: Option<String>,
+}
+
+/// Who decides which node has an address. It can't change while the program runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum HolderChoice {
+    /// A majority of the nodes that the file lists.
+    #[default]
+    ListedNodes,
+    /// A majority of the voters among nodes that find each other through a Kubernetes cluster.
+    FoundNodes(VoterNames),
+    /// A Lease in a Kubernetes cluster.
+    Lease,
+    /// Nobody: the file says that this is the only node, so it takes the addresses immediately.
+    SingleNode,
+}
+
+/// One shared address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VipConfig {
+    /// The address. No machine has it as its own.
+    pub address: IpAddr,
+    /// The interface that gets it, e.g. `eth0`. Empty if the file doesn't name one, and none is in
+    /// the address's network at the moment.
+    pub interface: String,
+    /// The nodes that should have it, the best one first.
+    pub prefer: PreferredNodes,
+    /// The first address of its group, which can be itself. All addresses of a group are on the
+    /// same node.
+    pub group: Option<IpAddr>,
+    pub follow: Option<FollowConfig>,
+    pub hooks: Hooks,
+    /// A systemd unit that runs only on the node with the address, e.g. `nginx.service`.
+    pub unit: Option<String>,
+    /// The ports that all nodes serve together, whichever has the address.
+    pub spread: SpreadPorts,
+    /// The ports whose packets are translated to the holder's own address.
+    pub redirect: Vec<SpreadPort>,
+}
+
+/// Ids of nodes, the best one first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PreferredNodes(pub Vec<String>);
+
+/// Programs, with their arguments, that run when a node gets or loses the address. Empty if there
+/// is none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Hooks {
+    /// Runs before the node gets the address.
+    pub gaining: Vec<String>,
+    /// Runs after the node got the address.
+    pub gained: Vec<String>,
+    /// Runs before the node loses the address.
+    pub losing: Vec<String>,
+    /// Runs after the node lost the address.
+    pub lost: Vec<String>,
+    /// Runs when a fault prevents the node from having the address.
+    pub unable: Vec<String>,
+    /// The user that they run as. `None`: the daemon's user.
+    pub user: Option<String>,
+    /// A program that takes longer is ended.
+    pub timeout: Duration,
+}
+
+/// A program in the configuration, and the section that names it.
+#[derive(Clone, Copy, Debug)]
+pub struct ConfiguredProgram<'a> {
+    pub key: &'static str,
+    pub command: &'a [String],
+    pub user: Option<&'a str>,
+}
+
+impl VipConfig {
+    /// Returns the first address of its group, if that is another one.
+    pub fn moves_with(&self) -> Option<IpAddr> {
+        self.group.filter(|first| *first != self.address)
+    }
+
+    /// Returns the programs of `hooks`.
+    fn hook_programs(&self) -> impl Iterator<Item = ConfiguredProgram<'_>> {
+        let Hooks { gaining, gained, losing, lost, unable, user, .. } = &self.hooks;
+        let commands = [gaining, gained, losing, lost, unable];
+        let commands = commands.into_iter().filter(|words| !words.is_empty());
+        let user = user.as_deref();
+        commands.map(move |command| ConfiguredProgram { key: "hooks", command, user })
+    }
+
+    /// Returns how long a move of the address may wait for its `losing` program and its unit. Up to
+    /// three other programs may have to end first.
+    pub fn max_release_time(&self) -> Duration {
+        let program_count = if self.hooks.losing.is_empty() { 0 } else { 4 };
+        self.hooks.timeout * (program_count + u32::from(self.unit.is_some()))
+    }
+}
+
+/// Services that must work on the node with the address.
+///
+/// Each node checks itself, at `127.0.0.1` or else at its own address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FollowConfig {
+    /// The checks, each with its key in the file. All must succeed.
+    pub checks: Vec<(&'static str, HealthCheck)>,
+    /// If the service works on no node: true means that no node has the address, false that it
+    /// stays where it is.
+    pub strict: bool,
+}
+
+impl Config {
+    /// Returns true if this node may hold addresses. Otherwise it needs no keeper, and no network
+    /// privileges.
+    pub fn can_hold(&self) -> bool {
+        !self.disable_vip && !self.witness
+    }
+
+    /// Returns true if this node talks to other nodes, even if it hasn't found any yet.
+    pub fn has_cluster(&self) -> bool {
+        match self.holder_choice {
+            HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => true,
+            HolderChoice::Lease | HolderChoice::SingleNode => false,
+        }
+    }
+
+    /// Returns the nodes that should vote, if the nodes find each other instead of being listed.
+    pub fn voter_names(&self) -> Option<&VoterNames> {
+        match &self.holder_choice {
+            HolderChoice::FoundNodes(names) => Some(names),
+            HolderChoice::ListedNodes | HolderChoice::Lease | HolderChoice::SingleNode => None,
+        }
+    }
+
+    /// Returns all programs of the configuration.
+    pub fn programs(&self) -> impl Iterator<Item = ConfiguredProgram<'_>> {
+        let followed = self.vips.iter().flat_map(|vip| &vip.follow).flat_map(|follow| {
+            let own = follow.checks.iter().filter(|(key, _)| *key == "command");
+            own.map(|(_, check)| ("follow", check))
+        });
+        let backend_checks = self.balancers.iter().flat_map(|balancer| &balancer.health_check);
+        let checks = followed.chain(backend_checks.map(|check| ("loadBalancers", check)));
+        let check_programs = checks.filter_map(|(key, check)| match &check.kind {
+            HealthCheckKind::Command { command, user } => {
+                Some(ConfiguredProgram { key, command, user: user.as_deref() })
+            }
+            _ => None,
+        });
+        self.vips.iter().flat_map(VipConfig::hook_programs).chain(check_programs)
+    }
+
+    /// Returns the programs that run as their own user: the user and the command.
+    pub fn programs_with_user(&self) -> Vec<(String, Vec<String>)> {
+        let user_and_command = |program: ConfiguredProgram<'_>| {
+            Some((program.user?.to_owned(), program.command.to_vec()))
+        };
+        self.programs().filter_map(user_and_command).collect()
+    }
+}
+
+/// The ids of nodes that should vote. The others only hold addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VoterNames {
+    /// The voters of a new cluster. Empty as long as they aren't known.
+    pub founders: BTreeSet<String>,
+    /// The nodes of the control plane.
+    pub preferred: BTreeSet<String>,
+}
+
+/// One node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterNode {
+    /// Unique name of the node in the cluster, 1–64 bytes.
+    pub id: String,
+    pub address: SocketAddr,
+    /// True if the node only votes and never holds an address. Only known for this node, and for
+    /// nodes in `peers`.
+    pub witness: bool,
+}
+
+/// The node of a file with `singleNode` and without a name.
+impl Default for ClusterNode {
+    fn default() -> Self {
+        Self { id: "single".to_owned(), address: SocketAddr::from(([0; 4], 0)), witness: false }
+    }
+}
+
+pub const MAX_LEASE: Duration = Duration::from_secs(60);
+
+/// How often the holder of an address sends heartbeats, and how soon after them another node takes
+/// over. `lease` is at least three heartbeats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeaseTiming {
+    /// Time between two heartbeats.
+    pub heartbeat: Duration,
+    /// How long a promise lasts after a heartbeat.
+    pub lease: Duration,
+}
+
+/// One entry of `loadBalancers`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BalancerConfig {
+    /// Unique name for the log and for status.
+    pub name: String,
+    /// True for UDP, false for TCP.
+    pub udp: bool,
+    pub port: u16,
+    pub bind: BindAddress,
+    /// The backends: at least one, including those of `addPeersAsBackends`.
+    pub backends: Vec<BackendConfig>,
+    pub balance: BalancePolicy,
+    /// How to check that the backends work. `None`: only failed connections of clients show that a
+    /// backend is down.
+    pub health_check: Option<HealthCheck>,
+    /// End the open connections to a backend when its checks take it down, or when it is removed.
+    pub close_when_down: bool,
+    /// Version of the PROXY protocol header that contains the client's address.
+    pub send_proxy: Option<ProxyVersion>,
+    pub timeouts: BalancerTimeouts,
+}
+
+/// The addresses that a balancer listens on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BindAddress {
+    /// All addresses of every node, always.
+    #[default]
+    All,
+    /// All shared addresses (`bindToVip: true`), while the node holds them.
+    Vips,
+    /// One of the shared addresses.
+    Vip(IpAddr),
+}
+
+/// A backend, as configured.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackendConfig {
+    pub target: BackendTarget,
+    /// Its share of the connections, relative to the other backends: 0–256, by default 1. 0 means
+    /// no new connections.
+    pub weight: u16,
+    /// True if it only gets connections while no other backend can take any.
+    pub backup: bool,
+    /// Maximum number of open connections. If a host name has several addresses, the limit applies
+    /// to each.
+    pub max_connections: Option<u32>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum BackendTarget {
+    Address(SocketAddr),
+    /// A host name. It is looked up regularly, and all its addresses are used.
+    Name {
+        /// A name from DNS or `/etc/hosts`.
+        host: String,
+        port: u16,
+    },
+}
+
+/// How to choose the backend of a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BalancePolicy {
+    #[default]
+    RoundRobin,
+    /// The backend with the fewest open connections, relative to its weight.
+    LeastConnections,
+    /// According to the client's address: a client always gets the same backend. If a backend
+    /// fails, only its own clients move.
+    SourceHash,
+}
+
+/// How to check that a service works: a backend, or one that an address follows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct HealthCheck {
+    pub kind: HealthCheckKind,
+    /// The port to check. `None`: the backend's own. Programs that an address follows have none.
+    pub port: Option<u16>,
+    /// Time between two checks, ± 10 %. 100 ms – 1 h.
+    pub interval: Duration,
+    /// How long to wait for the whole response.
+    pub timeout: Duration,
+    /// Successful checks in a row until a service that was down counts as up.
+    pub rise: u32,
+    /// Failed checks in a row until a service counts as down.
+    pub fall: u32,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub enum HealthCheckKind {
+    /// Connects to the port.
+    #[default]
+    Tcp,
+    /// Sends a text, which may be empty. The response must contain the others, in this order.
+    Text { send: String, expected: Vec<String> },
+    /// Sends the beginning of a TLS handshake for this host, if there is one. The server must
+    /// answer with its own.
+    Tls(Option<String>),
+    /// `GET path HTTP/1.1`.
+    Http {
+        /// Begins with `/`.
+        path: String,
+        /// The `Host` header. `None`: the backend's name or address.
+        host: Option<String>,
+        /// Use https, and accept any certificate. Only programs with Kubernetes support can do that.
+        uses_tls: bool,
+        /// First and last status code of a healthy backend.
+        status: (u16, u16),
+        /// Texts that the first 64 KiB of the body must contain, in this order.
+        text: Vec<String>,
+    },
+    /// Asks a DNS server for this name. Every answer except SERVFAIL and REFUSED is good.
+    Dns(String),
+    /// Connects to all TCP ports of this machine that it lists. The UDP ports must have a socket.
+    Ports(Vec<SpreadPort>),
+    /// Runs a program with its arguments, which must exit with code 0.
+    Command {
+        command: Vec<String>,
+        /// The user that it runs as. `None`: the daemon's user.
+        user: Option<String>,
+    },
+}
+
+/// Versions of the PROXY protocol (HAProxy's proxy-protocol.txt).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum ProxyVersion {
+    #[default]
+    V1,
+    V2,
+}
+
+/// How long a balancer waits. It checks once a second, so timeouts may end up to 1 s late.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BalancerTimeouts {
+    /// For a backend to accept a connection. Then the next one is tried.
+    pub connect: Duration,
+    /// For a connection without any data. Then it is reset.
+    pub idle: Duration,
+}
+
+/// Port, address and protocol (true for UDP) of a balancer. As long as they stay the same, so do
+/// its sockets.
+pub type ListenKey = (u16, BindAddress, bool);
+
+impl BalancerConfig {
+    pub const fn listen_key(&self) -> ListenKey {
+        (self.port, self.bind, self.udp)
+    }
+
+    /// Returns true if its clients speak DNS. Their datagrams can't show that: those of other
+    /// protocols may look the same.
+    pub fn is_for_dns(&self) -> bool {
+        let check = self.health_check.as_ref().map(|check| &check.kind);
+        self.port == 53 || matches!(check, Some(HealthCheckKind::Dns(_)))
+    }
+
+    /// Returns true if it listens on shared addresses only.
+    pub fn is_on_vip(&self) -> bool {
+        self.bind != BindAddress::All
+    }
+}
+
+impl From<SocketAddr> for BackendConfig {
+    fn from(address: SocketAddr) -> Self {
+        Self {
+            target: BackendTarget::Address(address),
+            weight: 1,
+            backup: false,
+            max_connections: None,
+        }
+    }
+}
+
+impl BackendTarget {
+    /// Returns the address, or `None` for a host name.
+    pub const fn address(&self) -> Option<SocketAddr> {
+        match self {
+            BackendTarget::Address(address) => Some(*address),
+            BackendTarget::Name { .. } => None,
+        }
+    }
+
+    pub const fn port(&self) -> u16 {
+        match self {
+            BackendTarget::Address(address) => address.port(),
+            BackendTarget::Name { port, .. } => *port,
+        }
+    }
+}
+
+impl fmt::Display for BackendTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            BackendTarget::Address(address) => address.fmt(f),
+            BackendTarget::Name { host, port } => write!(f, "{host}:{port}"),
+        }
+    }
+}

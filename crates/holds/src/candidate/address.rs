@@ -1,0 +1,176 @@
+//! One address at a candidate: what to bid for it, and when to acquire or release it.
+
+use super::{Outlook, Urgency};
+use crate::{Bid, Departure, Fitness, Instant, Members, NodeId, Offer, Reason, Recall, Release, Stance};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum AddressState {
+    /// It is not on this machine.
+    #[default]
+    Idle,
+    Acquired,
+    Added,
+    /// It may be on this machine until its removal is confirmed.
+    Releasing(Reason),
+}
+
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Address {
+    pub state: AddressState,
+    /// `None` once the address has left the configuration.
+    pub offer: Option<Offer>,
+    /// The voters that grant the address, with their recalls.
+    pub grants: BTreeMap<NodeId, Option<Recall>>,
+    /// The newest departure that one of them knows, and when that arrived.
+    pub previous: Option<(Departure, Instant)>,
+    /// The bid that the voters have got.
+    pub sent_bid: Option<Bid>,
+    /// Since when this node has been fit and has reached a majority.
+    ready_since: Option<Instant>,
+    /// The last hold ended for lack of a majority, and the probation isn't over yet.
+    was_cut_off: bool,
+    spent_handover: u64,
+}
+
+impl Address {
+    pub fn is_held(&self) -> bool {
+        matches!(self.state, AddressState::Acquired | AddressState::Added)
+    }
+
+    pub fn anchor(&self) -> Option<IpAddr> {
+        self.offer?.anchor
+    }
+
+    fn fitness(&self) -> Fitness {
+        self.offer.unwrap_or_default().fitness
+    }
+
+    /// Returns true if a majority grants the address now, without a recall that `counts`.
+    fn is_granted(&self, members: &Members, outlook: &Outlook, counts: fn(&Recall) -> bool) -> bool {
+        members.has_majority(|voter| {
+            let grant = self.grants.get(voter).filter(|_| outlook.fresh.contains(voter));
+            grant.is_some_and(|recall| !recall.as_ref().is_some_and(counts))
+        })
+    }
+
+    pub fn should_acquire(&self, members: &Members, outlook: &Outlook) -> bool {
+        self.state == AddressState::Idle
+            && self.fitness() >= Fitness::Poor
+            && outlook.urgency == Urgency::Calm
+            && self.is_granted(members, outlook, |_| true)
+    }
+
+    /// Returns a new reason to release the address.
+    pub fn find_release(&self, members: &Members, outlook: &Outlook) -> Option<Release> {
+        let is_granted = self.is_granted(members, outlook, |_| false);
+        let is_lost = match outlook.urgency {
+            Urgency::Calm => false,
+            // This address holds back the deadline of the others.
+            Urgency::Near => outlook.has_majority && !is_granted,
+            Urgency::Expired => true,
+        };
+        let reason = match self.state {
+            AddressState::Idle | AddressState::Releasing(Reason::NoMajority) => return None,
+            _ if is_lost => Reason::NoMajority,
+            AddressState::Releasing(_) => return None,
+            _ if self.offer.is_none() => Reason::Removed,
+            _ if self.fitness() == Fitness::Stopping => Reason::Stopped,
+            _ if self.fitness() == Fitness::Unable => Reason::Unable,
+            _ if is_granted => return self.find_successor(members, outlook),
+            _ => return None,
+        };
+        Some(Release { reason, to: None })
+    }
+
+    /// Returns a move if the voters that don't ask for one are no majority.
+    fn find_successor(&self, members: &Members, outlook: &Outlook) -> Option<Release> {
+        if self.is_granted(members, outlook, |recall| *recall != Recall::Unused) {
+            return None;
+        }
+        outlook.fresh.iter().find_map(|voter| match self.grants.get(voter)? {
+            Some(Recall::Move { to, reason }) => Some(Release { reason: *reason, to: Some(to.clone()) }),
+            _ => None,
+        })
+    }
+
+    pub fn start_release(&mut self, reason: Reason) {
+        if self.is_held() {
+            self.was_cut_off = reason == Reason::NoMajority;
+        }
+        if reason.is_failure() {
+            self.record_failure();
+        }
+        self.state = AddressState::Releasing(reason);
+    }
+
+    /// Handles the removal of the address. If it wasn't released, the deadline has come first.
+    pub fn finish_release(&mut self) {
+        if self.is_held() {
+            self.start_release(Reason::NoMajority);
+        }
+        if self.state != AddressState::Idle {
+            self.state = AddressState::Idle;
+            self.grants.values_mut().for_each(|recall| *recall = Some(Recall::Unused));
+        }
+    }
+
+    fn record_failure(&mut self) {
+        self.spent_handover = self.offer.unwrap_or_default().handover;
+        self.ready_since = None;
+    }
+
+    pub fn record_previous(&mut self, departure: Option<Departure>, now: Instant) {
+        let new = departure.map(|departure| (departure, now));
+        let known = self.previous.take().into_iter().chain(new);
+        self.previous = known.max_by_key(|(departure, at)| *at - departure.ago);
+    }
+
+    pub fn take_previous(&mut self, now: Instant) -> Option<Departure> {
+        let (departure, at) = self.previous.take()?;
+        Some(Departure { ago: departure.ago.saturating_add(now - at), ..departure })
+    }
+
+    pub fn update_readiness(&mut self, outlook: &Outlook, now: Instant) {
+        let is_ready = outlook.has_majority && self.fitness() >= Fitness::Poor;
+        self.ready_since = is_ready.then(|| self.ready_since.unwrap_or(now));
+        self.was_cut_off &= !self.has_passed_probation(now);
+    }
+
+    /// Starts the probation again if the fitness has changed.
+    pub fn set_offer(&mut self, offer: Option<Offer>) {
+        let fitness = offer.unwrap_or_default().fitness;
+        if fitness < self.fitness() {
+            self.record_failure();
+        } else if fitness > self.fitness() {
+            self.ready_since = None;
+        }
+        self.offer = offer;
+    }
+
+    /// Returns when the probation ends, if that changes the bid.
+    pub fn probation_end(&self) -> Option<Instant> {
+        let offer = self.offer.filter(|offer| self.was_cut_off || offer.preference > 0)?;
+        Some(self.ready_since? + offer.probation)
+    }
+
+    fn has_passed_probation(&self, now: Instant) -> bool {
+        self.probation_end().is_some_and(|end| end <= now)
+    }
+
+    pub fn current_bid(&self, id: IpAddr, has_anchor: bool, now: Instant) -> Option<Bid> {
+        let Offer { fitness, anchor, handover, preference, .. } = self.offer.unwrap_or_default();
+        let stance = match self.state {
+            AddressState::Acquired => Stance::Acquiring,
+            AddressState::Added => Stance::Holding,
+            AddressState::Releasing(reason) => Stance::Leaving(reason),
+            AddressState::Idle if fitness < Fitness::Poor => return None,
+            AddressState::Idle if self.has_passed_probation(now) => Stance::Standby,
+            AddressState::Idle if self.was_cut_off => Stance::Returning,
+            AddressState::Idle => Stance::Probation,
+        };
+        let handover = if handover > self.spent_handover { handover } else { 0 };
+        Some(Bid { fitness, anchor: anchor.unwrap_or(id), has_anchor, handover, preference, stance })
+    }
+}

@@ -1,0 +1,463 @@
+//! A candidate bids for addresses, and holds those that a majority of the voters grant to it.
+
+mod address;
+mod fence;
+mod link;
+mod tokens;
+
+use crate::{
+    Ack, CandidateMessage, Deadline, Grant, Heartbeat, HoldEvent, HoldInput, Instant, Members,
+    NodeId, Offer, Recall, RunId, Timing, VoterMessage,
+};
+use address::{Address, AddressState};
+use fence::Fence;
+use link::{Link, LinkState};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+use tokens::Tokens;
+
+/// While heartbeats aren't answered, this many are sent in the time of one.
+const REPEATS_PER_HEARTBEAT: u32 = 8;
+
+/// Minimum time between two heartbeats, even if there is news.
+const MIN_HEARTBEAT_GAP: Duration = Duration::from_millis(1);
+
+/// An event for a [`Candidate`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum CandidateInput {
+    /// A new connection to a node. Nothing may arrive from an earlier one after this.
+    Connected(NodeId),
+    /// The connection has ended. The caller has to end one that stalls, even while it is idle.
+    Disconnected(NodeId),
+    Message(NodeId, VoterMessage),
+    Ack(NodeId, Ack),
+    Hold(HoldInput),
+    Members(Members),
+    OwnVote(OwnVote),
+    Timing(Timing),
+    Timeout,
+}
+
+/// An action for the caller of a [`Candidate`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum CandidateOutput {
+    Message(NodeId, CandidateMessage),
+    Heartbeat {
+        to: NodeId,
+        heartbeat: Heartbeat,
+        /// The last one wasn't answered. If there is another way to the voter, use that too.
+        is_repeat: bool,
+    },
+    Hold(HoldEvent),
+}
+
+/// Whether the vote of the candidate's own node counts.
+///
+/// A copy of the machine would have the same name and a voter of its own, so each of the two could
+/// find a majority. A majority of the *other* voters exists only once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum OwnVote {
+    Counts,
+    /// There may be a copy. The vote helps to keep addresses, but not to acquire one.
+    OnlyKeeps,
+    /// The copy seems to have one of this node's addresses.
+    Void,
+}
+
+/// The side of a node that holds addresses.
+#[derive(Clone, Debug, Hash)]
+pub struct Candidate {
+    node: NodeId,
+    run: RunId,
+    members: Members,
+    own_vote: OwnVote,
+    /// The voters that count for keeping an address, and for acquiring one.
+    keeping: Members,
+    acquiring: Members,
+    timing: Timing,
+    links: BTreeMap<NodeId, Link>,
+    addresses: BTreeMap<IpAddr, Address>,
+    /// The other addresses of each anchor's group.
+    groups: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+    fence: Fence,
+    tokens: Tokens,
+    outlook: Outlook,
+    last_heartbeat: Instant,
+    pace: Pace,
+    /// Addresses to review now, and later.
+    changed: BTreeSet<IpAddr>,
+    timers: BTreeSet<(Instant, IpAddr)>,
+    outputs: VecDeque<CandidateOutput>,
+}
+
+/// The facts that all addresses depend on. Unless they change, a heartbeat touches no address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Outlook {
+    /// The voters whose grants last for at least one more heartbeat.
+    fresh: BTreeSet<NodeId>,
+    has_majority: bool,
+    urgency: Urgency,
+}
+
+/// How close the deadline is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum Urgency {
+    #[default]
+    Calm,
+    /// Less than one heartbeat is left.
+    Near,
+    Expired,
+}
+
+/// How soon the next heartbeat follows the last one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Pace {
+    Regular,
+    /// No majority has answered for a while.
+    Repeating,
+    /// A voter waits for what the heartbeat says.
+    AtOnce,
+}
+
+impl Candidate {
+    /// Creates a candidate, which holds nothing until it has a list of members.
+    pub fn new(node: NodeId, run: RunId, timing: Timing) -> Self {
+        Self {
+            node,
+            run,
+            members: Members::default(),
+            own_vote: OwnVote::Counts,
+            keeping: Members::default(),
+            acquiring: Members::default(),
+            timing,
+            links: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            fence: Fence::default(),
+            tokens: Tokens::default(),
+            outlook: Outlook::default(),
+            last_heartbeat: Instant::default(),
+            pace: Pace::Regular,
+            changed: BTreeSet::new(),
+            timers: BTreeSet::new(),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub fn handle(&mut self, input: CandidateInput, now: Instant) {
+        let (is_ack, could_acquire) = (matches!(input, CandidateInput::Ack(..)), self.can_acquire());
+        self.record_input(input, now);
+        self.update_outlook(now);
+        while let Some(address) = self.changed.pop_first() {
+            self.review_address(address, now);
+        }
+        self.extend_deadline();
+        // Only an acknowledgement advances tokens, and thousands may be pending.
+        if is_ack {
+            self.issue_tokens();
+        }
+        if self.can_acquire() != could_acquire {
+            self.pace = Pace::AtOnce;
+        }
+        if now >= self.next_heartbeat() {
+            self.send_heartbeats(now);
+        }
+    }
+
+    pub fn poll_output(&mut self) -> Option<CandidateOutput> {
+        self.outputs.pop_front()
+    }
+
+    pub fn next_deadline(&self) -> Instant {
+        let interval = self.heartbeat_interval();
+        let fence = self.fence.deadline().and_then(|deadline| match self.outlook.urgency {
+            Urgency::Calm => Some(deadline - interval),
+            Urgency::Near => Some(deadline),
+            Urgency::Expired => None,
+        });
+        let voters = self.outlook.fresh.iter().map(|voter| self.grant_limit(voter) - interval);
+        let timer = self.timers.first().map(|(at, _)| *at);
+        voters.chain(fence).chain(timer).fold(self.next_heartbeat(), Instant::min)
+    }
+
+    /// Returns true if this node reaches a majority of the voters, and could use their grants now.
+    pub fn can_acquire(&self) -> bool {
+        self.outlook.urgency != Urgency::Expired
+            && self.acquiring.has_majority(|voter| self.outlook.fresh.contains(voter))
+    }
+
+    fn record_input(&mut self, input: CandidateInput, now: Instant) {
+        match input {
+            CandidateInput::Connected(node) => {
+                self.links.entry(node).or_default().state = LinkState::Unused;
+                self.greet_voters();
+            }
+            CandidateInput::Disconnected(node) => {
+                self.links.entry(node).and_modify(|link| link.state = LinkState::Closed);
+                self.links.retain(|_, link| link.was_welcomed || link.state != LinkState::Closed);
+            }
+            CandidateInput::Message(voter, message) => self.record_message(voter, message, now),
+            CandidateInput::Ack(voter, ack) => {
+                let Some(link) = self.links.get_mut(&voter) else { return };
+                if ack.sent_at <= self.last_heartbeat {
+                    link.handle_ack(&ack);
+                    self.tokens.observe(link.token, &self.members);
+                }
+            }
+            CandidateInput::Hold(HoldInput::Offer(id, offer)) => self.record_offer(id, offer),
+            CandidateInput::Hold(HoldInput::Added(id)) => {
+                let address = self.address_mut(id);
+                if address.state == AddressState::Acquired {
+                    address.state = AddressState::Added;
+                }
+            }
+            CandidateInput::Hold(HoldInput::Removed(id)) => {
+                self.address_mut(id).finish_release();
+                self.tokens.cancel(id);
+                self.changed.extend(self.groups.get(&id).into_iter().flatten());
+            }
+            CandidateInput::Members(members) => self.count_by(members, self.own_vote),
+            CandidateInput::OwnVote(own_vote) => self.count_by(self.members.clone(), own_vote),
+            CandidateInput::Timing(timing) => (self.timing, self.pace) = (timing, Pace::AtOnce),
+            CandidateInput::Timeout => {
+                while self.timers.first().is_some_and(|(at, _)| *at <= now) {
+                    self.changed.extend(self.timers.pop_first().map(|(_, address)| address));
+                }
+            }
+        }
+    }
+
+    fn count_by(&mut self, members: Members, own_vote: OwnVote) {
+        let list = |counts| if counts { members.clone() } else { members.without(&self.node) };
+        self.keeping = list(own_vote != OwnVote::Void);
+        self.acquiring = list(own_vote == OwnVote::Counts);
+        (self.members, self.own_vote) = (members, own_vote);
+        self.changed.extend(self.addresses.keys());
+        self.greet_voters();
+    }
+
+    /// Sends `Hello` once per connection. A second `Welcome` could cross a return.
+    fn greet_voters(&mut self) {
+        for (voter, link) in &mut self.links {
+            if link.state == LinkState::Unused && self.members.has_vote(voter) {
+                link.state = LinkState::Opening;
+                let bids = self.addresses.iter().filter_map(|(id, it)| Some((*id, it.sent_bid?)));
+                let is_newcomer = !link.was_welcomed && self.members.version.is_none();
+                let hello = CandidateMessage::Hello { run: self.run, is_newcomer, bids: bids.collect() };
+                self.outputs.push_back(CandidateOutput::Message(voter.clone(), hello));
+            }
+        }
+    }
+
+    fn record_offer(&mut self, id: IpAddr, offer: Option<Offer>) {
+        if let Some(old) = self.address_mut(id).anchor() {
+            self.groups.entry(old).and_modify(|group| _ = group.remove(&id));
+        }
+        if let Some(anchor) = offer.and_then(|offer| offer.anchor).filter(|anchor| *anchor != id) {
+            self.groups.entry(anchor).or_default().insert(id);
+        }
+        self.address_mut(id).set_offer(offer);
+    }
+
+    fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
+        let Some(link) = self.links.get_mut(&voter).filter(|link| link.has_bids()) else { return };
+        match message {
+            VoterMessage::Welcome { session, grants } => {
+                (link.state, link.was_welcomed) = (LinkState::Open(session), true);
+                self.pace = Pace::AtOnce;
+                self.forget_grants(&voter);
+                for (grant, recall) in grants {
+                    self.record_grant(voter.clone(), grant, recall, now);
+                }
+            }
+            VoterMessage::Grant(grant) => self.record_grant(voter, grant, None, now),
+            // If the grant is missing, this message has crossed its return.
+            VoterMessage::Recall { address, recall } => {
+                self.address_mut(address).grants.entry(voter).and_modify(|it| *it = recall);
+            }
+        }
+    }
+
+    fn record_grant(&mut self, voter: NodeId, grant: Grant, recall: Option<Recall>, now: Instant) {
+        let address = self.address_mut(grant.address);
+        address.grants.insert(voter, recall);
+        address.record_previous(grant.previous, now);
+    }
+
+    fn forget_grants(&mut self, voter: &NodeId) {
+        for (id, address) in &mut self.addresses {
+            if address.grants.remove(voter).is_some() {
+                address.previous = None; // it may have waited while this process was frozen
+                self.changed.insert(*id);
+            }
+        }
+    }
+
+    /// Returns an address, and marks it for review.
+    fn address_mut(&mut self, id: IpAddr) -> &mut Address {
+        self.changed.insert(id);
+        self.addresses.entry(id).or_default()
+    }
+
+    fn is_spare(&self) -> bool {
+        self.fence.deadline().is_none()
+    }
+
+    /// Returns the time between heartbeats. A voter with a full disk may need more of them.
+    fn heartbeat_interval(&self) -> Duration {
+        let Timing { heartbeat, spare_heartbeat, .. } = self.timing;
+        let wanted = if self.is_spare() { spare_heartbeat } else { heartbeat };
+        let voters = self.links.iter().filter(|(node, _)| self.members.has_vote(node));
+        let leases = voters.filter_map(|(_, link)| link.session().and(link.lease));
+        let shortest = leases.filter(|lease| !lease.is_zero()).min();
+        shortest.map_or(wanted, |lease| wanted.min(lease / 4))
+    }
+
+    fn next_heartbeat(&self) -> Instant {
+        let gap = match self.pace {
+            Pace::Regular => self.heartbeat_interval(),
+            Pace::Repeating => self.heartbeat_interval() / REPEATS_PER_HEARTBEAT,
+            Pace::AtOnce => Duration::ZERO,
+        };
+        self.last_heartbeat + gap.max(MIN_HEARTBEAT_GAP)
+    }
+
+    /// Returns until when this node may rely on the grants of a voter.
+    fn grant_limit(&self, voter: &NodeId) -> Instant {
+        let valid_until = self.links.get(voter).map(|link| link.valid_until);
+        valid_until.unwrap_or_default() - self.timing.removal_time
+    }
+
+    /// Returns until when this node may hold an address that these voters grant.
+    fn hold_limit(&self, voters: &[NodeId]) -> Instant {
+        let limit = |voter: &NodeId| voters.contains(voter).then(|| self.grant_limit(voter));
+        self.keeping.quorum_value(limit).unwrap_or_default()
+    }
+
+    fn update_outlook(&mut self, now: Instant) {
+        let soon = now + self.heartbeat_interval();
+        let mut fresh = self.members.voters();
+        fresh.retain(|voter| self.grant_limit(voter) > soon);
+        let has_majority = self.keeping.has_majority(|voter| fresh.contains(voter));
+        let urgency = match self.fence.deadline() {
+            Some(deadline) if deadline <= now => Urgency::Expired,
+            Some(deadline) if deadline <= soon => Urgency::Near,
+            _ => Urgency::Calm,
+        };
+        let outlook = Outlook { fresh, has_majority, urgency };
+        if outlook != self.outlook {
+            self.outlook = outlook;
+            self.changed.extend(self.addresses.keys());
+        }
+    }
+
+    /// Acquires or releases an address, and sends what the voters need to know about it.
+    fn review_address(&mut self, id: IpAddr, now: Instant) {
+        let Some(mut address) = self.addresses.remove(&id) else { return };
+        let was_held = address.is_held();
+        let voters: Vec<NodeId> = address.grants.keys().cloned().collect();
+        if let Some(release) = address.find_release(&self.keeping, &self.outlook) {
+            address.start_release(release.reason);
+            self.tokens.cancel(id);
+            self.emit(HoldEvent::Release(id, release));
+        } else if address.should_acquire(&self.acquiring, &self.outlook) {
+            address.state = AddressState::Acquired;
+            self.tokens.request(id, now);
+            let deadline = self.fence.tighten_to(self.hold_limit(&voters));
+            self.emit_deadline(deadline);
+            self.emit(HoldEvent::Acquire(id, address.take_previous(now)));
+        }
+        if was_held != address.is_held() {
+            self.changed.extend(self.groups.get(&id).into_iter().flatten());
+        }
+        address.update_readiness(&self.outlook, now);
+        self.send_bid(id, &mut address, now);
+        if address.state == AddressState::Idle {
+            self.return_grants(id, &mut address);
+        }
+        self.fence.track_address(id, (address.state != AddressState::Idle).then_some(voters));
+        self.timers.extend(address.probation_end().filter(|at| *at > now).map(|at| (at, id)));
+        if address.offer.is_some() || address.state != AddressState::Idle {
+            self.addresses.insert(id, address);
+        }
+    }
+
+    fn send_bid(&mut self, id: IpAddr, address: &mut Address, now: Instant) {
+        let anchor = address.anchor().and_then(|anchor| self.addresses.get(&anchor));
+        let bid = address.current_bid(id, anchor.is_some_and(Address::is_held), now);
+        if bid != address.sent_bid {
+            address.sent_bid = bid;
+            for (voter, _) in self.links.iter().filter(|(_, link)| link.has_bids()) {
+                let message = CandidateMessage::Bid { address: id, bid };
+                self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
+            }
+        }
+    }
+
+    /// Returns the grants that are recalled or useless.
+    ///
+    /// Without an open link, a grant is only forgotten. The next `Welcome` brings it back.
+    fn return_grants(&mut self, id: IpAddr, address: &mut Address) {
+        let is_useless = address.sent_bid.is_none();
+        address.grants.retain(|voter, recall| {
+            let keeps = !is_useless && recall.is_none();
+            if !keeps && let Some(session) = self.links.get(voter).and_then(Link::session) {
+                let message = CandidateMessage::Return { address: id, session };
+                self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
+            }
+            keeps
+        });
+    }
+
+    /// A deadline that has passed stays as it is, until all addresses are removed.
+    fn extend_deadline(&mut self) {
+        if self.outlook.urgency != Urgency::Expired {
+            let limit = self.fence.cohorts().map(|voters| self.hold_limit(voters)).min();
+            let deadline = limit.and_then(|limit| self.fence.extend_to(limit));
+            self.emit_deadline(deadline);
+        }
+    }
+
+    fn emit_deadline(&mut self, changed: Option<Instant>) {
+        if let Some(until) = changed {
+            self.emit(HoldEvent::Deadline(Deadline { until, is_fenced: self.timing.is_fenced }));
+        }
+    }
+
+    fn emit(&mut self, event: HoldEvent) {
+        self.outputs.push_back(CandidateOutput::Hold(event));
+    }
+
+    fn issue_tokens(&mut self) {
+        let read_at = self.keeping.quorum_value(|voter| Some(self.links.get(voter)?.acked_at));
+        let written = self.keeping.quorum_value(|voter| Some(self.links.get(voter)?.token));
+        for (id, token) in self.tokens.advance(read_at.unwrap_or_default(), written.unwrap_or(0)) {
+            self.emit(HoldEvent::Token(id, token));
+        }
+    }
+
+    /// Only open links get heartbeats. Otherwise, a grant that can't be returned would never end.
+    fn send_heartbeats(&mut self, now: Instant) {
+        let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
+        let lease = if self.is_spare() { self.timing.spare_lease() } else { self.timing.lease };
+        for (voter, link) in self.links.iter().filter(|(node, _)| self.members.has_vote(node)) {
+            let Some(session) = link.session() else { continue };
+            let heartbeat = Heartbeat {
+                session,
+                sent_at: now,
+                lease,
+                members_version: self.members.version.clone(),
+                can_acquire,
+                token: self.tokens.highest(),
+            };
+            let (to, is_repeat) = (voter.clone(), link.acked_at <= overdue);
+            self.outputs.push_back(CandidateOutput::Heartbeat { to, heartbeat, is_repeat });
+        }
+        let open = |voter: &NodeId| self.links.get(voter).filter(|link| link.session().is_some());
+        let acked_at = self.keeping.quorum_value(|voter| Some(open(voter)?.acked_at));
+        let is_late = acked_at.is_some_and(|at| at <= overdue);
+        self.pace = if is_late { Pace::Repeating } else { Pace::Regular };
+        self.last_heartbeat = now;
+    }
+}

@@ -1,0 +1,141 @@
+//! The only place that decides which node should hold an address.
+//!
+//! The choice depends on nothing but the bids. So all voters put the candidates in the same order,
+//! however outdated their own configuration is. The best candidate that reaches a majority is
+//! then the choice of that majority, and votes can't stay split.
+
+use crate::{NodeId, RunId, fingerprint};
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+
+/// How well a node could serve an address, from worst to best.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub enum Fitness {
+    /// Releases the address immediately, because the node was asked to stop.
+    Stopping,
+    /// Releases the address immediately, for example because the link is down.
+    #[default]
+    Unable,
+    /// Doesn't take the address, but keeps it until another node is ready.
+    Cordoned,
+    /// Takes the address only if no fit node does: the service behind it fails here.
+    Poor,
+    Fit,
+}
+
+/// A candidate's application for one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Bid {
+    pub fitness: Fitness,
+    /// The first address of the group, according to this candidate's configuration.
+    pub anchor: IpAddr,
+    /// The candidate holds the anchor, and that is another address.
+    pub has_anchor: bool,
+    /// Number of the handover that names this node, or 0. Later ones have greater numbers.
+    pub handover: u64,
+    /// Greater for nodes that come earlier in `prefer`, and 0 for others.
+    pub preference: u8,
+    pub stance: Stance,
+}
+
+/// The relation of a candidate to the address that it bids for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Stance {
+    /// Became ready only recently, so its preference doesn't count against a holder.
+    Probation,
+    /// The same, but it held the address until it lost its majority. It goes first among equals.
+    Returning,
+    Standby,
+    /// Holds the address, but hasn't added it to its interface yet.
+    Acquiring,
+    Holding,
+    /// Holds the address until it has removed it.
+    Leaving(Reason),
+}
+
+/// Why a hold ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Reason {
+    /// The holder has disappeared without a word.
+    Lost,
+    /// There is no time to finish anything: the deadline is near or has passed.
+    NoMajority,
+    Stopped,
+    Unable,
+    /// The address has left the holder's configuration.
+    Removed,
+    Cordoned,
+    /// Another node can serve it better.
+    Fitter,
+    /// Another node has the anchor of its group.
+    Together,
+    Handover,
+    Preferred,
+}
+
+/// A process with its bid.
+#[derive(Clone, Copy, Debug)]
+pub struct Bidder<'a> {
+    pub node: &'a NodeId,
+    pub run: RunId,
+    pub bid: Bid,
+}
+
+impl Reason {
+    /// Returns true if something went wrong on the holder.
+    pub fn is_failure(self) -> bool {
+        matches!(self, Self::Lost | Self::NoMajority | Self::Unable | Self::Fitter)
+    }
+}
+
+impl Bid {
+    pub fn is_holding(&self) -> bool {
+        matches!(self.stance, Stance::Acquiring | Stance::Holding | Stance::Leaving(_))
+    }
+
+    /// Returns true if the candidate holds the address, or did so until it was cut off.
+    pub(crate) fn is_incumbent(&self) -> bool {
+        self.is_holding() || self.stance == Stance::Returning
+    }
+
+    /// Returns why this bid beats that of the holder.
+    pub(crate) fn reason_against(&self, holder: &Self) -> Reason {
+        match holder.fitness {
+            Fitness::Cordoned => Reason::Cordoned,
+            fitness if fitness < self.fitness => Reason::Fitter,
+            _ if holder.handover < self.handover => Reason::Handover,
+            _ if self.has_anchor => Reason::Together,
+            _ => Reason::Preferred,
+        }
+    }
+}
+
+impl<'a> Bidder<'a> {
+    /// Returns the bidder that should hold an address.
+    pub fn choose(bidders: &[Self]) -> Option<Self> {
+        let is_held = bidders.iter().any(|bidder| bidder.bid.is_holding());
+        bidders.iter().copied().max_by_key(|&Bidder { node, run, bid }| {
+            let has_to_wait = is_held && matches!(bid.stance, Stance::Probation | Stance::Returning);
+            let preference = if has_to_wait { 0 } else { bid.preference };
+            let tenure = (bid.is_holding(), bid.is_incumbent());
+            let weight = rendezvous(bid.anchor, node);
+            (bid.fitness, bid.has_anchor, bid.handover, preference, tenure, weight, run)
+        })
+    }
+}
+
+/// Returns the weight for rendezvous hashing, which spreads addresses evenly over equal nodes.
+///
+/// All versions of the program have to use the same function. It ends like SplitMix64.
+fn rendezvous(address: IpAddr, node: &NodeId) -> u64 {
+    let octets = match address {
+        IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
+        IpAddr::V6(v6) => v6.octets(),
+    };
+    let mut hash = fingerprint(node.as_str().bytes().chain(octets));
+    hash = (hash ^ hash >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    hash = (hash ^ hash >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ hash >> 31
+}

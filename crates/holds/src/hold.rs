@@ -1,0 +1,71 @@
+//! What a source of holds and the node that uses it say to each other.
+//!
+//! A [`Candidate`](crate::Candidate) is such a source. Another one can use the same words.
+
+use crate::{Fitness, Instant, NodeId, Reason};
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// News for a source of holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum HoldInput {
+    /// Adds, changes or removes an address.
+    Offer(IpAddr, Option<Offer>),
+    /// An acquired address is on its interface now.
+    Added(IpAddr),
+    /// An acquired address is certainly gone, whether or not it was released. Reported once.
+    Removed(IpAddr),
+}
+
+/// A decision of a source of holds.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum HoldEvent {
+    /// Replaces the last one, and may be earlier. It has to be in force before any later `Acquire`.
+    Deadline(Deadline),
+    /// This node may have the address until the deadline. With its last holder, if that is known.
+    Acquire(IpAddr, Option<Departure>),
+    /// The fencing token of an acquired address.
+    Token(IpAddr, u64),
+    /// Remove the address. [`Reason::NoMajority`] may follow another reason.
+    Release(IpAddr, Release),
+}
+
+/// When all addresses from one source have to stop answering.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Deadline {
+    pub until: Instant,
+    /// The next holder waits so briefly that the kernel fence has to end the addresses in time.
+    pub is_fenced: bool,
+}
+
+/// What this node's own checks and its copy of the configuration say about an address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Offer {
+    pub fitness: Fitness,
+    /// The first address of its group.
+    pub anchor: Option<IpAddr>,
+    /// See [`Bid::handover`](crate::Bid::handover). It counts until this node fails.
+    pub handover: u64,
+    /// See [`Bid::preference`](crate::Bid::preference).
+    pub preference: u8,
+    /// How long this node must be ready before its preference displaces a holder.
+    pub probation: Duration,
+}
+
+/// Why a holder has to remove an address.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Release {
+    pub reason: Reason,
+    /// The node that is expected to get it.
+    pub to: Option<NodeId>,
+}
+
+/// How the last hold of an address ended. Safety doesn't depend on it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Departure {
+    pub node: NodeId,
+    pub reason: Reason,
+    /// How long ago that node was last known to have the address.
+    pub ago: Duration,
+}

@@ -1,0 +1,116 @@
+//! Names of nodes, processes and sessions.
+
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use std::fmt;
+use std::rc::Rc;
+
+/// A node's name, as configured. Cheap to clone.
+///
+/// The default is an empty name, which no node has.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(transparent)]
+pub struct NodeId(Rc<str>);
+
+/// A random number that identifies one process of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RunId(pub [u64; 2]);
+
+/// Identifies a session. A voter never uses the same one twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SessionId(pub u64);
+
+/// What is wrong with a name. Its text is the rest of a sentence that begins with the name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeIdError {
+    Empty,
+    /// It has this many bytes.
+    TooLong(usize),
+    Contains(char),
+    WrongStart,
+}
+
+impl NodeId {
+    /// Maximum length of a name.
+    pub const MAX_ID_BYTES: usize = 64;
+
+    /// Checks a name.
+    ///
+    /// # Errors
+    /// It can't be part of file names and log lines.
+    pub fn new(name: &str) -> Result<Self, NodeIdError> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+        if name.is_empty() {
+            Err(NodeIdError::Empty)
+        } else if name.len() > Self::MAX_ID_BYTES {
+            Err(NodeIdError::TooLong(name.len()))
+        } else if let Some(c) = name.chars().find(|c| !is_allowed(*c)) {
+            Err(NodeIdError::Contains(c))
+        } else if name.starts_with(['.', '-']) {
+            Err(NodeIdError::WrongStart)
+        } else {
+            Ok(Self(name.into()))
+        }
+    }
+
+    /// Returns a number that stands for the name.
+    pub fn fingerprint(&self) -> u64 {
+        fingerprint(self.0.bytes())
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// Returns a 64-bit hash (FNV-1a) that detects mistakes, but not forgery.
+pub fn fingerprint(bytes: impl Iterator<Item = u8>) -> u64 {
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
+}
+
+/// Simulators name nodes by number.
+impl From<u64> for NodeId {
+    fn from(number: u64) -> Self {
+        Self(number.to_string().into())
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl fmt::Debug for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for NodeId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::new(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
+impl fmt::Display for NodeIdError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Empty => f.write_str("is empty; name the node, e.g. server1"),
+            Self::TooLong(bytes) => {
+                write!(f, "has {bytes} bytes; an id has at most {}", NodeId::MAX_ID_BYTES)
+            }
+            Self::Contains(c) => write!(
+                f,
+                "contains {c:?}; an id consists of letters A-Z a-z, digits, '.', '_' and '-'"
+            ),
+            Self::WrongStart => {
+                f.write_str("starts with a dot or dash; an id starts with a letter, a digit or '_'")
+            }
+        }
+    }
+}
+
+impl std::error::Error for NodeIdError {}

@@ -1,0 +1,60 @@
+//! At most one holder for each address.
+//!
+//! This is Maekawa's quorum mutual exclusion, with leases. A [`Candidate`] keeps one *session*
+//! with each [`Voter`], and *bids* for addresses. A voter *grants* each address to one session at a
+//! time. The candidate *holds* an address while a majority of the voters grant it.
+//!
+//! ```text
+//! candidate                    voter
+//!     ├── Hello, Bid ──────────▶ │   over a connection, only when something changes
+//!     │ ◀── Welcome, Grant ──────┤
+//!     │ ◀── Recall ──────────────┤
+//!     ├── Return ──────────────▶ │
+//!     │                          │
+//!     ├╌╌ Heartbeat ╌╌╌╌╌╌╌╌╌╌╌▶ │   datagrams, whose size doesn't depend on the addresses
+//!     │ ◀╌╌ Ack ╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌┤
+//! ```
+//!
+//! # Why two nodes never hold one address
+//!
+//! 1. Any two majorities have a voter in common, and that voter grants the address to one session.
+//! 2. It grants the address again only after the candidate has returned it, which happens when the
+//!    address is gone, or after the session has expired.
+//! 3. The candidate's deadline comes before the session expires: it counts from when a heartbeat
+//!    was *sent*, and allows for wrong clocks and for the time to remove an address.
+//! 4. A voter that restarts has forgotten its grants. So it grants nothing for as long as the
+//!    longest lease that it has acknowledged, which is on its disk.
+//! 5. A voter ignores a candidate that counts its majority by an older list of members.
+//!
+//! Which node *should* hold an address is a separate question, and `choice.rs` answers it. A wrong
+//! answer there can cause an outage, but never two holders.
+//!
+//! # What the caller has to do
+//!
+//! Both sides are state machines without I/O or a clock. The caller passes each event to `handle`,
+//! calls `poll_output` until it returns `None`, and passes `Timeout` at `next_deadline`. Every node
+//! runs both, and connects its own two like any other pair. Safety also needs this:
+//!
+//! - The addresses of an earlier process are gone before a [`Candidate`] starts.
+//! - All addresses stop answering at the [`Deadline`], even if this process doesn't run any more.
+//! - Nothing from a connection is delivered after a newer one to the same node has begun.
+//! - The [`Members`] change as described there.
+#![forbid(unsafe_code)]
+
+mod candidate;
+mod choice;
+mod hold;
+mod ids;
+mod members;
+mod message;
+mod time;
+mod voter;
+
+pub use candidate::{Candidate, CandidateInput, CandidateOutput, OwnVote};
+pub use choice::{Bid, Bidder, Fitness, Reason, Stance};
+pub use hold::{Deadline, Departure, HoldEvent, HoldInput, Offer, Release};
+pub use ids::{NodeId, NodeIdError, RunId, SessionId, fingerprint};
+pub use members::{EntryId, Members};
+pub use message::{Ack, CandidateMessage, Grant, Heartbeat, Recall, VoterMessage};
+pub use time::{Instant, MAX_LEASE, Timing};
+pub use voter::{Limits, Voter, VoterInput, VoterOutput};

@@ -1,0 +1,75 @@
+//! The nodes of a cluster, and what a majority of them is.
+
+use crate::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Identifies an entry of the replicated log. Later entries are greater.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct EntryId {
+    pub term: u64,
+    /// The node that wrote the entry. Two nodes can lead in one term, one after the other.
+    pub leader: NodeId,
+    pub index: u64,
+}
+
+/// The nodes of a cluster. The default is an empty list, with which nothing is granted or held.
+///
+/// Only one voter may join or leave at a time. The next change has to wait until a majority of the
+/// new list has stored it, and then for the longest lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Members {
+    /// The entry that contains the list. `None` for the first list of a cluster.
+    pub version: Option<EntryId>,
+    /// One set of voters. While the list changes there are two, and a majority of each is needed.
+    pub voter_sets: Vec<BTreeSet<NodeId>>,
+    /// Nodes that hold addresses, but have no vote.
+    pub others: BTreeSet<NodeId>,
+    /// Greater than all fencing tokens under earlier lists, which new voters don't know.
+    pub first_token: u64,
+}
+
+impl Members {
+    pub fn is_empty(&self) -> bool {
+        self.voter_sets.is_empty()
+    }
+
+    pub fn has_vote(&self, node: &NodeId) -> bool {
+        self.voter_sets.iter().any(|set| set.contains(node))
+    }
+
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        self.voter_sets.iter().flatten().cloned().collect()
+    }
+
+    /// Returns true if `agrees` is true for a majority of the voters.
+    pub fn has_majority(&self, agrees: impl Fn(&NodeId) -> bool) -> bool {
+        let is_majority =
+            |set: &BTreeSet<NodeId>| set.iter().filter(|voter| agrees(voter)).count() > set.len() / 2;
+        !self.is_empty() && self.voter_sets.iter().all(is_majority)
+    }
+
+    /// Returns true if `agrees` is true for every node, with or without a vote.
+    pub(crate) fn is_unanimous(&self, agrees: impl Fn(&NodeId) -> bool) -> bool {
+        !self.is_empty() && self.voter_sets.iter().flatten().chain(&self.others).all(agrees)
+    }
+
+    /// Returns the greatest value that a majority of the voters has reached.
+    pub(crate) fn quorum_value<T: Ord>(&self, value: impl Fn(&NodeId) -> Option<T>) -> Option<T> {
+        let of_set = |set: &BTreeSet<NodeId>| {
+            let mut values: Vec<T> = set.iter().filter_map(&value).collect();
+            values.sort_unstable();
+            values.into_iter().nth_back(set.len() / 2)
+        };
+        self.voter_sets.iter().map(of_set).min().flatten()
+    }
+
+    /// Returns the list in which `node` has no vote, unless it has the only one.
+    pub(crate) fn without(&self, node: &NodeId) -> Self {
+        let mut members = self.clone();
+        for set in members.voter_sets.iter_mut().filter(|set| set.len() > 1) {
+            set.remove(node);
+        }
+        members
+    }
+}

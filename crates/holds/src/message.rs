@@ -1,0 +1,79 @@
+//! What candidates and voters send to each other.
+//!
+//! A connection delivers messages in order. It may break at any time, and lose the last ones.
+//! Datagrams may be lost, delayed, repeated and reordered.
+
+use crate::{Bid, Departure, EntryId, Instant, NodeId, Reason, RunId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A message from a candidate, over its connection to a voter.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum CandidateMessage {
+    /// The first message of each connection. Replaces all earlier bids.
+    Hello {
+        run: RunId,
+        /// This process has never had a session with the voter's node, and its list of members is
+        /// the first one.
+        is_newcomer: bool,
+        bids: Vec<(IpAddr, Bid)>,
+    },
+    /// Makes, changes or withdraws a bid.
+    Bid { address: IpAddr, bid: Option<Bid> },
+    /// Ends a grant. The address is not on the sender's machine.
+    Return { address: IpAddr, session: SessionId },
+}
+
+/// A message from a voter, over the connection from a candidate.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum VoterMessage {
+    /// The reply to `Hello`, also sent when a session has expired. Replaces all earlier grants.
+    Welcome { session: SessionId, grants: Vec<(Grant, Option<Recall>)> },
+    Grant(Grant),
+    /// Asks the candidate to return a grant, or withdraws that request.
+    Recall { address: IpAddr, recall: Option<Recall> },
+}
+
+/// No other session gets this address until it is returned, or until this session expires.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Grant {
+    pub address: IpAddr,
+    pub previous: Option<Departure>,
+}
+
+/// Why a voter wants a grant back.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Recall {
+    /// As far as the voter knows, the candidate doesn't hold the address. A holder ignores this.
+    Unused,
+    /// The candidate holds the address, but a better one is ready.
+    Move { to: NodeId, reason: Reason },
+}
+
+/// A datagram that renews a session, and with it all its grants.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Heartbeat {
+    pub session: SessionId,
+    /// The time on the candidate's clock.
+    pub sent_at: Instant,
+    pub lease: Duration,
+    /// Version of the list that the candidate uses to count a majority.
+    pub members_version: Option<EntryId>,
+    /// The candidate reaches a majority of the voters, and could use their grants now.
+    pub can_acquire: bool,
+    /// The greatest fencing token that the candidate knows.
+    pub token: u64,
+}
+
+/// The datagram that acknowledges a [`Heartbeat`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Ack {
+    pub session: SessionId,
+    /// Copied from the heartbeat.
+    pub sent_at: Instant,
+    /// May be shorter than the heartbeat asked for.
+    pub lease: Duration,
+    /// The voter will never report a smaller fencing token, even after a power cut.
+    pub token: u64,
+}

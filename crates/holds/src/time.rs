@@ -1,0 +1,97 @@
+//! Instants, and how often a candidate sends heartbeats.
+
+use serde::{Deserialize, Serialize};
+use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::time::Duration;
+
+/// No voter acknowledges a longer lease.
+pub const MAX_LEASE: Duration = Duration::from_secs(90);
+
+/// A time on the monotonic clock of one machine, which may run up to 10 % fast or slow.
+///
+/// Calculations saturate instead of overflowing.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Instant(u64);
+
+/// The timing of one candidate. Candidates needn't agree on it, and it may change at any time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Timing {
+    /// Interval between heartbeats while this node has an address.
+    pub heartbeat: Duration,
+    /// The same while it has none. Its lease is then longer by four times the difference.
+    pub spare_heartbeat: Duration,
+    /// How long a session lasts after a heartbeat has arrived.
+    pub lease: Duration,
+    /// How long an address may still answer after the deadline: seconds without a kernel fence.
+    pub removal_time: Duration,
+    /// `removal_time` relies on the kernel fence.
+    pub is_fenced: bool,
+}
+
+impl Timing {
+    /// Returns the lease of a node that has no address, which is the longest one.
+    pub fn spare_lease(&self) -> Duration {
+        self.lease + self.spare_heartbeat.saturating_sub(self.heartbeat) * 4
+    }
+}
+
+impl Instant {
+    /// Later than any time that a clock shows.
+    pub const NEVER: Self = Self(u64::MAX);
+
+    /// Nanoseconds since the clock started.
+    pub const fn as_nanos(self) -> u64 {
+        self.0
+    }
+
+    pub const fn from_nanos(nanos: u64) -> Self {
+        Self(nanos)
+    }
+
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
+    pub const fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+}
+
+fn saturating_nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+impl Add<Duration> for Instant {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(saturating_nanos(duration)))
+    }
+}
+
+impl Sub<Duration> for Instant {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(saturating_nanos(duration)))
+    }
+}
+
+impl Sub for Instant {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.since(earlier)
+    }
+}
+
+impl AddAssign<Duration> for Instant {
+    fn add_assign(&mut self, duration: Duration) {
+        *self = *self + duration;
+    }
+}
+
+impl SubAssign<Duration> for Instant {
+    fn sub_assign(&mut self, duration: Duration) {
+        *self = *self - duration;
+    }
+}

@@ -1,0 +1,62 @@
+//! Which node has each address on its interface, or had it last, according to the bids.
+//!
+//! This is for people, and for the next holder. No grant depends on it.
+
+use crate::{Bidder, Departure, Instant, NodeId, Reason, RunId, Stance};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Holders(BTreeMap<IpAddr, Tenure>);
+
+#[derive(Clone, Debug, Hash)]
+struct Tenure {
+    node: NodeId,
+    run: RunId,
+    /// Why it ends, as far as is known.
+    reason: Reason,
+    ended_at: Option<Instant>,
+}
+
+impl Holders {
+    pub fn holder(&self, address: IpAddr) -> Option<&NodeId> {
+        self.0.get(&address).filter(|tenure| tenure.ended_at.is_none()).map(|tenure| &tenure.node)
+    }
+
+    /// Returns how the last hold has ended. One that seems to go on is about to be lost.
+    pub fn departure(&self, address: IpAddr, now: Instant) -> Option<Departure> {
+        let Tenure { node, reason, ended_at, .. } = self.0.get(&address)?;
+        Some(Departure { node: node.clone(), reason: *reason, ago: now - ended_at.unwrap_or(now) })
+    }
+
+    /// Follows the bids for an address. `newest` is the holding bidder that was heard last.
+    pub fn update(&mut self, address: IpAddr, newest: Option<Bidder>, now: Instant) {
+        let current = self.0.get_mut(&address).filter(|tenure| tenure.ended_at.is_none());
+        match (newest.map(|it| (it, it.bid.stance)), current) {
+            (Some((Bidder { node, run, .. }, Stance::Holding)), _) => {
+                let tenure = Tenure { node: node.clone(), run, reason: Reason::Lost, ended_at: None };
+                self.0.insert(address, tenure);
+            }
+            (Some((bidder, Stance::Leaving(reason))), Some(tenure)) if tenure.run == bidder.run => {
+                tenure.reason = reason;
+            }
+            (_, Some(Tenure { reason: Reason::Removed, .. })) => _ = self.0.remove(&address),
+            (_, Some(tenure)) => tenure.ended_at = Some(now),
+            (_, None) => {}
+        }
+    }
+
+    /// Ends the holds of a process that was last known to run at `at`. Returns their addresses.
+    pub fn end_run(&mut self, run: RunId, at: Instant) -> Vec<IpAddr> {
+        let own = self.0.iter_mut().filter(|(_, it)| it.run == run && it.ended_at.is_none());
+        let end = |(address, tenure): (&IpAddr, &mut Tenure)| {
+            tenure.ended_at = Some(at);
+            *address
+        };
+        own.map(end).collect()
+    }
+
+    pub fn keep_only(&mut self, is_known: impl Fn(&IpAddr) -> bool) {
+        self.0.retain(|address, tenure| tenure.ended_at.is_none() || is_known(address));
+    }
+}

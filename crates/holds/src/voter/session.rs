@@ -1,0 +1,61 @@
+//! What a voter knows about one process of a candidate.
+
+use crate::{Bid, Heartbeat, Instant, MAX_LEASE, NodeId, SessionId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Session {
+    pub id: SessionId,
+    pub node: NodeId,
+    /// `None` until the first heartbeat.
+    pub term: Option<Term>,
+    pub can_acquire: bool,
+    /// When the newest heartbeat was sent, on the candidate's clock.
+    pub newest_heartbeat: Instant,
+    /// When it arrived.
+    pub heard_at: Instant,
+    pub bids: BTreeMap<IpAddr, Bid>,
+    /// Addresses to recall for this candidate once its next heartbeat shows that it is alive.
+    pub successions: BTreeSet<IpAddr>,
+}
+
+/// How long a session lasts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Term {
+    pub until: Instant,
+    /// The lease that the candidate asked for.
+    pub lease: Duration,
+}
+
+impl Session {
+    pub fn new(id: SessionId, node: NodeId) -> Self {
+        Self {
+            id,
+            node,
+            term: None,
+            can_acquire: false,
+            newest_heartbeat: Instant::default(),
+            heard_at: Instant::default(),
+            bids: BTreeMap::new(),
+            successions: BTreeSet::new(),
+        }
+    }
+
+    /// Extends the session, but never shortens it. Returns true if other bids count from now on.
+    pub fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) -> bool {
+        let is_news = self.term.is_none() || self.can_acquire != heartbeat.can_acquire;
+        let term = Term { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };
+        self.term = self.term.max(Some(term));
+        self.can_acquire = heartbeat.can_acquire;
+        (self.newest_heartbeat, self.heard_at) = (heartbeat.sent_at, now);
+        is_news
+    }
+
+    /// Returns the bid for an address, if the candidate holds it or could get a majority for it.
+    pub fn valid_bid(&self, address: IpAddr) -> Option<Bid> {
+        let bid = self.term.and(self.bids.get(&address))?;
+        (self.can_acquire || bid.is_holding()).then_some(*bid)
+    }
+}

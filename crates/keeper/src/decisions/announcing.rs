@@ -1,0 +1,365 @@
+//! Announcements and probes: when they are sent, and how claims of other hosts are handled (RFC
+//! 5227 §2.4).
+//!
+//! If another host claims a shared address, the keeper reports it, announces the address again, and
+//! keeps it. Two nodes of one cluster never hold the same address, so the other host doesn't belong
+//! to the cluster, and an administrator has to find it. The same is done for this node's own
+//! address.
+
+use super::{AddressKeeper, KeeperAction};
+use crate::frames::{FrameKind, MacAddress};
+use crate::messages::KeeperReport;
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_sys::clock::Instant;
+use std::time::Duration;
+
+const fn ms(n: u64) -> Duration {
+    Duration::from_millis(n)
+}
+
+/// Announcements for IPv4. The first three make up for lost frames. The others are spread over more
+/// than 1 s, because old kernels ignore a second update within that time.
+const ARP_OFFSETS: &[Duration] = &[ms(0), ms(50), ms(200), ms(1300), ms(2400), ms(3500), ms(4600)];
+/// Announcements for IPv6: at most three, 1 s apart (RFC 4861 §7.2.6).
+const ADVERTISEMENT_OFFSETS: &[Duration] = &[ms(0), ms(1000), ms(2000)];
+/// Two probes before a node may take the address, and two later ones.
+const PROBE_OFFSETS: &[Duration] = &[ms(0), ms(300), ms(1000), ms(2000)];
+/// A holder sends its first probe when the frames of the last holder have stopped. Without probes,
+/// it would never notice a host that answers for the address but doesn't announce it.
+const HOLDER_PROBE_OFFSETS: &[Duration] = &[ms(2000)];
+/// How often a node checks whether another machine has the node's own address.
+const OWN_ADDRESS_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// Switches forget an address after 300 s without frames.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(45);
+/// Minimum time between two frames. It prevents a burst after a delay.
+const MIN_FRAME_INTERVAL: Duration = ms(50);
+/// How long after the last probe an answer is accepted.
+const PROBE_ANSWER_TIMEOUT: Duration = ms(1000);
+
+/// Minimum time between two reports about the same host, and between two announcements against
+/// claims (DEFEND_INTERVAL in RFC 5227).
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// Frames of the last holder may arrive until this long after the address has moved here.
+const HANDOVER_SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Maximum number of hosts that are reported within [`DEFEND_INTERVAL`].
+const MAX_REPORTED_HOSTS: usize = 4;
+
+/// Minimum time between two announcements of this node's own address.
+///
+/// After each claim, the peers may send their replies to the other machine. A holder that gets none
+/// for most of a lease has to release its addresses, so the answer must be fast.
+const OWN_ADDRESS_DEFEND_INTERVAL: Duration = Duration::from_millis(100);
+/// A machine that claims this node's own address this soon after the start had it first.
+const FIRST_CLAIM_WINDOW: Duration = Duration::from_secs(3);
+/// That machine is considered gone after this time without a claim.
+const CLAIM_EXPIRY: Duration = Duration::from_secs(30);
+
+/// Times of frames: at fixed offsets after the start, then at a fixed interval or never again.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FrameSchedule {
+    offsets: &'static [Duration],
+    interval: Option<Duration>,
+    start: Instant,
+    sent: usize,
+    next: Option<Instant>,
+}
+
+impl FrameSchedule {
+    fn new(offsets: &'static [Duration], interval: Option<Duration>, now: Instant) -> Self {
+        Self { offsets, interval, start: now, sent: 0, next: Some(now + offsets[0]) }
+    }
+
+    /// Announcements during a hold.
+    fn announce(ipv6: bool, now: Instant) -> Self {
+        let offsets = if ipv6 { ADVERTISEMENT_OFFSETS } else { ARP_OFFSETS };
+        Self::new(offsets, Some(ANNOUNCE_INTERVAL), now)
+    }
+
+    /// Probes before a hold.
+    fn probe(now: Instant) -> Self {
+        Self::new(PROBE_OFFSETS, None, now)
+    }
+
+    /// Probes during a hold.
+    fn probe_as_holder(now: Instant) -> Self {
+        Self::new(HOLDER_PROBE_OFFSETS, Some(ANNOUNCE_INTERVAL), now)
+    }
+
+    /// Probes for this node's own address.
+    fn probe_own_address(now: Instant) -> Self {
+        Self::new(PROBE_OFFSETS, Some(OWN_ADDRESS_PROBE_INTERVAL), now)
+    }
+
+    /// Moves the next frame forward to `now`.
+    fn send_now(&mut self, now: Instant) {
+        self.next = Some(self.next.map_or(now, |next| next.min(now)));
+    }
+
+    pub(super) const fn next_frame_time(&self) -> Option<Instant> {
+        self.next
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.next.is_some_and(|next| now >= next)
+    }
+
+    /// Schedules the next frame after one was sent or couldn't be sent.
+    fn on_frame_sent(&mut self, now: Instant) {
+        self.sent = self.sent.saturating_add(1);
+        self.next = match self.offsets.get(self.sent) {
+            Some(&offset) => Some((self.start + offset).max(now + MIN_FRAME_INTERVAL)),
+            None => self.interval.map(|interval| now + interval),
+        };
+    }
+
+    /// Returns true if a frame that arrives now may be the answer to a probe.
+    fn is_awaiting_answers(&self, now: Instant) -> bool {
+        self.next.is_some()
+            || now < self.start + PROBE_OFFSETS[PROBE_OFFSETS.len() - 1] + PROBE_ANSWER_TIMEOUT
+    }
+}
+
+/// Limits the reactions to claims of other hosts.
+#[derive(Debug)]
+pub(super) struct AddressClaims {
+    reported: LogOnce<MacAddress>,
+    last_defended: Option<Instant>,
+}
+
+impl Default for AddressClaims {
+    fn default() -> Self {
+        Self { reported: LogOnce::new(DEFEND_INTERVAL, MAX_REPORTED_HOSTS), last_defended: None }
+    }
+}
+
+impl AddressClaims {
+    /// Returns true if the address may be announced against a claim now.
+    fn start_defence(&mut self, now: Instant) -> bool {
+        let may_defend = self.last_defended.is_none_or(|at| now >= at + DEFEND_INTERVAL);
+        if may_defend {
+            self.last_defended = Some(now);
+        }
+        may_defend
+    }
+}
+
+impl AddressKeeper {
+    /// Handles another host's claim. It is ignored if it can be a frame of another holder.
+    pub(super) fn on_claim(&mut self, mac: MacAddress, now: Instant) {
+        let is_conflict = match self.hold.filter(|current| current.is_held) {
+            Some(current) => now >= current.held_since + HANDOVER_SETTLE_TIME,
+            None => self.probing.is_some_and(|probes| probes.is_awaiting_answers(now)),
+        };
+        if !is_conflict {
+            return;
+        }
+        if self.claims.reported.should_log(now, mac) {
+            self.queue_report(KeeperReport::Claimed { mac });
+        }
+        // There are only announcements during a hold.
+        if let Some(announcing) = &mut self.announcing
+            && self.claims.start_defence(now)
+        {
+            announcing.send_now(now);
+        }
+    }
+
+    /// Begins the probes that the daemon has ordered. A host that has answered earlier ones is
+    /// reported again, or it would seem to be gone.
+    pub(super) fn start_probing(&mut self, now: Instant) {
+        self.probing = Some(FrameSchedule::probe(now));
+        self.claims.reported.clear();
+        self.queue_report(KeeperReport::Probing);
+    }
+
+    pub(super) fn start_announcing(&mut self, now: Instant) {
+        self.needs_reply_form = false;
+        if self.config.announce {
+            self.announcing = Some(FrameSchedule::announce(self.config.address.is_ipv6(), now));
+            self.watching = Some(FrameSchedule::probe_as_holder(now));
+        }
+    }
+
+    /// Sends no frames before this time, because many other addresses are being announced.
+    pub fn delay_frames(&mut self, until: Instant) {
+        self.frames_from = until;
+    }
+
+    pub(super) fn next_frame_time(&self) -> Option<Instant> {
+        let schedules = [self.announcing, self.probing, self.watching];
+        let next = schedules.iter().flatten().filter_map(FrameSchedule::next_frame_time).min()?;
+        Some(next.max(self.frames_from))
+    }
+
+    pub(super) fn next_frame(&mut self, now: Instant) -> Option<KeeperAction> {
+        if now < self.frames_from {
+            return None;
+        }
+        if let Some(announcing) = self.announcing.as_mut().filter(|s| s.is_due(now)) {
+            let is_reply_form = self.needs_reply_form;
+            self.needs_reply_form = !is_reply_form && !self.config.address.is_ipv6();
+            if !self.needs_reply_form {
+                announcing.on_frame_sent(now);
+            }
+            let kind = if is_reply_form { FrameKind::AnnounceReply } else { FrameKind::Announce };
+            return Some(KeeperAction::SendFrame(kind));
+        }
+        let probes = [&mut self.watching, &mut self.probing].into_iter().flatten();
+        let due = probes.into_iter().find(|schedule| schedule.is_due(now))?;
+        due.on_frame_sent(now);
+        Some(KeeperAction::SendFrame(FrameKind::Probe))
+    }
+}
+
+/// Detects other machines that claim this node's own address, and announces it against them.
+#[derive(Debug)]
+pub(super) struct OwnAddressDefence {
+    probes: FrameSchedule,
+    claims: AddressClaims,
+    /// Until then, the address is left to a machine that had it first. Otherwise two copies of a
+    /// machine would announce it against each other forever.
+    yields_until: Instant,
+    /// No announcement before this time.
+    announce_at: Instant,
+    needs_announcement: bool,
+}
+
+impl OwnAddressDefence {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            probes: FrameSchedule::probe_own_address(now),
+            claims: AddressClaims::default(),
+            yields_until: now + FIRST_CLAIM_WINDOW,
+            announce_at: now,
+            needs_announcement: false,
+        }
+    }
+
+    /// Handles another machine's claim. Returns true if it has to be reported to the daemon.
+    pub(super) fn on_claim(&mut self, mac: MacAddress, now: Instant) -> bool {
+        if now < self.yields_until {
+            self.yields_until = now + CLAIM_EXPIRY;
+        } else {
+            self.needs_announcement = true;
+        }
+        self.claims.reported.should_log(now, mac)
+    }
+
+    /// Returns the next frame if it is due.
+    pub(super) fn next_frame(&mut self, now: Instant) -> Option<FrameKind> {
+        if self.needs_announcement && now >= self.announce_at {
+            self.needs_announcement = false;
+            self.announce_at = now + OWN_ADDRESS_DEFEND_INTERVAL;
+            return Some(FrameKind::Announce);
+        }
+        if !self.probes.is_due(now) {
+            return None;
+        }
+        self.probes.on_frame_sent(now);
+        Some(FrameKind::Probe)
+    }
+
+    pub(super) fn next_frame_time(&self) -> Option<Instant> {
+        let announcement = self.needs_announcement.then_some(self.announce_at);
+        self.probes.next_frame_time().into_iter().chain(announcement).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(mut s: FrameSchedule, count: usize) -> Vec<u64> {
+        let mut times = Vec::new();
+        while let (Some(at), true) = (s.next_frame_time(), times.len() < count) {
+            times.push(at.as_nanos() / 1_000_000);
+            s.on_frame_sent(at);
+        }
+        times
+    }
+
+    #[test]
+    fn arp_announcements_start_fast_and_never_end() {
+        let s = FrameSchedule::announce(false, Instant::default());
+        assert_eq!(run(s, 9), [0, 50, 200, 1300, 2400, 3500, 4600, 49_600, 94_600]);
+    }
+
+    #[test]
+    fn three_advertisements_are_followed_by_regular_ones() {
+        assert_eq!(
+            run(FrameSchedule::announce(true, Instant::default()), 5),
+            [0, 1000, 2000, 47_000, 92_000]
+        );
+    }
+
+    #[test]
+    fn answers_are_accepted_for_a_while_after_the_last_probe() {
+        let mut s = FrameSchedule::probe(Instant::default());
+        assert_eq!(run(s, 9), [0, 300, 1000, 2000]);
+        let at = |n: u64| Instant::from_nanos(n * 1_000_000);
+        [0, 300, 1000, 2000].into_iter().for_each(|ms| s.on_frame_sent(at(ms)));
+        assert_eq!(
+            (s.next_frame_time(), s.is_awaiting_answers(at(2999)), s.is_awaiting_answers(at(3000))),
+            (None, true, false)
+        );
+    }
+
+    #[test]
+    fn a_holder_waits_before_its_first_probe() {
+        assert_eq!(
+            run(FrameSchedule::probe_as_holder(Instant::default()), 3),
+            [2000, 47_000, 92_000]
+        );
+    }
+
+    #[test]
+    fn an_early_frame_replaces_the_next_one() {
+        let at = |n: u64| Instant::from_nanos(n * 1_000_000);
+        let mut s = FrameSchedule::announce(false, at(0));
+        (0..7).for_each(|_| s.next_frame_time().into_iter().for_each(|t| s.on_frame_sent(t)));
+        s.send_now(at(20_000));
+        assert_eq!(s.next_frame_time(), Some(at(20_000)));
+        s.on_frame_sent(at(20_000));
+        assert_eq!(s.next_frame_time(), Some(at(65_000)));
+    }
+
+    #[test]
+    fn there_is_no_burst_after_a_delay() {
+        let mut s = FrameSchedule::announce(false, Instant::default());
+        let late = Instant::from_nanos(10_000_000_000);
+        s.on_frame_sent(late);
+        assert_eq!(s.next_frame_time(), Some(late + MIN_FRAME_INTERVAL));
+    }
+
+    /// Returns the frames that are sent in the second after `from` (ms), while another machine
+    /// claims the address 500 times.
+    fn flood(own: &mut OwnAddressDefence, from: u64) -> Vec<FrameKind> {
+        let each = (from..from + 1000).step_by(2).map(|ms| Instant::from_nanos(ms * 1_000_000));
+        each.flat_map(|now| {
+            own.on_claim([2; 6], now);
+            own.next_frame(now)
+        })
+        .collect()
+    }
+
+    #[test]
+    fn many_claims_cause_at_most_ten_announcements_a_second() {
+        let mut own = OwnAddressDefence::new(Instant::default());
+        (0..4).for_each(|n| {
+            assert_eq!(
+                own.next_frame(Instant::from_nanos(n * 1_000_000_000)),
+                Some(FrameKind::Probe)
+            )
+        });
+        assert_eq!(flood(&mut own, 4000), [FrameKind::Announce; 10]);
+    }
+
+    #[test]
+    fn a_machine_that_had_the_address_first_keeps_it() {
+        let mut own = OwnAddressDefence::new(Instant::default());
+        let announces =
+            |own: &mut OwnAddressDefence, from| flood(own, from).contains(&FrameKind::Announce);
+        assert_eq!([1000, 25_000, 54_000].map(|ms| announces(&mut own, ms)), [false; 3]);
+        assert!(announces(&mut own, 86_000), "the other machine was silent for more than 30 s");
+    }
+}

@@ -1,0 +1,214 @@
+//! Decisions that concern the keeper process as a whole: when it kills the daemon, when it exits,
+//! and how it defends this node's own address. Pure, like the decisions about shared addresses.
+
+use super::announcing::OwnAddressDefence;
+use super::types::{DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME};
+use crate::messages::{FromKeeper, KeeperReport};
+use kube_vip_common::spread::MAX_DRAIN_TIMEOUT;
+use kube_vip_sys::clock::Instant;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// How long the daemon may take to exit after [`DAEMON_STOP_TIMEOUT`]. Then it is killed.
+const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// If the kernel doesn't report the end of the killed daemon within this time, it counts as ended.
+/// The service manager ends what is left of it.
+const DAEMON_KILL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What has been done for addresses that this node no longer holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShutdownProgress {
+    /// The kernel no longer lists them.
+    pub addresses_removed: bool,
+    /// All proofs of release were sent.
+    pub peers_notified: bool,
+}
+
+impl ShutdownProgress {
+    pub const DONE: Self = Self { addresses_removed: true, peers_notified: true };
+
+    /// Returns the progress of all together.
+    pub fn combine(all: impl Iterator<Item = Self>) -> Self {
+        all.fold(Self::DONE, |one, other| Self {
+            addresses_removed: one.addresses_removed && other.addresses_removed,
+            peers_notified: one.peers_notified && other.peers_notified,
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct KeeperLifecycle {
+    /// When the daemon has to be done with its handover.
+    stop_at: Option<Instant>,
+    /// How much longer it may take to exit.
+    exit_delay: Duration,
+    was_killed: bool,
+    daemon_ended_at: Option<Instant>,
+    /// The newest [`FromKeeper::Fence`].
+    fence_errno: Option<i32>,
+    reports: ReportQueue,
+    /// `None` if the node has no peers.
+    own_address: Option<OwnAddressDefence>,
+}
+
+impl KeeperLifecycle {
+    /// Starts to check for other machines with this node's own address.
+    pub fn defend_own_address(&mut self, now: Instant) {
+        self.own_address = Some(OwnAddressDefence::new(now));
+    }
+
+    /// Gives the daemon more time to exit. Its addresses are removed as early as ever.
+    pub fn delay_exit(&mut self, delay: Duration) {
+        let total = self.exit_delay.saturating_add(delay);
+        self.exit_delay = total.min(MAX_DRAIN_TIMEOUT) + Duration::from_secs(1);
+    }
+
+    /// Queues a report that doesn't come from an [`super::AddressKeeper`].
+    pub fn queue_report(&mut self, report: FromKeeper) {
+        self.reports.push(report);
+    }
+
+    /// Handles the result of a change of the kernel fence: 0 or an errno. `is_complete` is false if an
+    /// address still [lacks it](super::AddressKeeper::lacks_fence), because an earlier change failed.
+    ///
+    /// Other nodes only wait for a short time if the kernel is certain to block each address.
+    pub fn on_fence_changed(&mut self, errno: i32, is_complete: bool) {
+        if (errno != 0 || is_complete) && self.fence_errno.replace(errno) != Some(errno) {
+            self.queue_report(FromKeeper::Fence { errno });
+        }
+    }
+
+    /// Handles an input. Those that concern only a shared address are ignored.
+    pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
+        match input {
+            KeeperInput::Stop => {
+                self.stop_at.get_or_insert(now + DAEMON_STOP_TIMEOUT);
+                self.queue_report(FromKeeper::Stopping);
+            }
+            KeeperInput::DaemonClosed => self.on_daemon_closed(now),
+            KeeperInput::DaemonEnded => {
+                self.on_daemon_closed(now);
+                self.daemon_ended_at.get_or_insert(now);
+            }
+            KeeperInput::Claim(mac)
+                if self.own_address.as_mut().is_some_and(|own| own.on_claim(mac, now)) =>
+            {
+                self.queue_report(FromKeeper::OwnAddressClaimed { mac });
+            }
+            KeeperInput::ReportSent => self.reports.remove_sent(),
+            KeeperInput::SocketFull(true) => self.reports.block(),
+            // The other reports needn't be repeated: the events they are about happen again.
+            KeeperInput::SocketFull(false) => {
+                if self.reports.unblock()
+                    && let Some(errno) = self.fence_errno
+                {
+                    self.queue_report(FromKeeper::Fence { errno });
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_daemon_closed(&mut self, now: Instant) {
+        self.reports.close();
+        self.stop_at.get_or_insert(now + DAEMON_STOP_TIMEOUT);
+    }
+
+    /// Returns the next action. Call it only when no address needs one. `progress` returns that of all
+    /// addresses together.
+    pub fn next_action(
+        &mut self,
+        now: Instant,
+        progress: impl FnOnce() -> ShutdownProgress,
+    ) -> KeeperAction {
+        if let Some(report) = self.reports.next_to_send() {
+            return KeeperAction::SendReport(report);
+        }
+        if let Some(kind) = self.own_address.as_mut().and_then(|own| own.next_frame(now)) {
+            return KeeperAction::SendFrame(kind);
+        }
+        let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay);
+        if self.was_killed && kill_at.is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT) {
+            self.daemon_ended_at.get_or_insert(now);
+        }
+        if let Some(ended_at) = self.daemon_ended_at {
+            let progress = progress();
+            if progress == ShutdownProgress::DONE || now >= ended_at + MAX_ADDRESS_LIFETIME {
+                return KeeperAction::Exit { gone: progress.addresses_removed };
+            }
+        } else if kill_at.is_some_and(|at| now >= at)
+            && !std::mem::replace(&mut self.was_killed, true)
+        {
+            return KeeperAction::KillDaemon;
+        }
+        let times = [
+            kill_at,
+            kill_at.map(|at| at + DAEMON_KILL_TIMEOUT),
+            self.daemon_ended_at.map(|at| at + MAX_ADDRESS_LIFETIME),
+            self.own_address.as_ref().and_then(OwnAddressDefence::next_frame_time),
+        ];
+        KeeperAction::Wait(times.into_iter().flatten().filter(|at| *at > now).min())
+    }
+}
+
+/// Maximum number of reports that wait for a daemon that doesn't read.
+pub(super) const MAX_QUEUED_REPORTS: usize = 16;
+
+/// Reports for the daemon. If the queue is full, the oldest one is dropped, but not a `Removed`.
+#[derive(Debug)]
+pub(super) struct ReportQueue {
+    queue: VecDeque<FromKeeper>,
+    /// The daemon's socket is full.
+    is_blocked: bool,
+    has_dropped: bool,
+    is_closed: bool,
+}
+
+impl Default for ReportQueue {
+    fn default() -> Self {
+        // The keeper must not allocate memory later.
+        let queue = VecDeque::with_capacity(MAX_QUEUED_REPORTS);
+        Self { queue, is_blocked: false, has_dropped: false, is_closed: false }
+    }
+}
+
+impl ReportQueue {
+    pub(super) fn push(&mut self, report: FromKeeper) {
+        if self.queue.len() >= MAX_QUEUED_REPORTS {
+            let is_removed =
+                |r: &FromKeeper| matches!(r, FromKeeper::Address(_, KeeperReport::Removed { .. }));
+            let oldest = self.queue.iter().position(|r| !is_removed(r)).unwrap_or(0);
+            self.queue.remove(oldest);
+            self.has_dropped = true;
+        }
+        self.queue.push_back(report);
+    }
+
+    pub(super) fn next_to_send(&self) -> Option<FromKeeper> {
+        self.queue.front().filter(|_| !self.is_blocked && !self.is_closed).copied()
+    }
+
+    pub(super) fn remove_sent(&mut self) {
+        self.queue.pop_front();
+    }
+
+    pub(super) fn block(&mut self) {
+        self.is_blocked = true;
+    }
+
+    /// Continues when the socket has space again. Returns true if reports were dropped.
+    pub(super) fn unblock(&mut self) -> bool {
+        self.is_blocked = false;
+        std::mem::take(&mut self.has_dropped)
+    }
+
+    /// Stops sending, because the daemon has closed its socket. Returns true the first time.
+    pub(super) fn close(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_closed, true)
+    }
+
+    /// Returns true if there is nothing left to send.
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty() || self.is_closed
+    }
+}

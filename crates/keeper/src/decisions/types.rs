@@ -1,0 +1,134 @@
+//! Inputs and actions of the keeper's decisions.
+
+use kube_vip_holds::HoldId;
+use crate::frames::{FrameKind, MacAddress};
+use crate::messages::{FromKeeper, KeeperOrder};
+use crate::route_messages::AddressChange;
+use kube_vip_sys::clock::Instant;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+/// How long the daemon may take to hand over its addresses after the keeper was told to stop. Then
+/// the keeper removes them.
+pub const DAEMON_STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Lifetime that the kernel gives an address while its fence works.
+///
+/// Every renewal is an event that wakes other programs, so it should be rare. The lifetime only
+/// matters if the keeper is dead or frozen and another program deletes its fence at the same time.
+pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(7);
+/// Lifetime that the kernel gives an address without a fence.
+pub const UNFENCED_ADDRESS_LIFETIME: Duration = Duration::from_secs(2);
+/// The keeper renews an address this long before its lifetime ends, in case the machine is
+/// overloaded.
+pub const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
+
+/// How much later than possible the kernel may remove an address (measured on Linux 6.18).
+const MAX_REMOVAL_DELAY: Duration = Duration::from_millis(1500);
+/// How long the kernel may keep an address after its last renewal if no process removes it.
+pub const MAX_ADDRESS_LIFETIME: Duration = ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
+/// The same for a hold without a fence. The promises of the members last at least as long.
+pub const MAX_UNFENCED_ADDRESS_LIFETIME: Duration =
+    UNFENCED_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
+
+/// Settings that don't change while the keeper runs.
+#[derive(Clone, Copy, Debug)]
+pub struct AddressKeeperConfig {
+    /// Maximum duration of a hold.
+    pub max_hold: Duration,
+    pub announce: bool,
+    pub address: IpAddr,
+    /// There are peers that need the proof of release.
+    pub has_peers: bool,
+}
+
+impl Default for AddressKeeperConfig {
+    fn default() -> Self {
+        Self {
+            max_hold: Duration::ZERO,
+            announce: false,
+            address: Ipv4Addr::UNSPECIFIED.into(),
+            has_peers: false,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeeperInput {
+    Order(KeeperOrder),
+    /// Result of a [`KeeperAction::ChangeAddress`], or of a failed [`KeeperAction::DumpAddresses`]:
+    /// 0 or an errno.
+    KernelAnswer(i32),
+    /// Result of a successful [`KeeperAction::DumpAddresses`].
+    AddressesDumped {
+        /// Our interface has the address, and this program added it.
+        ours: bool,
+        /// This host has the address, and another program added it.
+        foreign: bool,
+    },
+    /// Result of a [`KeeperAction::WriteFence`]: the common deadline of all addresses, or an errno.
+    /// An address may have an earlier deadline of its own.
+    ///
+    /// The other addresses get it too if a change has succeeded.
+    FenceAnswer(Result<Instant, i32>),
+    /// Another program had deleted the fence's table. The result of the last
+    /// [`KeeperAction::WriteFence`] follows.
+    FenceLost,
+    /// The kernel refused to translate the ports of `redirect`. Contains the errno.
+    RedirectFailed(i32),
+    /// The kernel reported a change of the address, or such events were lost. The keeper must read
+    /// the addresses again.
+    AddressEvent,
+    /// Current state of the interface.
+    Link {
+        present: bool,
+        /// The interface is up and has a carrier.
+        up: bool,
+    },
+    /// Index of the interface, if the nodes talk to each other over another one.
+    Lan(Option<u32>),
+    /// Another host claims the address. For [`super::KeeperLifecycle`], this node's own address.
+    Claim(MacAddress),
+    /// The keeper has to stop.
+    Stop,
+    /// The daemon closed its socket, because it is exiting or has crashed.
+    DaemonClosed,
+    DaemonEnded,
+    /// The configuration file has been read again. True if it contains the address.
+    Configured(bool),
+    /// The last [`KeeperAction::SendReport`] was sent.
+    ReportSent,
+    /// True if the daemon's socket is full, false if there is space again.
+    SocketFull(bool),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeeperAction {
+    /// Change the address. The result is a [`KeeperInput::KernelAnswer`].
+    ChangeAddress(AddressChange),
+    /// Close all TCP connections to the address. There is no result.
+    CloseConnections,
+    /// Write [`super::AddressKeeper::fence_deadline`] to the kernel fence. The result is a
+    /// [`KeeperInput::FenceAnswer`].
+    WriteFence,
+    /// Send all peers the proof that this hold has ended. There is no result.
+    SendReleaseProof {
+        hold: HoldId,
+    },
+    /// Read all addresses of this host. The result is [`KeeperInput::AddressesDumped`], or
+    /// [`KeeperInput::KernelAnswer`] if it fails.
+    DumpAddresses,
+    SendFrame(FrameKind),
+    /// Send a report to the daemon. The result is [`KeeperInput::ReportSent`] or
+    /// [`KeeperInput::SocketFull`].
+    SendReport(FromKeeper),
+    /// Kill the daemon, which didn't exit in time.
+    KillDaemon,
+    /// Exit: the daemon has ended, and there is nothing left to do.
+    Exit {
+        /// False if the kernel still lists an address. It disappears at the end of its lifetime.
+        gone: bool,
+    },
+    /// Do nothing until there is an input, or until this time.
+    Wait(Option<Instant>),
+}

@@ -1,0 +1,367 @@
+//! Messages between daemon and keeper, and how they are sent: over a socket pair (SOCK_SEQPACKET),
+//! each in a datagram of its own. Both processes run the same program.
+
+use kube_vip_holds::{Hold, HoldId};
+use crate::hello::LanHello;
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, recv, send};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, AsRawFd};
+use std::time::Duration;
+
+/// A message from the daemon. For each address, the keeper follows only the newest order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ToKeeper {
+    Address(IpAddr, KeeperOrder),
+    /// Read the configuration file again. The reply is [`FromKeeper::Reloaded`].
+    ///
+    /// Addresses that are no longer in the file are removed. The daemon may order new ones after
+    /// the reply.
+    Reload,
+    /// Broadcast this hello on an interface that has a shared address.
+    SayHello {
+        /// From a [`KeeperReport::Lan`].
+        lan: u32,
+        hello: LanHello,
+    },
+    /// The daemon needs this much longer to stop, because it waits for its clients.
+    DelayStop(Duration),
+}
+
+/// An order for one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeeperOrder {
+    /// Have the address until the hold's deadline. Repeated with each acknowledged heartbeat.
+    ///
+    /// A deadline in the past is ignored. The latest possible one is now +
+    /// [`super::KeeperConfig::max_hold`].
+    Hold(Hold),
+    /// Remove the address now. The reply is [`KeeperReport::Removed`], even if there was no hold.
+    Release {
+        /// This hold and all earlier ones can't begin again. The reply contains this id, or that of
+        /// a newer hold that has ended.
+        hold: HoldId,
+    },
+    /// Ask the network several times whether another host has the address.
+    ///
+    /// The reply is [`KeeperReport::Probing`]. An answer is reported as [`KeeperReport::Claimed`].
+    /// Silence isn't reported.
+    Probe,
+    /// Close the connections that are left from earlier holds, because another node has the address
+    /// now. Ignored during a hold.
+    CloseConnections,
+}
+
+/// A message from the keeper.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FromKeeper {
+    Address(IpAddr, KeeperReport),
+    /// The keeper has to stop. The daemon must hand over its addresses within
+    /// [`super::decisions::DAEMON_STOP_TIMEOUT`] and exit soon after.
+    Stopping,
+    /// Another machine claims this node's own address. Sent at most every 10 s for each machine.
+    OwnAddressClaimed {
+        mac: [u8; 6],
+    },
+    /// Reply to [`ToKeeper::Reload`]. After an error, the keeper continues with the addresses it
+    /// had.
+    Reloaded(Result<(), KeeperReloadError>),
+    /// State of the kernel fence, which works for all addresses or for none. Sent at the start and
+    /// after each change.
+    ///
+    /// Without the fence, an address that no process removes stays until its lifetime ends.
+    Fence {
+        /// 0 if the fence is in place, otherwise an OS error number. EOPNOTSUPP and some others
+        /// mean that this kernel has no nf_tables.
+        errno: i32,
+    },
+    /// Some machine has sent a hello on an interface that has a shared address.
+    Hello {
+        lan: u32,
+        hello: LanHello,
+    },
+}
+
+/// A change of one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeeperReport {
+    /// The kernel has added the address to its interface.
+    Held {
+        hold: HoldId,
+        /// Time since the order.
+        took: Duration,
+    },
+    /// The address is gone: the kernel no longer lists it, or lists only another program's.
+    Removed {
+        /// The last hold that was ordered.
+        hold: HoldId,
+        why: RemovalReason,
+        /// Time since the hold ended.
+        took: Duration,
+    },
+    /// The hold did not begin. `Removed` follows if `why` is `Foreign`, `NoInterface` or `Kernel`.
+    Refused { hold: HoldId, why: RefusalReason },
+    /// Another program removed the address during a hold. The keeper has added and announced it
+    /// again.
+    Restored {
+        /// Time since the kernel reported the removal.
+        took: Duration,
+    },
+    /// State of the address's interface. Sent at the start and after each change.
+    Link {
+        /// True if the interface is up and has a carrier.
+        up: bool,
+    },
+    /// Index of the address's interface, if it is Ethernet and the nodes talk to each other over
+    /// another one. Sent after each change; before the first one, it is `None`.
+    Lan { interface: Option<u32> },
+    /// Reply to [`KeeperOrder::Probe`].
+    Probing,
+    /// Another host answers for the address or announces it, while this node holds it or probes for
+    /// it. Sent at most every 10 s for each host, and for at most four hosts in that time,
+    /// unless there is a new order to probe.
+    Claimed { mac: [u8; 6] },
+    /// Another program on this host has added the address, or another keeper has locked it. Or that
+    /// has ended.
+    Foreign { present: bool },
+    /// The kernel refused a request, which the keeper will repeat. Sent at most once a second for
+    /// each address.
+    KernelError { task: KernelTask, errno: i32 },
+}
+
+/// Why an address was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RemovalReason {
+    /// The daemon ordered the release, or ordered another hold.
+    Released,
+    /// The hold expired.
+    Deadline,
+    /// The keeper has to stop, and the daemon didn't release the address in time.
+    Stopping,
+    InterfaceRemoved,
+    /// Another program took the address over with `ip addr replace`. The keeper leaves it alone.
+    Foreign,
+    Refused,
+    /// The address was removed from the configuration file.
+    NotConfigured,
+    /// The keeper is frozen or was killed, and the kernel has blocked the address.
+    ///
+    /// This node can't hold the address until the keeper sends a report about it.
+    KeeperUnresponsive,
+}
+
+impl RemovalReason {
+    /// Returns true if this node has given the address up, so the connections to it are over.
+    /// Otherwise they continue if it gets the address back.
+    pub fn ends_connections(self) -> bool {
+        matches!(self, Self::Released | Self::Stopping | Self::NotConfigured)
+    }
+}
+
+/// Why a hold did not begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RefusalReason {
+    /// Another program has added the address to this host.
+    Foreign,
+    /// This hold has ended. Only a newer one may begin.
+    AlreadyEnded,
+    Stopping,
+    NoInterface,
+    /// The address isn't in the configuration file that the keeper read last.
+    NotConfigured,
+    /// The hold had begun, but the address disappeared and could not be put back for the length of a
+    /// hold.
+    KeepsDisappearing,
+    /// The kernel refused to add the address. Contains the OS error number, e.g. EPERM.
+    Kernel(i32),
+}
+
+/// Why the keeper could not use the changed configuration file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeeperReloadError {
+    /// The file can't be read or is invalid. The keeper has logged the details.
+    InvalidFile,
+    /// Another keeper on this host has this address.
+    OtherKeeper(IpAddr),
+}
+
+/// A request to the kernel, for error messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KernelTask {
+    Add,
+    Renew,
+    Remove,
+    Dump,
+    /// Check that the table of the kernel fence exists.
+    Fence,
+    /// Translate the ports of `redirect`.
+    Redirect,
+}
+
+impl fmt::Display for RemovalReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Released => "requested by the daemon",
+            Self::Deadline => "the permission to have it expired",
+            Self::Stopping => "kube-vip is stopping",
+            Self::InterfaceRemoved => "the interface was removed",
+            Self::Foreign => "another program on this host took it over",
+            Self::Refused => "it could not be added",
+            Self::NotConfigured => "it was removed from the configuration",
+            Self::KeeperUnresponsive => {
+                "the keeper process doesn't respond, so the kernel blocked the address"
+            }
+        })
+    }
+}
+
+impl fmt::Display for RefusalReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Foreign => f.write_str(
+                "another program has added it to this host; remove it first (`ip address del`)",
+            ),
+            Self::AlreadyEnded => f.write_str("this permission has already ended"),
+            Self::Stopping => f.write_str("kube-vip is stopping"),
+            Self::NoInterface => f.write_str("the interface does not exist"),
+            Self::NotConfigured => f.write_str(
+                "it isn't in the configuration that the keeper process has read; reload or restart kube-vip",
+            ),
+            Self::KeepsDisappearing => f.write_str(
+                "another program on this host keeps removing it, or the kernel refuses to add it again",
+            ),
+            Self::Kernel(errno) => {
+                write!(f, "the kernel refused it: {}", io::Error::from_raw_os_error(*errno))
+            }
+        }
+    }
+}
+
+impl fmt::Display for KeeperReloadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InvalidFile => {
+                f.write_str("the keeper process can't use the file (see the log for details)")
+            }
+            Self::OtherKeeper(address) => {
+                write!(f, "another kube-vip process on this host has {address}")
+            }
+        }
+    }
+}
+
+impl fmt::Display for KernelTask {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Add => "add the address",
+            Self::Renew => "renew the lifetime of the address",
+            Self::Remove => "remove the address",
+            Self::Dump => "list the addresses of this host",
+            Self::Redirect => "translate the ports of `redirect` (needs the kernel modules nft_nat, nft_ct, nft_fib and nft_socket)",
+            Self::Fence => "find its nf_tables tables",
+        })
+    }
+}
+
+/// Maximum length of a message. A test verifies it.
+const MAX_KEEPER_MESSAGE_BYTES: usize = 256;
+
+/// Sends a message without waiting.
+pub(super) fn send_message(fd: &impl AsFd, message: &impl Serialize) -> io::Result<()> {
+    let mut buffer = [0; MAX_KEEPER_MESSAGE_BYTES];
+    let bytes = postcard::to_slice(message, &mut buffer).map_err(|_| io::ErrorKind::InvalidData)?;
+    let sent = send(fd.as_fd().as_raw_fd(), bytes, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL);
+    sent.map(drop).map_err(io::Error::from)
+}
+
+/// Receives a message without waiting. Returns `None` if the other process has ended or sent an
+/// invalid message.
+pub(super) fn receive_message<T: DeserializeOwned>(fd: &impl AsFd) -> io::Result<Option<T>> {
+    let mut buffer = [0; MAX_KEEPER_MESSAGE_BYTES];
+    loop {
+        return match recv(fd.as_fd().as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
+            Ok(0) | Err(Errno::ECONNRESET) => Ok(None),
+            Ok(n) => Ok(postcard::from_bytes(&buffer[..n]).ok()),
+            Err(Errno::EINTR) => continue,
+            Err(e) => Err(e.into()),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kube_vip_holds::NodeId;
+    use kube_vip_sys::clock::Instant;
+    use std::fmt::Debug;
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    const HOLD: HoldId = HoldId { node: u64::MAX, run: u64::MAX, number: u64::MAX };
+    const TOOK: Duration = Duration::new(u64::MAX, 999_999_999);
+    const V4: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
+    const V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 1, 2, 3, 4, 5, 6, 7));
+
+    fn longest_hello() -> LanHello {
+        let nodes: Vec<NodeId> = (u64::MAX - 40..u64::MAX).map(NodeId::from).collect();
+        let sent_at = Instant::from_nanos(u64::MAX);
+        LanHello::new(&nodes[0], u64::MAX, sent_at, nodes.iter().map(|node| (node, true)))
+    }
+
+    fn longest_order(address: IpAddr) -> (ToKeeper, u16) {
+        let hold = Hold { id: HOLD, until: Instant::from_nanos(u64::MAX), fenced: true };
+        (ToKeeper::Address(address, KeeperOrder::Hold(hold)), u16::MAX)
+    }
+
+    fn longest_reports(address: IpAddr) -> [FromKeeper; 5] {
+        let why = RemovalReason::KeeperUnresponsive;
+        let report = |report| FromKeeper::Address(address, report);
+        [
+            report(KeeperReport::Removed { hold: HOLD, why, took: TOOK }),
+            report(KeeperReport::Refused { hold: HOLD, why: RefusalReason::Kernel(i32::MIN) }),
+            report(KeeperReport::KernelError { task: KernelTask::Fence, errno: i32::MIN }),
+            FromKeeper::Reloaded(Err(KeeperReloadError::OtherKeeper(address))),
+            FromKeeper::Hello { lan: u32::MAX, hello: longest_hello() },
+        ]
+    }
+
+    fn assert_sent_unchanged<T: Serialize + DeserializeOwned + PartialEq + Debug>(message: T) {
+        let (a, b) = std::os::unix::net::UnixDatagram::pair().expect("a socket pair");
+        send_message(&a, &message).expect("the longest message fits");
+        assert_eq!(receive_message(&b).expect("a message"), Some(message));
+    }
+
+    #[test]
+    fn the_longest_messages_fit() {
+        for address in [V4, V6] {
+            assert_sent_unchanged(longest_order(address));
+            longest_reports(address).into_iter().for_each(assert_sent_unchanged);
+            let order = ToKeeper::SayHello { lan: u32::MAX, hello: longest_hello() };
+            assert_sent_unchanged((order, u16::MAX));
+        }
+    }
+
+    /// A compromised daemon can send anything.
+    #[test]
+    fn truncated_and_damaged_messages_cause_no_panic() {
+        let messages = [
+            postcard::to_allocvec(&longest_order(V6)),
+            postcard::to_allocvec(&longest_reports(V6)[0]),
+        ];
+        for message in messages.map(|bytes| bytes.expect("memory")) {
+            for at in 0..message.len() {
+                for len in at + 1..=message.len() {
+                    let mut bytes = message[..len].to_vec();
+                    for value in (0..12).chain([0x7f, 0x80, 0xff]) {
+                        bytes[at] = value;
+                        let _ = postcard::from_bytes::<(ToKeeper, u16)>(&bytes);
+                        let _ = postcard::from_bytes::<FromKeeper>(&bytes);
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! The address of the API server, and this node's credentials.
+//!
+//! They are read again for each connection, because tokens and certificates on disk are replaced
+//! while kube-vip runs.
+
+use kube_vip_common::url::HttpUrl;
+use kube_vip_common::yaml::{YamlNode, YamlValue, parse};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::fs::read_to_string;
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+
+/// Directory with a Pod's credentials.
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// The certificate of every API server is valid for this name too.
+const API_SERVER_NAME: &str = "kubernetes";
+
+/// Where the server's address and the credentials come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ApiAccessSource {
+    /// The service account of the Pod that kube-vip runs in.
+    Pod {
+        account: PathBuf,
+        /// Host and port of the API inside the cluster.
+        server: (String, u16),
+    },
+    Kubeconfig(PathBuf),
+}
+
+impl ApiAccessSource {
+    /// Returns the source for a Pod, from its environment variables. Returns `None` outside of a
+    /// Pod.
+    pub fn from_pod(env: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let port = env("KUBERNETES_SERVICE_PORT").and_then(|port| port.parse().ok()).unwrap_or(443);
+        let server = (env("KUBERNETES_SERVICE_HOST")?, port);
+        Some(Self::Pod { account: SERVICE_ACCOUNT_DIR.into(), server })
+    }
+
+    /// Returns `kubeconfig` as the source, or else the Pod that kube-vip runs in.
+    ///
+    /// # Errors
+    /// There is neither.
+    pub fn from_kubeconfig_or_pod(kubeconfig: Option<&Path>) -> Result<Self, String> {
+        let pod = || Self::from_pod(|name| std::env::var(name).ok());
+        kubeconfig
+            .map(|path| Self::Kubeconfig(path.to_owned()))
+            .or_else(pod)
+            .ok_or_else(|| "kube-vip doesn't run in a Pod, and no kubeconfig is set".into())
+    }
+}
+
+/// Returns the namespace of this Pod. `None` without a service account.
+pub fn pod_namespace() -> Option<String> {
+    let text = read_to_string(Path::new(SERVICE_ACCOUNT_DIR).join("namespace")).ok()?;
+    Some(text.trim().to_owned())
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiServer {
+    pub host: String,
+    pub port: u16,
+    /// The name that its certificate must be valid for.
+    pub certificate_name: String,
+}
+
+/// Everything needed to connect.
+#[derive(Debug)]
+pub struct ApiAccess {
+    /// The servers, in the order in which to try them.
+    pub servers: Vec<ApiServer>,
+    pub roots: Vec<CertificateDer<'static>>,
+    pub certificate: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    pub token: Option<String>,
+}
+
+impl ApiAccess {
+    /// Reads the credentials. `super_admin`: use `super-admin.conf` beside the kubeconfig, if it
+    /// exists.
+    ///
+    /// # Errors
+    /// What is missing or invalid.
+    pub fn read(source: &ApiAccessSource, super_admin: bool) -> Result<Self, String> {
+        match source {
+            ApiAccessSource::Pod { account, server } => read_service_account(account, server),
+            ApiAccessSource::Kubeconfig(path) => {
+                match super_admin_file(path).filter(|_| super_admin) {
+                    Some(path) => read_kubeconfig(&path),
+                    None => read_kubeconfig(path),
+                }
+            }
+        }
+    }
+}
+
+/// Returns the `super-admin.conf` beside `admin.conf`, if it exists.
+///
+/// While `kubeadm init` runs, `admin.conf` has no permissions yet, but `super-admin.conf` has all
+/// of them.
+pub fn super_admin_file(path: &Path) -> Option<PathBuf> {
+    let super_admin = path.with_file_name("super-admin.conf");
+    (path.file_name()? == "admin.conf" && super_admin.is_file()).then_some(super_admin)
+}
+
+/// Returns the servers to try. The one on this machine is first, because it works even before the
+/// cluster's own addresses do.
+fn list_servers(host: &str, port: u16, name: &str) -> Vec<ApiServer> {
+    let server = |host: &str, port, name: &str| ApiServer {
+        host: host.into(),
+        port,
+        certificate_name: name.into(),
+    };
+    let mut list = vec![server("127.0.0.1", 6443, API_SERVER_NAME)];
+    list.extend((host != "127.0.0.1" || port != 6443).then(|| server(host, port, name)));
+    list
+}
+
+fn read_service_account(account: &Path, (host, port): &(String, u16)) -> Result<ApiAccess, String> {
+    let roots = parse_certificates(&read_file(&account.join("ca.crt"))?)
+        .map_err(|why| format!("ca.crt of the service account {why}"))?;
+    let token = Some(read_file(&account.join("token"))?.trim().to_owned());
+    Ok(ApiAccess { servers: list_servers(host, *port, host), roots, certificate: None, token })
+}
+
+fn read_file(path: &Path) -> Result<String, String> {
+    read_to_string(path).map_err(|e| format!("can't read {}: {e}", path.display()))
+}
+
+fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
+        Ok(list) if !list.is_empty() => Ok(list),
+        Ok(_) => Err("contains no certificate".into()),
+        Err(e) => Err(format!("is not a certificate in PEM format ({e})")),
+    }
+}
+
+fn read_kubeconfig(path: &Path) -> Result<ApiAccess, String> {
+    let folder = path.parent().unwrap_or(Path::new("/"));
+    let read = parse(&read_file(path)?)
+        .map_err(|error| error.reason)
+        .and_then(|root| parse_kubeconfig(&root, folder));
+    read.map_err(|why| format!("{}: {why}", path.display()))
+}
+
+fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, String> {
+    let current = get_text(root, "current-context").ok_or("it has no current-context")?;
+    let context = find_entry(root, "contexts", "context", current)?;
+    let cluster =
+        find_entry(root, "clusters", "cluster", get_text(context, "cluster").unwrap_or_default())?;
+    let user = find_entry(root, "users", "user", get_text(context, "user").unwrap_or_default())?;
+    let (host, port) =
+        parse_server_url(get_text(cluster, "server").ok_or("its cluster has no server")?)?;
+    if let Some(key) =
+        ["exec", "auth-provider", "username"].into_iter().find(|key| get_value(user, key).is_some())
+    {
+        return Err(format!(
+            "its user has `{key}`, which is not supported: use client-certificate and client-key, token or tokenFile. \
+             To get a service account's token, run: kubectl -n kube-system create token kube-vip"
+        ));
+    }
+    let read = |node, key| read_data_or_file(node, key, folder);
+    let roots = read(cluster, "certificate-authority")?
+        .ok_or("its cluster has no certificate-authority, which is needed to verify the server")?;
+    let token = match get_text(user, "token") {
+        Some(token) => Some(token.to_owned()),
+        None => get_text(user, "tokenFile")
+            .map(|path| read_file(&folder.join(path)))
+            .transpose()?
+            .map(|token| token.trim().to_owned()),
+    };
+    let certificate = match (read(user, "client-certificate")?, read(user, "client-key")?) {
+        (Some(chain), Some(key)) => {
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+                .map_err(|e| format!("its client-key is not a private key ({e})"))?;
+            Some((
+                parse_certificates(&chain)
+                    .map_err(|why| format!("its client-certificate {why}"))?,
+                key,
+            ))
+        }
+        _ => None,
+    };
+    if token.is_none() && certificate.is_none() {
+        return Err(
+            "its user has neither client-certificate with client-key, nor token or tokenFile"
+                .into(),
+        );
+    }
+    Ok(ApiAccess {
+        servers: list_servers(&host, port, get_text(cluster, "tls-server-name").unwrap_or(&host)),
+        roots: parse_certificates(&roots)
+            .map_err(|why| format!("its certificate-authority {why}"))?,
+        certificate,
+        token,
+    })
+}
+
+/// Returns the decoded `KEY-data`, or the contents of the file in `KEY`.
+fn read_data_or_file(node: &YamlNode, key: &str, folder: &Path) -> Result<Option<String>, String> {
+    if let Some(data) = get_text(node, &format!("{key}-data")) {
+        let bytes = decode_base64(data).and_then(|bytes| String::from_utf8(bytes).ok());
+        return bytes.map(Some).ok_or_else(|| format!("its {key}-data is not valid base64"));
+    }
+    get_text(node, key).map(|path| read_file(&folder.join(path))).transpose()
+}
+
+/// Decodes base64 (RFC 4648 §4) and ignores line ends. Returns `None` if the text is something
+/// else.
+pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    let (mut bits, mut bit_count, mut bytes) = (0u32, 0, Vec::with_capacity(text.len() / 4 * 3));
+    for digit in
+        text.trim_end_matches(['=', '\n']).bytes().filter(|byte| !byte.is_ascii_whitespace())
+    {
+        let value = match digit {
+            b'A'..=b'Z' => digit - b'A',
+            b'a'..=b'z' => digit - b'a' + 26,
+            b'0'..=b'9' => digit - b'0' + 52,
+            b'+' => 62,
+            b'/' => 63,
+            _ => return None,
+        };
+        bits = bits << 6 | u32::from(value);
+        bit_count += 6;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            bytes.push((bits >> bit_count) as u8);
+        }
+    }
+    Some(bytes)
+}
+
+fn get_value<'a>(node: &'a YamlNode, key: &str) -> Option<&'a YamlNode> {
+    let YamlValue::Map(entries) = &node.value else { return None };
+    let is_key = |node: &YamlNode| matches!(&node.value, YamlValue::Scalar(name) if name == key);
+    entries
+        .iter()
+        .find(|(name, _)| is_key(name))
+        .map(|(_, value)| value)
+        .filter(|node| node.value != YamlValue::Null)
+}
+
+fn get_text<'a>(node: &'a YamlNode, key: &str) -> Option<&'a str> {
+    match &get_value(node, key)?.value {
+        YamlValue::Scalar(text) if !text.is_empty() => Some(text),
+        _ => None,
+    }
+}
+
+/// Finds an entry by its name in one of the lists in a kubeconfig.
+fn find_entry<'a>(
+    root: &'a YamlNode,
+    list: &str,
+    kind: &str,
+    name: &str,
+) -> Result<&'a YamlNode, String> {
+    let missing = || format!("it has no {kind} {name:?} in {list}");
+    let Some(YamlValue::Seq(entries)) = get_value(root, list).map(|node| &node.value) else {
+        return Err(missing());
+    };
+    let entry = entries.iter().find(|entry| get_text(entry, "name") == Some(name));
+    entry.and_then(|entry| get_value(entry, kind)).ok_or_else(missing)
+}
+
+/// Returns host and port of a URL like `https://10.0.0.1:6443`.
+fn parse_server_url(server: &str) -> Result<(String, u16), String> {
+    let url = HttpUrl::parse(server).filter(|url| {
+        let has_valid_host = !url.host.contains(':') || url.host.parse::<Ipv6Addr>().is_ok();
+        url.is_https
+            && !url.host.is_empty()
+            && has_valid_host
+            && url.path.trim_matches('/').is_empty()
+    });
+    let url = url
+        .ok_or_else(|| format!("its server {server:?} is not a URL like https://10.0.0.1:6443"))?;
+    Ok((url.host.to_owned(), url.port))
+}
+
+/// Returns true if kube-vip moves this address.
+///
+/// Asking a server there for the right to hold the same address would never succeed.
+pub fn is_floating(host: &str, floating: &[IpAddr]) -> bool {
+    host.parse().is_ok_and(|address: IpAddr| floating.contains(&address.to_canonical()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_are_addresses_with_a_port() {
+        for (server, host, port) in [
+            ("https://10.0.0.1:6443", "10.0.0.1", 6443),
+            ("https://api.lan", "api.lan", 443),
+            ("https://[fd00::1]:6443/", "fd00::1", 6443),
+            ("https://[fd00::1]", "fd00::1", 443),
+        ] {
+            assert_eq!(parse_server_url(server), Ok((host.to_owned(), port)));
+        }
+        for server in ["http://10.0.0.1:6443", "https://", "https://a:b", "https://a/path"] {
+            assert!(parse_server_url(server).is_err(), "{server}");
+        }
+    }
+
+    #[test]
+    fn errors_say_what_is_missing_in_a_kubeconfig() {
+        let file = |user: &str, cluster: &str| {
+            format!(
+                "current-context: c\ncontexts: [{{name: c, context: {{cluster: k, user: u}}}}]\n\
+                 clusters: [{{name: k, cluster: {{{cluster}}}}}]\nusers: [{{name: u, user: {{{user}}}}}]\n"
+            )
+        };
+        let server = "server: \"https://10.0.0.1:6443\"";
+        let ca = format!("{server}, certificate-authority-data: eA==");
+        for (text, why) in [
+            ("a: b".to_owned(), "no current-context"),
+            ("current-context: c".to_owned(), "no context \"c\" in contexts"),
+            (file("token: t", "a: b"), "no server"),
+            (file("token: t", server), "no certificate-authority"),
+            (file("token: t", &ca), "contains no certificate"),
+            (file("a: b", &ca), "neither client-certificate"),
+            (file("exec: {command: aws}", &ca), "`exec`, which is not supported"),
+            (
+                file("token: t", &format!("{server}, certificate-authority-data: \"?\"")),
+                "not valid base64",
+            ),
+            (
+                file("token: t", &format!("{server}, certificate-authority: /nowhere/ca.crt")),
+                "can't read /nowhere/ca.crt",
+            ),
+        ] {
+            let error =
+                parse_kubeconfig(&parse(&text).expect("YAML"), Path::new("/")).expect_err(why);
+            assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_local_server_comes_before_the_clusters_address() {
+        let env = |name: &str| (name == "KUBERNETES_SERVICE_HOST").then(|| "10.96.0.1".to_owned());
+        let Some(ApiAccessSource::Pod { server, .. }) = ApiAccessSource::from_pod(env) else {
+            panic!("a Pod")
+        };
+        assert_eq!(server, ("10.96.0.1".to_owned(), 443));
+        assert_eq!(ApiAccessSource::from_pod(|_| None), None);
+        let hosts = |host, port| {
+            list_servers(host, port, host)
+                .into_iter()
+                .map(|s| (s.host, s.certificate_name))
+                .collect::<Vec<_>>()
+        };
+        let local = ("127.0.0.1".to_owned(), "kubernetes".to_owned());
+        assert_eq!(
+            hosts("10.96.0.1", 443),
+            [local.clone(), ("10.96.0.1".to_owned(), "10.96.0.1".to_owned())]
+        );
+        assert_eq!(hosts("127.0.0.1", 6443), [local]);
+        assert!(
+            is_floating("10.0.0.100", &["10.0.0.100".parse().expect("one")])
+                && !is_floating("vip.lan", &[])
+        );
+    }
+
+    #[test]
+    fn base64_is_decoded_as_in_the_rfc() {
+        for (text, bytes) in
+            [("", ""), ("Zg==", "f"), ("Zm8=", "fo"), ("Zm9v", "foo"), ("Zm9v\nYmFy\n", "foobar")]
+        {
+            assert_eq!(decode_base64(text).as_deref(), Some(bytes.as_bytes()));
+        }
+        assert_eq!(decode_base64("Zm9v?"), None);
+    }
+}

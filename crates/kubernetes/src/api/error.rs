@@ -1,0 +1,144 @@
+//! Errors from the API server. All threads share one log limit, so each problem is logged only once
+//! in a while.
+
+use super::http::ApiResponse;
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_sys::runtime::now;
+use log::warn;
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// A problem that lasts is logged again after this time.
+const API_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum number of different problems that are logged in that time.
+const MAX_LOGGED_API_ERRORS: usize = 100;
+/// Longest pause after an overloaded server asks for one.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(20);
+
+static LOGGED_API_ERRORS: Mutex<LogOnce<String>> =
+    Mutex::new(LogOnce::new(API_ERROR_LOG_INTERVAL, MAX_LOGGED_API_ERRORS));
+
+/// Why a request failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiError {
+    pub message: String,
+    /// The server refused the request. Otherwise it is down or overloaded.
+    pub is_refusal: bool,
+    /// How long to wait before the next request.
+    pub retry_after: Duration,
+}
+
+/// There was no valid response, for this reason.
+impl From<String> for ApiError {
+    fn from(message: String) -> Self {
+        Self { message, is_refusal: false, retry_after: Duration::ZERO }
+    }
+}
+
+impl ApiError {
+    /// The server returned an error.
+    pub fn from_response(response: &ApiResponse) -> Self {
+        let (message, retry_after) = (
+            response.error_message(),
+            response.retry_after.unwrap_or_default().min(MAX_RETRY_AFTER),
+        );
+        // A server that has just started doesn't know the roles yet. Then its message contains
+        // this.
+        let is_refusal =
+            response.status != 429 && response.status < 500 && !message.contains(": RBAC: ");
+        Self { message, is_refusal, retry_after }
+    }
+
+    /// Logs that kube-vip can't do `task`, unless the same problem was logged recently.
+    ///
+    /// Each missing permission is one problem, and so is a server that doesn't answer, whatever the
+    /// task was.
+    pub fn log_error(&self, task: &str) {
+        let problem = match self.is_refusal {
+            false => String::new(),
+            true => grant_command(&self.message).unwrap_or_else(|| self.message.clone()),
+        };
+        if LOGGED_API_ERRORS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .should_log(now(), problem)
+        {
+            warn!("can't {task}: {self}");
+        }
+    }
+}
+
+/// The message, with the command that grants a missing permission.
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        match grant_command(&self.message) {
+            Some(command) => write!(f, ". To allow it, run: {command}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the shell command that grants the missing permission.
+fn grant_command(refusal: &str) -> Option<String> {
+    let mut quoted = refusal.split(" is forbidden: ").nth(1)?.split('"').skip(1).step_by(2);
+    let (user, resource) = (quoted.next()?, quoted.next()?);
+    if resource == "secrets" {
+        // Nobody needs to read other Secrets.
+        return Some(format!(
+            "kubectl -n kube-system create role kube-vip-nodes --verb=create,get,list,watch,patch --resource=secrets --resource-name=kube-vip && kubectl -n kube-system create rolebinding kube-vip-nodes --role=kube-vip-nodes --user={user}"
+        ));
+    }
+    let group = quoted
+        .next()
+        .filter(|group| !group.is_empty())
+        .map(|group| format!(".{group}"))
+        .unwrap_or_default();
+    let verb = refusal.split(" cannot ").nth(1)?.split(' ').next()?;
+    let name = format!("kube-vip-{verb}-{}", resource.replace('/', "-"));
+    // a program that lists objects also watches them
+    let verb = if matches!(verb, "list" | "watch") { "list,watch" } else { verb };
+    Some(format!(
+        "kubectl create clusterrole {name} --verb={verb} --resource={} && kubectl create clusterrolebinding {name} --clusterrole={name} --user={user}",
+        resource
+            .split_once('/')
+            .map_or(format!("{resource}{group}"), |(whole, part)| format!("{whole}{group}/{part}"))
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_contains_the_command_that_grants_the_permission() {
+        let message = "leases.coordination.k8s.io \"plndr-cp-lock\" is forbidden: User \"system:serviceaccount:kube-system:kube-vip\" cannot \
+                    get resource \"leases\" in API group \"coordination.k8s.io\" in the namespace \"kube-system\" (403)";
+        let line = grant_command(message).expect("a command");
+        assert!(line.starts_with(
+            "kubectl create clusterrole kube-vip-get-leases --verb=get --resource=leases.coordination.k8s.io && "
+        ));
+        assert!(line.ends_with("--user=system:serviceaccount:kube-system:kube-vip"), "{line}");
+        let secret = message.replace("leases", "secrets").replace("plndr-cp-lock", "kube-vip");
+        let line = grant_command(&secret).expect("a command");
+        assert!(line.contains("--resource=secrets --resource-name=kube-vip"), "{line}");
+        assert_eq!(grant_command("no answer within 1000 ms"), None);
+    }
+
+    #[test]
+    fn an_overloaded_or_starting_server_is_not_a_refusal() {
+        let forbidden = r#"{"message": "services is forbidden: User \"x\" cannot list resource \"services\" in API group \"\"END"}"#;
+        let response = |status, end| {
+            let body = forbidden.replace("END", end).into_bytes();
+            ApiError::from_response(&ApiResponse {
+                status,
+                retry_after: Some(Duration::from_secs(3600)),
+                body,
+            })
+        };
+        assert!(response(403, "").is_refusal && response(403, "").retry_after == MAX_RETRY_AFTER);
+        assert!(!response(403, r#": RBAC: clusterrole \"y\" not found"#).is_refusal);
+        assert!(!response(429, "").is_refusal && !response(503, "").is_refusal);
+    }
+}

@@ -1,0 +1,278 @@
+//! A thread that asks for one Lease, and watches it.
+
+use crate::api::access::ApiAccessSource;
+use crate::api::client::ApiClient;
+use crate::api::error::ApiError;
+use crate::api::http::{ApiRequest, ApiResponse as Response};
+use crate::api::objects::ObjectMeta;
+use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
+use crate::api::watch::{CollectionWatch, ObjectEvent};
+use crate::lease::{
+    FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, ResourceVersion, WatchEvent,
+};
+use kube_vip_sys::runtime;
+use serde::Deserialize;
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+#[derive(Clone, Debug)]
+pub struct LeaseThreadSettings {
+    /// Who tells how to reach the cluster.
+    pub source: ApiAccessSource,
+    pub namespace: String,
+    pub name: String,
+    /// Addresses at which nobody is asked, because they depend on the answer.
+    pub floating: Vec<IpAddr>,
+    /// So long an answer is awaited.
+    pub answer_timeout: Duration,
+}
+
+/// What comes from the thread.
+#[derive(Debug)]
+pub enum LeaseEvent {
+    /// Questions can be put here.
+    Ready(SendPermit<LeaseRequest>),
+    Watched(WatchEvent),
+}
+
+/// Starts the thread. It ends when what is returned is dropped, or with the process.
+///
+/// # Errors
+/// No thread can be started.
+pub fn start_lease_thread(spec: LeaseThreadSettings) -> io::Result<ThreadInbox<LeaseEvent>> {
+    thread_channel::start_thread("kubernetes", async move |out| {
+        let Ok((questions, inbox)) = thread_channel::open_channel() else { return };
+        out.push(LeaseEvent::Ready(questions));
+        runtime::spawn(watch_lease(spec.clone(), out.clone()));
+        runtime::spawn(send_lease_requests(spec, inbox, out));
+    })
+}
+
+impl LeaseThreadSettings {
+    fn collection_path(&self) -> String {
+        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace)
+    }
+
+    /// The collection with this one alone.
+    fn watch_path(&self) -> String {
+        format!("{}?fieldSelector=metadata.name%3D{}", self.collection_path(), self.name)
+    }
+}
+
+/// Tells each change of the Lease, and when changes are no longer seen.
+async fn watch_lease(spec: LeaseThreadSettings, out: Rc<ThreadOutbox<LeaseEvent>>) {
+    let mut watch = CollectionWatch::new(
+        ApiClient::new(spec.source.clone(), &spec.floating),
+        &spec.watch_path(),
+    );
+    loop {
+        watch.restart_with_list(); // a look at all there is must begin it
+        let ended = watch.read_events(|seen: ObjectEvent<LeaseObject>| {
+            out.push(LeaseEvent::Watched(match seen {
+                ObjectEvent::Listed(all) => {
+                    WatchEvent::Started(all.into_iter().next().and_then(LeaseObject::into_record))
+                }
+                ObjectEvent::Changed(lease) => WatchEvent::Changed(lease.into_record()),
+                ObjectEvent::Deleted(_) => WatchEvent::Changed(None),
+            }));
+        });
+        let ended = ended.await;
+        out.push(LeaseEvent::Watched(WatchEvent::Lost));
+        if let Err(problem) = ended {
+            problem.log_error(&format!("see who has the Lease {}", spec.name));
+            let rest = problem.retry_after.clamp(spec.answer_timeout / 4, spec.answer_timeout);
+            runtime::sleep(rest + runtime::random_jitter(spec.answer_timeout / 4)).await;
+        }
+    }
+}
+
+/// Asks what the rules want asked, one question at a time.
+async fn send_lease_requests(
+    spec: LeaseThreadSettings,
+    mut questions: ThreadInbox<LeaseRequest>,
+    out: Rc<ThreadOutbox<LeaseEvent>>,
+) {
+    let mut client = ApiClient::new(spec.source.clone(), &spec.floating);
+    while let Some(asks) = questions.receive().await {
+        for ask in asks {
+            let answer = match client
+                .send_request(&to_api_request(&spec, &ask), spec.answer_timeout)
+                .await
+            {
+                Ok(response) => parse_response(&ask, &response)
+                    .ok_or_else(|| ApiError::from_response(&response)),
+                Err(why) => Err(ApiError::from(why)),
+            };
+            out.push(LeaseEvent::Watched(WatchEvent::Response(answer.unwrap_or_else(|problem| {
+                problem.log_error(&format!("{} the Lease {}", request_verb(&ask), spec.name));
+                LeaseResponse::Unknown(problem.retry_after)
+            }))));
+        }
+    }
+}
+
+const fn request_verb(ask: &LeaseRequest) -> &'static str {
+    match ask {
+        LeaseRequest::Get => "get",
+        LeaseRequest::Write { expected: Some(_), .. } => "update",
+        LeaseRequest::Write { expected: None, .. } => "create",
+    }
+}
+
+fn to_api_request(spec: &LeaseThreadSettings, ask: &LeaseRequest) -> ApiRequest {
+    let own = format!("{}/{}", spec.collection_path(), spec.name);
+    match ask {
+        LeaseRequest::Get => ApiRequest::get(own),
+        LeaseRequest::Write { expected: Some(version), record } => ApiRequest::with_body(
+            "PUT",
+            own,
+            lease_json(&spec.namespace, &spec.name, Some(*version), record),
+        ),
+        LeaseRequest::Write { expected: None, record } => ApiRequest::with_body(
+            "POST",
+            spec.collection_path(),
+            lease_json(&spec.namespace, &spec.name, None, record),
+        ),
+    }
+}
+
+/// The answer as the rules know it.
+fn parse_response(ask: &LeaseRequest, response: &Response) -> Option<LeaseResponse> {
+    let lease = || {
+        serde_json::from_slice::<LeaseObject>(&response.body)
+            .ok()
+            .and_then(LeaseObject::into_record)
+    };
+    match (ask, response.status) {
+        (LeaseRequest::Get, 200) => lease().map(|found| LeaseResponse::Found(Some(found))),
+        (LeaseRequest::Get, 404) => Some(LeaseResponse::Found(None)),
+        (LeaseRequest::Write { .. }, 200 | 201) => {
+            lease().map(|(version, _)| LeaseResponse::Written(version))
+        }
+        (LeaseRequest::Write { .. }, 404 | 409) => Some(LeaseResponse::Conflict),
+        _ => None,
+    }
+}
+
+/// A Lease as the API server has it.
+#[derive(Debug, Deserialize)]
+pub struct LeaseObject {
+    pub metadata: ObjectMeta,
+    #[serde(default)]
+    spec: LeaseSpec,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct LeaseSpec {
+    holder_identity: Option<String>,
+    lease_duration_seconds: Option<u32>,
+    acquire_time: Option<String>,
+    renew_time: Option<String>,
+    lease_transitions: Option<u32>,
+}
+
+impl LeaseObject {
+    /// Returns the version and the content.
+    pub fn into_record(self) -> FoundLease {
+        let Self { metadata, spec } = self;
+        let record = LeaseRecord {
+            holder: spec.holder_identity.filter(|name| !name.is_empty()),
+            duration: Duration::from_secs(spec.lease_duration_seconds.unwrap_or_default().into()),
+            renewed_at: spec.renew_time.unwrap_or_default(),
+            acquired_at: spec.acquire_time.unwrap_or_default(),
+            transitions: spec.lease_transitions.unwrap_or_default(),
+        };
+        Some((metadata.resource_version.parse().ok()?, record))
+    }
+}
+
+/// Returns the JSON text of a Lease. `version`: the one that it replaces.
+pub fn lease_json(
+    namespace: &str,
+    name: &str,
+    version: Option<ResourceVersion>,
+    record: &LeaseRecord,
+) -> String {
+    let time = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    serde_json::json!({
+        "apiVersion": "coordination.k8s.io/v1",
+        "kind": "Lease",
+        "metadata": {
+            "name": name,
+            "namespace": namespace,
+            "resourceVersion": version.map(|version| version.to_string()),
+        },
+        "spec": {
+            "holderIdentity": record.holder.as_deref().unwrap_or_default(),
+            "leaseDurationSeconds": record.duration.as_secs(),
+            "acquireTime": time(&record.acquired_at),
+            "renewTime": time(&record.renewed_at),
+            "leaseTransitions": record.transitions,
+        },
+    })
+    .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_written_is_read_back_word_for_word() {
+        let record = LeaseRecord {
+            holder: Some("n1_7".into()),
+            duration: Duration::from_secs(15),
+            renewed_at: "2026-12-17T17:00:00.123456Z".into(),
+            acquired_at: "2026-12-17T16:00:00.000001Z".into(),
+            transitions: 3,
+        };
+        for record in
+            [record, LeaseRecord { duration: Duration::from_secs(3), ..LeaseRecord::default() }]
+        {
+            let lease: LeaseObject = serde_json::from_str(&lease_json(
+                "kube-system",
+                "plndr-cp-lock",
+                Some(12),
+                &record,
+            ))
+            .expect("a Lease");
+            assert_eq!(lease.into_record(), Some((12, record)));
+        }
+        let bare: LeaseObject =
+            serde_json::from_str(r#"{"metadata": {"resourceVersion": "5"}}"#).expect("a Lease");
+        assert_eq!(bare.into_record(), Some((5, LeaseRecord::default())));
+    }
+
+    #[test]
+    fn only_clear_answers_count() {
+        let put = LeaseRequest::Write { expected: Some(4), record: LeaseRecord::default() };
+        let response = |status, body: &str| Response {
+            status,
+            retry_after: Some(Duration::from_secs(9)),
+            body: body.into(),
+        };
+        let lease = r#"{"metadata": {"resourceVersion": "5"}}"#;
+        assert_eq!(parse_response(&put, &response(200, lease)), Some(LeaseResponse::Written(5)));
+        assert_eq!(parse_response(&put, &response(409, "{}")), Some(LeaseResponse::Conflict));
+        assert_eq!(
+            parse_response(&LeaseRequest::Get, &response(200, lease)),
+            Some(LeaseResponse::Found(Some((5, LeaseRecord::default()))))
+        );
+        assert_eq!(
+            parse_response(&LeaseRequest::Get, &response(404, "{}")),
+            Some(LeaseResponse::Found(None))
+        );
+        for status in [200, 401, 403, 429, 500] {
+            assert_eq!(parse_response(&put, &response(status, "{}")), None, "{status}");
+            let problem = ApiError::from_response(&response(status, "{}"));
+            assert_eq!(
+                (problem.retry_after, problem.is_refusal),
+                (Duration::from_secs(9), status < 429),
+                "{status}"
+            );
+        }
+    }
+}

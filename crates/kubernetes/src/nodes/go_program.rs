@@ -1,0 +1,271 @@
+//! Waits until the Go program kube-vip has given up the addresses, and keeps it from taking them
+//! again.
+//!
+//! That program holds addresses while it has a Lease. If none of its Pods takes a free Lease, they are
+//! all gone. Then a node writes into the Lease that the nodes decide from now on, for years: the
+//! Go program respects that. The nodes found their cluster only after that, so no address ever has
+//! two holders. Pure.
+
+use crate::api::ApiResponse;
+use crate::lease::thread::LeaseObject;
+use crate::lease::{FoundLease, LeaseRecord};
+use kube_vip_sys::clock::Instant;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The Leases of the Go program: for the control plane's address, and for those of Services. With
+/// `election: lease`, this program uses them too.
+pub const LEASE_NAMES: [&str; 2] = ["plndr-cp-lock", "plndr-svcs-lock"];
+/// The holder of a Lease that no program needs any more.
+pub const CLOSED_BY: &str = "nodes-decide";
+/// Ten years. Versions before 0.6.1 (2023) don't respect it.
+const CLOSED_DURATION: Duration = Duration::from_secs(10 * 365 * 86400);
+/// A running Pod takes a free Lease within this time: it looks every 2.4 s at most. Another Pod may
+/// need a moment to remove its addresses after it has released the Lease.
+const TAKEOVER_TIME: Duration = Duration::from_secs(5);
+
+/// What a Lease says about the Go program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseState {
+    /// It may hold addresses.
+    Taken,
+    /// It isn't running any more.
+    Abandoned,
+    /// It respects that the nodes decide.
+    Closed,
+}
+
+/// One Lease, as this node has seen it so far.
+#[derive(Debug, Default)]
+pub struct LeaseObserver {
+    /// The newest content, and when this node first saw it.
+    seen: Option<(FoundLease, Instant)>,
+}
+
+impl LeaseObserver {
+    /// Returns what the Lease says now. `found`: its content, if it exists.
+    pub fn observe(&mut self, now: Instant, found: FoundLease) -> LeaseState {
+        let Some((_, record)) = &found else { return LeaseState::Abandoned };
+        if record.holder.as_deref() == Some(CLOSED_BY) {
+            return LeaseState::Closed;
+        }
+        // The Pods also count from when they have seen the last change.
+        let lasts = if record.holder.is_some() { record.duration } else { Duration::ZERO };
+        let since = match &self.seen {
+            Some((known, since)) if *known == found => *since,
+            _ => now,
+        };
+        self.seen = Some((found, since));
+        if now < since + lasts + TAKEOVER_TIME { LeaseState::Taken } else { LeaseState::Abandoned }
+    }
+}
+
+/// Watches the Go program's Leases if it uses other ones than [`LEASE_NAMES`]. These can't be
+/// closed: with `svc_election`, each new Service gets a new one.
+#[derive(Debug)]
+pub struct GoProgramLeases {
+    /// The Leases of this Pod's addresses, as `name` or `namespace/name`.
+    names: Vec<String>,
+    /// The Pod serves Services, which may have a Lease each.
+    has_services: bool,
+    /// By `namespace/name`.
+    observers: BTreeMap<String, LeaseObserver>,
+}
+
+#[derive(Deserialize)]
+struct LeaseList {
+    items: Vec<LeaseObject>,
+}
+
+impl GoProgramLeases {
+    pub fn new(names: Vec<String>, has_services: bool) -> Self {
+        Self { names, has_services, observers: BTreeMap::new() }
+    }
+
+    /// Checks that no Pod of the Go program is running any more. `response`: the Leases of all
+    /// namespaces.
+    ///
+    /// # Errors
+    /// Why that isn't certain yet.
+    pub fn check_abandoned(&mut self, now: Instant, response: &ApiResponse) -> Result<(), String> {
+        let list: LeaseList = serde_json::from_slice(&response.body).map_err(|_| {
+            format!("can't see if the Go program is still running: {}", response.error_message())
+        })?;
+        let mut result = Ok(());
+        for lease in list.items {
+            let name = &lease.metadata.name;
+            let key = format!("{}/{name}", lease.metadata.namespace);
+            let is_named = self.has_services && name.starts_with("kubevip-")
+                || self.names.iter().any(|known| [name, &key].contains(&known));
+            // Only this program has an underscore in its identity. Names of nodes have none.
+            let is_foreign = |(_, record): &(_, LeaseRecord)| {
+                is_named && !record.holder.as_ref().is_some_and(|holder| holder.contains('_'))
+            };
+            let Some(found) = lease.into_record().filter(is_foreign) else { continue };
+            let observer = self.observers.entry(key.clone()).or_default();
+            if observer.observe(now, Some(found)) == LeaseState::Taken {
+                result = Err(format!("the Go program may still use the Lease {key}"));
+            }
+        }
+        result
+    }
+}
+
+/// Returns the content of a Lease that the Go program can't take.
+pub fn closed_record() -> LeaseRecord {
+    LeaseRecord {
+        holder: Some(CLOSED_BY.into()),
+        duration: CLOSED_DURATION,
+        ..LeaseRecord::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_is_abandoned_if_no_pod_takes_it() {
+        let record = |holder: &str| LeaseRecord {
+            holder: Some(holder.to_owned()).filter(|holder| !holder.is_empty()),
+            duration: Duration::from_secs(15),
+            ..LeaseRecord::default()
+        };
+        let mut lease = LeaseObserver::default();
+        use LeaseState::{Abandoned, Closed, Taken};
+        for (second, found, state) in [
+            (0, Some((1, record("n1"))), Taken),
+            (19, Some((1, record("n1"))), Taken),
+            (20, Some((1, record("n1"))), Abandoned),
+            (21, Some((2, record("n1"))), Taken),
+            (40, Some((3, record("n1"))), Taken),
+            (41, Some((4, record(""))), Taken),
+            (43, Some((5, record("n2"))), Taken),
+            (50, Some((6, record(""))), Taken),
+            (54, Some((6, record(""))), Taken),
+            (55, Some((6, record(""))), Abandoned),
+            (56, Some((7, closed_record())), Closed),
+            (90, Some((8, record("n3"))), Taken),
+            (91, None, Abandoned),
+        ] {
+            let now = Instant::from_nanos((1000 + second) * 1_000_000_000);
+            assert_eq!(lease.observe(now, found), state, "after {second} s");
+        }
+    }
+
+    #[test]
+    fn leases_of_the_go_program_are_recognised_in_all_namespaces() {
+        let check = |status, name: &str, holder: &str| {
+            let body = format!(
+                r#"{{"items": [{{"metadata": {{"name": "{name}", "namespace": "x", "resourceVersion": "1"}},
+                    "spec": {{"holderIdentity": "{holder}", "leaseDurationSeconds": 5}}}}]}}"#
+            );
+            let body = if status == 200 { body } else { "{}".into() };
+            let response = ApiResponse { status, retry_after: None, body: body.into() };
+            let mut leases = GoProgramLeases::new(vec!["mine".into(), "x/exact".into()], true);
+            [1, 10, 11].map(|second: u64| {
+                leases
+                    .check_abandoned(Instant::from_nanos(second * 1_000_000_000), &response)
+                    .is_ok()
+            })
+        };
+        for name in ["kubevip-web", "mine", "exact"] {
+            assert_eq!(check(200, name, "n1"), [false, false, true], "{name}");
+        }
+        assert_eq!(check(200, "plndr-cp-lock", "n1"), [true; 3]);
+        assert_eq!(check(200, "mine", "n1_7f"), [true; 3]);
+        assert_eq!(check(200, "mine", CLOSED_BY), [true; 3]);
+        assert_eq!(check(403, "", ""), [false; 3]);
+    }
+
+    /// A Pod of the Go program. It looks at the Lease every 2 s, and holds the address as the leader.
+    #[derive(Default)]
+    struct GoPod {
+        next_look: u64,
+        /// The last content, and when the Pod saw it first.
+        seen: (FoundLease, u64),
+        renewed: Option<u64>,
+        /// A Pod that has released the Lease may need up to 1 s to remove the address.
+        holds_until: u64,
+        cut_off_until: u64,
+    }
+
+    /// Simulates a migration with random failures, in steps of 100 ms. Three Pods of the Go program
+    /// stop one after the other, while two nodes observe the Lease. Returns true if a Pod had the
+    /// address when a node closed the Lease, or got it later. `is_impatient`: the nodes close a Lease
+    /// as soon as it is released.
+    fn has_two_holders(seed: u64, is_impatient: bool) -> bool {
+        let mut random = seed;
+        let mut one_in = |n: u64| {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (random >> 33).is_multiple_of(n)
+        };
+        let (mut lease, mut version): (FoundLease, u64) = (None, 0);
+        let mut pods = [(); 3].map(|()| GoPod::default());
+        let mut observers = [(); 2].map(|()| LeaseObserver::default());
+        let mut is_closed = false;
+        let write = |lease: &mut FoundLease, version: &mut u64, record| {
+            *version += 1;
+            *lease = Some((*version, record));
+        };
+        for now in (0..300_000).step_by(100) {
+            for (n, pod) in pods.iter_mut().enumerate() {
+                let is_gone = now > 60_000 * (n as u64 + 1);
+                if one_in(300) {
+                    pod.cut_off_until = now + 20_000;
+                }
+                let is_cut_off = now < pod.cut_off_until;
+                // It gives up after 10 s without an API server, or when it is stopped.
+                if pod.renewed.is_some_and(|renewed| is_gone || now >= renewed + 10_000) {
+                    pod.renewed = None;
+                    pod.holds_until = now + 100 * u64::from(one_in(2)) * 9;
+                    if !is_cut_off {
+                        write(&mut lease, &mut version, LeaseRecord::default());
+                    }
+                }
+                if is_gone || is_cut_off || now < pod.next_look {
+                    continue;
+                }
+                pod.next_look = now + 2000 + 400 * u64::from(one_in(2));
+                if pod.seen.0 != lease {
+                    pod.seen = (lease.clone(), now);
+                }
+                let record = lease.as_ref().map(|(_, record)| record.clone()).unwrap_or_default();
+                let is_free = record.holder.is_none()
+                    || u128::from(now - pod.seen.1) >= record.duration.as_millis();
+                if pod.renewed.is_some() || is_free {
+                    (pod.renewed, pod.holds_until) = (Some(now), u64::MAX);
+                    let duration = Duration::from_secs(15);
+                    let holder = Some(format!("n{n}"));
+                    let record = LeaseRecord { holder, duration, ..LeaseRecord::default() };
+                    write(&mut lease, &mut version, record);
+                }
+            }
+            for observer in &mut observers {
+                // The first Pod has created the Lease by then.
+                if now % 1000 == 500 && !one_in(10) {
+                    let at = Instant::from_nanos((now + 1_000_000) * 1_000_000);
+                    let state = observer.observe(at, lease.clone());
+                    let is_released =
+                        lease.as_ref().is_some_and(|(_, record)| record.holder.is_none());
+                    if state == LeaseState::Abandoned || is_impatient && is_released {
+                        write(&mut lease, &mut version, closed_record());
+                        is_closed = true;
+                    }
+                }
+            }
+            if is_closed && pods.iter().any(|pod| now < pod.holds_until) {
+                return true;
+            }
+        }
+        assert!(is_closed, "seed {seed}: the nodes never get the address");
+        false
+    }
+
+    #[test]
+    fn a_migration_never_has_two_holders() {
+        assert_eq!((0..500).find(|seed| has_two_holders(*seed, false)), None);
+        assert!((0..500).any(|seed| has_two_holders(seed, true)), "the delay isn't needed");
+    }
+}

@@ -1,0 +1,173 @@
+//! Ranges of IP addresses.
+
+use kube_vip_sys::host;
+use std::net::IpAddr;
+
+/// The value of `services` if Services get only addresses that they request.
+const REQUESTED_ONLY: &str = "requested";
+
+/// All addresses from `first` to `last`, including both. They are of the same family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AddressRange {
+    pub first: IpAddr,
+    pub last: IpAddr,
+    /// True if a Service only gets an address of this range if it requests it.
+    pub requested_only: bool,
+}
+
+fn to_number(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(v4) => u32::from(v4).into(),
+        IpAddr::V6(v6) => v6.into(),
+    }
+}
+
+impl AddressRange {
+    /// Parses a range like `10.0.0.200-10.0.0.250`, a network like `10.0.0.192/26`, or a single
+    /// address.
+    ///
+    /// # Errors
+    /// The text is invalid. The message continues after the text itself.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let error = || {
+            "is not a range of addresses: use a form like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200"
+                .to_owned()
+        };
+        let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| error());
+        if let Some((first, last)) = text.split_once('-') {
+            let (first, last) = (address(first)?, address(last)?);
+            let range = Self { first, last, requested_only: false };
+            let is_same_family = range.first.is_ipv4() == range.last.is_ipv4();
+            return if is_same_family && range.first <= range.last {
+                Ok(range)
+            } else {
+                Err(error())
+            };
+        }
+        let (base, length) = text.split_once('/').unwrap_or((text, ""));
+        let base = address(base)?;
+        let bits = if base.is_ipv4() { 32 } else { 128 };
+        let length: u32 =
+            if text.contains('/') { length.parse().map_err(|_| error())? } else { bits };
+        let host_bit_count = bits.checked_sub(length).ok_or_else(error)?;
+        let host_bits = u128::MAX.checked_shr(128 - host_bit_count).unwrap_or(0);
+        let range = Self { first: base, last: base, requested_only: false };
+        Ok(Self {
+            first: range.address_at(to_number(base) & !host_bits),
+            last: range.address_at(to_number(base) | host_bits),
+            ..range
+        })
+    }
+
+    /// Parses a list of ranges, separated by commas. `requested` stands for all networks of this
+    /// machine.
+    ///
+    /// # Errors
+    /// The same as [`AddressRange::parse`], with the invalid part.
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
+        if text.trim() == REQUESTED_ONLY {
+            return Ok(local_networks());
+        }
+        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+        parts.map(|part| Self::parse(part).map_err(|why| format!("{part} {why}"))).collect()
+    }
+
+    fn address_at(&self, number: u128) -> IpAddr {
+        if self.first.is_ipv4() {
+            IpAddr::from((number as u32).to_be_bytes())
+        } else {
+            IpAddr::from(number.to_be_bytes())
+        }
+    }
+
+    /// Returns true if the address is in the range.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.first.is_ipv4() == address.is_ipv4() && self.first <= address && address <= self.last
+    }
+
+    /// Returns the addresses that are in both ranges.
+    pub fn intersect(&self, other: &Self) -> Option<Self> {
+        let (first, last) = (self.first.max(other.first), self.last.min(other.last));
+        (self.first.is_ipv4() == other.first.is_ipv4() && first <= last).then_some(Self {
+            first,
+            last,
+            requested_only: self.requested_only || other.requested_only,
+        })
+    }
+
+    /// Returns the addresses that kube-vip may choose, but not more than about 16 million.
+    pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
+        // An IPv6 network has more addresses than anybody could use.
+        let (first, last) = (to_number(self.first), to_number(self.last));
+        let count = u64::try_from(last - first).unwrap_or(u64::MAX).min(1 << 24);
+        let numbers = (0..=count).take_while(move |_| !self.requested_only);
+        numbers.map(move |n| self.address_at(first + u128::from(n)))
+    }
+}
+
+/// Returns the networks that this machine's interfaces are in, except loopback.
+fn local_networks() -> Vec<AddressRange> {
+    let networks = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
+    let shared = networks.filter(|n| !n.is_single_address() && !n.address.is_loopback());
+    let ranges = shared.filter_map(|network| AddressRange::parse(&network.to_string()).ok());
+    ranges.map(|range| AddressRange { requested_only: true, ..range }).collect()
+}
+
+/// Returns the first and the last address of this machine's networks. They are for the whole network
+/// (RFC 919; RFC 4291, section 2.6.1).
+pub fn reserved_addresses() -> Vec<IpAddr> {
+    let is_large = |range: &AddressRange| to_number(range.last) - to_number(range.first) > 1;
+    local_networks()
+        .into_iter()
+        .filter(is_large)
+        .flat_map(|range| [range.first, range.last])
+        .collect()
+}
+
+/// Parses the ranges in a configuration that has already been checked.
+pub fn parse_ranges(text: Option<&str>) -> Vec<AddressRange> {
+    AddressRange::parse_list(text.unwrap_or_default()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requested_addresses_can_be_in_any_network_of_this_machine() {
+        let own = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
+        let own: Vec<_> = own.filter(|n| !n.is_single_address()).collect();
+        let ranges = AddressRange::parse_list("requested").expect("a known word");
+        for network in own {
+            let is_allowed = ranges.iter().any(|range| range.contains(network.address));
+            assert_eq!(is_allowed, !network.address.is_loopback(), "{network}");
+        }
+        assert_eq!(ranges.iter().copied().flat_map(AddressRange::addresses).next(), None);
+    }
+
+    #[test]
+    fn ranges_have_three_forms() {
+        for (text, first, last, count) in [
+            ("10.0.0.200-10.0.0.202", "10.0.0.200", "10.0.0.202", 3),
+            ("10.0.0.5/30", "10.0.0.4", "10.0.0.7", 4),
+            ("10.0.0.5", "10.0.0.5", "10.0.0.5", 1),
+            ("fd00::/126", "fd00::", "fd00::3", 4),
+            ("0.0.0.0/0", "0.0.0.0", "255.255.255.255", (1 << 24) + 1),
+            ("::/0", "::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", (1 << 24) + 1),
+        ] {
+            let range = AddressRange::parse(text).expect(text);
+            assert_eq!(
+                (range.first.to_string(), range.last.to_string()),
+                (first.to_owned(), last.to_owned())
+            );
+            assert_eq!(range.addresses().count(), count, "{text}");
+        }
+        for text in ["", "a", "10.0.0.9-10.0.0.1", "10.0.0.1-fd00::", "10.0.0.0/33", "10.0.0.0/"] {
+            assert!(AddressRange::parse(text).is_err(), "{text}");
+        }
+        assert!(
+            AddressRange::parse_list("10.0.0.1, x")
+                .is_err_and(|why| why.starts_with("x is not a range"))
+        );
+    }
+}

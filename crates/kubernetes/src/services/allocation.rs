@@ -1,0 +1,422 @@
+//! Decides which Service gets which address, and what to write to the API server. Pure.
+//!
+//! A Service keeps its address. The address is stored in the Service's status, so it is neither
+//! lost nor given to two Services if all nodes restart.
+//!
+//! Other controllers may replace the status by addresses of machines, or clear it. So it only
+//! counts if kube-vip may give these addresses. Otherwise the Service keeps the address from the
+//! previous plan.
+
+#[cfg(test)]
+mod tests;
+
+use super::{AddressPools, AddressRange, KubernetesService, LocalPods};
+use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
+use kube_vip_sys::clock::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::Peekable;
+use std::net::IpAddr;
+
+/// Maximum number of addresses for Services, however many nodes there are: two for each of the 10,000
+/// Services that Kubernetes supports (sig-scalability, `thresholds.md`).
+pub const MAX_SERVICE_ADDRESSES: usize = 20_000;
+
+/// Maximum number of those that all nodes with a Pod serve. The control plane may need two more.
+const MAX_SPREAD_SERVICES: usize = MAX_SPREAD_ADDRESSES - 2;
+
+/// Everything that the plan depends on.
+#[derive(Clone, Debug, Default)]
+pub struct ServiceInventory {
+    /// The Services, with keys like `namespace/name`.
+    pub services: BTreeMap<String, KubernetesService>,
+    /// Addresses of machines, and those that kube-vip uses for something else.
+    pub taken: BTreeSet<IpAddr>,
+    /// Addresses that are given only if no others are left.
+    pub last_choices: BTreeMap<IpAddr, LastChoice>,
+    /// The configured ranges. No address outside of them is ever held.
+    pub allowed: Vec<AddressRange>,
+    pub pools: AddressPools,
+    /// Services get no new addresses beyond this number, because the nodes couldn't hold them.
+    pub capacity: usize,
+    /// `None`: unknown.
+    pub local_pods: Option<LocalPods>,
+    /// If any node has a ready Pod for these addresses. Contains all for which none had one.
+    pub has_pod: BTreeMap<IpAddr, bool>,
+}
+
+/// Why to give other addresses first. The smallest one is given first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LastChoice {
+    /// A Service had it until then. Its clients may still use it.
+    FreeSince(Instant),
+    /// Another machine in the network uses it. This is known until a restart, because nothing
+    /// checks an address that no Service has.
+    InUse,
+}
+
+/// The addresses of each Service.
+pub type AssignedAddresses = BTreeMap<String, Vec<IpAddr>>;
+
+#[derive(Debug, Default)]
+pub struct AllocationPlan {
+    pub addresses: ServiceAddresses,
+    /// At most one for each Service.
+    pub updates: Vec<ServiceUpdate>,
+    /// The addresses that each Service should have. Its status may not have them yet.
+    pub assigned: AssignedAddresses,
+}
+
+/// A change that the allocating node should write to the API server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ServiceUpdate {
+    /// Set the addresses in a Service's status.
+    SetStatus(String, Vec<IpAddr>),
+    /// Report why a Service doesn't have the addresses that it should have.
+    ReportRefusal(String, String),
+    /// Report that no node has a ready Pod of a Service with `externalTrafficPolicy: Local`, or
+    /// that one has it again (true).
+    ReportPod(String, bool),
+    /// Report that the Service can't be deleted because a cloud provider doesn't respond.
+    ReportDeletion(String),
+}
+
+impl ServiceUpdate {
+    /// Returns the key of the Service.
+    pub fn service(&self) -> &str {
+        match self {
+            Self::SetStatus(key, _)
+            | Self::ReportRefusal(key, _)
+            | Self::ReportPod(key, _)
+            | Self::ReportDeletion(key) => key,
+        }
+    }
+}
+
+/// The addresses that the nodes should hold.
+pub type ServiceAddresses = BTreeMap<IpAddr, ServiceAddress>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceAddress {
+    /// This node lacks a Pod that the address needs, so others should have it.
+    pub lacks_pod: bool,
+    /// The ports that all nodes with a Pod serve.
+    pub spread: Vec<SpreadPort>,
+}
+
+/// Decides which addresses to hold and what to write.
+pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) -> AllocationPlan {
+    let mut plan = AllocationPlan::default();
+    let mut allocations =
+        Allocations { inventory, services: BTreeMap::new(), free: BTreeMap::new() };
+    let mut ours: Vec<_> =
+        inventory.services.iter().filter(|(_, service)| service.is_ours()).collect();
+    // If two Services have the same address, the one that had it before the other keeps it. An
+    // address that was chosen but isn't in a status yet counts less, and is kept in a second round.
+    // New Services get what they request before others get any address. Otherwise the older one wins.
+    ours.sort_by_cached_key(|&(key, service)| {
+        let assigned = previous.assigned.get(key).into_iter().flatten();
+        let rank = match assigned.copied().any(|ip| previous.addresses.contains_key(&ip)) {
+            true => 0,
+            false if !service.status_addresses().is_empty() => 1,
+            false if service.requested_addresses().is_ok_and(|all| !all.is_empty()) => 2,
+            false => 3,
+        };
+        (rank, &service.metadata.creation_timestamp)
+    });
+    let mut ours: Vec<_> = ours.into_iter().map(|(key, service)| (key, service, vec![])).collect();
+    for is_first_round in [true, false] {
+        for (key, service, kept) in &mut ours {
+            let assigned = previous.assigned.get(*key).into_iter().flatten().copied();
+            let assigned =
+                assigned.filter(|ip| !is_first_round || previous.addresses.contains_key(ip));
+            for address in service.status_addresses().into_iter().chain(assigned) {
+                let is_allowed =
+                    is_first_round || allocations.find_refusal(service, address).is_none();
+                if !kept.contains(&address) && is_allowed && allocations.keep(service, address) {
+                    kept.push(address);
+                }
+            }
+        }
+    }
+    let mut spread = BTreeSet::new();
+    for (key, service, kept) in ours {
+        let in_status = service.status_addresses();
+        // An address that was chosen a moment ago is held once its Service has it.
+        let is_held = |address: &IpAddr| {
+            in_status.contains(address) || previous.addresses.contains_key(address)
+        };
+        let held = || kept.iter().copied().filter(is_held).collect::<Vec<_>>();
+        let (assigned, problem) = match allocations.choose_addresses(service, &kept) {
+            Ok(addresses) => (addresses, None),
+            Err(why) => (held(), Some(ServiceUpdate::ReportRefusal(key.clone(), why))),
+        };
+        let is_written = assigned == in_status;
+        let needs_pod = service.needs_local_pod();
+        let has_pod = inventory.local_pods.as_ref().is_none_or(|pods| pods.contains(key));
+        for address in if is_written { assigned.clone() } else { held() } {
+            let entry = plan.addresses.entry(address).or_default();
+            entry.lacks_pod |= needs_pod && !has_pod;
+            // A node that doesn't know its Pods would drop its share of the clients.
+            if needs_pod && inventory.local_pods.is_some() {
+                spread.insert((&service.metadata.creation_timestamp, key, address));
+            }
+        }
+        // An empty status clears one with our addresses first, because the clients would reach the
+        // next Service that gets them. The next plan reports the reason.
+        if !is_written && (!assigned.is_empty() || inventory.is_ours_to_clear(service)) {
+            plan.updates.push(ServiceUpdate::SetStatus(key.clone(), assigned.clone()));
+        } else if let Some(problem) = problem {
+            plan.updates.push(problem);
+        } else if needs_pod
+            && let Some(has_pod) = assigned.iter().find_map(|ip| inventory.has_pod.get(ip))
+        {
+            plan.updates.push(ServiceUpdate::ReportPod(key.clone(), *has_pod));
+        }
+        plan.assigned.insert(key.clone(), assigned);
+    }
+    // The oldest Services come first, so that a new one breaks no connections.
+    let mut spread_count = 0;
+    for (_, key, address) in spread {
+        let ports = &mut plan.addresses.entry(address).or_default().spread;
+        let is_new = ports.is_empty();
+        if !is_new || spread_count < MAX_SPREAD_SERVICES {
+            ports.extend(inventory.services[key].spread_ports());
+            ports.sort_unstable();
+            spread_count += usize::from(is_new && !ports.is_empty());
+        }
+    }
+    let others = inventory.services.iter().filter(|(_, service)| !service.is_load_balancer());
+    let to_clear = others.filter(|(_, service)| inventory.is_ours_to_clear(service));
+    plan.updates.extend(to_clear.map(|(key, _)| ServiceUpdate::SetStatus(key.clone(), Vec::new())));
+    let deleted = inventory.services.iter().filter(|(_, service)| service.waits_for_cleanup());
+    plan.updates.extend(deleted.map(|(key, _)| ServiceUpdate::ReportDeletion(key.clone())));
+    plan
+}
+
+impl ServiceInventory {
+    /// Returns true if kube-vip has written the status, judging by its addresses.
+    fn is_ours_to_clear(&self, service: &KubernetesService) -> bool {
+        let in_status = service.status_addresses();
+        !in_status.is_empty()
+            && in_status.iter().all(|address| self.check_allowed(*address).is_ok())
+    }
+
+    fn check_allowed(&self, address: IpAddr) -> Result<(), String> {
+        if self.taken.contains(&address) {
+            return Err(format!(
+                "{address} belongs to a machine, to the control plane or to the whole network"
+            ));
+        }
+        if !self.allowed.iter().any(|range| range.contains(address)) {
+            return Err(format!("{address} is outside of `services` in kube-vip's configuration"));
+        }
+        Ok(())
+    }
+
+    /// Returns the ranges for Services of a namespace.
+    fn ranges(&self, namespace: &str, is_ipv6: bool) -> Vec<AddressRange> {
+        let allowed = || self.allowed.iter().filter(|range| range.first.is_ipv6() == is_ipv6);
+        let pool = self.pools.ranges(namespace);
+        let both: Vec<_> = pool
+            .iter()
+            .flat_map(|range| allowed().filter_map(|other| range.intersect(other)))
+            .collect();
+        if both.is_empty() { allowed().copied().collect() } else { both }
+    }
+
+    /// Returns true if the owners of both Services, or an administrator, allow that they share an
+    /// address.
+    fn can_share(&self, service: &KubernetesService, other: &KubernetesService) -> bool {
+        let has_permission =
+            |service: &KubernetesService| self.pools.allows_sharing(&service.metadata.namespace);
+        (service.sharing_key().is_some() && service.sharing_key() == other.sharing_key())
+            || (has_permission(service) && has_permission(other))
+    }
+}
+
+/// The addresses given so far.
+struct Allocations<'a> {
+    inventory: &'a ServiceInventory,
+    services: BTreeMap<IpAddr, Vec<&'a KubernetesService>>,
+    /// For each list of ranges: the addresses in it, in the order in which they are given. Those
+    /// at the beginning that are no longer free were removed.
+    free: BTreeMap<Vec<AddressRange>, Peekable<AddressIterator<'a>>>,
+}
+
+type AddressIterator<'a> = Box<dyn Iterator<Item = IpAddr> + 'a>;
+
+impl<'a> Allocations<'a> {
+    /// Keeps an address that a Service already has. Returns false if it can't.
+    ///
+    /// It needs no permission to share the address any more. So nothing breaks if this can't be
+    /// read for a while, or in a cluster that used another program before.
+    fn keep(&mut self, service: &'a KubernetesService, address: IpAddr) -> bool {
+        let can_keep = self.inventory.check_allowed(address).is_ok()
+            && self.find_conflict(service, address).is_none();
+        if can_keep {
+            self.services.entry(address).or_default().push(service);
+        }
+        can_keep
+    }
+
+    /// Checks that the nodes can hold these addresses, too.
+    fn check_room(&self, addresses: &[IpAddr]) -> Result<(), String> {
+        let new = addresses.iter().filter(|address| !self.services.contains_key(address)).count();
+        let limit = self.inventory.capacity.min(MAX_SERVICE_ADDRESSES);
+        if new == 0 || self.services.len() + new <= limit {
+            return Ok(());
+        }
+        Err(format!(
+            "the nodes can't hold more than {limit} addresses: delete a Service, let several share an address, \
+             or see \"Thousands of Services\" in kube-vip's docs/kubernetes.md"
+        ))
+    }
+
+    /// Returns the addresses that a Service should have: those that it requests, and one for each
+    /// other IP family. `kept`: what it has now.
+    fn choose_addresses(
+        &mut self,
+        service: &'a KubernetesService,
+        kept: &[IpAddr],
+    ) -> Result<Vec<IpAddr>, String> {
+        let families = service.ip_families();
+        let mut chosen = service.requested_addresses()?;
+        let has_range = |ip: &IpAddr| {
+            self.inventory.allowed.iter().any(|range| range.first.is_ipv6() == ip.is_ipv6())
+        };
+        if !service.requires_dual_stack() && chosen.iter().any(has_range) {
+            chosen.retain(has_range);
+        }
+        for address in chosen.iter().filter(|address| !kept.contains(address)) {
+            if !families.contains(&address.is_ipv6()) {
+                return Err(format!(
+                    "it requests {address}, but {} is not in its `ipFamilies`",
+                    family_name(address.is_ipv6())
+                ));
+            }
+            self.inventory.check_allowed(*address)?;
+            if let Some(why) = self.find_refusal(service, *address) {
+                return Err(format!("{address} is taken: {why}"));
+            }
+        }
+        let mut missing = None;
+        for is_ipv6 in families {
+            let is_in_family = |address: &&IpAddr| address.is_ipv6() == is_ipv6;
+            if chosen.iter().any(|address| is_in_family(&address)) {
+                continue;
+            }
+            match kept.iter().find(is_in_family) {
+                Some(address) => chosen.push(*address),
+                None => match self.find_free(service, is_ipv6) {
+                    Ok(address) => chosen.push(address),
+                    Err(why) => missing = Some(why),
+                },
+            }
+        }
+        if let Some(why) = missing
+            && (chosen.is_empty() || service.requires_dual_stack())
+        {
+            return Err(why);
+        }
+        self.check_room(&chosen)?;
+        for address in chosen.iter().filter(|address| !kept.contains(address)) {
+            self.services.entry(*address).or_default().push(service);
+        }
+        Ok(chosen)
+    }
+
+    /// Returns an address for a new Service. If it can share the address of another one, it does.
+    fn find_free(&mut self, service: &KubernetesService, is_ipv6: bool) -> Result<IpAddr, String> {
+        let (inventory, services) = (self.inventory, &self.services);
+        let ranges = inventory.ranges(&service.metadata.namespace, is_ipv6);
+        let wants_to_share = service.sharing_key().is_some()
+            || inventory.pools.allows_sharing(&service.metadata.namespace);
+        let can_join = |(address, others): &(&IpAddr, &Vec<&KubernetesService>)| {
+            ranges.iter().any(|range| range.contains(**address))
+                && others.iter().all(|other| inventory.can_share(service, other))
+                && self.find_conflict(service, **address).is_none()
+        };
+        if let Some((address, _)) = services.iter().filter(|_| wants_to_share).find(can_join) {
+            return Ok(*address);
+        }
+        let family = family_name(is_ipv6);
+        if ranges.is_empty() {
+            return Err(format!(
+                "`services` in kube-vip's configuration has no {family} addresses: add some"
+            ));
+        }
+        if ranges.iter().all(|range| range.requested_only) {
+            return Err("`services` in kube-vip's configuration is `requested`. Request an address with the \
+                 annotation `kube-vip.io/loadbalancerIPs`, or write a range into `services`"
+                .to_owned());
+        }
+        let free = self.free.entry(ranges).or_insert_with_key(|ranges| {
+            let mut last: Vec<_> =
+                inventory.last_choices.iter().map(|(address, why)| (*why, *address)).collect();
+            last.sort_unstable();
+            let last = last.into_iter().map(|(_, address)| address);
+            let (all, in_ranges) = (ranges.clone(), ranges.clone());
+            let first = all
+                .into_iter()
+                .flat_map(AddressRange::addresses)
+                .filter(|address| !inventory.last_choices.contains_key(address));
+            let last = last.filter(move |ip| in_ranges.iter().any(|range| range.contains(*ip)));
+            let all = first.chain(last).filter(|address| !inventory.taken.contains(address));
+            let all: AddressIterator<'a> = Box::new(all);
+            all.peekable()
+        });
+        while free.next_if(|address| self.services.contains_key(address)).is_some() {}
+        free.peek().copied().ok_or_else(|| {
+            format!(
+                "no {family} address is free: extend `services` in kube-vip's configuration, or delete a Service"
+            )
+        })
+    }
+
+    /// Returns why this Service can't get an address that others have, or `None` if it can.
+    fn find_refusal(&self, service: &KubernetesService, address: IpAddr) -> Option<String> {
+        // Its ports and Pods must not affect an address that other people use.
+        let stranger = self.services.get(&address).into_iter().flatten().find(|other| {
+            service.metadata.namespace != other.metadata.namespace
+                && !self.inventory.can_share(service, other)
+        });
+        stranger
+            .map(|other| {
+                format!(
+                    "{} in another namespace has it. To share it, give both Services the annotation \
+                     `kube-vip.io/allow-shared-ip` with the same value",
+                    other.key()
+                )
+            })
+            .or_else(|| self.find_conflict(service, address))
+    }
+
+    /// Returns why this Service can't use the same address as those that have it, or `None` if it
+    /// can.
+    fn find_conflict(&self, service: &KubernetesService, address: IpAddr) -> Option<String> {
+        self.services.get(&address)?.iter().find_map(|other| {
+            if let Some(port) = service.ports().iter().find(|port| other.ports().contains(port)) {
+                return Some(format!(
+                    "{} uses port {}/{} there",
+                    other.key(),
+                    port.port,
+                    port.protocol
+                ));
+            }
+            // The address can only be where the Pods of one of them are.
+            let conflicts = service.needs_local_pod()
+                && other.needs_local_pod()
+                && !service.has_same_pods(other);
+            conflicts.then(|| {
+                format!(
+                    "{} has other Pods, and both have externalTrafficPolicy: Local",
+                    other.key()
+                )
+            })
+        })
+    }
+}
+
+fn family_name(is_ipv6: bool) -> &'static str {
+    if is_ipv6 { "IPv6" } else { "IPv4" }
+}

@@ -1,0 +1,499 @@
+//! Watches Services and Nodes on its own thread, and reports the addresses that the nodes should
+//! hold. On one node, the allocator, it also writes to each Service which addresses it has.
+
+use crate::api::access::ApiAccessSource;
+use crate::api::client::ApiClient;
+use crate::api::error::ApiError;
+use crate::api::http::ApiRequest;
+use crate::api::objects::ObjectMeta;
+use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
+use crate::api::watch::{CollectionWatch, ObjectEvent};
+use crate::services::updates::{
+    STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
+};
+use crate::services::{
+    AddressPools, AddressRange, AllocationPlan, EndpointSlice, KubernetesService, LastChoice,
+    ServiceAddresses, ServiceInventory, ServiceUpdate, plan_allocation,
+};
+use kube_vip_sys::runtime::{self, Notify, now};
+use kube_vip_sys::clock::Instant;
+use kube_vip_sys::host;
+use log::{Level, warn};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use smol::future::FutureExt;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long to wait after the API server refused a write.
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// A Service that is deleted usually doesn't wait longer than this for its cloud provider.
+const CLEANUP_TIME: Duration = Duration::from_secs(30);
+/// Maximum number of writes at the same time, each with a connection.
+const MAX_PARALLEL_WRITES: usize = 8;
+/// How long to collect changes before the next plan.
+const PLAN_INTERVAL: Duration = Duration::from_millis(50);
+/// How much longer for each Service. All nodes apply the addresses of each plan, and that takes
+/// longer, too, the more there are.
+const PLAN_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
+/// Clients of a deleted Service may use its address for this long. Others are given first.
+const REUSE_DELAY: Duration = Duration::from_secs(3600);
+/// Where kube-vip's cloud provider has its settings.
+const POOLS_PATH: &str =
+    "/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3Dkubevip";
+/// Where the Pods of Services are.
+const ENDPOINTS_PATH: &str =
+    "/apis/discovery.k8s.io/v1/endpointslices?labelSelector=%21service.kubernetes.io%2Fheadless";
+
+#[derive(Clone, Debug)]
+pub struct ServiceControllerSettings {
+    pub source: ApiAccessSource,
+    /// Addresses that kube-vip uses for something else.
+    pub floating: Vec<IpAddr>,
+    /// The addresses that Services can get.
+    pub allowed: Vec<AddressRange>,
+}
+
+/// A message to the thread.
+pub enum ServiceControllerInput {
+    /// True if this node is the one that gives addresses to Services.
+    IsAllocator(bool),
+    /// The nodes can hold this many addresses.
+    Capacity(usize),
+    /// Another machine, described by the text, uses an address that belongs to this node.
+    Claimed(IpAddr, String),
+    /// If any node has a ready Pod for these addresses. Contains all for which none had one.
+    HasPod(BTreeMap<IpAddr, bool>),
+}
+
+/// A message from the thread.
+pub enum ServiceEvent {
+    /// The thread is ready for messages.
+    Ready(SendPermit<ServiceControllerInput>),
+    /// The addresses of all Services.
+    AddressesChanged(ServiceAddresses),
+}
+
+/// Starts the thread.
+///
+/// # Errors
+/// The thread can't be started.
+pub fn start_service_thread(
+    settings: ServiceControllerSettings,
+) -> io::Result<ThreadInbox<ServiceEvent>> {
+    thread_channel::start_thread("services", async move |outbox| {
+        run_service_thread(settings, outbox)
+    })
+}
+
+fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutbox<ServiceEvent>>) {
+    let Ok((permit, mut inbox)) = thread_channel::open_channel::<ServiceControllerInput>() else {
+        return;
+    };
+    outbox.push(ServiceEvent::Ready(permit));
+    let inventory =
+        ServiceInventory { allowed: settings.allowed.clone(), ..ServiceInventory::default() };
+    let controller = Rc::new(ServiceController {
+        settings,
+        outbox,
+        inventory: RefCell::new(inventory),
+        machines: RefCell::default(),
+        reserved: super::address_range::reserved_addresses(),
+        own_name: OnceCell::new(),
+        unlisted_collections: Cell::new(3),
+        is_allocator: Cell::new(false),
+        plan: RefCell::default(),
+        events: RefCell::default(),
+        is_idle: Notify::default(),
+        inventory_changed: Notify::default(),
+        plan_changed: Notify::default(),
+    });
+    let watch = || controller.clone();
+    runtime::spawn(
+        watch().watch_collection("/api/v1/services", ServiceController::on_service_event),
+    );
+    runtime::spawn(watch().watch_collection("/api/v1/nodes", ServiceController::on_node_event));
+    runtime::spawn(watch().watch_collection(POOLS_PATH, ServiceController::on_pools_event));
+    runtime::spawn(controller.clone().run_planner());
+    runtime::spawn(controller.clone().run_status_writer());
+    runtime::spawn(controller.clone().run_event_writer());
+    runtime::spawn(async move {
+        while let Some(messages) = inbox.receive().await {
+            for message in messages {
+                match message {
+                    ServiceControllerInput::IsAllocator(is_allocator) => {
+                        controller.is_allocator.set(is_allocator)
+                    }
+                    ServiceControllerInput::Capacity(count) => {
+                        controller.inventory.borrow_mut().capacity = count
+                    }
+                    ServiceControllerInput::Claimed(address, machine) => {
+                        let mut inventory = controller.inventory.borrow_mut();
+                        inventory.last_choices.insert(address, LastChoice::InUse);
+                        drop(inventory);
+                        controller.report_claim(address, &machine);
+                    }
+                    ServiceControllerInput::HasPod(addresses) => {
+                        controller.inventory.borrow_mut().has_pod = addresses
+                    }
+                }
+            }
+            controller.inventory_changed.notify();
+        }
+    });
+}
+
+/// The state of the thread.
+struct ServiceController {
+    settings: ServiceControllerSettings,
+    outbox: Rc<ThreadOutbox<ServiceEvent>>,
+    inventory: RefCell<ServiceInventory>,
+    /// Addresses of the cluster's machines.
+    machines: RefCell<BTreeMap<String, Vec<IpAddr>>>,
+    /// Addresses that no machine can have.
+    reserved: Vec<IpAddr>,
+    /// This machine's name in the cluster. Known only if a Service needs it.
+    own_name: OnceCell<String>,
+    /// Number of collections that haven't been listed yet. Nothing is decided before this is 0.
+    unlisted_collections: Cell<u32>,
+    is_allocator: Cell<bool>,
+    /// The newest plan.
+    plan: RefCell<Option<AllocationPlan>>,
+    /// Events for the owners of Services that weren't written yet.
+    events: RefCell<VecDeque<ApiRequest>>,
+    /// Notified when no address has to be written. Then events can be.
+    is_idle: Notify,
+    inventory_changed: Notify,
+    plan_changed: Notify,
+}
+
+/// The last update that was written to a Service.
+struct WrittenUpdate {
+    update: ServiceUpdate,
+    /// How often it was written.
+    count: u32,
+    /// When to write it again if it is still necessary. `None`: never.
+    retry_at: Option<Instant>,
+}
+
+type WrittenUpdates = BTreeMap<String, WrittenUpdate>;
+
+#[derive(Deserialize)]
+struct KubernetesNode {
+    metadata: ObjectMeta,
+    #[serde(default)]
+    status: KubernetesNodeStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct KubernetesNodeStatus {
+    addresses: Vec<KubernetesNodeAddress>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct KubernetesNodeAddress {
+    address: String,
+}
+
+impl ServiceController {
+    async fn watch_collection<T: DeserializeOwned>(
+        self: Rc<Self>,
+        path: &str,
+        on_event: fn(&Self, ObjectEvent<T>),
+    ) {
+        let mut watch = CollectionWatch::new(self.new_client(), path);
+        let is_first = Cell::new(true);
+        let count_first = || {
+            let unlisted = self.unlisted_collections.get();
+            self.unlisted_collections.set(unlisted - u32::from(is_first.take()));
+        };
+        loop {
+            let result = watch.read_events(|event| {
+                count_first();
+                on_event(&self, event);
+                self.inventory_changed.notify();
+            });
+            if let Err(error) = result.await {
+                if matches!(path, POOLS_PATH | ENDPOINTS_PATH) && error.is_refusal {
+                    count_first(); // most clusters don't need these
+                    self.inventory_changed.notify();
+                }
+                error.log_error(&format!("watch {}", path.split('?').next().unwrap_or(path)));
+                runtime::sleep(
+                    error.retry_after.max(Duration::from_secs(1))
+                        + runtime::random_jitter(Duration::from_secs(4)),
+                )
+                .await;
+            }
+        }
+    }
+
+    /// Plans again after each change. Many changes at once need only a few plans.
+    async fn run_planner(self: Rc<Self>) {
+        loop {
+            self.inventory_changed.wait().await;
+            self.clone().follow_pods();
+            if self.unlisted_collections.get() == 0 {
+                self.update_plan();
+                let count = self.inventory.borrow().services.len() as u32;
+                runtime::sleep(PLAN_INTERVAL + PLAN_INTERVAL_PER_SERVICE * count).await;
+            }
+        }
+    }
+
+    /// Starts to watch Pods if a Service with `externalTrafficPolicy: Local` exists. In large
+    /// clusters, they change all the time.
+    fn follow_pods(self: Rc<Self>) {
+        let needs_pods =
+            |service: &KubernetesService| service.is_ours() && service.needs_local_pod();
+        if self.unlisted_collections.get() > 0
+            || self.own_name.get().is_some()
+            || !self.inventory.borrow().services.values().any(needs_pods)
+        {
+            return;
+        }
+        let local = host::list_addresses();
+        let is_local =
+            |address: &IpAddr| local.contains(address) && !self.settings.floating.contains(address);
+        let machines = self.machines.borrow();
+        let named = std::env::var("NODE_NAME").ok().and_then(|name| machines.get_key_value(&name));
+        let own =
+            named.or_else(|| machines.iter().find(|(_, addresses)| addresses.iter().any(is_local)));
+        if let Some((name, _)) = own
+            && self.own_name.set(name.clone()).is_ok()
+        {
+            self.unlisted_collections.set(1);
+            runtime::spawn(self.clone().watch_collection(ENDPOINTS_PATH, Self::on_endpoints_event));
+        }
+    }
+
+    fn on_endpoints_event(&self, event: ObjectEvent<EndpointSlice>) {
+        let name = self.own_name.get().map_or("", String::as_str);
+        self.inventory.borrow_mut().local_pods.get_or_insert_default().handle_event(event, name);
+    }
+
+    /// Makes a new plan. Reports the addresses if they have changed, and wakes the writer.
+    fn update_plan(&self) {
+        let mut inventory = self.inventory.borrow_mut();
+        let mut current = self.plan.borrow_mut();
+        let is_first = current.is_none();
+        let previous = current.take().unwrap_or_default();
+        let plan = plan_allocation(&inventory, &previous);
+        if is_first || plan.addresses != previous.addresses {
+            self.outbox.push(ServiceEvent::AddressesChanged(plan.addresses.clone()));
+        }
+        let now = now();
+        let is_recent =
+            |why: &LastChoice| !matches!(why, LastChoice::FreeSince(at) if now - *at > REUSE_DELAY);
+        inventory.last_choices.retain(|_, why| is_recent(why));
+        for address in previous.addresses.keys().filter(|ip| !plan.addresses.contains_key(ip)) {
+            inventory.last_choices.entry(*address).or_insert(LastChoice::FreeSince(now));
+        }
+        *current = Some(plan);
+        self.plan_changed.notify();
+    }
+
+    fn on_service_event(&self, event: ObjectEvent<KubernetesService>) {
+        let services = &mut self.inventory.borrow_mut().services;
+        // Most Services of a cluster are of another type.
+        let is_relevant = |service: &KubernetesService| {
+            service.is_load_balancer() || !service.status_addresses().is_empty()
+        };
+        match event {
+            ObjectEvent::Listed(list) => {
+                *services = list
+                    .into_iter()
+                    .filter(is_relevant)
+                    .map(|service| (service.key(), service.without_unused_fields()))
+                    .collect();
+            }
+            ObjectEvent::Changed(service) if is_relevant(&service) => {
+                drop(services.insert(service.key(), service.without_unused_fields()))
+            }
+            ObjectEvent::Changed(service) | ObjectEvent::Deleted(service) => {
+                drop(services.remove(&service.key()))
+            }
+        }
+    }
+
+    fn on_node_event(&self, event: ObjectEvent<KubernetesNode>) {
+        let addresses = |machine: &KubernetesNode| {
+            machine.status.addresses.iter().filter_map(|a| a.address.parse().ok()).collect()
+        };
+        let mut machines = self.machines.borrow_mut();
+        match event {
+            ObjectEvent::Listed(list) => {
+                *machines = list.iter().map(|m| (m.metadata.name.clone(), addresses(m))).collect()
+            }
+            ObjectEvent::Changed(machine) => {
+                drop(machines.insert(machine.metadata.name.clone(), addresses(&machine)))
+            }
+            ObjectEvent::Deleted(machine) => drop(machines.remove(&machine.metadata.name)),
+        }
+        let others = self.settings.floating.iter().chain(&self.reserved);
+        self.inventory.borrow_mut().taken =
+            machines.values().flatten().chain(others).copied().collect();
+    }
+
+    fn on_pools_event(&self, event: ObjectEvent<AddressPools>) {
+        let pools = match event {
+            ObjectEvent::Listed(list) => list.into_iter().next().unwrap_or_default(),
+            ObjectEvent::Changed(pools) => pools,
+            ObjectEvent::Deleted(_) => AddressPools::default(),
+        };
+        let unused = pools.ranges_outside(&self.settings.allowed);
+        if !unused.is_empty() {
+            warn!(
+                "Services only get addresses from `services` in kube-vip's configuration. To use these \
+                 ranges of the ConfigMap kubevip too, add them there: {}",
+                unused.join("; ")
+            );
+        }
+        self.inventory.borrow_mut().pools = pools;
+    }
+
+    fn new_client(&self) -> ApiClient {
+        ApiClient::new(self.settings.source.clone(), &self.settings.floating)
+    }
+
+    /// Reports that another machine uses an address of a Service.
+    fn report_claim(&self, address: IpAddr, machine: &str) {
+        let text = format!(
+            "another machine ({machine}) uses {address}: remove the address there, or recreate the Service, \
+             which then gets another one unless it requests this"
+        );
+        for service in self.inventory.borrow().services.values() {
+            if service.is_ours() && service.status_addresses().contains(&address) {
+                self.report(service, Level::Warn, "AddressInUse", &text);
+            }
+        }
+    }
+
+    /// While this node is the allocator, writes the addresses of Services, several at once, and
+    /// reports problems.
+    async fn run_status_writer(self: Rc<Self>) {
+        let (mut clients, mut written) = (Vec::new(), WrittenUpdates::new());
+        loop {
+            let (updates, next_due) = match self.is_allocator.get() {
+                true => self.due_updates(&written),
+                false => {
+                    written.clear();
+                    (Vec::new(), None)
+                }
+            };
+            if updates.is_empty() {
+                self.is_idle.notify();
+                clients.truncate(1);
+                match next_due {
+                    Some(at) => runtime::sleep_until(at).or(self.plan_changed.wait()).await,
+                    None => self.plan_changed.wait().await,
+                }
+                continue;
+            }
+            let writes: Vec<_> = updates
+                .into_iter()
+                .map(|(update, count)| {
+                    let client = clients.pop().unwrap_or_else(|| self.new_client());
+                    runtime::spawn(self.clone().write_update(client, update, count))
+                })
+                .collect();
+            let mut is_server_down = false;
+            for write in writes {
+                let Ok((client, update, count, result)) = write.await else { continue };
+                clients.push(client);
+                is_server_down |= result.as_ref().is_err_and(|error| !error.is_refusal);
+                let retry_after = match (&result, &update) {
+                    (Ok(()), ServiceUpdate::SetStatus(..)) => Some(STATUS_REWRITE_INTERVAL),
+                    (Ok(()), ServiceUpdate::ReportDeletion(_)) if count == 0 => Some(CLEANUP_TIME),
+                    (Ok(()), _) => None,
+                    (Err(_), _) => Some(STATUS_RETRY_INTERVAL),
+                };
+                let last = WrittenUpdate {
+                    count: count.saturating_add(u32::from(result.is_ok())),
+                    retry_at: retry_after.map(|time| now() + time),
+                    update,
+                };
+                written.insert(last.update.service().to_owned(), last);
+            }
+            if is_server_down {
+                runtime::sleep(STATUS_RETRY_INTERVAL).await; // other requests would fail too
+            }
+        }
+    }
+
+    /// Returns the next updates to write, each with the number of times that it was written before.
+    /// Also returns when another one is due.
+    fn due_updates(
+        &self,
+        written: &WrittenUpdates,
+    ) -> (Vec<(ServiceUpdate, u32)>, Option<Instant>) {
+        let (plan, now) = (self.plan.borrow(), now());
+        let (mut due, mut next_due) = (Vec::new(), None);
+        for update in plan.iter().flat_map(|plan| &plan.updates) {
+            let last = written.get(update.service()).filter(|last| last.update == *update);
+            match last.map(|last| last.retry_at) {
+                Some(None) => {}
+                Some(Some(at)) if now < at => {
+                    next_due = Some(next_due.map_or(at, |next: Instant| next.min(at)));
+                }
+                _ => due.push((update.clone(), last.map_or(0, |last| last.count))),
+            }
+            if due.len() == MAX_PARALLEL_WRITES {
+                break;
+            }
+        }
+        (due, next_due)
+    }
+
+    /// Writes an update. `count`: how often the same one was written before. Returns all that the
+    /// caller needs again.
+    async fn write_update(
+        self: Rc<Self>,
+        mut client: ApiClient,
+        update: ServiceUpdate,
+        count: u32,
+    ) -> (ApiClient, ServiceUpdate, u32, Result<(), ApiError>) {
+        let mut result = Ok(());
+        let service = self.inventory.borrow().services.get(update.service()).cloned();
+        if let Some(service) = service {
+            if let ServiceUpdate::SetStatus(_, addresses) = &update {
+                result = write_status(&mut client, &service.metadata, addresses).await;
+            }
+            if result.is_ok()
+                && let Some((level, reason, text)) = describe_update(&service, &update, count)
+            {
+                self.report(&service, level, reason, &text);
+            }
+        }
+        (client, update, count, result)
+    }
+
+    /// Logs something about a Service, and creates an event for its owner.
+    fn report(&self, service: &KubernetesService, level: Level, reason: &str, text: &str) {
+        log::log!(level, "Service {}: {text}", service.key());
+        let event = event_request(&service.metadata, level, reason, text);
+        self.events.borrow_mut().push_back(event);
+    }
+
+    /// Writes events, one after the other.
+    async fn run_event_writer(self: Rc<Self>) {
+        let mut client = self.new_client();
+        loop {
+            let next = self.events.borrow_mut().pop_front();
+            let Some(event) = next else {
+                self.is_idle.wait().await;
+                continue;
+            };
+            if write_event(&mut client, &event).await.is_err_and(|error| !error.is_refusal) {
+                self.events.borrow_mut().push_front(event);
+                runtime::sleep(STATUS_RETRY_INTERVAL).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The rules for holders elected by a Lease, in a simulated cluster: thousands of hours with lost
+//! replies, stalls, broken watches and a database that loses writes.
+#![cfg(feature = "kubernetes")]
+
+mod node; // a machine: its clock, the rules and its keeper
+mod store; // the API server and its database
+mod world; // all faults, and the check for two holders
+
+use kube_vip_kubernetes::lease::faults::{LeaseFault, inject_fault};
+use world::{Outcome, Scene, run};
+
+/// Number of hours to simulate. To simulate more: `LEASE_HOURS=1000 cargo test --profile simulate
+/// --features kubernetes --test lease`
+fn hours() -> u64 {
+    std::env::var("LEASE_HOURS").ok().and_then(|text| text.parse().ok()).unwrap_or(24)
+}
+
+#[test]
+fn no_fault_makes_two_holders() {
+    let mut held = 0.0;
+    for seed in 0..hours() {
+        let Outcome { two_holders, held: share, .. } = run(seed, Scene::Bad);
+        assert_eq!(two_holders, None, "seed {seed}");
+        assert_eq!(run(seed, Scene::Worst).two_holders, None, "seed {seed}, the worst");
+        held += share / hours() as f64;
+    }
+    println!(
+        "{} h without two holders; there was one for {:.1} % of the time",
+        hours(),
+        held * 100.0
+    );
+    assert!(held > 0.5, "and mostly there is one: {held}");
+}
+
+#[test]
+fn without_faults_there_is_always_one_holder() {
+    for seed in 0..5 {
+        let outcome = run(seed, Scene::Good);
+        assert_eq!((&outcome.two_holders, outcome.gains), (&None, 1), "seed {seed}");
+        assert!(outcome.held > 0.998, "{outcome:?}");
+        assert!(outcome.writes < 5400, "a write each quarter of a lease: {outcome:?}");
+    }
+}
+
+#[test]
+fn a_dead_node_is_replaced_after_a_lease_and_a_stopped_one_at_once() {
+    for seed in 0..20 {
+        let died = run(seed, Scene::Dies).gap;
+        assert!((2_000..3_500).contains(&died), "seed {seed}: {died} ms");
+        let stopped = run(seed, Scene::Stops).gap;
+        assert!(stopped < 150, "seed {seed}: {stopped} ms");
+        let given = run(seed, Scene::Gives);
+        assert!(given.gap < 150 && given.gains == 2, "seed {seed}: {given:?}");
+    }
+}
+
+#[test]
+fn each_rule_is_needed() {
+    use LeaseFault::{
+        CountFromReply, EarlyRelease, IgnoreMissingFence, IgnoreWatchGap, MatchNodeNameOnly,
+        NoSafetyMargin, NoVersionCheck, TrustFirstRead,
+    };
+    let all = [
+        CountFromReply,
+        NoSafetyMargin,
+        IgnoreWatchGap,
+        TrustFirstRead,
+        EarlyRelease,
+        MatchNodeNameOnly,
+        IgnoreMissingFence,
+        NoVersionCheck,
+    ];
+    let is_missed = |rule: &LeaseFault| {
+        // These two matter only once in hundreds of hours, so begin shortly before.
+        let first = match rule {
+            EarlyRelease => 655,
+            IgnoreWatchGap => 70,
+            _ => 0,
+        };
+        inject_fault(Some(*rule));
+        let found =
+            (first..first + 1000).find(|seed| run(*seed, Scene::Worst).two_holders.is_some());
+        inject_fault(None);
+        println!(
+            "{rule:?}: {}",
+            found.map_or("not found".to_owned(), |seed| format!("found in hour {}", seed + 1))
+        );
+        found.is_none()
+    };
+    let missed: Vec<LeaseFault> = all.into_iter().filter(is_missed).collect();
+    assert_eq!(missed, [], "broken without two holders");
+}
+
+/// To see one hour in detail: `LEASE_SEED=7 LEASE_TRACE=1 cargo test --features kubernetes --test
+/// lease one_hour -- --nocapture`
+#[test]
+fn one_hour() {
+    let seed = std::env::var("LEASE_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+    let scene = match std::env::var("LEASE_SCENE").as_deref() {
+        Ok("worst") => Scene::Worst,
+        Ok("stops") => Scene::Stops,
+        Ok("gives") => Scene::Gives,
+        _ => Scene::Bad,
+    };
+    assert_eq!(run(seed, scene).two_holders, None);
+}

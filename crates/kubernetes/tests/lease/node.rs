@@ -1,0 +1,187 @@
+//! A machine: a clock that runs too fast or too slow, the rules under test, and a keeper.
+
+use kube_vip_holds::{Fitness, Hold, HoldAction, HoldId};
+use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings, WatchEvent};
+use kube_vip_sys::clock::Instant;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100));
+pub const LEASE: Duration = Duration::from_secs(3);
+/// How long an address without a kernel fence stays on a dead machine after its hold has ended.
+pub const UNFENCED_DELAY: Duration = Duration::from_secs(3);
+const MS: u64 = 1_000_000;
+/// Wall clock time. It never repeats, as in reality.
+static WALL: AtomicU64 = AtomicU64::new(0);
+
+/// An address that answers on a machine.
+#[derive(Clone, Copy, Debug)]
+pub struct PresentAddress {
+    pub hold: HoldId,
+    /// In true time.
+    pub until: u64,
+    /// It is being removed and disappears at this time.
+    leaves: Option<u64>,
+}
+
+impl PresentAddress {
+    fn ends(&self) -> u64 {
+        self.leaves.map_or(self.until, |at| at.min(self.until))
+    }
+}
+
+pub struct Node {
+    pub name: String,
+    pub rules: LeaseHolds,
+    /// Speed of the clock in thousandths: 900 is 10 % too slow.
+    rate: u64,
+    offset: u64,
+    pub fenced: bool,
+    pub present: BTreeMap<IpAddr, PresentAddress>,
+    /// The addresses were left by a machine that died, so nothing renews them.
+    pub left: bool,
+    /// The daemon is frozen until then.
+    pub frozen: u64,
+    /// Number of the daemon's current run. Replies to an earlier run are lost.
+    pub run: u64,
+    /// The watch that delivers changes to this node.
+    pub watch: Option<u64>,
+    pub wake: u64,
+}
+
+impl Node {
+    pub fn new(name: &str, run: u64, rate: u64, offset: u64, fenced: bool, now: u64) -> Self {
+        let set = LeaseSettings {
+            holder_identity: format!("{name}_{run}"),
+            lease: LEASE,
+            takeover_delay: Duration::from_millis(run * 7 % 30),
+            kernel_removal_delay: UNFENCED_DELAY,
+            wall_clock: || Duration::from_micros(WALL.fetch_add(1, Relaxed)),
+        };
+        let started = local(now, rate, offset);
+        let rules = LeaseHolds::new(set, run, &[VIP], started);
+        let (present, left, frozen, watch) = (BTreeMap::new(), false, 0, None);
+        let mut node = Self {
+            name: name.into(),
+            rules,
+            rate,
+            offset,
+            fenced,
+            present,
+            left,
+            frozen,
+            run,
+            watch,
+            wake: now,
+        };
+        node.rules.set_fitness(VIP, Fitness::Fit);
+        node.rules.set_fenced(started, fenced);
+        node
+    }
+
+    pub fn clock(&self) -> (u64, u64) {
+        (self.rate, self.offset)
+    }
+
+    pub fn local(&self, world: u64) -> Instant {
+        local(world, self.rate, self.offset)
+    }
+
+    fn world(&self, local: Instant) -> u64 {
+        local.as_nanos().saturating_sub(self.offset) / self.rate * 1000
+    }
+
+    /// Does what is due. Returns requests for the API server, and addresses that were added or
+    /// renewed.
+    pub fn turn(&mut self, now: u64) -> (Vec<LeaseRequest>, Vec<IpAddr>) {
+        self.keep(now);
+        if now < self.frozen {
+            self.wake = self.frozen;
+            return (Vec::new(), Vec::new());
+        }
+        let (mut gained, mut asks) = (Vec::new(), Vec::new());
+        let mut next;
+        loop {
+            next = self.rules.tick(self.local(now));
+            asks.extend(self.rules.take_requests());
+            let out = self.rules.take_actions();
+            if out.is_empty() {
+                break;
+            }
+            gained.extend(out.into_iter().filter_map(|order| self.obey(now, order)));
+        }
+        let due = self.present.values().map(PresentAddress::ends).min();
+        self.wake = due.unwrap_or(u64::MAX).min(self.world(next) + MS);
+        (asks, gained)
+    }
+
+    fn obey(&mut self, now: u64, order: HoldAction) -> Option<IpAddr> {
+        match order {
+            HoldAction::Hold { address, hold: Hold { id: hold, until, .. } } => {
+                let until = self.world(until).max(now + MS / 1000);
+                self.present.insert(address, PresentAddress { hold, until, leaves: None });
+                Some(address)
+            }
+            HoldAction::Release { address, hold, .. } => {
+                let takes = if hold.number % 2 == 0 { 20 } else { 3 };
+                self.present
+                    .entry(address)
+                    .and_modify(|present| present.leaves = Some(now + takes * MS));
+                None
+            }
+            _ => None,
+        }
+    }
+
+    /// The keeper removes an address at its deadline, whatever the daemon does. The daemon is
+    /// notified when it runs.
+    fn keep(&mut self, now: u64) {
+        if now < self.frozen {
+            return;
+        }
+        let over: Vec<IpAddr> = self
+            .present
+            .iter()
+            .filter(|(_, present)| now >= present.ends())
+            .map(|(address, _)| *address)
+            .collect();
+        for address in over {
+            if let Some(present) = self.present.remove(&address) {
+                self.rules.on_address_removed(address, present.hold);
+            }
+            self.left = false;
+        }
+    }
+
+    /// Returns the addresses that remain if this machine dies now. They answer for `outlives`
+    /// longer than their holds.
+    pub fn left_from(&self, now: u64, outlives: u64) -> BTreeMap<IpAddr, PresentAddress> {
+        let all = self.present.iter().filter(|(_, present)| present.ends() > now);
+        all.map(|(address, present)| {
+            (
+                *address,
+                PresentAddress { until: present.ends() + outlives, leaves: None, ..*present },
+            )
+        })
+        .collect()
+    }
+
+    /// Returns until when the address answers here, in true time.
+    pub fn answers_until(&self, address: IpAddr) -> Option<u64> {
+        self.present.get(&address).map(PresentAddress::ends)
+    }
+
+    pub fn step_aside(&mut self, now: u64) {
+        self.rules.step_aside(self.local(now) + LEASE);
+    }
+
+    pub fn on_watch_event(&mut self, now: u64, news: WatchEvent) {
+        self.rules.handle_event(self.local(now), news);
+    }
+}
+
+fn local(world: u64, rate: u64, offset: u64) -> Instant {
+    Instant::from_nanos(world / 1000 * rate + offset)
+}

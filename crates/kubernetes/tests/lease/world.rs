@@ -1,0 +1,366 @@
+//! An hour in a cluster of three nodes.
+
+use super::node::{Node, UNFENCED_DELAY, VIP};
+use super::store::Store;
+use kube_vip_holds::Fitness;
+use kube_vip_kubernetes::lease::{LeaseRequest, LeaseResponse, WatchEvent};
+use std::collections::BTreeMap;
+
+pub const MS: u64 = 1_000_000;
+const SEC: u64 = 1000 * MS;
+const HOUR: u64 = 3600 * SEC;
+/// How long a node waits for a reply: a quarter of the lease.
+const ANSWER_TIMEOUT: u64 = 750 * MS;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scene {
+    /// No faults.
+    Good,
+    /// Occasional faults.
+    Bad,
+    /// Constant faults, for rules that only matter when several faults coincide.
+    Worst,
+    /// After a minute the holder's machine dies.
+    Dies,
+    /// After a minute the holder is stopped normally.
+    Stops,
+    /// After a minute the holder hands over its addresses.
+    Gives,
+}
+
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// When two nodes answered for the address.
+    pub two_holders: Option<String>,
+    /// Fraction of the time in which a node answered.
+    pub held: f64,
+    /// The longest time in ms without a holder, after the first one.
+    pub gap: u64,
+    pub gains: u64,
+    pub writes: u64,
+}
+
+enum Event {
+    /// The node has something to do, unless its timer has changed since.
+    Wake(u64),
+    /// A request reaches the API server.
+    Arrives(u64, LeaseRequest),
+    /// A reply reaches the node: its run, the number of the request, and the reply.
+    Answers(u64, u64, LeaseResponse),
+    /// The watch with this number delivers an event.
+    Delivers(u64, WatchEvent),
+    /// A watch begins.
+    Watches(u64),
+    /// A fault begins.
+    Fault,
+}
+
+struct World {
+    now: u64,
+    chance: u64,
+    scene: Scene,
+    queue: BTreeMap<(u64, u64), (usize, Box<Event>)>,
+    count: u64,
+    store: Store,
+    nodes: Vec<Node>,
+    /// The request for which each node is waiting.
+    pending_request: Vec<u64>,
+    /// When each watch will have delivered all current events.
+    delivered_at: [u64; 3],
+    /// The watch has stopped delivering events, and the node hasn't noticed yet.
+    hangs: [bool; 3],
+    waking: [u64; 3],
+    /// The API server doesn't reply until then.
+    stalls: u64,
+    held_until: u64,
+    outcome: Outcome,
+    traced: bool,
+}
+
+pub fn run(seed: u64, scene: Scene) -> Outcome {
+    let mut world = World {
+        now: 0,
+        chance: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ scene as u64,
+        scene,
+        queue: BTreeMap::new(),
+        count: 0,
+        store: Store::default(),
+        nodes: Vec::new(),
+        pending_request: vec![0; 3],
+        delivered_at: [0; 3],
+        hangs: [false; 3],
+        waking: [0; 3],
+        stalls: 0,
+        held_until: 0,
+        outcome: Outcome::default(),
+        traced: std::env::var_os("LEASE_TRACE").is_some(),
+    };
+    world.begin();
+    let end =
+        if matches!(scene, Scene::Dies | Scene::Stops | Scene::Gives) { 90 * SEC } else { HOUR };
+    while let Some(((at, _), (node, event))) = world.queue.pop_first() {
+        if at > end || world.outcome.two_holders.is_some() {
+            break;
+        }
+        world.now = at;
+        world.happens(node, *event);
+    }
+    world.outcome.held /= end as f64;
+    world.outcome.writes = world.store.writes;
+    world.outcome
+}
+
+impl World {
+    fn below(&mut self, n: u64) -> u64 {
+        self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.chance ^ (self.chance >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (z ^ (z >> 31)) % n.max(1)
+    }
+
+    fn is_bad(&self) -> bool {
+        matches!(self.scene, Scene::Bad | Scene::Worst)
+    }
+
+    fn one_in(&mut self, n: u64) -> bool {
+        self.is_bad() && self.below(n) == 0
+    }
+
+    fn after(&mut self, wait: u64, node: usize, event: Event) {
+        self.count += 1;
+        self.queue.insert((self.now + wait, self.count), (node, Box::new(event)));
+    }
+
+    fn begin(&mut self) {
+        for index in 0..3 {
+            // Sometimes two machines have the same name, like after cloning a disk.
+            let name = if self.one_in(4) { "n0".to_owned() } else { format!("n{index}") };
+            let (rate, offset) = (900 + self.below(201), self.below(100) * SEC);
+            let fenced = !self.one_in(3);
+            let run = self.below(1 << 40) + 1;
+            self.nodes.push(Node::new(&name, run, rate, offset, fenced, 0));
+            self.after(0, index, Event::Wake(0));
+            self.after(5 * MS, index, Event::Watches(run));
+        }
+        let first = if self.is_bad() { SEC } else { 60 * SEC };
+        self.after(first, 0, Event::Fault);
+    }
+
+    /// Returns the delay between node and API server: usually short, sometimes long. `None` if the
+    /// message is lost.
+    fn network_delay(&mut self) -> Option<u64> {
+        if self.one_in(60) {
+            return None;
+        }
+        let longest = if self.one_in(40) { 5000 } else { 8 };
+        Some((1 + self.below(longest)) * MS)
+    }
+
+    /// With `LEASE_TRACE=1`, prints what leads to a failure.
+    fn trace(&self, text: impl FnOnce() -> String) {
+        if self.traced {
+            println!("{:12.6} {}", self.now as f64 / SEC as f64, text());
+        }
+    }
+
+    fn happens(&mut self, index: usize, event: Event) {
+        match event {
+            Event::Wake(id) if self.waking[index] != id => return,
+            Event::Wake(_) => {}
+            Event::Fault => return self.fault(),
+            Event::Arrives(id, ask) => return self.arrives(index, id, &ask),
+            Event::Answers(run, id, answer) => {
+                if self.nodes[index].run != run || self.pending_request[index] != id {
+                    return;
+                }
+                self.pending_request[index] = 0;
+                self.nodes[index].on_watch_event(self.now, WatchEvent::Response(answer));
+            }
+            Event::Delivers(watch, news) => {
+                if self.nodes[index].watch != Some(watch) {
+                    return;
+                }
+                self.trace(|| format!("n{index} hears {news:?}"));
+                self.nodes[index].on_watch_event(self.now, news);
+            }
+            Event::Watches(run) => {
+                if self.nodes[index].run != run || self.now < self.stalls {
+                    return self.after(SEC, index, Event::Watches(self.nodes[index].run));
+                }
+                self.nodes[index].watch = Some(self.count);
+                self.hangs[index] = false;
+                let found = self.store.found();
+                self.nodes[index].on_watch_event(self.now, WatchEvent::Started(found));
+            }
+        }
+        self.turn(index);
+    }
+
+    fn turn(&mut self, index: usize) {
+        let before = self.nodes[index].present.contains_key(&VIP);
+        let (asks, gained) = self.nodes[index].turn(self.now);
+        if !gained.is_empty() {
+            self.outcome.gains += u64::from(!before);
+            self.trace(|| format!("n{index} holds: {:?}", self.nodes[index].present));
+            self.holds(index);
+        }
+        for ask in asks {
+            self.count += 1;
+            let (id, run) = (self.count, self.nodes[index].run);
+            self.pending_request[index] = id;
+            if let Some(way) = self.network_delay() {
+                self.after(way, index, Event::Arrives(id, ask));
+            }
+            self.after(
+                ANSWER_TIMEOUT,
+                index,
+                Event::Answers(run, id, LeaseResponse::Unknown(std::time::Duration::ZERO)),
+            );
+        }
+        let wake = self.nodes[index].wake.max(self.now + MS);
+        if wake < u64::MAX {
+            self.waking[index] = self.count + 1;
+            self.after(wake - self.now, index, Event::Wake(self.waking[index]));
+        }
+    }
+
+    /// Checks the only thing that must never happen: two holders.
+    fn holds(&mut self, index: usize) {
+        let answers = |node: &Node| node.answers_until(VIP).is_some_and(|until| until > self.now);
+        if let Some(other) = (0..3).find(|other| *other != index && answers(&self.nodes[*other])) {
+            let seconds = self.now as f64 / SEC as f64;
+            self.outcome.two_holders =
+                Some(format!("after {seconds:.3} s, by nodes {index} and {other}"));
+        }
+        let until = self.nodes[index].answers_until(VIP).unwrap_or_default();
+        let held = self.held_until;
+        if held > 0 && self.now > held {
+            self.outcome.gap = self.outcome.gap.max((self.now - held) / MS);
+        }
+        self.outcome.held += until.saturating_sub(held.max(self.now)) as f64;
+        self.held_until = until.max(held);
+    }
+
+    fn arrives(&mut self, index: usize, id: u64, ask: &LeaseRequest) {
+        if self.now < self.stalls {
+            let wait = self.stalls - self.now + self.below(20) * MS;
+            return self.after(wait, index, Event::Arrives(id, ask.clone()));
+        }
+        let run = self.nodes[index].run;
+        let answer = match ask {
+            LeaseRequest::Get => LeaseResponse::Found(self.store.found()),
+            LeaseRequest::Write { expected, record } => {
+                let written = self.store.put(*expected, record);
+                self.trace(|| format!("n{index} {ask:?} -> {written:?}"));
+                written.iter().for_each(|_| self.notify_watches());
+                written.map_or(LeaseResponse::Conflict, LeaseResponse::Written)
+            }
+        };
+        if let Some(way) = self.network_delay() {
+            self.after(way, index, Event::Answers(run, id, answer));
+        }
+    }
+
+    /// Sends changes to all watches. Each delivers them in order, so a slow watch is closed.
+    fn notify_watches(&mut self) {
+        for index in 0..3 {
+            let Some(watch) = self.nodes[index].watch else { continue };
+            if self.one_in(300) {
+                self.break_watch(index);
+            } else {
+                let at = (self.now + (1 + self.below(3)) * MS).max(self.delivered_at[index]);
+                self.delivered_at[index] = at;
+                self.after(
+                    at - self.now,
+                    index,
+                    Event::Delivers(watch, WatchEvent::Changed(self.store.found())),
+                );
+            }
+        }
+    }
+
+    fn break_watch(&mut self, index: usize) {
+        if std::mem::replace(&mut self.hangs[index], true) {
+            return;
+        }
+        // The node notices the closed connection immediately or a little later. Until then it gets
+        // all events.
+        let notice = if self.one_in(2) { self.below(4 * SEC) } else { 0 };
+        if let Some(watch) = self.nodes[index].watch {
+            self.after(notice, index, Event::Delivers(watch, WatchEvent::Lost));
+        }
+        let again = notice + self.below(2000) * MS + MS;
+        self.after(again, index, Event::Watches(self.nodes[index].run));
+    }
+
+    fn holder(&self) -> Option<usize> {
+        (0..3).find(|index| self.nodes[*index].answers_until(VIP) > Some(self.now))
+    }
+
+    fn fault(&mut self) {
+        let now = self.now;
+        if !self.is_bad() {
+            let Some(holder) = self.holder().filter(|_| self.scene != Scene::Good) else { return };
+            self.held_until = now; // from now on, measure how long there is no holder
+            match self.scene {
+                Scene::Dies => self.nodes[holder].frozen = u64::MAX,
+                Scene::Stops => self.nodes[holder].rules.set_fitness(VIP, Fitness::Broken),
+                _ => self.nodes[holder].step_aside(now),
+            }
+            return self.turn(holder);
+        }
+        let index = self.below(3) as usize;
+        let fault = self.below(10);
+        self.trace(|| format!("fault {fault} n{index}"));
+        match fault {
+            0 => self.stalls = now + self.below(20_000) * MS,
+            1 => {
+                // After a power failure the API server is down for a while, and nodes with a watch
+                // notice that.
+                let lost = self.below(12) as usize + 1;
+                self.store.forget(lost);
+                self.stalls = now + self.below(3000) * MS;
+                (0..3).for_each(|index| self.break_watch(index));
+            }
+            2 | 3 => self.nodes[index].frozen = now + self.below(8000) * MS,
+            4 | 5 => self.restart(index),
+            6 => {
+                let fitness = [Fitness::Fit, Fitness::Poor, Fitness::Barred, Fitness::Broken]
+                    [self.below(4) as usize];
+                self.nodes[index].rules.set_fitness(VIP, fitness);
+            }
+            9 => self.break_watch(index),
+            7 if self.one_in(3) => {
+                self.store.write(None);
+                self.notify_watches();
+            }
+            _ => {
+                (0..3).for_each(|index| self.nodes[index].rules.set_fitness(VIP, Fitness::Fit));
+                self.nodes[index].step_aside(now);
+            }
+        }
+        self.turn(index);
+        let next = self.below(if self.scene == Scene::Bad { 20_000 } else { 4000 }) * MS;
+        self.after(next, 0, Event::Fault);
+    }
+
+    /// Restarts the machine or only the daemon. In the second case its keeper removes the addresses
+    /// first.
+    fn restart(&mut self, index: usize) {
+        let old = &self.nodes[index];
+        let ((rate, offset), fenced, name) = (old.clock(), old.fenced, old.name.clone());
+        // Addresses of an earlier run are removed, or have expired, before the next run takes part.
+        let outlives = if fenced || old.left { 0 } else { UNFENCED_DELAY.as_nanos() as u64 };
+        let left = old.left_from(self.now, outlives);
+        let run = self.below(1 << 40) + 1;
+        let mut node = Node::new(&name, run, rate, offset, fenced, self.now);
+        if let Some(last) = left.values().map(|present| present.until).max()
+            && self.below(2) == 0
+        {
+            (node.present, node.left, node.frozen) = (left, true, last + MS);
+        }
+        self.nodes[index] = node;
+        self.pending_request[index] = 0;
+        self.after(5 * MS, index, Event::Watches(run));
+    }
+}

@@ -1,0 +1,337 @@
+//! The daemon process: starts the node, the balancer and the control socket, and stops them on a
+//! signal.
+
+use super::config_trial::AdoptedConfig;
+use super::off_parts::OffParts;
+use super::systemd_notifier::SystemdNotifier;
+use super::{Node, NodeParts, PromiseFile, last_held, settings};
+use kube_vip_balancer::{self as balancer, FailingService, FailingServices, ForwarderHandle};
+use kube_vip_config::Config;
+use kube_vip_cluster::consensus::cluster_state::SharedConfig;
+use kube_vip_holds::Fitness;
+use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_keeper::{KeeperClient, KeeperLink, MAX_ADDRESS_LIFETIME, ToKeeper};
+use kube_vip_cluster::peers::PeerSockets;
+use kube_vip_sys::programs::launcher;
+use kube_vip_sys::reactor::{self, AsyncFd};
+use kube_vip_sys::runtime::{self, Notify, now};
+use kube_vip_status::control_socket;
+use kube_vip_status::page;
+use kube_vip_sys::clock::Instant;
+use kube_vip_sys::host;
+use kube_vip_sys::process::{self, SignalReader};
+use kube_vip_sys::service_manager::ServiceManager;
+use log::{error, info, warn};
+use nix::sys::signal::Signal;
+use smol::LocalExecutor;
+use smol::future::FutureExt;
+use smol::lock::Mutex;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+/// How long the daemon may take to stop. After this time, the kernel has removed all addresses,
+/// even if the keeper is dead.
+const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::from_secs(1));
+
+/// How often to check whether the control socket is still there.
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What the daemon needs besides its configuration.
+pub struct DaemonParts {
+    /// The connection to the keeper. Without a keeper, this node never holds an address.
+    pub keeper_link: Option<KeeperLink>,
+    pub signals: SignalReader,
+    /// The secrets that prove a release are derived from this key.
+    pub key: ReleaseKey,
+    /// systemd, if it has started this program and wants reports.
+    pub service_manager: Option<ServiceManager>,
+}
+
+/// Runs the daemon until it is asked to stop. Logs the reason and returns false if it can't start
+/// or continue.
+pub fn run_daemon(config: Config, parts: DaemonParts) -> bool {
+    let result = try_run_daemon(config, parts);
+    if let Err(why) = &result {
+        error!("{why}");
+    }
+    result.is_ok()
+}
+
+fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), String> {
+    let executor = Rc::new(LocalExecutor::new());
+    let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
+    let DaemonParts { keeper_link, signals, key, service_manager } = parts;
+    let notifier = Rc::new(SystemdNotifier::new(service_manager));
+    let options = balancer::ForwarderOptions::from(&config);
+    let balancer = balancer::start_forwarder(options).map_err(|e| e.to_string())?;
+    let socket_path = config.control_socket.clone();
+    let result = reactor::block_on(executor.run(async {
+        let daemon = Daemon::start(config, keeper_link, balancer, key, notifier.clone()).await?;
+        let daemon = Rc::new(daemon);
+        #[cfg(feature = "kubernetes")]
+        {
+            runtime::spawn(daemon.clone().follow_found_nodes());
+            runtime::spawn(daemon.clone().follow_kubernetes_services());
+        }
+        runtime::spawn(daemon.clone().reload_on_sighup());
+        daemon.share_config();
+        runtime::spawn(daemon.clone().keep_last_config());
+        runtime::spawn(daemon.clone().follow_services());
+        if daemon.node.cluster.is_some() {
+            runtime::spawn(daemon.clone().remember_last_held());
+        }
+        runtime::spawn(daemon.clone().serve_commands());
+        runtime::spawn(daemon.clone().serve_page());
+        notifier
+            .run_and_notify(
+                daemon.run_until_stopped(signals),
+                || daemon.stopping.get(),
+                || daemon.node_snapshot(),
+            )
+            .await
+    }));
+    control_socket::remove(&socket_path);
+    result.map_err(|e| format!("the event loop failed: {e}"))?
+}
+
+/// The node and everything else in this process.
+pub(super) struct Daemon {
+    /// The configuration at the start. `running` has the current one.
+    pub config: Config,
+    pub running: RefCell<Rc<Config>>,
+    pub started: Instant,
+    /// The machine had the node's own address when the daemon started. Behind NAT, it hasn't.
+    pub had_own_address: bool,
+    pub node: Rc<Node>,
+    pub balancer: ForwarderHandle,
+    /// The services that addresses depend on and that don't work well on this node.
+    pub failing_services: RefCell<FailingServices>,
+    pub off_parts: OffParts,
+    pub systemd_notifier: Rc<SystemdNotifier>,
+    pub sighup: Notify,
+    /// A thread is reading the configuration file. If the disk hangs, it may belong to an earlier
+    /// reload.
+    pub is_reading_file: Arc<AtomicBool>,
+    /// The process was started from a terminal.
+    pub has_terminal: bool,
+    /// The newest configuration in the log, and whether this node could apply it.
+    pub adopted: RefCell<Option<AdoptedConfig>>,
+    /// The configuration in the log that this node's file is a copy of. If the file has another
+    /// text, an administrator has edited it.
+    pub file_from: RefCell<Option<SharedConfig>>,
+    /// Held by a command that changes something, so that only one runs at a time.
+    pub command_lock: Mutex<()>,
+    pub stopping: Cell<bool>,
+    #[cfg(feature = "kubernetes")]
+    pub service_addresses: RefCell<kube_vip_kubernetes::services::ServiceAddresses>,
+}
+
+impl Daemon {
+    async fn start(
+        config: Config,
+        mut keeper_link: Option<KeeperLink>,
+        balancer: ForwarderHandle,
+        key: ReleaseKey,
+        systemd_notifier: Rc<SystemdNotifier>,
+    ) -> Result<Self, String> {
+        let (peer_sockets, max_promise) = if !config.has_cluster() {
+            (None, Duration::ZERO)
+        } else {
+            let me = settings::parse_node_id(&config.local)?;
+            let sockets = PeerSockets::open(&settings::peer_network_settings(&config, &me)?)?;
+            let max_promise = settings::max_promise(&config)?;
+            (Some(sockets), max_promise)
+        };
+        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
+        let parts = NodeParts {
+            keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
+            balancer: balancer.clone(),
+            run_program: {
+                let balancer = balancer.clone();
+                Box::new(move |program| {
+                    let balancer = balancer.clone();
+                    Box::pin(async move { balancer.run_program(program).await })
+                })
+            },
+            key,
+            promise_file: PromiseFile::for_this_boot(
+                config.control_socket.with_extension("promises"),
+            ),
+            max_promise,
+        };
+        let node = Node::start(&config, parts, peer_sockets).await?;
+        if let Some(socket) = spread_socket {
+            runtime::spawn(node.clone().follow_spread_reports(socket));
+        }
+        node.held_before_start.set(last_held::read(&config.state_dir));
+        #[cfg(feature = "kubernetes")]
+        if config.holder_choice == kube_vip_config::HolderChoice::Lease {
+            node.start_lease_threads(&config)?;
+        }
+        Ok(Self {
+            running: RefCell::new(Rc::new(config.clone())),
+            config,
+            started: now(),
+            had_own_address: host::list_addresses().contains(&node.address),
+            node,
+            balancer,
+            failing_services: RefCell::default(),
+            off_parts: OffParts::default(),
+            systemd_notifier,
+            sighup: Notify::default(),
+            is_reading_file: Arc::default(),
+            has_terminal: process::has_terminal(),
+            adopted: RefCell::default(),
+            file_from: RefCell::default(),
+            command_lock: Mutex::new(()),
+            stopping: Cell::new(false),
+            #[cfg(feature = "kubernetes")]
+            service_addresses: RefCell::default(),
+        })
+    }
+
+    /// Serves commands. Creates the control socket again if a clean-up job has removed it.
+    async fn serve_commands(self: Rc<Self>) {
+        let path = &self.config.control_socket;
+        loop {
+            let start = || {
+                let socket = control_socket::bind(path)?;
+                let listeners = socket.clone_listeners()?;
+                Ok((socket, listeners))
+            };
+            let (socket, listeners) = self.off_parts.start("the control socket", start).await;
+            for listener in listeners {
+                let daemon = self.clone();
+                runtime::spawn(
+                    async move { control_socket::serve_clients(listener, &*daemon).await },
+                );
+            }
+            while socket.is_reachable() {
+                runtime::sleep(SOCKET_CHECK_INTERVAL).await;
+            }
+            info!("the control socket was removed: creating it again");
+        }
+    }
+
+    /// Starts the status page, if that is configured.
+    async fn serve_page(self: Rc<Self>) {
+        if let Some(address) = self.config.page {
+            let start = || page::start(address, &self.config.control_socket);
+            self.off_parts.start("the status page", start).await;
+        }
+    }
+
+    /// Watches the services that addresses depend on.
+    async fn follow_services(self: Rc<Self>) {
+        loop {
+            let known = self.failing_services.borrow().clone();
+            let services = self.balancer.watch_failing_services(known).await;
+            self.failing_services.replace(services);
+            self.report_service_fitness();
+        }
+    }
+
+    /// Passes on to the node how well it could serve each address.
+    pub(super) fn report_service_fitness(&self) {
+        // The worst service counts. One without a reason is only in doubt.
+        let mut fitness = BTreeMap::new();
+        for FailingService { address, strict, reason } in self.failing_services.borrow().iter() {
+            let failing = if *strict { Fitness::Broken } else { Fitness::Poor };
+            let (as_holder, as_candidate) =
+                fitness.entry(*address).or_insert((Fitness::Fit, Fitness::Fit));
+            *as_candidate = failing.min(*as_candidate);
+            if reason.is_some() {
+                *as_holder = failing.min(*as_holder);
+            }
+        }
+        #[cfg(feature = "kubernetes")]
+        for address in self.addresses_without_local_pod() {
+            fitness.insert(address, (Fitness::Poor, Fitness::Poor));
+        }
+        self.node.handle_event(|core, now| {
+            core.set_service_fitness(now, |address| {
+                fitness.get(&address).copied().unwrap_or((Fitness::Fit, Fitness::Fit))
+            });
+        });
+        self.node.review_spread();
+    }
+
+    /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
+    /// addresses.
+    async fn run_until_stopped(&self, signals: SignalReader) -> Result<(), String> {
+        let signals = AsyncFd::new(signals).map_err(|e| format!("can't read signals: {e}"))?;
+        let result = self
+            .wait_for_stop_signal(&signals)
+            .or(self.node.wait_for_end())
+            .or(launcher::wait_for_exit())
+            .await;
+        match &result {
+            Ok(()) => info!("stopping: received a signal"),
+            Err(why) => info!("stopping: {why}"),
+        }
+        self.stopping.set(true);
+        let started = now();
+        self.node.begin_stop();
+        if result.is_ok() && self.node.must_drain(&self.node.me) {
+            self.drain_before_stop(&signals).await;
+        }
+        #[cfg(feature = "kubernetes")]
+        if result.is_ok() {
+            self.pass_on_only_vote().await;
+        }
+        match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
+            Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
+            Err(_) => {
+                warn!("stopping takes longer than {} s: exiting anyway", STOP_TIMEOUT.as_secs())
+            }
+        }
+        result
+    }
+
+    /// Waits for the connections that this node serves together with others, or for another signal.
+    async fn drain_before_stop(&self, signals: &AsyncFd<SignalReader>) {
+        let limit = self.running.borrow().drain_timeout;
+        info!(
+            "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
+            limit.as_secs()
+        );
+        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
+        self.systemd_notifier.extend_timeout(limit + STOP_TIMEOUT);
+        let next_signal = || self.wait_for_stop_signal(signals).or(self.node.wait_for_end());
+        let second_signal = async {
+            // The first one may arrive twice: here, and through the keeper.
+            let is_repeated = now() + Duration::from_millis(500);
+            while next_signal().await.is_ok() && now() < is_repeated {}
+            false
+        };
+        if !self.node.wait_until_drained(&self.node.me, limit).or(second_signal).await {
+            info!("connections are still open. They continue as long as their services run");
+        }
+    }
+
+    /// Waits for a signal to stop. SIGHUP means "reload", unless the terminal was closed.
+    async fn wait_for_stop_signal(&self, signals: &AsyncFd<SignalReader>) -> Result<(), String> {
+        let next_signal =
+            |signals: &SignalReader| signals.next_signal().ok_or(io::ErrorKind::WouldBlock.into());
+        loop {
+            let signal = signals
+                .read_with(next_signal)
+                .await
+                .map_err(|e| format!("can't read signals: {e}"))?;
+            info!("received {signal}");
+            if signal != Signal::SIGHUP {
+                return Ok(());
+            }
+            if self.has_terminal && !process::has_terminal() {
+                info!("the terminal was closed");
+                return Ok(());
+            }
+            self.sighup.notify();
+        }
+    }
+}

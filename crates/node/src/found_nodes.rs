@@ -1,0 +1,134 @@
+//! Nodes that find each other through a Kubernetes cluster, instead of being listed in the
+//! configuration.
+
+use super::address::AddressEvent;
+use super::daemon::Daemon;
+use super::settings;
+use kube_vip_keeper::ToKeeper;
+use kube_vip_kubernetes::api::ApiAccessSource;
+use kube_vip_kubernetes::nodes::{FoundNodes, NodesEvent, NodesThreadSettings, start_nodes_thread};
+use kube_vip_sys::runtime;
+use kube_vip_common::text::join_first;
+use log::{error, info, warn};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+const PART_NAME: &str = "the search for other nodes";
+
+impl Daemon {
+    /// Registers this node in the cluster, and connects to the others as they come and go.
+    pub(super) async fn follow_found_nodes(self: Rc<Self>) {
+        if self.config.voter_names().is_none() {
+            return;
+        }
+        // Until the first answer of an API server.
+        self.set_go_program(true);
+        let has_log = Arc::new(AtomicBool::new(false));
+        let start = || {
+            start_nodes_thread(NodesThreadSettings {
+                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
+                floating: self.config.vips.iter().map(|vip| vip.address).collect(),
+                me: self.node.me.to_string(),
+                address: self.config.local.address,
+                needs_lease: [!self.config.vips.is_empty(), self.config.services.is_some()],
+                state_dir: self.config.state_dir.clone(),
+                has_log: has_log.clone(),
+            })
+            .map_err(|e| format!("can't start a thread for the Kubernetes API: {e}"))
+        };
+        let mut inbox = self.off_parts.start(PART_NAME, start).await;
+        let node = self.node.clone();
+        runtime::spawn(async move {
+            // Earlier, the founders may still need each other's votes.
+            let knows_members =
+                || node.consensus()?.consensus_view().members.is_agreed().then_some(());
+            node.wait_for(knows_members).await;
+            has_log.store(true, Relaxed);
+        });
+        let mut had_go_program = false;
+        while let Some(events) = inbox.receive().await {
+            for event in events {
+                match event {
+                    NodesEvent::Found(found) => self.use_found_nodes(found).await,
+                    NodesEvent::OtherCluster(reason) => return self.node.finish(Err(reason)),
+                    NodesEvent::GoProgram(may_hold) => {
+                        self.set_go_program(may_hold);
+                        if std::mem::replace(&mut had_go_program, may_hold) {
+                            self.forget_claims();
+                        }
+                    }
+                    NodesEvent::Problem(reason) => self.off_parts.set_problem(PART_NAME, reason),
+                }
+            }
+        }
+    }
+
+    /// If no majority is possible without this node's vote, lets another one vote before it stops. Otherwise a
+    /// cluster of two would have no addresses until it is back.
+    pub(super) async fn pass_on_only_vote(&self) {
+        let Some(consensus) = self.node.consensus() else { return };
+        let voters = || consensus.consensus_view().members.unique_voters();
+        if self.config.voter_names().is_none()
+            || voters().len() > 2
+            || !voters().contains(&self.node.me)
+            || consensus.query_members().await.values().filter(|info| info.caught_up).count() < 2
+        {
+            return;
+        }
+        let limit = consensus.give_up_vote();
+        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
+        self.systemd_notifier.extend_timeout(limit * 2);
+        let has_no_vote = || {
+            let has_other_leader =
+                consensus.raft_status().leader.is_some_and(|id| id != self.node.me);
+            (has_other_leader && !voters().contains(&self.node.me)).then_some(())
+        };
+        if runtime::timeout(limit, self.node.wait_for(has_no_vote)).await.is_err() {
+            warn!(
+                "no other node has taken this node's vote. They have no addresses until it is back"
+            );
+        }
+    }
+
+    /// The machine that answered for the addresses was one with the Go program.
+    fn forget_claims(&self) {
+        self.node.handle_event(|core, now| {
+            let addresses: Vec<IpAddr> = core.addresses().map(|(address, _)| *address).collect();
+            for address in addresses {
+                core.handle_event(now, address, AddressEvent::WasHeld);
+            }
+        });
+    }
+
+    fn set_go_program(&self, may_hold: bool) {
+        let event = AddressEvent::GoProgram(may_hold);
+        self.node.handle_event(|core, now| core.handle_event_for_all(now, event));
+    }
+
+    async fn use_found_nodes(&self, found: FoundNodes) {
+        let _lock = self.command_lock.lock().await;
+        let running = self.running.borrow().clone();
+        let mut new = (*running).clone();
+        new.set_found_nodes(&found);
+        let directory = self.config.state_dir.clone();
+        // First, because the keeper reads it too.
+        let saved = runtime::run_blocking(move || found.save(&directory)).await;
+        if let Err(why) = saved.flatten() {
+            warn!("{why}. This node can't restart while no API server answers");
+        }
+        if new == *running {
+            return;
+        }
+        let mut names: Vec<&str> = settings::all_nodes(&new).map(|node| &*node.id).collect();
+        names.sort_unstable();
+        let text = format!("the nodes are now {}", join_first(&names, ", "));
+        let has_same_nodes = new.remotes == running.remotes;
+        match self.apply_config(new).await {
+            Ok(()) if has_same_nodes => {}
+            Ok(()) => info!("{text}"),
+            Err(why) => error!("{text}, but this node can't use that: {why}"),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Parts of a node that the others don't need. One that can't start is off: `status` shows why, and
+//! it is started again and again until it works.
+//!
+//! Addresses and balancers are retried in the same way, where they are started: by the keeper and
+//! the forwarder.
+
+use kube_vip_sys::runtime;
+use log::{info, warn};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The parts that are off at the moment, each with the reason.
+#[derive(Debug, Default)]
+pub(super) struct OffParts(RefCell<BTreeMap<&'static str, String>>);
+
+impl OffParts {
+    /// Starts a part. If that fails, tries again until it works.
+    pub async fn start<T>(
+        &self,
+        part: &'static str,
+        mut try_start: impl FnMut() -> Result<T, String>,
+    ) -> T {
+        loop {
+            let reason = match try_start() {
+                Ok(started) => {
+                    if self.0.borrow_mut().remove(part).is_some() {
+                        info!("{part} works now");
+                    }
+                    return started;
+                }
+                Err(reason) => reason,
+            };
+            if self.0.borrow_mut().insert(part, reason.clone()).as_ref() != Some(&reason) {
+                warn!("{part} is off: {reason}. Everything else works");
+            }
+            runtime::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Sets why a running part doesn't work at the moment. `None`: it works.
+    #[cfg(feature = "kubernetes")]
+    pub fn set_problem(&self, part: &'static str, reason: Option<String>) {
+        match reason {
+            Some(reason) => drop(self.0.borrow_mut().insert(part, reason)),
+            None => drop(self.0.borrow_mut().remove(part)),
+        }
+    }
+
+    /// Returns a line for each part that is off.
+    pub fn describe(&self) -> Vec<String> {
+        self.0.borrow().iter().map(|(part, reason)| format!("{part} is off: {reason}")).collect()
+    }
+}

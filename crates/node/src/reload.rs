@@ -1,0 +1,329 @@
+//! Applies a changed configuration file on this node without a restart: all changes or none.
+
+use super::cluster::Cluster;
+use super::daemon::Daemon;
+use super::{Node, settings};
+use kube_vip_config::{self as config, Config, ConfigWarning, LastConfig, LeaseTiming, ResolvedConfig, diff};
+use kube_vip_cluster::consensus::placement::PlacementRules;
+use kube_vip_holds::hold_duration;
+use kube_vip_keeper::ToKeeper;
+use kube_vip_config::preflight;
+use kube_vip_sys::programs::launcher;
+use kube_vip_sys::runtime;
+use kube_vip_status::control_socket;
+use kube_vip_status::protocol::ControlCommand::Reload;
+use log::{error, info, warn};
+use nix::unistd::{getegid, geteuid};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long the keeper may take to read the file.
+const KEEPER_RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often to check whether a file that could not be used at the start can be used again.
+const FILE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of problems in one log line.
+const MAX_LOGGED_LINES: usize = 5;
+
+/// A configuration with its warnings and the fingerprint of its text.
+type LoadedConfig = Result<(Config, Vec<ConfigWarning>, u64), String>;
+
+impl Daemon {
+    /// Does the same as `kube-vip reload` on each SIGHUP. Signals that arrive during a reload cause
+    /// only one more: the keeper passes its own SIGHUP on to the daemon.
+    pub(super) async fn reload_on_sighup(self: Rc<Self>) {
+        loop {
+            self.sighup.wait().await;
+            let _lock = self.command_lock.lock().await;
+            if self.stopping.get() {
+                return;
+            }
+            let command = Reload { fingerprint: None, discard: false };
+            let timeout = control_socket::command_timeout(&command, self.config.timing.lease);
+            let result = runtime::timeout(timeout, self.reload_all(None)).await;
+            match result.unwrap_or_else(|_| {
+                let (file, secs) = (self.config.file.display(), timeout.as_secs());
+                Err(format!("nothing has changed: reading {file} takes longer than {secs} s"))
+            }) {
+                Ok(text) => info!("{text}"),
+                Err(why) => error!("{}", to_one_line(&why)),
+            }
+        }
+    }
+
+    /// Reads and checks this node's file and its secrets. With `checked_fingerprint`, the text must
+    /// be the same that the `kube-vip reload` command has checked.
+    ///
+    /// # Errors
+    /// What is wrong with the file, and how to fix it.
+    pub(super) async fn read_file(
+        &self,
+        checked_fingerprint: Option<u64>,
+    ) -> Result<(Config, Vec<ConfigWarning>), String> {
+        let running = self.running.borrow().clone();
+        let file = running.file.display();
+        if self.is_reading_file.swap(true, Ordering::Relaxed) {
+            // Writing votes to the disk needs the same few threads. They must not all hang here.
+            return Err(format!("an earlier reload is still reading {file}. Its disk may hang"));
+        }
+        let (config, is_reading_file) = ((*running).clone(), self.is_reading_file.clone());
+        let loaded = runtime::run_blocking(move || {
+            let loaded = load_config(&config);
+            is_reading_file.store(false, Ordering::Relaxed);
+            loaded
+        })
+        .await
+        .flatten();
+        let (config, warnings, fingerprint) = loaded?;
+        if checked_fingerprint.is_some_and(|checked| checked != fingerprint) {
+            return Err(format!(
+                "the running node uses {file}, whose text differs from the file that was just \
+                 checked. Specify that file with `-c`. If it is mounted into a container and was \
+                 replaced, restart the container"
+            ));
+        }
+        Ok((config, warnings))
+    }
+
+    /// Applies this node's file on this node.
+    ///
+    /// # Errors
+    /// Why nothing has changed, and how to fix it.
+    pub(super) async fn reload(&self, checked_fingerprint: Option<u64>) -> Result<String, String> {
+        let _reload_notice = self.systemd_notifier.notify_reload();
+        let running = self.running.borrow().clone();
+        let file = running.file.display();
+        let (new, warnings) = self
+            .read_file(checked_fingerprint)
+            .await
+            .map_err(|why| format!("nothing has changed: {why}"))?;
+        let failed = |why: String| format!("nothing has changed: {file}: {why}");
+        let changes = diff::list_changes(&running, &new).map_err(failed)?;
+        self.apply_config(new).await.map_err(failed)?;
+        self.save_config().await;
+        launcher::reload_programs();
+        warnings.iter().for_each(|warning| warn!("{warning}"));
+        Ok(if changes.is_empty() {
+            format!("{file}: nothing has changed")
+        } else {
+            format!("{file} was applied: {changes}")
+        })
+    }
+
+    /// Replaces the running configuration.
+    ///
+    /// # Errors
+    /// Why nothing has changed.
+    pub(super) async fn apply_config(&self, new: Config) -> Result<(), String> {
+        let running = self.running.borrow().clone();
+        self.balancer.apply_config((&new).into()).await.map_err(|e| to_one_line(&e.to_string()))?;
+        if (&running.vips, &running.remotes, running.timing)
+            != (&new.vips, &new.remotes, new.timing)
+            && let Err(why) = self.apply_addresses(&new).await
+        {
+            // This works: the balancer used the same ports a moment ago.
+            let _ = self.balancer.apply_config((&*running).into()).await;
+            return Err(why);
+        }
+        self.report_service_fitness(); // new addresses don't have it yet
+        if running.secrets != new.secrets
+            && let Some(network) = self.node.network()
+        {
+            info!("the nodes' secrets have changed: there are {} now", new.secrets.len());
+            network.set_secrets(new.secrets.clone());
+        }
+        if let Some(cluster) = &self.node.cluster {
+            cluster.configure(&new)?;
+            self.node.prepare_timing(&new).await?;
+        }
+        *self.running.borrow_mut() = Rc::new(new);
+        Ok(())
+    }
+
+    /// Saves the running configuration, for a start at which the file can't be used.
+    pub(super) async fn save_config(&self) {
+        let running = self.running.borrow().clone();
+        let running = (*running).clone();
+        let saved = runtime::run_blocking(move || LastConfig::save(&running)).await;
+        if let Ok(Err(why)) = saved {
+            warn!(
+                "{why}. If the configuration file can't be read at the next start, this node can't start"
+            );
+        }
+    }
+
+    /// Saves the configuration after the start. If it already is the last one that worked, checks
+    /// whether the file can be used again: perhaps its permissions were corrected, or this node's
+    /// address is back. If somebody has edited the file, `kube-vip reload` is necessary.
+    pub(super) async fn keep_last_config(self: Rc<Self>) {
+        self.save_config().await;
+        while self.running.borrow().file_problem.is_some() {
+            runtime::sleep(FILE_RETRY_INTERVAL).await;
+            let _lock = self.command_lock.lock().await;
+            let is_same = |text: String| *text == *self.running.borrow().text;
+            if self.read_own_text().await.is_ok_and(is_same) && self.reload(None).await.is_ok() {
+                info!("{} can be used again", self.config.file.display());
+            }
+        }
+    }
+
+    /// Without Kubernetes there are no other addresses than those of the configuration.
+    #[cfg(not(feature = "kubernetes"))]
+    pub(super) fn with_service_addresses(&self, config: &Config) -> Config {
+        config.clone()
+    }
+
+    /// The same as with Kubernetes, whose Services have more addresses.
+    #[cfg(not(feature = "kubernetes"))]
+    async fn apply_addresses(&self, config: &Config) -> Result<(), String> {
+        self.node.configure(config).await
+    }
+}
+
+impl Node {
+    /// Prepares for another timing: from now on, this member's promises last as long as nodes with
+    /// the new timing need.
+    async fn prepare_timing(&self, new: &Config) -> Result<(), String> {
+        let (Some(cluster), config) = (&self.cluster, new.clone()) else { return Ok(()) };
+        let max_promise = runtime::run_blocking(move || settings::max_promise(&config)).await??;
+        let rules = PlacementRules { max_promise, ..cluster.placement_rules.get() };
+        cluster.placement_rules.set(rules);
+        if let Some(consensus) = cluster.consensus() {
+            consensus.raise_max_promise(max_promise);
+        }
+        self.handle_event(|core, _| {
+            if let Some(holds) = core.holds() {
+                holds.raise_max_promise(max_promise);
+            }
+        });
+        Ok(())
+    }
+
+    /// Uses the timing that the members agreed on. At this point, most of them are prepared for it.
+    pub(super) fn use_timing(&self, agreed: LeaseTiming) {
+        let Some(cluster) = &self.cluster else { return };
+        cluster.agreed_timing.set(agreed);
+        let LeaseTiming { heartbeat, lease } = self.wanted_timing(cluster);
+        cluster.placement_rules.set(PlacementRules { lease, ..cluster.placement_rules.get() });
+        if let Some(network) = cluster.network() {
+            network.set_timing(heartbeat, lease);
+        }
+        self.hold_margin.set(lease - hold_duration(lease));
+        self.handle_event(|core, _| {
+            if let Some(holds) = core.holds() {
+                holds.set_timing(heartbeat, lease);
+            }
+        });
+    }
+
+    /// Returns the agreed timing, [slowed down](settings::service_timing) for many addresses.
+    fn wanted_timing(&self, cluster: &Cluster) -> LeaseTiming {
+        let is_fenced = self.core.borrow().fence_errno == Some(0);
+        let count = if is_fenced { cluster.peak_service_count.get() } else { 0 };
+        settings::service_timing(cluster.agreed_timing.get(), count)
+    }
+
+    /// Must be called when the number of addresses or the state of the kernel fence has changed.
+    #[cfg(feature = "kubernetes")]
+    pub(super) fn adapt_timing(&self) {
+        let Some(cluster) = &self.cluster else { return };
+        let wanted = self.wanted_timing(cluster);
+        if wanted.lease != cluster.placement_rules.get().lease {
+            info!(
+                "for {} addresses, there is now a heartbeat every {} ms, and a lease of {} ms",
+                cluster.peak_service_count.get(),
+                wanted.heartbeat.as_millis(),
+                wanted.lease.as_millis()
+            );
+            self.use_timing(cluster.agreed_timing.get());
+        }
+    }
+
+    /// Applies changed addresses. The keeper reads them from the file itself, because it doesn't
+    /// trust the daemon.
+    pub(super) async fn configure(&self, new: &Config) -> Result<(), String> {
+        if let Some(keeper) = &self.keeper {
+            self.keeper_reload_result.set(None);
+            keeper
+                .send(ToKeeper::Reload)
+                .map_err(|e| format!("the keeper process has ended: {e}"))?;
+            let result = self.wait_for(|| self.keeper_reload_result.take());
+            match runtime::timeout(KEEPER_RELOAD_TIMEOUT, result).await {
+                Ok(result) => result.map_err(|e| e.to_string())?,
+                Err(_) => return Err("the keeper process doesn't respond".to_string()),
+            }
+        }
+        let old = self.vips.replace(new.vips.clone());
+        let addresses = settings::address_settings(new, self.keeper.is_none());
+        self.handle_event(|core, now| core.set_addresses(now, &addresses));
+        let configured: BTreeSet<IpAddr> = new.vips.iter().map(|vip| vip.address).collect();
+        self.hook_queues
+            .borrow_mut()
+            .retain(|address, queue| queue.is_busy() || configured.contains(address));
+        self.manage_units(&old);
+        let (Some(cluster), Some(consensus)) = (&self.cluster, self.consensus()) else {
+            return Ok(());
+        };
+        cluster.spread.changed.notify();
+        // Each node writes this. What counts is the last one that reloads.
+        let removed = old.iter().map(|vip| vip.address).filter(|ip| !configured.contains(ip));
+        runtime::spawn(consensus.clone().remove_addresses(removed.collect()));
+        Ok(())
+    }
+}
+
+/// Reads and checks the file and the secrets. Blocks.
+fn load_config(running: &Config) -> LoadedConfig {
+    let path = &running.file;
+    if let Err(e) = File::open(path)
+        && e.kind() == ErrorKind::PermissionDenied
+    {
+        return Err(permission_error(path));
+    }
+    let resolved = config::load(path, &running.overrides)
+        .and_then(|resolved| preflight::check_machine(resolved, Some(running)))
+        .map_err(|problems| problems.to_string())?;
+    let ResolvedConfig { config, warnings, fingerprint, .. } = resolved;
+    Ok((config, warnings, fingerprint))
+}
+
+/// The daemon no longer runs as root, so it may be unable to read a file that `kube-vip start`
+/// could read.
+fn permission_error(path: &Path) -> String {
+    format!(
+        "the daemon runs as uid {}, gid {} and may not read {}: change the file's permissions, or \
+         restart kube-vip, which reads the file as root",
+        geteuid(),
+        getegid(),
+        path.display()
+    )
+}
+
+/// Joins the first lines of a text to one line for the log.
+pub(super) fn to_one_line(text: &str) -> String {
+    let lines: Vec<&str> = text.lines().collect();
+    let shown = lines.iter().take(MAX_LOGGED_LINES).copied().collect::<Vec<_>>().join("; ");
+    match lines.len().saturating_sub(MAX_LOGGED_LINES) {
+        0 => shown,
+        more => format!("{shown}; and {more} more (run `kube-vip check` to see them)"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_problems_are_joined_to_one_line() {
+        assert_eq!(to_one_line("a\nb"), "a; b");
+        assert_eq!(
+            to_one_line("1\n2\n3\n4\n5\n6\n7"),
+            "1; 2; 3; 4; 5; and 2 more (run `kube-vip check` to see them)"
+        );
+    }
+}

@@ -1,0 +1,359 @@
+//! Addresses of Kubernetes Services of type LoadBalancer, which the nodes hold in addition to those
+//! of the configuration.
+//!
+//! The daemon writes them to a file for the keeper. The keeper trusts the daemon only so far: it
+//! accepts addresses from that file if they lie in the `services` ranges of the configuration.
+
+use super::Node;
+
+use super::daemon::Daemon;
+use super::settings;
+use kube_vip_config::{Config, HolderChoice, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
+use kube_vip_cluster::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
+use kube_vip_holds::{Fitness, MAX_NODE_ADDRESSES};
+use kube_vip_keeper::frames::{MacAddress, format_mac};
+use kube_vip_kubernetes::api::ApiAccessSource;
+use kube_vip_kubernetes::api::thread_channel::{SendPermit, ThreadInbox, ThreadOutbox};
+use kube_vip_kubernetes::services::controller::{
+    ServiceControllerInput, ServiceControllerSettings, ServiceEvent, start_service_thread,
+};
+use kube_vip_kubernetes::services::parse_ranges;
+use kube_vip_kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
+use kube_vip_sys::runtime::{self, now};
+use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
+use kube_vip_sys::host;
+use log::{error, info};
+use smol::future::{FutureExt, pending};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+const _: () = assert!(MAX_SERVICE_ADDRESSES + MAX_VIPS <= MAX_ASSIGNED_ADDRESSES);
+
+/// How often to check if other machines claim addresses, and which Services have no ready Pod.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait after an error before the addresses are applied again.
+const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A node counts as dead after this time without a message.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the file with the addresses of Services, one on each line, for the keeper.
+fn service_list_path(config: &Config) -> PathBuf {
+    config.control_socket.with_extension("services")
+}
+
+/// Returns the copy of this file that survives a reboot, for a start without an API server.
+fn saved_list_path(config: &Config) -> PathBuf {
+    config.state_dir.join("services")
+}
+
+/// Returns the content of these files. A line has the address, false if this node lacks its Pod, and the
+/// ports that all nodes serve: `10.0.0.9 true 80 53/udp`.
+fn format_service_list(addresses: &ServiceAddresses) -> String {
+    let mut text = String::new();
+    for (address, ServiceAddress { lacks_pod, spread }) in addresses {
+        text += &format!("{address} {}", !lacks_pod);
+        for port in spread {
+            text += &format!(" {port}");
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Reads the addresses that the configuration allows.
+fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
+    let allowed = parse_ranges(config.services.as_deref());
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let parse_line = |line: &str| {
+        let mut words = line.split(' ');
+        let (address, lacks_pod) = (words.next()?.parse().ok()?, words.next()? == "false");
+        let spread = words.filter_map(SpreadPort::parse).collect();
+        Some((address, ServiceAddress { lacks_pod, spread }))
+    };
+    let is_allowed = |address: IpAddr| allowed.iter().any(|range| range.contains(address));
+    text.lines().filter_map(parse_line).filter(|(address, _)| is_allowed(*address)).collect()
+}
+
+/// For the keeper: returns the addresses of Services that the configuration allows.
+pub fn allowed_service_vips(config: &Config) -> Vec<VipConfig> {
+    service_vips(config, &read_service_list(config, &service_list_path(config)))
+}
+
+/// The same for the addresses that the last run has saved.
+pub fn saved_service_vips(config: &Config) -> Vec<VipConfig> {
+    service_vips(config, &read_service_list(config, &saved_list_path(config)))
+}
+
+/// Returns how many addresses of Services a node uses. Without peers, it holds all of them.
+fn max_service_addresses(config: &Config) -> usize {
+    if config.has_cluster() { MAX_SERVICE_ADDRESSES } else { MAX_NODE_ADDRESSES }
+}
+
+fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig> {
+    let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
+    let interfaces = host::list_interfaces().unwrap_or_default();
+    // An address that is in none of the machine's networks gets the interface of the first `vip`.
+    let find_interface = |address: IpAddr| match &config.interface[..] {
+        "" => host::choose_interface(&interfaces, address)
+            .map(|interface| &interface.name)
+            .or(config.vips.first().map(|vip| &vip.interface)),
+        _ => Some(&config.interface),
+    };
+    let spread_ports = |ports: &Vec<SpreadPort>| {
+        let is_possible = ports.len() <= MAX_SPREAD_PORTS && config.has_cluster();
+        SpreadPorts {
+            ports: if is_possible { ports.clone() } else { Vec::new() },
+            is_service: true,
+        }
+    };
+    addresses
+        .iter()
+        .filter(|(address, _)| !is_configured(**address))
+        .take(max_service_addresses(config))
+        .map(|(address, service)| VipConfig {
+            address: *address,
+            interface: find_interface(*address).cloned().unwrap_or_default(),
+            prefer: PreferredNodes::default(),
+            group: None,
+            follow: None,
+            hooks: Hooks::default(),
+            unit: None,
+            spread: spread_ports(&service.spread),
+            redirect: Vec::new(),
+        })
+        .collect()
+}
+
+impl Daemon {
+    /// Returns the configuration with the addresses of Services added.
+    pub(super) fn with_service_addresses(&self, config: &Config) -> Config {
+        let mut config = config.clone();
+        let services = service_vips(&config, &self.service_addresses.borrow());
+        config.vips.extend(services);
+        config
+    }
+
+    /// Applies the addresses of the configuration and of Services.
+    pub(super) async fn apply_addresses(&self, config: &Config) -> Result<(), String> {
+        let services = service_vips(config, &self.service_addresses.borrow());
+        self.node.handle_event(|core, _| {
+            if let Some(leases) = core.leases() {
+                leases.set_service_addresses(services.iter().map(|vip| vip.address));
+            }
+        });
+        self.node.configure(&self.with_service_addresses(config)).await?;
+        if let Some(cluster) = &self.node.cluster {
+            cluster.peak_service_count.update(|peak| peak.max(services.len()));
+            self.node.adapt_timing();
+        }
+        Ok(())
+    }
+
+    /// Watches Services, if that is configured.
+    pub(super) async fn follow_kubernetes_services(self: Rc<Self>) {
+        if self.config.services.is_none() {
+            return;
+        }
+        // Until an API server answers, the addresses stay as they were before a restart.
+        let config = self.config.clone();
+        let read = move || read_service_list(&config, &saved_list_path(&config));
+        if let Ok(saved) = runtime::run_blocking(read).await {
+            self.set_service_addresses(&saved).await;
+        }
+        let start = || {
+            start_service_thread(ServiceControllerSettings {
+                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
+                floating: self.config.vips.iter().map(|vip| vip.address).collect(),
+                allowed: parse_ranges(self.config.services.as_deref()),
+            })
+            .map_err(|e| format!("can't start a thread for the Kubernetes API: {e}"))
+        };
+        let inbox = self.off_parts.start("`services`", start).await;
+        self.handle_service_events(inbox).await;
+    }
+
+    async fn handle_service_events(self: Rc<Self>, mut inbox: ThreadInbox<ServiceEvent>) {
+        let mut newest = None;
+        loop {
+            // An error may not last: the disk was full, or the keeper was busy.
+            let retry = async {
+                match newest {
+                    Some(_) => runtime::sleep(APPLY_RETRY_INTERVAL).await,
+                    None => pending().await,
+                }
+                Some(Vec::new())
+            };
+            let Some(events) = inbox.receive().or(retry).await else { return };
+            for event in events {
+                match event {
+                    ServiceEvent::Ready(permit) => {
+                        runtime::spawn(self.clone().update_service_controller(permit));
+                    }
+                    ServiceEvent::AddressesChanged(addresses) => newest = Some(addresses),
+                }
+            }
+            if let Some(addresses) = &newest
+                && self.set_service_addresses(addresses).await
+            {
+                newest = None;
+            }
+        }
+    }
+
+    /// Writes the addresses to the keeper's file and applies them. Returns false after an error.
+    async fn set_service_addresses(&self, addresses: &ServiceAddresses) -> bool {
+        let old = self.service_addresses.replace(addresses.clone());
+        let text = format_service_list(addresses);
+        let (path, copy) = (service_list_path(&self.config), saved_list_path(&self.config));
+        if old.keys().eq(addresses.keys())
+            && old.values().zip(addresses.values()).all(|(old, new)| old.spread == new.spread)
+        {
+            self.report_service_fitness();
+            if old != *addresses {
+                let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
+            }
+            return true;
+        }
+        let _lock = self.command_lock.lock().await;
+        let write = move || {
+            let _ = std::fs::write(copy, &text); // only needed without an API server
+            std::fs::write(path, text)
+        };
+        let (written, count) = (runtime::run_blocking(write).await, addresses.len());
+        let result = match written {
+            Ok(Ok(())) => self.apply_service_addresses().await,
+            Ok(Err(e)) => Err(e.to_string()),
+            Err(lost) => Err(lost),
+        };
+        let max = max_service_addresses(&self.config);
+        match &result {
+            Ok(()) if count > max => {
+                error!(
+                    "Kubernetes Services have {count} addresses, but only the first {max} work: delete some"
+                )
+            }
+            Ok(()) => {
+                let ending = if count == 1 { "" } else { "es" };
+                info!("Kubernetes Services now have {count} address{ending}")
+            }
+            Err(why) => {
+                error!("can't apply the addresses of Kubernetes Services: {why}");
+                self.service_addresses.replace(old);
+            }
+        }
+        result.is_ok()
+    }
+
+    async fn apply_service_addresses(&self) -> Result<(), String> {
+        let running = self.running.borrow().clone();
+        self.apply_addresses(&running).await?;
+        self.report_service_fitness();
+        Ok(())
+    }
+
+    /// Returns the addresses that other nodes should have, because this one lacks a ready Pod.
+    pub(super) fn addresses_without_local_pod(&self) -> BTreeSet<IpAddr> {
+        let addresses = self.service_addresses.borrow();
+        // With a Lease, one node holds all addresses.
+        let others = addresses.iter().filter(|(_, service)| {
+            service.lacks_pod && self.config.holder_choice != HolderChoice::Lease
+        });
+        others.map(|(address, _)| *address).collect()
+    }
+
+    /// Keeps the thread that watches Services informed whether this node assigns their addresses,
+    /// and which addresses other machines claim.
+    async fn update_service_controller(self: Rc<Self>, permit: SendPermit<ServiceControllerInput>) {
+        let outbox = Rc::new(ThreadOutbox::new(permit));
+        let sender = outbox.clone();
+        runtime::spawn(async move { sender.run().await });
+        let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
+        let mut capacity = 0;
+        loop {
+            let role_change = self
+                .node
+                .wait_for(|| (self.node.is_service_allocator() != is_allocator).then_some(()));
+            role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
+            let new_capacity = self.node.service_capacity(&self.running.borrow());
+            if std::mem::replace(&mut capacity, new_capacity) != new_capacity {
+                outbox.push(ServiceControllerInput::Capacity(capacity));
+            }
+            if self.node.is_service_allocator() != is_allocator {
+                is_allocator = !is_allocator;
+                outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
+            }
+            let new_claims = self.node.claimed_addresses();
+            for (address, mac) in &new_claims {
+                if claims.get(address) != Some(mac) {
+                    outbox.push(ServiceControllerInput::Claimed(*address, format_mac(*mac)));
+                }
+            }
+            claims = new_claims;
+            let mut new_has_pod = BTreeMap::new();
+            if is_allocator {
+                new_has_pod.extend(has_pod.keys().map(|address| (*address, true)));
+                new_has_pod.extend(self.node.addresses_without_pod().map(|ip| (ip, false)));
+                // With a Lease, this node has all of them.
+                for (address, service) in self.service_addresses.borrow().iter() {
+                    if service.lacks_pod && self.config.holder_choice == HolderChoice::Lease {
+                        new_has_pod.insert(*address, false);
+                    }
+                }
+            }
+            if new_has_pod != has_pod {
+                outbox.push(ServiceControllerInput::HasPod(new_has_pod.clone()));
+                has_pod = new_has_pod;
+            }
+        }
+    }
+}
+
+impl Node {
+    /// Returns how many addresses Services may get: as many as the nodes can hold if one of them
+    /// fails.
+    fn service_capacity(&self, config: &Config) -> usize {
+        if self.cluster.is_none() {
+            return MAX_NODE_ADDRESSES;
+        }
+        let count = settings::all_nodes(config).filter(|node| !node.witness).count();
+        (count.max(2) - 1) * MAX_NODE_ADDRESSES - config.vips.len()
+    }
+
+    /// Returns the addresses whose services fail on this node and on all others that could hold
+    /// them.
+    fn addresses_without_pod(&self) -> impl Iterator<Item = IpAddr> {
+        let is_poor = |fitness: Fitness| fitness == Fitness::Poor;
+        let core = self.core.borrow();
+        let own = core.addresses().filter(|(_, local)| is_poor(local.reported_fitness));
+        let mut failing: BTreeSet<IpAddr> = own.map(|(address, _)| *address).collect();
+        let oldest = now() - NODE_TIMEOUT;
+
+        for peer in self.peers().into_iter().filter(|peer| peer.last_contact > Some(oldest)) {
+            if let Some(info) = peer.says.filter(|info| info.best_fitness == Fitness::Fit) {
+                let poor = info.less_fit.into_iter().filter(|(_, fitness)| is_poor(*fitness));
+                let poor: BTreeSet<IpAddr> = poor.map(|(address, _)| address).collect();
+                failing.retain(|address| poor.contains(address));
+            }
+        }
+        failing.into_iter()
+    }
+
+    /// Returns the machines that claim an address which this node holds, or which no node takes
+    /// because of that machine.
+    fn claimed_addresses(&self) -> BTreeMap<IpAddr, MacAddress> {
+        let is_allocator = self.is_service_allocator();
+        let core = self.core.borrow();
+        core.addresses()
+            .filter_map(|(address, local)| {
+                let claimant = match local.held_since {
+                    Some(_) => local.last_claimant,
+                    None => local.in_use_by().filter(|_| is_allocator),
+                };
+                Some((*address, claimant?))
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,380 @@
+//! Reports to systemd that the daemon is ready, alive or stopping, and what its addresses do.
+//!
+//! Only the daemon's event loop sends these reports, when it wakes up anyway. If it hangs, the
+//! reports stop, and systemd's watchdog restarts the daemon.
+
+use kube_vip_sys::runtime;
+use kube_vip_status::NodeStatus;
+use kube_vip_status::explanation::{self, HolderAlarm};
+use kube_vip_sys::clock::{Instant, monotonic_usec, now};
+use kube_vip_sys::service_manager::ServiceManager;
+use log::log;
+use std::cell::RefCell;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::time::Duration;
+
+/// Minimum time between two checks for changes.
+const STATUS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// After this time, a node counts as started even without a leader. Its peers may be down, and
+/// other services must not wait forever.
+const READY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The event loop wakes up at least this often: a single node renews its hold, and a node of a
+/// cluster sends messages to its peers.
+const LOOP_WAKE_INTERVAL: Duration = Duration::from_secs(1);
+/// In a Pod, a status with thousands of addresses is checked less often, because it takes a while.
+const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
+
+/// Returns true if the first election has ended, or if there is none to wait for.
+fn is_settled(node: &NodeStatus) -> bool {
+    let is_held = node.addresses.iter().any(|address| address.held);
+    let can_hold = node.addresses.iter().any(|address| address.fit);
+    node.leader.is_some() || node.role == "single" && (is_held || !can_hold)
+}
+
+/// What was reported so far.
+#[derive(Clone, Debug, Default)]
+struct NotifierState {
+    started: Instant,
+    last_check: Option<Instant>,
+    last_watchdog: Instant,
+    is_ready: bool,
+    is_stopping: bool,
+    status: String,
+}
+
+impl NotifierState {
+    fn new(now: Instant) -> Self {
+        Self { started: now, last_watchdog: now, ..Self::default() }
+    }
+
+    fn is_check_due(&self, now: Instant, check_interval: Duration, is_stopping: bool) -> bool {
+        is_stopping != self.is_stopping
+            || self.last_check.is_none_or(|last_check| now >= last_check + check_interval)
+    }
+
+    /// Returns the lines to send now. Empty if nothing has changed.
+    fn next_lines(
+        &mut self,
+        now: Instant,
+        watchdog_interval: Option<Duration>,
+        is_stopping: bool,
+        node: &NodeStatus,
+    ) -> String {
+        self.last_check = Some(now);
+        let mut lines = Vec::new();
+        if !self.is_ready
+            && !is_stopping
+            && (is_settled(node) || now >= self.started + READY_TIMEOUT)
+        {
+            self.is_ready = true;
+            lines.push("READY=1".to_string());
+        }
+        if is_stopping && !self.is_stopping {
+            self.is_stopping = true;
+            lines.push("STOPPING=1".to_string());
+        }
+        let status = if is_stopping {
+            "stopping".to_string()
+        } else {
+            explanation::summarize_addresses(node)
+        };
+        if status != self.status {
+            lines.push(format!("STATUS={status}"));
+            self.status = status;
+        }
+        if watchdog_interval.is_some_and(|interval| now >= self.last_watchdog + interval) {
+            self.last_watchdog = now;
+            lines.push("WATCHDOG=1".to_string());
+        }
+        lines.join("\n")
+    }
+
+    /// Goes back to an earlier state because the lines couldn't be sent. They are sent again with
+    /// the next check.
+    fn restore_unsent(&mut self, before: Self) {
+        *self = Self { last_check: self.last_check, ..before };
+    }
+}
+
+/// Sends reports to systemd.
+#[derive(Debug)]
+pub struct SystemdNotifier {
+    manager: Option<ServiceManager>,
+    state: RefCell<NotifierState>,
+    alarm: RefCell<HolderAlarm>,
+}
+
+impl SystemdNotifier {
+    /// Without a `manager`, only the log gets reports.
+    pub fn new(manager: Option<ServiceManager>) -> Self {
+        Self { manager, state: RefCell::new(NotifierState::new(now())), alarm: RefCell::default() }
+    }
+
+    /// Runs `work`. Whenever a task of this thread was woken, reports what has changed to systemd,
+    /// and logs if an address has no holder.
+    pub async fn run_and_notify<T>(
+        &self,
+        work: impl Future<Output = T>,
+        is_stopping: impl Fn() -> bool,
+        node_status: impl Fn() -> NodeStatus,
+    ) -> T {
+        let watchdog_interval =
+            self.manager.as_ref().and_then(ServiceManager::watchdog).map(|timeout| timeout / 4);
+        if let Some(interval) = watchdog_interval.filter(|time| *time < LOOP_WAKE_INTERVAL) {
+            wake_every(interval);
+        }
+        let mut check_interval = match (&self.manager, watchdog_interval) {
+            (None, _) => LOOP_WAKE_INTERVAL,
+            (Some(_), None) => STATUS_CHECK_INTERVAL,
+            (Some(_), Some(watchdog_interval)) => watchdog_interval.min(STATUS_CHECK_INTERVAL),
+        };
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            let polled = work.as_mut().poll(context);
+            let (now, is_stopping) = (now(), is_stopping());
+            if self.state.borrow().is_check_due(now, check_interval, is_stopping) {
+                let status = node_status();
+                self.notify_changes(now, watchdog_interval, is_stopping, &status);
+                if self.manager.is_none() {
+                    let needed = CHECK_INTERVAL_PER_ADDRESS * status.addresses.len() as u32;
+                    check_interval = LOOP_WAKE_INTERVAL.max(needed);
+                }
+            }
+            polled
+        })
+        .await
+    }
+
+    fn notify_changes(
+        &self,
+        now: Instant,
+        watchdog_interval: Option<Duration>,
+        is_stopping: bool,
+        node: &NodeStatus,
+    ) {
+        let mut state = self.state.borrow_mut();
+        let before = state.clone();
+        let lines = state.next_lines(now, watchdog_interval, is_stopping, node);
+        if !is_stopping {
+            for (level, text) in self.alarm.borrow_mut().update(node) {
+                log!(level, "{text}");
+            }
+        }
+        if !lines.is_empty()
+            && self.manager.as_ref().is_some_and(|manager| !manager.send_lines(&lines))
+        {
+            state.restore_unsent(before);
+        }
+    }
+
+    /// Asks for this much more time to stop.
+    pub fn extend_timeout(&self, time: Duration) {
+        if let Some(manager) = &self.manager {
+            manager.send_lines(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros() as u64));
+        }
+    }
+
+    /// Reports that a reload begins, and when the returned value is dropped, that it has ended.
+    ///
+    /// Does nothing before the first READY=1: the end of a reload is reported with the same line.
+    pub fn notify_reload(&self) -> ReloadNotice<'_> {
+        let manager = self.manager.as_ref().filter(|_| self.state.borrow().is_ready);
+        if let Some(manager) = manager {
+            manager.send_lines(&format!("RELOADING=1\nMONOTONIC_USEC={}", monotonic_usec()));
+        }
+        ReloadNotice(manager.map(|manager| (manager, &self.state)))
+    }
+}
+
+/// Reports the end of a reload when it is dropped.
+#[derive(Debug)]
+pub struct ReloadNotice<'a>(Option<(&'a ServiceManager, &'a RefCell<NotifierState>)>);
+
+impl Drop for ReloadNotice<'_> {
+    fn drop(&mut self) {
+        if let Some((manager, state)) = self.0
+            && !manager.send_lines("READY=1")
+        {
+            state.borrow_mut().is_ready = false; // the next check sends it again
+        }
+    }
+}
+
+/// Wakes the event loop regularly, for a watchdog that needs reports more often than it wakes up
+/// anyway.
+fn wake_every(interval: Duration) {
+    runtime::spawn(async move {
+        loop {
+            runtime::sleep(interval).await;
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kube_vip_sys::reactor;
+    use kube_vip_status::AddressStatus;
+    use smol::LocalExecutor;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+    use std::rc::Rc;
+
+    fn at(ms: u64) -> Instant {
+        Instant::from_nanos(ms * 1_000_000)
+    }
+
+    const NOBODY: &str = "STATUS=NOBODY HOLDS 10.0.0.9. A node is about to take it";
+
+    fn node() -> NodeStatus {
+        let address =
+            AddressStatus { address: "10.0.0.9".into(), fit: true, ..AddressStatus::default() };
+        NodeStatus {
+            id: "n1".into(),
+            majority: true,
+            addresses: vec![address],
+            ..NodeStatus::default()
+        }
+    }
+
+    /// The leader also holds the address.
+    fn led_by(id: &str) -> NodeStatus {
+        let mut node = NodeStatus { leader: Some(id.into()), ..node() };
+        node.addresses[0].holder = node.leader.clone();
+        node
+    }
+
+    #[test]
+    fn a_single_node_is_settled_when_it_holds_an_address_or_can_not() {
+        let mut s = NodeStatus { role: "single".into(), ..node() };
+        assert!(!is_settled(&s) && !is_settled(&node()) && is_settled(&led_by("n2")));
+        s.addresses[0].fit = false;
+        assert!(is_settled(&s));
+        (s.addresses[0].fit, s.addresses[0].held) = (true, true);
+        assert!(is_settled(&s));
+    }
+
+    #[test]
+    fn the_first_leader_makes_a_node_ready_and_only_changes_are_reported() {
+        let mut state = NotifierState::new(at(0));
+        assert_eq!(state.next_lines(at(10), None, false, &node()), NOBODY);
+        assert_eq!(state.next_lines(at(300), None, false, &node()), "");
+        assert_eq!(
+            state.next_lines(at(600), None, false, &led_by("n2")),
+            "READY=1\nSTATUS=10.0.0.9 is on n2"
+        );
+        assert_eq!(state.next_lines(at(900), None, false, &led_by("n2")), "");
+        assert_eq!(state.next_lines(at(1200), None, false, &node()), NOBODY);
+        assert_eq!(
+            state.next_lines(at(1500), None, false, &led_by("n3")),
+            "STATUS=10.0.0.9 is on n3"
+        );
+        assert_eq!(
+            state.next_lines(at(1800), None, true, &led_by("n3")),
+            "STOPPING=1\nSTATUS=stopping"
+        );
+        assert_eq!(state.next_lines(at(2100), None, true, &node()), "");
+    }
+
+    #[test]
+    fn a_node_without_peers_is_ready_after_a_timeout_unless_it_stops() {
+        let mut state = NotifierState::new(at(0));
+        state.next_lines(at(0), None, false, &node());
+        assert_eq!(state.next_lines(at(14_999), None, false, &node()), "");
+        assert_eq!(state.next_lines(at(15_000), None, false, &node()), "READY=1");
+        let mut state = NotifierState::new(at(0));
+        assert_eq!(
+            state.next_lines(at(15_000), None, true, &led_by("n2")),
+            "STOPPING=1\nSTATUS=stopping"
+        );
+    }
+
+    #[test]
+    fn watchdog_reports_are_sent_in_time_and_again_after_a_failure() {
+        let interval = Some(Duration::from_millis(2500));
+        let mut state = NotifierState::new(at(0));
+        state.next_lines(at(0), interval, false, &led_by("n2"));
+        assert_eq!(state.next_lines(at(2400), interval, false, &led_by("n2")), "");
+        let before = state.clone();
+        assert_eq!(state.next_lines(at(2600), interval, false, &led_by("n2")), "WATCHDOG=1");
+        state.restore_unsent(before);
+        assert!(
+            !state.is_check_due(at(2700), STATUS_CHECK_INTERVAL, false),
+            "it doesn't try again at each wake-up"
+        );
+        assert!(
+            state.is_check_due(at(2700), STATUS_CHECK_INTERVAL, true)
+                && state.is_check_due(at(2800), STATUS_CHECK_INTERVAL, false)
+        );
+        assert_eq!(
+            state.next_lines(at(2800), interval, false, &led_by("n3")),
+            "STATUS=10.0.0.9 is on n3\nWATCHDOG=1"
+        );
+        assert_eq!(state.next_lines(at(5200), interval, false, &led_by("n3")), "");
+        assert_eq!(state.next_lines(at(5300), interval, false, &led_by("n3")), "WATCHDOG=1");
+    }
+
+    #[test]
+    fn the_beginning_and_the_end_of_a_reload_are_reported() {
+        let path = std::env::temp_dir().join(format!("kube-vip-reloading-{}", std::process::id()));
+        let listener = UnixDatagram::bind(&path).expect("the temporary directory is writable");
+        listener.set_nonblocking(true).expect("a socket");
+        let next = || {
+            let mut buffer = [0; 256];
+            listener
+                .recv(&mut buffer)
+                .ok()
+                .map(|n| String::from_utf8_lossy(&buffer[..n]).into_owned())
+        };
+        let address = SocketAddr::from_pathname(&path).expect("a short path");
+        let notifier =
+            SystemdNotifier::new(Some(ServiceManager::open(address, None).expect("a socket")));
+        drop(notifier.notify_reload());
+        assert_eq!(next(), None, "a node that isn't ready yet must not send READY=1");
+        notifier.state.borrow_mut().is_ready = true;
+        let reloading = notifier.notify_reload();
+        let lines = next().expect("the beginning");
+        let usec = lines.strip_prefix("RELOADING=1\nMONOTONIC_USEC=").expect("a time");
+        assert!(usec.parse::<u64>().is_ok_and(|n| n > 0), "{lines}");
+        drop(reloading);
+        assert_eq!(next().as_deref(), Some("READY=1"));
+        std::fs::remove_file(path).expect("removed");
+    }
+
+    #[test]
+    fn a_loop_that_hangs_sends_no_reports() {
+        let path = std::env::temp_dir().join(format!("kube-vip-service-{}", std::process::id()));
+        let listener = UnixDatagram::bind(&path).expect("the temporary directory is writable");
+        listener.set_nonblocking(true).expect("a socket");
+        let received_watchdogs = || {
+            let mut buffer = [0; 256];
+            let all = std::iter::from_fn(|| {
+                listener.recv(&mut buffer).ok().map(|n| buffer[..n].ends_with(b"WATCHDOG=1"))
+            });
+            all.filter(|is_watchdog| *is_watchdog).count()
+        };
+        let address = SocketAddr::from_pathname(&path).expect("a short path");
+        let notifier = SystemdNotifier::new(Some(
+            ServiceManager::open(address, Some(Duration::from_millis(40))).expect("a socket"),
+        ));
+        let work = async {
+            for _ in 0..3 {
+                while received_watchdogs() == 0 {
+                    runtime::sleep(Duration::from_millis(5)).await;
+                }
+            }
+            received_watchdogs();
+            // Hangs for ten times the watchdog's timeout.
+            std::thread::sleep(Duration::from_millis(400));
+            assert_eq!(received_watchdogs(), 0, "another thread sends them");
+            while received_watchdogs() == 0 {
+                runtime::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let executor = Rc::new(LocalExecutor::new());
+        let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
+        reactor::block_on(executor.run(notifier.run_and_notify(work, || false, node)))
+            .expect("a reactor");
+        std::fs::remove_file(path).expect("removed");
+    }
+}

@@ -1,0 +1,434 @@
+//! The control socket: a Unix socket for `kube-vip status` and other commands.
+//!
+//! Each connection has one request and one response. The response is a text that the command prints
+//! as it is.
+
+use super::protocol::{
+    self, CommandResult, ControlCommand, ControlRequest, EXIT_HELD_ELSEWHERE, EXIT_NO_HOLDER,
+    MAX_CONTROL_REQUEST_BYTES, OutputFormat, QueryResult, StatusQuery,
+};
+use super::{AddressStatus, NodeStatus, explanation, metrics, table, timeline};
+use kube_vip_config::{MAX_LEASE, STATE_ROOT};
+use kube_vip_sys::reactor::{self, AsyncFd};
+use kube_vip_common::spread::MAX_DRAIN_TIMEOUT;
+use smol::future::FutureExt;
+use smol::io::{AsyncReadExt, AsyncWriteExt};
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, Shutdown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+
+use std::time::Duration;
+
+/// Maximum time for a client to send its request, and also to read the response.
+const CONTROL_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum duration of a command, in addition to three leases: the time to remove an address and
+/// for what follows an election.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// If a node with a new configuration doesn't reach a majority within this time, it returns to the
+/// previous configuration.
+pub const CONFIG_TRIAL_DURATION: Duration = Duration::from_secs(30);
+
+/// Number of clients that can be served at the same time, each by one [`serve_clients`]. Others
+/// wait in the socket's backlog.
+pub const MAX_CONTROL_CLIENTS: usize = 4;
+
+/// Handles requests from the control socket.
+pub trait ControlHandler {
+    fn node_status(&self) -> impl Future<Output = NodeStatus>;
+    /// Runs a command and returns its result, within [`command_timeout`].
+    fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult>;
+}
+
+/// Returns how long a command may take: a move of an address, and if that fails an election. After
+/// a reload, all nodes may have to return to the previous configuration.
+pub fn command_timeout(command: &ControlCommand, lease: Duration) -> Duration {
+    COMMAND_TIMEOUT
+        + lease * 3
+        + if matches!(command, ControlCommand::Reload { .. }) {
+            CONFIG_TRIAL_DURATION
+        } else {
+            Duration::ZERO
+        }
+}
+
+/// The daemon's control socket.
+#[derive(Debug)]
+pub struct ControlSocket {
+    listener: UnixListener,
+    path: PathBuf,
+    inode: u64,
+}
+
+/// Creates the control socket. Replaces one that an earlier run left behind.
+///
+/// If the usual directory can't be used, because `/run` is full or a clean-up job has removed the
+/// directory, the socket is in the default state directory.
+///
+/// # Errors
+/// A message for the user, also if the node is already running.
+pub fn bind(path: &Path) -> Result<ControlSocket, String> {
+    check_not_running(path)?;
+    bind_at(path).or_else(|reason| bind_at(&second_path(path)).map_err(|_| reason))
+}
+
+fn bind_at(path: &Path) -> Result<ControlSocket, String> {
+    let describe_error = |e: io::Error| format!("can't create {}: {e}", path.display());
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).map_err(describe_error)?;
+    }
+    remove_stale_socket(path)?;
+    let listener = UnixListener::bind(path).map_err(describe_error)?;
+    // Only for the owner and its group, because the status contains addresses and counters.
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
+        .map_err(describe_error)?;
+    let inode = std::fs::symlink_metadata(path).map_err(describe_error)?.ino();
+    Ok(ControlSocket { listener, path: path.to_owned(), inode })
+}
+
+/// Returns where the socket is if it can't be at `path`, e.g. `/var/lib/kube-vip/pi1/control.sock`.
+fn second_path(path: &Path) -> PathBuf {
+    Path::new(STATE_ROOT).join(path.file_stem().unwrap_or_default()).join("control.sock")
+}
+
+/// Returns an error if a node with this control socket is running.
+///
+/// # Errors
+/// A message for the user.
+pub fn check_not_running(path: &Path) -> Result<(), String> {
+    match connect(path) {
+        Ok(_) => Err(format!(
+            "kube-vip is already running and uses {}. Stop it first, or give this node another id",
+            path.display()
+        )),
+        Err(_) => Ok(()),
+    }
+}
+
+fn remove_stale_socket(path: &Path) -> Result<(), String> {
+    let Ok(meta) = std::fs::symlink_metadata(path) else { return Ok(()) };
+    if !meta.file_type().is_socket() {
+        return Err(format!("{} exists, but isn't a socket. Remove it", path.display()));
+    }
+    std::fs::remove_file(path)
+        .map_err(|e| format!("can't remove the old control socket {}: {e}", path.display()))
+}
+
+/// Removes the socket when the daemon stops.
+pub fn remove(path: &Path) {
+    for path in [path, &second_path(path)] {
+        let _ = std::fs::remove_file(path); // only one of them exists
+    }
+}
+
+/// Connects to the running daemon.
+fn connect(path: &Path) -> io::Result<UnixStream> {
+    UnixStream::connect(path).or_else(|e| UnixStream::connect(second_path(path)).map_err(|_| e))
+}
+
+impl ControlSocket {
+    /// Returns a descriptor for each [`serve_clients`].
+    pub fn clone_listeners(&self) -> Result<Vec<UnixListener>, String> {
+        let listeners = (0..MAX_CONTROL_CLIENTS).map(|_| self.listener.try_clone());
+        listeners.collect::<Result<_, _>>().map_err(|e| format!("can't share it: {e}"))
+    }
+
+    /// Returns false if somebody has removed or replaced the socket.
+    pub fn is_reachable(&self) -> bool {
+        std::fs::symlink_metadata(&self.path).is_ok_and(|meta| meta.ino() == self.inode)
+    }
+}
+
+/// Ends [`serve_clients`].
+impl Drop for ControlSocket {
+    fn drop(&mut self) {
+        let _ = socket2::SockRef::from(&self.listener).shutdown(Shutdown::Both);
+    }
+}
+
+/// Serves clients one after the other, until the [`ControlSocket`] is dropped.
+///
+/// [`MAX_CONTROL_CLIENTS`] of these run at the same time, each with its own descriptor of the same
+/// listener, so that a slow command doesn't block `status`.
+pub async fn serve_clients(listener: UnixListener, handler: &impl ControlHandler) {
+    let listener = match AsyncFd::new(listener) {
+        Ok(listener) => listener,
+        Err(e) => {
+            return log::error!(
+                "can't accept connections on the control socket: {e}. `kube-vip status` and other commands don't work"
+            );
+        }
+    };
+    loop {
+        let stream = match listener.accept().await {
+            Ok(stream) => stream,
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => return, // the socket was shut down
+            Err(_) => {
+                reactor::sleep(CONTROL_CLIENT_TIMEOUT).await;
+                continue;
+            }
+        };
+        if let Err(e) = answer_client(stream, handler).await {
+            log::debug!("control socket: {e}");
+        }
+    }
+}
+
+async fn answer_client(
+    stream: AsyncFd<UnixStream>,
+    handler: &impl ControlHandler,
+) -> io::Result<()> {
+    let mut request = Vec::new();
+    with_timeout((&stream).take(MAX_CONTROL_REQUEST_BYTES).read_to_end(&mut request)).await?;
+    let response: QueryResult = match protocol::decode_message(&request) {
+        Some(ControlRequest::Query(query, format)) => {
+            render_query(handler.node_status().await, &query, format)
+        }
+        Some(ControlRequest::Command(command)) => {
+            handler.run_command(command).await.map(|text| (text, 0))
+        }
+        None => Err("the running kube-vip doesn't know this command. Restart it".to_owned()),
+    };
+    with_timeout((&stream).write_all(&protocol::encode_message(&response))).await
+}
+
+fn render_query(mut status: NodeStatus, query: &StatusQuery, format: OutputFormat) -> QueryResult {
+    let json = |e: serde_json::Error| e.to_string();
+    let exit_code =
+        if status.addresses.iter().any(|a| a.holder.is_none()) { EXIT_NO_HOLDER } else { 0 };
+    match (query, format) {
+        (StatusQuery::Everything, OutputFormat::Json) => {
+            explanation::fill_problems(&mut status);
+            Ok((serde_json::to_string_pretty(&status).map_err(json)?, 0))
+        }
+        (StatusQuery::Everything, OutputFormat::Metrics) => {
+            Ok((metrics::render_metrics(&status), 0))
+        }
+        (StatusQuery::Everything, OutputFormat::Live) => Ok((
+            format!("{}\n{}", timeline::render_timelines(&status), table::render_table(&status)),
+            exit_code,
+        )),
+        (StatusQuery::Everything, _) => Ok((table::render_table(&status), exit_code)),
+        (StatusQuery::Holder(address), _) => find_holder(&status, *address),
+        (StatusQuery::Summary, _) => {
+            let is_safe = status.outlook.as_ref().is_some_and(|outlook| outlook.is_safe);
+            let text = explanation::summarize_addresses(&status);
+            let outlook =
+                status.outlook.iter().map(|outlook| format!(". {}", outlook.to_sentence()));
+            let text = text + &outlook.collect::<String>();
+            Ok((text, if exit_code == 0 && is_safe { 0 } else { EXIT_NO_HOLDER }))
+        }
+        (StatusQuery::DrillPlan(address), _) => {
+            explanation::plan_drill(&status, find_address(&status, *address)?).map(|plan| (plan, 0))
+        }
+    }
+}
+
+/// Returns the holder's id, or why there is none.
+fn find_holder(s: &NodeStatus, which: Option<IpAddr>) -> QueryResult {
+    let a = find_address(s, which)?;
+    Ok(match &a.holder {
+        Some(holder) => (holder.clone(), if *holder == s.id { 0 } else { EXIT_HELD_ELSEWHERE }),
+        None => (explanation::describe_address(s, a), EXIT_NO_HOLDER),
+    })
+}
+
+/// Finds an address. Without `which`, there must be only one.
+fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&AddressStatus, String> {
+    let wanted = which.map(|address| address.to_string());
+    let mut found =
+        s.addresses.iter().filter(|a| wanted.as_ref().is_none_or(|wanted| *wanted == a.address));
+    if let (Some(a), None) = (found.next(), found.next()) {
+        return Ok(a);
+    }
+    let names: Vec<&str> = s.addresses.iter().map(|a| a.address.as_str()).collect();
+    Err(format!("choose one of these addresses: {}", names.join(", ")))
+}
+
+/// Returns an error if `work` takes longer than [`CONTROL_CLIENT_TIMEOUT`], so that a slow client
+/// doesn't block others.
+pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let timeout = async {
+        reactor::sleep(CONTROL_CLIENT_TIMEOUT).await;
+        Err(io::ErrorKind::TimedOut.into())
+    };
+    work.or(timeout).await
+}
+
+/// Gets the status from the running daemon. Blocks; only for the command line.
+///
+/// # Errors
+/// A message for the user.
+pub fn query_status(path: &Path, what: StatusQuery, form: OutputFormat) -> QueryResult {
+    send_request(path, &ControlRequest::Query(what, form), CONTROL_CLIENT_TIMEOUT * 2)
+}
+
+/// Sends a command to the running daemon, waits until it is finished, and returns what was done.
+/// Blocks; only for the command line.
+///
+/// # Errors
+/// A message for the user.
+pub fn send_command(path: &Path, command: ControlCommand) -> CommandResult {
+    // The daemon uses its own lease here, which can't be longer.
+    let may_drain = matches!(command, ControlCommand::Cordon { .. } | ControlCommand::Drain);
+    let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * may_drain.into();
+    send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)
+        .map(|(text, _)| text)
+}
+
+fn decode_answer(path: &Path, bytes: &[u8]) -> QueryResult {
+    protocol::decode_message(bytes).unwrap_or_else(|| match bytes {
+        [] => Err("the daemon stopped before it could answer. Its log and `kube-vip status` may show why".to_string()),
+        _ => Err(format!(
+            "can't read the answer on {}: it is incomplete. The command may have worked; the log shows that",
+            path.display()
+        )),
+    })
+}
+
+fn send_request(path: &Path, request: &ControlRequest, timeout: Duration) -> QueryResult {
+    let result = || -> io::Result<Vec<u8>> {
+        let mut stream = connect(path)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
+        stream.write_all(&protocol::encode_message(request))?;
+        stream.shutdown(Shutdown::Write)?;
+        let mut response = Vec::new();
+        stream.take(4 << 20).read_to_end(&mut response)?;
+        Ok(response)
+    };
+    let response = result().map_err(|e| match e.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
+            format!(
+                "kube-vip isn't running with this configuration (nothing answers on {}). Start it with `sudo systemctl start kube-vip`, or `kube-vip start -c FILE`",
+                path.display()
+            )
+        }
+        io::ErrorKind::PermissionDenied => {
+            format!("no permission to use {}. Try it with sudo", path.display())
+        }
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+            format!("no answer on {} within {} s. The daemon is busy or hangs", path.display(), timeout.as_secs())
+        }
+        _ => format!("can't use {}: {e}", path.display()),
+    })?;
+    decode_answer(path, &response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use smol::LocalExecutor;
+    use smol::channel::{Receiver, Sender, bounded};
+    use std::rc::Rc;
+
+    /// A handler whose commands only end when the test wants it.
+    struct Slow {
+        begun: Sender<ControlCommand>,
+        end: Receiver<CommandResult>,
+    }
+
+    impl ControlHandler for Slow {
+        fn node_status(&self) -> impl Future<Output = NodeStatus> {
+            Box::pin(async { NodeStatus { id: "n1".to_string(), ..NodeStatus::default() } })
+        }
+
+        fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {
+            Box::pin(async move {
+                let _ = self.begun.send(command).await;
+                self.end.recv().await.unwrap_or(Err("the test is over".to_string()))
+            })
+        }
+    }
+
+    #[test]
+    fn slow_commands_and_silent_clients_do_not_block_others() {
+        let path =
+            std::env::temp_dir().join(format!("kube-vip-socket-{}.sock", std::process::id()));
+        let listener = bind(&path).expect("a socket in the temporary directory");
+        let (begun, begins) = bounded(1);
+        let (ends, end) = bounded(1);
+        let handler = Rc::new(Slow { begun, end });
+        let executor = LocalExecutor::new();
+        for listener in listener.clone_listeners().expect("descriptors") {
+            let handler = handler.clone();
+            executor.spawn(async move { serve_clients(listener, &*handler).await }).detach();
+        }
+        let talk = executor.run(async {
+            let silent = UnixStream::connect(&path).expect("it listens");
+            let other = path.clone();
+            let move_it = ControlCommand::HandOver { address: None, to: Some("n2".to_string()) };
+            let result = smol::unblock(move || send_command(&other, move_it));
+            assert_eq!(
+                begins.recv().await,
+                Ok(ControlCommand::HandOver { address: None, to: Some("n2".to_string()) })
+            );
+            let other = path.clone();
+            let shown = smol::unblock(move || {
+                query_status(&other, StatusQuery::Everything, OutputFormat::Table)
+            })
+            .await;
+            assert!(shown.is_ok_and(|(text, code)| text.starts_with("node      n1") && code == 0));
+            ends.send(Err("no peer is ready".to_string())).await.expect("the command waits for it");
+            assert_eq!(result.await, Err("no peer is ready".to_string()));
+            let other = path.clone();
+            let cordoned = smol::unblock(move || {
+                send_command(&other, ControlCommand::Cordon { node: None, force: false })
+            });
+            assert_eq!(
+                begins.recv().await,
+                Ok(ControlCommand::Cordon { node: None, force: false })
+            );
+            ends.send(Ok("cordoned".to_string())).await.expect("the command waits for it");
+            assert_eq!(cordoned.await, Ok("cordoned".to_string()));
+            drop(silent);
+        });
+        reactor::block_on(talk).expect("a reactor");
+        std::fs::remove_file(&path).expect("removed");
+    }
+
+    #[test]
+    fn json_contains_the_whole_status() {
+        let all = NodeStatus { id: "n1".to_string(), ..NodeStatus::default() };
+        let (json, _) = render_query(all.clone(), &StatusQuery::Everything, OutputFormat::Json)
+            .expect("it is there");
+        assert_eq!(serde_json::from_str::<NodeStatus>(&json).expect("JSON"), all);
+    }
+
+    #[test]
+    fn the_exit_code_shows_who_has_the_address() {
+        let address = |address: &str, holder: Option<&str>| {
+            let holder = holder.map(str::to_owned);
+            AddressStatus { address: address.to_owned(), holder, ..AddressStatus::default() }
+        };
+        let addresses = vec![
+            address("10.0.0.1", Some("n1")),
+            address("10.0.0.2", Some("n2")),
+            address("fd00::3", None),
+        ];
+        let s =
+            NodeStatus { id: "n1".to_owned(), majority: true, addresses, ..NodeStatus::default() };
+        let handler = |which: &str| find_holder(&s, Some(which.parse().expect("an address")));
+        assert_eq!(handler("10.0.0.1"), Ok(("n1".to_owned(), 0)));
+        assert_eq!(handler("10.0.0.2"), Ok(("n2".to_owned(), EXIT_HELD_ELSEWHERE)));
+        assert!(handler("fd00::3").is_ok_and(
+            |(reason, code)| reason.contains("NOBODY HOLDS IT") && code == EXIT_NO_HOLDER
+        ));
+        let which = Err("choose one of these addresses: 10.0.0.1, 10.0.0.2, fd00::3".to_owned());
+        assert_eq!((handler("10.0.0.4"), find_holder(&s, None)), (which.clone(), which));
+        assert_eq!(
+            render_query(s, &StatusQuery::Everything, OutputFormat::Table).map(|(_, code)| code),
+            Ok(EXIT_NO_HOLDER)
+        );
+    }
+
+    #[test]
+    fn the_timeout_depends_on_the_lease() {
+        assert_eq!(
+            command_timeout(&ControlCommand::ListNodes, Duration::from_secs(3)),
+            Duration::from_secs(19)
+        );
+    }
+}

@@ -1,0 +1,270 @@
+//! The status of a running node: a snapshot, and everything that shows it to users.
+
+pub mod control_socket; // the socket for `kube-vip status` and other commands
+pub mod explanation; // describes in one sentence where an address is, or why nobody has it
+pub mod metrics; // for Prometheus
+pub mod outlook; // what happens to the addresses if a machine fails now
+pub mod page; // the web page
+pub mod protocol; // messages on the control socket
+pub mod table; // the output of `kube-vip status`
+pub mod timeline; // which node had an address at what time, for `kube-vip top`
+
+use kube_vip_common::text::join_first;
+use outlook::Outlook;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+/// Everything that a node knows about itself and its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeStatus {
+    pub version: String,
+    pub id: String,
+    /// Time of this snapshot, in seconds since 1970.
+    pub at: u64,
+    /// `leader`, `follower`, `candidate`, `quiet`, `single` or `joining`. A joining node has no
+    /// vote yet.
+    pub role: String,
+    /// Current raft term; 0 with `singleNode`.
+    pub term: u64,
+    /// The leader of the replicated log. `None` without a majority.
+    pub leader: Option<String>,
+    /// True if more than half of the nodes are connected, including this one.
+    pub majority: bool,
+    /// True if this node hasn't had a leader for a minute despite a majority. `kube-vip recover`
+    /// fixes that.
+    pub stuck: bool,
+    /// The nodes that have a vote. Empty until the nodes have agreed on them.
+    pub voters: Vec<String>,
+    /// What happens to the addresses if a machine fails now. `None` if this node can't know that.
+    pub outlook: Option<Outlook>,
+    pub addresses: Vec<AddressStatus>,
+    /// The last changes that the members agreed on, the newest at the end.
+    pub history: Vec<ChangeStatus>,
+    /// True after `kube-vip cordon`: the node votes, but doesn't hold addresses.
+    pub cordoned: bool,
+    /// True if its configuration makes it a witness: it votes, but never holds addresses.
+    pub witness: bool,
+    /// Why this node doesn't use the configuration that the nodes agreed on, or what to do about a
+    /// changed file.
+    pub config_problem: Option<String>,
+    /// This node's own IP address, if the machine doesn't have it any more.
+    pub lost_address: Option<String>,
+    /// Parts of this node that don't work, such as the status page, each with the reason.
+    pub off_parts: Vec<String>,
+    /// MAC address of another machine that uses this node's own IP address.
+    pub copy: Option<String>,
+    /// How late the daemon reacted to a deadline at most in the last minute, in ms. `None` if it
+    /// isn't measured.
+    pub loop_delay_ms: Option<u64>,
+    /// How late it reacted to the latest deadline, in µs. On a leader, this is the delay of the
+    /// last heartbeat.
+    pub last_delay_us: Option<u64>,
+    /// Milliseconds since the daemon started.
+    pub uptime_ms: u64,
+    /// False if the state directory can't be written.
+    pub disk_ok: bool,
+    pub peers: Vec<PeerStatus>,
+    pub balancers: Vec<BalancerStatus>,
+}
+
+/// A shared address, as this node knows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct AddressStatus {
+    pub address: String,
+    pub interface: String,
+    /// The node that has it. `None`: nobody, as far as this node knows.
+    pub holder: Option<String>,
+    /// Since when the holder has it, in seconds since 1970.
+    pub held_since: Option<u64>,
+    /// Since when nobody has had it. `None` if this node can't know.
+    pub nobody_since: Option<u64>,
+    /// Why nobody has it, and what to do.
+    pub problem: Option<String>,
+    /// Its last moves, the newest at the end.
+    pub moves: Vec<MoveStatus>,
+    /// Until when and why it doesn't return to the node that `prefer` names. Only set if that node
+    /// failed repeatedly.
+    pub return_delay: Option<String>,
+    /// The first address of its group, if that is another one. Both are always on the same node.
+    pub moves_with: Option<String>,
+    /// The node that should have it, according to the members.
+    pub wanted_on: Option<String>,
+    /// True if this node has it, according to the keeper.
+    pub held: bool,
+    /// How long this node may keep it without another acknowledged heartbeat, in ms.
+    pub hold_left_ms: Option<u64>,
+    /// How often this node has got it since the start.
+    pub gains: u64,
+    /// True if this node could have it now.
+    pub fit: bool,
+    /// Why this node can't have it.
+    pub obstacle: Option<String>,
+    /// True if its interface has no link on this node, or is missing.
+    pub link_down: bool,
+    /// True if there is no interface with this name any more.
+    pub interface_missing: bool,
+    /// The nodes that this one doesn't hear on the address's interface. If it hears none, only this
+    /// node is listed.
+    pub unheard_nodes: Vec<String>,
+    /// True if another program added it to this machine.
+    pub foreign: bool,
+    /// Why a service that its clients need fails on this node: one that it follows, or a balancer.
+    /// `None` if all work.
+    pub service_problem: Option<String>,
+    /// True if the kernel disables it at the deadline (nf_tables), even if no process runs any
+    /// more.
+    pub fenced: bool,
+    /// Why the kernel can't do that. `None` if it can, or if it wasn't tried yet.
+    pub fence_problem: Option<String>,
+    /// How often another machine has claimed it.
+    pub claims: u64,
+    /// MAC address of that machine. Set if this node has the address, or if no node takes it
+    /// because of that machine.
+    pub last_claim: Option<String>,
+    /// How often one of its `hooks` failed on this node, or took too long.
+    pub hook_failures: u64,
+    /// With `spread`: the nodes that serve its clients, or want to. Sorted by name.
+    pub servers: Vec<ServerStatus>,
+    /// Why this node can't serve clients while another node has the address. `None` without `spread`.
+    pub spread_problem: Option<String>,
+}
+
+/// A node that serves an address together with others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServerStatus {
+    pub node: String,
+    /// Its share of the new clients, rounded.
+    pub percent: u32,
+    /// It wants no new clients, but may still have connections.
+    pub draining: bool,
+    /// The holder can pass packets on to it.
+    pub reachable: bool,
+}
+
+/// A move of an address to another node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MoveStatus {
+    /// Seconds since 1970, on the clock of the node that recorded it.
+    pub at: u64,
+    pub from: Option<String>,
+    pub to: String,
+    pub why: String,
+    /// How long nobody had the address, in ms. `None` if the new holder didn't know.
+    pub outage_ms: Option<u32>,
+}
+
+/// A change that the members agreed on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ChangeStatus {
+    /// Seconds since 1970, on the clock of the node that recorded it.
+    pub at: u64,
+    pub text: String,
+}
+
+/// Another node, as this node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PeerStatus {
+    pub id: String,
+    pub address: String,
+    /// Time since its last message, in ms. `None` if there was none.
+    pub last_contact_ms: Option<u64>,
+    /// True if it reported that it can hold an address. `None` if there was no message.
+    pub fit: Option<bool>,
+    /// True if it has just started, and doesn't vote until its earlier promises have expired.
+    pub quiet: bool,
+    /// True if it rejects connections from this node. `problem` contains the reason.
+    pub refuses: bool,
+    /// Why it isn't connected.
+    pub problem: Option<String>,
+    /// The nodes that it is connected to. `None` if it hasn't reported that.
+    pub connected: Option<BTreeSet<String>>,
+    /// The addresses that it can't have now, and why.
+    pub obstacles: BTreeMap<String, String>,
+    /// Differences or problems of its configuration.
+    pub file: Option<PeerConfigStatus>,
+}
+
+/// How a peer's configuration differs from this node's.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerConfigStatus {
+    /// Addresses that its configuration lacks, sorted.
+    pub lacks: Vec<IpAddr>,
+    /// Addresses that only its configuration has.
+    pub more: Vec<IpAddr>,
+    /// Why it doesn't use the configuration that the nodes agreed on.
+    pub problem: Option<String>,
+}
+
+impl fmt::Display for PeerConfigStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(problem) = &self.problem {
+            return f.write_str(problem);
+        }
+        let (lacks, more) = (join_first(&self.lacks, ", "), join_first(&self.more, ", "));
+        match (self.lacks.is_empty(), self.more.is_empty()) {
+            (false, true) => write!(f, "its configuration has no {lacks}"),
+            (false, false) => write!(f, "its configuration has no {lacks}, but {more}"),
+            (true, _) => write!(f, "its configuration also has {more}"),
+        }
+    }
+}
+
+impl PeerStatus {
+    /// Returns true if the last message is recent. Nodes send something every second.
+    pub fn is_reachable(&self) -> bool {
+        self.last_contact_ms.is_some_and(|ms| ms < 3000)
+    }
+}
+
+/// A load balancer and its counters.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BalancerStatus {
+    pub name: String,
+    pub listen: String,
+    /// How backends are chosen: `roundRobin`, `leastConnections` or `sourceHash`.
+    pub policy: String,
+    pub serving: bool,
+    pub open: u64,
+    /// Connections accepted since the start.
+    pub accepted: u64,
+    /// Connections reset because no backend could be reached.
+    pub no_backend: u64,
+    /// Bytes from clients to backends.
+    pub bytes_in: u64,
+    /// Bytes from backends to clients.
+    pub bytes_out: u64,
+    /// One entry per address of a backend, in the order of the configuration. After them come
+    /// backends that were removed but still have open connections.
+    pub backends: Vec<BackendStatus>,
+}
+
+/// One address of a backend and its counters.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BackendStatus {
+    pub address: String,
+    /// The host name in the configuration, if it isn't an address.
+    pub host: Option<String>,
+    /// `up`, `down` (checks or the last connection failed), `draining` (no new connections), or
+    /// empty if unknown.
+    pub state: String,
+    pub why: Option<String>,
+    /// Its share of the connections, relative to the other backends.
+    pub weight: u16,
+    /// True if it only gets connections while no other backend can take any.
+    pub backup: bool,
+    pub open: u64,
+    /// Successful connections since the start.
+    pub connected: u64,
+    /// Failed connections since the start.
+    pub failed: u64,
+}

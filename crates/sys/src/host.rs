@@ -1,0 +1,324 @@
+//! This machine: its network interfaces, its name and its directories.
+
+use super::netlink::NetlinkSocket;
+use kube_vip_common::ip_network::IpNetwork;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::SockaddrStorage;
+use nix::unistd::{AccessFlags, access};
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+
+/// A network interface with its addresses and ARP settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostInterface {
+    pub name: String,
+    pub up: bool,
+    /// The interface's addresses, each with the prefix length of its network.
+    pub networks: Vec<IpNetwork>,
+    /// The kernel answers ARP requests for addresses behind other interfaces (`proxy_arp`). Set by
+    /// [`HostInterface::read_settings`].
+    pub proxy_arp: bool,
+    /// With 0, the kernel answers ARP requests for the addresses of all interfaces (`arp_ignore`).
+    /// Set by [`HostInterface::read_settings`].
+    pub arp_ignore: u32,
+    /// The interface can't have IPv6 addresses (`disable_ipv6`). Set by
+    /// [`HostInterface::read_settings`].
+    pub ipv6_disabled: bool,
+}
+
+impl HostInterface {
+    /// Returns true if `address` is in a network of this interface.
+    pub fn is_in_network_of(&self, address: IpAddr) -> bool {
+        self.own_address_near(address).is_some()
+    }
+
+    /// Returns the interface's own address in the network of `address`. An address with the prefix
+    /// length 32 or 128 isn't in a network, so a copy of a shared address doesn't count.
+    fn own_address_near(&self, address: IpAddr) -> Option<IpAddr> {
+        let is_near = |n: &&IpNetwork| !n.is_single_address() && n.contains(address);
+        self.networks.iter().find(is_near).map(|network| network.address)
+    }
+
+    /// Reads the interface's settings for ARP and IPv6. For ARP, the larger value of `all` and the
+    /// interface counts (ip-sysctl.rst).
+    pub fn read_settings(&mut self) {
+        let setting = |key: &str| {
+            let value = |conf: &str| read_number(&format!("sys/net/ipv4/conf/{conf}/{key}"));
+            value("all").max(value(&self.name)).unwrap_or(0u32)
+        };
+        (self.proxy_arp, self.arp_ignore) = (setting("proxy_arp") > 0, setting("arp_ignore"));
+        self.ipv6_disabled =
+            read_number(&format!("sys/net/ipv6/conf/{}/disable_ipv6", self.name)) != Some(0);
+    }
+}
+
+/// Returns the text of a file in /proc, without the end of its last line.
+pub fn read_proc(path: &str) -> Option<String> {
+    Some(std::fs::read_to_string(format!("/proc/{path}")).ok()?.trim().to_owned())
+}
+
+/// Returns the number in a file in /proc.
+pub fn read_number(path: &str) -> Option<u32> {
+    read_proc(path)?.parse().ok()
+}
+
+/// Returns true if the setting `promote_secondaries` of an interface is known to be on.
+pub fn promotes_secondaries(index: u32) -> bool {
+    let read = |name| read_number(&format!("sys/net/ipv4/conf/{name}/promote_secondaries"));
+    interface_name(index).and_then(read) > Some(0)
+}
+
+/// Returns all interfaces, without their settings, or `None` if the kernel doesn't list them.
+pub fn list_interfaces() -> Option<Vec<HostInterface>> {
+    let ip = |address: SockaddrStorage| {
+        let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
+    };
+    let mut interfaces: Vec<HostInterface> = Vec::new();
+    for entry in getifaddrs().ok()? {
+        let (name, up) = (entry.interface_name, entry.flags.contains(InterfaceFlags::IFF_UP));
+        let prefix = entry.netmask.and_then(ip).map(|mask| match mask {
+            IpAddr::V4(mask) => mask.to_bits().count_ones() as u8,
+            IpAddr::V6(mask) => mask.to_bits().count_ones() as u8,
+        });
+        let network = entry
+            .address
+            .and_then(ip)
+            .zip(prefix)
+            .map(|(address, prefix)| IpNetwork { address, prefix_len: prefix });
+        match interfaces.iter_mut().find(|known| known.name == name) {
+            Some(known) => known.networks.extend(network),
+            None => interfaces.push(HostInterface {
+                name,
+                up,
+                networks: network.into_iter().collect(),
+                ..HostInterface::default()
+            }),
+        }
+    }
+    Some(interfaces)
+}
+
+/// Returns the addresses of all interfaces, including loopback.
+pub fn list_addresses() -> Vec<IpAddr> {
+    list_interfaces()
+        .into_iter()
+        .flatten()
+        .flat_map(|i| i.networks)
+        .map(|network| network.address)
+        .collect()
+}
+
+/// Returns the addresses of the TCP or UDP sockets that wait for clients.
+pub fn list_listeners(is_udp: bool) -> Vec<SocketAddr> {
+    let protocol = if is_udp { "udp" } else { "tcp" };
+    let read = |family| read_proc(&format!("self/net/{protocol}{family}")).unwrap_or_default();
+    ["", "6"].map(read).join("\n").lines().filter_map(parse_listener).collect()
+}
+
+/// Returns the local address in a line of /proc/net/tcp or udp, if there is no remote one.
+pub(crate) fn parse_listener(line: &str) -> Option<SocketAddr> {
+    let mut fields = line.split_whitespace().skip(1);
+    let (hex, port) = fields.next()?.split_once(':')?;
+    fields.next().filter(|remote| remote.ends_with(":0000"))?;
+    let mut octets = Vec::new();
+    for start in (0..hex.len()).step_by(8) {
+        octets.extend(u32::from_str_radix(hex.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let address = match <[u8; 4]>::try_from(&octets[..]) {
+        Ok(ipv4) => IpAddr::from(ipv4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?).to_canonical(),
+    };
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Returns this machine's own addresses in the network of a shared one.
+pub fn own_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
+    let networks = list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
+    networks.filter(|n| n.address != vip && n.contains(vip)).map(|n| n.address).collect()
+}
+
+/// Returns the interface whose network contains `address`, if possible one that is turned on.
+pub fn choose_interface(interfaces: &[HostInterface], address: IpAddr) -> Option<&HostInterface> {
+    let near = || interfaces.iter().filter(|i| i.is_in_network_of(address));
+    near().find(|i| i.up).or_else(|| near().next())
+}
+
+/// Finds the interface for `address` with [`choose_interface`]. Returns its name and its own address
+/// in that network.
+pub fn find_interface_for(address: IpAddr) -> Option<(String, IpAddr)> {
+    let interfaces = list_interfaces()?;
+    let interface = choose_interface(&interfaces, address)?;
+    Some((interface.name.clone(), interface.own_address_near(address)?))
+}
+
+/// Returns the address from which this machine sends packets by its default route. Sends none.
+pub fn default_route_address() -> Option<IpAddr> {
+    // Addresses for documentation, which are in nobody's own network.
+    [("0.0.0.0", "192.0.2.1"), ("::", "2001:db8::1")].into_iter().find_map(|(any, remote)| {
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((remote, 9)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    })
+}
+
+/// What is needed to send frames on an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InterfaceInfo {
+    pub index: u32,
+    /// `None` if the interface isn't Ethernet, or without ARP (loopback, tunnels, `dummy`).
+    pub mac: Option<[u8; 6]>,
+    /// The interface is enabled and the driver reports that it can transmit.
+    pub up: bool,
+}
+
+/// Reads [`InterfaceInfo`] with the SIOCGIF* ioctls (netdevice(7)). Needs no privileges.
+#[derive(Debug)]
+pub struct InterfaceQuery(OwnedFd);
+
+impl InterfaceQuery {
+    pub fn open() -> io::Result<Self> {
+        // Any socket will do. This one works on kernels without IPv4 or IPv6.
+        Ok(Self(UnixDatagram::unbound()?.into()))
+    }
+
+    /// Also accepts alternative names (`altname` in `ip link`). Fails with ENODEV if no interface has
+    /// this name.
+    pub fn get(&self, name: &str) -> io::Result<InterfaceInfo> {
+        // These requests accept alternative names too, but only short ones.
+        if name.len() >= libc::IFNAMSIZ {
+            let name = find_by_alternative_name(name).and_then(interface_name);
+            return self.get(&name.ok_or(io::Error::from_raw_os_error(libc::ENODEV))?);
+        }
+        let index = self.call_ioctl(name, libc::SIOCGIFINDEX as libc::Ioctl)?;
+        let flags = self.call_ioctl(name, libc::SIOCGIFFLAGS as libc::Ioctl)?;
+        let hardware = self.call_ioctl(name, libc::SIOCGIFHWADDR as libc::Ioctl)?;
+        let flags = i32::from(u16::from_ne_bytes([flags[0], flags[1]]));
+        let up_and_running = libc::IFF_UP | libc::IFF_RUNNING;
+        let family = u16::from_ne_bytes([hardware[0], hardware[1]]);
+        let mac = [hardware[2], hardware[3], hardware[4], hardware[5], hardware[6], hardware[7]];
+        Ok(InterfaceInfo {
+            index: u32::from_ne_bytes([index[0], index[1], index[2], index[3]]),
+            mac: (family == libc::ARPHRD_ETHER && flags & libc::IFF_NOARP == 0).then_some(mac),
+            up: flags & up_and_running == up_and_running,
+        })
+    }
+
+    /// Returns the MAC addresses of this machine's Ethernet interfaces.
+    pub fn list_macs(&self) -> Vec<[u8; 6]> {
+        let interfaces = nix::net::if_::if_nameindex();
+        let names = interfaces
+            .iter()
+            .flat_map(|interfaces| interfaces.iter())
+            .filter_map(|interface| interface.name().to_str().ok());
+        names.filter_map(|name| self.get(name).ok()?.mac).collect()
+    }
+
+    /// Returns the first eight bytes of the result's union, which is enough for all requests above.
+    fn call_ioctl(&self, name: &str, request_code: libc::Ioctl) -> io::Result<[u8; 8]> {
+        // SAFETY: ifreq consists of integers, arrays and a union of these, for which zero is valid.
+        let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+        if name.len() >= request.ifr_name.len() {
+            return Err(io::Error::from_raw_os_error(libc::ENODEV));
+        }
+        for (slot, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
+            *slot = byte as libc::c_char;
+        }
+        // SAFETY: `request` is a complete ifreq with a terminated name, as these ioctls expect.
+        super::check(unsafe { libc::ioctl(self.0.as_raw_fd(), request_code, &mut request) })?;
+        // SAFETY: the union has at least 16 bytes (a sockaddr) and was zeroed before the call.
+        Ok(unsafe { (&raw const request.ifr_ifru).cast::<[u8; 8]>().read_unaligned() })
+    }
+}
+
+/// Returns the kernel's name of the interface with this name or alternative name.
+pub fn find_interface_name(name: &str) -> Option<String> {
+    interface_name(InterfaceQuery::open().ok()?.get(name).ok()?.index)
+}
+
+/// Returns the kernel's name of an interface.
+pub fn interface_name(index: u32) -> Option<String> {
+    nix::net::if_::if_indextoname(index).ok()?.into_string().ok()
+}
+
+/// Returns the index of the interface with this alternative name (rtnetlink(7), RTM_GETLINK).
+fn find_by_alternative_name(name: &str) -> Option<u32> {
+    const IFLA_ALT_IFNAME: u16 = 53;
+    const HEADERS_LEN: usize = 32; // struct nlmsghdr and struct ifinfomsg
+    let attribute_len = 4 + name.len() + 1;
+    let mut request = ((HEADERS_LEN + attribute_len) as u32).to_ne_bytes().to_vec();
+    request.extend(libc::RTM_GETLINK.to_ne_bytes());
+    request.extend((libc::NLM_F_REQUEST as u16).to_ne_bytes());
+    request.resize(HEADERS_LEN, 0);
+    request.extend((attribute_len as u16).to_ne_bytes());
+    request.extend(IFLA_ALT_IFNAME.to_ne_bytes());
+    request.extend(name.bytes().chain([0]));
+    let (socket, mut reply) = (NetlinkSocket::open(0).ok()?, vec![0; 32 * 1024]);
+    socket.send(&request).ok()?;
+    let length = socket.receive(&mut reply).ok()?;
+    let is_link = reply[4..6] == libc::RTM_NEWLINK.to_ne_bytes() && length > HEADERS_LEN;
+    let index = reply[20..24].try_into().ok()?;
+    is_link.then_some(u32::from_ne_bytes(index))
+}
+
+/// Returns true if this process runs in a Kubernetes Pod.
+pub fn is_pod() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
+/// Returns this node's name: `$NODE_NAME`, which a Pod's manifest may set, or the hostname.
+pub fn node_name() -> String {
+    let host = || read_proc("sys/kernel/hostname").unwrap_or_default();
+    std::env::var("NODE_NAME").ok().filter(|name| !name.is_empty()).unwrap_or_else(host)
+}
+
+/// Returns the kernel's random identifier of the current boot.
+pub fn boot_id() -> Option<String> {
+    read_proc("sys/kernel/random/boot_id")
+}
+
+/// Returns the first directory in `$STATE_DIRECTORY`, which systemd sets (systemd.exec(5)).
+pub fn state_directory() -> Option<PathBuf> {
+    let value = std::env::var("STATE_DIRECTORY").ok()?;
+    value.split(':').next().filter(|dir| dir.starts_with('/')).map(PathBuf::from)
+}
+
+/// Returns the user's state directory for this program (XDG Base Directory Specification).
+pub fn user_state_directory() -> Option<PathBuf> {
+    let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
+    let default = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state"));
+    configured.or_else(default).filter(|dir| dir.is_absolute()).map(|dir| dir.join("kube-vip"))
+}
+
+/// Returns true if this process can write to `directory`, or create it if it doesn't exist.
+pub fn can_write(directory: &Path) -> bool {
+    let existing = directory.ancestors().find(|dir| dir.is_dir());
+    existing.is_some_and(|dir| access(dir, AccessFlags::W_OK | AccessFlags::X_OK).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_loopback_interface_has_an_index_and_no_mac() {
+        let lo = InterfaceQuery::open().and_then(|query| query.get("lo")).expect("lo exists");
+        assert!(lo.index > 0 && lo.mac.is_none(), "{lo:?}");
+    }
+
+    #[test]
+    fn unknown_and_invalid_names_fail_with_enodev() {
+        let query = InterfaceQuery::open().expect("a socket");
+        for name in ["nosuch0", "a-name-longer-than-fifteen", ""] {
+            assert_eq!(
+                query.get(name).map_err(|e| e.raw_os_error()),
+                Err(Some(libc::ENODEV)),
+                "{name:?}"
+            );
+        }
+    }
+}

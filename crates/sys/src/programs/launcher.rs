@@ -1,0 +1,328 @@
+//! A process that starts programs as other users, which the daemon can't do without root's rights.
+//!
+//! ```text
+//!   daemon ── user, command, variables ──▶ launcher: does the configuration allow it? ──▶ program
+//!     ▲                                       │
+//!     └───────────────── result ──────────────┘
+//! ```
+//!
+//! `kube-vip start` forks the launcher while it is root. The launcher reads the allowed programs
+//! from the configuration file itself. So an attacker who controls the daemon can start these
+//! programs, but no others and not as other users.
+//!
+//! The launcher and its programs end with the daemon. If the launcher ends first, the daemon stops.
+
+use crate::reactor::{self, AsyncFd};
+use crate::capabilities::{self, UserLogin};
+use crate::{ipc, process};
+use serde::{Deserialize, Serialize};
+use smol::LocalExecutor;
+use smol::future::{or, pending};
+use smol::lock::Semaphore;
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::OnceLock;
+
+/// Maximum size of a request: a command and its variables.
+const MAX_LAUNCH_REQUEST_BYTES: usize = 32 * 1024;
+/// Maximum number of programs that run at once. Others wait.
+const MAX_RUNNING_PROGRAMS: usize = 16;
+/// Variables that the daemon may set for a program, apart from addresses and ports.
+const ALLOWED_VARIABLES: [&str; 9] =
+    ["interface", "node", "hook", "from", "to", "reason", "outage_ms", "text", "fencing_token"];
+
+/// The daemon's socket to the launcher.
+static LAUNCHER: OnceLock<OwnedFd> = OnceLock::new();
+
+/// A user, and a program with its arguments.
+type UserCommand = (String, Vec<String>);
+
+/// The programs that the configuration allows, each with its user's login.
+type AllowedPrograms = BTreeMap<UserCommand, Rc<UserLogin>>;
+
+#[derive(Serialize, Deserialize)]
+struct LaunchRequest {
+    program: UserCommand,
+    variables: Vec<(String, String)>,
+}
+
+/// The daemon's end of the socket to a launcher. Every other process must drop it.
+pub struct ProgramLauncher(OwnedFd);
+
+impl ProgramLauncher {
+    /// Forks the launcher. Call it as root and before starting threads.
+    ///
+    /// `read_programs` returns the programs of the configuration file, or `None` if users other
+    /// than root could have changed the file.
+    ///
+    /// # Errors
+    /// If socketpair(2) or fork(2) fails.
+    pub fn start(read_programs: impl Fn() -> Option<Vec<UserCommand>>) -> io::Result<Self> {
+        let (daemon_end, launcher_end) = ipc::socket_pair()?;
+        process::fork_task(&launcher_end, || {
+            process::outlive_parent(); // the launcher ends when the daemon closes its socket
+            process::set_normal_priority();
+            // A service manager signals all processes at once, but the daemon must end first.
+            process::block_all_signals();
+            capabilities::clear_ambient();
+            let served =
+                launcher_end.try_clone().and_then(|end| serve_requests(end, read_programs));
+            if let Err(e) = served {
+                log::error!("the process that runs programs as their `user` failed: {e}");
+            }
+        })?;
+        Ok(Self(daemon_end))
+    }
+
+    /// Makes this process, the daemon, use the launcher.
+    pub fn install_global(self) {
+        let _ = LAUNCHER.set(self.0); // fails only if called twice
+    }
+}
+
+/// Makes the launcher read the allowed programs again. The daemon calls this after a reload.
+pub fn reload_programs() {
+    if let Some(launcher) = LAUNCHER.get() {
+        let _ = ipc::send(launcher, &[0], None);
+    }
+}
+
+/// Waits until the launcher ends, which happens before the daemon's end only if something kills it.
+///
+/// # Errors
+/// Always: the error describes the end for the log.
+pub async fn wait_for_exit() -> Result<(), String> {
+    let Some(launcher) = LAUNCHER.get() else { return pending().await };
+    let received = async {
+        AsyncFd::new(launcher.try_clone()?)?
+            .read_with(|launcher| ipc::receive(launcher, &mut [0]))
+            .await
+    };
+    let reason = received
+        .await
+        .map_or_else(|e: io::Error| e.to_string(), |_| "it sent an unexpected message".to_owned());
+    Err(format!("the process that runs programs as their `user` has ended ({reason})"))
+}
+
+/// Runs a program through the launcher. Dropping the future kills the program.
+pub(super) async fn run_as_user(
+    user: &str,
+    command: &[String],
+    variables: &[(String, String)],
+) -> Result<(), String> {
+    match LAUNCHER.get() {
+        Some(launcher) => request_launch(launcher, user, command, variables).await,
+        None => Err(format!(
+            "can't run {} as {user}: root must start kube-vip for that, without --disableVIP",
+            command[0]
+        )),
+    }
+}
+
+async fn request_launch(
+    launcher: &OwnedFd,
+    user: &str,
+    command: &[String],
+    variables: &[(String, String)],
+) -> Result<(), String> {
+    let launched = async {
+        let (own_end, launcher_end) = ipc::socket_pair()?;
+        let program = (user.to_owned(), command.to_vec());
+        let request = LaunchRequest { program, variables: variables.to_vec() };
+        let request = postcard::to_allocvec(&request).map_err(io::Error::other)?;
+        ipc::send(launcher, &request, Some(&launcher_end))?;
+        drop(launcher_end);
+        let (own_end, mut buffer) = (AsyncFd::new(own_end)?, [0; 4096]);
+        let (n, _) = own_end.read_with(|end| ipc::receive(end, &mut buffer)).await?;
+        postcard::from_bytes(&buffer[..n]).map_err(io::Error::other)
+    };
+    launched
+        .await
+        .unwrap_or_else(|e: io::Error| Err(format!("can't run {} as {user}: {e}", command[0])))
+}
+
+/// The launcher's main loop. Returns when the daemon closes its socket.
+fn serve_requests(
+    daemon: OwnedFd,
+    read_programs: impl Fn() -> Option<Vec<UserCommand>>,
+) -> io::Result<()> {
+    let daemon = AsyncFd::new(daemon)?;
+    let executor = LocalExecutor::new();
+    let slots = Rc::new(Semaphore::new(MAX_RUNNING_PROGRAMS));
+    let mut allowed = read_programs().map(look_up_users).unwrap_or_default();
+    let mut buffer = vec![0; MAX_LAUNCH_REQUEST_BYTES];
+    reactor::block_on(executor.run(async {
+        loop {
+            let (n, caller) =
+                match daemon.read_with(|daemon| ipc::receive(daemon, &mut buffer)).await {
+                    Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+                    received => received?,
+                };
+            let request = postcard::from_bytes::<LaunchRequest>(&buffer[..n]).ok().zip(caller);
+            // a message of `reload_programs`, or a program that a reload may have added
+            if request.as_ref().is_none_or(|(request, _)| !allowed.contains_key(&request.program)) {
+                allowed = read_programs().map_or(allowed, look_up_users);
+            }
+            if let Some((request, caller)) = request {
+                let (login, slots) = (allowed.get(&request.program).cloned(), slots.clone());
+                executor
+                    .spawn(async move {
+                        let _ = handle_request(request, login, &slots, caller).await;
+                    })
+                    .detach();
+            }
+        }
+    }))?
+}
+
+/// Looks up each program's user. This may be slow, so it happens after a reload and not before each
+/// start of a program.
+fn look_up_users(programs: Vec<UserCommand>) -> AllowedPrograms {
+    let with_login = |program: UserCommand| match capabilities::find_login(&program.0) {
+        Ok(login) => Some((program, Rc::new(login))),
+        Err(e) => {
+            log::error!("can't run {} as {}: {e}", program.1[0], program.0);
+            None
+        }
+    };
+    programs.into_iter().filter_map(with_login).collect()
+}
+
+/// Runs a program and sends its result to `caller`. Kills it if `caller` is closed.
+async fn handle_request(
+    request: LaunchRequest,
+    login: Option<Rc<UserLogin>>,
+    slots: &Semaphore,
+    caller: OwnedFd,
+) -> io::Result<()> {
+    let caller = AsyncFd::new(caller)?;
+    let finished = async {
+        // These errors don't repeat anything from the request: an attacker may have written it.
+        let login = login.ok_or("the configuration doesn't allow this program for this user")?;
+        if !request.variables.iter().all(|(name, value)| is_allowed_variable(name, value)) {
+            return Err("a variable isn't allowed or has an invalid value".to_owned());
+        }
+        let _slot = slots.acquire().await;
+        // If the caller has given up meanwhile, the program must not start any more: the address
+        // may be on another node by now.
+        match ipc::receive(caller.get_ref(), &mut [0]) {
+            Err(e) if e.kind() == ErrorKind::WouldBlock => {
+                let (_, command) = &request.program;
+                super::run_as_login(Some(&login), command, &request.variables).await.map(drop)
+            }
+            _ => Err(String::new()),
+        }
+    };
+    let cancelled = async {
+        let _ = caller.read_with(|caller| ipc::receive(caller, &mut [0])).await;
+        Err(String::new())
+    };
+    let result = or(finished, cancelled).await;
+    ipc::send(caller.get_ref(), &postcard::to_allocvec(&result).unwrap_or_default(), None)
+}
+
+/// Rejects variables that could change how a program runs, because an attacker may control the
+/// daemon.
+fn is_allowed_variable(name: &str, value: &str) -> bool {
+    match name {
+        "address" | "backend" => value.parse::<IpAddr>().is_ok(),
+        "backend_port" => value.parse::<u16>().is_ok(),
+        _ => ALLOWED_VARIABLES.contains(&name) && !value.contains(char::is_control),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOT_ALLOWED: &str = "the configuration doesn't allow this program for this user";
+
+    fn own_user() -> String {
+        nix::unistd::getuid().to_string()
+    }
+
+    fn own_command(command: &[&str]) -> UserCommand {
+        (own_user(), command.iter().map(|word| (*word).to_owned()).collect())
+    }
+
+    /// Runs `test` with a launcher whose configuration allows the program `before`, and after a
+    /// reload the program `after`.
+    fn with_launcher<T>(before: &str, after: &str, test: impl FnOnce(&OwnedFd) -> T) -> T {
+        let (before, after) = (vec![own_command(&[before])], vec![own_command(&[after])]);
+        let (daemon, launcher_end) = ipc::socket_pair().expect("a socket");
+        let thread = std::thread::spawn(move || {
+            let first = std::cell::Cell::new(Some(before));
+            serve_requests(launcher_end, || first.take().or_else(|| Some(after.clone())))
+        });
+        let result = test(&daemon);
+        drop(daemon);
+        thread.join().expect("no panic").expect("the launcher ends with the daemon");
+        result
+    }
+
+    fn launch(daemon: &OwnedFd, user: &str, command: &[&str]) -> Result<(), String> {
+        let (_, command) = own_command(command);
+        reactor::block_on(request_launch(daemon, user, &command, &[])).expect("epoll works")
+    }
+
+    #[test]
+    fn only_programs_of_the_configuration_run_and_only_as_their_user() {
+        with_launcher("/no/old", "/no/new", |daemon| {
+            let is_started = |program: &str| {
+                launch(daemon, &own_user(), &[program])
+                    .is_err_and(|error| error.starts_with(&format!("can't run {program}: ")))
+            };
+            assert!(is_started("/no/old"));
+            assert_eq!(launch(daemon, "4294967294", &["/no/old"]), Err(NOT_ALLOWED.into()));
+            assert!(is_started("/no/new"), "an unknown program makes the launcher reload");
+            assert_eq!(launch(daemon, &own_user(), &["/no/old"]), Err(NOT_ALLOWED.into()));
+        });
+        let after_reload = with_launcher("/no/old", "/no/new", |daemon| {
+            ipc::send(daemon, &[0], None).expect("the launcher runs");
+            launch(daemon, &own_user(), &["/no/old"])
+        });
+        assert_eq!(after_reload, Err(NOT_ALLOWED.into()));
+    }
+
+    #[test]
+    fn variables_describe_an_address_or_backend_and_nothing_else() {
+        for (name, value, allowed) in [
+            ("address", "10.0.0.9", true),
+            ("address", "$(id)", false),
+            ("backend", "2001:db8::7", true),
+            ("backend", "db", false),
+            ("backend_port", "5432", true),
+            ("backend_port", "-1", false),
+            ("text", "10.0.0.9 is on pi1", true),
+            ("text", "one\ntwo", false),
+            ("ld_preload", "/x", false),
+        ] {
+            assert_eq!(is_allowed_variable(name, value), allowed, "{name} {value}");
+        }
+    }
+
+    #[test]
+    fn a_program_is_not_started_after_its_caller_has_given_up() {
+        let file = std::env::temp_dir().join(format!("kube-vip-late-{}", std::process::id()));
+        let touch = ["touch", file.to_str().expect("UTF-8")];
+        let program = own_command(&touch);
+        let (daemon, launcher_end) = ipc::socket_pair().expect("a socket");
+        let (own_end, caller_end) = ipc::socket_pair().expect("a socket");
+        let request = LaunchRequest { program: program.clone(), variables: vec![] };
+        let request = postcard::to_allocvec(&request).expect("serializable");
+        ipc::send(&daemon, &request, Some(&caller_end)).expect("there is room");
+        drop((own_end, caller_end));
+        let thread = std::thread::spawn(move || {
+            serve_requests(launcher_end, || Some(vec![program.clone()]))
+        });
+        launch(&daemon, &own_user(), &["no such"]).expect_err("handled after the first request");
+        assert!(!file.exists());
+        assert_eq!(launch(&daemon, &own_user(), &touch), Ok(()));
+        std::fs::remove_file(&file).expect("the program created it");
+        drop(daemon);
+        thread.join().expect("no panic").expect("the launcher ends with the daemon");
+    }
+}

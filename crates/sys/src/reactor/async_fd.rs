@@ -1,0 +1,294 @@
+//! Async reads and writes on file descriptors. Each operation is tried first, and waits only if the
+//! kernel returns EAGAIN.
+
+use super::{FIRST_TASK_TOKEN, Reactor, current_reactor};
+use crate::epoll::ReadyEvent;
+use smol::io::{AsyncRead, AsyncWrite};
+use socket2::{SockRef, Socket};
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+/// The readiness of a descriptor for reading or writing.
+#[derive(Debug, Default)]
+struct Direction {
+    /// An operation may succeed: none has returned WouldBlock since the last event.
+    ready: Cell<bool>,
+    waiter: RefCell<Option<Waker>>,
+}
+
+impl Direction {
+    fn mark_ready(&self) {
+        self.ready.set(true);
+        // A separate statement ends the borrow: waking a task can call back into this type.
+        let waiter = self.waiter.borrow_mut().take();
+        if let Some(waiter) = waiter {
+            waiter.wake();
+        }
+    }
+
+    fn set_waiter(&self, cx: &Context<'_>) {
+        let mut waiter = self.waiter.borrow_mut();
+        if !waiter.as_ref().is_some_and(|w| w.will_wake(cx.waker())) {
+            let old = waiter.replace(cx.waker().clone());
+            drop(waiter);
+            drop(old); // after the borrow: this can call back into this type
+        }
+    }
+}
+
+/// The state of a registered descriptor. The kernel reports the initial state right after the
+/// registration.
+#[derive(Debug, Default)]
+pub(super) struct IoSource {
+    reading: Direction,
+    writing: Direction,
+    /// The end of the stream, an error or urgent data was reported. From then on a short read
+    /// doesn't mean that nothing is left.
+    read_until_blocked: Cell<bool>,
+}
+
+impl IoSource {
+    pub(super) fn on_event(&self, event: ReadyEvent) {
+        let broken = event.has_error() || event.is_hung_up();
+        if broken || event.is_read_closed() || event.has_urgent_data() {
+            self.read_until_blocked.set(true);
+        }
+        if broken || event.is_readable() || event.is_read_closed() {
+            self.reading.mark_ready();
+        }
+        if broken || event.is_writable() {
+            self.writing.mark_ready();
+        }
+    }
+}
+
+#[cfg(test)]
+impl IoSource {
+    /// Simulates an event for an earlier descriptor with the same number.
+    pub(super) fn mark_all_ready(&self) {
+        self.reading.mark_ready();
+        self.writing.mark_ready();
+    }
+}
+
+/// The registered descriptors. The index of each is part of its epoll token.
+#[derive(Debug, Default)]
+pub(super) struct IoSourceTable {
+    slots: Vec<Option<Rc<IoSource>>>,
+    free_slots: Vec<u32>,
+}
+
+impl IoSourceTable {
+    pub(super) fn get(&self, index: u64) -> Option<Rc<IoSource>> {
+        self.slots.get(usize::try_from(index).ok()?)?.clone()
+    }
+
+    fn add(&mut self, source: Rc<IoSource>) -> u32 {
+        if let Some(index) = self.free_slots.pop() {
+            self.slots[index as usize] = Some(source);
+            return index;
+        }
+        self.slots.push(Some(source));
+        (self.slots.len() - 1) as u32
+    }
+
+    fn remove(&mut self, index: u32) {
+        self.slots[index as usize] = None;
+        self.free_slots.push(index);
+    }
+}
+
+/// A file descriptor for async use by tasks of this thread: at most one that reads, and one that
+/// writes.
+#[derive(Debug)]
+pub struct AsyncFd<T: AsFd> {
+    inner: T,
+    reactor: Rc<Reactor>,
+    source: Rc<IoSource>,
+    pub(super) source_index: u32,
+}
+
+impl<T: AsFd> AsyncFd<T> {
+    /// Makes the descriptor non-blocking and registers it with this thread's reactor. For an
+    /// outgoing connection, call connect(2) first.
+    ///
+    /// # Errors
+    /// Returns the error of fcntl(2), epoll_ctl(2) or [`current_reactor`].
+    pub fn new(inner: T) -> io::Result<Self> {
+        SockRef::from(&inner).set_nonblocking(true)?;
+        let (reactor, source) = (current_reactor()?, Rc::<IoSource>::default());
+        let source_index = reactor.sources.borrow_mut().add(source.clone());
+        let this = Self { inner, reactor, source, source_index };
+        this.reactor.add_connection(&this.inner, FIRST_TASK_TOKEN + u64::from(source_index))?;
+        Ok(this)
+    }
+
+    pub fn get_ref(&self) -> &T {
+        &self.inner
+    }
+
+    /// Calls `op` if the descriptor may be readable. If it returns WouldBlock, the task is woken
+    /// when the descriptor becomes readable.
+    pub fn poll_read_with<R>(
+        &self,
+        cx: &Context<'_>,
+        op: impl FnMut(&T) -> io::Result<R>,
+    ) -> Poll<io::Result<R>> {
+        self.poll_with(&self.source.reading, cx, op)
+    }
+
+    /// Does the same as [`AsyncFd::poll_read_with`], but for writing.
+    pub fn poll_write_with<R>(
+        &self,
+        cx: &Context<'_>,
+        op: impl FnMut(&T) -> io::Result<R>,
+    ) -> Poll<io::Result<R>> {
+        self.poll_with(&self.source.writing, cx, op)
+    }
+
+    fn poll_with<R>(
+        &self,
+        direction: &Direction,
+        cx: &Context<'_>,
+        mut op: impl FnMut(&T) -> io::Result<R>,
+    ) -> Poll<io::Result<R>> {
+        while direction.ready.get() {
+            match op(&self.inner) {
+                Err(e) if e.kind() == ErrorKind::WouldBlock => direction.ready.set(false),
+                Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                result => return Poll::Ready(result),
+            }
+        }
+        direction.set_waiter(cx);
+        Poll::Pending
+    }
+
+    /// Calls `op` whenever the descriptor is readable, until it returns something else than
+    /// WouldBlock.
+    ///
+    /// # Errors
+    /// Returns the error of `op`.
+    pub async fn read_with<R>(&self, mut op: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
+        poll_fn(|cx| self.poll_read_with(cx, &mut op)).await
+    }
+
+    /// Does the same as [`AsyncFd::read_with`], but for writing.
+    ///
+    /// # Errors
+    /// Returns the error of `op`.
+    pub async fn write_with<R>(&self, mut op: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
+        poll_fn(|cx| self.poll_write_with(cx, &mut op)).await
+    }
+
+    /// Waits until the descriptor is writable. For an outgoing connection, this means that the
+    /// connect has succeeded or failed.
+    pub async fn writable(&self) {
+        let result = self.write_with(|_| Ok(())).await;
+        debug_assert!(result.is_ok());
+    }
+}
+
+impl<T: AsFd> Drop for AsyncFd<T> {
+    fn drop(&mut self) {
+        self.reactor.sources.borrow_mut().remove(self.source_index);
+        // Closing the descriptor isn't enough if another process has a copy. This fails if the
+        // descriptor was never added.
+        let _ = self.reactor.epoll.borrow().remove(&self.inner);
+    }
+}
+
+impl<T: AsFd> AsFd for AsyncFd<T> {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.inner.as_fd()
+    }
+}
+
+impl AsyncFd<TcpStream> {
+    /// Connects a socket, which may be bound to a local address. The caller should limit the time.
+    ///
+    /// # Errors
+    /// Returns the error of connect(2).
+    pub async fn connect(socket: Socket, address: SocketAddr) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        match socket.connect(&address.into()) {
+            Err(e) if e.raw_os_error() != Some(libc::EINPROGRESS) => return Err(e),
+            _ => {}
+        }
+        let stream = Self::new(TcpStream::from(socket))?;
+        stream.writable().await;
+        stream.get_ref().take_error()?.map_or(Ok(stream), Err)
+    }
+}
+
+impl AsyncFd<TcpListener> {
+    /// Accepts the next connection.
+    ///
+    /// # Errors
+    /// Returns the error of accept(2). Some errors concern only one connection, and the next call
+    /// may succeed. After others, such as EMFILE, wait before the next call.
+    pub async fn accept(&self) -> io::Result<(AsyncFd<TcpStream>, SocketAddr)> {
+        let (stream, peer) = self.read_with(TcpListener::accept).await?;
+        Ok((AsyncFd::new(stream)?, peer))
+    }
+}
+
+impl AsyncFd<UnixListener> {
+    /// Accepts the next connection.
+    ///
+    /// # Errors
+    /// Returns the same errors as for TCP.
+    pub async fn accept(&self) -> io::Result<AsyncFd<UnixStream>> {
+        let (stream, _) = self.read_with(UnixListener::accept).await?;
+        AsyncFd::new(stream)
+    }
+}
+
+/// For streams only: after a short read nothing is left (epoll(7)), which saves the read that would
+/// return WouldBlock.
+impl<T: AsFd> AsyncRead for &AsyncFd<T>
+where
+    for<'a> &'a T: Read,
+{
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let read = self.poll_read_with(cx, |mut io| io.read(buf));
+        if let Poll::Ready(Ok(n)) = read
+            && n < buf.len()
+            && !self.source.read_until_blocked.get()
+        {
+            self.source.reading.ready.set(false);
+        }
+        read
+    }
+}
+
+impl<T: AsFd> AsyncWrite for &AsyncFd<T>
+where
+    for<'a> &'a T: Write,
+{
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_with(cx, |mut io| io.write(buf))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(())) // nothing is buffered
+    }
+
+    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(())) // dropping the descriptor closes it
+    }
+}

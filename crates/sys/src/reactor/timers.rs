@@ -1,0 +1,173 @@
+//! The timers of a thread.
+
+use super::{Reactor, current_reactor};
+use crate::clock::{self, Instant};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+/// Completes after `duration`.
+pub fn sleep(duration: Duration) -> Sleep {
+    sleep_until(clock::now() + duration)
+}
+
+/// Completes at `deadline` (CLOCK_BOOTTIME), or immediately if that has passed.
+pub fn sleep_until(deadline: Instant) -> Sleep {
+    sleep_between(deadline, deadline)
+}
+
+/// Completes when this thread is awake anyway after `deadline`, but no later than `latest`.
+///
+/// Use it for work that isn't urgent, to avoid an extra wake-up.
+pub fn sleep_between(deadline: Instant, latest: Instant) -> Sleep {
+    Sleep { deadline, latest: latest.max(deadline), timer: None }
+}
+
+/// A future that completes at a certain time. Its timer starts when it is first polled.
+#[derive(Debug)]
+#[must_use = "it does nothing unless awaited"]
+pub struct Sleep {
+    deadline: Instant,
+    latest: Instant,
+    /// The timer's key in the reactor's [`TimerQueue`].
+    timer: Option<(Rc<Reactor>, u64)>,
+}
+
+impl Future for Sleep {
+    type Output = ();
+
+    /// # Panics
+    /// Panics if this thread has no reactor yet and can't create one. The daemon creates its own
+    /// before anything else.
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some((reactor, key)) = &self.timer {
+            let updated = reactor.timers.borrow_mut().update_waker(self.deadline, *key, cx.waker());
+            return if updated.is_some() { Poll::Pending } else { Poll::Ready(()) };
+        }
+        if clock::now() >= self.deadline {
+            return Poll::Ready(());
+        }
+        let reactor = current_reactor().expect("epoll, eventfd and timerfd can be opened");
+        let key = reactor.timers.borrow_mut().add(self.deadline, self.latest, cx.waker().clone());
+        self.timer = Some((reactor, key));
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep {
+    fn drop(&mut self) {
+        if let Some((reactor, key)) = self.timer.take() {
+            let waker = reactor.timers.borrow_mut().remove(self.deadline, key);
+            drop(waker); // after the borrow: this can call back into the reactor
+        }
+    }
+}
+
+/// The pending timers, in the order of their deadlines.
+///
+/// Its methods return wakers instead of waking or dropping them, because both can call back into
+/// the reactor while the queue is borrowed.
+#[derive(Debug, Default)]
+pub(super) struct TimerQueue {
+    last_key: u64,
+    /// The key is the deadline and a number that is unique.
+    pending: BTreeMap<(Instant, u64), PendingTimer>,
+}
+
+#[derive(Debug)]
+struct PendingTimer {
+    waker: Waker,
+    /// When the thread has to wake up for this timer, unless something else has woken it after the
+    /// deadline.
+    latest: Instant,
+}
+
+impl TimerQueue {
+    /// Adds a timer, and returns its key. See [`sleep_between`].
+    pub(super) fn add(&mut self, deadline: Instant, latest: Instant, waker: Waker) -> u64 {
+        self.last_key += 1;
+        self.pending.insert((deadline, self.last_key), PendingTimer { waker, latest });
+        self.last_key
+    }
+
+    /// Sets the task that the timer wakes, and returns the replaced waker, if any. Returns None if
+    /// the timer was due and is gone.
+    pub(super) fn update_waker(
+        &mut self,
+        deadline: Instant,
+        key: u64,
+        waker: &Waker,
+    ) -> Option<Option<Waker>> {
+        let current = &mut self.pending.get_mut(&(deadline, key))?.waker;
+        Some((!current.will_wake(waker)).then(|| std::mem::replace(current, waker.clone())))
+    }
+
+    /// Removes a timer if it still exists.
+    pub(super) fn remove(&mut self, deadline: Instant, key: u64) -> Option<Waker> {
+        self.pending.remove(&(deadline, key)).map(|timer| timer.waker)
+    }
+
+    /// Returns when the thread has to wake up.
+    pub(super) fn next_wakeup(&self) -> Option<Instant> {
+        let mut wakeup: Option<Instant> = None;
+        for ((deadline, _), timer) in &self.pending {
+            if wakeup.is_some_and(|wakeup| wakeup <= *deadline) {
+                break;
+            }
+            wakeup = Some(wakeup.map_or(timer.latest, |wakeup| wakeup.min(timer.latest)));
+        }
+        wakeup
+    }
+
+    /// Removes the first timer if it is due.
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<Waker> {
+        let first = self.pending.first_entry()?;
+        (first.key().0 <= now).then(|| first.remove().waker)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timers_are_due_in_order_and_can_be_removed() {
+        let mut timers = TimerQueue::default();
+        let (at, waker) = (Instant::from_nanos, Waker::noop());
+        let [late, early, same, gone] =
+            [20, 10, 10, 5].map(|n| timers.add(at(n), at(n), waker.clone()));
+        assert!(timers.remove(at(5), gone).is_some() && timers.remove(at(5), gone).is_none());
+        assert_eq!(timers.next_wakeup(), Some(at(10)));
+        assert!(timers.pop_due(at(9)).is_none());
+        assert!(timers.pop_due(at(10)).is_some());
+        assert!(
+            timers.update_waker(at(10), early, waker).is_none(),
+            "of two timers with the same deadline, the older one is due first"
+        );
+        assert!(timers.update_waker(at(10), same, waker).is_some());
+        assert!(timers.pop_due(at(15)).is_some() && timers.pop_due(at(15)).is_none());
+        assert!(timers.update_waker(at(20), late, waker).is_some());
+        assert!(timers.pop_due(at(25)).is_some());
+        assert_eq!(timers.next_wakeup(), None);
+    }
+
+    #[test]
+    fn a_timer_that_may_wait_is_due_with_the_next_wakeup_or_at_its_latest() {
+        let mut timers = TimerQueue::default();
+        let (at, waker) = (Instant::from_nanos, Waker::noop());
+        for (from, latest, earliest) in
+            [(10, 30, 30), (40, 41, 30), (20, 25, 25), (24, 24, 24), (5, 90, 24)]
+        {
+            timers.add(at(from), at(latest), waker.clone());
+            assert_eq!(timers.next_wakeup(), Some(at(earliest)), "with {from} to {latest}");
+        }
+        let due = std::iter::from_fn(|| timers.pop_due(at(24))).count();
+        assert_eq!(
+            (due, timers.next_wakeup()),
+            (4, Some(at(41))),
+            "all due timers use the wake-up of the one that can't wait"
+        );
+    }
+}

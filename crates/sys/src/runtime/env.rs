@@ -1,0 +1,132 @@
+//! The environment of a thread's tasks: time, timers, an executor, random numbers and blocking
+//! work.
+//!
+//! The daemon enters [`real_env`]. A simulator enters its own [`RuntimeEnv`] with a virtual clock
+//! and runs the same code.
+
+use super::blocking::{self, BlockingJob};
+use kube_vip_common::random::SeededRandom;
+use crate::reactor;
+use crate::clock::{self, Instant};
+use smol::LocalExecutor;
+use std::cell::RefCell;
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// What tasks need from their surroundings. Everything stays on one thread, so nothing is `Send`.
+pub trait RuntimeEnv {
+    /// Returns the current time. It never goes back.
+    fn now(&self) -> Instant;
+    /// Completes between `deadline` and `latest`: as soon as this thread is awake anyway, or at
+    /// `latest`. Completes at once if `latest` has passed.
+    fn sleep_between(&self, deadline: Instant, latest: Instant) -> LocalFuture<()>;
+    /// Starts a task on this thread. Dropping the executor drops the task unfinished.
+    fn spawn(&self, task: LocalFuture<()>);
+    /// Returns 64 random bits. They are good enough for jitter, but not for secrets.
+    fn random_u64(&self) -> u64;
+    /// Runs `job` where it may block, and completes when it has ended. The job runs even if the
+    /// future is dropped.
+    fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()>;
+}
+
+thread_local! {
+    static CURRENT_ENV: RefCell<Option<Rc<dyn RuntimeEnv>>> = const { RefCell::new(None) };
+}
+
+/// Makes `env` this thread's environment. Dropping the guard restores the previous one.
+pub fn enter_env(env: Rc<dyn RuntimeEnv>) -> EnvGuard {
+    EnvGuard {
+        previous: CURRENT_ENV.with(|current| current.replace(Some(env))),
+        not_send: PhantomData,
+    }
+}
+
+/// Restores the previous environment when it is dropped. Drop guards in reverse order.
+#[must_use = "dropping the guard leaves the environment"]
+pub struct EnvGuard {
+    previous: Option<Rc<dyn RuntimeEnv>>,
+    not_send: PhantomData<Rc<()>>,
+}
+
+impl Drop for EnvGuard {
+    fn drop(&mut self) {
+        let left = CURRENT_ENV.with(|current| current.replace(self.previous.take()));
+        drop(left); // this may drop tasks that use the environment, so it comes last
+    }
+}
+
+/// Returns this thread's environment.
+///
+/// # Panics
+/// If the thread hasn't entered one.
+pub(super) fn current_env() -> Rc<dyn RuntimeEnv> {
+    CURRENT_ENV
+        .with(|current| current.borrow().clone())
+        .expect("this thread must call runtime::enter_env first")
+}
+
+/// Returns the time of this thread's environment, or CLOCK_BOOTTIME without an environment.
+pub fn now() -> Instant {
+    CURRENT_ENV.with(|current| match &*current.borrow() {
+        Some(env) => env.now(),
+        None => clock::now(),
+    })
+}
+
+/// Returns 64 random bits from this thread's environment.
+pub fn random_u64() -> u64 {
+    current_env().random_u64()
+}
+
+/// Returns a random duration up to `max`, so that nodes don't act at the same instant.
+pub fn random_jitter(max: Duration) -> Duration {
+    max.mul_f64((random_u64() >> 32) as f64 / f64::from(u32::MAX))
+}
+
+/// Returns the environment of the daemon: CLOCK_BOOTTIME, this thread's reactor, `executor`, and a
+/// few threads for blocking work.
+pub fn real_env(executor: Rc<LocalExecutor<'static>>) -> Rc<dyn RuntimeEnv> {
+    // The kernel seeds RandomState once per thread, and each instance differs.
+    let seed = RandomState::new().build_hasher().finish();
+    Rc::new(RealEnv { executor, random: RefCell::new(SeededRandom::new(seed)) })
+}
+
+struct RealEnv {
+    executor: Rc<LocalExecutor<'static>>,
+    random: RefCell<SeededRandom>,
+}
+
+impl RuntimeEnv for RealEnv {
+    fn now(&self) -> Instant {
+        clock::now()
+    }
+
+    fn sleep_between(&self, deadline: Instant, latest: Instant) -> LocalFuture<()> {
+        Box::pin(reactor::sleep_between(deadline, latest))
+    }
+
+    fn spawn(&self, task: LocalFuture<()>) {
+        self.executor.spawn(task).detach();
+    }
+
+    fn random_u64(&self) -> u64 {
+        self.random.borrow_mut().next_u64()
+    }
+
+    fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {
+        let (running, ended) =
+            reactor::reply_channel::<()>().expect("this thread's reactor is running already");
+        blocking::start_job(move || {
+            job();
+            drop(running);
+        });
+        Box::pin(async move {
+            ended.await; // completes without a reply when `running` is dropped
+        })
+    }
+}

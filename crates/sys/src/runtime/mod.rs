@@ -1,0 +1,19 @@
+//! Time, tasks, random numbers and blocking work.
+//!
+//! All of this goes through one trait, [`RuntimeEnv`], which a simulator implements with a virtual
+//! clock.
+
+mod blocking;
+mod env;
+mod notify;
+mod tasks;
+
+pub use blocking::BlockingJob;
+pub use env::{
+    EnvGuard, LocalFuture, RuntimeEnv, enter_env, now, random_jitter, random_u64, real_env,
+};
+pub use notify::Notify;
+pub use tasks::{
+    JoinHandle, TimedOut, Timeout, run_blocking, sleep, sleep_between, sleep_until, spawn, timeout,
+    timeout_at,
+};
