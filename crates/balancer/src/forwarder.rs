@@ -14,12 +14,12 @@ use super::service_monitor::{FailingService, FailingServices, ServiceMonitor, Se
 use super::task_spawner::TaskSpawner;
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
 use kube_vip_config::{BackendTarget, BalancerConfig};
-use kube_vip_sys::programs::ProgramSpec;
-use kube_vip_sys::reactor::{self, ReplySender, sleep};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::now;
 use kube_vip_sys::epoll::EpollWaker;
 use kube_vip_sys::process;
+use kube_vip_sys::programs::ProgramSpec;
+use kube_vip_sys::reactor::{self, ReplySender, sleep};
 use smol::{LocalExecutor, Task};
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeSet;

@@ -3,10 +3,10 @@
 use super::forwarder::spawn_forwarder;
 use super::queue::BoundedQueue;
 use super::{FailingServices, Forwarder, ForwarderConfig, ForwarderOptions, ListenError};
-use kube_vip_sys::programs::ProgramSpec;
-use kube_vip_sys::reactor::{self, ReplyReceiver, ReplySender};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::epoll::EpollWaker;
+use kube_vip_sys::programs::ProgramSpec;
+use kube_vip_sys::reactor::{self, ReplyReceiver, ReplySender};
 
 use std::future::pending;
 use std::net::IpAddr;

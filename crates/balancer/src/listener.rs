@@ -2,8 +2,8 @@
 
 use super::ForwarderLimits;
 use super::pool::{BackendChange, BackendPool, BackendState};
-use kube_vip_config::{BalancerConfig, BindAddress, ListenKey};
 use kube_vip_common::log_once::LogOnce;
+use kube_vip_config::{BalancerConfig, BindAddress, ListenKey};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::{tcp, udp};

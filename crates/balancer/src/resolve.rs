@@ -5,9 +5,9 @@
 //! health checks detect that.
 
 use super::task_spawner::TaskSpawner;
-use kube_vip_sys::reactor::{self, sleep};
-use kube_vip_sys::name_lookup;
 use kube_vip_common::text::join_all;
+use kube_vip_sys::name_lookup;
+use kube_vip_sys::reactor::{self, sleep};
 use smol::Task;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

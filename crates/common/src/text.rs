@@ -60,10 +60,7 @@ pub fn wrap_line(line: &str, max_width: usize, indent: usize) -> String {
 }
 
 /// Returns the word of `known` that `word` is probably a misspelling of.
-pub fn find_nearest<'a>(
-    word: &str,
-    known: impl IntoIterator<Item = &'a str>,
-) -> Option<&'a str> {
+pub fn find_nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let fold = |s: &str| {
         s.chars()
             .filter(|c| !matches!(c, '-' | '_'))

@@ -2,11 +2,11 @@
 //! `src/spread`, while the log, the kernels and the clients are late by random times.
 
 use crate::rng::Rng;
-use kube_vip_holds::NodeId;
 use kube_vip_common::spread::{
     AddressFacts, BusySlots, ProbeHistory, SLOT_COUNT, Slots, SpreadChange, SpreadFault,
     SpreadState, inject_fault,
 };
+use kube_vip_holds::NodeId;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::rc::Rc;

@@ -12,9 +12,9 @@ use super::types::{
     VipConfig,
 };
 use super::{file, overrides};
-use kube_vip_sys::host;
 use kube_vip_common::text::{join_all, join_first};
 use kube_vip_common::yaml;
+use kube_vip_sys::host;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -154,8 +154,7 @@ impl CheckedFile {
     fn resolve_with_addresses(&self, own: &[IpAddr]) -> Result<ResolvedConfig, ConfigError> {
         let mut resolved = self.resolve(own, host::state_directory().as_deref())?;
         resolved.find_interfaces();
-        #[cfg(feature = "kubernetes")]
-        if resolved.config.voter_names().is_some() {
+        if kube_vip_kubernetes::ENABLED && resolved.config.voter_names().is_some() {
             resolved.config.find_nodes();
         }
         if resolved.config.witness {

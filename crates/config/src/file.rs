@@ -56,7 +56,7 @@ pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
 ///
 /// # Errors
 /// A message for the user.
-pub(crate) fn check_writable(path: &Path) -> Result<(), String> {
+pub fn check_writable(path: &Path) -> Result<(), String> {
     let directory =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if host::can_write(directory) || File::options().write(true).open(path).is_ok() {

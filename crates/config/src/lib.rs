@@ -13,26 +13,26 @@ mod checks; // checks whether the keys fit together
 mod diagnostics; // problems and warnings
 pub mod diff; // compares two configurations: does a change need a restart?
 mod file; // reads and writes the file
-#[cfg(feature = "kubernetes")]
 mod found_nodes; // nodes that find each other through a Kubernetes cluster
 mod last_config; // the last configuration that worked
 mod node_change; // adds, removes or replaces a node in the text of the file
 mod overrides; // values from command-line flags and environment variables
+pub mod preflight; // checks whether this machine can run a configuration
 mod sample; // `kube-vip sample config`
 mod schema; // all keys, with their descriptions
+pub mod socket_path; // where the control socket of a running node is
 mod types; // the checked configuration, as the rest of the program uses it
 
 pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
 pub use diagnostics::{ConfigError, ConfigWarning};
 pub(crate) use diagnostics::{Diagnostics, SectionLocation};
-pub(crate) use file::check_writable;
-pub use file::write_file;
+pub use file::{check_writable, write_file};
 pub use last_config::LastConfig;
 pub use node_change::NodeChange;
-pub(crate) use overrides::{find_flag, key_flags, read_environment};
-pub(crate) use sample::{quote_yaml, render_sample};
-pub(crate) use schema::validators::BUILT_WITHOUT_KUBERNETES;
+pub use overrides::{find_flag, key_flags, read_environment};
+pub use sample::{quote_yaml, render_sample};
+pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, FollowConfig, HealthCheck,
@@ -61,6 +61,6 @@ pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, 
 }
 
 /// Checks the id of a node. An error message continues a sentence that starts with the id.
-pub(crate) fn parse_node_id(text: &str) -> Result<String, String> {
+pub fn parse_node_id(text: &str) -> Result<String, String> {
     schema::validators::check_id(text).map(|()| text.to_owned())
 }

@@ -101,7 +101,7 @@ fn find_or_add_key<'a>(
 }
 
 /// Returns the flags of all keys, without dashes.
-pub(crate) fn key_flags() -> impl Iterator<Item = String> {
+pub fn key_flags() -> impl Iterator<Item = String> {
     overridable_keys().map(|key| key.flag_name())
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn key_flags() -> impl Iterator<Item = String> {
 /// needs no value.
 ///
 /// The returned name is empty for a switch of 2020 that no longer has an effect.
-pub(crate) fn find_flag(name: &str) -> Option<(String, bool)> {
+pub fn find_flag(name: &str) -> Option<(String, bool)> {
     if ["arp", "gratuitousARP", "startAsLeader"].iter().any(|old| old.eq_ignore_ascii_case(name)) {
         return Some((String::new(), true));
     }
@@ -118,7 +118,7 @@ pub(crate) fn find_flag(name: &str) -> Option<(String, bool)> {
 }
 
 /// Reads the environment variables that set keys.
-pub(crate) fn read_environment() -> Vec<KeyOverride> {
+pub fn read_environment() -> Vec<KeyOverride> {
     let read_variable = |OverridableKey { info, .. }: OverridableKey| {
         let text = std::env::var(info.legacy_name)
             .ok()

@@ -30,7 +30,7 @@ const OPTIONAL_KEYS_HEADER: &str = "
 ///
 /// # Errors
 /// One of the values isn't a node.
-pub(crate) fn render_sample(overrides: &[KeyOverride]) -> Result<String, String> {
+pub fn render_sample(overrides: &[KeyOverride]) -> Result<String, String> {
     let keys: Vec<(OverridableKey, &KeyOverride)> =
         overrides.iter().filter_map(|item| Some((find_key(&item.source)?, item))).collect();
     let find_override = |name: &str, is_balancer_key: bool| {
@@ -115,7 +115,7 @@ fn format_value(name: &str, value: &str, source: &str) -> Result<String, String>
 }
 
 /// Formats `text` as a YAML scalar, with quotes if they might be necessary.
-pub(crate) fn quote_yaml(text: &str) -> String {
+pub fn quote_yaml(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
     let (start, port) = text.rsplit_once(':').unwrap_or((text, "1"));
     let port = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());

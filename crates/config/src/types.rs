@@ -281,6 +281,16 @@ pub struct LeaseTiming {
     pub lease: Duration,
 }
 
+impl LeaseTiming {
+    /// Returns how long a node may hold an address after it sent an acknowledged heartbeat.
+    ///
+    /// One fifth of the lease allows for clocks that run up to 10 % fast or slow. 10 ms are for
+    /// removing the address.
+    pub fn hold_time(&self) -> Duration {
+        (self.lease * 4 / 5).saturating_sub(Duration::from_millis(10))
+    }
+}
+
 /// One entry of `loadBalancers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BalancerConfig {

@@ -8,9 +8,10 @@ use super::protocol::{
     MAX_CONTROL_REQUEST_BYTES, OutputFormat, QueryResult, StatusQuery,
 };
 use super::{AddressStatus, NodeStatus, explanation, metrics, table, timeline};
-use kube_vip_config::{MAX_LEASE, STATE_ROOT};
-use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_common::spread::MAX_DRAIN_TIMEOUT;
+use kube_vip_config::MAX_LEASE;
+use kube_vip_config::socket_path::{connect, second_path};
+use kube_vip_sys::reactor::{self, AsyncFd};
 use smol::future::FutureExt;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use std::io::{self, Read, Write};
@@ -88,11 +89,6 @@ fn bind_at(path: &Path) -> Result<ControlSocket, String> {
     Ok(ControlSocket { listener, path: path.to_owned(), inode })
 }
 
-/// Returns where the socket is if it can't be at `path`, e.g. `/var/lib/kube-vip/pi1/control.sock`.
-fn second_path(path: &Path) -> PathBuf {
-    Path::new(STATE_ROOT).join(path.file_stem().unwrap_or_default()).join("control.sock")
-}
-
 /// Returns an error if a node with this control socket is running.
 ///
 /// # Errors
@@ -121,11 +117,6 @@ pub fn remove(path: &Path) {
     for path in [path, &second_path(path)] {
         let _ = std::fs::remove_file(path); // only one of them exists
     }
-}
-
-/// Connects to the running daemon.
-fn connect(path: &Path) -> io::Result<UnixStream> {
-    UnixStream::connect(path).or_else(|e| UnixStream::connect(second_path(path)).map_err(|_| e))
 }
 
 impl ControlSocket {

@@ -7,8 +7,8 @@
 
 use super::control_socket::{query_status, with_timeout};
 use super::protocol::{OutputFormat, QueryResult, StatusQuery};
-use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::clock::{Instant, now};
+use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::{process, tcp};
 use smol::LocalExecutor;
 use smol::io::{AsyncReadExt, AsyncWriteExt};

@@ -3,8 +3,8 @@
 use super::{
     AddressStatus, BackendStatus, BalancerStatus, NodeStatus, PeerStatus, explanation, outlook,
 };
-use kube_vip_common::text::{join_first, wrap_line};
 use explanation::format_elapsed;
+use kube_vip_common::text::{join_first, wrap_line};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 

@@ -4,8 +4,8 @@
 use super::checker::{CheckSubject, RequestedCheck};
 use super::probe::{HealthProbe, ProbeOutcome};
 use kube_vip_config::{BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, VipConfig};
-use kube_vip_sys::reactor;
 use kube_vip_sys::clock::now;
+use kube_vip_sys::reactor;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 

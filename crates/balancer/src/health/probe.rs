@@ -2,10 +2,10 @@
 
 use super::protocol::{self, CheckVerdict};
 use crate::{CheckedBackend, proxy_protocol};
+use kube_vip_common::spread::SpreadPort;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use kube_vip_sys::programs;
 use kube_vip_sys::reactor::{self, AsyncFd};
-use kube_vip_common::spread::SpreadPort;
 use kube_vip_sys::{error_text, host, tcp, udp};
 use smol::future::or;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
@@ -190,8 +190,9 @@ impl HealthProbe {
         request.extend(protocol::build_request(&self.check.kind));
         progress.stage.set("connect");
         progress.response.take();
-        #[cfg(feature = "kubernetes")]
-        if let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind {
+        if kube_vip_kubernetes::ENABLED
+            && let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind
+        {
             let name = protocol::server_name(host.as_deref().unwrap_or_default());
             return self.send_over_tls(to, &name, &request, progress).await;
         }
@@ -213,7 +214,6 @@ impl HealthProbe {
         }
     }
 
-    #[cfg(feature = "kubernetes")]
     async fn send_over_tls(
         &self,
         to: SocketAddr,

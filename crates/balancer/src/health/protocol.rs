@@ -1,7 +1,7 @@
 //! What checks send, and which responses are good. Pure: a server can send anything.
 
-use kube_vip_config::HealthCheckKind;
 use kube_vip_common::url::HttpUrl;
+use kube_vip_config::HealthCheckKind;
 use std::net::IpAddr;
 
 /// Maximum length of a response that is searched for a text.

@@ -4,8 +4,8 @@
 
 use super::backend::PoolBackend;
 use crate::client_address::{ClientAddress, ipv6_mapped_octets};
-use kube_vip_config::BalancePolicy;
 use kube_vip_common::random::mix_bits;
+use kube_vip_config::BalancePolicy;
 use std::net::SocketAddr;
 
 /// A backend that can take the connection.

@@ -3,8 +3,8 @@
 
 use super::tests::*;
 use super::*;
-use kube_vip_config::BackendConfig;
 use kube_vip_common::random::SeededRandom;
+use kube_vip_config::BackendConfig;
 
 struct OpenConnection {
     slot: u16,

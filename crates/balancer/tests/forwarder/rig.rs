@@ -5,8 +5,8 @@ use kube_vip_balancer::{
     ListenError,
 };
 use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress, HealthCheck};
-use kube_vip_sys::reactor;
 use kube_vip_status::BalancerStatus;
+use kube_vip_sys::reactor;
 use smol::future::poll_once;
 use socket2::SockRef;
 use std::io::{ErrorKind, Read, Write};

@@ -65,8 +65,7 @@ impl SpreadState {
     /// Returns true if this node has to look for connections in its former slots.
     pub fn needs_busy_slots(&self, me: &NodeId, address: IpAddr) -> bool {
         self.table(address).is_some_and(|table| {
-            (table.is_known)
-                && table.server(me).is_some_and(|server| server.former != 0)
+            (table.is_known) && table.server(me).is_some_and(|server| server.former != 0)
         })
     }
 

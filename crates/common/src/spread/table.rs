@@ -37,9 +37,7 @@ impl Server {
     }
 
     fn give_up(&mut self, slots: Slots) {
-        if !false /* FAULT */ {
-            self.former |= self.owned & slots;
-        }
+        self.former |= self.owned & slots;
         self.owned &= !slots;
     }
 
@@ -117,9 +115,7 @@ impl SpreadState {
                     table.change_server(node, change);
                     before
                 }
-                SpreadChange::Known(version)
-                    if table.version <= *version =>
-                {
+                SpreadChange::Known(version) if table.version <= *version => {
                     let before = table.clone();
                     table.is_known = true;
                     table.change_owners();
@@ -135,9 +131,6 @@ impl SpreadState {
                 continue;
             }
             table.choose_next_owners();
-            if false /* FAULT */ {
-                table.change_owners();
-            }
             table.servers.retain(|server| server.weight > 0 || server.owned | server.former != 0);
             let has_moved = |server: &Server| {
                 let old = before.server(&server.node).map(|old| (old.address, old.owned, old.next));
@@ -199,12 +192,8 @@ impl SlotTable {
                 // The holder has served them since it noticed the loss, whoever owns them by now.
                 let served = if *is_reachable { 0 } else { server.owned | server.former };
                 server.give_up(served);
-                if false /* FAULT */ {
-                    server.former &= !served;
-                }
                 let owned = self.servers.iter().fold(0, |slots, server| slots | server.owned);
-                if let Some(holder) = self.server_mut(holder)
-                {
+                if let Some(holder) = self.server_mut(holder) {
                     holder.take(ALL_SLOTS & !owned);
                     holder.former |= served & !holder.owned;
                 }

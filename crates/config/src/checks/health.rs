@@ -38,7 +38,7 @@ pub(super) fn build_health_check(
     }
     let kind = match entry.check_type {
         "http" => {
-            if keys.tls && !cfg!(feature = "kubernetes") {
+            if keys.tls && !kube_vip_kubernetes::ENABLED {
                 diagnostics.add_problem(location, "tls", format!("https {HTTPS_ADVICE}"));
             }
             let (path, uses_tls) = (entry.path.clone(), keys.tls);

@@ -6,7 +6,6 @@ use crate::schema::file::{Election, FileKeys, NodeKeys};
 use crate::schema::section::ConfigEntry;
 use crate::schema::validators::{BUILT_WITHOUT_KUBERNETES, format_duration};
 use crate::types::{ClusterNode, HolderChoice, LeaseTiming, VoterNames};
-use kube_vip_holds::hold_duration;
 use kube_vip_sys::host;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -304,7 +303,7 @@ pub(crate) fn check_timing(timing: &ConfigEntry<LeaseTiming>, diagnostics: &mut 
     let (heartbeat, lease) = (timing.heartbeat, timing.lease);
     // After each acknowledged heartbeat, the holder keeps the address for 0.8 × lease − 10 ms. The
     // next heartbeat must be sent within this time.
-    let hold = hold_duration(lease);
+    let hold = LeaseTiming { heartbeat, lease }.hold_time();
     if lease < heartbeat * 3 {
         let text = format!(
             "{} is less than 3 heartbeats ({} each), so a single late heartbeat could move the address. Raise lease to {} or more, or lower heartbeat",
@@ -331,7 +330,7 @@ pub(crate) fn check_kubernetes(
     file_keys: &mut ConfigEntry<FileKeys>,
     diagnostics: &mut Diagnostics,
 ) {
-    if !cfg!(feature = "kubernetes") {
+    if !kube_vip_kubernetes::ENABLED {
         let has_kubeconfig = file_keys.location.key_line("kubeconfig").is_some();
         let key = if has_kubeconfig { "kubeconfig" } else { "peers" };
         diagnostics.add_problem_on_line(

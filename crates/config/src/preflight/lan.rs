@@ -3,8 +3,8 @@
 //! prevent the latter.
 
 use crate::{Diagnostics, ResolvedConfig, VipConfig};
-use kube_vip_sys::host::HostInterface;
 use kube_vip_common::text::join_first;
+use kube_vip_sys::host::HostInterface;
 use std::net::IpAddr;
 
 /// Warns about each shared address that isn't in a network of its interface. The interface may have

@@ -1,7 +1,6 @@
 //! Checks whether the daemon can use its ports, by opening each for a moment.
 
-use crate::{BindAddress, Diagnostics, ResolvedConfig, SectionLocation};
-use kube_vip_status::control_socket;
+use crate::{BindAddress, Diagnostics, ResolvedConfig, SectionLocation, socket_path};
 use kube_vip_sys::{tcp, udp};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -24,7 +23,7 @@ struct PortCheck<'a> {
 ///
 /// If this node is already running, it uses the ports itself, and nothing is checked.
 pub(super) fn check_ports(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
-    if control_socket::check_not_running(&resolved.config.control_socket).is_err() {
+    if socket_path::connect(&resolved.config.control_socket).is_ok() {
         return;
     }
     for PortCheck { address, udp, location, key, advice, is_essential, .. } in

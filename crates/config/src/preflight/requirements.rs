@@ -5,9 +5,9 @@ use super::MachineFacts;
 use super::lan;
 use crate::{Config, Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_common::secret::{self, ClusterSecrets};
+use kube_vip_common::text::join_first;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::host::HostInterface;
-use kube_vip_common::text::join_first;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 

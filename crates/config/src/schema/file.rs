@@ -229,7 +229,7 @@ impl ConfigSection for FollowKeys {
     /// Parses `kube-apiserver` or `kube-apiserver:PORT`.
     fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
         let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
-        if cfg!(feature = "kubernetes") && name == "kube-apiserver" {
+        if kube_vip_kubernetes::ENABLED && name == "kube-apiserver" {
             // A server without its database can't do anything about it. Other errors than 5xx are
             // fine: k3s refuses this request, and a busy server answers 429.
             let url = format!("https://localhost:{port}/livez?exclude=etcd");

@@ -13,10 +13,10 @@ const MAX_TEXT_BYTES: usize = 1024;
 /// What to do instead of a check by https. Continues a sentence.
 pub(crate) const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`, which checks whether the server begins a TLS handshake";
 /// Explains where to get a program with Kubernetes support.
-pub(crate) const BUILT_WITHOUT_KUBERNETES: &str = "this program was built without Kubernetes support. Use the program `kube-vip-kubernetes` of a release, or the container image";
+pub const BUILT_WITHOUT_KUBERNETES: &str = "this program was built without Kubernetes support. Use the program `kube-vip-kubernetes` of a release, or the container image";
 
 pub(crate) fn check_id(text: &str) -> Result<(), String> {
-    NodeId::new(text).map(drop)
+    NodeId::new(text).map(drop).map_err(|e| e.to_string())
 }
 
 /// Checks the name of a network interface, which may be an alternative name, with the kernel's
@@ -132,7 +132,7 @@ pub(crate) fn check_http_path(text: &str) -> Result<(), String> {
 /// Checks the URL of a web server on this node.
 pub(crate) fn check_http_url(text: &str) -> Result<(), String> {
     let server = hosts::parse_server(text)?;
-    if server.uses_tls && !cfg!(feature = "kubernetes") {
+    if server.uses_tls && !kube_vip_kubernetes::ENABLED {
         return Err(HTTPS_ADVICE.to_owned());
     }
     match server.path {
@@ -192,8 +192,10 @@ pub(crate) fn check_health_type(text: &str) -> Result<(), String> {
 }
 
 /// Checks a list of address ranges.
-#[cfg(feature = "kubernetes")]
 pub(crate) fn check_ranges(text: &str) -> Result<(), String> {
+    if !kube_vip_kubernetes::ENABLED {
+        return Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}"));
+    }
     match kube_vip_kubernetes::services::AddressRange::parse_list(text)?[..] {
         // This machine may have no network yet.
         [] if text != "requested" => {
@@ -201,12 +203,6 @@ pub(crate) fn check_ranges(text: &str) -> Result<(), String> {
         }
         _ => Ok(()),
     }
-}
-
-/// Always fails, because this program has no Kubernetes support.
-#[cfg(not(feature = "kubernetes"))]
-pub(crate) fn check_ranges(_: &str) -> Result<(), String> {
-    Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}"))
 }
 
 /// Formats a duration like in the configuration.
@@ -310,7 +306,7 @@ mod tests {
     fn urls_of_this_node() {
         assert_eq!(check_http_url("http://localhost:8080/healthz"), Ok(()));
         let result = check_http_url("https://localhost:6443/livez");
-        if cfg!(feature = "kubernetes") {
+        if kube_vip_kubernetes::ENABLED {
             assert_eq!(result, Ok(()));
         } else {
             assert!(result.is_err_and(|reason| reason == HTTPS_ADVICE));

@@ -3,10 +3,9 @@
 //! They are read again for each connection, because tokens and certificates on disk are replaced
 //! while kube-vip runs.
 
+use super::tls::{Certificate, PrivateKey, parse_certificates, parse_private_key};
 use kube_vip_common::url::HttpUrl;
 use kube_vip_common::yaml::{YamlNode, YamlValue, parse};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fs::read_to_string;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -69,8 +68,8 @@ pub struct ApiServer {
 pub struct ApiAccess {
     /// The servers, in the order in which to try them.
     pub servers: Vec<ApiServer>,
-    pub roots: Vec<CertificateDer<'static>>,
-    pub certificate: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    pub roots: Vec<Certificate>,
+    pub certificate: Option<(Vec<Certificate>, PrivateKey)>,
     pub token: Option<String>,
 }
 
@@ -126,14 +125,6 @@ fn read_file(path: &Path) -> Result<String, String> {
     read_to_string(path).map_err(|e| format!("can't read {}: {e}", path.display()))
 }
 
-fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
-        Ok(list) if !list.is_empty() => Ok(list),
-        Ok(_) => Err("contains no certificate".into()),
-        Err(e) => Err(format!("is not a certificate in PEM format ({e})")),
-    }
-}
-
 fn read_kubeconfig(path: &Path) -> Result<ApiAccess, String> {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let read = parse(&read_file(path)?)
@@ -170,8 +161,7 @@ fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, String>
     };
     let certificate = match (read(user, "client-certificate")?, read(user, "client-key")?) {
         (Some(chain), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-                .map_err(|e| format!("its client-key is not a private key ({e})"))?;
+            let key = parse_private_key(&key).map_err(|why| format!("its client-key {why}"))?;
             Some((
                 parse_certificates(&chain)
                     .map_err(|why| format!("its client-certificate {why}"))?,

@@ -3,9 +3,9 @@
 use super::access::{ApiAccess, ApiAccessSource, ApiServer, is_floating, super_admin_file};
 use super::http::{self, ApiRequest, ApiResponse, ResponseBody, ResponseHead};
 use super::tls::{self, TlsStream};
-use kube_vip_sys::runtime::{self, now};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::name_lookup;
+use kube_vip_sys::runtime::{self, now};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -199,7 +199,7 @@ impl ApiClient {
     async fn connect_to_server(
         &self,
         server: &ApiServer,
-        config: std::sync::Arc<rustls::ClientConfig>,
+        config: tls::TlsConfig,
     ) -> Result<TlsStream, String> {
         let address = resolve_server(server).await?;
         if is_floating(&address.ip().to_string(), &self.floating) {

@@ -7,6 +7,7 @@ pub(super) mod error; // explains and logs errors
 pub(super) mod http; // writes requests and parses responses (pure)
 pub(super) mod objects; // fields that all objects have
 pub mod thread_channel; // passes messages between threads
+#[cfg_attr(not(feature = "enabled"), path = "no_tls.rs")]
 pub mod tls; // encrypted connections
 pub(super) mod watch; // follows the changes in a collection
 

@@ -6,7 +6,8 @@ use kube_vip_sys::reactor::AsyncFd;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
@@ -16,11 +17,30 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+/// An X.509 certificate.
+pub type Certificate = CertificateDer<'static>;
+/// The key of a client certificate.
+pub type PrivateKey = PrivateKeyDer<'static>;
+/// The settings for a connection.
+pub type TlsConfig = Arc<ClientConfig>;
+
+pub(super) fn parse_certificates(pem: &str) -> Result<Vec<Certificate>, String> {
+    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
+        Ok(list) if !list.is_empty() => Ok(list),
+        Ok(_) => Err("contains no certificate".into()),
+        Err(e) => Err(format!("is not a certificate in PEM format ({e})")),
+    }
+}
+
+pub(super) fn parse_private_key(pem: &str) -> Result<PrivateKey, String> {
+    PrivateKey::from_pem_slice(pem.as_bytes()).map_err(|e| format!("is not a private key ({e})"))
+}
+
 /// Creates the TLS settings: this node's certificate, and the authorities that it trusts.
 ///
 /// # Errors
 /// A certificate or key can't be used.
-pub fn client_config(access: &ApiAccess) -> Result<Arc<ClientConfig>, String> {
+pub(super) fn client_config(access: &ApiAccess) -> Result<TlsConfig, String> {
     let mut roots = RootCertStore::empty();
     for root in &access.roots {
         roots
@@ -55,9 +75,9 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// No version of TLS is available.
-pub fn unverified_client_config() -> io::Result<Arc<ClientConfig>> {
+pub fn unverified_client_config() -> io::Result<TlsConfig> {
     // shared, so that later handshakes can resume a session and are shorter
-    static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
+    static CONFIG: OnceLock<TlsConfig> = OnceLock::new();
     if let Some(config) = CONFIG.get() {
         return Ok(config.clone());
     }
@@ -120,11 +140,7 @@ impl TlsStream {
     ///
     /// # Errors
     /// Those of connect(2), or what is wrong with the certificate.
-    pub async fn connect(
-        to: SocketAddr,
-        name: &str,
-        config: Arc<ClientConfig>,
-    ) -> io::Result<Self> {
+    pub async fn connect(to: SocketAddr, name: &str, config: TlsConfig) -> io::Result<Self> {
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let socket =
             Socket::new(Domain::for_address(to), Type::STREAM.cloexec(), Some(Protocol::TCP))?;

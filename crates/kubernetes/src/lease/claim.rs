@@ -1,8 +1,7 @@
 //! The rules: what this node may hold, and what to ask of the API server next.
 
-use super::faults::{LeaseFault, has_fault};
 use super::{FoundLease, LeaseRecord, ResourceVersion};
-use kube_vip_holds;
+use kube_vip_holds::{NodeId, Reason};
 use kube_vip_sys::clock::{Instant, format_utc};
 use std::time::Duration;
 
@@ -29,17 +28,16 @@ pub struct LeaseSettings {
 
 impl LeaseSettings {
     /// How long this node may hold the addresses after it sent an accepted write.
+    ///
+    /// One fifth of the lease allows for clocks that run up to 10 % fast or slow. 10 ms are for
+    /// removing the addresses.
     pub fn hold_duration(&self) -> Duration {
-        if has_fault(LeaseFault::NoSafetyMargin) {
-            self.lease
-        } else {
-            hold::hold_duration(self.lease)
-        }
+        (self.lease * 4 / 5).saturating_sub(Duration::from_millis(10))
     }
 
     /// How long others are told to wait.
     pub(super) fn advertised_duration(&self, fenced: bool) -> Duration {
-        if fenced || has_fault(LeaseFault::IgnoreMissingFence) {
+        if fenced {
             return self.lease;
         }
         let outlived = (self.hold_duration() + self.kernel_removal_delay) * 5 / 4;
@@ -113,6 +111,15 @@ struct SeenLease {
     is_free: bool,
 }
 
+/// A node that had an address.
+#[derive(Clone, Debug)]
+pub struct LastHolder {
+    pub node: NodeId,
+    pub reason: Reason,
+    /// The end of its time.
+    pub until: Instant,
+}
+
 /// One Lease, as this node sees it.
 #[derive(Debug)]
 pub struct LeaseClaim {
@@ -128,8 +135,8 @@ pub struct LeaseClaim {
     must_read_first: bool,
     /// Since when each change is seen.
     watching_since: Option<Instant>,
-    /// The end of another node's time, by the last of its writes that was seen to happen.
-    held_until: Option<Instant>,
+    /// Who had the Lease, by the last write of another process that was seen to happen.
+    last_holder: Option<LastHolder>,
     renew_at: Instant,
     retry_after: Instant,
 }
@@ -145,7 +152,7 @@ impl LeaseClaim {
             is_waiting: false,
             must_read_first: false,
             watching_since,
-            held_until: None,
+            last_holder: None,
             renew_at: now,
             retry_after: now,
         }
@@ -174,9 +181,9 @@ impl LeaseClaim {
         self.seen.as_ref()?.record.holder.as_deref()
     }
 
-    /// Returns until when another node is known to have had the Lease, or to have it.
-    pub fn held_until(&self) -> Option<Instant> {
-        self.held_until
+    /// Returns the other process that is known to have had the Lease last, or to have it.
+    pub fn last_holder(&self) -> Option<&LastHolder> {
+        self.last_holder.as_ref()
     }
 
     /// Returns true if nobody can hold by the last record any more.
@@ -215,10 +222,8 @@ impl LeaseClaim {
 
     /// Changes are no longer seen: no earlier one counts.
     pub fn on_watch_lost(&mut self) {
-        if !has_fault(LeaseFault::IgnoreWatchGap) {
-            self.watching_since = None;
-            self.seen.iter_mut().for_each(|seen| seen.is_free = false);
-        }
+        self.watching_since = None;
+        self.seen.iter_mut().for_each(|seen| seen.is_free = false);
     }
 
     fn on_lease_read(&mut self, now: Instant, found: FoundLease) {
@@ -227,9 +232,7 @@ impl LeaseClaim {
         match &mut self.seen {
             // It may have been another in between, unless each change since was seen.
             Some(seen) if seen.version == version && seen.record == record => {
-                if self.watching_since.is_none_or(|sight| seen.seen_at < sight)
-                    && !has_fault(LeaseFault::IgnoreWatchGap)
-                {
+                if self.watching_since.is_none_or(|sight| seen.seen_at < sight) {
                     (seen.seen_at, seen.wait) =
                         (now, seen.record.duration.max(self.settings.advertised_duration(false)));
                 }
@@ -252,14 +255,12 @@ impl LeaseClaim {
             return self.on_write_accepted(now, version, write);
         }
         // A Lease that somebody deleted is made again, while others wait.
-        let mine = version == 0 && self.newest_hold.is_some()
-            || has_fault(LeaseFault::MatchNodeNameOnly) && self.names_this_node(&record);
+        let mine = version == 0 && self.newest_hold.is_some();
         if !mine {
             self.newest_hold = None;
         }
         let released = record.holder.is_none() && version > 0;
-        let free = released && (looked || has_fault(LeaseFault::TrustFirstRead))
-            || has_fault(LeaseFault::MatchNodeNameOnly) && mine;
+        let free = released && looked;
         // What was not seen to change may have followed anything.
         let wait = if looked {
             record.duration.max(self.settings.lease)
@@ -267,26 +268,25 @@ impl LeaseClaim {
             record.duration.max(self.settings.advertised_duration(false))
         };
         if looked {
-            self.held_until = Some(if released { now } else { now + wait });
+            let (identity, reason, until) = match released {
+                true => (self.holder(), Reason::Handover, now),
+                false => (record.holder.as_deref(), Reason::Lost, now + wait),
+            };
+            self.last_holder =
+                identity.and_then(node_of).map(|node| LastHolder { node, reason, until });
         }
         self.seen =
             Some(SeenLease { version, record, seen_at: now, wait, is_mine: mine, is_free: free });
     }
 
-    fn names_this_node(&self, record: &LeaseRecord) -> bool {
-        let node = |name: &str| name.rsplit_once('_').map(|(node, _)| node.to_owned());
-        record.holder.as_deref().and_then(node) == node(&self.settings.holder_identity)
-    }
-
     /// One of this run's writes was accepted: by its answer, or because it is there.
     fn on_write_accepted(&mut self, now: Instant, version: ResourceVersion, write: LeaseWrite) {
         let LeaseWrite { sent_at: sent, kind, fenced, record, .. } = write;
-        let counted = if has_fault(LeaseFault::CountFromReply) { now } else { sent };
         self.must_read_first = false;
         self.renew_at = sent + self.settings.lease / 4;
         match kind {
-            LeaseWriteKind::Take => self.newest_hold = Some((counted, fenced)),
-            LeaseWriteKind::Renew => self.newest_hold = self.newest_hold.map(|_| (counted, fenced)),
+            LeaseWriteKind::Take => self.newest_hold = Some((sent, fenced)),
+            LeaseWriteKind::Renew => self.newest_hold = self.newest_hold.map(|_| (sent, fenced)),
             LeaseWriteKind::Release => self.newest_hold = None,
         }
         // A write that was under way for longer than its hold may have come after another holder's,
@@ -329,10 +329,7 @@ impl LeaseClaim {
         let (kind, due) = if self.is_mine() && self.newest_hold.is_some() && wants.keep {
             (LeaseWriteKind::Renew, self.renew_at)
         } else if self.is_mine() && !wants.keep && seen.version > 0 {
-            (
-                LeaseWriteKind::Release,
-                if wants.has_no_holds || has_fault(LeaseFault::EarlyRelease) { now } else { later },
-            )
+            (LeaseWriteKind::Release, if wants.has_no_holds { now } else { later })
         } else {
             let may = wants.has_no_holds && self.watching_since.is_some();
             (
@@ -389,14 +386,7 @@ impl LeaseClaim {
         });
         self.is_waiting = true;
         let expected = Some(version).filter(|version| *version > 0);
-        LeaseRequest::Write {
-            expected: if has_fault(LeaseFault::NoVersionCheck) {
-                Some(ResourceVersion::MAX)
-            } else {
-                expected
-            },
-            record,
-        }
+        LeaseRequest::Write { expected, record }
     }
 
     /// The answer to what was asked.
@@ -426,6 +416,11 @@ impl LeaseClaim {
     pub fn renew_soon(&mut self, now: Instant) {
         self.renew_at = now;
     }
+}
+
+/// Returns the node of a `holderIdentity`. This program appends its run to the name. Others don't.
+pub fn node_of(identity: &str) -> Option<NodeId> {
+    NodeId::new(identity.rsplit_once('_').map_or(identity, |(name, _)| name)).ok()
 }
 
 /// As Kubernetes writes instants: with microseconds, and never otherwise.

@@ -1,20 +1,25 @@
-//! Gives holds of all addresses while this node has the Lease.
+//! A source of holds: gives all addresses to this node while it has the Lease.
 
-use super::claim::{LeaseClaim, LeasePreference};
+use super::claim::{LastHolder, LeaseClaim, LeasePreference, node_of};
 use super::{FoundLease, LeaseRequest, LeaseResponse, LeaseSettings};
-use kube_vip_holds::{Fitness, HoldAction, HoldGroup, HoldId, ReleaseReason};
-use kube_vip_sys::clock::Instant;
-use std::collections::BTreeSet;
+use kube_vip_holds::{
+    Deadline, Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Reason, Release,
+};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
 /// One Lease for all addresses: they are together on one node.
+///
+/// After any input, call [`Self::tick`], and then take the events and requests.
 #[derive(Debug)]
 pub struct LeaseHolds {
     claim: LeaseClaim,
-    holds: HoldGroup,
     lease: Duration,
-    addresses: BTreeSet<IpAddr>,
+    me: NodeId,
+    addresses: BTreeMap<IpAddr, Address>,
+    /// The last one that was given out.
+    deadline: Deadline,
     /// The kernel silences the addresses at the end of a hold.
     fenced: bool,
     /// Its service failed already when this node took the addresses: there was no better one.
@@ -23,49 +28,74 @@ pub struct LeaseHolds {
     step_aside_until: Option<Instant>,
     /// This node takes the Lease even while it has no addresses.
     pub is_always_wanted: bool,
+    events: VecDeque<HoldEvent>,
     requests: Vec<LeaseRequest>,
 }
 
+#[derive(Debug)]
+struct Address {
+    /// `None` once it isn't offered any more.
+    fitness: Option<Fitness>,
+    offered_at: Instant,
+    hold: Hold,
+    /// It has reached its interface during this hold.
+    is_added: bool,
+    /// When and why it last left this node's interface.
+    left: Option<(Instant, Reason)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Hold {
+    Absent,
+    Acquired,
+    Leaving(Reason),
+}
+
 impl LeaseHolds {
-    /// For these addresses, none of which is here. `run`: the random number of this run of the
-    /// daemon.
-    pub fn new(set: LeaseSettings, run: u64, addresses: &[IpAddr], now: Instant) -> Self {
+    /// Begins without addresses. Those of an earlier process must be gone.
+    pub fn new(settings: LeaseSettings, now: Instant) -> Self {
         Self {
-            lease: set.lease,
-            claim: LeaseClaim::new(set, now),
-            holds: HoldGroup::new(run, addresses.iter().copied()),
-            addresses: addresses.iter().copied().collect(),
+            lease: settings.lease,
+            me: node_of(&settings.holder_identity).unwrap_or_default(),
+            claim: LeaseClaim::new(settings, now),
+            addresses: BTreeMap::new(),
+            deadline: Deadline::default(),
             fenced: false,
             accepts_poor_fitness: false,
             step_aside_until: None,
             is_always_wanted: false,
+            events: VecDeque::new(),
             requests: Vec::new(),
         }
     }
 
-    /// The addresses of the configuration, after it was read again.
-    pub fn set_addresses(&mut self, addresses: &[IpAddr]) {
-        self.holds.set_addresses(addresses);
-        self.addresses = addresses.iter().copied().collect();
+    /// Takes news about an address. Of an offer, only the fitness counts.
+    pub fn handle(&mut self, input: HoldInput, now: Instant) {
+        let (HoldInput::Offer(ip, _) | HoldInput::Added(ip) | HoldInput::Removed(ip)) = input;
+        let address = self.addresses.entry(ip).or_insert_with(|| Address::new(now));
+        match input {
+            HoldInput::Offer(_, offer) => {
+                address.fitness = offer.map(|offer| offer.fitness);
+                if let Some(reason) = address.obstacle() {
+                    self.events.extend(address.release(ip, reason));
+                }
+            }
+            HoldInput::Added(_) => address.is_added = address.hold != Hold::Absent,
+            HoldInput::Removed(_) => address.on_removed(now, self.deadline),
+        }
+        if address.fitness.is_none() && address.hold == Hold::Absent {
+            self.addresses.remove(&ip);
+        }
     }
 
-    /// How well this node could serve the address.
-    pub fn set_fitness(&mut self, address: IpAddr, fitness: Fitness) {
-        self.holds.set_fitness(address, fitness);
-    }
-
-    /// Whether the kernel silences the addresses at the end of a hold.
+    /// Sets whether the kernel silences the addresses at the end of a hold.
     pub fn set_fenced(&mut self, now: Instant, fenced: bool) {
         if std::mem::replace(&mut self.fenced, fenced) != fenced {
             self.claim.renew_soon(now);
         }
     }
 
-    pub fn on_address_removed(&mut self, address: IpAddr, hold: HoldId) {
-        self.holds.on_address_removed(address, hold);
-    }
-
-    /// What the API server says of the Lease.
+    /// Takes what the API server says of the Lease.
     pub fn handle_event(&mut self, now: Instant, news: WatchEvent) {
         match news {
             WatchEvent::Started(found) => self.claim.on_watch_started(now, found),
@@ -84,43 +114,95 @@ impl LeaseHolds {
     pub fn tick(&mut self, now: Instant) -> Instant {
         let taken = self.is_taken();
         self.step_aside_until = self.step_aside_until.filter(|until| now < *until && !taken);
-        let fitness = if self.step_aside_until.is_some() {
-            Fitness::Broken
-        } else if self.is_always_wanted && self.addresses.is_empty() {
-            Fitness::Fit
-        } else {
-            self.holds.common_fitness()
-        };
+        let fitness = self.common_fitness();
         self.accepts_poor_fitness =
             fitness == Fitness::Poor && (self.accepts_poor_fitness || !self.claim.is_mine());
         let keep = fitness == Fitness::Fit || self.accepts_poor_fitness;
-        let hold = self.claim.current_hold(now);
-        match hold {
-            Some((until, fenced)) if keep => self.holds.extend_holds(now, until, fenced),
-            _ => self.holds.release_all(&ReleaseReason::NodeUnfit),
+        let allowed = self.claim.current_hold(now);
+        if allowed.is_none() || now >= self.deadline.until {
+            self.release_all(Reason::NoMajority);
         }
-        let take = match fitness {
-            Fitness::Fit => Some(Duration::ZERO),
-            Fitness::Poor => Some(self.lease),
-            _ => None,
-        };
+        match allowed {
+            Some((until, is_fenced)) if keep => self.hold_all(now, Deadline { until, is_fenced }),
+            _ if self.step_aside_until.is_some() => self.release_all(Reason::Handover),
+            _ => self.release_all(Reason::Fitter),
+        }
+        let next = self.ask_server(now, fitness, keep);
+        let ends = [allowed.map(|(until, _)| until), Some(self.deadline.until)];
+        let ends = ends.into_iter().chain([self.step_aside_until]).flatten();
+        ends.filter(|end| now < *end).fold(next, Instant::min)
+    }
+
+    /// Returns how well this node could serve all addresses that it can have.
+    ///
+    /// The addresses move together, so the worst one counts.
+    fn common_fitness(&self) -> Fitness {
+        let offered = || self.addresses.values().filter_map(|address| address.fitness);
+        if self.step_aside_until.is_some() {
+            Fitness::Unable
+        } else if self.is_always_wanted && offered().next().is_none() {
+            Fitness::Fit
+        } else {
+            offered().filter(|fitness| *fitness >= Fitness::Poor).min().unwrap_or(Fitness::Unable)
+        }
+    }
+
+    fn release_all(&mut self, reason: Reason) {
+        let all = self.addresses.iter_mut();
+        self.events.extend(all.filter_map(|(ip, address)| address.release(*ip, reason)));
+    }
+
+    /// Extends the hold, and acquires all addresses that this node is fit for.
+    fn hold_all(&mut self, now: Instant, deadline: Deadline) {
+        // A new deadline would bring the addresses of an expired hold back to life.
+        if self.addresses.values().any(|address| address.hold == Hold::Leaving(Reason::NoMajority))
+        {
+            return;
+        }
+        if std::mem::replace(&mut self.deadline, deadline) != deadline {
+            self.events.push_back(HoldEvent::Deadline(deadline));
+        }
+        // The API server's numbers grow with each write, even if somebody deletes the Lease.
+        let Some(token) = self.claim.own_version() else { return };
+        for (ip, address) in &mut self.addresses {
+            if address.hold == Hold::Absent && address.obstacle().is_none() {
+                address.hold = Hold::Acquired;
+                let departure = address.departure(now, &self.me, self.claim.last_holder());
+                self.events.push_back(HoldEvent::Acquire(*ip, departure));
+                self.events.push_back(HoldEvent::Token(*ip, token));
+            }
+        }
+    }
+
+    /// Makes the request that is due, and returns when the next one may be.
+    fn ask_server(&mut self, now: Instant, fitness: Fitness, keep: bool) -> Instant {
         let wants = LeasePreference {
             keep,
-            take_after: take,
-            has_no_holds: self.holds.has_no_holds(),
+            take_after: match fitness {
+                Fitness::Fit => Some(Duration::ZERO),
+                Fitness::Poor => Some(self.lease),
+                _ => None,
+            },
+            has_no_holds: self.addresses.values().all(|address| address.hold == Hold::Absent),
             is_fenced: self.fenced,
         };
-        let next = match self.claim.next_request(now, wants) {
-            Ok(ask) => {
-                self.requests.push(ask);
+        match self.claim.next_request(now, wants) {
+            Ok(request) => {
+                self.requests.push(request);
                 now + self.lease
             }
             Err(at) => at,
-        };
-        [hold.map(|(until, _)| until), self.step_aside_until]
-            .into_iter()
-            .flatten()
-            .fold(next, Instant::min)
+        }
+    }
+
+    /// Returns the next decision.
+    pub fn poll_event(&mut self) -> Option<HoldEvent> {
+        self.events.pop_front()
+    }
+
+    /// Returns what is to be sent to the API server.
+    pub fn take_requests(&mut self) -> Vec<LeaseRequest> {
+        std::mem::take(&mut self.requests)
     }
 
     /// The Lease names this run.
@@ -128,35 +210,9 @@ impl LeaseHolds {
         self.claim.is_mine()
     }
 
-    /// Returns a number that is greater for each later holder: the API server's number of this
-    /// node's last write. Those numbers grow even if somebody deletes the Lease.
-    pub fn fencing_token(&self) -> Option<u64> {
-        self.claim.own_version()
-    }
-
-    /// The Lease names another node.
+    /// The Lease names another process.
     pub fn is_taken(&self) -> bool {
         !self.claim.is_mine() && self.claim.holder().is_some()
-    }
-
-    /// What is to be done.
-    pub fn take_actions(&mut self) -> Vec<HoldAction> {
-        self.holds.take_actions()
-    }
-
-    /// Returns true if this node has the address. The Lease isn't enough: another machine may use it.
-    pub fn has_hold(&self, address: IpAddr) -> bool {
-        self.holds.has_hold(address)
-    }
-
-    /// Returns until when another node is known to have had the Lease, or to have it.
-    pub fn held_until(&self) -> Option<Instant> {
-        self.claim.held_until()
-    }
-
-    /// Returns true if another node may have the Lease, even if it wasn't seen to renew it.
-    pub fn may_have_unknown_holder(&self, now: Instant) -> bool {
-        !self.has_api_server() || self.is_taken() && !self.claim.has_expired(now)
     }
 
     /// Returns true if this node is in contact with an API server.
@@ -164,13 +220,70 @@ impl LeaseHolds {
         self.claim.is_watching() || self.claim.is_mine()
     }
 
-    pub fn take_requests(&mut self) -> Vec<LeaseRequest> {
-        std::mem::take(&mut self.requests)
-    }
-
-    /// Whom the Lease names; this node only while it may hold.
+    /// Returns the `holderIdentity` of the Lease, even if it has expired.
     pub fn holder(&self) -> Option<&str> {
         self.claim.holder()
+    }
+
+    /// Returns the node that has the Lease, which may be this one. `None` if it is free or expired.
+    pub fn holder_node(&self, now: Instant) -> Option<NodeId> {
+        if self.is_mine() {
+            return (now < self.deadline.until).then(|| self.me.clone());
+        }
+        self.holder().filter(|_| !self.claim.has_expired(now)).and_then(node_of)
+    }
+}
+
+impl Address {
+    fn new(now: Instant) -> Self {
+        Self { fitness: None, offered_at: now, hold: Hold::Absent, is_added: false, left: None }
+    }
+
+    /// Returns why this node can't have the address.
+    fn obstacle(&self) -> Option<Reason> {
+        match self.fitness {
+            None => Some(Reason::Removed),
+            Some(Fitness::Stopping) => Some(Reason::Stopped),
+            Some(Fitness::Unable) => Some(Reason::Unable),
+            Some(Fitness::Cordoned) => Some(Reason::Cordoned),
+            Some(Fitness::Poor | Fitness::Fit) => None,
+        }
+    }
+
+    fn release(&mut self, ip: IpAddr, reason: Reason) -> Option<HoldEvent> {
+        let is_news = match self.hold {
+            Hold::Absent => false,
+            Hold::Acquired => true,
+            Hold::Leaving(earlier) => reason == Reason::NoMajority && earlier != reason,
+        };
+        is_news.then(|| {
+            self.hold = Hold::Leaving(reason);
+            HoldEvent::Release(ip, Release { reason, to: None })
+        })
+    }
+
+    fn on_removed(&mut self, now: Instant, deadline: Deadline) {
+        let reason = match std::mem::replace(&mut self.hold, Hold::Absent) {
+            Hold::Leaving(reason) => reason,
+            _ if now >= deadline.until => Reason::NoMajority,
+            _ => Reason::Unable,
+        };
+        if std::mem::take(&mut self.is_added) {
+            self.left = Some((now.min(deadline.until), reason));
+        }
+    }
+
+    /// Returns the later of this node's own last hold and that of the `other` one.
+    fn departure(
+        &self,
+        now: Instant,
+        me: &NodeId,
+        other: Option<&LastHolder>,
+    ) -> Option<Departure> {
+        let own = self.left.map(|(until, reason)| LastHolder { node: me.clone(), reason, until });
+        let other = other.filter(|other| self.offered_at <= other.until).cloned();
+        let last = own.into_iter().chain(other).max_by_key(|last| last.until)?;
+        Some(Departure { node: last.node, reason: last.reason, ago: now - last.until })
     }
 }
 

@@ -19,10 +19,9 @@
 //! Nothing here reads a clock or a socket.
 
 mod claim; // the rules
-pub mod faults; // rules broken on purpose
 mod lease_holds; // holds for the addresses, as the claim allows
-mod record;
-pub mod thread; // reads and writes the Lease on a thread of its own // what a Lease says
+mod record; // what a Lease says
+pub mod thread; // reads and writes the Lease on a thread of its own
 
 pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings};
 pub use lease_holds::{LeaseHolds, WatchEvent};

@@ -1,7 +1,7 @@
 //! What the Secret contains, and what this node has to write into it. Pure.
 
-use kube_vip_holds::NodeId;
 use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_holds::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;

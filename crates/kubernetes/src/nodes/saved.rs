@@ -1,8 +1,8 @@
 //! The nodes that were found last, in the state directory: the same texts as in the Secret, as JSON.
 
 use super::node_list::FoundNodes;
-use kube_vip_holds::fingerprint;
 use crate::api::access::{ApiAccess, ApiAccessSource};
+use kube_vip_holds::fingerprint;
 use kube_vip_sys::file;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};

@@ -15,9 +15,9 @@ use crate::services::{
     AddressPools, AddressRange, AllocationPlan, EndpointSlice, KubernetesService, LastChoice,
     ServiceAddresses, ServiceInventory, ServiceUpdate, plan_allocation,
 };
-use kube_vip_sys::runtime::{self, Notify, now};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::host;
+use kube_vip_sys::runtime::{self, Notify, now};
 use log::{Level, warn};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

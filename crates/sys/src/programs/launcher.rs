@@ -12,8 +12,8 @@
 //!
 //! The launcher and its programs end with the daemon. If the launcher ends first, the daemon stops.
 
-use crate::reactor::{self, AsyncFd};
 use crate::capabilities::{self, UserLogin};
+use crate::reactor::{self, AsyncFd};
 use crate::{ipc, process};
 use serde::{Deserialize, Serialize};
 use smol::LocalExecutor;

@@ -7,10 +7,10 @@ pub mod launcher;
 
 pub use launcher::ProgramLauncher;
 
-use crate::reactor;
-use kube_vip_common::secret::SECRET_ENV_VAR;
 use crate::capabilities::UserLogin;
+use crate::reactor;
 use crate::{error_text, process};
+use kube_vip_common::secret::SECRET_ENV_VAR;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use smol::future::or;

@@ -5,9 +5,9 @@
 //! and runs the same code.
 
 use super::blocking::{self, BlockingJob};
-use kube_vip_common::random::SeededRandom;
-use crate::reactor;
 use crate::clock::{self, Instant};
+use crate::reactor;
+use kube_vip_common::random::SeededRandom;
 use smol::LocalExecutor;
 use std::cell::RefCell;
 use std::hash::{BuildHasher, Hasher, RandomState};
