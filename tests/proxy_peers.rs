@@ -4,7 +4,7 @@
 //!   client ─▶ forwarder (sendProxy) ─▶ HAProxy or nginx, which reply with the client address from the header
 //! ```
 #[allow(dead_code)] // written for the forwarder's own tests
-#[path = "forwarder/rig.rs"]
+#[path = "../crates/balancer/tests/forwarder/rig.rs"]
 mod rig;
 
 use kube_vip_config::{BalancerConfig, ProxyVersion};

@@ -43,7 +43,8 @@ fn the_revision_is_the_commit_and_marks_local_changes() {
     assert_eq!(output_of(&dir, "revision"), commit[..10]);
     std::fs::write(dir.join("notes.txt"), "not built").expect("writable");
     assert_eq!(output_of(&dir, "revision"), commit[..10], "what is not built does not count");
-    std::fs::write(dir.join("src/new.rs"), "").expect("writable");
+    std::fs::create_dir(dir.join("crates")).expect("writable");
+    std::fs::write(dir.join("crates/new.rs"), "").expect("writable");
     assert_eq!(output_of(&dir, "revision"), format!("{}-dirty", &commit[..10]));
     // An unpacked tarball inside another repository must not report that repository's revision.
     let inside = dir.join("src");

@@ -17,7 +17,7 @@ mentioned() {
         done
     done
     grep -ohE '`(scripts/[a-z-]+|[a-z_/]+\.rs`)' "${pages[@]}" | tr -d '`' | sort -u | while read -r word; do
-        [[ -e $word || $(find src tests -path "*/$word" -print -quit) ]] || echo "there is no $word"
+        [[ -e $word || $(find src crates tests -path "*/$word" -print -quit) ]] || echo "there is no $word"
     done
 }
 

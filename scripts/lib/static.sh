@@ -29,7 +29,7 @@ revision() {
     local commit
     commit=$(git rev-parse --verify --quiet HEAD) || return 0
     commit=${commit:0:10}
-    [[ -z $(git status --porcelain -- src import patches build.rs Cargo.toml Cargo.lock .cargo) ]] || commit+=-dirty
+    [[ -z $(git status --porcelain -- src crates import patches build.rs Cargo.toml Cargo.lock .cargo) ]] || commit+=-dirty
     echo "$commit"
 }
 

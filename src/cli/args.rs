@@ -94,12 +94,9 @@ pub struct SampleConfigArgs {
 
 /// print a Kubernetes static Pod that runs kube-vip
 #[derive(FromArgs, Debug, PartialEq)]
-#[cfg_attr(
-    feature = "kubernetes",
-    argh(
-        note = "Instead of -c, you can use all flags of `sample config`. `kube-vip kubeadm init` and `kube-vip kubeadm join` do the same as this command. All flags of the Go program's `kube-vip manifest` work, too.",
-        example = "{command_name} --vip 192.168.0.100 --interface eth0 > /etc/kubernetes/manifests/kube-vip.yaml"
-    )
+#[argh(
+    note = "In the program for Kubernetes: instead of -c, you can use all flags of `sample config`. `kube-vip kubeadm init` and `kube-vip kubeadm join` do the same as this command. All flags of the Go program's `kube-vip manifest` work, too.",
+    example = "{command_name} --vip 192.168.0.100 --interface eth0 > /etc/kubernetes/manifests/kube-vip.yaml"
 )]
 #[argh(subcommand, name = "manifest")]
 pub struct SampleManifestArgs {
@@ -110,15 +107,12 @@ pub struct SampleManifestArgs {
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
     /// print a DaemonSet with its permissions, for `kubectl apply -f -`
-    #[cfg(feature = "kubernetes")]
     #[argh(switch)]
     pub daemonset: bool,
     /// print only the permissions
-    #[cfg(feature = "kubernetes")]
     #[argh(switch)]
     pub rbac: bool,
     /// KEY=VALUE, made from the flags of `sample config`
-    #[cfg(feature = "kubernetes")]
     #[argh(option, hidden_help)]
     pub set: Vec<String>,
 }

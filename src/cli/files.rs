@@ -1,10 +1,8 @@
 //! Commands that print or create files: `sample`, `import` and `keygen`.
 
 use super::args::{KeygenArgs, SampleConfigArgs, SampleManifestArgs, collect_overrides};
-#[cfg(feature = "kubernetes")]
 use super::go_program::ADMIN_KUBECONFIG;
 use super::{ProgramExit, print, print_failure, print_problems, print_usage_error};
-#[cfg(feature = "kubernetes")]
 use kube_vip_config::KeyOverride;
 use kube_vip_config::{self as config, ConfigOverrides};
 use kube_vip_common::secret::{self, ClusterSecret};
@@ -17,9 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const POD_TEMPLATE: &str = include_str!("manifest.yaml");
-#[cfg(feature = "kubernetes")]
 const DAEMONSET: &str = include_str!("../../configs/kubernetes/daemonset.yaml");
-#[cfg(feature = "kubernetes")]
 const RIGHTS: &str = include_str!("../../configs/kubernetes/rights.yaml");
 /// Installed beside this program. It is a program of its own because most people need it only once.
 const IMPORT_PROGRAM: &str = "kube-vip-import";
@@ -51,11 +47,14 @@ pub fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
             "--config must be an absolute path on the node, e.g. /etc/kube-vip/config.yaml",
         );
     };
-    #[cfg(feature = "kubernetes")]
-    if args.rbac {
-        return print(RIGHTS.trim_end());
-    } else if !args.set.is_empty() || args.daemonset {
-        return print_manifest_from_flags(&image, &args.set, args.daemonset);
+    if args.rbac || args.daemonset || !args.set.is_empty() {
+        return if !kube_vip_kubernetes::ENABLED {
+            print_usage_error(config::BUILT_WITHOUT_KUBERNETES)
+        } else if args.rbac {
+            print(RIGHTS.trim_end())
+        } else {
+            print_manifest_from_flags(&image, &args.set, args.daemonset)
+        };
     }
     let directory = args.config.parent().and_then(Path::to_str).unwrap_or("/");
     let args = format!("\"start\", \"-c\", {}", config::quote_yaml(path));
@@ -83,7 +82,6 @@ fn render_pod(
 }
 
 /// Prints a manifest in which kube-vip is configured by flags instead of a file.
-#[cfg(feature = "kubernetes")]
 fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) -> ProgramExit {
     let is_set = |name: &str| {
         flags
@@ -130,7 +128,6 @@ fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) 
 
 /// Returns the permissions and the DaemonSet of `configs/kubernetes`, with flags instead of a
 /// configuration file.
-#[cfg(feature = "kubernetes")]
 fn render_daemonset(image: &str, args: &str) -> String {
     let replace = |text: String, key: &str, value: &str| {
         let lines = text.lines().map(|line| match line.trim_start().strip_prefix(key) {

@@ -6,7 +6,6 @@
 //! - Flags for keys of the configuration become `--set NAME=VALUE`.
 
 use super::args::CliArgs;
-#[cfg(feature = "kubernetes")]
 use super::go_program;
 use kube_vip_config as config;
 use kube_vip_common::text::find_nearest;
@@ -24,8 +23,10 @@ pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, String> {
     match words[..] {
         ["--version" | "-v" | "-V"] => return Ok(vec!["version".to_owned()]),
         ["help", ..] => return normalize_args(&[&args[1..], &["--help".to_owned()]].concat()),
+        ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_kubernetes::ENABLED => {
+            return Err(config::BUILT_WITHOUT_KUBERNETES.to_owned());
+        }
         // Commands of the Go program that print manifests.
-        #[cfg(feature = "kubernetes")]
         ["kubeadm", "init" | "join", ..] | ["manifest", "pod" | "daemonset" | "rbac", ..] => {
             let sample_args = ["sample".to_owned(), "manifest".to_owned()];
             let kind = args[1..2].iter().filter(|kind| *kind == "daemonset" || *kind == "rbac");
@@ -34,12 +35,8 @@ pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, String> {
             let args: Vec<String> = sample_args.into_iter().chain(kind).chain(other_args).collect();
             return normalize_args(&args);
         }
-        #[cfg(feature = "kubernetes")]
         ["kubeadm" | "manifest"] | ["kubeadm" | "manifest", "--help" | "-h"] => {
             return Ok(["sample", "manifest", "--help"].map(str::to_owned).to_vec());
-        }
-        ["kubeadm" | "manager" | "manifest", ..] if !cfg!(feature = "kubernetes") => {
-            return Err(config::BUILT_WITHOUT_KUBERNETES.to_owned());
         }
         _ => {}
     }
@@ -64,8 +61,7 @@ pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, String> {
 
 /// Returns true if the command accepts keys of the configuration as flags.
 fn accepts_key_flags(words: &[&str]) -> bool {
-    matches!(words, ["start" | "up", ..] | ["sample", "config", ..])
-        || cfg!(feature = "kubernetes") && matches!(words, ["sample", "manifest", ..])
+    matches!(words, ["start" | "up", ..] | ["sample", "config" | "manifest", ..])
 }
 
 /// Adds a flag, except a switch with `=false`.

@@ -6,7 +6,6 @@ mod control; // commands that ask or change the running node, such as `status` a
 mod drill; // `drill`
 mod files; // commands that print or create files, such as `sample` and `keygen`
 mod flags; // translates between the documented flags and those that argh supports
-#[cfg(feature = "kubernetes")]
 mod go_program; // runs with the settings of the Go program of the same name
 mod logger; // writes the log
 mod setup; // `up`, `join` and `witness`
@@ -75,8 +74,7 @@ pub fn main() -> ExitCode {
 fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
     let args: Result<Vec<String>, _> = args.map(std::ffi::OsString::into_string).collect();
     let Ok(args) = args else { return print_usage_error("an argument is not valid UTF-8") };
-    #[cfg(feature = "kubernetes")]
-    if let Some("manager" | "service") = args.first().map(String::as_str) {
+    if kube_vip_kubernetes::ENABLED && let Some("manager" | "service") = args.first().map(String::as_str) {
         return go_program::run_manager(&args[1..]);
     }
     let args = match flags::normalize_args(&args) {

@@ -52,9 +52,6 @@ fn table() -> Vec<(String, String)> {
 
 #[test]
 fn completions_know_every_command_and_flag() {
-    if cfg!(feature = "kubernetes") && std::env::var_os("KUBE_VIP_BIN").is_none() {
-        return lab::skip("the files are for the program without the commands for Kubernetes");
-    }
     let (commands, table) = (listed_names(&[], "zzzzzzzz").join(" "), table());
     assert!(
         table.len() > 20

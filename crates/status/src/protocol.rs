@@ -1,5 +1,6 @@
 //! Messages on the control socket.
 
+use kube_vip_common::encoding;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
@@ -89,15 +90,13 @@ pub type CommandResult = Result<String, String>;
 
 /// Encodes a message. The end of the stream marks its end.
 pub fn encode_message(message: &impl Serialize) -> Vec<u8> {
-    // This can't fail: it writes to memory, and the messages only contain types that postcard
-    // supports.
-    postcard::to_allocvec(message).unwrap_or_default()
+    // This can't fail: the messages only contain types that the encoding supports.
+    encoding::encode(message).unwrap_or_default()
 }
 
 /// Decodes a message. Returns `None` if it is incomplete or something else.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
-    rest.is_empty().then_some(message)
+    encoding::decode(bytes).ok()
 }
 
 impl ControlCommand {

@@ -1,8 +1,8 @@
 //! A forwarder in its own thread, with clients and backends to test it.
 use kube_vip_balancer::health::CheckedBackendId;
 use kube_vip_balancer::{
-    self, Forwarder, ForwarderConfig, ForwarderHandle, ForwarderLimits, ForwarderOptions,
-    ListenError,
+    Forwarder, ForwarderConfig, ForwarderHandle, ForwarderLimits, ForwarderOptions, ListenError,
+    start_forwarder,
 };
 use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress, HealthCheck};
 use kube_vip_status::BalancerStatus;
@@ -94,7 +94,7 @@ impl Rig {
 
     pub fn with(spec: ForwarderOptions) -> Self {
         let mut rig = Rig {
-            control: balancer::start_forwarder(spec).expect("the listeners can be opened"),
+            control: start_forwarder(spec).expect("the listeners can be opened"),
             ports: Vec::new(),
         };
         let port = |b: &BalancerStatus| {

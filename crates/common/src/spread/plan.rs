@@ -65,7 +65,7 @@ impl SpreadState {
     /// Returns true if this node has to look for connections in its former slots.
     pub fn needs_busy_slots(&self, me: &NodeId, address: IpAddr) -> bool {
         self.table(address).is_some_and(|table| {
-            (table.is_known) && table.server(me).is_some_and(|server| server.former != 0)
+            table.is_known && table.server(me).is_some_and(|server| server.former != 0)
         })
     }
 
@@ -85,8 +85,7 @@ impl SpreadState {
             }
         };
         if let Some(busy) = facts.busy {
-            let busy_slots = busy.slots;
-            plan(me, SlotChange::Finish(busy.version, !busy_slots));
+            plan(me, SlotChange::Finish(busy.version, !busy.slots));
         }
         let listed = servers.iter().find(|server| server.node == *me).map(|own| own.address);
         if let Some(own) = facts.own_address.or(listed) {
@@ -144,7 +143,7 @@ impl SpreadState {
     ///
     /// `losses` are those that it has planned and not written yet. This adds the ones in `planned`.
     pub fn with_losses(&self, losses: &mut Vec<SpreadChange>, planned: &[SpreadChange]) -> Self {
-        for change in planned.iter() {
+        for change in planned {
             if matches!(change, SpreadChange::Server(_, _, SlotChange::Reach(_, false)))
                 && !losses.contains(change)
             {

@@ -172,8 +172,7 @@ impl SlotTable {
             && self.server(node).is_none()
             && self.servers.len() < MAX_SERVERS
         {
-            let (node, is_reachable) = (node.clone(), false);
-            let (owned, next, former) = (0, 0, 0);
+            let (node, is_reachable, owned, next, former) = (node.clone(), false, 0, 0, 0);
             self.servers.push(Server { node, address, weight, is_reachable, owned, next, former });
         }
         let version = self.version;

@@ -202,7 +202,7 @@ fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{self, ConfigOverrides};
+    use crate::ConfigOverrides;
     use kube_vip_common::ip_network::IpNetwork;
     use kube_vip_common::secret::ClusterSecret;
     use kube_vip_sys::host::HostInterface;
@@ -219,7 +219,7 @@ loadBalancers:
 ";
 
     fn resolve(text: &str, overrides: ConfigOverrides) -> ResolvedConfig {
-        let checked = config::check_text(Path::new("f"), text, &overrides)
+        let checked = crate::check_text(Path::new("f"), text, &overrides)
             .expect("the configuration is valid");
         checked.resolve(&[], None).expect("it has a local node")
     }

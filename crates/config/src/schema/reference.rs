@@ -71,7 +71,7 @@ fn render_reference() -> String {
 
 #[test]
 fn the_reference_is_up_to_date() {
-    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/configuration.md");
+    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     let wanted = render_reference();
     if std::env::var_os("BLESS").is_some() {
         std::fs::create_dir_all(file.parent().expect("docs")).expect("the directory");

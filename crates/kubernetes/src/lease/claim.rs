@@ -1,6 +1,6 @@
 //! The rules: what this node may hold, and what to ask of the API server next.
 
-use super::{FoundLease, LeaseRecord, ResourceVersion};
+use super::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};
 use kube_vip_holds::{NodeId, Reason};
 use kube_vip_sys::clock::{Instant, format_utc};
 use std::time::Duration;
@@ -78,6 +78,7 @@ pub struct LeasePreference {
     pub has_no_holds: bool,
     /// The kernel silences the addresses at the end of a hold.
     pub is_fenced: bool,
+    pub addresses: AddressNote,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +136,7 @@ pub struct LeaseClaim {
     must_read_first: bool,
     /// Since when each change is seen.
     watching_since: Option<Instant>,
-    /// Who had the Lease, by the last write of another process that was seen to happen.
+    /// Who had the addresses, by the last write of another process that was seen to happen.
     last_holder: Option<LastHolder>,
     renew_at: Instant,
     retry_after: Instant,
@@ -181,7 +182,7 @@ impl LeaseClaim {
         self.seen.as_ref()?.record.holder.as_deref()
     }
 
-    /// Returns the other process that is known to have had the Lease last, or to have it.
+    /// Returns the other process that is known to have had the addresses last, or to have them.
     pub fn last_holder(&self) -> Option<&LastHolder> {
         self.last_holder.as_ref()
     }
@@ -268,12 +269,15 @@ impl LeaseClaim {
             record.duration.max(self.settings.advertised_duration(false))
         };
         if looked {
-            let (identity, reason, until) = match released {
-                true => (self.holder(), Reason::Handover, now),
-                false => (record.holder.as_deref(), Reason::Lost, now + wait),
+            let identity = if released { self.holder() } else { record.holder.as_deref() };
+            let until = if released { now } else { now + wait };
+            let reason = match record.addresses {
+                AddressNote::Incomplete => None,
+                AddressNote::Left(reason) if released => Some(reason),
+                _ => Some(if released { Reason::Stopped } else { Reason::Lost }),
             };
-            self.last_holder =
-                identity.and_then(node_of).map(|node| LastHolder { node, reason, until });
+            let last = identity.and_then(node_of).zip(reason);
+            self.last_holder = last.map(|(node, reason)| LastHolder { node, reason, until });
         }
         self.seen =
             Some(SeenLease { version, record, seen_at: now, wait, is_mine: mine, is_free: free });
@@ -343,7 +347,7 @@ impl LeaseClaim {
         if now < due {
             return Err(due);
         }
-        Ok(self.make_write(now, kind, wants.is_fenced))
+        Ok(self.make_write(now, kind, wants))
     }
 
     /// When nobody can hold by what is known.
@@ -358,7 +362,13 @@ impl LeaseClaim {
         }
     }
 
-    fn make_write(&mut self, now: Instant, kind: LeaseWriteKind, fenced: bool) -> LeaseRequest {
+    fn make_write(
+        &mut self,
+        now: Instant,
+        kind: LeaseWriteKind,
+        wants: LeasePreference,
+    ) -> LeaseRequest {
+        let fenced = wants.is_fenced;
         let (version, old) =
             self.seen.as_ref().map(|seen| (seen.version, seen.record.clone())).unwrap_or_default();
         let renewed = format_timestamp((self.settings.wall_clock)());
@@ -373,6 +383,7 @@ impl LeaseClaim {
             },
             transitions: old.transitions + u32::from(kind == LeaseWriteKind::Take),
             renewed_at: renewed,
+            addresses: wants.addresses,
         };
         if self.pending_writes.len() == MAX_PENDING_WRITES {
             self.pending_writes.remove(0);

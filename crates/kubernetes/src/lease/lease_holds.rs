@@ -1,13 +1,16 @@
 //! A source of holds: gives all addresses to this node while it has the Lease.
 
 use super::claim::{LastHolder, LeaseClaim, LeasePreference, node_of};
-use super::{FoundLease, LeaseRequest, LeaseResponse, LeaseSettings};
+use super::{AddressNote, FoundLease, LeaseRequest, LeaseResponse, LeaseSettings};
 use kube_vip_holds::{
     Deadline, Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Reason, Release,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
+
+/// An address that left no longer ago than this can't have been given to another machine since.
+const JUST_NOW: Duration = Duration::from_secs(1);
 
 /// One Lease for all addresses: they are together on one node.
 ///
@@ -185,6 +188,7 @@ impl LeaseHolds {
             },
             has_no_holds: self.addresses.values().all(|address| address.hold == Hold::Absent),
             is_fenced: self.fenced,
+            addresses: self.address_note(now),
         };
         match self.claim.next_request(now, wants) {
             Ok(request) => {
@@ -193,6 +197,17 @@ impl LeaseHolds {
             }
             Err(at) => at,
         }
+    }
+
+    fn address_note(&self, now: Instant) -> AddressNote {
+        let mut note = AddressNote::Present;
+        for address in self.addresses.values().filter(|address| !address.is_added) {
+            match address.left {
+                Some((at, reason)) if now - at <= JUST_NOW => note = AddressNote::Left(reason),
+                _ => return AddressNote::Incomplete,
+            }
+        }
+        note
     }
 
     /// Returns the next decision.

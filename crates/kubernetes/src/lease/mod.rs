@@ -25,4 +25,4 @@ pub mod thread; // reads and writes the Lease on a thread of its own
 
 pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings};
 pub use lease_holds::{LeaseHolds, WatchEvent};
-pub use record::{FoundLease, LeaseRecord, ResourceVersion};
+pub use record::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};

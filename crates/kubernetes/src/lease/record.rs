@@ -1,5 +1,6 @@
 //! What a Lease says, as far as it matters.
 
+use kube_vip_holds::Reason;
 use std::time::Duration;
 
 /// Numbers of versions of one object grow with each write.
@@ -8,7 +9,7 @@ pub type ResourceVersion = u64;
 /// What the Lease says; none: there is no such Lease.
 pub type FoundLease = Option<(ResourceVersion, LeaseRecord)>;
 
-/// `spec` of a Lease.
+/// `spec` of a Lease, and one annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct LeaseRecord {
     /// `holderIdentity`: a run of a node. None: it was released.
@@ -21,4 +22,20 @@ pub struct LeaseRecord {
     pub acquired_at: String,
     /// `leaseTransitions`: how often the holder has changed.
     pub transitions: u32,
+    pub addresses: AddressNote,
+}
+
+/// What the writer of a Lease says about its addresses. Safety doesn't depend on it.
+///
+/// The next holder needn't look for another machine that uses an address, but only if the last one
+/// really had it. Having the Lease isn't enough: that node may have found such a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum AddressNote {
+    /// It has all of them. Other programs write no note, which means this.
+    #[default]
+    Present,
+    /// It lacks at least one.
+    Incomplete,
+    /// It had all of them until a moment ago.
+    Left(Reason),
 }

@@ -8,7 +8,7 @@ use crate::api::objects::ObjectMeta;
 use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
 use crate::api::watch::{CollectionWatch, ObjectEvent};
 use crate::lease::{
-    FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, ResourceVersion, WatchEvent,
+    AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, ResourceVersion, WatchEvent,
 };
 use kube_vip_sys::runtime;
 use serde::Deserialize;
@@ -16,6 +16,9 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
+
+/// The annotation that contains the [`AddressNote`].
+const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
 
 #[derive(Clone, Debug)]
 pub struct LeaseThreadSettings {
@@ -184,6 +187,11 @@ impl LeaseObject {
             renewed_at: spec.renew_time.unwrap_or_default(),
             acquired_at: spec.acquire_time.unwrap_or_default(),
             transitions: spec.lease_transitions.unwrap_or_default(),
+            addresses: match metadata.annotations.get(ADDRESS_NOTE) {
+                None => AddressNote::Present,
+                Some(note) => serde_json::from_value(note.as_str().into())
+                    .map_or(AddressNote::Incomplete, AddressNote::Left),
+            },
         };
         Some((metadata.resource_version.parse().ok()?, record))
     }
@@ -197,6 +205,11 @@ pub fn lease_json(
     record: &LeaseRecord,
 ) -> String {
     let time = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let annotations = match record.addresses {
+        AddressNote::Present => serde_json::json!({}),
+        AddressNote::Incomplete => serde_json::json!({ ADDRESS_NOTE: "Incomplete" }),
+        AddressNote::Left(reason) => serde_json::json!({ ADDRESS_NOTE: reason }),
+    };
     serde_json::json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
@@ -204,6 +217,7 @@ pub fn lease_json(
             "name": name,
             "namespace": namespace,
             "resourceVersion": version.map(|version| version.to_string()),
+            "annotations": annotations,
         },
         "spec": {
             "holderIdentity": record.holder.as_deref().unwrap_or_default(),
@@ -228,10 +242,11 @@ mod tests {
             renewed_at: "2026-12-17T17:00:00.123456Z".into(),
             acquired_at: "2026-12-17T16:00:00.000001Z".into(),
             transitions: 3,
+            addresses: AddressNote::Incomplete,
         };
-        for record in
-            [record, LeaseRecord { duration: Duration::from_secs(3), ..LeaseRecord::default() }]
-        {
+        let addresses = AddressNote::Left(kube_vip_holds::Reason::Stopped);
+        let released = LeaseRecord { addresses, ..LeaseRecord::default() };
+        for record in [record, released, LeaseRecord::default()] {
             let lease: LeaseObject = serde_json::from_str(&lease_json(
                 "kube-system",
                 "plndr-cp-lock",

@@ -1,16 +1,15 @@
 //! The Kubernetes client with an API server that replies late, incompletely or incorrectly.
-#![cfg(feature = "kubernetes")]
 
 mod server;
 mod services;
 
-use kube_vip::{reactor, runtime};
 use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::api::{
     ApiAccessSource, ApiClient, ApiRequest, CollectionWatch, ObjectEvent, ObjectMeta,
 };
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
 use kube_vip_kubernetes::lease::{LeaseRecord, LeaseRequest, LeaseResponse, WatchEvent};
+use kube_vip_sys::{reactor, runtime};
 use serde::Deserialize;
 use server::{ReceivedRequest, Reply, Server};
 use smol::LocalExecutor;

@@ -1,16 +1,15 @@
 //! The rules for holders elected by a Lease, in a simulated cluster: thousands of hours with lost
 //! replies, stalls, broken watches and a database that loses writes.
-#![cfg(feature = "kubernetes")]
 
+mod events; // what a node is told about its addresses
 mod node; // a machine: its clock, the rules and its keeper
 mod store; // the API server and its database
 mod world; // all faults, and the check for two holders
 
-use kube_vip_kubernetes::lease::faults::{LeaseFault, inject_fault};
 use world::{Outcome, Scene, run};
 
 /// Number of hours to simulate. To simulate more: `LEASE_HOURS=1000 cargo test --profile simulate
-/// --features kubernetes --test lease`
+/// -p kube-vip-kubernetes --test lease`
 fn hours() -> u64 {
     std::env::var("LEASE_HOURS").ok().and_then(|text| text.parse().ok()).unwrap_or(24)
 }
@@ -54,44 +53,7 @@ fn a_dead_node_is_replaced_after_a_lease_and_a_stopped_one_at_once() {
     }
 }
 
-#[test]
-fn each_rule_is_needed() {
-    use LeaseFault::{
-        CountFromReply, EarlyRelease, IgnoreMissingFence, IgnoreWatchGap, MatchNodeNameOnly,
-        NoSafetyMargin, NoVersionCheck, TrustFirstRead,
-    };
-    let all = [
-        CountFromReply,
-        NoSafetyMargin,
-        IgnoreWatchGap,
-        TrustFirstRead,
-        EarlyRelease,
-        MatchNodeNameOnly,
-        IgnoreMissingFence,
-        NoVersionCheck,
-    ];
-    let is_missed = |rule: &LeaseFault| {
-        // These two matter only once in hundreds of hours, so begin shortly before.
-        let first = match rule {
-            EarlyRelease => 655,
-            IgnoreWatchGap => 70,
-            _ => 0,
-        };
-        inject_fault(Some(*rule));
-        let found =
-            (first..first + 1000).find(|seed| run(*seed, Scene::Worst).two_holders.is_some());
-        inject_fault(None);
-        println!(
-            "{rule:?}: {}",
-            found.map_or("not found".to_owned(), |seed| format!("found in hour {}", seed + 1))
-        );
-        found.is_none()
-    };
-    let missed: Vec<LeaseFault> = all.into_iter().filter(is_missed).collect();
-    assert_eq!(missed, [], "broken without two holders");
-}
-
-/// To see one hour in detail: `LEASE_SEED=7 LEASE_TRACE=1 cargo test --features kubernetes --test
+/// To see one hour in detail: `LEASE_SEED=7 LEASE_TRACE=1 cargo test -p kube-vip-kubernetes --test
 /// lease one_hour -- --nocapture`
 #[test]
 fn one_hour() {

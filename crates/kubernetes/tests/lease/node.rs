@@ -1,8 +1,7 @@
 //! A machine: a clock that runs too fast or too slow, the rules under test, and a keeper.
 
-use kube_vip_holds::{Fitness, Hold, HoldAction, HoldId};
+use kube_vip_holds::{Fitness, HoldEvent, HoldInput, Instant, Offer};
 use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings, WatchEvent};
-use kube_vip_sys::clock::Instant;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -19,7 +18,6 @@ static WALL: AtomicU64 = AtomicU64::new(0);
 /// An address that answers on a machine.
 #[derive(Clone, Copy, Debug)]
 pub struct PresentAddress {
-    pub hold: HoldId,
     /// In true time.
     pub until: u64,
     /// It is being removed and disappears at this time.
@@ -39,6 +37,8 @@ pub struct Node {
     rate: u64,
     offset: u64,
     pub fenced: bool,
+    /// When all addresses stop answering, in true time.
+    deadline: u64,
     pub present: BTreeMap<IpAddr, PresentAddress>,
     /// The addresses were left by a machine that died, so nothing renews them.
     pub left: bool,
@@ -61,7 +61,7 @@ impl Node {
             wall_clock: || Duration::from_micros(WALL.fetch_add(1, Relaxed)),
         };
         let started = local(now, rate, offset);
-        let rules = LeaseHolds::new(set, run, &[VIP], started);
+        let rules = LeaseHolds::new(set, started);
         let (present, left, frozen, watch) = (BTreeMap::new(), false, 0, None);
         let mut node = Self {
             name: name.into(),
@@ -69,6 +69,7 @@ impl Node {
             rate,
             offset,
             fenced,
+            deadline: 0,
             present,
             left,
             frozen,
@@ -76,7 +77,7 @@ impl Node {
             watch,
             wake: now,
         };
-        node.rules.set_fitness(VIP, Fitness::Fit);
+        node.offer(now, Fitness::Fit);
         node.rules.set_fenced(started, fenced);
         node
     }
@@ -106,33 +107,38 @@ impl Node {
         loop {
             next = self.rules.tick(self.local(now));
             asks.extend(self.rules.take_requests());
-            let out = self.rules.take_actions();
+            let out: Vec<_> = std::iter::from_fn(|| self.rules.poll_event()).collect();
             if out.is_empty() {
                 break;
             }
-            gained.extend(out.into_iter().filter_map(|order| self.obey(now, order)));
+            gained.extend(out.into_iter().flat_map(|event| self.obey(now, event)));
         }
         let due = self.present.values().map(PresentAddress::ends).min();
         self.wake = due.unwrap_or(u64::MAX).min(self.world(next) + MS);
         (asks, gained)
     }
 
-    fn obey(&mut self, now: u64, order: HoldAction) -> Option<IpAddr> {
-        match order {
-            HoldAction::Hold { address, hold: Hold { id: hold, until, .. } } => {
-                let until = self.world(until).max(now + MS / 1000);
-                self.present.insert(address, PresentAddress { hold, until, leaves: None });
-                Some(address)
+    fn obey(&mut self, now: u64, event: HoldEvent) -> Vec<IpAddr> {
+        match event {
+            HoldEvent::Deadline(deadline) => {
+                self.deadline = self.world(deadline.until).max(now + MS / 1000);
+                self.present.values_mut().for_each(|present| present.until = self.deadline);
+                return self.present.keys().copied().collect();
             }
-            HoldAction::Release { address, hold, .. } => {
-                let takes = if hold.number % 2 == 0 { 20 } else { 3 };
-                self.present
-                    .entry(address)
-                    .and_modify(|present| present.leaves = Some(now + takes * MS));
-                None
+            HoldEvent::Acquire(address, _) => {
+                self.present.insert(address, PresentAddress { until: self.deadline, leaves: None });
+                self.rules.handle(HoldInput::Added(address), self.local(now));
+                return vec![address];
             }
-            _ => None,
+            HoldEvent::Release(address, _) => {
+                let takes = if (now / MS).is_multiple_of(2) { 20 } else { 3 };
+                if let Some(present) = self.present.get_mut(&address) {
+                    present.leaves.get_or_insert(now + takes * MS);
+                }
+            }
+            HoldEvent::Token(..) => {}
         }
+        Vec::new()
     }
 
     /// The keeper removes an address at its deadline, whatever the daemon does. The daemon is
@@ -148,9 +154,8 @@ impl Node {
             .map(|(address, _)| *address)
             .collect();
         for address in over {
-            if let Some(present) = self.present.remove(&address) {
-                self.rules.on_address_removed(address, present.hold);
-            }
+            self.present.remove(&address);
+            self.rules.handle(HoldInput::Removed(address), self.local(now));
             self.left = false;
         }
     }
@@ -160,10 +165,7 @@ impl Node {
     pub fn left_from(&self, now: u64, outlives: u64) -> BTreeMap<IpAddr, PresentAddress> {
         let all = self.present.iter().filter(|(_, present)| present.ends() > now);
         all.map(|(address, present)| {
-            (
-                *address,
-                PresentAddress { until: present.ends() + outlives, leaves: None, ..*present },
-            )
+            (*address, PresentAddress { until: present.ends() + outlives, leaves: None })
         })
         .collect()
     }
@@ -171,6 +173,11 @@ impl Node {
     /// Returns until when the address answers here, in true time.
     pub fn answers_until(&self, address: IpAddr) -> Option<u64> {
         self.present.get(&address).map(PresentAddress::ends)
+    }
+
+    pub fn offer(&mut self, now: u64, fitness: Fitness) {
+        let offer = Offer { fitness, ..Offer::default() };
+        self.rules.handle(HoldInput::Offer(VIP, Some(offer)), self.local(now));
     }
 
     pub fn step_aside(&mut self, now: u64) {

@@ -30,8 +30,7 @@ impl Store {
         record: &LeaseRecord,
     ) -> Option<ResourceVersion> {
         let present = self.found().map(|(version, _)| version);
-        (expected == present || expected == Some(ResourceVersion::MAX))
-            .then(|| self.write(Some(record.clone())))
+        (expected == present).then(|| self.write(Some(record.clone())))
     }
 
     pub fn write(&mut self, record: Option<LeaseRecord>) -> ResourceVersion {

@@ -304,7 +304,7 @@ impl World {
             self.held_until = now; // from now on, measure how long there is no holder
             match self.scene {
                 Scene::Dies => self.nodes[holder].frozen = u64::MAX,
-                Scene::Stops => self.nodes[holder].rules.set_fitness(VIP, Fitness::Broken),
+                Scene::Stops => self.nodes[holder].offer(now, Fitness::Stopping),
                 _ => self.nodes[holder].step_aside(now),
             }
             return self.turn(holder);
@@ -325,9 +325,9 @@ impl World {
             2 | 3 => self.nodes[index].frozen = now + self.below(8000) * MS,
             4 | 5 => self.restart(index),
             6 => {
-                let fitness = [Fitness::Fit, Fitness::Poor, Fitness::Barred, Fitness::Broken]
+                let fitness = [Fitness::Fit, Fitness::Poor, Fitness::Cordoned, Fitness::Unable]
                     [self.below(4) as usize];
-                self.nodes[index].rules.set_fitness(VIP, fitness);
+                self.nodes[index].offer(now, fitness);
             }
             9 => self.break_watch(index),
             7 if self.one_in(3) => {
@@ -335,7 +335,7 @@ impl World {
                 self.notify_watches();
             }
             _ => {
-                (0..3).for_each(|index| self.nodes[index].rules.set_fitness(VIP, Fitness::Fit));
+                (0..3).for_each(|index| self.nodes[index].offer(now, Fitness::Fit));
                 self.nodes[index].step_aside(now);
             }
         }

@@ -15,6 +15,7 @@
 use crate::capabilities::{self, UserLogin};
 use crate::reactor::{self, AsyncFd};
 use crate::{ipc, process};
+use kube_vip_common::encoding;
 use serde::{Deserialize, Serialize};
 use smol::LocalExecutor;
 use smol::future::{or, pending};
@@ -132,12 +133,12 @@ async fn request_launch(
         let (own_end, launcher_end) = ipc::socket_pair()?;
         let program = (user.to_owned(), command.to_vec());
         let request = LaunchRequest { program, variables: variables.to_vec() };
-        let request = postcard::to_allocvec(&request).map_err(io::Error::other)?;
+        let request = encoding::encode(&request).map_err(io::Error::other)?;
         ipc::send(launcher, &request, Some(&launcher_end))?;
         drop(launcher_end);
         let (own_end, mut buffer) = (AsyncFd::new(own_end)?, [0; 4096]);
         let (n, _) = own_end.read_with(|end| ipc::receive(end, &mut buffer)).await?;
-        postcard::from_bytes(&buffer[..n]).map_err(io::Error::other)
+        encoding::decode(&buffer[..n]).map_err(io::Error::other)
     };
     launched
         .await
@@ -161,7 +162,7 @@ fn serve_requests(
                     Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
                     received => received?,
                 };
-            let request = postcard::from_bytes::<LaunchRequest>(&buffer[..n]).ok().zip(caller);
+            let request = encoding::decode::<LaunchRequest>(&buffer[..n]).ok().zip(caller);
             // a message of `reload_programs`, or a program that a reload may have added
             if request.as_ref().is_none_or(|(request, _)| !allowed.contains_key(&request.program)) {
                 allowed = read_programs().map_or(allowed, look_up_users);
@@ -221,7 +222,7 @@ async fn handle_request(
         Err(String::new())
     };
     let result = or(finished, cancelled).await;
-    ipc::send(caller.get_ref(), &postcard::to_allocvec(&result).unwrap_or_default(), None)
+    ipc::send(caller.get_ref(), &encoding::encode(&result).unwrap_or_default(), None)
 }
 
 /// Rejects variables that could change how a program runs, because an attacker may control the
@@ -312,7 +313,7 @@ mod tests {
         let (daemon, launcher_end) = ipc::socket_pair().expect("a socket");
         let (own_end, caller_end) = ipc::socket_pair().expect("a socket");
         let request = LaunchRequest { program: program.clone(), variables: vec![] };
-        let request = postcard::to_allocvec(&request).expect("serializable");
+        let request = encoding::encode(&request).expect("serializable");
         ipc::send(&daemon, &request, Some(&caller_end)).expect("there is room");
         drop((own_end, caller_end));
         let thread = std::thread::spawn(move || {

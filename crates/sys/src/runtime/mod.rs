@@ -7,6 +7,8 @@ mod blocking;
 mod env;
 mod notify;
 mod tasks;
+#[cfg(test)]
+mod tests;
 
 pub use blocking::BlockingJob;
 pub use env::{

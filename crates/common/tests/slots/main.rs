@@ -1,10 +1,9 @@
 //! A simulation of nodes that serve an address together. The slots change by the rules in
 //! `src/spread`, while the log, the kernels and the clients are late by random times.
 
-use crate::rng::Rng;
+use kube_vip_common::random::SeededRandom;
 use kube_vip_common::spread::{
-    AddressFacts, BusySlots, ProbeHistory, SLOT_COUNT, Slots, SpreadChange, SpreadFault,
-    SpreadState, inject_fault,
+    AddressFacts, BusySlots, ProbeHistory, SLOT_COUNT, Slots, SpreadChange, SpreadState,
 };
 use kube_vip_holds::NodeId;
 use std::collections::VecDeque;
@@ -65,6 +64,31 @@ struct World {
     connection_count: u64,
 }
 
+struct Rng(SeededRandom);
+
+impl Rng {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0.next_below(bound)
+    }
+
+    fn within(&mut self, low: u64, high: u64) -> u64 {
+        low + self.below(high - low + 1)
+    }
+
+    fn unit(&mut self) -> f64 {
+        self.0.next_u64() as f64 / u64::MAX as f64
+    }
+
+    fn chance(&mut self, probability: f64) -> bool {
+        self.unit() < probability
+    }
+
+    /// Like `within`, but each order of magnitude is equally likely.
+    fn spread(&mut self, low: u64, high: u64) -> u64 {
+        (low as f64 * (high as f64 / low as f64).powf(self.unit())) as u64
+    }
+}
+
 fn own_address(node: usize) -> IpAddr {
     [10, 0, 0, node as u8].into()
 }
@@ -73,7 +97,7 @@ fn own_address(node: usize) -> IpAddr {
 fn simulate(seed: u64) -> Result<u64, String> {
     let id = |n| NodeId::new(&format!("n{n}")).expect("a valid name");
     let mut world = World {
-        rng: Rng::new(seed),
+        rng: Rng(SeededRandom::new(seed)),
         now: 0,
         ids: (0..NODES).map(id).collect(),
         nodes: (0..NODES).map(|_| Node { weight: 1, ..Node::default() }).collect(),
@@ -306,26 +330,4 @@ fn no_change_of_slots_breaks_a_connection() {
     let counts =
         (0..world_count()).map(|seed| simulate(seed).unwrap_or_else(|why| panic!("{why}")));
     println!("{} connections", counts.sum::<u64>());
-}
-
-#[test]
-fn every_rule_for_slots_is_needed() {
-    use SpreadFault::*;
-    for fault in [
-        OneStep,
-        KnownTooLate,
-        NoFormerOwner,
-        FinishBeforeKnown,
-        FinishOutdated,
-        FinishBusy,
-        SilentKeepsClients,
-        LostWaitsForLog,
-        HolderForgetsClients,
-        LostIsForgotten,
-        NoProbes,
-    ] {
-        inject_fault(Some(fault));
-        let found = (0..100).find_map(|seed| simulate(seed).err());
-        println!("{fault:?}: {}", found.unwrap_or_else(|| panic!("{fault:?} goes unnoticed")));
-    }
 }

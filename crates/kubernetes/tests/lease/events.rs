@@ -1,0 +1,188 @@
+//! What a node is told about its addresses, step by step, with an API server that answers at once.
+
+use crate::node::{LEASE, UNFENCED_DELAY};
+use crate::store::Store;
+use kube_vip_holds::{
+    Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Offer, Reason, Release,
+};
+use kube_vip_kubernetes::lease::{
+    LeaseHolds, LeaseRequest, LeaseResponse, LeaseSettings, WatchEvent,
+};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+const FIRST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
+const A: usize = 0;
+const B: usize = 1;
+
+/// Two nodes that are fit for two addresses. `a` is the quicker one.
+struct Pair {
+    nodes: [LeaseHolds; 2],
+    store: Store,
+    now: Instant,
+}
+
+impl Pair {
+    /// Returns them after `a` has taken the Lease, with its events.
+    fn start() -> (Self, Vec<HoldEvent>) {
+        let now = Instant::default();
+        let nodes = [("a_1", 0), ("b_2", 500)].map(|(identity, delay)| {
+            let settings = LeaseSettings {
+                holder_identity: identity.into(),
+                lease: LEASE,
+                takeover_delay: Duration::from_millis(delay),
+                kernel_removal_delay: UNFENCED_DELAY,
+                wall_clock: kube_vip_sys::clock::wall_time,
+            };
+            let mut node = LeaseHolds::new(settings, now);
+            node.set_fenced(now, true);
+            node.handle_event(now, WatchEvent::Started(None));
+            node.handle(offer(FIRST, Fitness::Fit), now);
+            node.handle(offer(SECOND, Fitness::Fit), now);
+            node
+        });
+        let mut pair = Self { nodes, store: Store::default(), now };
+        let events = pair.next_events(A);
+        (pair, events)
+    }
+
+    fn tell(&mut self, node: usize, inputs: &[HoldInput]) {
+        inputs.iter().for_each(|input| self.nodes[node].handle(*input, self.now));
+    }
+
+    /// Lets one node run, without time passing.
+    fn turn(&mut self, node: usize) -> Vec<HoldEvent> {
+        self.nodes[node].tick(self.now);
+        if let Some(request) = self.nodes[node].take_requests().pop() {
+            self.answer(node, request);
+            self.nodes[node].tick(self.now);
+        }
+        std::iter::from_fn(|| self.nodes[node].poll_event()).collect()
+    }
+
+    fn answer(&mut self, node: usize, request: LeaseRequest) {
+        let LeaseRequest::Write { expected, record } = request else { panic!("nothing to read") };
+        let version = self.store.put(expected, &record).expect("no conflict");
+        let written = WatchEvent::Response(LeaseResponse::Written(version));
+        self.nodes[node].handle_event(self.now, written);
+        self.nodes[1 - node].handle_event(self.now, WatchEvent::Changed(self.store.found()));
+    }
+
+    /// Lets one node run until it has something to say.
+    fn next_events(&mut self, node: usize) -> Vec<HoldEvent> {
+        let mut steps = (0..1000).map(|_| {
+            self.now += Duration::from_millis(10);
+            self.turn(node)
+        });
+        steps.find(|events| !events.is_empty()).expect("events within 10 s")
+    }
+}
+
+fn offer(address: IpAddr, fitness: Fitness) -> HoldInput {
+    HoldInput::Offer(address, Some(Offer { fitness, ..Offer::default() }))
+}
+
+fn release(address: IpAddr, reason: Reason) -> HoldEvent {
+    HoldEvent::Release(address, Release { reason, to: None })
+}
+
+fn node_a() -> NodeId {
+    NodeId::new("a").expect("a name")
+}
+
+/// Returns the departures of the addresses that are acquired.
+fn departures(events: Vec<HoldEvent>) -> Vec<Option<Departure>> {
+    let departure = |event| match event {
+        HoldEvent::Acquire(_, departure) => Some(departure),
+        _ => None,
+    };
+    events.into_iter().filter_map(departure).collect()
+}
+
+#[test]
+fn one_deadline_comes_first_and_a_token_after_each_address() {
+    use HoldEvent::{Acquire, Deadline, Token};
+    let (mut pair, events) = Pair::start();
+    assert!(matches!(events[0], Deadline(deadline) if deadline.is_fenced), "{events:?}");
+    let rest = [Acquire(FIRST, None), Token(FIRST, 1), Acquire(SECOND, None), Token(SECOND, 1)];
+    assert_eq!(events[1..], rest);
+    assert!(matches!(pair.next_events(A)[..], [Deadline(_)]), "a renewal is one event");
+    for node in &pair.nodes {
+        assert_eq!(node.holder_node(pair.now), Some(node_a()));
+        assert_eq!(node.holder_node(pair.now + LEASE), None);
+    }
+}
+
+#[test]
+fn an_expired_hold_is_not_extended_while_any_address_is_left() {
+    let (mut pair, events) = Pair::start();
+    let HoldEvent::Deadline(deadline) = events[0] else { panic!("{events:?}") };
+    pair.now = deadline.until - Duration::from_millis(1);
+    pair.nodes[A].tick(pair.now);
+    let renewal = pair.nodes[A].take_requests().pop().expect("a renewal");
+    pair.now = deadline.until;
+    pair.answer(A, renewal);
+    assert_eq!(pair.turn(A), [FIRST, SECOND].map(|address| release(address, Reason::NoMajority)));
+    pair.tell(A, &[HoldInput::Removed(FIRST)]);
+    assert_eq!(pair.turn(A), []);
+    pair.tell(A, &[HoldInput::Removed(SECOND)]);
+    assert_eq!(departures(pair.turn(A)).len(), 2);
+}
+
+#[test]
+fn the_lease_is_released_after_the_last_address_and_says_why() {
+    let (mut pair, _) = Pair::start();
+    pair.tell(A, &[FIRST, SECOND].map(HoldInput::Added));
+    pair.nodes[A].step_aside(pair.now + LEASE);
+    assert_eq!(pair.turn(A), [FIRST, SECOND].map(|address| release(address, Reason::Handover)));
+    for address in [FIRST, SECOND] {
+        assert_eq!(pair.nodes[B].holder_node(pair.now), Some(node_a()));
+        pair.tell(A, &[HoldInput::Removed(address)]);
+        pair.turn(A);
+    }
+    let ago = Duration::from_millis(500);
+    let left = Some(Departure { node: node_a(), reason: Reason::Handover, ago });
+    assert_eq!(departures(pair.next_events(B)), [left.clone(), left]);
+}
+
+#[test]
+fn a_silent_holder_has_had_the_addresses_until_its_lease_ends() {
+    let (mut pair, _) = Pair::start();
+    pair.tell(A, &[FIRST, SECOND].map(HoldInput::Added));
+    pair.next_events(A);
+    let ago = Duration::from_millis(500);
+    let lost = Some(Departure { node: node_a(), reason: Reason::Lost, ago });
+    assert_eq!(departures(pair.next_events(B)), [lost.clone(), lost]);
+}
+
+/// The record looks the same, but the database may have lost newer writes of its holder.
+#[test]
+fn a_node_waits_again_after_a_break_in_its_watch() {
+    let (mut pair, _) = Pair::start();
+    pair.nodes[B].handle_event(pair.now, WatchEvent::Lost);
+    pair.now += LEASE * 10;
+    let watching_since = pair.now;
+    pair.nodes[B].handle_event(pair.now, WatchEvent::Started(pair.store.found()));
+    pair.next_events(B);
+    assert!(pair.now - watching_since >= LEASE);
+}
+
+/// Otherwise the next node would take the address from the other machine, without asking.
+#[test]
+fn a_node_that_found_an_address_in_use_is_not_its_last_holder() {
+    let (mut pair, _) = Pair::start();
+    pair.tell(A, &[HoldInput::Added(FIRST), offer(SECOND, Fitness::Unable)]);
+    assert_eq!(pair.turn(A), [release(SECOND, Reason::Unable)]);
+    pair.tell(A, &[HoldInput::Removed(SECOND)]);
+    pair.next_events(A);
+    assert_eq!(departures(pair.next_events(B))[1], None);
+}
+
+#[test]
+fn a_node_is_its_own_last_holder_only_if_the_address_was_added() {
+    let (mut pair, _) = Pair::start();
+    pair.tell(A, &[HoldInput::Added(FIRST), HoldInput::Removed(FIRST), HoldInput::Removed(SECOND)]);
+    let own = Departure { node: node_a(), reason: Reason::Unable, ago: Duration::ZERO };
+    assert_eq!(departures(pair.turn(A)), [Some(own), None]);
+}
