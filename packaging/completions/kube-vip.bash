@@ -3,7 +3,7 @@ _kube_vip() {
     local words='sample check start status top handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version'
     case "${COMP_WORDS[*]:1:COMP_CWORD-1} " in
     'sample config '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
-    'sample manifest '*) words='--image --config --help' ;;
+    'sample manifest '*) words='--image --config --daemonset --rbac --help' ;;
     'sample '*) words='config manifest' ;;
     'check '*) words='--config --here --help' ;;
     'start '*) words='--config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;

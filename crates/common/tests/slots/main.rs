@@ -1,5 +1,5 @@
 //! A simulation of nodes that serve an address together. The slots change by the rules in
-//! `src/spread`, while the log, the kernels and the clients are late by random times.
+//! `crates/common/src/spread`, while the log, the kernels and the clients are late by random times.
 
 use kube_vip_common::random::SeededRandom;
 use kube_vip_common::spread::{
