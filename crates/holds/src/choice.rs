@@ -117,7 +117,8 @@ impl<'a> Bidder<'a> {
     pub fn choose(bidders: &[Self]) -> Option<Self> {
         let is_held = bidders.iter().any(|bidder| bidder.bid.is_holding());
         bidders.iter().copied().max_by_key(|&Bidder { node, run, bid }| {
-            let has_to_wait = is_held && matches!(bid.stance, Stance::Probation | Stance::Returning);
+            let has_to_wait =
+                is_held && matches!(bid.stance, Stance::Probation | Stance::Returning);
             let preference = if has_to_wait { 0 } else { bid.preference };
             let tenure = (bid.is_holding(), bid.is_incumbent());
             let weight = rendezvous(bid.anchor, node);

@@ -15,6 +15,8 @@ pub enum HoldInput {
     /// An acquired address is on its interface now.
     Added(IpAddr),
     /// An acquired address is certainly gone, whether or not it was released. Reported once.
+    ///
+    /// It is acquired again at once, unless the offer has become [`Fitness::Unable`] before.
     Removed(IpAddr),
 }
 
@@ -62,10 +64,14 @@ pub struct Release {
 }
 
 /// How the last hold of an address ended. Safety doesn't depend on it.
+///
+/// A hold counts from [`HoldInput::Added`]. Voters that have restarted, or were cut off, may only
+/// know an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Departure {
     pub node: NodeId,
     pub reason: Reason,
-    /// How long ago that node was last known to have the address.
+    /// How long ago that node last had the address. It may be too small by one lease, and by the
+    /// delay of two messages.
     pub ago: Duration,
 }

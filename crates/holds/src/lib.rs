@@ -23,7 +23,8 @@
 //! 3. The candidate's deadline comes before the session expires: it counts from when a heartbeat
 //!    was *sent*, and allows for wrong clocks and for the time to remove an address.
 //! 4. A voter that restarts has forgotten its grants. So it grants nothing for as long as the
-//!    longest lease that it has acknowledged, which is on its disk.
+//!    longest lease that it has acknowledged, which is on its disk. Only if every member says that
+//!    it has had no session with this node, there is nothing to wait for.
 //! 5. A voter ignores a candidate that counts its majority by an older list of members.
 //!
 //! Which node *should* hold an address is a separate question, and `choice.rs` answers it. A wrong

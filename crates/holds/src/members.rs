@@ -44,8 +44,9 @@ impl Members {
 
     /// Returns true if `agrees` is true for a majority of the voters.
     pub fn has_majority(&self, agrees: impl Fn(&NodeId) -> bool) -> bool {
-        let is_majority =
-            |set: &BTreeSet<NodeId>| set.iter().filter(|voter| agrees(voter)).count() > set.len() / 2;
+        let is_majority = |set: &BTreeSet<NodeId>| {
+            set.iter().filter(|voter| agrees(voter)).count() > set.len() / 2
+        };
         !self.is_empty() && self.voter_sets.iter().all(is_majority)
     }
 
@@ -64,11 +65,13 @@ impl Members {
         self.voter_sets.iter().map(of_set).min().flatten()
     }
 
-    /// Returns the list in which `node` has no vote, unless it has the only one.
-    pub(crate) fn without(&self, node: &NodeId) -> Self {
+    /// Returns a list whose majorities are also majorities of the voters other than `node`.
+    ///
+    /// The whole sets stay. Otherwise, two nodes that each leave out their own vote could both win.
+    pub(crate) fn doubting(&self, node: &NodeId) -> Self {
         let mut members = self.clone();
-        for set in members.voter_sets.iter_mut().filter(|set| set.len() > 1) {
-            set.remove(node);
+        for set in self.voter_sets.iter().filter(|set| set.len() > 1) {
+            members.voter_sets.push(set.iter().filter(|voter| *voter != node).cloned().collect());
         }
         members
     }

@@ -29,10 +29,16 @@ pub enum CandidateMessage {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum VoterMessage {
     /// The reply to `Hello`, also sent when a session has expired. Replaces all earlier grants.
-    Welcome { session: SessionId, grants: Vec<(Grant, Option<Recall>)> },
+    Welcome {
+        session: SessionId,
+        grants: Vec<(Grant, Option<Recall>)>,
+    },
     Grant(Grant),
     /// Asks the candidate to return a grant, or withdraws that request.
-    Recall { address: IpAddr, recall: Option<Recall> },
+    Recall {
+        address: IpAddr,
+        recall: Option<Recall>,
+    },
 }
 
 /// No other session gets this address until it is returned, or until this session expires.

@@ -1,7 +1,9 @@
 //! One address at a candidate: what to bid for it, and when to acquire or release it.
 
 use super::{Outlook, Urgency};
-use crate::{Bid, Departure, Fitness, Instant, Members, NodeId, Offer, Reason, Recall, Release, Stance};
+use crate::{
+    Bid, Departure, Fitness, Instant, Members, NodeId, Offer, Reason, Recall, Release, Stance,
+};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -21,17 +23,25 @@ pub(super) struct Address {
     pub state: AddressState,
     /// `None` once the address has left the configuration.
     pub offer: Option<Offer>,
-    /// The voters that grant the address, with their recalls.
-    pub grants: BTreeMap<NodeId, Option<Recall>>,
-    /// The newest departure that one of them knows, and when that arrived.
-    pub previous: Option<(Departure, Instant)>,
+    /// The voters that grant the address.
+    pub grants: BTreeMap<NodeId, Granted>,
     /// The bid that the voters have got.
     pub sent_bid: Option<Bid>,
+    /// When the address has to be reviewed again.
+    pub timer: Option<Instant>,
     /// Since when this node has been fit and has reached a majority.
     ready_since: Option<Instant>,
     /// The last hold ended for lack of a majority, and the probation isn't over yet.
     was_cut_off: bool,
     spent_handover: u64,
+}
+
+/// The grant of one voter.
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Granted {
+    pub recall: Option<Recall>,
+    pub previous: Option<Departure>,
+    pub arrived_at: Instant,
 }
 
 impl Address {
@@ -48,10 +58,15 @@ impl Address {
     }
 
     /// Returns true if a majority grants the address now, without a recall that `counts`.
-    fn is_granted(&self, members: &Members, outlook: &Outlook, counts: fn(&Recall) -> bool) -> bool {
+    fn is_granted(
+        &self,
+        members: &Members,
+        outlook: &Outlook,
+        counts: fn(&Recall) -> bool,
+    ) -> bool {
         members.has_majority(|voter| {
             let grant = self.grants.get(voter).filter(|_| outlook.fresh.contains(voter));
-            grant.is_some_and(|recall| !recall.as_ref().is_some_and(counts))
+            grant.is_some_and(|grant| !grant.recall.as_ref().is_some_and(counts))
         })
     }
 
@@ -89,8 +104,10 @@ impl Address {
         if self.is_granted(members, outlook, |recall| *recall != Recall::Unused) {
             return None;
         }
-        outlook.fresh.iter().find_map(|voter| match self.grants.get(voter)? {
-            Some(Recall::Move { to, reason }) => Some(Release { reason: *reason, to: Some(to.clone()) }),
+        outlook.fresh.iter().find_map(|voter| match &self.grants.get(voter)?.recall {
+            Some(Recall::Move { to, reason }) => {
+                Some(Release { reason: *reason, to: Some(to.clone()) })
+            }
             _ => None,
         })
     }
@@ -105,14 +122,10 @@ impl Address {
         self.state = AddressState::Releasing(reason);
     }
 
-    /// Handles the removal of the address. If it wasn't released, the deadline has come first.
     pub fn finish_release(&mut self) {
-        if self.is_held() {
-            self.start_release(Reason::NoMajority);
-        }
         if self.state != AddressState::Idle {
             self.state = AddressState::Idle;
-            self.grants.values_mut().for_each(|recall| *recall = Some(Recall::Unused));
+            self.grants.values_mut().for_each(|grant| grant.recall = Some(Recall::Unused));
         }
     }
 
@@ -121,15 +134,16 @@ impl Address {
         self.ready_since = None;
     }
 
-    pub fn record_previous(&mut self, departure: Option<Departure>, now: Instant) {
-        let new = departure.map(|departure| (departure, now));
-        let known = self.previous.take().into_iter().chain(new);
-        self.previous = known.max_by_key(|(departure, at)| *at - departure.ago);
-    }
-
-    pub fn take_previous(&mut self, now: Instant) -> Option<Departure> {
-        let (departure, at) = self.previous.take()?;
-        Some(Departure { ago: departure.ago.saturating_add(now - at), ..departure })
+    /// Returns the newest departure that a voter knows.
+    ///
+    /// Only fresh grants count. Others may have waited for long while this process was frozen.
+    pub fn previous(&self, outlook: &Outlook, now: Instant) -> Option<Departure> {
+        let known = outlook.fresh.iter().filter_map(|voter| {
+            let Granted { previous, arrived_at, .. } = self.grants.get(voter)?;
+            let departure = previous.clone()?;
+            Some(Departure { ago: departure.ago.saturating_add(now - *arrived_at), ..departure })
+        });
+        known.min_by_key(|departure| departure.ago)
     }
 
     pub fn update_readiness(&mut self, outlook: &Outlook, now: Instant) {
@@ -171,6 +185,13 @@ impl Address {
             AddressState::Idle => Stance::Probation,
         };
         let handover = if handover > self.spent_handover { handover } else { 0 };
-        Some(Bid { fitness, anchor: anchor.unwrap_or(id), has_anchor, handover, preference, stance })
+        Some(Bid {
+            fitness,
+            anchor: anchor.unwrap_or(id),
+            has_anchor,
+            handover,
+            preference,
+            stance,
+        })
     }
 }

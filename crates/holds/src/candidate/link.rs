@@ -3,6 +3,9 @@
 use crate::{Ack, Instant, MAX_LEASE, SessionId};
 use std::time::Duration;
 
+/// No lease, however short, leads to more frequent heartbeats.
+const MIN_INTERVAL: Duration = Duration::from_millis(5);
+
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub(super) struct Link {
     pub state: LinkState,
@@ -13,7 +16,7 @@ pub(super) struct Link {
     /// When the newest acknowledged heartbeat was sent.
     pub acked_at: Instant,
     /// The lease in the newest acknowledgement.
-    pub lease: Option<Duration>,
+    lease: Option<Duration>,
     /// The greatest fencing token that the voter has acknowledged.
     pub token: u64,
 }
@@ -40,6 +43,14 @@ impl Link {
     /// Returns true if the voter has got this node's bids, and needs their changes.
     pub fn has_bids(&self) -> bool {
         matches!(self.state, LinkState::Opening | LinkState::Open(_))
+    }
+
+    /// Returns how often the acknowledged lease has to be renewed. If it is too short to hold an
+    /// address with, the session is only kept alive.
+    pub fn needed_interval(&self, removal_time: Duration) -> Option<Duration> {
+        let lease = self.session().and(self.lease)?;
+        let to_hold = lease.saturating_sub(removal_time * 5 / 4) / 4;
+        Some(if to_hold >= MIN_INTERVAL { to_hold } else { MIN_INTERVAL.max(lease / 4) })
     }
 
     /// The session counts from when the heartbeat was sent. A fifth of the lease allows for clocks

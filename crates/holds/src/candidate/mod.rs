@@ -7,9 +7,9 @@ mod tokens;
 
 use crate::{
     Ack, CandidateMessage, Deadline, Grant, Heartbeat, HoldEvent, HoldInput, Instant, Members,
-    NodeId, Offer, Recall, RunId, Timing, VoterMessage,
+    NodeId, Offer, Reason, Recall, RunId, Timing, VoterMessage,
 };
-use address::{Address, AddressState};
+use address::{Address, AddressState, Granted};
 use fence::Fence;
 use link::{Link, LinkState};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -55,7 +55,8 @@ pub enum CandidateOutput {
 /// Whether the vote of the candidate's own node counts.
 ///
 /// A copy of the machine would have the same name and a voter of its own, so each of the two could
-/// find a majority. A majority of the *other* voters exists only once.
+/// find a majority. A majority of the *other* voters exists only once. This keeps the two copies
+/// apart. It doesn't help two other nodes, of which each gets the vote of another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OwnVote {
     Counts,
@@ -105,7 +106,7 @@ struct Outlook {
 enum Urgency {
     #[default]
     Calm,
-    /// Less than one heartbeat is left.
+    /// Less than one heartbeat is left, or the kernel fence has come or gone since it was set.
     Near,
     Expired,
 }
@@ -146,12 +147,14 @@ impl Candidate {
     }
 
     pub fn handle(&mut self, input: CandidateInput, now: Instant) {
-        let (is_ack, could_acquire) = (matches!(input, CandidateInput::Ack(..)), self.can_acquire());
+        let (is_ack, could_acquire) =
+            (matches!(input, CandidateInput::Ack(..)), self.can_acquire());
         self.record_input(input, now);
         self.update_outlook(now);
         while let Some(address) = self.changed.pop_first() {
             self.review_address(address, now);
         }
+        self.greet_voters();
         self.extend_deadline();
         // Only an acknowledgement advances tokens, and thousands may be pending.
         if is_ack {
@@ -172,8 +175,8 @@ impl Candidate {
     pub fn next_deadline(&self) -> Instant {
         let interval = self.heartbeat_interval();
         let fence = self.fence.deadline().and_then(|deadline| match self.outlook.urgency {
-            Urgency::Calm => Some(deadline - interval),
-            Urgency::Near => Some(deadline),
+            Urgency::Calm => Some(deadline.until - interval),
+            Urgency::Near => Some(deadline.until),
             Urgency::Expired => None,
         });
         let voters = self.outlook.fresh.iter().map(|voter| self.grant_limit(voter) - interval);
@@ -191,7 +194,6 @@ impl Candidate {
         match input {
             CandidateInput::Connected(node) => {
                 self.links.entry(node).or_default().state = LinkState::Unused;
-                self.greet_voters();
             }
             CandidateInput::Disconnected(node) => {
                 self.links.entry(node).and_modify(|link| link.state = LinkState::Closed);
@@ -212,11 +214,7 @@ impl Candidate {
                     address.state = AddressState::Added;
                 }
             }
-            CandidateInput::Hold(HoldInput::Removed(id)) => {
-                self.address_mut(id).finish_release();
-                self.tokens.cancel(id);
-                self.changed.extend(self.groups.get(&id).into_iter().flatten());
-            }
+            CandidateInput::Hold(HoldInput::Removed(id)) => self.record_removal(id, now),
             CandidateInput::Members(members) => self.count_by(members, self.own_vote),
             CandidateInput::OwnVote(own_vote) => self.count_by(self.members.clone(), own_vote),
             CandidateInput::Timing(timing) => (self.timing, self.pace) = (timing, Pace::AtOnce),
@@ -229,12 +227,12 @@ impl Candidate {
     }
 
     fn count_by(&mut self, members: Members, own_vote: OwnVote) {
-        let list = |counts| if counts { members.clone() } else { members.without(&self.node) };
+        let list = |counts| if counts { members.clone() } else { members.doubting(&self.node) };
         self.keeping = list(own_vote != OwnVote::Void);
         self.acquiring = list(own_vote == OwnVote::Counts);
         (self.members, self.own_vote) = (members, own_vote);
         self.changed.extend(self.addresses.keys());
-        self.greet_voters();
+        self.pace = Pace::AtOnce;
     }
 
     /// Sends `Hello` once per connection. A second `Welcome` could cross a return.
@@ -244,7 +242,8 @@ impl Candidate {
                 link.state = LinkState::Opening;
                 let bids = self.addresses.iter().filter_map(|(id, it)| Some((*id, it.sent_bid?)));
                 let is_newcomer = !link.was_welcomed && self.members.version.is_none();
-                let hello = CandidateMessage::Hello { run: self.run, is_newcomer, bids: bids.collect() };
+                let hello =
+                    CandidateMessage::Hello { run: self.run, is_newcomer, bids: bids.collect() };
                 self.outputs.push_back(CandidateOutput::Message(voter.clone(), hello));
             }
         }
@@ -252,7 +251,11 @@ impl Candidate {
 
     fn record_offer(&mut self, id: IpAddr, offer: Option<Offer>) {
         if let Some(old) = self.address_mut(id).anchor() {
-            self.groups.entry(old).and_modify(|group| _ = group.remove(&id));
+            let group = self.groups.entry(old).or_default();
+            group.remove(&id);
+            if group.is_empty() {
+                self.groups.remove(&old);
+            }
         }
         if let Some(anchor) = offer.and_then(|offer| offer.anchor).filter(|anchor| *anchor != id) {
             self.groups.entry(anchor).or_default().insert(id);
@@ -260,11 +263,29 @@ impl Candidate {
         self.address_mut(id).set_offer(offer);
     }
 
+    /// If the address wasn't released, the deadline has come first. The voters learn that reason.
+    fn record_removal(&mut self, id: IpAddr, now: Instant) {
+        if let Some(mut address) = self.addresses.remove(&id) {
+            if address.is_held() {
+                address.start_release(Reason::NoMajority);
+                self.send_bid(id, &mut address, now);
+                self.changed.extend(self.groups.get(&id).into_iter().flatten());
+            }
+            address.finish_release();
+            self.tokens.cancel(id);
+            *self.address_mut(id) = address;
+        }
+    }
+
     fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
         let Some(link) = self.links.get_mut(&voter).filter(|link| link.has_bids()) else { return };
         match message {
             VoterMessage::Welcome { session, grants } => {
+                let has_expired = link.session().is_some();
                 (link.state, link.was_welcomed) = (LinkState::Open(session), true);
+                if has_expired {
+                    self.repeat_holding_bids();
+                }
                 self.pace = Pace::AtOnce;
                 self.forget_grants(&voter);
                 for (grant, recall) in grants {
@@ -274,21 +295,29 @@ impl Candidate {
             VoterMessage::Grant(grant) => self.record_grant(voter, grant, None, now),
             // If the grant is missing, this message has crossed its return.
             VoterMessage::Recall { address, recall } => {
-                self.address_mut(address).grants.entry(voter).and_modify(|it| *it = recall);
+                self.address_mut(address).grants.entry(voter).and_modify(|it| it.recall = recall);
             }
         }
     }
 
     fn record_grant(&mut self, voter: NodeId, grant: Grant, recall: Option<Recall>, now: Instant) {
-        let address = self.address_mut(grant.address);
-        address.grants.insert(voter, recall);
-        address.record_previous(grant.previous, now);
+        let granted = Granted { recall, previous: grant.previous, arrived_at: now };
+        self.address_mut(grant.address).grants.insert(voter, granted);
+    }
+
+    /// After a session has expired, its voter no longer believes that an address is on this machine.
+    fn repeat_holding_bids(&mut self) {
+        for (id, address) in &mut self.addresses {
+            if address.state == AddressState::Added {
+                address.sent_bid = None;
+                self.changed.insert(*id);
+            }
+        }
     }
 
     fn forget_grants(&mut self, voter: &NodeId) {
         for (id, address) in &mut self.addresses {
             if address.grants.remove(voter).is_some() {
-                address.previous = None; // it may have waited while this process was frozen
                 self.changed.insert(*id);
             }
         }
@@ -306,12 +335,10 @@ impl Candidate {
 
     /// Returns the time between heartbeats. A voter with a full disk may need more of them.
     fn heartbeat_interval(&self) -> Duration {
-        let Timing { heartbeat, spare_heartbeat, .. } = self.timing;
+        let Timing { heartbeat, spare_heartbeat, removal_time, .. } = self.timing;
         let wanted = if self.is_spare() { spare_heartbeat } else { heartbeat };
-        let voters = self.links.iter().filter(|(node, _)| self.members.has_vote(node));
-        let leases = voters.filter_map(|(_, link)| link.session().and(link.lease));
-        let shortest = leases.filter(|lease| !lease.is_zero()).min();
-        shortest.map_or(wanted, |lease| wanted.min(lease / 4))
+        let links = self.members.voter_sets.iter().flatten().filter_map(|it| self.links.get(it));
+        links.filter_map(|link| link.needed_interval(removal_time)).fold(wanted, Duration::min)
     }
 
     fn next_heartbeat(&self) -> Instant {
@@ -330,9 +357,10 @@ impl Candidate {
     }
 
     /// Returns until when this node may hold an address that these voters grant.
-    fn hold_limit(&self, voters: &[NodeId]) -> Instant {
+    fn hold_limit(&self, voters: &[NodeId]) -> Deadline {
         let limit = |voter: &NodeId| voters.contains(voter).then(|| self.grant_limit(voter));
-        self.keeping.quorum_value(limit).unwrap_or_default()
+        let until = self.keeping.quorum_value(limit).unwrap_or_default();
+        Deadline { until, is_fenced: self.timing.is_fenced }
     }
 
     fn update_outlook(&mut self, now: Instant) {
@@ -341,8 +369,9 @@ impl Candidate {
         fresh.retain(|voter| self.grant_limit(voter) > soon);
         let has_majority = self.keeping.has_majority(|voter| fresh.contains(voter));
         let urgency = match self.fence.deadline() {
-            Some(deadline) if deadline <= now => Urgency::Expired,
-            Some(deadline) if deadline <= soon => Urgency::Near,
+            Some(deadline) if deadline.until <= now => Urgency::Expired,
+            Some(deadline) if deadline.until <= soon => Urgency::Near,
+            Some(deadline) if deadline.is_fenced != self.timing.is_fenced => Urgency::Near,
             _ => Urgency::Calm,
         };
         let outlook = Outlook { fresh, has_majority, urgency };
@@ -366,7 +395,7 @@ impl Candidate {
             self.tokens.request(id, now);
             let deadline = self.fence.tighten_to(self.hold_limit(&voters));
             self.emit_deadline(deadline);
-            self.emit(HoldEvent::Acquire(id, address.take_previous(now)));
+            self.emit(HoldEvent::Acquire(id, address.previous(&self.outlook, now)));
         }
         if was_held != address.is_held() {
             self.changed.extend(self.groups.get(&id).into_iter().flatten());
@@ -377,7 +406,11 @@ impl Candidate {
             self.return_grants(id, &mut address);
         }
         self.fence.track_address(id, (address.state != AddressState::Idle).then_some(voters));
-        self.timers.extend(address.probation_end().filter(|at| *at > now).map(|at| (at, id)));
+        if let Some(at) = address.timer {
+            self.timers.remove(&(at, id));
+        }
+        address.timer = address.probation_end().filter(|at| *at > now);
+        self.timers.extend(address.timer.map(|at| (at, id)));
         if address.offer.is_some() || address.state != AddressState::Idle {
             self.addresses.insert(id, address);
         }
@@ -400,8 +433,8 @@ impl Candidate {
     /// Without an open link, a grant is only forgotten. The next `Welcome` brings it back.
     fn return_grants(&mut self, id: IpAddr, address: &mut Address) {
         let is_useless = address.sent_bid.is_none();
-        address.grants.retain(|voter, recall| {
-            let keeps = !is_useless && recall.is_none();
+        address.grants.retain(|voter, grant| {
+            let keeps = !is_useless && grant.recall.is_none();
             if !keeps && let Some(session) = self.links.get(voter).and_then(Link::session) {
                 let message = CandidateMessage::Return { address: id, session };
                 self.outputs.push_back(CandidateOutput::Message(voter.clone(), message));
@@ -413,15 +446,16 @@ impl Candidate {
     /// A deadline that has passed stays as it is, until all addresses are removed.
     fn extend_deadline(&mut self) {
         if self.outlook.urgency != Urgency::Expired {
-            let limit = self.fence.cohorts().map(|voters| self.hold_limit(voters)).min();
+            let limits = self.fence.cohorts().map(|voters| self.hold_limit(voters));
+            let limit = limits.min_by_key(|limit| limit.until);
             let deadline = limit.and_then(|limit| self.fence.extend_to(limit));
             self.emit_deadline(deadline);
         }
     }
 
-    fn emit_deadline(&mut self, changed: Option<Instant>) {
-        if let Some(until) = changed {
-            self.emit(HoldEvent::Deadline(Deadline { until, is_fenced: self.timing.is_fenced }));
+    fn emit_deadline(&mut self, changed: Option<Deadline>) {
+        if let Some(deadline) = changed {
+            self.emit(HoldEvent::Deadline(deadline));
         }
     }
 

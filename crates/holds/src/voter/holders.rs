@@ -2,6 +2,7 @@
 //!
 //! This is for people, and for the next holder. No grant depends on it.
 
+use super::MAX_ADDRESSES;
 use crate::{Bidder, Departure, Instant, NodeId, Reason, RunId, Stance};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,22 +24,38 @@ impl Holders {
         self.0.get(&address).filter(|tenure| tenure.ended_at.is_none()).map(|tenure| &tenure.node)
     }
 
-    /// Returns how the last hold has ended. One that seems to go on is about to be lost.
+    /// Returns how the last hold has ended. If it seems to go on, another voter will know better.
     pub fn departure(&self, address: IpAddr, now: Instant) -> Option<Departure> {
         let Tenure { node, reason, ended_at, .. } = self.0.get(&address)?;
-        Some(Departure { node: node.clone(), reason: *reason, ago: now - ended_at.unwrap_or(now) })
+        Some(Departure { node: node.clone(), reason: *reason, ago: now - (*ended_at)? })
     }
 
-    /// Follows the bids for an address. `newest` is the holding bidder that was heard last.
-    pub fn update(&mut self, address: IpAddr, newest: Option<Bidder>, now: Instant) {
+    /// Follows the bids for an address. If two contradict, the node that was heard last is right.
+    pub fn update(
+        &mut self,
+        address: IpAddr,
+        bidders: &[Bidder],
+        heard_at: impl Fn(RunId) -> Option<Instant>,
+        now: Instant,
+    ) {
+        let has_room = self.0.len() < MAX_ADDRESSES || self.0.contains_key(&address);
         let current = self.0.get_mut(&address).filter(|tenure| tenure.ended_at.is_none());
-        match (newest.map(|it| (it, it.bid.stance)), current) {
+        let has_address = |bidder: &&Bidder| match bidder.bid.stance {
+            Stance::Holding => has_room,
+            Stance::Leaving(_) => current.as_ref().is_some_and(|tenure| tenure.run == bidder.run),
+            _ => false,
+        };
+        let newest = bidders.iter().filter(has_address).max_by_key(|bidder| heard_at(bidder.run));
+        match (newest.map(|it| (*it, it.bid.stance)), current) {
             (Some((Bidder { node, run, .. }, Stance::Holding)), _) => {
-                let tenure = Tenure { node: node.clone(), run, reason: Reason::Lost, ended_at: None };
+                let tenure =
+                    Tenure { node: node.clone(), run, reason: Reason::Lost, ended_at: None };
                 self.0.insert(address, tenure);
             }
-            (Some((bidder, Stance::Leaving(reason))), Some(tenure)) if tenure.run == bidder.run => {
+            (Some((_, Stance::Leaving(reason))), Some(tenure)) => {
                 tenure.reason = reason;
+                // It stops answering at the deadline, however long the removal takes.
+                tenure.ended_at = (reason == Reason::NoMajority).then_some(now);
             }
             (_, Some(Tenure { reason: Reason::Removed, .. })) => _ = self.0.remove(&address),
             (_, Some(tenure)) => tenure.ended_at = Some(now),

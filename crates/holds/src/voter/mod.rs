@@ -9,7 +9,7 @@ mod windows;
 
 use crate::{
     Ack, Bid, Bidder, CandidateMessage, Grant, Heartbeat, Instant, Members, NodeId, Recall, RunId,
-    SessionId, VoterMessage,
+    SessionId, Stance, VoterMessage,
 };
 use holders::Holders;
 use ledger::Ledger;
@@ -26,6 +26,12 @@ const REVIEWS_PER_INPUT: u32 = 16;
 
 /// A bidding window lasts one lease, but no longer than this.
 const MAX_WINDOW: Duration = Duration::from_secs(1);
+
+/// No table has more addresses. This leaves room to replace the largest configuration at once.
+const MAX_ADDRESSES: usize = 65_536;
+
+/// A node with more sessions gets no answer until one has expired. Each restart leaves one behind.
+const MAX_SESSIONS_PER_NODE: usize = 8;
 
 /// An event for a [`Voter`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -83,7 +89,8 @@ struct Granted {
 impl Voter {
     /// Creates a voter, which acknowledges nothing until it has a list of members.
     ///
-    /// `saved` comes from its disk. If that was lost, it needs the longest possible lease.
+    /// `saved` comes from its disk. If that was lost, it needs the longest lease in use, and fencing
+    /// tokens may repeat until the next [`Members::first_token`].
     pub fn new(run: RunId, saved: Limits, now: Instant) -> Self {
         Self {
             members: Members::default(),
@@ -139,7 +146,8 @@ impl Voter {
         self.ledger.lease()
     }
 
-    /// Returns the node that has the address on its interface, according to its bid.
+    /// Returns the node that has the address on its interface, according to its bid. Only a node
+    /// with a vote gets bids.
     pub fn holder(&self, address: IpAddr) -> Option<&NodeId> {
         self.holders.holder(address)
     }
@@ -172,15 +180,16 @@ impl Voter {
     fn handle_message(&mut self, from: NodeId, message: CandidateMessage, now: Instant) {
         match message {
             CandidateMessage::Hello { run, is_newcomer, bids } => {
+                self.handle_disconnect(&from);
+                if self.sessions.get(&run).is_some_and(|session| session.node != from) {
+                    return;
+                }
                 self.newcomers.extend((is_newcomer && self.is_quiet()).then(|| from.clone()));
-                self.open_session(from, run, bids.into_iter().collect(), now);
+                self.open_session(from, run, bids.into_iter().take(MAX_ADDRESSES).collect(), now);
             }
             CandidateMessage::Bid { address, bid } => {
                 let Some((run, session)) = self.connected_session(&from) else { return };
-                match bid {
-                    Some(bid) => session.bids.insert(address, bid),
-                    None => session.bids.remove(&address),
-                };
+                session.set_bid(address, bid);
                 self.review_address(address, Some(run), now);
             }
             CandidateMessage::Return { address, session: id } => {
@@ -195,8 +204,10 @@ impl Voter {
 
     fn handle_heartbeat(&mut self, from: NodeId, heartbeat: &Heartbeat, now: Instant) {
         let Some(&run) = self.connections.get(&from) else { return };
+        let sessions = self.sessions.values().filter(|session| session.node == from).count();
         let Some(session) = self.sessions.get_mut(&run) else { return };
         if heartbeat.session != session.id
+            || sessions > MAX_SESSIONS_PER_NODE
             || self.members.is_empty()
             || heartbeat.members_version < self.members.version
             || heartbeat.sent_at <= session.newest_heartbeat
@@ -221,7 +232,13 @@ impl Voter {
     }
 
     /// Resumes the session of a process, or opens a new one.
-    fn open_session(&mut self, node: NodeId, run: RunId, bids: BTreeMap<IpAddr, Bid>, now: Instant) {
+    fn open_session(
+        &mut self,
+        node: NodeId,
+        run: RunId,
+        bids: BTreeMap<IpAddr, Bid>,
+        now: Instant,
+    ) {
         self.connections.insert(node.clone(), run);
         let session = self.sessions.entry(run).or_insert_with(|| {
             self.last_session.0 = self.last_session.0.wrapping_add(1);
@@ -252,7 +269,7 @@ impl Voter {
 
     /// Ends a session with all its grants. A process that is still connected gets a new one.
     fn end_session(&mut self, run: RunId, last_seen: Instant, now: Instant) {
-        let Some(Session { node, bids, .. }) = self.sessions.remove(&run) else { return };
+        let Some(Session { node, mut bids, .. }) = self.sessions.remove(&run) else { return };
         self.changed.extend(bids.keys());
         self.grants.retain(|address, granted| {
             self.changed.extend((granted.to == run).then_some(address));
@@ -261,6 +278,10 @@ impl Voter {
         let left = self.holders.end_run(run, last_seen);
         self.outputs.extend(left.into_iter().map(|address| VoterOutput::Holder(address, None)));
         if self.connections.get(&node) == Some(&run) {
+            // The address may be long gone when the process is heard again. If not, it says so.
+            for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
+                bid.stance = Stance::Acquiring;
+            }
             self.open_session(node, run, bids, now);
         }
     }
@@ -286,7 +307,9 @@ impl Voter {
             }
         };
         let Some(granted) = self.grants.get_mut(&address) else {
-            if let Some(to) = best.map(|it| it.run).filter(|_| !may_get_better && !self.is_quiet()) {
+            let may_grant =
+                !may_get_better && !self.is_quiet() && self.grants.len() < MAX_ADDRESSES;
+            if let Some(to) = best.map(|it| it.run).filter(|_| may_grant) {
                 self.grants.insert(address, Granted { to, recall: None });
                 self.send_message(to, VoterMessage::Grant(self.make_grant(address, now)));
             }
@@ -313,10 +336,9 @@ impl Voter {
     }
 
     fn update_holder(&mut self, address: IpAddr, now: Instant) {
-        let holding = list_bidders(&self.sessions, address).into_iter().filter(|it| it.bid.is_holding());
-        let newest = holding.max_by_key(|bidder| self.sessions[&bidder.run].heard_at);
+        let heard_at = |run| Some(self.sessions.get(&run)?.heard_at);
         let before = self.holders.holder(address).cloned();
-        self.holders.update(address, newest, now);
+        self.holders.update(address, &list_bidders(&self.sessions, address), heard_at, now);
         let holder = self.holders.holder(address);
         if holder != before.as_ref() {
             self.outputs.push_back(VoterOutput::Holder(address, holder.cloned()));

@@ -1,5 +1,6 @@
 //! What a voter knows about one process of a candidate.
 
+use super::MAX_ADDRESSES;
 use crate::{Bid, Heartbeat, Instant, MAX_LEASE, NodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -51,6 +52,13 @@ impl Session {
         self.can_acquire = heartbeat.can_acquire;
         (self.newest_heartbeat, self.heard_at) = (heartbeat.sent_at, now);
         is_news
+    }
+
+    pub fn set_bid(&mut self, address: IpAddr, bid: Option<Bid>) {
+        self.bids.remove(&address);
+        if let Some(bid) = bid.filter(|_| self.bids.len() < MAX_ADDRESSES) {
+            self.bids.insert(address, bid);
+        }
     }
 
     /// Returns the bid for an address, if the candidate holds it or could get a majority for it.
