@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `bool`, `u8` | one byte |
 //! | larger integers | [LEB128](https://en.wikipedia.org/wiki/LEB128): 7 bits per byte, the lowest first |
+//! | `i32` | twice the value, or `-2 * value - 1` if it is negative, like a larger integer |
 //! | text, sequence, map | number of bytes or elements, then these |
 //! | `Option` | 0, or 1 and the value |
 //! | tuple | its elements |
@@ -31,11 +32,23 @@ type Result<T> = std::result::Result<T, EncodingError>;
 /// Encodes a value.
 ///
 /// # Errors
-/// Its type contains something that isn't in the table above, for example a signed number.
+/// Its type contains something that isn't in the table above, for example a fraction.
 pub fn encode(value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
     let mut encoder = Encoder(Vec::with_capacity(256));
     value.serialize(&mut encoder)?;
     Ok(encoder.0)
+}
+
+/// Encodes a value in place of the content of `buffer`. Allocates memory only if that is too small.
+///
+/// # Errors
+/// The same as [`encode`].
+pub fn encode_into<'a>(value: &impl Serialize, buffer: &'a mut Vec<u8>) -> Result<&'a [u8]> {
+    buffer.clear();
+    let mut encoder = Encoder(std::mem::take(buffer));
+    let result = value.serialize(&mut encoder);
+    *buffer = encoder.0;
+    result.map(|()| buffer.as_slice())
 }
 
 /// Decodes a value that takes up all of `bytes`.
@@ -158,7 +171,7 @@ impl<'a> ser::Serializer for &'a mut Encoder {
     type SerializeStruct = Elements<'a>;
     type SerializeStructVariant = Elements<'a>;
 
-    unsupported!(encode serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
+    unsupported!(encode serialize_i8 i8, serialize_i16 i16, serialize_i64 i64,
         serialize_f32 f32, serialize_f64 f64, serialize_char char, serialize_bytes &[u8]);
 
     fn serialize_bool(self, value: bool) -> Result<()> {
@@ -173,6 +186,9 @@ impl<'a> ser::Serializer for &'a mut Encoder {
     }
     fn serialize_u32(self, value: u32) -> Result<()> {
         self.serialize_u64(value.into())
+    }
+    fn serialize_i32(self, value: i32) -> Result<()> {
+        self.serialize_u32(((value << 1) ^ (value >> 31)) as u32)
     }
     fn serialize_u64(self, value: u64) -> Result<()> {
         self.write_integer(value);
@@ -416,7 +432,7 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'de> {
     type Error = EncodingError;
 
     unsupported!(decode deserialize_any, deserialize_ignored_any, deserialize_identifier,
-        deserialize_i8, deserialize_i16, deserialize_i32, deserialize_i64, deserialize_f32,
+        deserialize_i8, deserialize_i16, deserialize_i64, deserialize_f32,
         deserialize_f64, deserialize_char, deserialize_bytes, deserialize_byte_buf);
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -434,6 +450,10 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'de> {
     }
     fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         self.deserialize_u64(visitor)
+    }
+    fn deserialize_i32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        let number = u32::try_from(self.read_integer()?).map_err(|_| EncodingError)?;
+        visitor.visit_i32((number >> 1) as i32 ^ -((number & 1) as i32))
     }
     fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         visitor.visit_u64(self.read_integer()?)
@@ -574,6 +594,15 @@ mod tests {
         assert_eq!(decode(&bytes), Ok(value));
         assert_eq!(encode(&u64::MAX).unwrap(), [[0xff; 9].as_slice(), &[1]].concat());
         assert_eq!(encode(&BTreeMap::from([(1u8, true)])), Ok(vec![1, 1, 1]));
+    }
+
+    #[test]
+    fn signed_numbers_survive_in_a_reused_buffer() {
+        let mut buffer = Vec::new();
+        for value in [i32::MIN, -1, 0, 1, i32::MAX] {
+            assert_eq!(decode(encode_into(&value, &mut buffer).unwrap()), Ok(value));
+        }
+        assert_eq!(encode_into(&[-1, 1], &mut buffer), Ok([1, 2].as_slice()));
     }
 
     #[test]

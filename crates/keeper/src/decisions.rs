@@ -14,7 +14,7 @@ mod lifecycle;
 mod types;
 
 pub use fence_deadlines::{FenceDeadline, FenceTime, KernelDeadline, common_fence_timeouts};
-pub use lifecycle::{KeeperLifecycle, ShutdownProgress};
+pub use lifecycle::KeeperLifecycle;
 pub use types::{
     ADDRESS_LIFETIME, AddressKeeperConfig, DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput,
     MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME, RENEWAL_MARGIN, UNFENCED_ADDRESS_LIFETIME,
@@ -24,12 +24,11 @@ use super::messages::{
     FromKeeper, KeeperOrder, KeeperReport, KernelTask, RefusalReason, RemovalReason,
 };
 use super::route_messages::AddressChange;
-use kube_vip_holds::faults::{HoldFault, has_fault};
-use kube_vip_holds::{Hold, HoldId};
-use kube_vip_sys::clock::Instant;
+use crate::HoldId;
 use announcing::{AddressClaims, FrameSchedule};
 use fencing::FenceState;
-use holds::{CurrentHold, EndingHold, PendingProofs};
+use holds::{CurrentHold, EndingHold};
+use kube_vip_sys::clock::Instant;
 use lifecycle::ReportQueue;
 use std::time::Duration;
 
@@ -54,6 +53,13 @@ const MIN_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the keeper tries to add an address that exists according to the kernel (EEXIST), but
 /// isn't in the dump.
 const MAX_ADD_ATTEMPTS: u8 = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hold {
+    pub id: HoldId,
+    pub until: Instant,
+    pub fenced: bool,
+}
 
 /// Which programs have added the address to this host, according to the last dump.
 #[derive(Clone, Copy, Debug)]
@@ -116,7 +122,6 @@ pub struct AddressKeeper {
     changes_from: Instant,
     claims: AddressClaims,
     fence: FenceState,
-    proofs: PendingProofs,
     /// The interface exists, and it is up.
     link: Option<(bool, bool)>,
     /// The newest [`KeeperReport::Lan`].
@@ -166,23 +171,21 @@ impl AddressKeeper {
         self.hold.map(|current| current.hold)
     }
 
-    pub fn shutdown_progress(&self) -> ShutdownProgress {
+    /// Returns true if there is no hold, and the kernel has confirmed that the address is gone.
+    pub fn is_gone(&self) -> bool {
         let is_idle = self.pending_task.is_none()
             && !self.is_awaiting_fence()
             && !self.needs_dump
             && self.hold.is_none()
             && self.ending.is_none();
-        ShutdownProgress {
-            addresses_removed: is_idle && self.seen.is_some_and(|seen| !seen.ours),
-            peers_notified: self.next_proof_time().is_none(),
-        }
+        is_idle && self.seen.is_some_and(|seen| !seen.ours)
     }
 
     /// Returns true if the address was removed from the configuration and there is nothing left to
     /// do for it.
     pub fn can_be_forgotten(&self) -> bool {
         self.not_configured
-            && self.shutdown_progress() == ShutdownProgress::DONE
+            && self.is_gone()
             && self.reports.is_empty()
             && self.fence_deadline().is_none()
     }
@@ -190,7 +193,8 @@ impl AddressKeeper {
     pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
         self.idle_until = Instant::default();
         match input {
-            KeeperInput::Order(KeeperOrder::Hold(hold)) => self.handle_hold_order(hold, now),
+            KeeperInput::Order(KeeperOrder::Hold { .. }) => {}
+            KeeperInput::Hold(hold) => self.handle_hold_order(hold, now),
             KeeperInput::Order(KeeperOrder::Release { hold }) => self.release_hold(hold, now),
             KeeperInput::Order(KeeperOrder::Probe) => {
                 self.start_probing(now);
@@ -231,8 +235,7 @@ impl AddressKeeper {
         }
     }
 
-    /// Returns the next action: first the end of connections, then changes of the fence and the address, then proofs of release,
-    /// then frames, then reports.
+    /// Returns the next action: first the end of connections, then changes of the fence and the address, then frames, then reports.
     pub fn next_action(&mut self, now: Instant) -> KeeperAction {
         if now < self.idle_until {
             return KeeperAction::Wait(Some(self.idle_until));
@@ -243,7 +246,6 @@ impl AddressKeeper {
         }
         self.next_fence_action(now)
             .or_else(|| self.next_address_action(now))
-            .or_else(|| self.next_proof(now))
             .or_else(|| self.next_frame(now))
             .or_else(|| self.reports.next_to_send().map(KeeperAction::SendReport))
             .or_else(|| self.next_unfence_action(now))
@@ -267,7 +269,6 @@ impl AddressKeeper {
             if let Some(EndingHold { id, why, since }) = ended {
                 self.queue_report(KeeperReport::Removed { hold: id, why, took: now - since });
             }
-            self.on_address_removed(ended.is_some(), now);
         }
         match self.hold {
             _ if now < self.changes_from => None,
@@ -335,11 +336,7 @@ impl AddressKeeper {
     /// Returns the lifetime for the address. It is long only if the fence ends the hold in time.
     pub fn address_lifetime(&self) -> Duration {
         let is_fenced = self.relies_on_fence && self.fence.is_armed();
-        if is_fenced || has_fault(HoldFault::LongUnfencedLifetime) {
-            ADDRESS_LIFETIME
-        } else {
-            UNFENCED_ADDRESS_LIFETIME
-        }
+        if is_fenced { ADDRESS_LIFETIME } else { UNFENCED_ADDRESS_LIFETIME }
     }
 
     fn request_change(&mut self, change: AddressChange) -> KeeperAction {
@@ -476,7 +473,6 @@ impl AddressKeeper {
             Some(self.dump_at),
             self.next_frame_time(),
             self.next_fence_time(),
-            self.next_proof_time(),
             self.stop_at,
         ];
         times.into_iter().flatten().filter(|at| *at > now).min()

@@ -3,6 +3,7 @@
 
 use super::route_messages::address_bytes;
 use crate::hello::LanHello;
+use kube_vip_common::encoding;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub type MacAddress = [u8; 6];
@@ -126,19 +127,23 @@ pub(super) fn build_renewals(kind: usize, token: RenewalToken) -> [EthernetFrame
     ]
 }
 
-/// Builds a broadcast frame with a hello.
-pub fn build_hello(mac: MacAddress, hello: &LanHello) -> Option<EthernetFrame> {
+/// Builds a broadcast frame with a hello, which is encoded in `buffer` first.
+pub fn build_hello(
+    mac: MacAddress,
+    hello: &LanHello,
+    buffer: &mut Vec<u8>,
+) -> Option<EthernetFrame> {
     let mut frame = EthernetFrame::new();
     frame.put(&BROADCAST_MAC).put(&mac).put(&HELLO_ETHERTYPE.to_be_bytes()).put(&HELLO_MAGIC);
-    frame.len += postcard::to_slice(hello, &mut frame.bytes[frame.len..]).ok()?.len();
-    Some(frame)
+    let content = encoding::encode_into(hello, buffer).ok()?;
+    (frame.len + content.len() <= MAX_FRAME_LEN).then(|| *frame.put(content))
 }
 
 /// Returns the hello in a frame. Any machine may have sent it.
 pub fn parse_hello(frame: &[u8]) -> Option<LanHello> {
     let content = frame.get(12..)?.strip_prefix(&HELLO_ETHERTYPE.to_be_bytes())?;
     // Short frames are padded with zeros.
-    postcard::take_from_bytes(content.strip_prefix(&HELLO_MAGIC)?).ok().map(|(hello, _)| hello)
+    encoding::decode_first(content.strip_prefix(&HELLO_MAGIC)?).ok().map(|(hello, _)| hello)
 }
 
 /// Builds a broadcast ARP packet (RFC 826).

@@ -1,337 +1,304 @@
-//! What the daemon knows about one address of the keeper. Pure.
+//! What the daemon knows about the keeper's holds. No I/O: it only uses the shared deadlines.
 //!
-//! It decides how a renewal gets to the keeper, and detects that the kernel has ended a hold
-//! without the keeper. A healthy keeper looks for renewals long before its deadline. If that has
-//! passed, the keeper is frozen, or so late that the kernel fence has blocked the address. The
-//! daemon must know that immediately, because nothing answers for the address any more.
+//! It detects that the kernel has ended holds without the keeper. A healthy keeper follows a new
+//! deadline long before the old one. If that has passed, the keeper is frozen, or so late that the
+//! kernel fence has blocked the addresses. The daemon must know that immediately, because nothing
+//! answers for them any more.
+//!
+//! The kernel can only end all holds of a source together. So if the keeper doesn't respond, the
+//! deadline is withdrawn until each of them has been reported as ended.
 
-use super::decisions::MAX_ADDRESS_LIFETIME;
-use super::messages::{KeeperReport, RefusalReason, RemovalReason};
-use kube_vip_holds::{Hold, HoldId};
+use crate::decisions::MAX_ADDRESS_LIFETIME;
+use crate::messages::{HoldId, HoldSource, KeeperReport, RemovalReason};
+use crate::shared_deadlines::SharedDeadlines;
+use kube_vip_holds::Deadline;
 use kube_vip_sys::clock::Instant;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// A healthy keeper reports the end of a hold within this time.
+/// A healthy keeper notices the end of a deadline within this time.
 const EXPIRY_REPORT_TIMEOUT: Duration = Duration::from_millis(10);
-/// How much later than the hold the kernel fence may take effect.
+/// How much later than the deadline the kernel fence may take effect.
 ///
 /// Its timeout starts when the kernel processes the message, not when the keeper reads the clock. A
 /// keeper that was killed in between can't correct that. In addition, the kernel's tick can be 10
 /// ms long, and this machine's clock one tenth fast.
 const FENCE_TOLERANCE: Duration = Duration::from_millis(20);
-/// A healthy keeper begins a hold within this time after its last report. Another program's change of
-/// addresses can delay it. With many addresses, the last one has to wait for all others.
-const HOLD_START_TIMEOUT: Duration = Duration::from_secs(1);
-/// A healthy keeper releases an address within this time. After that, the kernel fence is faster.
-const HOLD_RELEASE_TIMEOUT: Duration = Duration::from_millis(50);
+/// A healthy keeper reads the first order of a source within this time after its last answer.
+const FIRST_ORDER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A keeper that follows the deadline is stuck if it answers no order for this long. Other programs
+/// can delay it for a second with their changes of addresses or firewall rules.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A keeper that removes many addresses reports one after the other. It only counts as frozen after
+/// this time without an answer.
+const MIN_ANSWER_GAP: Duration = Duration::from_millis(50);
+/// How often to check whether the kernel has removed addresses at the end of their lifetime.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How to deliver an order to hold an address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OrderDelivery {
-    /// Send a message.
-    Message,
-    /// Only store the new deadline in shared memory. The keeper reads it there.
-    Renewal,
-    /// Withdraw the stored deadline and call [`KeeperView::give_up`], because the keeper is frozen.
-    GiveUp,
-    /// Do nothing. The keeper has been given up before.
-    Nothing,
-}
-
-/// A hold that the keeper has not reported as ended.
+/// A hold that has not been reported as ended.
 #[derive(Clone, Copy, Debug)]
 struct OrderedHold {
-    id: HoldId,
-    ordered_at: Instant,
-    /// The latest deadline that the keeper may know.
-    until: Instant,
-    /// The latest deadline that didn't rely on the kernel fence, until the keeper follows a later one.
-    /// `None`: the kernel blocks the address at the deadline.
+    source: HoldSource,
+    /// The keeper has reported that it has the address.
+    was_held: bool,
+    is_released: bool,
+}
+
+/// How many holds a source has.
+#[derive(Clone, Copy, Debug, Default)]
+struct HoldCounts {
+    all: isize,
+    /// The keeper has begun them, so it has to follow the deadline.
+    begun: isize,
+    /// The keeper owes a report about them.
+    unanswered: isize,
+}
+
+impl HoldCounts {
+    fn add(&mut self, hold: OrderedHold, count: isize) {
+        self.all += count;
+        self.begun += count * isize::from(hold.was_held);
+        self.unanswered += count * isize::from(!hold.was_held || hold.is_released);
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SourceView {
+    counts: HoldCounts,
+    newest_hold: HoldId,
+    /// Since when the keeper has owed a report.
+    waiting_since: Instant,
+    deadline: Deadline,
+    /// The latest time that the keeper may know.
+    latest: Instant,
+    /// The latest time that didn't rely on the kernel fence, until the keeper follows a later one.
+    /// `None`: the kernel blocks the addresses at the deadline.
     unfenced_until: Option<Instant>,
-    /// The keeper has reported that it has the address. From then on it reads renewals by itself.
-    is_held: bool,
-    /// When the hold ends even if the keeper never responds. `None` while it is being renewed.
+    /// When the holds end even if the keeper never responds. `None` while they are being renewed.
     ends_by: Option<Instant>,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub struct KeeperView {
-    pub address: IpAddr,
-    ordered: Option<OrderedHold>,
-    /// Number of the newest hold that has ended. The keeper refuses it, but doesn't always report
-    /// that.
-    last_ended: u64,
+#[derive(Debug)]
+pub(crate) struct KeeperView {
+    shared: Arc<SharedDeadlines>,
+    holds: BTreeMap<(IpAddr, HoldId), OrderedHold>,
+    sources: [SourceView; HoldSource::ALL.len()],
+    /// When the keeper last reported the beginning or end of a hold.
+    last_answer: Instant,
+    /// The host's addresses aren't read again before this time.
+    next_poll: Instant,
+    has_keeper_ended: bool,
 }
 
 impl KeeperView {
-    pub const fn new(address: IpAddr) -> Self {
-        Self { address, ordered: None, last_ended: 0 }
+    pub(crate) fn new(shared: Arc<SharedDeadlines>) -> Self {
+        Self {
+            shared,
+            holds: BTreeMap::new(),
+            sources: Default::default(),
+            last_answer: Instant::default(),
+            next_poll: Instant::default(),
+            has_keeper_ended: false,
+        }
     }
 
-    /// Returns true if no report about a hold is missing.
-    pub const fn is_idle(&self) -> bool {
-        self.ordered.is_none()
+    pub(crate) const fn has_keeper_ended(&self) -> bool {
+        self.has_keeper_ended
     }
 
-    /// Returns the latest deadline that the keeper may know.
-    pub fn latest_deadline(&self) -> Instant {
-        self.ordered.map_or(Instant::default(), |ordered| ordered.until)
-    }
-
-    /// Handles an order to hold the address. `last_read` is the deadline that the keeper read last,
-    /// and `last_report` is when its last report about any address arrived.
-    pub fn order_hold(
+    /// Passes a deadline on to the keeper. Returns true if [`Self::next_check`] may be earlier now.
+    pub(crate) fn set_deadline(
         &mut self,
-        hold: Hold,
-        last_read: Instant,
-        last_report: Instant,
+        source: HoldSource,
+        deadline: Deadline,
         now: Instant,
-    ) -> OrderDelivery {
-        let Hold { id, until, fenced } = hold;
-        if id.number <= self.last_ended {
-            return OrderDelivery::Message;
+    ) -> bool {
+        let is_overdue = self.response_due(source).is_some_and(|due| now >= due);
+        if is_overdue {
+            self.give_up(source);
         }
-        let Some(ordered) = self.ordered.as_mut().filter(|ordered| ordered.id == id) else {
-            self.ordered = Some(OrderedHold {
-                id,
-                ordered_at: now,
-                until,
-                unfenced_until: (!fenced).then_some(until),
-                is_held: false,
-                ends_by: None,
-            });
-            return OrderDelivery::Message;
-        };
-        if ordered.ends_by.is_some() {
-            return OrderDelivery::Nothing;
-        }
-        let response_due = if ordered.is_held {
-            last_read + EXPIRY_REPORT_TIMEOUT
-        } else {
-            ordered.ordered_at.max(last_report) + HOLD_START_TIMEOUT
-        };
-        if now > response_due {
-            return OrderDelivery::GiveUp;
-        }
-        ordered.until = until;
-        if !fenced {
-            ordered.unfenced_until = Some(until);
-        } else if ordered.is_held {
-            ordered.unfenced_until.take_if(|unfenced| last_read > *unfenced);
-        }
-        if ordered.is_held { OrderDelivery::Renewal } else { OrderDelivery::Message }
+        self.sources[source as usize].deadline = deadline;
+        self.publish_deadline(source);
+        is_overdue
     }
 
-    /// Handles an order to release the address. `last_read` is the same as for
-    /// [`KeeperView::give_up`].
-    ///
-    /// The keeper reports the end even if there was no hold.
-    pub fn release_hold(&mut self, id: HoldId, last_read: Instant, now: Instant) {
-        self.give_up(last_read);
-        let (newest, end) =
-            self.ordered.map_or((id, now), |ordered| (ordered.id, ordered.ends_by.unwrap_or(now)));
-        let id = if newest.number > id.number { newest } else { id };
-        self.ordered = Some(OrderedHold {
-            id,
-            ordered_at: now,
-            until: end,
-            unfenced_until: self.ordered.map_or(Some(now), |ordered| ordered.unfenced_until),
-            is_held: false,
-            ends_by: Some(end.max(now + HOLD_RELEASE_TIMEOUT)),
-        });
+    fn publish_deadline(&mut self, source: HoldSource) {
+        let view = &mut self.sources[source as usize];
+        if view.ends_by.is_some() {
+            return;
+        }
+        let followed = self.shared.followed(source);
+        view.unfenced_until.take_if(|until| followed > *until || view.counts.all == 0);
+        if !view.deadline.is_fenced {
+            view.unfenced_until = view.unfenced_until.max(Some(view.deadline.until));
+        }
+        view.latest = view.latest.max(view.deadline.until);
+        self.shared.write(source, view.deadline);
     }
 
-    /// Stops waiting for the keeper. The hold is no longer renewed.
-    ///
-    /// `last_read` is the deadline that the keeper will follow if it ever continues. If it hasn't
-    /// begun the hold, it may still receive all earlier orders.
-    pub fn give_up(&mut self, last_read: Instant) {
-        if let Some(ordered) = self.ordered.as_mut().filter(|ordered| ordered.ends_by.is_none()) {
-            ordered.ends_by = Some(if ordered.is_held { last_read } else { ordered.until });
+    pub(crate) fn order_hold(
+        &mut self,
+        address: IpAddr,
+        id: HoldId,
+        source: HoldSource,
+        now: Instant,
+    ) {
+        self.store((address, id), OrderedHold { source, was_held: false, is_released: false }, now);
+        let view = &mut self.sources[source as usize];
+        view.newest_hold = view.newest_hold.max(id);
+        if view.ends_by.is_some() || self.has_keeper_ended {
+            self.give_up(source);
         }
     }
 
-    pub fn handle_report(&mut self, report: &KeeperReport) {
-        match *report {
-            KeeperReport::Held { hold, .. } => {
-                if let Some(ordered) = self.ordered.as_mut().filter(|ordered| ordered.id == hold) {
-                    ordered.is_held = true;
+    /// Returns false if the address has no hold whose end is still to be reported.
+    pub(crate) fn order_release(&mut self, address: IpAddr, now: Instant) -> bool {
+        let newest = self.newest_hold(address, HoldId(u64::MAX));
+        if let Some((key, hold)) = newest {
+            self.store(key, OrderedHold { is_released: true, ..hold }, now);
+        }
+        newest.is_some()
+    }
+
+    /// Returns false if the report is about a hold whose end has been reported.
+    pub(crate) fn handle_report(
+        &mut self,
+        address: IpAddr,
+        report: KeeperReport,
+        now: Instant,
+    ) -> bool {
+        match report {
+            KeeperReport::Held { hold: id, .. } => {
+                self.last_answer = now;
+                let Some(&hold) = self.holds.get(&(address, id)) else { return false };
+                self.store((address, id), OrderedHold { was_held: true, ..hold }, now);
+                true
+            }
+            KeeperReport::Refused { hold, .. } => self.holds.contains_key(&(address, hold)),
+            KeeperReport::Removed { hold, .. } => {
+                self.last_answer = now;
+                let is_news = self.newest_hold(address, hold).is_some();
+                while let Some((key, _)) = self.newest_hold(address, hold) {
+                    self.forget(key);
                 }
+                is_news
             }
-            // After these refusals there is no `Removed`, or it has already arrived.
-            KeeperReport::Removed { hold, .. }
-            | KeeperReport::Refused {
-                hold,
-                why:
-                    RefusalReason::AlreadyEnded | RefusalReason::Stopping | RefusalReason::NotConfigured,
-            } => {
-                self.last_ended = self.last_ended.max(hold.number);
-                self.ordered = self.ordered.filter(|ordered| ordered.id.number > hold.number);
-            }
-            _ => {}
+            _ => true,
         }
     }
 
-    /// Returns when to check whether the kernel has ended the hold without the keeper.
-    pub fn removal_due(&self) -> Option<Instant> {
-        self.ordered?.ends_by.map(|end| end + FENCE_TOLERANCE)
+    pub(crate) fn on_keeper_ended(&mut self) {
+        self.has_keeper_ended = true;
+        for source in HoldSource::ALL {
+            if self.sources[source as usize].counts.all > 0 {
+                self.give_up(source);
+            }
+        }
     }
 
-    /// Returns a report that the hold has ended, if the kernel ended it without the keeper.
+    /// Returns when [`Self::take_kernel_removals`] is due. `None` if there is no hold.
+    pub(crate) fn next_check(&self) -> Option<Instant> {
+        let next = |source| {
+            let SourceView { counts, deadline, .. } = self.sources[source as usize];
+            let Some(due) = self.response_due(source) else { return self.removal_due(source) };
+            // The next deadline comes before that, and leads to the same check.
+            let is_calm = counts.unanswered == 0;
+            Some(if is_calm { due.max(deadline.until + EXPIRY_REPORT_TIMEOUT) } else { due })
+        };
+        HoldSource::ALL.into_iter().filter_map(next).min()
+    }
+
+    /// Returns a report for each hold that the kernel has ended without the keeper.
     ///
     /// With a fence, that is the case as soon as it is due. Otherwise the address must have
     /// disappeared, or its lifetime must have ended.
-    pub fn take_kernel_removal(
+    pub(crate) fn take_kernel_removals(
         &mut self,
         now: Instant,
-        is_present: impl FnOnce() -> bool,
-    ) -> Option<KeeperReport> {
-        let due = self.removal_due().filter(|due| now >= *due)?;
-        let OrderedHold { id: hold, unfenced_until, .. } = self.ordered?;
-        if unfenced_until.is_some() && now < due + MAX_ADDRESS_LIFETIME && is_present() {
-            return None;
+        mut is_present: impl FnMut(IpAddr) -> bool,
+    ) -> Vec<(IpAddr, KeeperReport)> {
+        let mut ended = Vec::new();
+        for source in HoldSource::ALL {
+            if self.response_due(source).is_some_and(|due| now >= due) {
+                self.give_up(source);
+            }
+            let SourceView { ends_by, unfenced_until, .. } = self.sources[source as usize];
+            let is_due = self.removal_due(source).is_some_and(|due| now >= due);
+            let Some(end) = ends_by.filter(|_| is_due) else { continue };
+            let took = now - (end + FENCE_TOLERANCE);
+            let is_certain = unfenced_until.is_none() || took >= MAX_ADDRESS_LIFETIME;
+            let own = self.holds.iter().filter(|(_, hold)| hold.source == source);
+            let gone = own.filter(|((address, _), _)| is_certain || !is_present(*address));
+            ended.extend(gone.map(|(key, _)| (*key, took)));
         }
-        self.ordered = None;
-        self.last_ended = self.last_ended.max(hold.number);
+        self.next_poll = now + REMOVAL_POLL_INTERVAL;
         let why = RemovalReason::KeeperUnresponsive;
-        Some(KeeperReport::Removed { hold, why, took: now - due })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::net::Ipv4Addr;
-
-    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
-
-    fn at(ms: u64) -> Instant {
-        Instant::from_nanos(1_000_000_000 + ms * 1_000_000)
+        let report = |((address, hold), took)| {
+            self.forget((address, hold));
+            (address, KeeperReport::Removed { hold, why, took })
+        };
+        ended.into_iter().map(report).collect()
     }
 
-    fn id(number: u64) -> HoldId {
-        HoldId { node: 1, run: 1, number }
-    }
-
-    fn hold(number: u64, until: u64) -> Hold {
-        Hold { id: id(number), until: at(until), fenced: true }
-    }
-
-    fn removed(number: u64, why: RemovalReason, took: u64) -> KeeperReport {
-        KeeperReport::Removed { hold: id(number), why, took: Duration::from_millis(took) }
-    }
-
-    /// Returns a view of a keeper that holds the address until 190 ms.
-    fn held(fenced: bool) -> KeeperView {
-        let mut view = KeeperView::new(VIP);
-        let first = Hold { fenced, ..hold(1, 190) };
-        assert_eq!(view.order_hold(first, at(0), at(0), at(0)), OrderDelivery::Message);
-        view.handle_report(&KeeperReport::Held { hold: id(1), took: Duration::ZERO });
-        view
-    }
-
-    #[test]
-    fn a_keeper_that_misses_its_deadline_is_given_up() {
-        let mut view = held(true);
-        for ms in [50, 100, 150, 200] {
-            assert_eq!(
-                view.order_hold(hold(1, ms + 190), at(190), at(0), at(ms)),
-                OrderDelivery::Renewal
-            );
+    /// Returns when the keeper counts as frozen, unless it does something before. `None` if the
+    /// source has no holds, or if they have been given up.
+    fn response_due(&self, source: HoldSource) -> Option<Instant> {
+        let SourceView { counts, waiting_since, ends_by, .. } = self.sources[source as usize];
+        let silent_since = waiting_since.max(self.last_answer);
+        let mut due = self.shared.followed(source) + EXPIRY_REPORT_TIMEOUT;
+        if counts.begun == 0 {
+            due = due.max(silent_since + FIRST_ORDER_TIMEOUT);
         }
-        assert_eq!(view.order_hold(hold(1, 440), at(190), at(0), at(201)), OrderDelivery::GiveUp);
-        view.give_up(at(190));
-        assert_eq!(view.order_hold(hold(1, 440), at(190), at(0), at(250)), OrderDelivery::Nothing);
-        let why = "the kernel may have processed the fence 8 ms late, and ended it 5 ms late";
-        assert_eq!(
-            view.take_kernel_removal(at(190 + 8 + 5), || unreachable!("the fence works")),
-            None,
-            "{why}"
-        );
-        assert_eq!(
-            view.take_kernel_removal(at(211), || unreachable!("the fence works")),
-            Some(removed(1, RemovalReason::KeeperUnresponsive, 1))
-        );
-        assert_eq!((view.removal_due(), view.is_idle()), (None, true), "reported once");
-        assert_eq!(
-            view.order_hold(hold(1, 440), at(190), at(0), at(260)),
-            OrderDelivery::Message,
-            "the keeper refuses it if it is alive"
-        );
-        assert!(view.is_idle());
+        if counts.unanswered > 0 {
+            due = due.min(silent_since + ANSWER_TIMEOUT);
+        }
+        (counts.all > 0 && ends_by.is_none()).then_some(due)
     }
 
-    #[test]
-    fn a_keeper_frozen_while_reading_a_renewal_may_still_follow_it() {
-        let mut view = held(true);
-        view.order_hold(hold(1, 380), at(190), at(0), at(190));
-        view.give_up(at(380));
-        assert_eq!(view.take_kernel_removal(at(399), || true), None);
-        assert!(view.take_kernel_removal(at(400), || true).is_some());
+    /// Returns when to check whether the kernel has ended the holds that were given up.
+    fn removal_due(&self, source: HoldSource) -> Option<Instant> {
+        let SourceView { ends_by, unfenced_until, .. } = self.sources[source as usize];
+        let is_frozen_at = (!self.has_keeper_ended).then(|| self.last_answer + MIN_ANSWER_GAP);
+        let next_poll = unfenced_until.map(|_| self.next_poll);
+        Some(ends_by? + FENCE_TOLERANCE).max(is_frozen_at).max(next_poll)
     }
 
-    #[test]
-    fn without_a_fence_the_address_must_disappear() {
-        let mut view = held(false);
-        view.give_up(at(190));
-        assert_eq!(view.take_kernel_removal(at(1000), || true), None);
-        assert!(view.clone().take_kernel_removal(at(1000), || false).is_some());
-        let last = 210 + MAX_ADDRESS_LIFETIME.as_millis() as u64;
-        assert_eq!(view.take_kernel_removal(at(last - 1), || true), None);
-        assert!(view.take_kernel_removal(at(last), || true).is_some(), "its lifetime has ended");
+    /// Stops renewing all holds that the source has now.
+    fn give_up(&mut self, source: HoldSource) {
+        let view = &mut self.sources[source as usize];
+        let end = self.shared.withdraw(source, view.newest_hold, view.latest);
+        view.ends_by.get_or_insert(end);
     }
 
-    #[test]
-    fn a_hold_that_never_begins_is_given_up() {
-        let mut view = KeeperView::new(VIP);
-        assert_eq!(view.order_hold(hold(1, 190), at(0), at(0), at(0)), OrderDelivery::Message);
-        assert_eq!(view.order_hold(hold(1, 1190), at(0), at(0), at(1000)), OrderDelivery::Message);
-        assert_eq!(view.order_hold(hold(1, 1240), at(0), at(0), at(1050)), OrderDelivery::GiveUp);
-        view.give_up(at(0));
-        assert_eq!(
-            view.removal_due(),
-            Some(at(1210)),
-            "the newest order may still be in the socket"
-        );
-        assert_eq!(
-            view.order_hold(hold(2, 1500), at(0), at(0), at(1400)),
-            OrderDelivery::Message,
-            "a new hold is always sent"
-        );
+    /// Returns the newest hold of an address that isn't newer than `last`.
+    fn newest_hold(
+        &self,
+        address: IpAddr,
+        last: HoldId,
+    ) -> Option<((IpAddr, HoldId), OrderedHold)> {
+        let newest = self.holds.range((address, HoldId(0))..=(address, last)).next_back();
+        newest.map(|(key, hold)| (*key, *hold))
     }
 
-    #[test]
-    fn a_keeper_that_begins_many_holds_is_not_given_up() {
-        let mut view = KeeperView::new(VIP);
-        assert_eq!(view.order_hold(hold(1, 190), at(0), at(0), at(0)), OrderDelivery::Message);
-        let last_report = at(900);
-        for (ms, expected) in [(1900, OrderDelivery::Message), (1901, OrderDelivery::GiveUp)] {
-            let delivery = view.order_hold(hold(1, ms + 190), at(0), last_report, at(ms));
-            assert_eq!(delivery, expected, "after {ms} ms");
+    fn store(&mut self, key: (IpAddr, HoldId), hold: OrderedHold, now: Instant) {
+        let view = &mut self.sources[hold.source as usize];
+        if view.counts.unanswered == 0 {
+            view.waiting_since = now;
+        }
+        view.counts.add(hold, 1);
+        if let Some(old) = self.holds.insert(key, hold) {
+            self.sources[old.source as usize].counts.add(old, -1);
         }
     }
 
-    #[test]
-    fn a_healthy_keeper_reports_the_end_itself() {
-        for (released, reported, idle) in [(1, 1, true), (1, 2, true), (2, 1, false)] {
-            let mut view = held(true);
-            view.release_hold(id(released), at(190), at(20));
-            assert_eq!(view.removal_due(), Some(at(210)));
-            view.handle_report(&removed(reported, RemovalReason::Released, 0));
-            assert_eq!(view.is_idle(), idle, "released {released}, reported {reported}");
+    fn forget(&mut self, key: (IpAddr, HoldId)) {
+        let Some(hold) = self.holds.remove(&key) else { return };
+        let view = &mut self.sources[hold.source as usize];
+        view.counts.add(hold, -1);
+        if view.counts.all == 0 && view.ends_by.take().is_some() {
+            self.publish_deadline(hold.source);
         }
-        let mut view = KeeperView::new(VIP);
-        view.release_hold(id(3), at(0), at(20));
-        assert_eq!(
-            view.take_kernel_removal(at(90), || true),
-            None,
-            "nothing is known about the fence"
-        );
-        assert_eq!(
-            view.take_kernel_removal(at(90), || false),
-            Some(removed(3, RemovalReason::KeeperUnresponsive, 0)),
-            "reported even if there was no hold"
-        );
     }
 }

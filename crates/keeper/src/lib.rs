@@ -6,7 +6,7 @@
 //!        ◀─ KeeperReport ──           │ ▲          │
 //!                                     │ └──────────┘ KeeperAction
 //!                                     ├─▶ kernel: address, fence, frames
-//!                                     └─▶ peers: proof of release (UDP)
+//!                                     └─▶ peers: exit notice (UDP)
 //! ```
 //!
 //! Three mechanisms remove an address, the fastest first:
@@ -28,8 +28,9 @@ pub mod decisions; // what to do about an address (pure)
 mod error;
 pub mod fence; // nf_tables rules that block an address after its deadline
 pub mod frames; // ARP and neighbour discovery
+mod hello; // the message by which nodes find each other in a network
 mod host_addresses; // lists and changes this host's addresses
-pub mod keeper_view; // what the daemon knows about the keeper (pure)
+mod keeper_view; // what the daemon knows about the keeper
 pub mod link; // connects daemon and keeper
 mod locks; // one keeper for each address
 mod messages; // orders and reports
@@ -38,30 +39,34 @@ mod ownership; // which addresses are ours (pure)
 mod probe; // finds other hosts with an address
 pub mod process; // the keeper's process and its loop
 pub mod route_messages; // netlink messages about addresses
-mod shared_deadlines; // renewals in shared memory
+mod shared_deadlines; // the deadlines in shared memory
 mod spread_check; // whether all nodes could serve an address
 mod spread_thread; // rules and probes for addresses that all nodes serve
 
-pub use kube_vip_holds::HoldId;
 pub use cleanup::{FenceCleanup, FoundAddress, remove_leftovers};
 pub use decisions::{MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};
+pub use hello::LanHello;
 pub use host_addresses::is_address_present;
 pub use link::{KeeperClient, KeeperLink, KeeperLinkEnd};
 pub use locks::lock_address;
 pub use messages::{
-    FromKeeper, KeeperOrder, KeeperReloadError, KeeperReport, KernelTask, RefusalReason,
-    RemovalReason, ToKeeper,
+    FromKeeper, HoldId, HoldSource, KeeperOrder, KeeperReloadError, KeeperReport, KernelTask,
+    RefusalReason, RemovalReason, ToKeeper,
 };
 pub use ownership::InterfaceAddress;
 pub use probe::{OwnerProbe, describe_conflict};
 pub use process::{
-    DaemonProcess, Keeper, KeeperConfig, KeeperConfigReader, ReleaseSenderConfig,
-    ReloadedKeeperConfig,
+    DaemonProcess, ExitNoticeConfig, Keeper, KeeperConfig, KeeperConfigReader, ReloadedKeeperConfig,
 };
-pub use shared_deadlines::MAX_KEEPER_ADDRESSES;
 pub use spread_check::check_spread;
 pub use spread_thread::{
     SpreadOrders, SpreadReport, describe_spread_refusal, receive_spread_message,
     send_spread_message,
 };
+
+/// Maximum number of addresses that one node bids for.
+pub const MAX_NODE_ADDRESSES: usize = 4096;
+/// Maximum number of addresses that one keeper has: those of the configuration, and those of
+/// Kubernetes Services.
+pub const MAX_KEEPER_ADDRESSES: usize = 256 + MAX_NODE_ADDRESSES;

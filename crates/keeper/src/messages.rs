@@ -1,8 +1,8 @@
 //! Messages between daemon and keeper, and how they are sent: over a socket pair (SOCK_SEQPACKET),
 //! each in a datagram of its own. Both processes run the same program.
 
-use kube_vip_holds::{Hold, HoldId};
 use crate::hello::LanHello;
+use kube_vip_common::encoding;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
 use serde::de::DeserializeOwned;
@@ -12,6 +12,29 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
+
+/// Identifies one hold of one address. It grows with each hold of the daemon's process, across
+/// addresses. The default is older than every hold.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct HoldId(pub u64);
+
+/// What allows this node to hold an address. All addresses of one source have the same deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum HoldSource {
+    /// The sessions with the voters. A single node uses this one too.
+    Sessions,
+    /// The Kubernetes Lease for the configured addresses.
+    Lease,
+    /// The Kubernetes Lease for the addresses of Services.
+    ServicesLease,
+}
+
+impl HoldSource {
+    /// All sources, in the order of their numbers.
+    pub const ALL: [Self; 3] = [Self::Sessions, Self::Lease, Self::ServicesLease];
+}
 
 /// A message from the daemon. For each address, the keeper follows only the newest order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,12 +58,10 @@ pub enum ToKeeper {
 /// An order for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeeperOrder {
-    /// Have the address until the hold's deadline. Repeated with each acknowledged heartbeat.
-    ///
-    /// A deadline in the past is ignored. The latest possible one is now +
-    /// [`super::KeeperConfig::max_hold`].
-    Hold(Hold),
-    /// Remove the address now. The reply is [`KeeperReport::Removed`], even if there was no hold.
+    /// Have the address until the [deadline](super::KeeperClient::set_deadline) of the source. Sent
+    /// once for each hold, which always ends with a [`KeeperReport::Removed`].
+    Hold { hold: HoldId, source: HoldSource },
+    /// Remove the address now. The reply is [`KeeperReport::Removed`], unless that has been sent.
     Release {
         /// This hold and all earlier ones can't begin again. The reply contains this id, or that of
         /// a newer hold that has ended.
@@ -103,7 +124,7 @@ pub enum KeeperReport {
         /// Time since the hold ended.
         took: Duration,
     },
-    /// The hold did not begin. `Removed` follows if `why` is `Foreign`, `NoInterface` or `Kernel`.
+    /// The hold did not begin. `Removed` follows.
     Refused { hold: HoldId, why: RefusalReason },
     /// Another program removed the address during a hold. The keeper has added and announced it
     /// again.
@@ -268,12 +289,15 @@ impl fmt::Display for KernelTask {
 }
 
 /// Maximum length of a message. A test verifies it.
-const MAX_KEEPER_MESSAGE_BYTES: usize = 256;
+pub(super) const MAX_KEEPER_MESSAGE_BYTES: usize = 256;
 
-/// Sends a message without waiting.
-pub(super) fn send_message(fd: &impl AsFd, message: &impl Serialize) -> io::Result<()> {
-    let mut buffer = [0; MAX_KEEPER_MESSAGE_BYTES];
-    let bytes = postcard::to_slice(message, &mut buffer).map_err(|_| io::ErrorKind::InvalidData)?;
+/// Sends a message without waiting. Allocates no memory if `buffer` has room for the longest one.
+pub(super) fn send_message(
+    fd: &impl AsFd,
+    message: &impl Serialize,
+    buffer: &mut Vec<u8>,
+) -> io::Result<()> {
+    let bytes = encoding::encode_into(message, buffer).map_err(|_| io::ErrorKind::InvalidData)?;
     let sent = send(fd.as_fd().as_raw_fd(), bytes, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL);
     sent.map(drop).map_err(io::Error::from)
 }
@@ -285,7 +309,7 @@ pub(super) fn receive_message<T: DeserializeOwned>(fd: &impl AsFd) -> io::Result
     loop {
         return match recv(fd.as_fd().as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
             Ok(0) | Err(Errno::ECONNRESET) => Ok(None),
-            Ok(n) => Ok(postcard::from_bytes(&buffer[..n]).ok()),
+            Ok(n) => Ok(encoding::decode(&buffer[..n]).ok()),
             Err(Errno::EINTR) => continue,
             Err(e) => Err(e.into()),
         };
@@ -295,12 +319,12 @@ pub(super) fn receive_message<T: DeserializeOwned>(fd: &impl AsFd) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_holds::NodeId;
+    use kube_vip_holds::{NodeId, RunId};
     use kube_vip_sys::clock::Instant;
     use std::fmt::Debug;
     use std::net::{Ipv4Addr, Ipv6Addr};
 
-    const HOLD: HoldId = HoldId { node: u64::MAX, run: u64::MAX, number: u64::MAX };
+    const HOLD: HoldId = HoldId(u64::MAX);
     const TOOK: Duration = Duration::new(u64::MAX, 999_999_999);
     const V4: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
     const V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 1, 2, 3, 4, 5, 6, 7));
@@ -308,12 +332,11 @@ mod tests {
     fn longest_hello() -> LanHello {
         let nodes: Vec<NodeId> = (u64::MAX - 40..u64::MAX).map(NodeId::from).collect();
         let sent_at = Instant::from_nanos(u64::MAX);
-        LanHello::new(&nodes[0], u64::MAX, sent_at, nodes.iter().map(|node| (node, true)))
+        LanHello::new(&nodes[0], RunId([1, 2]), sent_at, nodes.iter().map(|node| (node, true)))
     }
 
-    fn longest_order(address: IpAddr) -> (ToKeeper, u16) {
-        let hold = Hold { id: HOLD, until: Instant::from_nanos(u64::MAX), fenced: true };
-        (ToKeeper::Address(address, KeeperOrder::Hold(hold)), u16::MAX)
+    fn longest_order(address: IpAddr) -> ToKeeper {
+        ToKeeper::Address(address, KeeperOrder::Hold { hold: HOLD, source: HoldSource::Lease })
     }
 
     fn longest_reports(address: IpAddr) -> [FromKeeper; 5] {
@@ -330,7 +353,7 @@ mod tests {
 
     fn assert_sent_unchanged<T: Serialize + DeserializeOwned + PartialEq + Debug>(message: T) {
         let (a, b) = std::os::unix::net::UnixDatagram::pair().expect("a socket pair");
-        send_message(&a, &message).expect("the longest message fits");
+        send_message(&a, &message, &mut Vec::new()).expect("the longest message fits");
         assert_eq!(receive_message(&b).expect("a message"), Some(message));
     }
 
@@ -340,25 +363,23 @@ mod tests {
             assert_sent_unchanged(longest_order(address));
             longest_reports(address).into_iter().for_each(assert_sent_unchanged);
             let order = ToKeeper::SayHello { lan: u32::MAX, hello: longest_hello() };
-            assert_sent_unchanged((order, u16::MAX));
+            assert_sent_unchanged(order);
         }
     }
 
     /// A compromised daemon can send anything.
     #[test]
     fn truncated_and_damaged_messages_cause_no_panic() {
-        let messages = [
-            postcard::to_allocvec(&longest_order(V6)),
-            postcard::to_allocvec(&longest_reports(V6)[0]),
-        ];
+        let messages =
+            [encoding::encode(&longest_order(V6)), encoding::encode(&longest_reports(V6)[0])];
         for message in messages.map(|bytes| bytes.expect("memory")) {
             for at in 0..message.len() {
                 for len in at + 1..=message.len() {
                     let mut bytes = message[..len].to_vec();
                     for value in (0..12).chain([0x7f, 0x80, 0xff]) {
                         bytes[at] = value;
-                        let _ = postcard::from_bytes::<(ToKeeper, u16)>(&bytes);
-                        let _ = postcard::from_bytes::<FromKeeper>(&bytes);
+                        let _ = encoding::decode::<ToKeeper>(&bytes);
+                        let _ = encoding::decode::<FromKeeper>(&bytes);
                     }
                 }
             }

@@ -23,8 +23,7 @@ use super::host_addresses::HostAddressTable;
 use super::locks::AddressLocks;
 use super::ownership::{AddressOwner, InterfaceAddress, OwnershipRule};
 use super::route_messages::{AddressChange, HostAddress, INFINITE_LIFETIME, full_prefix_len};
-use kube_vip_holds::HoldId;
-use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::SpreadPorts;
 use kube_vip_sys::clock::{Instant, Timer};
@@ -52,7 +51,7 @@ pub struct KeeperConfig {
     /// File for the ownership record, which only kernels before 5.18 need.
     pub state_file: PathBuf,
     /// `None` with `singleNode`.
-    pub release_sender: Option<ReleaseSenderConfig>,
+    pub exit_notice: Option<ExitNoticeConfig>,
     /// The first reload will add the addresses of Kubernetes Services.
     pub has_services: bool,
     /// Those of the last run. Until then, their copies on other interfaces must stay silent.
@@ -115,7 +114,7 @@ pub struct Keeper {
     /// `None` if this kernel can neither close nor reset connections.
     connections: Option<ConnectionCloser>,
     record: Option<OwnershipRecord>,
-    release_sender: Option<ReleaseSender>,
+    exit_sender: Option<ExitNoticeSender>,
     events: NetlinkSocket,
     interfaces: InterfaceQuery,
     row_interfaces: Vec<RowInterface>,
@@ -131,6 +130,8 @@ pub struct Keeper {
     signals: SignalReader,
     timer: Timer,
     buffer: Box<[u8]>,
+    /// For encoding messages.
+    encoded: Vec<u8>,
     config_reader: Option<KeeperConfigReader>,
 }
 
@@ -167,8 +168,7 @@ struct AddressRow {
     ownership: OwnershipRule,
     /// Index of its interface in [`Keeper::row_interfaces`].
     interface: usize,
-    /// Where the daemon writes deadlines for this address.
-    slot: usize,
+    source: crate::HoldSource,
     dumped: DumpedAddress,
     /// When the kernel fence blocks the address.
     in_kernel: KernelDeadline,
@@ -346,35 +346,34 @@ impl AddressRow {
     }
 }
 
+/// How the peers learn that the daemon has ended and that its addresses are gone.
 #[derive(Clone, Debug)]
-pub struct ReleaseSenderConfig {
-    /// This node's raft address. Peers only accept proofs from there.
+pub struct ExitNoticeConfig {
+    /// The address at which the peers reach this node.
     pub from: IpAddr,
-    /// The peers' raft addresses. The proof goes to the same ports over UDP.
+    /// The notice goes to these over UDP.
     pub peers: Vec<SocketAddr>,
-    pub key: ReleaseKey,
+    pub secret: ExitSecret,
 }
 
-/// Sends proofs of release to the peers.
 #[derive(Debug)]
-struct ReleaseSender {
+struct ExitNoticeSender {
     socket: UdpSocket,
-    config: ReleaseSenderConfig,
+    config: ExitNoticeConfig,
 }
 
-impl ReleaseSender {
-    fn open(config: &ReleaseSenderConfig) -> io::Result<Self> {
+impl ExitNoticeSender {
+    fn open(config: &ExitNoticeConfig) -> io::Result<Self> {
         // At boot, an IPv6 address may not be usable yet.
         let socket = tcp::bind_socket(Type::DGRAM, (config.from, 0).into(), true)?;
         Ok(Self { socket: socket.into(), config: config.clone() })
     }
 
-    /// Sends the proof that a hold has ended. Errors are ignored, because proofs are repeated, and
-    /// without one the peers wait until the lease expires.
-    fn send_proof(&self, address: IpAddr, hold: HoldId) {
-        let notice = self.config.key.prove_release(address, hold).encode();
+    /// Errors are ignored, because the notice is repeated, and without it the peers wait until the
+    /// lease expires.
+    fn send(&self) {
         for peer in &self.config.peers {
-            let _ = self.socket.send_to(&notice, peer);
+            let _ = self.socket.send_to(&self.config.secret.notice(), peer);
         }
     }
 }

@@ -14,11 +14,11 @@ use super::frames::build_ping;
 use super::netlink::NetlinkClient;
 use super::route_messages::address_bytes;
 use kube_vip_common::encoding;
-use kube_vip_holds::NodeId;
 use kube_vip_common::spread::{
     BusySlots, Contact, ProbeHistory, Server, SlotTable, SpreadPort, SpreadPorts, SpreadState,
     slot_of,
 };
+use kube_vip_holds::NodeId;
 use kube_vip_sys::clock::{self, Instant, Timer};
 use kube_vip_sys::netlink::NetlinkSocket;
 use kube_vip_sys::packet::{FrameListener, PacketSender};

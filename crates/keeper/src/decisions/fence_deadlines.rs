@@ -4,7 +4,6 @@
 //! renewed without a transaction. It can only be renewed for certain times
 //! ([`common_fence_timeouts`]). An address whose hold ends earlier needs a deadline of its own before.
 
-use kube_vip_holds::faults::{HoldFault, has_fault};
 use kube_vip_sys::clock::Instant;
 use std::time::Duration;
 
@@ -71,7 +70,7 @@ impl KernelDeadline {
     pub fn allows_renewal(&self, wanted: Option<FenceDeadline>, common: Instant) -> bool {
         match wanted.map(|wanted| wanted.until) {
             Some(FenceTime::At(until)) if is_common(self.current) || is_common(self.next) => {
-                until >= common || has_fault(HoldFault::FenceOutlastsHold)
+                until >= common
             }
             _ => true,
         }

@@ -1,9 +1,9 @@
 //! How a hold begins and ends. Each hold begins once, and after its end the peers get the proof of
 //! release.
 
-use super::{AddressKeeper, DAEMON_STOP_TIMEOUT, KeeperAction};
-use kube_vip_holds::faults::{HoldFault, has_fault};
-use kube_vip_holds::{Hold, HoldId};
+use super::Hold;
+use super::{AddressKeeper, DAEMON_STOP_TIMEOUT};
+use crate::HoldId;
 use crate::messages::{KeeperReport, RefusalReason, RemovalReason};
 use kube_vip_sys::clock::Instant;
 use std::time::Duration;
@@ -27,31 +27,6 @@ pub(super) struct EndingHold {
     pub(super) since: Instant,
 }
 
-/// When the proof of release is sent. Datagrams can get lost without notice, so there are three.
-const PROOF_OFFSETS: [Duration; 3] =
-    [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(25)];
-
-#[derive(Debug, Default)]
-pub(super) struct PendingProofs {
-    /// The daemon has ended, so the peers get the proof for its last hold, even if the hold ended
-    /// earlier.
-    needs_final_proof: bool,
-    current: Option<ProofSchedule>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct ProofSchedule {
-    hold: HoldId,
-    start: Instant,
-    sent: usize,
-}
-
-impl ProofSchedule {
-    fn next_time(&self) -> Option<Instant> {
-        PROOF_OFFSETS.get(self.sent).map(|offset| self.start + *offset)
-    }
-}
-
 impl AddressKeeper {
     pub(super) fn handle_hold_order(&mut self, mut hold: Hold, now: Instant) {
         hold.until = hold.until.min(now + self.config.max_hold);
@@ -65,8 +40,7 @@ impl AddressKeeper {
             if std::mem::replace(&mut self.relies_on_fence, hold.fenced) && !hold.fenced {
                 self.renew_at = now;
             }
-            if !hold.fenced && self.has_long_lifetime && !has_fault(HoldFault::LongUnfencedLifetime)
-            {
+            if !hold.fenced && self.has_long_lifetime {
                 return; // the hold keeps its deadline until the kernel has the shorter lifetime
             }
             if hold.until > current.hold.until {
@@ -75,7 +49,7 @@ impl AddressKeeper {
             current.hold = hold;
             return self.fence.on_hold_renewed();
         }
-        let is_outdated = |known: HoldId| hold.id.number <= known.number;
+        let is_outdated = |known: HoldId| hold.id.0 <= known.0;
         if self.last_ended.is_some_and(is_outdated)
             || self.hold.is_some_and(|current| is_outdated(current.hold.id))
         {
@@ -108,7 +82,7 @@ impl AddressKeeper {
     pub(super) fn release_hold(&mut self, id: HoldId, now: Instant) {
         self.expire_hold(now);
         self.end_hold(RemovalReason::Released, now);
-        let newest = self.last_ended.filter(|ended| ended.number >= id.number).unwrap_or(id);
+        let newest = self.last_ended.filter(|ended| ended.0 >= id.0).unwrap_or(id);
         self.last_ended = Some(newest);
         match &mut self.ending {
             Some(ending) => ending.id = newest,
@@ -158,41 +132,13 @@ impl AddressKeeper {
         }
     }
 
-    /// Starts to send the proof of release, if a hold has just ended with the removal or the daemon
-    /// has ended.
-    pub(super) fn on_address_removed(&mut self, has_ended: bool, now: Instant) {
-        let needs_proof = std::mem::take(&mut self.proofs.needs_final_proof) || has_ended;
-        let Some(hold) = self.last_ended.filter(|_| needs_proof && self.config.has_peers) else {
-            return;
-        };
-        if self.proofs.current.is_none_or(|proof| proof.hold != hold) {
-            self.proofs.current = Some(ProofSchedule { hold, start: now, sent: 0 });
-        }
-    }
-
-    pub(super) fn next_proof(&mut self, now: Instant) -> Option<KeeperAction> {
-        let proof = self.proofs.current.as_mut()?;
-        if now < proof.next_time()? {
-            return None;
-        }
-        proof.sent += 1;
-        let hold = proof.hold;
-        self.proofs.current.take_if(|proof| proof.next_time().is_none());
-        Some(KeeperAction::SendReleaseProof { hold })
-    }
-
-    /// Returns when the next proof has to be sent, or `None` if there is none.
-    pub(super) fn next_proof_time(&self) -> Option<Instant> {
-        self.proofs.current.and_then(|proof| proof.next_time())
-    }
-
     /// Gives the daemon time to hand over. After that, the hold ends.
     pub(super) fn begin_stop(&mut self, now: Instant) {
         self.stop_at.get_or_insert(now + DAEMON_STOP_TIMEOUT);
     }
 
     pub(super) fn on_daemon_closed(&mut self, now: Instant) {
-        self.proofs.needs_final_proof |= self.reports.close();
+        self.reports.close();
         self.begin_stop(now);
         self.end_hold(RemovalReason::Released, now);
         self.needs_dump = true; // the keeper must verify that the address is gone before it exits

@@ -1,5 +1,5 @@
-//! Decisions that concern the keeper process as a whole: when it kills the daemon, when it exits,
-//! and how it defends this node's own address. Pure, like the decisions about shared addresses.
+//! Decisions that concern the keeper process as a whole: when it kills the daemon, when it tells the peers
+//! and exits, and how it defends this node's own address. Pure, like the decisions about shared addresses.
 
 use super::announcing::OwnAddressDefence;
 use super::types::{DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME};
@@ -15,26 +15,9 @@ const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The service manager ends what is left of it.
 const DAEMON_KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What has been done for addresses that this node no longer holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShutdownProgress {
-    /// The kernel no longer lists them.
-    pub addresses_removed: bool,
-    /// All proofs of release were sent.
-    pub peers_notified: bool,
-}
-
-impl ShutdownProgress {
-    pub const DONE: Self = Self { addresses_removed: true, peers_notified: true };
-
-    /// Returns the progress of all together.
-    pub fn combine(all: impl Iterator<Item = Self>) -> Self {
-        all.fold(Self::DONE, |one, other| Self {
-            addresses_removed: one.addresses_removed && other.addresses_removed,
-            peers_notified: one.peers_notified && other.peers_notified,
-        })
-    }
-}
+/// When the exit notice is sent. Datagrams can get lost without a trace, so there are three.
+const NOTICE_OFFSETS: [Duration; 3] =
+    [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(25)];
 
 #[derive(Debug, Default)]
 pub struct KeeperLifecycle {
@@ -43,6 +26,9 @@ pub struct KeeperLifecycle {
     /// How much longer it may take to exit.
     exit_delay: Duration,
     was_killed: bool,
+    /// Since when the daemon has been unable to send orders, with all addresses gone.
+    vacated_at: Option<Instant>,
+    sent_notices: usize,
     daemon_ended_at: Option<Instant>,
     /// The newest [`FromKeeper::Fence`].
     fence_errno: Option<i32>,
@@ -114,27 +100,30 @@ impl KeeperLifecycle {
         self.stop_at.get_or_insert(now + DAEMON_STOP_TIMEOUT);
     }
 
-    /// Returns the next action. Call it only when no address needs one. `progress` returns that of all
-    /// addresses together.
-    pub fn next_action(
-        &mut self,
-        now: Instant,
-        progress: impl FnOnce() -> ShutdownProgress,
-    ) -> KeeperAction {
+    /// Returns the next action. Call it only when no address needs one. `are_gone` returns true if
+    /// the kernel lists none of them.
+    pub fn next_action(&mut self, now: Instant, are_gone: impl FnOnce() -> bool) -> KeeperAction {
         if let Some(report) = self.reports.next_to_send() {
             return KeeperAction::SendReport(report);
         }
         if let Some(kind) = self.own_address.as_mut().and_then(|own| own.next_frame(now)) {
             return KeeperAction::SendFrame(kind);
         }
+        if self.reports.is_closed && self.vacated_at.is_none() && are_gone() {
+            self.vacated_at = Some(now);
+        }
+        if self.next_notice_time().is_some_and(|at| now >= at) {
+            self.sent_notices += 1;
+            return KeeperAction::SendExitNotice;
+        }
         let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay);
         if self.was_killed && kill_at.is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT) {
             self.daemon_ended_at.get_or_insert(now);
         }
         if let Some(ended_at) = self.daemon_ended_at {
-            let progress = progress();
-            if progress == ShutdownProgress::DONE || now >= ended_at + MAX_ADDRESS_LIFETIME {
-                return KeeperAction::Exit { gone: progress.addresses_removed };
+            let gone = self.vacated_at.is_some();
+            if gone && self.next_notice_time().is_none() || now >= ended_at + MAX_ADDRESS_LIFETIME {
+                return KeeperAction::Exit { gone };
             }
         } else if kill_at.is_some_and(|at| now >= at)
             && !std::mem::replace(&mut self.was_killed, true)
@@ -142,12 +131,18 @@ impl KeeperLifecycle {
             return KeeperAction::KillDaemon;
         }
         let times = [
+            self.next_notice_time(),
             kill_at,
             kill_at.map(|at| at + DAEMON_KILL_TIMEOUT),
             self.daemon_ended_at.map(|at| at + MAX_ADDRESS_LIFETIME),
             self.own_address.as_ref().and_then(OwnAddressDefence::next_frame_time),
         ];
         KeeperAction::Wait(times.into_iter().flatten().filter(|at| *at > now).min())
+    }
+
+    fn next_notice_time(&self) -> Option<Instant> {
+        let has_peers = self.own_address.is_some();
+        Some(self.vacated_at.filter(|_| has_peers)? + *NOTICE_OFFSETS.get(self.sent_notices)?)
     }
 }
 
@@ -202,9 +197,9 @@ impl ReportQueue {
         std::mem::take(&mut self.has_dropped)
     }
 
-    /// Stops sending, because the daemon has closed its socket. Returns true the first time.
-    pub(super) fn close(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_closed, true)
+    /// Stops sending, because the daemon has closed its socket.
+    pub(super) fn close(&mut self) {
+        self.is_closed = true;
     }
 
     /// Returns true if there is nothing left to send.

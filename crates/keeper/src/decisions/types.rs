@@ -1,6 +1,5 @@
 //! Inputs and actions of the keeper's decisions.
 
-use kube_vip_holds::HoldId;
 use crate::frames::{FrameKind, MacAddress};
 use crate::messages::{FromKeeper, KeeperOrder};
 use crate::route_messages::AddressChange;
@@ -38,7 +37,7 @@ pub struct AddressKeeperConfig {
     pub max_hold: Duration,
     pub announce: bool,
     pub address: IpAddr,
-    /// There are peers that need the proof of release.
+    /// There are other nodes that could hold the address.
     pub has_peers: bool,
 }
 
@@ -56,6 +55,7 @@ impl Default for AddressKeeperConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeeperInput {
     Order(KeeperOrder),
+    Hold(super::Hold),
     /// Result of a [`KeeperAction::ChangeAddress`], or of a failed [`KeeperAction::DumpAddresses`]:
     /// 0 or an errno.
     KernelAnswer(i32),
@@ -111,10 +111,8 @@ pub enum KeeperAction {
     /// Write [`super::AddressKeeper::fence_deadline`] to the kernel fence. The result is a
     /// [`KeeperInput::FenceAnswer`].
     WriteFence,
-    /// Send all peers the proof that this hold has ended. There is no result.
-    SendReleaseProof {
-        hold: HoldId,
-    },
+    /// Tell all peers that the daemon has ended and that its addresses are gone. There is no result.
+    SendExitNotice,
     /// Read all addresses of this host. The result is [`KeeperInput::AddressesDumped`], or
     /// [`KeeperInput::KernelAnswer`] if it fails.
     DumpAddresses,

@@ -130,7 +130,7 @@ impl NetlinkBatch {
     }
 
     /// Adds a message that begins with a struct nfgenmsg.
-    pub(in crate) fn add_netfilter_message(
+    pub(crate) fn add_netfilter_message(
         &mut self,
         kind: u16,
         flags: u16,
@@ -178,7 +178,7 @@ impl NetlinkBatch {
         });
     }
 
-    pub(in crate) fn add_nested(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
+    pub(crate) fn add_nested(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
         self.add_attribute(kind | NLA_F_NESTED, body);
     }
 

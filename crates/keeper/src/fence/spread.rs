@@ -104,7 +104,7 @@ pub struct SpreadRules {
 }
 
 /// Where packets of one IP version have what the rules need.
-pub(in crate) struct PacketLayout {
+pub(crate) struct PacketLayout {
     pub family: u8,
     pub hop_limit: u32,
     /// Offsets of the addresses, and their length.

@@ -4,28 +4,30 @@
 //! dump for each IP family. So eight addresses wake the keeper as often as one.
 
 use super::reload::ConfigReaderProcess;
-use super::{AddressRow, DaemonProcess, DumpedAddress, Keeper, KeeperExit, find_row};
-use kube_vip_common::ip_network::IpNetwork;
-use crate::decisions::{KeeperAction, KeeperInput, ShutdownProgress};
+use super::{
+    AddressRow, DaemonProcess, DumpedAddress, ExitNoticeSender, Keeper, KeeperExit, find_row,
+};
+use crate::decisions::{KeeperAction, KeeperInput};
 use crate::frames;
+use crate::hello::LanHello;
 use crate::link::KeeperLinkEnd;
-use crate::messages::{FromKeeper, KeeperOrder, send_message};
+use crate::messages::{FromKeeper, send_message};
 use crate::route_messages::{AddressChange, HostAddress};
 use crate::shared_deadlines::SharedDeadlines;
-use crate::hello::LanHello;
+use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::host::InterfaceInfo;
 use kube_vip_sys::{capabilities, host, process};
 use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) struct KeeperLoop {
     pub(super) keeper: Keeper,
     pub(super) daemon: Option<OwnedFd>,
-    pub(super) deadlines: Rc<SharedDeadlines>,
+    pub(super) deadlines: Arc<SharedDeadlines>,
     pub(super) child: Option<DaemonProcess>,
     pub(super) socket_full: bool,
     frame_budget: FrameBudget,
@@ -204,11 +206,14 @@ impl KeeperLoop {
             self.remove_finished_rows();
             self.keeper.update_spread();
             let Keeper { rows, lifecycle, .. } = &mut self.keeper;
-            let progress = rows.iter().map(|row| row.address_keeper.shutdown_progress());
-            let progress = || ShutdownProgress::combine(progress);
+            let progress = rows.iter().map(|row| row.address_keeper.is_gone());
+            let progress = || { progress }.all(|is_gone| is_gone);
             match lifecycle.next_action(clock::now(), progress) {
                 KeeperAction::SendReport(report) => self.send_report(None, &report),
                 KeeperAction::SendFrame(kind) => self.send_own_address_frame(kind),
+                KeeperAction::SendExitNotice => {
+                    self.keeper.exit_sender.iter().for_each(ExitNoticeSender::send)
+                }
                 KeeperAction::KillDaemon => {
                     if let Some(child) = self.child {
                         let _ = process::kill_child(child.pid); // fails if it has just ended
@@ -266,18 +271,13 @@ impl KeeperLoop {
                 }
                 KeeperAction::WriteFence => batch.fence = true,
                 KeeperAction::DumpAddresses => batch.dump[usize::from(address.is_ipv6())] = true,
-                KeeperAction::SendReleaseProof { hold } => {
-                    if let Some(sender) = &self.keeper.release_sender {
-                        sender.send_proof(address, hold);
-                    }
-                }
                 KeeperAction::SendFrame(kind) => {
                     self.frame_budget.on_frame_sent(row);
                     self.send_frame(row, kind);
                 }
                 KeeperAction::SendReport(report) => self.send_report(Some(row), &report),
                 KeeperAction::Wait(at) => return at,
-                KeeperAction::KillDaemon | KeeperAction::Exit { .. } => return None, // impossible
+                _ => return None, // only for the process
             }
             now = clock::now();
         }
@@ -288,12 +288,16 @@ impl KeeperLoop {
         let row = &mut self.keeper.rows[row];
         let address_keeper = &mut row.address_keeper;
         let Some(current) = address_keeper.current_hold() else { return };
-        self.deadlines.read_latest(row.slot, current.id, |latest| {
-            if current.until < latest.until {
-                let order = KeeperInput::Order(KeeperOrder::Hold(latest));
-                address_keeper.handle_input(order, clock::now());
+        self.deadlines.read(row.source, |deadline, withdrawn| {
+            let hold = crate::decisions::Hold {
+                id: current.id,
+                until: deadline.until,
+                fenced: deadline.is_fenced,
+            };
+            if current.id > withdrawn && current.until < hold.until {
+                address_keeper.handle_input(KeeperInput::Hold(hold), clock::now());
             }
-            address_keeper.current_hold().map(|hold| hold.until)
+            address_keeper.current_hold().map_or(Instant::default(), |hold| hold.until)
         });
     }
 
@@ -390,7 +394,8 @@ impl KeeperLoop {
     /// Sends a report to the daemon. `row` is the address that it comes from, or `None` if it comes
     /// from `lifecycle`.
     fn send_report(&mut self, row: Option<usize>, report: &FromKeeper) {
-        let sent = self.daemon.as_ref().map(|fd| send_message(fd, report));
+        let sent =
+            self.daemon.as_ref().map(|fd| send_message(fd, report, &mut self.keeper.encoded));
         match (sent, row) {
             (Some(Ok(())), Some(row)) => self.handle_input(row, KeeperInput::ReportSent),
             (Some(Ok(())), None) => {
@@ -442,10 +447,10 @@ impl Keeper {
     }
 
     /// Broadcasts a hello on an interface that has shared addresses, and on no other.
-    pub(super) fn say_hello(&self, lan: u32, hello: &LanHello) {
+    pub(super) fn say_hello(&mut self, lan: u32, hello: &LanHello) {
         let mut interfaces = self.row_interfaces.iter().filter_map(|interface| interface.current);
         let mac = interfaces.find(|interface| interface.index == lan).and_then(|i| i.mac);
-        if let Some(frame) = mac.and_then(|mac| frames::build_hello(mac, hello))
+        if let Some(frame) = mac.and_then(|mac| frames::build_hello(mac, hello, &mut self.encoded))
             && let Some(sender) = &self.frame_sender
         {
             let _ = sender.send(lan, frame.as_bytes()); // the next one follows in a second

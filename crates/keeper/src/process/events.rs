@@ -4,17 +4,16 @@
 use super::event_loop::KeeperLoop;
 use super::spread::is_unused_table;
 use super::{AddressRow, Keeper, find_row};
-use kube_vip_common::ip_network::IpNetwork;
 use crate::decisions::KeeperInput;
 use crate::fence::{LocalRedirect, SPREAD_SUFFIX, TableChange};
 use crate::frames;
-use crate::link::is_about_hold;
 use crate::messages::{
     FromKeeper, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, ToKeeper, receive_message,
     send_message,
 };
 use crate::ownership::AddressOwner;
 use crate::route_messages::{HostAddress, NetlinkEvent, NetlinkMessages};
+use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_sys::clock;
 use kube_vip_sys::epoll::{self, PollInterest};
 use kube_vip_sys::host;
@@ -255,14 +254,14 @@ impl KeeperLoop {
         for _ in 0..MAX_ORDERS_PER_TURN {
             let Some(fd) = &self.daemon else { return };
             match receive_message(fd) {
-                Ok(Some((message, slot))) => self.handle_message(message, slot),
+                Ok(Some(message)) => self.handle_message(message),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return,
                 Ok(None) | Err(_) => return self.on_daemon_closed(),
             }
         }
     }
 
-    fn handle_message(&mut self, message: ToKeeper, slot: u16) {
+    fn handle_message(&mut self, message: ToKeeper) {
         let (address, order) = match message {
             ToKeeper::Address(address, order) => (address, order),
             ToKeeper::Reload => return self.start_reload(),
@@ -270,14 +269,23 @@ impl KeeperLoop {
             ToKeeper::DelayStop(delay) => return self.keeper.lifecycle.delay_exit(delay),
         };
         if let Some(row) = self.keeper.find_row(address) {
-            if is_about_hold(order) {
-                self.keeper.rows[row].slot = slot.into();
+            if let KeeperOrder::Hold { hold: id, source } = order {
+                let row = &mut self.keeper.rows[row];
+                row.source = source;
+                return self.deadlines.read(source, |deadline, withdrawn| {
+                    let until = if id > withdrawn { deadline.until } else { Default::default() };
+                    let hold = crate::decisions::Hold { id, until, fenced: deadline.is_fenced };
+                    row.address_keeper.handle_input(KeeperInput::Hold(hold), clock::now());
+                    until
+                });
             }
             return self.handle_input(row, KeeperInput::Order(order));
         }
         let report = match order {
-            KeeperOrder::Hold(hold) => {
-                KeeperReport::Refused { hold: hold.id, why: RefusalReason::NotConfigured }
+            KeeperOrder::Hold { hold, .. } => {
+                let refused = KeeperReport::Refused { hold, why: RefusalReason::NotConfigured };
+                self.keeper.lifecycle.queue_report(FromKeeper::Address(address, refused));
+                KeeperReport::Removed { hold, why: RemovalReason::Refused, took: Duration::ZERO }
             }
             // The keeper only forgets addresses that are gone.
             KeeperOrder::Release { hold } => {
@@ -337,7 +345,8 @@ impl KeeperLoop {
                         self.keeper.rows.iter().any(|r| r.ownership.interface_index == index);
                     if let Some(daemon) = self.daemon.as_ref().filter(|_| is_ours) {
                         // If the daemon doesn't read, this is like a lost frame.
-                        let _ = send_message(daemon, &FromKeeper::Hello { lan: index, hello });
+                        let message = FromKeeper::Hello { lan: index, hello };
+                        let _ = send_message(daemon, &message, &mut self.keeper.encoded);
                     }
                     return;
                 }

@@ -1,7 +1,8 @@
 //! Opens everything that the keeper needs, and removes what an earlier run left.
 
 use super::spread::SpreadControl;
-use super::{Keeper, KeeperConfig, ReleaseSender};
+use super::{ExitNoticeSender, Keeper, KeeperConfig};
+use crate::MAX_KEEPER_ADDRESSES;
 use crate::cleanup::{self, OwnershipRecord};
 use crate::connections::ConnectionCloser;
 use crate::decisions::KeeperLifecycle;
@@ -13,8 +14,8 @@ use crate::fence::{
 use crate::frames;
 use crate::host_addresses::HostAddressTable;
 use crate::locks::AddressLocks;
+use crate::messages::MAX_KEEPER_MESSAGE_BYTES;
 use crate::ownership::InterfaceAddress;
-use crate::shared_deadlines::MAX_KEEPER_ADDRESSES;
 use kube_vip_sys::clock::Timer;
 use kube_vip_sys::host::InterfaceQuery;
 use kube_vip_sys::netlink::{ADDRESS_EVENT_GROUPS, NetlinkSocket};
@@ -78,7 +79,7 @@ impl Keeper {
             lifecycle: KeeperLifecycle::default(),
             is_fence_outdated: false,
             record,
-            release_sender: open_release_sender(config),
+            exit_sender: open_exit_sender(config),
             events,
             interfaces,
             row_interfaces: Vec::new(),
@@ -90,6 +91,7 @@ impl Keeper {
             signals,
             timer,
             buffer: vec![0; 32 * 1024].into(),
+            encoded: Vec::with_capacity(MAX_KEEPER_MESSAGE_BYTES),
             config_reader: None,
         };
         // The addresses of an earlier run need its fence, so they must have been removed before. The
@@ -130,7 +132,7 @@ impl Keeper {
 
     /// Returns this node's own address, which the other nodes use to reach it.
     pub(super) fn own_address(&self) -> Option<IpAddr> {
-        self.release_sender.as_ref().map(|sender| sender.config.from)
+        self.exit_sender.as_ref().map(|sender| sender.config.from)
     }
 
     /// Updates the fence, the listeners and the ownership record after the rows have changed.
@@ -221,15 +223,15 @@ fn open_packet_sockets(
     }
 }
 
-fn open_release_sender(config: &KeeperConfig) -> Option<ReleaseSender> {
-    let config = config.release_sender.as_ref()?;
+fn open_exit_sender(config: &KeeperConfig) -> Option<ExitNoticeSender> {
+    let config = config.exit_notice.as_ref()?;
     let log_error = |e| {
         log::warn!(
             "can't send from {}: {e}; if the daemon crashes, the other nodes have to wait until the lease expires",
             config.from
         )
     };
-    ReleaseSender::open(config).map_err(log_error).ok()
+    ExitNoticeSender::open(config).map_err(log_error).ok()
 }
 
 /// Removes the addresses and fences that an earlier run left. Returns the ownership record if this

@@ -5,11 +5,12 @@
 
 use super::event_loop::KeeperLoop;
 use super::{AddressRow, DumpedAddress, Keeper, RowInterface, find_row};
+use crate::MAX_KEEPER_ADDRESSES;
 use crate::cleanup;
 use crate::decisions::{AddressKeeper, AddressKeeperConfig, KeeperInput, KernelDeadline};
 use crate::messages::{FromKeeper, KeeperReloadError, KeeperReport};
 use crate::ownership::{InterfaceAddress, OwnershipRule};
-use crate::shared_deadlines::MAX_KEEPER_ADDRESSES;
+use kube_vip_common::encoding;
 use kube_vip_sys::{clock, process};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,7 @@ const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub struct ReloadedKeeperConfig {
     /// The addresses that this node may have.
     pub addresses: Vec<InterfaceAddress>,
-    /// The peers that get proofs of release.
+    /// The peers that get the exit notice.
     pub peers: Vec<SocketAddr>,
     /// Maximum duration of a hold.
     pub max_hold: Duration,
@@ -85,7 +86,7 @@ impl ConfigReaderProcess {
         let (socket, sender) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         process::fork_task(&sender, || {
-            let result = postcard::to_allocvec(&reader.read_config()).unwrap_or_default();
+            let result = encoding::encode(&reader.read_config()).unwrap_or_default();
             let _ = (&sender).write_all(&result); // fails if the keeper has ended
         })?;
         Ok(Self { socket, received: Vec::new() })
@@ -97,7 +98,7 @@ impl ConfigReaderProcess {
         match self.socket.read_to_end(&mut self.received) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => None,
             _ => Some(
-                postcard::from_bytes(&self.received).unwrap_or(Err(KeeperReloadError::InvalidFile)),
+                encoding::decode(&self.received).unwrap_or(Err(KeeperReloadError::InvalidFile)),
             ),
         }
     }
@@ -142,7 +143,7 @@ impl KeeperLoop {
         }
         self.apply_addresses(&config.addresses)?;
         self.keeper.delete_old_spread_tables();
-        if let Some(sender) = &mut self.keeper.release_sender {
+        if let Some(sender) = &mut self.keeper.exit_sender {
             sender.config.peers = config.peers;
         }
         Ok(())
@@ -238,7 +239,7 @@ impl Keeper {
             max_hold: self.config.max_hold,
             announce: self.frame_sender.is_some(),
             address: place.address,
-            has_peers: self.release_sender.is_some(),
+            has_peers: self.exit_sender.is_some(),
         };
         let has_record = !cleanup::kernel_has_proto();
         AddressRow {
@@ -247,7 +248,7 @@ impl Keeper {
             // `refresh_interfaces` sets the index, like that of an interface that was just added.
             ownership: OwnershipRule { vip: place.address, interface_index: 0, has_record },
             interface: 0,
-            slot: 0,
+            source: crate::HoldSource::Sessions,
             dumped: DumpedAddress::default(),
             in_kernel: KernelDeadline::default(),
             is_in_transaction: false,

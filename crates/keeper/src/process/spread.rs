@@ -4,9 +4,7 @@
 use super::{AddressRow, Keeper, find_row};
 use crate::fence::{self, SPREAD_SUFFIX};
 use crate::locks::AddressLocks;
-use crate::spread_thread::{
-    SpreadPlace, SpreadPlaces, send_spread_message, start_spread_thread,
-};
+use crate::spread_thread::{SpreadPlace, SpreadPlaces, send_spread_message, start_spread_thread};
 use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
