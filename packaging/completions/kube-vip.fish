@@ -6,7 +6,7 @@ function __kube_vip
         case 'sample config *'
             set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'sample manifest *'
-            set words --image --config --daemonset --rbac --help
+            set words --image --config --daemonset --rbac --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'sample *'
             set words config manifest
         case 'check *'
