@@ -1,6 +1,6 @@
 //! Creates the list of members, and adapts it to the configuration.
 
-use super::faults::{VoterFault, has_fault};
+
 use super::membership_rules::{self, MembershipChange};
 use super::raft_supervisor::{RaftSupervisor, run_to_completion};
 use super::recovery::RecoveryAction;
@@ -58,7 +58,7 @@ impl MembershipHistory {
 
     /// Returns the nodes that have been silent for `timeout`.
     fn silent_nodes(&self, ids: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
-        let timeout = if has_fault(VoterFault::ReplaceAtOnce) { timeout / 100 } else { timeout };
+        
         let last_answer = |id| *self.last_answers.get(id).unwrap_or(&self.term_start);
         ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().collect()
     }
@@ -166,7 +166,7 @@ impl RaftSupervisor {
         // By then, every holder that counted its majority according to the previous list has given
         // up its address or uses this list. The first list stays for as long, because the nodes of a
         // new cluster are only sure of each other's start while it is in use.
-        let min_pause = self.max_promise.get() * 5 / 4;
+        let min_pause = self.longest_lease.get() * 5 / 4;
         let pause = (history.since + min_pause).since(now());
         let is_first_list = stored.log_id().as_ref().is_some_and(|id| id.index == 0);
         match &change {
@@ -183,11 +183,11 @@ impl RaftSupervisor {
             MembershipChange::AddVoter(id) if !is_learner_caught_up(&raft, id, &stored) => {
                 return BUSY_MEMBERSHIP_INTERVAL;
             }
-            // A node that has just started makes no promises yet, but the holders may need them as
+            // A node that has just started grants nothing yet, but the holders may need its grants as
             // soon as it has a vote.
             MembershipChange::AddVoter(id)
                 if configured.voter_choice.is_some()
-                    && !has_fault(VoterFault::VoteDuringQuietStart)
+                    
                     && history.answering_since.get(id).is_none_or(|at| now() < *at + min_pause) =>
             {
                 return BUSY_MEMBERSHIP_INTERVAL;

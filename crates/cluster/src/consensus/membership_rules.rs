@@ -4,12 +4,12 @@
 //! If the nodes are listed in the configuration, all of them vote. If they find each other, 1, 3 or
 //! 5 of them vote, and the others only have the log.
 
-use super::faults::{VoterFault, has_fault};
+
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
 use kube_vip_holds::fingerprint;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of voters that the leader chooses. More make every promise slower.
+/// Maximum number of voters that the leader chooses. Each one costs every node a heartbeat.
 const MAX_CHOSEN_VOTERS: usize = 5;
 
 /// Returns true if `me` should write the first list of members now.
@@ -132,10 +132,8 @@ impl VoterFacts<'_> {
         let chosen = self.choose_voters(choice);
         let is_silent = |id: &NodeId| !self.answers.contains_key(id);
         let addition = chosen.difference(self.voters).next().cloned();
-        if addition.is_some() && has_fault(VoterFault::SuccessorFirst) {
-            return addition.map(MembershipChange::AddVoter);
-        }
-        // A voter that can't make promises goes before its successor comes. Otherwise, a majority
+
+        // A voter that can't grant anything goes before its successor comes. Otherwise, a majority
         // would need the successor in between.
         let is_useless = |id: &&NodeId| {
             self.has_lost_state(id) || is_silent(id) && !chosen.is_empty() && !chosen.contains(*id)
@@ -157,7 +155,7 @@ impl VoterFacts<'_> {
     /// accepts no leader until it has lost its vote.
     fn has_lost_state(&self, voter: &NodeId) -> bool {
         let voters = || node_set_fingerprint(self.voters.iter().cloned());
-        let info = self.answers.get(voter).filter(|_| !has_fault(VoterFault::VoteWithoutLog));
+        let info = self.answers.get(voter);
         info.is_some_and(|info| !info.caught_up && info.accepted_voters() != voters())
     }
 
@@ -173,7 +171,7 @@ impl VoterFacts<'_> {
         let mut candidates: Vec<&NodeId> = self.ids.iter().filter(is_candidate).collect();
         let ready_count = candidates.iter().filter(|id| !self.lost.contains(**id)).count();
         let voter_count = candidates.iter().filter(|id| self.voters.contains(**id)).count();
-        let voter_count = if has_fault(VoterFault::ShrinkBySilence) { 0 } else { voter_count };
+        
         let count =
             voter_count.clamp(odd_voter_count(ready_count), odd_voter_count(self.ids.len()));
         candidates.sort_by_key(|id| {
@@ -209,7 +207,7 @@ fn has_majority_same_config(
             == answers.get(me).map(|info| info.configured_fingerprint)
     };
     voters.iter().filter(is_same).count() * 2 > voters.len()
-        || has_fault(VoterFault::LeaderDecidesAlone)
+        
 }
 
 /// Returns the fingerprint of all voters, for a request to member `id`. Returns `None` if that

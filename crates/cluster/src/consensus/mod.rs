@@ -1,42 +1,37 @@
 //! The log that all members share, kept by openraft.
 //!
-//! It records who the members are, which node should have each address, and which nodes are
-//! cordoned.
-//!
-//! Apart from the list of members, nothing here is needed to keep an address on only one node: this
-//! part decides only which node it should be. Holders count their majority according to the list of
-//! members.
+//! It records what administrators have decided: the members, the configuration, cordons and
+//! handovers. Only the list of members is needed to keep an address on one node, because holders
+//! count their majority by it. No address waits for the log when it moves.
 //!
 //! ```text
-//! placement, membership ─▶ commands ─▶ openraft ◀─▶ raft_client ─▶ other members
-//!                                        │ ▲ validate ◀──────── their requests
-//!                                        ▼ │
-//!                                       store (vote and log on disk) ─▶ cluster_state
+//! commands, membership ─▶ openraft ◀─▶ raft_client ─▶ other members
+//!                           │ ▲ validate ◀──────── their requests
+//!                           ▼ │
+//!                          store (vote and log on disk) ─▶ cluster_state
 //! ```
 
 pub mod cluster_state; // the result of all log entries
-pub mod faults; // rules that tests break on purpose
 mod membership; // creates and updates the list of members
 mod membership_rules; // decides how that list changes (pure)
-pub mod placement; // decides which node should have each address (pure)
 mod raft_client; // sends openraft's requests to the other members
 mod raft_supervisor; // runs openraft and restarts it
 mod recovery; // `kube-vip recover`
+pub mod runtime; // tasks, timers and channels for openraft
 pub mod store; // the state directory on disk
 pub mod types; // commands, requests and openraft's types
 mod validate; // rejects data that would crash openraft
 
-pub use cluster_state::{AssignmentRecord, ClusterState};
+pub use cluster_state::ClusterState;
 pub use types::{
-    AssignmentReason, ClusterCommand, ConfigChange, ConfiguredNodes, ConsensusRequest,
-    ConsensusResponse, HistoryEntry, HistoryEvent, HoldReport, MemberInfo, NodeReport, VoterChoice,
+    ClusterCommand, ConfigChange, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo,
+    NodeReport, VoterChoice,
 };
 
-use kube_vip_holds::{ConsensusView, EntryId, NodeId};
-use kube_vip_sys::runtime::{self, LocalFuture};
+use kube_vip_holds::{EntryId, Members, NodeId};
+use kube_vip_sys::runtime::{LocalFuture, now, sleep, spawn};
 use raft_supervisor::RaftSupervisor;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -57,9 +52,8 @@ pub struct ConsensusSettings {
     pub members: ConfiguredNodes,
     /// Directory for the vote, the log and the snapshot.
     pub state_dir: PathBuf,
-    /// The longest promise that any member may have made. The list of members changes more slowly
-    /// than this.
-    pub max_promise: Duration,
+    /// The longest lease that a session may have. The list of members changes more slowly than this.
+    pub longest_lease: Duration,
     /// If the leader chooses the voters, it replaces one that has been silent for this long.
     pub lost_voter_timeout: Duration,
 }
@@ -112,8 +106,8 @@ impl Consensus {
         transport: Rc<dyn ConsensusTransport>,
     ) -> Result<Self, String> {
         let supervisor = RaftSupervisor::start(settings, transport).await?;
-        runtime::spawn(supervisor.clone().keep_running());
-        runtime::spawn(supervisor.clone().maintain_membership());
+        spawn(supervisor.clone().keep_running());
+        spawn(supervisor.clone().maintain_membership());
         Ok(Self(supervisor))
     }
 
@@ -126,9 +120,9 @@ impl Consensus {
         self.0.handle_request(from, request).await
     }
 
-    /// Returns the newest list of members and the newest assignments in the log.
-    pub fn consensus_view(&self) -> Rc<ConsensusView> {
-        self.0.client.store.consensus_view(self.0.configured_members.borrow().founders())
+    /// Returns the newest list of members, committed or not. It is empty until this node has the log.
+    pub fn members(&self) -> Members {
+        self.0.client.store.members()
     }
 
     /// Asks all nodes for their state. Returns what those that answer report, including this one.
@@ -136,12 +130,13 @@ impl Consensus {
         self.0.query_members().await
     }
 
-    /// Returns the result of all committed log entries.
+    /// Returns the result of all committed log entries, also of those that only other members could
+    /// write to their disks.
     pub fn state(&self) -> Rc<ClusterState> {
-        self.0.client.store.state()
+        self.0.client.store.decisions().state
     }
 
-    /// Waits until [`consensus_view`](Self::consensus_view), [`state`](Self::state) or
+    /// Waits until [`members`](Self::members), [`state`](Self::state) or
     /// [`raft_status`](Self::raft_status) may have changed since the last call. Only one task may
     /// use it.
     pub async fn wait_for_change(&self) {
@@ -155,15 +150,10 @@ impl Consensus {
     /// Returns true if this node has the log and needs no vote. See [`VoterChoice`].
     pub fn is_permanent_learner(&self) -> bool {
         self.0.configured_members.borrow().voter_choice.is_some()
-            && self.consensus_view().members.nonvoting.contains(&self.0.client.me)
+            && self.members().others.contains(&self.0.client.me)
     }
 
-    /// Removes addresses from the log. Errors are ignored: an old assignment has no effect.
-    pub async fn remove_addresses(self, addresses: Vec<IpAddr>) {
-        if !addresses.is_empty() {
-            let _ = self.write_command(ClusterCommand::RemoveAddresses(addresses)).await;
-        }
-    }
+
 
     /// Writes a command to the log and waits until a majority has it. If another node is the
     /// leader, the command is sent there.
@@ -174,7 +164,7 @@ impl Consensus {
         match self.0.raft_status().leader {
             None => Err("there is no leader at the moment: try again in a few seconds".to_string()),
             Some(leader) if leader == self.0.client.me => {
-                self.0.write_command(leader, command).await
+                self.0.write_command(command).await
             }
             Some(leader) => {
                 match self
@@ -197,10 +187,10 @@ impl Consensus {
     /// # Errors
     /// The same.
     pub async fn write_with_retry(&self, command: ClusterCommand) -> Result<EntryId, String> {
-        let deadline = runtime::now() + ELECTION_TIMEOUT;
+        let deadline = now() + ELECTION_TIMEOUT;
         loop {
             match self.write_command(command.clone()).await {
-                Err(_) if runtime::now() < deadline => runtime::sleep(ELECTION_TIMEOUT / 40).await,
+                Err(_) if now() < deadline => sleep(ELECTION_TIMEOUT / 40).await,
                 done => return done,
             }
         }
@@ -220,12 +210,12 @@ impl Consensus {
     pub fn give_up_vote(&self) -> Duration {
         self.0.is_leaving.set(true);
         self.0.client.membership_wakeup.notify();
-        self.0.max_promise.get() * 3 + ELECTION_TIMEOUT
+        self.0.longest_lease.get() * 3 + ELECTION_TIMEOUT
     }
 
-    /// Allows for longer promises from now on.
-    pub fn raise_max_promise(&self, max_promise: Duration) {
-        self.0.max_promise.set(max_promise.max(self.0.max_promise.get()));
+    /// Changes [`ConsensusSettings::longest_lease`].
+    pub fn set_longest_lease(&self, lease: Duration) {
+        self.0.longest_lease.set(lease);
     }
 
     /// Returns true if the members can't agree on anything any more although most of them are

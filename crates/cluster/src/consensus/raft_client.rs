@@ -21,11 +21,6 @@ use std::time::Duration;
 
 /// Minimum duration of a failed request. openraft repeats some of them immediately.
 const RPC_FAILURE_DELAY: Duration = Duration::from_millis(20);
-/// Maximum length of an address in a message.
-const MAX_ADDRESS_BYTES: usize = 20;
-/// Maximum length of a report about a hold in a message.
-const MAX_HOLD_REPORT_BYTES: usize = 128;
-
 /// What is needed to reach the other members.
 pub struct RaftClient {
     pub me: NodeId,
@@ -74,19 +69,15 @@ impl RaftNetworkFactory<TypeConfig> for RaftPeerFactory {
 }
 
 /// Returns how many of these entries fit into one frame. Most are small, but some contain a whole
-/// configuration file or thousands of addresses.
+/// configuration file.
 fn count_fitting_entries(entries: &[LogEntry]) -> usize {
     let mut bytes = 0;
     let fits = |entry: &&LogEntry| {
-        if let EntryPayload::Normal(logged) = &entry.payload {
-            bytes += match &logged.command {
-                ClusterCommand::ChangeConfig(file) => file.text.len() + file.previous_text.len(),
-                ClusterCommand::Assign { addresses, .. }
-                | ClusterCommand::RemoveAddresses(addresses) => addresses.len() * MAX_ADDRESS_BYTES,
-                ClusterCommand::ConfirmHolds(reports) => reports.len() * MAX_HOLD_REPORT_BYTES,
-                _ => 0,
-            };
-        }
+        bytes += match &entry.payload {
+            EntryPayload::Normal(ClusterCommand::FirstConfig(text)) => text.len(),
+            EntryPayload::Normal(ClusterCommand::ChangeConfig(file)) => file.text.len() + file.previous_text.len(),
+            _ => 0,
+        };
         bytes <= 2 * MAX_CONFIG_BYTES
     };
     entries.iter().take_while(fits).count().max(1.min(entries.len()))

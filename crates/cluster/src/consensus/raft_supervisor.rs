@@ -7,14 +7,15 @@ use super::recovery::{RecoveryAction, majorities_overlap};
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
     AppendEntriesResponse, ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse,
-    EntryId, LoggedCommand, MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot,
+    EntryId, MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot,
     ServerState, SnapshotResponse, StoredMembership, Vote,
 };
+use super::runtime::AsyncMutex;
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
 use kube_vip_sys::runtime::Notify;
-use kube_vip_sys::runtime::{self, AsyncMutex, now};
-use kube_vip_sys::clock::{Instant, wall_time};
+use kube_vip_sys::runtime::{self, now};
+use kube_vip_sys::clock::Instant;
 use log::{error, info, warn};
 use openraft::async_runtime::Mutex as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -27,6 +28,9 @@ use std::time::Duration;
 
 /// Pause between attempts to write to a disk that returned an error.
 const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a node that can't write to its disk asks the others what was decided.
+const BORROW_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Pause before a command that raft didn't accept is tried again.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A leader counts as lost if it was silent, or not confirmed by a majority, for longer than this.
@@ -39,7 +43,7 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct RaftSupervisor {
     pub client: Rc<RaftClient>,
     pub configured_members: RefCell<ConfiguredNodes>,
-    pub max_promise: Cell<Duration>,
+    pub longest_lease: Cell<Duration>,
     pub lost_voter_timeout: Duration,
     /// This node is about to stop, and wants no vote.
     pub is_leaving: Cell<bool>,
@@ -48,6 +52,8 @@ pub struct RaftSupervisor {
     /// When this node last received something from a leader whose entries it has.
     last_followed: Cell<Instant>,
     raft: RefCell<Option<Raft>>,
+    /// The leader according to the other members, while raft doesn't run here.
+    reported_leader: RefCell<Option<NodeId>>,
     /// Serializes requests, because each is checked against the result of the one before.
     request_lock: AsyncMutex<()>,
     recovery: Cell<Option<RecoveryAction>>,
@@ -70,12 +76,13 @@ impl RaftSupervisor {
         let supervisor = Rc::new(Self {
             client,
             configured_members: RefCell::new(settings.members),
-            max_promise: Cell::new(settings.max_promise),
+            longest_lease: Cell::new(settings.longest_lease),
             lost_voter_timeout: settings.lost_voter_timeout,
             is_leaving: Cell::new(false),
             last_answered: RefCell::default(),
             last_followed: Cell::new(now() - LEADER_TIMEOUT),
             raft: RefCell::default(),
+reported_leader: RefCell::default(),
             request_lock: AsyncMutex::new(()),
             recovery: Cell::default(),
             stopping: Cell::new(false),
@@ -159,7 +166,8 @@ impl RaftSupervisor {
                         "{why}: this node takes no part in the cluster's decisions until this works"
                     );
                 }
-                return runtime::sleep(DISK_RETRY_INTERVAL).await;
+                let _ = runtime::timeout(DISK_RETRY_INTERVAL, self.borrow_decisions()).await;
+return;
             }
         }
         if let (Some(RecoveryAction::StartLog | RecoveryAction::ContinueLog), Some(raft)) =
@@ -167,6 +175,29 @@ impl RaftSupervisor {
         {
             // the others wait for this election. It only fails if raft has ended again
             let _ = raft.trigger().elect(true).await;
+        }
+    }
+
+    /// Learns from the voters what this node can't write to its own log.
+    async fn borrow_decisions(&self) {
+        let RaftClient { me, transport, store, .. } = &*self.client;
+        loop {
+            let mut leader = None;
+            for voter in store.members().voters().iter().filter(|voter| *voter != me) {
+                let request = ConsensusRequest::GetDecisions(store.decisions().last);
+                let response = transport.send_request(voter, request, BORROW_INTERVAL).await;
+                if let Ok(ConsensusResponse::Decisions(decisions, its_leader)) = response {
+                    decisions.into_iter().for_each(|decisions| store.borrow_decisions(decisions));
+                    leader = leader.or(its_leader);
+                }
+            }
+            if leader.is_some() {
+                self.last_followed.set(now());
+            }
+            if self.reported_leader.replace(leader.clone()) != leader {
+                store.notify_change();
+            }
+            runtime::sleep(BORROW_INTERVAL).await;
         }
     }
 
@@ -232,7 +263,7 @@ impl RaftSupervisor {
         RaftStatus {
             role: metrics.as_ref().map_or("stopped", |m| role_name(m.state)),
             term: metrics.as_ref().map_or(saved, |m| m.current_term),
-            leader: metrics.and_then(|m| m.current_leader),
+            leader: metrics.map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
             is_disk_ok: self.client.store.is_writable(),
             has_no_log: self.client.store.is_empty(),
         }
@@ -258,7 +289,7 @@ impl RaftSupervisor {
         let last_acked = |m: RaftMetrics| {
             // The only voter gets no replies, so openraft doesn't update that time.
             let is_alone = m.membership_config.voter_ids().count() == 1;
-            m.last_quorum_acked.map(|acked| if is_alone { now() } else { *acked })
+            m.last_quorum_acked.map(|acked| if is_alone { now() } else { acked.into_inner().0 })
         };
         let acked = self.metrics().filter(has_all_committed).and_then(last_acked);
         now() - acked.max(Some(self.last_followed.get())).unwrap_or_default()
@@ -296,19 +327,10 @@ impl RaftSupervisor {
             || self.client.store.newest_membership().is_some_and(is_configured)
     }
 
-    /// Writes a command that node `requested_by` sent to this leader.
-    pub async fn write_command(
-        &self,
-        requested_by: NodeId,
-        command: ClusterCommand,
-    ) -> Result<EntryId, String> {
+    /// Writes a command on the leader.
+    pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, String> {
         self.client.store.check_command(&command)?;
-        let unix_secs = wall_time().as_secs();
-        let written = runtime::timeout(
-            LOG_WRITE_TIMEOUT,
-            self.try_write_command(LoggedCommand { unix_secs, requested_by, command }),
-        )
-        .await;
+        let written = runtime::timeout(LOG_WRITE_TIMEOUT, self.try_write_command(command)).await;
         let timed_out = |_| {
             format!(
                 "no majority has confirmed this within {} s, but it may still be done later: check with `kube-vip status`",
@@ -320,7 +342,7 @@ impl RaftSupervisor {
 
     /// Writes a command. Retries while this node is the leader, because a leader accepts nothing
     /// until a majority has answered it, for example just after its election.
-    async fn try_write_command(&self, written: LoggedCommand) -> Result<EntryId, String> {
+    async fn try_write_command(&self, written: ClusterCommand) -> Result<EntryId, String> {
         loop {
             let raft = self.raft().ok_or("this node can't write to its disk")?;
             let written = written.clone();
@@ -359,8 +381,12 @@ impl RaftSupervisor {
                 }
                 ConsensusResponse::MemberInfo(self.member_info())
             }
+            ConsensusRequest::GetDecisions(known) => {
+                let newer = Some(self.client.store.decisions()).filter(|own| own.last > known);
+                ConsensusResponse::Decisions(newer, self.metrics().and_then(|m| m.current_leader))
+            }
             ConsensusRequest::Write(command) => {
-                ConsensusResponse::Written(self.write_command(from.clone(), command).await)
+                ConsensusResponse::Written(self.write_command(command).await)
             }
 
             ConsensusRequest::Raft(voters, _) if !self.accepts_voters(voters) => {

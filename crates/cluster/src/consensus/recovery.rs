@@ -1,7 +1,7 @@
 //! `kube-vip recover`: lets the members agree again after disks were lost or restored from a
 //! backup, or after the list of members changed at a bad moment. It never runs on its own.
 //!
-//! Meanwhile each address stays on one node, because every member promises it to one node only,
+//! Meanwhile each address stays on one node, because every member grants it to one node only,
 //! whatever the lists of members are. But holders count their majority according to the list of
 //! members. So a new list is only used if
 //! - it has a node in common with every majority of the last list,
@@ -124,7 +124,7 @@ impl RaftSupervisor {
             "this node's log conflicts with the cluster's: discarding it and copying theirs"
         } else {
             // after this, no node holds an address according to an older list
-            sleep(self.max_promise.get() * 5 / 4).await;
+            sleep(self.longest_lease.get() * 5 / 4).await;
             if self.find_recovery_action().await? != action
                 || self.client.store.newest_membership() != list
             {
@@ -132,7 +132,7 @@ impl RaftSupervisor {
                     "the nodes have agreed on something in the meantime: check `kube-vip status` and try again".to_string()
                 );
             }
-            "continuing this node's log with the members in its configuration. Assignments and cordons that only other nodes had are lost. \
+            "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
              Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip recover` again to copy their log"
         };
         warn!("recover: {description}");

@@ -1,7 +1,9 @@
 //! The commands in the log, the requests between members, and openraft's types.
 
-pub use kube_vip_holds::{Assignment, ConsensusView, EntryId, MemberList, NodeId};
-use kube_vip_sys::runtime::SmolRuntime;
+use super::runtime::SmolRuntime;
+use super::store::AppliedState;
+pub use kube_vip_holds::{EntryId, NodeId};
+use kube_vip_holds::RunId;
 use kube_vip_common::spread::SpreadChange;
 pub use openraft::ServerState;
 use openraft::alias;
@@ -13,7 +15,7 @@ use std::net::IpAddr;
 
 openraft::declare_raft_types!(
     pub TypeConfig:
-        D = LoggedCommand,
+        D = ClusterCommand,
         R = (),
         NodeId = NodeId,
         Node = (),
@@ -85,18 +87,12 @@ impl From<Vec<NodeId>> for ConfiguredNodes {
 /// A command that the leader writes to the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Assigns addresses to a node.
-    Assign {
-        addresses: Vec<IpAddr>,
-        to: NodeId,
-        /// The random number of the daemon's process that should hold them.
-        run: u64,
-        reason: AssignmentReason,
-    },
-    /// These addresses were removed from the configuration.
-    RemoveAddresses(Vec<IpAddr>),
+    /// Moves an address, which is the first of its group, to a process.
+    HandOver { address: IpAddr, to: RunId, node: NodeId, ordered_by: NodeId },
     /// Cordons or uncordons a node.
     SetCordon { node: NodeId, is_cordoned: bool },
+    /// Most nodes of a new cluster have this configuration file. Ignored if there is one already.
+    FirstConfig(String),
     /// Gives all nodes a new configuration file.
     ChangeConfig(ConfigChange),
     /// Ends the trial of the configuration from log entry `id`.
@@ -105,23 +101,11 @@ pub enum ClusterCommand {
         /// Why all nodes return to the previous configuration. `None`: they keep the new one.
         failed: Option<String>,
     },
-    /// The node that requested this command holds these addresses.
-    ConfirmHolds(Vec<HoldReport>),
     /// Changes which nodes serve which clients of an address.
     ChangeSlots(Vec<SpreadChange>),
 }
 
-/// What the holder of an address reports.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldReport {
-    pub address: IpAddr,
-    /// The assignment under which it holds the address.
-    pub assignment: EntryId,
-    /// For how many seconds it has held the address.
-    pub held_secs: u64,
-    /// For how many ms no node held it before, if another node had it earlier.
-    pub outage_ms: Option<u32>,
-}
+
 
 /// A new configuration file for all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,135 +115,9 @@ pub struct ConfigChange {
     pub previous_text: String,
 }
 
-/// Why an address was assigned to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum AssignmentReason {
-    /// No node had it before.
-    First,
-    /// A user moved it on the command line.
-    Order,
-    /// The configuration prefers this node.
-    Preferred,
-    /// The holder couldn't serve it any more.
-    Unfit,
-    Cordoned,
-    Silent,
-    /// The holder was lost, and the node took the address over without an assignment. This one
-    /// records it.
-    TookOver,
-    /// The same after the holder was stopped.
-    Stopped,
-    /// The other addresses of its group are there.
-    Together,
-    /// A reason that only newer versions know.
-    #[serde(other)]
-    Unknown,
-}
-
-impl AssignmentReason {
-    /// Returns true if the address moved because its holder failed.
-    pub fn is_failure(self) -> bool {
-        matches!(self, Self::Unfit | Self::Silent | Self::TookOver)
-    }
-
-    /// Describes why an address went from one node to another. `by` requested the assignment.
-    pub fn describe(self, from: Option<&NodeId>, to: &NodeId, by: &NodeId) -> String {
-        match (self, from) {
-            (Self::Order, _) => format!("ordered with a command on {by}"),
-            (Self::Unfit, Some(from)) => format!("{from} could not serve it any more"),
-            (Self::Cordoned, Some(from)) => format!("{from} was cordoned"),
-            (Self::TookOver, None) => Self::First.to_string(),
-            (Self::TookOver, Some(from)) if from == to => "it was restarted".to_owned(),
-            (Self::TookOver, Some(from)) => format!("{from} was lost"),
-            (Self::Stopped, Some(from)) => format!("{from} was stopped"),
-            _ => self.to_string(),
-        }
-    }
-}
-
-impl fmt::Display for AssignmentReason {
+impl fmt::Display for ClusterCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            AssignmentReason::First => "first assignment",
-            AssignmentReason::Order => "ordered with a command",
-            AssignmentReason::Preferred => "preferred node",
-            AssignmentReason::Unfit => "the holder was unfit",
-            AssignmentReason::Cordoned => "the holder was cordoned",
-            AssignmentReason::Silent => "nobody held it",
-            AssignmentReason::TookOver => "it took over by itself",
-            AssignmentReason::Stopped => "it took over from a node that was stopped",
-            AssignmentReason::Together => "the other addresses of its group are there",
-            AssignmentReason::Unknown => "a newer version knows why",
-        })
-    }
-}
-
-/// A command in the log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoggedCommand {
-    /// Seconds since 1970, according to the leader's clock. For display only.
-    pub unix_secs: u64,
-    /// The node that the leader received the command from.
-    pub requested_by: NodeId,
-    pub command: ClusterCommand,
-}
-
-impl fmt::Display for LoggedCommand {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.command)
-    }
-}
-
-/// A change in the history that `status` shows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HistoryEntry {
-    /// Seconds since 1970, according to the clock of the leader at that time.
-    pub unix_secs: u64,
-    /// The node that requested the change, or on which a user ordered it.
-    pub requested_by: NodeId,
-    pub event: HistoryEvent,
-    /// For how many ms no node had the address, as its new holder reported. `None` if there was no
-    /// earlier holder, or no report.
-    pub outage_ms: Option<u32>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HistoryEvent {
-    /// An address was assigned to another node, or to the same one again.
-    Assigned {
-        address: IpAddr,
-        /// The node that it was assigned to before.
-        from: Option<NodeId>,
-        to: NodeId,
-        reason: AssignmentReason,
-        /// More addresses that were assigned together with this one.
-        others: Vec<IpAddr>,
-    },
-    /// An address was removed from the configuration.
-    AddressRemoved { address: IpAddr, from: NodeId },
-    /// A node was cordoned or uncordoned.
-    CordonSet { node: NodeId, is_cordoned: bool },
-}
-
-impl HistoryEvent {
-    /// Returns from where to where, and why, this event assigned the address.
-    pub fn assignment_of(
-        &self,
-        wanted: IpAddr,
-    ) -> Option<(Option<&NodeId>, &NodeId, AssignmentReason)> {
-        match self {
-            Self::Assigned { address, from, to, reason, others }
-                if *address == wanted || others.binary_search(&wanted).is_ok() =>
-            {
-                Some((from.as_ref(), to, *reason))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns how many addresses it concerns.
-    pub fn address_count(&self) -> usize {
-        if let Self::Assigned { others, .. } = self { others.len() + 1 } else { 1 }
+        write!(f, "{self:?}")
     }
 }
 
@@ -286,11 +144,10 @@ pub enum ConsensusRequest {
     },
     /// Asks if the member uses the configuration from this log entry.
     HasAdoptedConfig(EntryId),
-    /// Waits until this address is on the member's interface.
-    AwaitAddress(IpAddr),
-    /// Asks which addresses are in the member's configuration file, if it has a problem, and for a
-    /// [`NodeReport`].
-    GetConfigStatus,
+    /// Asks for the result of the log, if that is newer than this entry.
+    GetDecisions(Option<LogId>),
+    /// Asks for a [`NodeReport`].
+    GetReport,
     /// Waits until the member's kernel has this version of the slots for `spread`.
     AwaitSlots(u64),
     /// A request that only newer versions know. Refused.
@@ -321,7 +178,7 @@ pub enum ConsensusResponse {
     Written(Result<EntryId, String>),
     /// The member can't or won't answer, for this reason.
     Refused(String),
-    /// Answers `CheckConfig`, `AwaitAddress` and `AwaitSlots`.
+    /// Answers `CheckConfig` and `AwaitSlots`.
     Done,
     /// Answers `CheckConfig`: the node has a configuration file of its own, in the format from
     /// before shared configurations, and keeps it.
@@ -329,31 +186,30 @@ pub enum ConsensusResponse {
     /// Answers `HasAdoptedConfig`. `None`: the node is still working on it. An error: why it can't
     /// use the configuration.
     ConfigAdopted(Option<Result<(), String>>),
-    ConfigStatus {
-        addresses: Vec<IpAddr>,
-        /// Why the node doesn't use the configuration that the members agreed on.
-        problem: Option<String>,
-        report: NodeReport,
-    },
+    /// Answers `GetDecisions`, and names the leader that the member follows.
+    Decisions(Option<AppliedState>, Option<NodeId>),
+    Report(NodeReport),
     /// A response that only newer versions know.
     #[serde(other)]
     Unknown,
 }
 
-/// What only the node itself knows, for `status` on the other nodes. Nothing else depends on it.
+/// What only the node itself knows, for `status` on the other nodes. No hold depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// The nodes that it received something from in the last seconds.
-    pub connected: BTreeSet<NodeId>,
+    /// The addresses in its configuration, each with its holder and for how many seconds that has
+    /// had it, as far as the node knows.
+    pub addresses: BTreeMap<IpAddr, Option<(NodeId, u64)>>,
     /// Why it can't have an address now. Addresses that it can have are not listed.
     pub obstacles: BTreeMap<IpAddr, String>,
-    /// For how many seconds it has had each of its addresses.
-    pub held_secs: BTreeMap<IpAddr, u64>,
-    /// When it last knew that an address had a holder, before this process started. In seconds
-    /// since 1970.
-    pub held_before_start: Option<u64>,
-    /// Addresses in its configuration that have no holder, as far as it knows.
-    pub without_holder: BTreeSet<IpAddr>,
+    /// The nodes that it received something from in the last seconds.
+    pub connected: BTreeSet<NodeId>,
+    /// It has just started, and grants nothing yet.
+    pub is_quiet: bool,
+    /// Fingerprint of the text of its configuration.
+    pub config_fingerprint: u64,
+    /// Why it doesn't use the configuration that the members agreed on.
+    pub config_problem: Option<String>,
 }
 
 /// What a node reports about itself while the list of members is created or changed.

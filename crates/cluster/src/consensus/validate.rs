@@ -3,7 +3,7 @@
 //! openraft ends the process if its log is inconsistent, immediately or at every start. So damaged
 //! data, and the logs of another cluster or of an older disk, must not reach it. Pure.
 
-use super::cluster_state::{ClusterState, entry_id};
+use super::cluster_state::ClusterState;
 use super::store::SavedRaftState;
 use super::types::{
     AppendEntriesRequest, AppendEntriesResponse, LogEntry, LogId, Membership, NodeId, RaftRequest,
@@ -123,7 +123,7 @@ pub fn is_valid_snapshot(meta: &SnapshotMeta, state: &ClusterState) -> bool {
     members.log_id().as_ref().is_some_and(is_before)
         && is_valid_membership(members.membership())
         && state.is_within_limits()
-        && state.assignments.values().all(|record| record.id <= entry_id(last))
+        
 }
 
 /// Checks the response to a heartbeat or new entries.

@@ -17,6 +17,7 @@ use super::error::ProtocolError;
 use kube_vip_common::secret::{ClusterSecret, hmac, shorten};
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
+use std::cell::Cell;
 
 /// A random number that is used only once.
 pub type Nonce = [u8; 32];
@@ -61,7 +62,7 @@ impl ConnectionKey {
     pub fn authenticators(&self, hello: &[u8]) -> (FrameAuthenticator, FrameAuthenticator) {
         let authenticator = |direction: &[u8]| FrameAuthenticator {
             key: derive_key(&self.key, &[direction, hello]),
-            frame_count: 0,
+            frame_count: Cell::new(0),
         };
         (authenticator(b"caller"), authenticator(b"called"))
     }
@@ -128,32 +129,53 @@ pub fn verify_hello<'a>(
     key.map(|key| (Some(key), hello)).ok_or(ProtocolError::SecretNotProven)
 }
 
-/// Signs or verifies the frames of one direction, in their order.
+/// Signs or verifies the frames of one direction, in their order, and its datagrams in any order.
 pub struct FrameAuthenticator {
     key: [u8; 32],
-    frame_count: u64,
+    frame_count: Cell<u64>,
 }
 
+/// Datagrams are signed like a frame with this number, which no frame has.
+const DATAGRAM_NUMBER: u64 = 0;
+
 impl FrameAuthenticator {
-    fn next_hmac(&mut self, frame: &[u8]) -> Hmac<Sha256> {
-        self.frame_count += 1;
-        hmac(&self.key, &[&self.frame_count.to_be_bytes(), frame])
+    pub fn sign_frame(&self, frame: &[u8]) -> FrameTag {
+        shorten(self.hmac(self.next_number(), frame))
     }
 
-    pub fn sign_frame(&mut self, frame: &[u8]) -> FrameTag {
-        shorten(self.next_hmac(frame))
+    pub fn sign_datagram(&self, payload: &[u8]) -> FrameTag {
+        shorten(self.hmac(DATAGRAM_NUMBER, payload))
     }
 
     /// Returns the payload of the next frame.
     ///
     /// # Errors
     /// It is not the frame that the other end sent next.
-    pub fn verify_frame<'a>(&mut self, frame: &'a [u8]) -> Result<&'a [u8], ProtocolError> {
-        let (tag, frame) = frame.split_first_chunk::<16>().ok_or(ProtocolError::WrongFrameTag)?;
-        self.next_hmac(frame)
-            .verify_truncated_left(tag)
-            .map(|()| frame)
-            .map_err(|_| ProtocolError::WrongFrameTag)
+    pub fn verify_frame<'a>(&self, frame: &'a [u8]) -> Result<&'a [u8], ProtocolError> {
+        self.verify(self.next_number(), frame)
+    }
+
+    /// Returns the payload of a datagram, which may be a repetition.
+    ///
+    /// # Errors
+    /// The other end hasn't sent it during this connection.
+    pub fn verify_datagram<'a>(&self, signed: &'a [u8]) -> Result<&'a [u8], ProtocolError> {
+        self.verify(DATAGRAM_NUMBER, signed)
+    }
+
+    fn verify<'a>(&self, number: u64, signed: &'a [u8]) -> Result<&'a [u8], ProtocolError> {
+        let (tag, payload) = signed.split_first_chunk::<16>().ok_or(ProtocolError::WrongFrameTag)?;
+        let verified = self.hmac(number, payload).verify_truncated_left(tag);
+        verified.map(|()| payload).map_err(|_| ProtocolError::WrongFrameTag)
+    }
+
+    fn next_number(&self) -> u64 {
+        self.frame_count.update(|count| count + 1);
+        self.frame_count.get()
+    }
+
+    fn hmac(&self, number: u64, payload: &[u8]) -> Hmac<Sha256> {
+        hmac(&self.key, &[&number.to_be_bytes(), payload])
     }
 }
 
@@ -218,14 +240,14 @@ mod tests {
     #[test]
     fn only_the_next_frame_from_the_other_end_is_accepted() {
         let key = ConnectionKey::new(&secrets([7])[0], &A, &B);
-        let sent = |authenticator: &mut FrameAuthenticator, frame: &[u8]| {
+        let sent = |authenticator: &FrameAuthenticator, frame: &[u8]| {
             [&authenticator.sign_frame(frame)[..], frame].concat()
         };
-        let (mut caller, mut called) = key.authenticators(b"b calls a");
+        let (caller, called) = key.authenticators(b"b calls a");
         let (one, two, back) =
-            (sent(&mut caller, b"1"), sent(&mut caller, b"2"), sent(&mut called, b"1"));
+            (sent(&caller, b"1"), sent(&caller, b"2"), sent(&called, b"1"));
         let read = |frames: &[&Vec<u8>]| {
-            let mut authenticator = key.authenticators(b"b calls a").0;
+            let authenticator = key.authenticators(b"b calls a").0;
             frames
                 .iter()
                 .map(|frame| authenticator.verify_frame(frame).map(<[u8]>::to_vec))

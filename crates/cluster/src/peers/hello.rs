@@ -1,11 +1,10 @@
 //! Decides whether a node may connect to this one. Pure.
 
-use super::peer_network::{MemberAddress, PeerNetworkSettings};
-use kube_vip_holds::NodeId;
+use super::network::PeerNetworkSettings;
+use kube_vip_holds::{NodeId, RunId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
 /// How a node introduces itself when it connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,31 +14,27 @@ pub struct PeerHello {
     pub called_id: NodeId,
     /// All nodes in its configuration, including itself. Empty if they aren't listed there.
     pub members: BTreeSet<NodeId>,
-    /// Heartbeat and lease in ms. `None` if the members agreed on them.
-    pub timing: Option<(u64, u64)>,
+    /// Its process.
+    pub run: RunId,
+    pub has_no_log: bool,
 }
 
 impl PeerHello {
-    pub fn new(
-        settings: &PeerNetworkSettings,
-        members: &[MemberAddress],
-        called_id: &NodeId,
-    ) -> Self {
-        let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
-        let listed = if settings.are_members_listed { members } else { &[] };
+    pub fn new(settings: &PeerNetworkSettings, called_id: &NodeId, has_no_log: bool) -> Self {
+        let listed = settings.members.iter().filter(|_| settings.are_members_listed);
         Self {
             id: settings.me.clone(),
             called_id: called_id.clone(),
-            members: listed.iter().map(|member| member.id.clone()).collect(),
-            timing: (!settings.is_timing_agreed)
-                .then(|| (millis(settings.heartbeat), millis(settings.lease))),
+            members: listed.map(|member| member.id.clone()).collect(),
+            run: settings.run,
+            has_no_log,
         }
     }
 }
 
 /// Checks if a node may connect from address `from`.
 ///
-/// `forming`: one of both nodes has no log yet. Then both must have the same nodes in their
+/// If one of both nodes has no log yet, both must have the same nodes in their
 /// configuration, or two clusters could form. Later, the lists may differ while nodes are added or
 /// removed, because the list in the log counts.
 ///
@@ -49,17 +44,16 @@ pub fn check_hello(
     hello: &PeerHello,
     from: IpAddr,
     settings: &PeerNetworkSettings,
-    members: &[MemberAddress],
-    forming: bool,
+    has_no_log: bool,
 ) -> Result<(), String> {
-    let own = PeerHello::new(settings, members, &settings.me);
+    let own = PeerHello::new(settings, &settings.me, has_no_log);
     let peer = format!("\"{}\" at {from}", hello.id);
     if hello.id == own.id {
         return Err(format!(
             "{peer} has the same id as the node it connects to. Is one a copy of the other's disk? Give each node its own id and address"
         ));
     }
-    let Some(member) = members.iter().find(|member| member.id == hello.id) else {
+    let Some(member) = settings.members.iter().find(|member| member.id == hello.id) else {
         if !settings.are_members_listed {
             return Err(format!("{peer} is new, and \"{}\" hasn't found it yet", own.id));
         }
@@ -82,19 +76,10 @@ pub fn check_hello(
             own.id, hello.called_id
         ));
     }
-    if forming && hello.members != own.members {
+    if (has_no_log || hello.has_no_log) && hello.members != own.members {
         return Err(format!(
             "{peer} has different nodes in its configuration: {}",
             describe_difference(&hello.members, &own.members)
-        ));
-    }
-    if let (Some((heartbeat, lease)), Some((own_heartbeat, own_lease))) = (hello.timing, own.timing)
-        && (heartbeat, lease) != (own_heartbeat, own_lease)
-    {
-        return Err(format!(
-            "{peer} and \"{}\" have different timing: heartbeat {heartbeat} ms and {own_heartbeat} ms, lease {lease} ms and {own_lease} ms. \
-             Set the same values in both configurations",
-            own.id
         ));
     }
     Ok(())
@@ -118,6 +103,8 @@ fn describe_difference(theirs: &BTreeSet<NodeId>, ours: &BTreeSet<NodeId>) -> St
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::peers::MemberAddress;
+    use std::time::Duration;
 
     fn settings(me: &str, ids: &[&str]) -> PeerNetworkSettings {
         let node = |id: &str| NodeId::new(id).unwrap();
@@ -129,22 +116,22 @@ mod tests {
             me: node(me),
             members: ids.iter().map(|id| member(id)).collect(),
             are_members_listed: true,
-            heartbeat: Duration::from_millis(50),
+            run: RunId([1, 1]),
             lease: Duration::from_millis(250),
-            is_timing_agreed: false,
+            
             secrets: Vec::new(),
         }
     }
 
     fn hello(me: &str, ids: &[&str], called_id: &str) -> PeerHello {
         let settings = settings(me, ids);
-        PeerHello::new(&settings, &settings.members, &NodeId::new(called_id).unwrap())
+        PeerHello::new(&settings, &NodeId::new(called_id).unwrap(), false)
     }
 
     /// Checks a hello as node "a" of the nodes a, b and c.
     fn check(hello: &PeerHello, from: &str, forming: bool) -> Result<(), String> {
         let own = settings("a", &["a", "b", "c"]);
-        check_hello(hello, from.parse().unwrap(), &own, &own.members, forming)
+        check_hello(hello, from.parse().unwrap(), &own, forming)
     }
 
     #[test]
@@ -172,12 +159,7 @@ mod tests {
                 "in addition: \"d\", missing: \"c\". List the same nodes on every node",
             ),
             (hello("b", &["a", "b"], "a"), "10.0.0.2", "in addition: none, missing: \"c\""),
-            (
-                PeerHello { timing: Some((50, 60)), ..good },
-                "10.0.0.2",
-                "different timing: heartbeat 50 ms and 50 ms, lease 60 ms and 250 ms",
-            ),
-        ];
+            ];
         for (hello, from, part) in cases {
             let why = check(&hello, from, true).unwrap_err();
             assert!(why.contains(part), "{why}");
@@ -196,8 +178,8 @@ mod tests {
         let with_found =
             |me, ids| PeerNetworkSettings { are_members_listed: false, ..settings(me, ids) };
         let (own, other) = (with_found("a", &["a", "b", "c"]), with_found("b", &["a", "b"]));
-        let hello = PeerHello::new(&other, &other.members, &own.me);
+        let hello = PeerHello::new(&other, &own.me, true);
         let from = "10.0.0.2".parse().unwrap();
-        assert_eq!(check_hello(&hello, from, &own, &own.members, true), Ok(()));
+        assert_eq!(check_hello(&hello, from, &own, true), Ok(()));
     }
 }

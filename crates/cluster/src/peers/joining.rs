@@ -1,13 +1,13 @@
 //! Connections for commands on a machine that isn't a node yet: `kube-vip check` compares secrets,
 //! and `join` copies the configuration from a node. These connections block.
 
-use super::authentication::{
-    ConnectionKey, FrameAuthenticator, choose_secret, offer_secrets, verify_hello,
-};
 use super::error::{ConnectionError, ProtocolError};
-use super::frame::{self, FrameBody, MAX_FRAME_BYTES, PREAMBLE};
-use kube_vip_holds::{NodeId, SenderInfo};
-use kube_vip_common::secret::{self, ClusterSecret};
+use super::frame::{FrameBody, MAX_FRAME_BYTES};
+use super::handshake::{self, Channel};
+use super::transport::PeerStream;
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_holds::NodeId;
+use smol::future::block_on;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -29,7 +29,10 @@ pub fn find_secret_mismatches(
     nodes: &[SocketAddr],
     secrets: &[ClusterSecret],
 ) -> Vec<(usize, ProtocolError)> {
-    let check = |node| match BlockingConnection::connect(node, secrets, SECRET_CHECK_TIMEOUT) {
+    let compare = |node| {
+        block_on(handshake::find_common_secret(&connect(node, SECRET_CHECK_TIMEOUT)?, secrets))
+    };
+    let check = |node| match compare(node) {
         Err(ConnectionError::Protocol(error)) => Some(error),
         _ => None,
     };
@@ -51,27 +54,15 @@ pub fn request_config_file(
     witness: bool,
     on_waiting: impl FnOnce(),
 ) -> Result<String, ConnectionError> {
-    let (mut connection, key) = BlockingConnection::connect(node, &[secret], JOIN_TIMEOUT)?;
-    let key = key.ok_or(ProtocolError::OnlyThisNodeHasSecret)?;
-    let payload =
-        frame::encode_payload(&SenderInfo::default(), &FrameBody::JoinRequest { id: me, witness })
-            .ok_or(ProtocolError::UnexpectedFrame)?;
-    let mut frame = Vec::new();
-    frame::append_payload(&mut frame, Some(key.sign_hello(&payload)), &payload);
-    connection.stream.write_all(&frame)?;
-    connection.stream.set_read_timeout(Some(RUNNING_NODE_TIMEOUT))?;
-    let answer = match connection.read_frame() {
-        Err(ConnectionError::Io(e))
-            if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) =>
-        {
-            on_waiting();
-            connection.stream.set_read_timeout(None)?;
-            connection.read_frame()?
-        }
-        answer => answer?,
-    };
-    match frame::parse_payload(key.authenticators(&payload).1.verify_frame(&answer)?)? {
-        (_, FrameBody::ConfigFile(text)) => Ok(text),
+    let request = FrameBody::JoinRequest { id: me, witness };
+    let channel = block_on(handshake::call(connect(node, JOIN_TIMEOUT)?, &[secret], request))?;
+    channel.stream.set_read_timeout(Some(RUNNING_NODE_TIMEOUT))?;
+    if channel.stream.peek(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock) {
+        on_waiting();
+    }
+    channel.stream.set_read_timeout(None)?;
+    match block_on(channel.receive_answer(MAX_FRAME_BYTES))? {
+        FrameBody::ConfigFile(text) => Ok(text),
         _ => Err(ProtocolError::UnexpectedFrame.into()),
     }
 }
@@ -87,8 +78,7 @@ pub struct JoiningNode {
     pub id: NodeId,
     pub address: IpAddr,
     pub witness: bool,
-    stream: TcpStream,
-    authenticator: FrameAuthenticator,
+    channel: Channel<TcpStream>,
 }
 
 impl JoinListener {
@@ -104,40 +94,16 @@ impl JoinListener {
         address: IpAddr,
     ) -> Result<JoiningNode, ConnectionError> {
         stream.set_read_timeout(Some(JOIN_TIMEOUT))?;
-        let mut connection = BlockingConnection { stream, bytes: Vec::new() };
-        let caller_nonce = loop {
-            match frame::take_preamble(&mut connection.bytes)? {
-                Some(caller_nonce) => break caller_nonce,
-                None => connection.read()?,
+        match block_on(handshake::answer(stream, std::slice::from_ref(&self.secret))) {
+            Ok((channel, FrameBody::JoinRequest { id, witness })) => {
+                Ok(JoiningNode { id, address, witness, channel })
             }
-        };
-        let (own_nonce, secrets, mut answer) =
-            (secret::random_bytes()?, [self.secret.clone()], Vec::new());
-        frame::append_payload(
-            &mut answer,
-            None,
-            &offer_secrets(&secrets, &caller_nonce, &own_nonce),
-        );
-        connection.stream.write_all(&answer)?;
-        let frame = connection.read_frame().map_err(|e| match e {
-            // Machines with another secret end the connection at this point.
-            ConnectionError::Io(e) if e.kind() == ErrorKind::UnexpectedEof => {
-                ProtocolError::DifferentSecret.into()
+            Ok(_) => Err(ProtocolError::UnexpectedFrame.into()),
+            // Machines with another secret end the connection.
+            Err(ConnectionError::Io(e)) if e.kind() == ErrorKind::UnexpectedEof => {
+                Err(ProtocolError::DifferentSecret.into())
             }
-            e => e,
-        })?;
-        match verify_hello(&secrets, &caller_nonce, &own_nonce, &frame)? {
-            (Some(key), payload) => match frame::parse_payload(payload)? {
-                (_, FrameBody::JoinRequest { id, witness }) => Ok(JoiningNode {
-                    id,
-                    address,
-                    witness,
-                    stream: connection.stream,
-                    authenticator: key.authenticators(payload).1,
-                }),
-                _ => Err(ProtocolError::UnexpectedFrame.into()),
-            },
-            _ => Err(ProtocolError::SecretNotProven.into()),
+            Err(e) => Err(e),
         }
     }
 }
@@ -146,60 +112,32 @@ impl AsFd for JoiningNode {
     /// Returns the connection. A machine that waits sends nothing, so it only becomes readable when
     /// that machine leaves.
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.stream.as_fd()
+        self.channel.stream.as_fd()
     }
 }
 
 impl JoiningNode {
-    pub fn send_config_file(mut self, configuration: &str) -> io::Result<()> {
-        let mut answer = Vec::new();
-        frame::append_frame(
-            &mut answer,
-            Some(&mut self.authenticator),
-            &SenderInfo::default(),
-            &FrameBody::ConfigFile(configuration.to_owned()),
-        );
-        self.stream.write_all(&answer)
+    pub fn send_config_file(self, configuration: &str) -> Result<(), ConnectionError> {
+        block_on(self.channel.send(&[FrameBody::ConfigFile(configuration.to_owned())]))
     }
 }
 
-struct BlockingConnection {
-    stream: TcpStream,
-    bytes: Vec<u8>,
+fn connect(node: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&node, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    Ok(stream)
 }
 
-impl BlockingConnection {
-    fn connect(
-        node: SocketAddr,
-        secrets: &[ClusterSecret],
-        timeout: Duration,
-    ) -> Result<(Self, Option<ConnectionKey>), ConnectionError> {
-        let stream = TcpStream::connect_timeout(&node, timeout)?;
-        stream.set_read_timeout(Some(timeout))?;
-        let (mut connection, caller_nonce) =
-            (Self { stream, bytes: Vec::new() }, secret::random_bytes()?);
-        connection.stream.write_all(&[&PREAMBLE[..], &caller_nonce].concat())?;
-        let offer = connection.read_frame()?;
-        Ok((connection, choose_secret(secrets, &caller_nonce, &offer)?))
-    }
-
-    fn read_frame(&mut self) -> Result<Vec<u8>, ConnectionError> {
-        loop {
-            if let Some(frame) = frame::take_frame(&mut self.bytes, MAX_FRAME_BYTES)? {
-                return Ok(frame);
-            }
-            self.read()?;
-        }
-    }
-
-    fn read(&mut self) -> io::Result<()> {
+/// Blocks instead of waiting.
+impl PeerStream for TcpStream {
+    async fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
         let mut chunk = [0; 1024];
-        match self.stream.read(&mut chunk)? {
-            0 => Err(ErrorKind::UnexpectedEof.into()),
-            length => {
-                self.bytes.extend_from_slice(&chunk[..length]);
-                Ok(())
-            }
-        }
+        let length = Read::read(&mut &*self, &mut chunk)?;
+        buffer.extend_from_slice(&chunk[..length]);
+        if length == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+    }
+
+    async fn write(&self, frames: &[u8]) -> io::Result<()> {
+        (&mut &*self).write_all(frames)
     }
 }

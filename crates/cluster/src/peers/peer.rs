@@ -1,12 +1,14 @@
-//! One of the other nodes, and the connections to it.
+//! One of the other nodes, and the connection to it.
 
 use super::connection::PeerConnection;
 use super::error::ConnectionError;
-use super::peer_network::MemberAddress;
-use kube_vip_holds::{NodeId, SenderInfo};
+use super::handshake::Channel;
+use super::network::{MemberAddress, PeerEvent, PeerNetwork};
+use super::transport::PeerStream;
 use kube_vip_common::log_once::LogOnce;
+use kube_vip_holds::{Instant, NodeId, RunId};
 use kube_vip_sys::runtime::{Notify, now};
-use kube_vip_sys::clock::Instant;
+use log::{Level, log};
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -15,46 +17,46 @@ use std::time::Duration;
 /// A problem that continues is logged again after this time.
 pub const PEER_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What `status` shows of a peer.
+/// A peer is gone if nothing has arrived from it for this time. Holds don't depend on it.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A connection is new for this long. If it ends by then, it counts as a failed attempt.
+pub const NEW_CONNECTION_TIME: Duration = Duration::from_secs(1);
+
+/// What this node knows about a peer.
 #[derive(Clone, Debug)]
 pub struct PeerView {
     pub id: NodeId,
     pub address: SocketAddr,
-    /// When its last frame arrived.
+    /// Its process, while there is a connection.
+    pub run: Option<RunId>,
+    /// When something last arrived from it.
     pub last_contact: Option<Instant>,
+    /// Since when it has been in contact without a gap. `None` if it is gone.
+    pub present_since: Option<Instant>,
     /// It can be reached, but one of the two nodes rejects the other.
     pub refuses: bool,
     /// Why this node has no connection to it.
     pub problem: Option<String>,
-    /// What it last reported about itself. `None` if it hasn't been in contact yet.
-    pub says: Option<SenderInfo>,
-    /// The random number of its last process that was stopped in order.
-    pub stopped_run: Option<u64>,
 }
-
-/// A connection to a peer, if there is one.
-pub type ConnectionSlot = RefCell<Option<Rc<PeerConnection>>>;
 
 pub struct RemotePeer {
     pub member: MemberAddress,
-    /// The connection that this node opened.
-    pub outgoing: ConnectionSlot,
-    /// The connection that the peer opened.
-    pub incoming: ConnectionSlot,
-    /// Notified when the peer has connected to this node.
-    pub connected: Notify,
-    /// Notified when it is no longer a member.
-    pub removed: Notify,
+    connection: RefCell<Option<Rc<PeerConnection>>>,
     /// This node connects to it. Otherwise, only the peer may connect.
     pub is_wanted: Cell<bool>,
-    /// Notified when that has changed.
-    pub wanted_changed: Notify,
-    last_contact: RefCell<Option<(Instant, SenderInfo)>>,
-    stopped_run: Cell<Option<u64>>,
-    problem: RefCell<Option<ConnectionError>>,
+    /// Notified when that has changed, or when the connection has ended.
+    pub changed: Notify,
+    /// Notified when it is no longer a member.
+    pub removed: Notify,
+    /// The first and the last contact since the last gap.
+    contact: Cell<Option<(Instant, Instant)>>,
+    /// Why the last connection, or the last attempt, has ended.
+    pub problem: RefCell<ConnectionError>,
+    /// The last connection has ended while it was new.
+    pub was_brief: Cell<bool>,
     pub error_log: LogOnce<String>,
-    /// Number of its requests that are being answered, including those from connections that have
-    /// ended.
+    /// Number of its requests that are being answered, also from connections that have ended.
     pub requests_in_progress: Cell<usize>,
 }
 
@@ -62,148 +64,94 @@ impl RemotePeer {
     pub fn new(member: MemberAddress) -> Self {
         Self {
             member,
-            outgoing: RefCell::default(),
-            incoming: RefCell::default(),
-            connected: Notify::default(),
-            removed: Notify::default(),
+            connection: RefCell::default(),
             is_wanted: Cell::new(true),
-            wanted_changed: Notify::default(),
-            last_contact: RefCell::default(),
-            stopped_run: Cell::default(),
-            problem: RefCell::new(Some(ConnectionError::Closed("not connected yet".to_owned()))),
+            changed: Notify::default(),
+            removed: Notify::default(),
+            contact: Cell::default(),
+            problem: RefCell::new(ConnectionError::Closed("not connected yet".to_owned())),
+            was_brief: Cell::new(false),
             error_log: LogOnce::new(PEER_LOG_INTERVAL, 8),
             requests_in_progress: Cell::new(0),
         }
     }
 
-    /// Returns the best connection for a message.
+    pub fn connection(&self) -> Option<Rc<PeerConnection>> {
+        self.connection.borrow().clone()
+    }
+
+    /// Makes a channel the connection to this peer, and uses it until it ends or is replaced.
     ///
-    /// Answers use the connection that the peer opened, where they share packets with TCP's
-    /// acknowledgements. If there is only one connection, it carries everything.
-    pub fn connection_for(&self, is_answer: bool) -> Option<Rc<PeerConnection>> {
-        let (first, second) = if is_answer {
-            (&self.incoming, &self.outgoing)
-        } else {
-            (&self.outgoing, &self.incoming)
+    /// If both nodes connect at the same time, both keep the one that the lower id has opened.
+    pub async fn use_channel(
+        self: &Rc<Self>,
+        network: &PeerNetwork,
+        channel: Channel<impl PeerStream>,
+        (run, is_from_lower): (RunId, bool),
+    ) {
+        let (id, address) = (&self.member.id, self.member.address);
+        let new = Rc::new(PeerConnection::new(run, is_from_lower, channel.keys.clone()));
+        let is_better = |old: Rc<PeerConnection>| {
+            (old.run, old.is_from_lower, is_from_lower) == (run, true, false)
+                && new.opened_at < old.opened_at + NEW_CONNECTION_TIME
         };
-        first.borrow().clone().or_else(|| second.borrow().clone())
-    }
-
-    /// Stores what the peer reports about itself. Returns it with what the frame doesn't repeat.
-    pub fn record_contact(&self, mut sender: SenderInfo) -> SenderInfo {
-        if sender.is_stopping {
-            self.stopped_run.set(Some(sender.run));
-        }
-        let mut last_contact = self.last_contact.borrow_mut();
-        sender.complete(last_contact.as_ref().map(|(_, known)| known));
-        *last_contact = Some((now(), sender.clone()));
-        sender
-    }
-
-    /// Called when the peer has connected to this node. `run` identifies its process.
-    pub fn on_connected(&self, run: u64) {
-        let restarted =
-            self.last_contact.borrow().as_ref().is_some_and(|(_, sender)| sender.run != run);
-        if let Some(connection) = self.outgoing.borrow().as_ref().filter(|_| restarted) {
-            // if its machine restarted, the old connection wouldn't notice for a while
-            connection.shut_down("it has restarted");
-        }
-        self.connected.notify();
-    }
-
-    /// Sets whether this node connects to it. Ends the connection that is no longer needed.
-    pub fn set_wanted(&self, is_wanted: bool) {
-        if self.is_wanted.replace(is_wanted) == is_wanted {
+        // A reload may have come between.
+        let is_valid = new.is_valid_with(&network.settings.borrow().secrets)
+            && network.find_peer(id).is_some_and(|peer| Rc::ptr_eq(&peer, self));
+        if !is_valid || self.connection().is_some_and(is_better) {
             return;
         }
-        self.wanted_changed.notify();
-        if let Some(connection) = self.outgoing.borrow().as_ref().filter(|_| !is_wanted) {
-            connection.shut_down("neither node has a vote");
+        let is_news = !self.disconnect(network, "replaced by a newer connection");
+        let level = if self.was_brief.get() { Level::Debug } else { Level::Info };
+        log!(if is_news { level } else { Level::Debug }, "peer {id}: connected to {address}");
+        self.connection.replace(Some(new.clone()));
+        self.record_contact();
+        network.handler.on_event(id, PeerEvent::Connected);
+
+        let why = new.run(network, self, &channel).await;
+        if self.connection().is_some_and(|current| Rc::ptr_eq(&current, &new)) {
+            self.disconnect(network, "it has ended");
+            self.was_brief.set(now() < new.opened_at + NEW_CONNECTION_TIME);
+            let level = if self.was_brief.get() { level } else { Level::Info };
+            log!(level, "peer {id}: connection to {address} lost: {why}");
+            self.problem.replace(why);
         }
     }
 
-    /// Returns true if the two nodes should be connected, or are.
-    pub fn is_relevant(&self) -> bool {
-        self.is_wanted.get() || self.incoming.borrow().is_some()
+    /// Ends the connection. Returns false if there is none.
+    pub fn disconnect(&self, network: &PeerNetwork, reason: &'static str) -> bool {
+        let Some(connection) = self.connection.take() else { return false };
+        connection.shut_down(reason);
+        self.problem.replace(ConnectionError::Closed(reason.to_owned()));
+        network.handler.on_event(&self.member.id, PeerEvent::Disconnected);
+        self.changed.notify();
+        true
     }
 
-    /// Ends its connections, because it is no longer a member.
-    pub fn remove(&self) {
-        self.removed.notify();
-        if let Some(connection) = &*self.incoming.borrow() {
-            connection.shut_down("it was removed from the configuration");
-        }
+    pub fn record_contact(&self) {
+        let now = now();
+        self.contact.set(Some((self.present_since(now).unwrap_or(now), now)));
     }
 
-    /// Sets the reason why this node has no connection to it. `None`: it has one.
-    pub fn set_problem(&self, why: Option<ConnectionError>) {
-        self.problem.replace(why);
+    pub fn last_contact(&self) -> Option<Instant> {
+        self.contact.get().map(|(_, last)| last)
+    }
+
+    fn present_since(&self, now: Instant) -> Option<Instant> {
+        self.contact.get().filter(|(_, last)| now < *last + CONTACT_TIMEOUT).map(|(first, _)| first)
     }
 
     pub fn view(&self) -> PeerView {
-        let (last_contact, says) = self.last_contact.borrow().clone().unzip();
         let MemberAddress { id, address } = self.member.clone();
-        let problem = self.problem.borrow();
-        let refuses = matches!(&*problem, Some(ConnectionError::Protocol(_)));
+        let (run, problem) = (self.connection().map(|it| it.run), self.problem.borrow());
         PeerView {
             id,
             address,
-            last_contact,
-            refuses,
-            problem: problem.as_ref().map(ToString::to_string),
-            says,
-            stopped_run: self.stopped_run.get(),
+            run,
+            last_contact: self.last_contact(),
+            present_since: self.present_since(now()),
+            refuses: run.is_none() && matches!(*problem, ConnectionError::Protocol(_)),
+            problem: run.is_none().then(|| problem.to_string()),
         }
-    }
-}
-
-/// Keeps a connection in its slot until this is dropped. A connection that was there before ends.
-pub struct OccupiedSlot<'a> {
-    slot: &'a ConnectionSlot,
-    connection: Rc<PeerConnection>,
-}
-
-impl<'a> OccupiedSlot<'a> {
-    pub fn new(slot: &'a ConnectionSlot, connection: Rc<PeerConnection>) -> Self {
-        let previous = slot.replace(Some(connection.clone()));
-        if let Some(previous) = previous {
-            previous.shut_down("replaced by a newer connection");
-        }
-        Self { slot, connection }
-    }
-}
-
-impl Drop for OccupiedSlot<'_> {
-    fn drop(&mut self) {
-        self.connection.cancel_requests();
-        let mut slot = self.slot.borrow_mut();
-        if slot.as_ref().is_some_and(|connection| Rc::ptr_eq(connection, &self.connection)) {
-            *slot = None;
-        }
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-    use kube_vip_sys::runtime;
-
-    #[test]
-    fn old_connections_end_when_a_peer_has_restarted() {
-        let peer = RemotePeer::new(MemberAddress {
-            id: NodeId::new("b").unwrap(),
-            address: "10.0.0.2:10000".parse().unwrap(),
-        });
-        let _entered = runtime::enter_env(runtime::real_env(Rc::default()));
-        let connection = Rc::new(PeerConnection::new(None, None));
-        let _slot = OccupiedSlot::new(&peer.outgoing, connection.clone());
-        peer.record_contact(SenderInfo { run: 1, ..SenderInfo::default() });
-        let shutdown_reason =
-            || smol::block_on(smol::future::poll_once(connection.wait_for_shutdown()));
-        peer.on_connected(1);
-        assert_eq!(shutdown_reason(), None);
-        peer.on_connected(2);
-        assert_eq!(shutdown_reason(), Some("it has restarted"));
     }
 }

@@ -1,6 +1,6 @@
 //! How the bytes get to other nodes: TCP and UDP sockets. A simulator replaces them.
 
-use super::peer_network::PeerNetworkSettings;
+
 use kube_vip_sys::reactor::AsyncFd;
 use kube_vip_sys::tcp;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,6 +15,9 @@ pub trait PeerTransport: 'static {
     fn connect(&self, to: SocketAddr) -> impl Future<Output = io::Result<Self::Stream>>;
     /// Waits for the next connection. Returns it with its sender's address.
     fn accept(&self) -> impl Future<Output = io::Result<(Self::Stream, IpAddr)>>;
+    /// Sends a datagram from this node's port. If that fails, it is lost.
+    fn send_datagram(&self, to: SocketAddr, datagram: &[u8]);
+
     /// Waits for the next datagram. Returns its length and its sender's address.
     fn receive_datagram(
         &self,
@@ -45,16 +48,12 @@ impl PeerSockets {
     ///
     /// # Errors
     /// The address can't be used. The text is for the user.
-    pub fn open(settings: &PeerNetworkSettings) -> Result<Self, String> {
-        let own = settings.members.iter().find(|member| member.id == settings.me);
-        let address = own
-            .ok_or_else(|| format!("this node's id, {}, is not in the configuration", settings.me))?
-            .address;
-        let tcp = listen_tcp(address).map_err(|e| {
+    pub fn open(address: SocketAddr) -> Result<Self, String> {
+let tcp = listen_tcp(address).map_err(|e| {
             format!("can't listen on {address} for other nodes: {e} (does another program use the port?)")
         })?;
         let udp = listen_udp(address).map_err(|e| {
-            format!("can't listen on {address} (UDP) for other nodes' keepers: {e} (does another program use the port?)")
+            format!("can't listen on {address} (UDP) for other nodes: {e} (does another program use the port?)")
         })?;
         Ok(Self { address: address.ip(), tcp, udp })
     }
@@ -73,8 +72,6 @@ fn listen_tcp(address: SocketAddr) -> io::Result<AsyncFd<TcpListener>> {
 
 fn listen_udp(address: SocketAddr) -> io::Result<AsyncFd<UdpSocket>> {
     let socket = tcp::bind_socket(Type::DGRAM, address, true)?;
-    // Room for a few notices from each peer. The kernel drops what exceeds that.
-    socket.set_recv_buffer_size(16 << 10)?;
     AsyncFd::new(UdpSocket::from(socket))
 }
 
@@ -94,7 +91,11 @@ impl PeerTransport for PeerSockets {
         Ok((stream, from.ip()))
     }
 
-    async fn receive_datagram(&self, buffer: &mut [u8]) -> io::Result<(usize, IpAddr)> {
+    fn send_datagram(&self, to: SocketAddr, datagram: &[u8]) {
+ let _ = self.udp.get_ref().send_to(datagram, to);
+}
+
+async fn receive_datagram(&self, buffer: &mut [u8]) -> io::Result<(usize, IpAddr)> {
         let (length, from) = self.udp.read_with(|socket| socket.recv_from(buffer)).await?;
         Ok((length, from.ip()))
     }

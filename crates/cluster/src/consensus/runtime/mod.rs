@@ -1,28 +1,18 @@
-//! Time, tasks, random numbers and blocking work.
-//!
-//! All of this goes through one trait, [`RuntimeEnv`], which a simulator implements with a virtual
-//! clock. openraft uses it too, through its `AsyncRuntime` trait.
+//! What openraft needs from a runtime, built on this thread's
+//! [`RuntimeEnv`](kube_vip_sys::runtime::RuntimeEnv). So a simulator can run it, too.
 
-mod blocking;
-mod env;
 mod sync;
-mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub use blocking::BlockingJob;
-pub use env::{
-    EnvGuard, LocalFuture, RuntimeEnv, enter_env, now, random_jitter, random_u64, real_env,
-};
-pub use sync::{
-    AsyncMutex, MpscChannel, Notify, OneshotChannel, OneshotSender, WatchChannel, WatchReceiver,
-    WatchSender,
-};
-pub use tasks::{
-    JoinHandle, TimedOut, Timeout, run_blocking, sleep, sleep_between, sleep_until, spawn, timeout,
-    timeout_at,
-};
+pub use sync::AsyncMutex;
 
+use kube_vip_sys::runtime::{
+    JoinHandle, LocalFuture, TimedOut, Timeout, enter_env, now, random_u64, real_env, sleep_between,
+    spawn, timeout, timeout_at,
+};
+use std::ops::{Add, AddAssign, Sub, SubAssign};
+use sync::{MpscChannel, OneshotChannel, WatchChannel};
 use kube_vip_sys::clock::Instant;
 use futures_channel::oneshot::Canceled;
 use openraft::async_runtime::AsyncRuntime;
@@ -32,7 +22,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// openraft's runtime, which uses this thread's [`RuntimeEnv`].
+/// openraft's runtime, which uses this thread's environment.
 ///
 /// openraft needs only the type. Its tests also create a value.
 #[derive(Debug)]
@@ -45,9 +35,49 @@ pub struct SmolRuntime {
 /// Raft's elections take seconds, so its timers can wait until a heartbeat wakes the thread anyway.
 const RAFT_TIMER_SLACK: Duration = Duration::from_millis(100);
 
-impl openraft::async_runtime::Instant for Instant {
+/// An [`Instant`] with openraft's trait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RaftInstant(pub Instant);
+
+impl openraft::async_runtime::Instant for RaftInstant {
     fn now() -> Self {
-        now()
+        Self(now())
+    }
+}
+
+impl Add<Duration> for RaftInstant {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0 + duration)
+    }
+}
+
+impl Sub<Duration> for RaftInstant {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0 - duration)
+    }
+}
+
+impl Sub for RaftInstant {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.0 - earlier.0
+    }
+}
+
+impl AddAssign<Duration> for RaftInstant {
+    fn add_assign(&mut self, duration: Duration) {
+        self.0 += duration;
+    }
+}
+
+impl SubAssign<Duration> for RaftInstant {
+    fn sub_assign(&mut self, duration: Duration) {
+        self.0 -= duration;
     }
 }
 
@@ -55,7 +85,7 @@ impl AsyncRuntime for SmolRuntime {
     type JoinError = Canceled;
     type JoinHandle<T: 'static> = JoinHandle<T>;
     type Sleep = LocalFuture<()>;
-    type Instant = Instant;
+    type Instant = RaftInstant;
     type TimeoutError = TimedOut;
     type Timeout<R, T: Future<Output = R>> = Timeout<T>;
     type ThreadLocalRng = RuntimeRng;
@@ -73,10 +103,10 @@ impl AsyncRuntime for SmolRuntime {
     }
 
     fn sleep(duration: Duration) -> LocalFuture<()> {
-        Self::sleep_until(now() + duration)
+        Self::sleep_until(RaftInstant(now() + duration))
     }
 
-    fn sleep_until(deadline: Instant) -> LocalFuture<()> {
+    fn sleep_until(RaftInstant(deadline): RaftInstant) -> LocalFuture<()> {
         sleep_between(deadline, deadline + RAFT_TIMER_SLACK)
     }
 
@@ -84,7 +114,7 @@ impl AsyncRuntime for SmolRuntime {
         timeout(duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R>>(deadline: Instant, future: F) -> Timeout<F> {
+    fn timeout_at<R, F: Future<Output = R>>(RaftInstant(deadline): RaftInstant, future: F) -> Timeout<F> {
         timeout_at(deadline, future)
     }
 
@@ -109,7 +139,7 @@ impl AsyncRuntime for SmolRuntime {
     }
 }
 
-/// Random numbers from this thread's [`RuntimeEnv`].
+/// Random numbers from this thread's environment.
 #[derive(Clone, Copy, Debug)]
 pub struct RuntimeRng;
 

@@ -10,20 +10,19 @@ mod saved_state;
 mod state_dir;
 
 pub use raft_storage::Raft;
-pub use saved_state::{RETAINED_LOG_ENTRIES, SavedRaftState};
+pub use saved_state::{AppliedState, RETAINED_LOG_ENTRIES, SavedRaftState};
 
-use super::cluster_state::{AssignmentRecord, ClusterState, entry_id};
-use super::types::{
-    Assignment, ClusterCommand, ConfiguredNodes, ConsensusView, LoggedCommand, MemberList, NodeId,
-    StoredMembership,
-};
-use kube_vip_sys::runtime::{self, AsyncMutex, LocalFuture, Notify};
+use super::cluster_state::entry_id;
+use super::runtime::AsyncMutex;
+use super::types::{ClusterCommand, ConfiguredNodes, NodeId, StoredMembership};
+use kube_vip_holds::Members;
+use kube_vip_sys::runtime::{self, LocalFuture, Notify};
 use kube_vip_sys::{clock, file};
 use log::error;
 use openraft::async_runtime::Mutex as _;
 use state_dir::StateDir;
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -76,6 +75,7 @@ impl RaftStore {
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
     pub fn reset(&self) {
+self.0.borrowed.take();
         drop(self.0.change(|saved| *saved = SavedRaftState::new(saved.node.clone())));
     }
 
@@ -115,9 +115,18 @@ impl RaftStore {
         self.0.is_writable.get()
     }
 
-    /// Returns the result of all committed log entries.
-    pub fn state(&self) -> Rc<ClusterState> {
-        self.saved().applied.state.clone()
+    /// Returns the result of all log entries that are known to be committed.
+    pub fn decisions(&self) -> AppliedState {
+        let (own, borrowed) = (&self.saved().applied, self.0.borrowed.borrow());
+        if borrowed.last > own.last { borrowed.clone() } else { own.clone() }
+    }
+
+    /// Uses the result of another member's log, until this node's own has got as far.
+    pub fn borrow_decisions(&self, decisions: AppliedState) {
+        if decisions.last > self.decisions().last && decisions.is_valid() {
+            self.0.borrowed.replace(decisions);
+            self.notify_change();
+        }
     }
 
     /// Waits until the log or the state has changed since the last call. Only one task may use it.
@@ -148,58 +157,22 @@ impl RaftStore {
         }
     }
 
-    /// Returns what `hold` has to know.
-    ///
-    /// Until the log has caught up, its lists of members are outdated. Then the `founders` count as
-    /// the members.
-    pub fn consensus_view(&self, founders: &BTreeSet<NodeId>) -> Rc<ConsensusView> {
-        let mut cached = self.0.view.borrow_mut();
-        match &*cached {
-            Some((known, view)) if known == founders => view.clone(),
-            _ => {
-                let view = Rc::new(self.make_consensus_view(founders));
-                *cached = Some((founders.clone(), view.clone()));
-                view
-            }
+    /// Returns the newest list of members for holds. It is empty until the log has caught up,
+    /// because the lists in it are outdated before.
+    pub fn members(&self) -> Members {
+        let AppliedState { members, state, .. } = self.decisions();
+        let lists = self.newest_membership().into_iter().chain([members]);
+        let newest = lists.max_by_key(|list| list.log_id().clone()).unwrap_or_default();
+        let Some(id) = newest.log_id().as_ref().filter(|_| self.has_caught_up()) else {
+            return Members::default();
+        };
+        Members {
+            // Each founder may have written the first list itself.
+            version: (id.index > 0).then(|| entry_id(id)),
+            voter_sets: newest.membership().get_joint_config().clone(),
+            others: newest.membership().learner_ids().collect(),
+            first_token: first_token(state.first_term.max(id.leader_id.term), id.index),
         }
-    }
-
-    fn make_consensus_view(&self, founders: &BTreeSet<NodeId>) -> ConsensusView {
-        let list = self.newest_membership().filter(|_| self.has_caught_up());
-        let members = list.and_then(|list| {
-            let voters = list
-                .membership()
-                .get_joint_config()
-                .iter()
-                .map(|set| set.iter().cloned().collect());
-            Some(MemberList {
-                id: entry_id(list.log_id().as_ref()?),
-                voters: voters.collect(),
-                nonvoting: list.membership().learner_ids().collect(),
-            })
-        });
-        let members = members.unwrap_or_else(|| MemberList {
-            id: Default::default(),
-            voters: vec![founders.iter().cloned().collect()],
-            nonvoting: Vec::new(),
-        });
-        let assignments = |state: &ClusterState| {
-            state.assignments.iter().map(|(address, record)| (*address, record.into())).collect()
-        };
-        let (state, newest) = (self.state(), self.saved().newest_state());
-        let ever_held = state
-            .assignments
-            .iter()
-            .filter(|(_, record)| record.was_held)
-            .map(|(address, _)| *address)
-            .collect();
-        let committed_assignments: BTreeMap<_, _> = assignments(&state);
-        let newest_assignments = if Rc::ptr_eq(&state, &newest) {
-            committed_assignments.clone()
-        } else {
-            assignments(&newest)
-        };
-        ConsensusView { members, newest_assignments, committed_assignments, ever_held }
     }
 
     /// Checks if a command may be written.
@@ -211,9 +184,9 @@ impl RaftStore {
         let is_member = |id: &NodeId| {
             list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
         };
-        let mut state = ClusterState::clone(&self.saved().newest_state());
+        let mut state = self.saved().newest_state();
         match command {
-            ClusterCommand::Assign { to: id, .. }
+            ClusterCommand::HandOver { node: id, .. }
             | ClusterCommand::SetCordon { node: id, is_cordoned: true }
                 if !is_member(id) =>
             {
@@ -229,20 +202,13 @@ impl RaftStore {
         }
         let saved = self.saved();
         let Some(last) = saved.log.last() else { return Ok(()) };
-        state.apply_command(
-            last,
-            LoggedCommand {
-                unix_secs: 0,
-                requested_by: NodeId::default(),
-                command: command.clone(),
-            },
-        );
-        match command {
+        state.apply_command(last, command.clone());
+match command {
             _ if state.is_within_limits() => Ok(()),
             ClusterCommand::SetCordon { .. } => {
                 Err("too many nodes are cordoned: uncordon one first".to_string())
             }
-            _ => Err(format!("{} are too many addresses", state.assignments.len())),
+            _ => Err("the log has no room for that".to_string()),
         }
     }
 }
@@ -255,10 +221,13 @@ fn wrong_owner_error(directory: &StateDir, owner: &NodeId, node: &NodeId) -> Str
     )
 }
 
-impl From<&AssignmentRecord> for Assignment {
-    fn from(record: &AssignmentRecord) -> Self {
-        Self { id: record.id.clone(), to: record.to.clone(), run: record.run }
-    }
+/// Returns the first fencing token under the list of members in this log entry.
+///
+/// A term is at least the time when its log was created, in 1/65536 s. So a new log exceeds a lost
+/// one, unless that had more than 32 entries a second. The result has 52 bits, so scripts can compute
+/// with it.
+fn first_token(term: u64, index: u64) -> u64 {
+    (term << 5).saturating_add(index.saturating_mul(1 << 16))
 }
 
 const STATE_FILE_NAME: &str = "agreed";
@@ -267,8 +236,8 @@ const STATE_FILE_NAME: &str = "agreed";
 struct StoreInner {
     directory: StateDir,
     saved: RefCell<SavedRaftState>,
-    /// The result of [`RaftStore::consensus_view`] since the last change, and its argument.
-    view: RefCell<Option<(BTreeSet<NodeId>, Rc<ConsensusView>)>>,
+    /// See [`RaftStore::borrow_decisions`].
+    borrowed: RefCell<AppliedState>,
     /// False after writing has failed.
     is_writable: Cell<bool>,
     /// Notified when something has changed.
@@ -284,7 +253,7 @@ impl StoreInner {
         Rc::new(Self {
             directory,
             saved: RefCell::new(saved),
-            view: RefCell::default(),
+            borrowed: RefCell::default(),
             is_writable: Cell::new(true),
             changed: Notify::default(),
             change_count: Cell::new(0),
@@ -305,7 +274,7 @@ impl StoreInner {
         change: impl FnOnce(&mut SavedRaftState),
     ) -> LocalFuture<io::Result<()>> {
         change(&mut self.saved.borrow_mut());
-        self.view.take();
+        
         self.change_count.set(self.change_count.get() + 1);
         self.changed.notify();
         self.flush()
@@ -343,7 +312,7 @@ impl StoreInner {
         change(&mut saved);
         self.replace_file(saved.encode()).await?;
         change(&mut self.saved.borrow_mut());
-        self.view.take();
+        
         self.changed.notify();
         Ok(())
     }

@@ -18,8 +18,7 @@ use std::rc::Rc;
 const STATE_FILE_MAGIC: [u8; 4] = *b"kvip";
 
 /// Number of applied entries that stay in the log, for members that lack only a few. Up to twice as
-/// many are there before the next ones are purged. One entry can list thousands of addresses, and
-/// each change rewrites the whole file.
+/// many are there before the next ones are purged. Each change rewrites the whole file.
 pub const RETAINED_LOG_ENTRIES: u64 = 16;
 /// More entries than another node may have that nobody followed.
 const RECOVERY_INDEX_GAP: u64 = 1 << 16;
@@ -121,16 +120,16 @@ pub struct AppliedState {
 
 impl AppliedState {
     pub fn apply_entry(&mut self, entry: LogEntry) {
-        match entry.payload {
-            EntryPayload::Blank => {}
-            EntryPayload::Normal(written) => {
-                Rc::make_mut(&mut self.state).apply_command(&entry.log_id, written)
-            }
-            EntryPayload::Membership(list) => {
-                self.members = StoredMembership::new(Some(entry.log_id.clone()), list)
-            }
+        Rc::make_mut(&mut self.state).apply_entry(&entry);
+        if let EntryPayload::Membership(list) = entry.payload {
+            self.members = StoredMembership::new(Some(entry.log_id.clone()), list);
         }
         self.last = Some(entry.log_id);
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        let RaftSnapshot { meta, snapshot } = self.snapshot();
+        *self == Self::default() || is_valid_snapshot(&meta, &snapshot)
     }
 
     pub fn snapshot(&self) -> RaftSnapshot {
@@ -159,13 +158,10 @@ impl SavedRaftState {
     }
 
     /// Returns the result of the whole log, committed or not.
-    pub fn newest_state(&self) -> Rc<ClusterState> {
-        let is_command = |entry: &&LogEntry| matches!(entry.payload, EntryPayload::Normal(_));
-        let mut commands = self.uncommitted_entries().filter(is_command).peekable();
-        if commands.peek().is_none() {
-            return self.applied.state.clone();
-        }
-        Rc::new(self.applied.state.with_entries(commands))
+    pub fn newest_state(&self) -> ClusterState {
+        let mut state = ClusterState::clone(&self.applied.state);
+        self.uncommitted_entries().for_each(|entry| state.apply_entry(entry));
+        state
     }
 
     /// Returns the newest list of members, committed or not.
@@ -194,7 +190,7 @@ impl SavedRaftState {
     /// The term of the first election comes from the clock, and its last digits are random. Raft
     /// takes entries with the same term and index for the same entry, and a node that kept its disk
     /// may still have the log of an earlier cluster. It also makes
-    /// [fencing tokens](kube_vip_holds::EntryId::fencing_token) greater than those of an earlier cluster.
+    /// fencing tokens greater than those of an earlier cluster.
     pub fn create_log(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
         let next_term = self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1;
         let from_clock = u64::from(unix_secs as u32) << 16 | runtime::random_u64() >> 48;
@@ -218,7 +214,7 @@ impl SavedRaftState {
         let last = LogId { leader_id: vote.leader_id.clone(), index };
         let members = StoredMembership::new(Some(last.clone()), membership_of(members));
         self.applied =
-            AppliedState { last: Some(last.clone()), members, state: self.newest_state() };
+            AppliedState { last: Some(last.clone()), members, state: self.newest_state().into() };
         self.log = RaftLog::starting_after(last);
         self.vote = Some(vote);
     }
@@ -249,9 +245,8 @@ impl SavedRaftState {
     }
 
     fn is_valid(&self) -> bool {
-        let RaftSnapshot { meta, snapshot } = self.applied.snapshot();
-        (self.applied == AppliedState::default() || is_valid_snapshot(&meta, &snapshot))
-            && self.log.last_purged() <= self.applied.last.as_ref()
+        self.applied.is_valid()
+&& self.log.last_purged() <= self.applied.last.as_ref()
             && are_consecutive(self.log.last_purged(), self.log.entries())
             && self.log.memberships().all(|list| is_valid_membership(list.membership()))
     }
@@ -280,7 +275,7 @@ fn membership_of(members: &BTreeSet<NodeId>) -> Membership {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::consensus::cluster_state::entry_id;
+    use crate::consensus::store::first_token;
 
     fn node(name: &str) -> NodeId {
         NodeId::new(name).unwrap()
@@ -386,7 +381,7 @@ mod tests {
     #[test]
     fn fencing_tokens_grow_although_the_log_was_lost() {
         let _random_numbers = runtime::enter_env(runtime::real_env(Rc::default()));
-        let token = |term, index| entry_id(&id(term, index)).fencing_token();
+        let token = first_token;
         let term = |saved: &SavedRaftState| saved.vote.as_ref().unwrap().leader_id.term;
         let founders = ConfiguredNodes::from(vec![node("a")]);
         let (mut first, mut second) =
@@ -395,7 +390,7 @@ mod tests {
         let lost = token(term(&first) + 99, 60_000);
         first.continue_log(&[node("a")].into());
         assert!(token(term(&first), first.log.last().unwrap().index) > lost);
-        second.create_log(&founders, 1_800_000_002);
+        second.create_log(&founders, 1_800_002_000);
         assert!(token(term(&second), 1) > lost);
     }
 

@@ -1,0 +1,223 @@
+//! This node's connections to all other nodes.
+
+use super::frame::{FrameBody, PeerMessage};
+use super::peer::{PEER_LOG_INTERVAL, PeerView, RemotePeer};
+use super::transport::PeerTransport;
+use super::{incoming, outgoing};
+use crate::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport};
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_holds::{NodeId, RunId};
+use kube_vip_sys::runtime::{self, LocalFuture, Notify};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+
+#[derive(Clone, Debug)]
+pub struct PeerNetworkSettings {
+    /// This node, one of `members`.
+    pub me: NodeId,
+    /// This process.
+    pub run: RunId,
+    /// All configured nodes, this one included.
+    pub members: Vec<MemberAddress>,
+    /// True if they are listed in the configuration. Then the nodes of a new cluster must have the
+    /// same list. False if they find each other, and may not have found all yet.
+    pub are_members_listed: bool,
+    /// The configured lease. Timeouts and pauses follow from it.
+    pub lease: Duration,
+    /// Secrets that this node accepts. If there are none, nodes are identified by their addresses
+    /// only.
+    pub secrets: Vec<ClusterSecret>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberAddress {
+    pub id: NodeId,
+    /// Where it listens for other nodes, with TCP and UDP.
+    pub address: SocketAddr,
+}
+
+/// The way of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    Connection,
+    /// Only for heartbeats and their acknowledgements.
+    Datagram,
+}
+
+/// Something about a peer. Its messages only come between `Connected` and `Disconnected`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerEvent {
+    Connected,
+    Disconnected,
+    Message(PeerMessage, Route),
+}
+
+/// Receives what arrives from the peers.
+///
+/// All methods are called on the network's thread and must not block.
+pub trait PeerHandler {
+    fn on_event(&self, peer: &NodeId, event: PeerEvent);
+
+    /// Called when a keeper has proved that this process has ended, and that its addresses are gone.
+    fn on_exit(&self, run: RunId);
+
+    /// Answers a request. Several requests can be in progress at once, even from the same peer.
+    fn answer_request(&self, from: &NodeId, request: ConsensusRequest) -> LocalFuture<ConsensusResponse>;
+
+    /// Returns true if this node is known to have no log yet.
+    fn has_no_log(&self) -> bool;
+
+    /// Returns this node's configuration file, for a machine that knows the secret and wants to
+    /// join.
+    fn read_config_file(&self) -> LocalFuture<Option<String>> {
+        Box::pin(async { None })
+    }
+}
+
+type DatagramSender = Box<dyn Fn(SocketAddr, &[u8])>;
+
+/// The connections to all peers.
+pub struct PeerNetwork {
+    pub(super) settings: RefCell<PeerNetworkSettings>,
+    pub(super) handler: Rc<dyn PeerHandler>,
+    send_datagram: DatagramSender,
+    pub(super) peers: RefCell<Vec<Rc<RemotePeer>>>,
+    /// The peers that this node connects to. `None`: all.
+    wanted: RefCell<Option<BTreeSet<NodeId>>>,
+    /// Notified when there are new ones.
+    pub(super) peers_added: Notify,
+    /// Refused connections from addresses that belong to no peer. Each peer has a log of its own,
+    /// so that neither can fill up the other.
+    pub(super) stranger_log: LogOnce<String>,
+    pub(super) own_error_log: LogOnce<&'static str>,
+}
+
+impl PeerNetwork {
+    /// Listens for peers and starts connecting to them, on this thread's executor.
+    pub fn start(
+        transport: impl PeerTransport,
+        settings: PeerNetworkSettings,
+        handler: Rc<dyn PeerHandler>,
+    ) -> Rc<Self> {
+        let transport = Rc::new(transport);
+        let sender = transport.clone();
+        let network = Rc::new(Self {
+            settings: RefCell::new(settings.clone()),
+            handler,
+            send_datagram: Box::new(move |to, datagram| sender.send_datagram(to, datagram)),
+            peers: RefCell::default(),
+            wanted: RefCell::default(),
+            peers_added: Notify::default(),
+            stranger_log: LogOnce::new(PEER_LOG_INTERVAL, 64),
+            own_error_log: LogOnce::new(PEER_LOG_INTERVAL, 8),
+        });
+        network.configure(settings);
+        runtime::spawn(incoming::accept_peers(network.clone(), transport.clone()));
+        runtime::spawn(incoming::receive_datagrams(network.clone(), transport.clone()));
+        runtime::spawn(outgoing::connect_to_peers(network.clone(), transport));
+        network
+    }
+
+    /// Replaces the settings after a reload. Connections stay if their node and their secret do.
+    pub fn configure(&self, settings: PeerNetworkSettings) {
+        let mut peers = self.peers.take();
+        peers.retain(|peer| {
+            let stays = settings.members.contains(&peer.member);
+            if !stays {
+                peer.removed.notify();
+                peer.disconnect(self, "it was removed from the configuration");
+            } else if peer.connection().is_some_and(|it| !it.is_valid_with(&settings.secrets)) {
+                peer.disconnect(self, "its secret was replaced");
+            }
+            stays
+        });
+        for member in settings.members.iter().filter(|member| member.id != settings.me) {
+            if !peers.iter().any(|peer| peer.member == *member) {
+                peers.push(Rc::new(RemotePeer::new(member.clone())));
+            }
+        }
+        self.peers.replace(peers);
+        self.settings.replace(settings);
+        self.connect_only_to(self.wanted.take());
+        self.peers_added.notify();
+    }
+
+    /// Limits the peers that this node connects to. `None`: all. The others may still connect to it.
+    pub fn connect_only_to(&self, wanted: Option<BTreeSet<NodeId>>) {
+        for peer in &*self.peers.borrow() {
+            let is_wanted = wanted.as_ref().is_none_or(|ids| ids.contains(&peer.member.id));
+            if peer.is_wanted.replace(is_wanted) != is_wanted {
+                peer.changed.notify();
+                if !is_wanted {
+                    peer.disconnect(self, "neither node has a vote");
+                }
+            }
+        }
+        self.wanted.replace(wanted);
+    }
+
+    /// Sends a message. It is lost if the peer is not connected.
+    pub fn send(&self, to: &NodeId, message: PeerMessage, route: Route) {
+        let Some(peer) = self.find_peer(to) else { return };
+        let Some(connection) = peer.connection() else { return };
+        match route {
+            Route::Connection => connection.queue(FrameBody::Message(message)),
+            Route::Datagram => {
+                if let Some(datagram) = connection.seal_datagram(&self.settings.borrow().me, &message) {
+                    (self.send_datagram)(peer.member.address, &datagram);
+                }
+            }
+        }
+    }
+
+    /// Returns all members that this node should be connected to, or is.
+    pub fn peers(&self) -> Vec<PeerView> {
+        let is_relevant = |peer: &&Rc<RemotePeer>| peer.is_wanted.get() || peer.connection().is_some();
+        self.peers.borrow().iter().filter(is_relevant).map(|peer| peer.view()).collect()
+    }
+
+    pub(super) fn find_peer(&self, id: &NodeId) -> Option<Rc<RemotePeer>> {
+        self.find_peer_by(|member| member.id == *id)
+    }
+
+    pub(super) fn find_peer_by(&self, is_it: impl Fn(&MemberAddress) -> bool) -> Option<Rc<RemotePeer>> {
+        self.peers.borrow().iter().find(|peer| is_it(&peer.member)).cloned()
+    }
+
+    /// How long to wait for an answer before reconnecting.
+    ///
+    /// TCP may need this long to repeat a lost segment. After a longer interruption, a new
+    /// connection is faster.
+    pub(super) fn answer_timeout(&self) -> Duration {
+        (self.settings.borrow().lease * 2).clamp(Duration::from_millis(500), Duration::from_secs(6))
+    }
+}
+
+impl MemberAddress {
+    pub(super) fn is_at(&self, address: IpAddr) -> bool {
+        self.address.ip().to_canonical() == address.to_canonical()
+    }
+}
+
+impl ConsensusTransport for PeerNetwork {
+    /// Sends a request and waits for the response. Fails at once if the peer is not connected.
+    fn send_request(
+        &self,
+        to: &NodeId,
+        request: ConsensusRequest,
+        limit: Duration,
+    ) -> LocalFuture<Result<ConsensusResponse, String>> {
+        let connection = self.find_peer(to).and_then(|peer| peer.connection());
+        let response = connection.map(|connection| connection.send_request(request));
+        Box::pin(async move {
+            match runtime::timeout(limit, response.ok_or("not connected")?).await {
+                Ok(answer) => answer.map_err(|_| "the connection ended before the answer".to_owned()),
+                Err(_) => Err(format!("no answer within {} ms", limit.as_millis())),
+            }
+        })
+    }
+}
