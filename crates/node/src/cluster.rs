@@ -1,404 +1,251 @@
-//! What a node of a cluster has besides a single node: connections to its peers, and the log that
-//! all members share.
+//! What a node of a cluster has besides a single node: the log that all members share, and what its
+//! peers report about themselves.
 
-use super::address::AddressEvent;
-use super::assignments::NewHold;
-use super::spread::SpreadWork;
-use super::{Node, settings};
-use kube_vip_config::{Config, LeaseTiming};
-use kube_vip_cluster::consensus::placement::{Placement, PlacementRules};
+use crate::address::AddressInput;
+use crate::core::Input;
+use crate::fitness::Obstacle;
+use crate::spread::{Spread, SpreadWork};
+use crate::{Node, journal, settings, snapshot};
+use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
 use kube_vip_cluster::consensus::{
-    Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, ConsensusTransport,
-    LOST_VOTER_TIMEOUT, NodeReport, RaftStatus,
+    ClusterCommand, Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings,
+    ConsensusTransport, LOST_VOTER_TIMEOUT, NodeReport,
 };
-use kube_vip_holds::{HoldMessage, NodeId, SenderInfo};
-use kube_vip_cluster::peers::{PeerNetwork, PeerTransport, PeerView};
-use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
+use kube_vip_cluster::peers::{PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport};
+use kube_vip_config::Config;
+use kube_vip_holds::{Instant, Members, NodeId, RunId, Voter, fingerprint};
 use kube_vip_status::PeerConfigStatus;
-use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::{self, LocalFuture, now};
 use log::info;
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-/// How long the nodes check whether another host uses an address that was added.
-const NEW_ADDRESS_PROBE_TIME: Duration = Duration::from_secs(1);
-/// How often to compare this node's addresses with those of its peers.
-const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Shortest and longest pause between two rounds of reports. It doubles after the start.
+const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(5)];
 /// How long to wait for a peer's report. `status` waits for it, too.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 type ConfigRequestHandler = Box<dyn Fn(ConsensusRequest) -> LocalFuture<ConsensusResponse>>;
 
-/// What a peer reported about itself.
-pub(super) struct PeerReport {
-    /// The addresses in its configuration.
-    addresses: Vec<IpAddr>,
-    /// Why it doesn't use the configuration that the members agreed on.
-    config_problem: Option<String>,
-    pub(super) report: NodeReport,
-    pub(super) received_at: Instant,
-}
-
-impl PeerReport {
-    /// Returns true if the peer has received something from this node recently.
-    pub(super) fn has_contact_with(&self, node: &str) -> bool {
-        self.report.connected.iter().any(|id| id.as_str() == node)
-    }
-}
-
-/// The connections to the peers and the shared log.
 pub struct Cluster {
-    network: OnceCell<Rc<PeerNetwork>>,
-    /// `None` until the log has been read.
-    consensus: OnceCell<Consensus>,
-    /// A copy that is updated with each change, because every frame to a peer needs it.
-    raft_status: RefCell<Option<RaftStatus>>,
-    /// Notified when the log or this node's role has changed.
-    pub(super) changed: Notify,
-    /// While this node is the leader: its term, and what it has observed.
-    pub(super) placement: RefCell<Option<(u64, Placement)>>,
-    pub(super) placement_rules: Cell<PlacementRules>,
-    /// The configured timing that the members agreed on.
-    pub(super) agreed_timing: Cell<LeaseTiming>,
-    /// The most addresses that Services had since the start. They [slow it down](settings::service_timing).
-    /// Never lowered, because the keeper can't return to a faster timing before a restart.
-    pub(super) peak_service_count: Cell<usize>,
-    /// There may be Services, so other nodes may have a slower timing than this one.
-    pub(super) has_services: bool,
-    /// Addresses that this node has got, as long as the log doesn't know everything about that.
-    pub(super) new_holds: RefCell<BTreeMap<IpAddr, Box<NewHold>>>,
-    /// Notified when there are new ones, or when the log has changed.
-    pub(super) holds_changed: Notify,
-    /// This node's configuration file. Nodes that join get a copy.
-    pub(super) config_file: PathBuf,
+    pub network: Rc<PeerNetwork>,
+    pub consensus: Consensus,
     /// Answers the peers' requests about configuration files.
-    pub(super) config_handler: OnceCell<ConfigRequestHandler>,
+    pub config_handler: OnceCell<ConfigRequestHandler>,
     /// Why this node doesn't use the configuration that the members agreed on.
-    pub(super) config_problem: RefCell<Option<String>>,
-    /// Notified when the log may contain a new configuration.
-    pub(super) config_changed: Notify,
-    /// The same for the task that ends the trial of a new configuration.
-    pub(super) trial_changed: Notify,
-    pub(super) spread: SpreadWork,
-    /// What each peer last reported about itself.
-    pub(super) reports: RefCell<BTreeMap<NodeId, Box<PeerReport>>>,
-    /// The peers that don't have the same addresses in their configuration as this node.
-    pub(super) config_differences: RefCell<BTreeMap<NodeId, Box<PeerConfigStatus>>>,
+    pub config_problem: RefCell<Option<String>>,
+    pub spread: SpreadWork,
+    /// What each peer last reported about itself, and when.
+    pub reports: RefCell<BTreeMap<NodeId, (NodeReport, Instant)>>,
+    /// The peers that don't have the same configuration as this node.
+    pub config_differences: RefCell<BTreeMap<NodeId, PeerConfigStatus>>,
+}
+
+/// Connects to the peers and reads the log. From then on the node takes part in the cluster.
+pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), String> {
+    let config = node.config();
+    let network_settings = settings::peer_network_settings(&config, node.run);
+    let network = PeerNetwork::start(transport, network_settings, Rc::new(Handler(Rc::downgrade(node))));
+    let network = node.network.get_or_init(|| network).clone();
+    let settings = ConsensusSettings {
+        me: node.me.clone(),
+        members: settings::configured_nodes(&config),
+        state_dir: config.state_dir.clone(),
+        longest_lease: settings::longest_lease(&config),
+        lost_voter_timeout: LOST_VOTER_TIMEOUT,
+    };
+    let cluster = Rc::new(Cluster {
+        consensus: Consensus::start(settings, network.clone()).await?,
+        network,
+        config_handler: OnceCell::new(),
+        config_problem: RefCell::default(),
+        spread: SpreadWork::default(),
+        reports: RefCell::default(),
+        config_differences: RefCell::default(),
+    });
+    let cluster = node.cluster.get_or_init(|| cluster);
+    runtime::spawn(cluster.clone().follow_log(node.clone()));
+    runtime::spawn(cluster.clone().follow_reports(node.clone()));
+    runtime::spawn(Spread { node: node.clone(), cluster: cluster.clone() }.maintain_slots());
+    Ok(())
 }
 
 impl Cluster {
-    pub fn new(config: &Config, max_promise: Duration) -> Self {
-        Self {
-            network: OnceCell::default(),
-            consensus: OnceCell::default(),
-            raft_status: RefCell::default(),
-            changed: Notify::default(),
-            placement: RefCell::default(),
-            placement_rules: Cell::new(PlacementRules {
-                lease: config.timing.lease,
-                max_promise,
-                first_assignment_delay: NEW_ADDRESS_PROBE_TIME,
-            }),
-            agreed_timing: Cell::new(config.timing),
-            peak_service_count: Cell::new(0),
-            has_services: config.services.is_some(),
-            new_holds: RefCell::default(),
-            holds_changed: Notify::default(),
-            config_file: config.file.clone(),
-            config_handler: OnceCell::default(),
-            config_problem: RefCell::default(),
-            config_changed: Notify::default(),
-            trial_changed: Notify::default(),
-            spread: SpreadWork::new(config.weight),
-            reports: RefCell::default(),
-            config_differences: RefCell::default(),
-        }
+    pub fn is_leader(&self) -> bool {
+        self.consensus.raft_status().leading_term() > 0
     }
 
-    /// Connects to the nodes of a changed configuration. They can vote once the configurations of
-    /// most members list them.
-    ///
-    /// # Errors
-    /// A node has an invalid id.
-    pub fn configure(&self, config: &Config) -> Result<(), String> {
-        let members = settings::member_addresses(config)?;
-        self.spread.weight.set(config.weight);
-        if let (Some(network), Some(consensus)) = (self.network(), self.consensus()) {
-            network.set_members(members);
-            consensus.set_configured_members(settings::configured_nodes(config)?);
-        }
-        Ok(())
-    }
-
-    /// Sends a message. It is dropped if the peer can't be reached.
-    pub fn send(&self, to: &NodeId, message: HoldMessage) {
-        if let Some(network) = self.network.get() {
-            network.send(to, message);
-        }
-    }
-
-    /// Returns the connections to the peers. `None` while the node starts.
-    pub fn network(&self) -> Option<&Rc<PeerNetwork>> {
-        self.network.get()
-    }
-
-    /// Returns the shared log. `None` until it has been read.
-    pub fn consensus(&self) -> Option<&Consensus> {
-        self.consensus.get()
-    }
-
-    pub fn raft_status(&self) -> Option<RaftStatus> {
-        self.raft_status.borrow().clone()
-    }
-}
-
-impl Node {
-    /// Connects to the peers and reads the log. From then on this node takes part in the cluster.
-    pub(super) async fn join_cluster(
-        self: &Rc<Self>,
-        config: &Config,
-        transport: impl PeerTransport,
-    ) -> Result<(), String> {
-        let Some(cluster) = &self.cluster else { return Ok(()) };
-        let network = PeerNetwork::start_with(
-            transport,
-            settings::peer_network_settings(config, &self.me)?,
-            Rc::new(Rc::downgrade(self)),
-        );
-        let _ = cluster.network.set(network.clone()); // this is called once
-        let settings = ConsensusSettings {
-            me: self.me.clone(),
-            members: settings::configured_nodes(config)?,
-            state_dir: config.state_dir.clone(),
-            max_promise: cluster.placement_rules.get().max_promise,
-            lost_voter_timeout: LOST_VOTER_TIMEOUT,
-        };
-        let _ = cluster.consensus.set(Consensus::start(settings, network).await?);
-        self.read_log();
-        runtime::spawn(self.clone().follow_log());
-        runtime::spawn(self.clone().maintain_assignments());
-        runtime::spawn(self.clone().confirm_holds());
-        runtime::spawn(self.clone().compare_addresses());
-        runtime::spawn(self.clone().maintain_slots());
-        Ok(())
-    }
-
-    /// Returns the connections to the peers. `None` without a cluster, and while the node starts.
-    pub(super) fn network(&self) -> Option<&Rc<PeerNetwork>> {
-        self.cluster.as_ref()?.network()
-    }
-
-    /// Returns the peers that this node should be connected to, or is.
-    pub(super) fn peers(&self) -> Vec<PeerView> {
-        self.network().map_or(Vec::new(), |network| network.peers())
-    }
-
-    /// Returns the log that the members share. `None` without a cluster, and while the node starts.
-    pub(super) fn consensus(&self) -> Option<&Consensus> {
-        self.cluster.as_ref()?.consensus()
-    }
-
-    async fn follow_log(self: Rc<Self>) {
-        let Some(consensus) = self.consensus() else { return };
+    /// Passes each new state of the log to the core.
+    async fn follow_log(self: Rc<Self>, node: Rc<Node>) {
+        let mut known = Members::default();
         loop {
-            consensus.wait_for_change().await;
-            self.read_log();
-        }
-    }
-
-    /// Applies the newest state of the log to this node.
-    fn read_log(&self) {
-        let Some(cluster) = &self.cluster else { return };
-        let Some(consensus) = cluster.consensus() else { return };
-        *cluster.raft_status.borrow_mut() = Some(consensus.raft_status());
-        let view = consensus.consensus_view();
-        if let Some(network) = cluster.network() {
-            // Otherwise, 50 nodes would have 2,450 connections. One or two voters soon become more,
+            let is_cordoned = self.consensus.state().cordoned.contains(&node.me);
+            node.handle(Input::Obstacle(Obstacle::Cordoned, is_cordoned));
+            node.update_wishes();
+            let members = self.consensus.members();
+            // Otherwise, 50 nodes would have 1,225 connections. One or two voters soon become more,
             // and then the holders need the new one at once.
-            let needs_only_voters =
-                consensus.is_permanent_learner() && view.members.unique_voters().len() >= 3;
-            network.connect_only_to(needs_only_voters.then(|| view.members.unique_voters()));
-        }
-        let state = consensus.state();
-        let is_cordoned = state.cordoned.contains(&self.me);
-        self.handle_event(|core, now| {
-            if let Some(holds) = core.holds() {
-                holds.set_consensus(view);
+            let voters = Some(members.voters()).filter(|voters| voters.len() >= 3);
+            self.network.connect_only_to(voters.filter(|_| self.consensus.is_permanent_learner()));
+            if members != known {
+                known = members.clone();
+                node.handle(Input::Members(members));
             }
-            core.handle_event_for_all(now, AddressEvent::Cordoned(is_cordoned));
-        });
-        cluster.changed.notify();
-        cluster.holds_changed.notify();
-        cluster.config_changed.notify();
-        cluster.trial_changed.notify();
-        cluster.spread.changed.notify();
-    }
-
-    /// Returns what every frame to a peer contains about this node.
-    pub(super) fn sender_info(&self) -> SenderInfo {
-        let now = now();
-        let info =
-            self.core.borrow_mut().holds().map(|holds| holds.sender_info(now)).unwrap_or_default();
-        let Some(cluster) = &self.cluster else { return info };
-        // Until the log has been read, the peers must not take this node for a new one.
-        let info = SenderInfo { is_stopping: self.is_stopping.get(), ..info };
-        match &*cluster.raft_status.borrow() {
-            Some(raft) => SenderInfo { has_no_log: raft.has_no_log, ..info },
-            None => info,
+            node.notify_change();
+            self.consensus.wait_for_change().await;
         }
     }
 
-    /// Answers a request of a peer.
-    pub(super) async fn answer_request(
-        &self,
-        from: &NodeId,
-        request: ConsensusRequest,
-    ) -> ConsensusResponse {
-        let starting = || ConsensusResponse::Refused("it is starting".to_owned());
-        let Some(cluster) = &self.cluster else { return starting() };
-        match (request, cluster.config_handler.get()) {
-            (ConsensusRequest::AwaitAddress(address), _) => self.wait_until_held(address).await,
-            (ConsensusRequest::AwaitSlots(version), _) => self.confirm_slots(version).await,
-            (ConsensusRequest::GetConfigStatus, _) => ConsensusResponse::ConfigStatus {
-                addresses: self.addresses(),
-                problem: cluster.config_problem.borrow().clone(),
-                report: self.own_report(),
-            },
-            (
-                request @ (ConsensusRequest::CheckConfig { .. }
-                | ConsensusRequest::HasAdoptedConfig(_)),
-                Some(answer),
-            ) => answer(request).await,
-            (request, _) => match cluster.consensus() {
-                Some(consensus) => consensus.handle_request(from, request).await,
-                None => starting(),
-            },
-        }
-    }
-
-    /// Asks all peers what only they know. Keeps the last report of a peer that doesn't answer.
-    pub(super) async fn update_reports(&self) {
-        let Some(cluster) = &self.cluster else { return };
-        let Some(network) = cluster.network() else { return };
-        let peers: Vec<NodeId> = network.peers().into_iter().map(|peer| peer.id).collect();
-        cluster.reports.borrow_mut().retain(|id, _| peers.contains(id));
-        let ask = |id: NodeId| {
-            let request = ConsensusRequest::GetConfigStatus;
-            let response = network.send_request(&id, request, REPORT_TIMEOUT);
-            runtime::spawn(async move { (id, response.await) })
-        };
-        let queries: Vec<_> = peers.into_iter().map(ask).collect();
-        for query in queries {
-            if let Ok((id, Ok(ConsensusResponse::ConfigStatus { addresses, problem, report }))) =
-                query.await
-            {
-                let report =
-                    PeerReport { addresses, config_problem: problem, report, received_at: now() };
-                cluster.reports.borrow_mut().insert(id, Box::new(report));
+    /// Asks the peers regularly what only they know.
+    async fn follow_reports(self: Rc<Self>, node: Rc<Node>) {
+        let (mut pause, mut last_found) = (REPORT_INTERVAL[0], BTreeMap::new());
+        loop {
+            runtime::sleep_between(now() + pause, now() + pause * 6 / 5).await;
+            pause = (pause * 2).min(REPORT_INTERVAL[1]);
+            let (asked_at, config) = (now(), node.config());
+            self.update_reports(&node).await;
+            let in_use = node.core().voter().map(Voter::longest_lease).unwrap_or_default();
+            self.consensus.set_longest_lease(in_use.max(settings::longest_lease(&config)));
+            last_found = self.compare_addresses(&config, &last_found);
+            if let Some(command) = self.find_common_config(&node.me, &config, asked_at) {
+                let _ = self.consensus.write_command(command).await; // the next round tries again
             }
         }
     }
 
-    /// Regularly compares the addresses in the peers' configurations with this node's. A node whose
+    /// Asks all peers for their reports. Keeps the last one of a peer that doesn't answer.
+    pub async fn update_reports(&self, node: &Node) {
+        let peers: Vec<NodeId> = self.network.peers().into_iter().map(|peer| peer.id).collect();
+        self.reports.borrow_mut().retain(|id, _| peers.contains(id));
+        let ask = |id| runtime::spawn(self.network.send_request(id, ConsensusRequest::GetReport, REPORT_TIMEOUT));
+        let queries: Vec<_> = peers.iter().map(ask).collect();
+        let (members, mut holders) = (self.consensus.members(), BTreeMap::new());
+        for (id, query) in peers.into_iter().zip(queries) {
+            let Ok(Ok(ConsensusResponse::Report(report))) = query.await else { continue };
+            if members.has_vote(&id) && members.others.contains(&node.me) {
+                let held = report.addresses.iter().filter_map(|(ip, it)| Some((*ip, it.clone()?.0)));
+                holders.extend(held.filter(|(_, holder)| *holder != node.me));
+            }
+            self.reports.borrow_mut().insert(id, (report, now()));
+        }
+        // A node without a vote gets no bids, so it only knows the holders from the voters.
+        for vip in node.config().vips.iter().filter(|_| members.others.contains(&node.me)) {
+            let holder = holders.remove(&vip.address);
+            if node.core().address(vip.address).is_some_and(|known| known.holder.0 != holder) {
+                node.handle_address(vip.address, AddressInput::Holder(holder));
+            }
+        }
+    }
+
+    /// Compares the peers' addresses with this node's, and returns the differences. A node whose
     /// configuration doesn't contain an address can't take it over.
     ///
     /// Only a difference that is found twice in a row counts: a change needs some time to reach all
     /// nodes, for example by a script.
-    async fn compare_addresses(self: Rc<Self>) {
-        let Some(cluster) = &self.cluster else { return };
-        let mut last_found = BTreeMap::new();
-        loop {
-            let next = now() + ADDRESS_CHECK_INTERVAL;
-            runtime::sleep_between(next, next + ADDRESS_CHECK_INTERVAL / 5).await;
-            self.update_reports().await;
-            let own_addresses = self.addresses();
-            let found: BTreeMap<NodeId, Box<PeerConfigStatus>> = cluster
-                .reports
-                .borrow()
-                .iter()
-                .filter_map(|(id, peer)| {
-                    let problem = peer.config_problem.clone();
-                    let found = find_difference(&own_addresses, &peer.addresses, problem)?;
-                    Some((id.clone(), Box::new(found)))
-                })
-                .collect();
-            let mut confirmed = found.clone();
-            confirmed.retain(|id, difference| last_found.get(id) == Some(&*difference));
-            let before = cluster.config_differences.replace(confirmed.clone());
-            last_found = found;
-            for (id, difference) in &confirmed {
-                if before.get(id) != Some(difference) {
-                    info!("{id}: {difference}");
-                }
+    fn compare_addresses(
+        &self,
+        config: &Config,
+        last_found: &BTreeMap<NodeId, PeerConfigStatus>,
+    ) -> BTreeMap<NodeId, PeerConfigStatus> {
+        let own: BTreeSet<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
+        let mut found = BTreeMap::new();
+        for (id, (report, _)) in &*self.reports.borrow() {
+            if !report.addresses.keys().eq(&own) || report.config_problem.is_some() {
+                let theirs = report.addresses.keys().copied().collect();
+                let difference = PeerConfigStatus {
+                    lacks: own.difference(&theirs).copied().collect(),
+                    more: theirs.difference(&own).copied().collect(),
+                    problem: report.config_problem.clone(),
+                };
+                found.insert(id.clone(), difference);
             }
-            for id in before.keys().filter(|id| !last_found.contains_key(*id)) {
-                info!("{id}: its configuration has the same addresses as this node's again");
+        }
+        let mut confirmed = found.clone();
+        confirmed.retain(|id, difference| last_found.get(id) == Some(difference));
+        let before = self.config_differences.replace(confirmed.clone());
+        for (id, difference) in confirmed.iter().filter(|(id, it)| before.get(id) != Some(it)) {
+            info!("{id}: {difference}");
+        }
+        for id in before.keys().filter(|id| !found.contains_key(*id)) {
+            info!("{id}: its configuration has the same addresses as this node's again");
+        }
+        found
+    }
+
+    /// On the leader: returns the command that makes its configuration the agreed one, if most nodes
+    /// of a new cluster have it, or if all nodes were restarted with it.
+    fn find_common_config(&self, me: &NodeId, config: &Config, since: Instant) -> Option<ClusterCommand> {
+        let (state, members, reports) = (self.consensus.state(), self.consensus.members(), self.reports.borrow());
+        let own = fingerprint(config.text.bytes());
+        let same = |id: &NodeId| reports.get(id).filter(|(it, at)| *at >= since && it.config_fingerprint == own);
+        let is_common = match &state.config {
+            None => members.has_majority(|id| id == me || same(id).is_some()),
+            Some(agreed) => {
+                let differs = |id: &NodeId| id == me || same(id).is_some_and(|(it, _)| it.config_problem.is_some());
+                *agreed.text != *config.text
+                    && agreed.previous_text.is_none()
+                    && members.voters().iter().chain(&members.others).all(differs)
+            }
+        };
+        let replaces = state.config.as_ref().map(|agreed| agreed.id.clone());
+        (is_common && self.is_leader() && config.is_shared && config.text.len() <= MAX_CONFIG_BYTES)
+            .then(|| ClusterCommand::CommonConfig { text: config.text.to_string(), replaces })
+    }
+}
+
+/// Handles what the peers send. Once the node has ended, that is ignored.
+struct Handler(Weak<Node>);
+
+impl PeerHandler for Handler {
+    fn on_event(&self, peer: &NodeId, event: PeerEvent) {
+        let Some(node) = self.0.upgrade() else { return };
+        match event {
+            PeerEvent::Message(PeerMessage::History(changes), _) => journal::merge(&node, peer, changes),
+            PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
+            PeerEvent::Connected | PeerEvent::Disconnected => {
+                node.handle(Input::Peer(peer.clone(), event));
+                journal::share(&node, peer);
+                node.notify_change();
             }
         }
     }
 
-    /// Returns the addresses of this node's configuration, sorted.
-    pub(super) fn addresses(&self) -> Vec<IpAddr> {
-        let mut addresses: Vec<_> = self.vips.borrow().iter().map(|vip| vip.address).collect();
-        addresses.sort_unstable();
-        addresses
+    fn on_exit(&self, run: RunId) {
+        self.0.upgrade().into_iter().for_each(|node| node.handle(Input::Exited(run)));
     }
 
-    /// Returns true if the node is known not to have this address in its configuration.
-    pub(super) fn lacks_address(&self, node: &NodeId, address: IpAddr) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| {
-            let differences = cluster.config_differences.borrow();
-            differences
-                .get(node)
-                .is_some_and(|difference| difference.lacks.binary_search(&address).is_ok())
+    fn answer_request(&self, from: &NodeId, request: ConsensusRequest) -> LocalFuture<ConsensusResponse> {
+        let (node, from) = (self.0.upgrade(), from.clone());
+        Box::pin(async move {
+            let Some(spread) = node.as_ref().and_then(Spread::of) else {
+                return ConsensusResponse::Refused("it is starting or stopping".to_owned());
+            };
+            let Spread { node, cluster } = &spread;
+            match (request, cluster.config_handler.get()) {
+                (ConsensusRequest::AwaitSlots(version), _) => spread.confirm_slots(version).await,
+                (ConsensusRequest::GetReport, _) => ConsensusResponse::Report(snapshot::own_report(node, cluster)),
+                (
+                    request @ (ConsensusRequest::CheckConfig { .. } | ConsensusRequest::HasAdoptedConfig(_)),
+                    Some(answer),
+                ) => answer(request).await,
+                (request, _) => cluster.consensus.handle_request(&from, request).await,
+            }
         })
     }
-}
 
-/// Compares a peer's addresses with this node's. Returns `None` if there is nothing to report,
-/// otherwise sorted addresses.
-fn find_difference(
-    own: &[IpAddr],
-    peers: &[IpAddr],
-    problem: Option<String>,
-) -> Option<PeerConfigStatus> {
-    if own == peers && problem.is_none() {
-        return None; // the usual case, which has to be fast with thousands of addresses
+    fn has_no_log(&self) -> bool {
+        let has_none = |node: Rc<Node>| node.cluster().is_some_and(|it| it.consensus.raft_status().has_no_log);
+        self.0.upgrade().is_some_and(has_none)
     }
-    let set = |all: &[IpAddr]| all.iter().copied().collect::<BTreeSet<_>>();
-    let (own, peers) = (set(own), set(peers));
-    let difference = PeerConfigStatus {
-        lacks: own.difference(&peers).copied().collect(),
-        more: peers.difference(&own).copied().collect(),
-        problem,
-    };
-    (difference != PeerConfigStatus::default()).then_some(difference)
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_peer_with_other_addresses_is_reported() {
-        let addresses =
-            |last: &[u8]| last.iter().map(|n| IpAddr::from([10, 0, 0, *n])).collect::<Vec<_>>();
-        for (own, peers, text) in [
-            (&[1, 2][..], &[2, 1][..], None),
-            (&[1], &[2], Some("its configuration has no 10.0.0.1, but 10.0.0.2")),
-            (&[1, 2], &[2], Some("its configuration has no 10.0.0.1")),
-            (&[1], &[1, 2], Some("its configuration also has 10.0.0.2")),
-        ] {
-            assert_eq!(
-                find_difference(&addresses(own), &addresses(peers), None)
-                    .map(|difference| difference.to_string())
-                    .as_deref(),
-                text
-            );
-        }
+    fn read_config_file(&self) -> LocalFuture<Option<String>> {
+        let file = self.0.upgrade().map(|node| node.config().file.clone());
+        Box::pin(async move {
+            let file = file?;
+            runtime::run_blocking(move || std::fs::read_to_string(file).ok()).await.ok().flatten()
+        })
     }
 }

@@ -1,11 +1,11 @@
 //! Log lines about addresses and holds. Administrators read them every day.
 
 use super::Node;
-use kube_vip_holds::HoldEvent;
-use kube_vip_keeper::frames::{MacAddress, format_mac};
-use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
-use kube_vip_sys::runtime::now;
-use kube_vip_status::explanation::format_elapsed;
+use crate::hold::HoldEvent;
+use crate::keeper::frames::{MacAddress, format_mac};
+use crate::keeper::{KernelTask, RefusalReason, RemovalReason};
+use crate::runtime::now;
+use crate::status::explanation::format_elapsed;
 use log::{Level, debug, info, warn};
 use std::io::Error;
 use std::net::IpAddr;

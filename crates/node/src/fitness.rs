@@ -1,0 +1,98 @@
+//! Why a node can't serve an address, or not well. The worst obstacle gives both its [`Fitness`]
+//! and the reason that people read.
+
+use kube_vip_holds::Fitness;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// From worst to least bad.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    Stopping,
+    NoKeeper,
+    /// Its interface is missing, is turned off or has no carrier.
+    NoLink,
+    FrozenKeeper,
+    /// Another program added the address to this machine.
+    Foreign,
+    /// The keeper refused to add the address a moment ago.
+    Refused,
+    /// The Go program kube-vip may hold it.
+    GoProgram,
+    /// A service fails without which no node may have the address (`strict`).
+    RequiredService,
+    /// A machine outside the cluster answered for it a moment ago.
+    InUse,
+    /// It belongs to a Kubernetes Service, and this node has too many addresses.
+    Full,
+    /// This node has just started, and the node on which the `unit` ran last may be about to.
+    LastHolder,
+    Witness,
+    Cordoned,
+    Service,
+    /// The Kubernetes Service only uses Pods on the holder, and this node has none.
+    NoPod,
+    Unit,
+    /// This node doesn't hear most others in the network of the address.
+    Unheard,
+    /// Another machine claims this node's own address, so it needs more grants than others.
+    Copy,
+    /// Another address of the group has an obstacle.
+    Group,
+}
+
+/// When an obstacle counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// It is a reason not to take the address, but none to give it up: a doubt, for example.
+    Taking,
+    Always,
+}
+
+pub type Obstacles = BTreeMap<Obstacle, Scope>;
+
+impl Obstacle {
+    pub fn fitness(self) -> Fitness {
+        match self {
+            Self::Stopping => Fitness::Stopping,
+            _ if self < Self::Witness => Fitness::Unable,
+            Self::Witness | Self::Cordoned => Fitness::Cordoned,
+            _ => Fitness::Poor,
+        }
+    }
+
+    pub fn is_service(self) -> bool {
+        matches!(self, Self::RequiredService | Self::Service | Self::NoPod)
+    }
+
+    /// Returns true if something is broken on this machine. The `unable` hook reports that.
+    pub fn is_fault(self) -> bool {
+        use Obstacle::{Foreign, FrozenKeeper, NoLink, Refused, Unit};
+        self.is_service() || matches!(self, NoLink | FrozenKeeper | Foreign | Refused | Unit)
+    }
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Stopping => "it is stopping",
+            Self::NoKeeper => "it is a witness, or was started with --disable-vip",
+            Self::NoLink => "its interface has no link",
+            Self::FrozenKeeper => "its keeper process doesn't respond",
+            Self::Foreign => "another program added the address there",
+            Self::Refused => "it couldn't add the address, and its log says why",
+            Self::GoProgram => "the Go program kube-vip still has a Lease for it",
+            Self::RequiredService | Self::Service => "the service that the address follows fails there",
+            Self::InUse => "another machine uses the address",
+            Self::Full => "it has as many other addresses as a node can have",
+            Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",
+            Self::Witness => "it only votes",
+            Self::Cordoned => "it is cordoned",
+            Self::NoPod => "it has no ready Pod of the Service",
+            Self::Unit => "the unit of the address has failed there",
+            Self::Unheard => "it doesn't hear the other nodes in the network of the address",
+            Self::Copy => "another machine claims its own address",
+            Self::Group => "it can't serve another address of the group",
+        })
+    }
+}

@@ -1,0 +1,117 @@
+//! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
+
+use crate::address::Hold;
+use crate::{Node, stored};
+use kube_vip_cluster::history::{Arrival, Change, Event, History};
+use kube_vip_cluster::peers::{PeerMessage, Route};
+use kube_vip_holds::{NodeId, Reason};
+use kube_vip_sys::clock::wall_time;
+use kube_vip_sys::runtime::{self, Notify, now};
+use std::cell::RefCell;
+use std::net::IpAddr;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+const FILE_NAME: &str = "history";
+
+/// How long arrivals are collected, so that addresses that move together are one change. Thousands
+/// of Services take longer than the addresses of the configuration.
+const COLLECTING_TIME: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
+
+pub struct Journal {
+    pub history: RefCell<History>,
+    /// Addresses that have arrived, but aren't recorded yet: of the configuration, and of Services.
+    arrivals: [RefCell<Vec<(Vec<IpAddr>, Arrival)>>; 2],
+    unsaved: Notify,
+}
+
+impl Journal {
+    /// Blocks.
+    pub fn read(state_dir: &Path) -> Self {
+        let history = stored::read(&state_dir.join(FILE_NAME)).unwrap_or_default();
+        Self { history: RefCell::new(history), arrivals: Default::default(), unsaved: Notify::default() }
+    }
+}
+
+/// Writes the file whenever the history has changed. If that fails, only the history is lost.
+pub async fn keep_saved(node: Rc<Node>) {
+    let path = node.config().state_dir.join(FILE_NAME);
+    loop {
+        node.journal.unsaved.wait().await;
+        let history = node.journal.history.borrow().clone();
+        let _ = stored::write(&path, &history).await;
+    }
+}
+
+/// Returns how an address has come to this node.
+pub fn describe_arrival(node: &Node, address: IpAddr, hold: &Hold) -> Arrival {
+    let Some((from, reason, left_at)) = hold.previous.clone() else {
+        let from = node.journal.history.borrow().last_holder(address).cloned();
+        return Arrival { from: from.map(|id| (id, Reason::Stopped)), ..Arrival::default() };
+    };
+    let anchor = node.core().address(address).and_then(|it| it.settings.anchor).unwrap_or(address);
+    let handover = node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
+    let outage = hold.added_at.unwrap_or_else(now) - left_at;
+    Arrival {
+        from: Some((from, reason)),
+        ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
+        outage_ms: Some(u32::try_from(outage.as_millis()).unwrap_or(u32::MAX)),
+    }
+}
+
+/// Records in a moment that this node has got an address.
+pub fn record_arrival(node: &Rc<Node>, address: IpAddr, hold: &Hold) {
+    let kind = usize::from(node.core().address(address).is_some_and(|it| it.settings.is_service));
+    let arrival = describe_arrival(node, address, hold);
+    let mut arrivals = node.journal.arrivals[kind].borrow_mut();
+    if arrivals.is_empty() {
+        runtime::spawn(record_arrivals(node.clone(), kind));
+    }
+    let is_alike = |known: &Arrival| known.describe(&node.me) == arrival.describe(&node.me);
+    match arrivals.iter_mut().find(|(_, known)| is_alike(known)) {
+        Some((addresses, known)) => {
+            addresses.push(address);
+            known.outage_ms = known.outage_ms.max(arrival.outage_ms);
+        }
+        None => arrivals.push((vec![address], arrival)),
+    }
+}
+
+async fn record_arrivals(node: Rc<Node>, kind: usize) {
+    runtime::sleep(COLLECTING_TIME[kind]).await;
+    for (mut addresses, arrival) in node.journal.arrivals[kind].take() {
+        addresses.sort_unstable();
+        addresses.dedup();
+        record(&node, Event::Moved(addresses, arrival));
+    }
+}
+
+/// Records what has just happened on this node.
+pub fn record(node: &Node, event: Event) {
+    let news = node.journal.history.borrow_mut().record(node.me.clone(), event, wall_time());
+    pass_on(node, &node.me, news);
+}
+
+/// Adds the changes that a peer has sent.
+pub fn merge(node: &Node, from: &NodeId, changes: Vec<Change>) {
+    let news = node.journal.history.borrow_mut().merge(changes);
+    pass_on(node, from, news);
+}
+
+/// Sends the whole history to a peer that has just connected.
+pub fn share(node: &Node, peer: &NodeId) {
+    let changes = node.journal.history.borrow().changes().to_vec();
+    node.send(peer, PeerMessage::History(changes), Route::Connection);
+}
+
+fn pass_on(node: &Node, from: &NodeId, news: Vec<Change>) {
+    if news.is_empty() {
+        return;
+    }
+    for peer in node.peers().iter().filter(|peer| peer.id != *from) {
+        node.send(&peer.id, PeerMessage::History(news.clone()), Route::Connection);
+    }
+    node.journal.unsaved.notify();
+    node.update_wishes();
+}

@@ -1,0 +1,132 @@
+//! This node's [`Voter`] and [`Candidate`], connected to each other and to those of its peers. Pure.
+
+use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
+use kube_vip_holds::{
+    Candidate, CandidateInput, CandidateOutput, HoldEvent, Instant, Limits, Members, NodeId, RunId,
+    Timing, Voter, VoterInput, VoterOutput,
+};
+use std::collections::VecDeque;
+use std::net::IpAddr;
+
+pub enum SessionOutput {
+    Send(NodeId, PeerMessage, Route),
+    Hold(HoldEvent),
+    Save(Limits),
+    Holder(IpAddr, Option<NodeId>),
+}
+
+pub struct Sessions {
+    me: NodeId,
+    pub voter: Voter,
+    candidate: Candidate,
+    outputs: VecDeque<SessionOutput>,
+}
+
+impl Sessions {
+    pub fn new(me: NodeId, run: RunId, timing: Timing, saved: Limits, now: Instant) -> Self {
+        let mut candidate = Candidate::new(me.clone(), run, timing);
+        candidate.handle(CandidateInput::Connected(me.clone()), now);
+        Self { me, voter: Voter::new(run, saved, now), candidate, outputs: VecDeque::new() }
+    }
+
+    pub fn handle_voter(&mut self, input: VoterInput, now: Instant) {
+        self.voter.handle(input, now);
+        self.exchange(Route::Datagram, now);
+    }
+
+    pub fn handle_candidate(&mut self, input: CandidateInput, now: Instant) {
+        self.candidate.handle(input, now);
+        self.exchange(Route::Datagram, now);
+    }
+
+    pub fn handle_peer(&mut self, peer: NodeId, event: PeerEvent, now: Instant) {
+        match event {
+            PeerEvent::Connected => self.handle_candidate(CandidateInput::Connected(peer), now),
+            PeerEvent::Disconnected => {
+                self.voter.handle(VoterInput::Disconnected(peer.clone()), now);
+                self.handle_candidate(CandidateInput::Disconnected(peer), now);
+            }
+            PeerEvent::Message(message, route) => {
+                self.deliver(peer, message, now);
+                self.exchange(route, now);
+            }
+        }
+    }
+
+    pub fn set_members(&mut self, members: Members, now: Instant) {
+        self.voter.handle(VoterInput::Members(members.clone()), now);
+        self.handle_candidate(CandidateInput::Members(members), now);
+    }
+
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.voter.handle(VoterInput::Timeout, now);
+        self.handle_candidate(CandidateInput::Timeout, now);
+    }
+
+    pub fn poll_output(&mut self) -> Option<SessionOutput> {
+        self.outputs.pop_front()
+    }
+
+    pub fn next_deadline(&self) -> Instant {
+        self.candidate.next_deadline().min(self.voter.next_deadline().unwrap_or(Instant::NEVER))
+    }
+
+    fn deliver(&mut self, from: NodeId, message: PeerMessage, now: Instant) {
+        match message {
+            PeerMessage::Candidate(it) => self.voter.handle(VoterInput::Message(from, it), now),
+            PeerMessage::Heartbeat(it) => self.voter.handle(VoterInput::Heartbeat(from, it), now),
+            PeerMessage::Voter(it) => self.candidate.handle(CandidateInput::Message(from, it), now),
+            PeerMessage::Ack(it) => self.candidate.handle(CandidateInput::Ack(from, it), now),
+            PeerMessage::History(_) | PeerMessage::Unknown => {}
+        }
+    }
+
+    /// Collects the outputs of both sides. An acknowledgement returns the way its heartbeat came.
+    fn exchange(&mut self, ack_route: Route, now: Instant) {
+        loop {
+            if let Some(output) = self.candidate.poll_output() {
+                self.pass_on_candidate_output(output, now);
+            } else if let Some(output) = self.voter.poll_output() {
+                self.pass_on_voter_output(output, ack_route, now);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn pass_on_candidate_output(&mut self, output: CandidateOutput, now: Instant) {
+        match output {
+            CandidateOutput::Message(to, message) => {
+                self.send(to, PeerMessage::Candidate(message), Route::Connection, now);
+            }
+            CandidateOutput::Heartbeat { to, heartbeat, is_repeat } => {
+                let message = PeerMessage::Heartbeat(heartbeat);
+                // A firewall may only have been opened for TCP.
+                if is_repeat && to != self.me {
+                    self.send(to.clone(), message.clone(), Route::Connection, now);
+                }
+                self.send(to, message, Route::Datagram, now);
+            }
+            CandidateOutput::Hold(event) => self.outputs.push_back(SessionOutput::Hold(event)),
+        }
+    }
+
+    fn pass_on_voter_output(&mut self, output: VoterOutput, ack_route: Route, now: Instant) {
+        match output {
+            VoterOutput::Message(to, it) => self.send(to, PeerMessage::Voter(it), Route::Connection, now),
+            VoterOutput::Ack(to, ack) => self.send(to, PeerMessage::Ack(ack), ack_route, now),
+            VoterOutput::Save(limits) => self.outputs.push_back(SessionOutput::Save(limits)),
+            VoterOutput::Holder(address, holder) => {
+                self.outputs.push_back(SessionOutput::Holder(address, holder));
+            }
+        }
+    }
+
+    fn send(&mut self, to: NodeId, message: PeerMessage, route: Route, now: Instant) {
+        if to == self.me {
+            self.deliver(to, message, now);
+        } else {
+            self.outputs.push_back(SessionOutput::Send(to, message, route));
+        }
+    }
+}

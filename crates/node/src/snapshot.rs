@@ -1,0 +1,255 @@
+//! Collects what `kube-vip status` shows. The log and systemd use the same information.
+
+use crate::address::Address;
+use crate::cluster::Cluster;
+use crate::core::{self, Core};
+use crate::fitness::Obstacle;
+use crate::spread::Spread;
+use crate::{Node, lan, settings};
+use kube_vip_cluster::consensus::NodeReport;
+use kube_vip_cluster::history::{Arrival, Change, Event};
+use kube_vip_cluster::peers::PeerView;
+use kube_vip_cluster::peers::frame::to_printable;
+use kube_vip_config::VipConfig;
+use kube_vip_holds::{Bidder, Fitness, Instant, NodeId, fingerprint};
+use kube_vip_keeper::frames::format_mac;
+use kube_vip_status::explanation::{self, format_elapsed};
+use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeStatus, PeerStatus, outlook};
+use kube_vip_sys::clock::wall_time;
+use kube_vip_sys::host;
+use kube_vip_sys::runtime::now;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Returns the status of a node and its addresses, without their moves. `lost_address` is the
+/// node's own address, if its machine doesn't have it any more.
+pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus {
+    let (now, config, core) = (now(), node.config(), node.core());
+    let loop_delay = node.loop_delay.borrow();
+    let mut status = NodeStatus {
+        id: node.me.to_string(),
+        at: wall_time().as_secs(),
+        role: "single".to_string(),
+        majority: has_majority(node),
+        disk_ok: true,
+        witness: config.witness,
+        lost_address: lost_address.map(|address| address.to_string()),
+        copy: core.twin().map(format_mac),
+        loop_delay_ms: Some(to_millis(loop_delay.longest(now))),
+        last_delay_us: Some(loop_delay.last.as_micros() as u64),
+        history: node.journal.history.borrow().changes().iter().map(change_status).collect(),
+        ..NodeStatus::default()
+    };
+    if let Some(cluster) = node.cluster() {
+        add_cluster(&mut status, node, cluster);
+    } else if let Some(holder) = node.leases.first_holder() {
+        // With a Kubernetes Lease, its holder counts as the leader.
+        status.role = if holder == node.me { "leader" } else { "follower" }.to_string();
+        status.leader = Some(holder.to_string());
+    }
+    let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
+    status.addresses = config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
+    status.outlook = outlook::predict(&status);
+    status
+}
+
+/// Adds the last moves of each address to a [`node_status`].
+pub fn add_moves(node: &Node, status: &mut NodeStatus) {
+    let to_move = |(change, arrival): (&Change, &Arrival)| MoveStatus {
+        at: change.unix_secs,
+        from: arrival.from.as_ref().map(|(id, _)| id.to_string()),
+        to: change.node.to_string(),
+        why: arrival.describe(&change.node),
+        outage_ms: arrival.outage_ms,
+    };
+    for (status, vip) in status.addresses.iter_mut().zip(&node.config().vips) {
+        status.moves = node.journal.history.borrow().moves(vip.address).map(to_move).collect();
+    }
+}
+
+/// Returns true if this node can reach a majority of the members. Until they have agreed on a list
+/// of members, half of the configured peers are enough.
+pub(crate) fn has_majority(node: &Node) -> bool {
+    let peers = node.peers();
+    let present = || peers.iter().filter(|peer| peer.present_since.is_some());
+    match node.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty()) {
+        Some(members) => members.has_majority(|id| *id == node.me || present().any(|peer| peer.id == *id)),
+        None => present().count() * 2 >= peers.len(),
+    }
+}
+
+/// Returns the node that has the address as far as this one knows, and since when.
+pub(crate) fn find_holder(me: &NodeId, address: &Address) -> Option<(NodeId, Instant)> {
+    match (address.held_since(), &address.holder) {
+        (Some(since), _) => Some((me.clone(), since)),
+        (None, (holder, since)) => Some((holder.clone().filter(|id| id != me)?, *since)),
+    }
+}
+
+/// Returns what the other nodes can only learn from this one.
+pub(crate) fn own_report(node: &Node, cluster: &Cluster) -> NodeReport {
+    let (now, config, core) = (now(), node.config(), node.core());
+    let holder = |vip: &VipConfig| {
+        let (holder, since) = find_holder(&node.me, core.address(vip.address)?)?;
+        Some((holder, (now - since).as_secs()))
+    };
+    let obstacle = |vip: &VipConfig| Some((vip.address, describe_obstacle(&core, vip)?));
+    let present = node.peers().into_iter().filter(|peer| peer.present_since.is_some());
+    NodeReport {
+        addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).collect(),
+        obstacles: config.vips.iter().filter_map(obstacle).collect(),
+        connected: present.map(|peer| peer.id).collect(),
+        is_quiet: core.is_quiet(),
+        has_log: !cluster.consensus.raft_status().has_no_log,
+        config_fingerprint: fingerprint(config.text.bytes()),
+        config_problem: cluster.config_problem.borrow().clone(),
+    }
+}
+
+fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
+    let (raft, reports) = (cluster.consensus.raft_status(), cluster.reports.borrow());
+    let peer_status = |peer: &PeerView| PeerStatus {
+        file: cluster.config_differences.borrow().get(&peer.id).cloned(),
+        ..peer_status(peer, reports.get(&peer.id).map(|(report, _)| report))
+    };
+    status.peers = node.peers().iter().map(peer_status).collect();
+    // It waits for the log of its peers, or for a vote that it should get.
+    let is_joining = raft.role == "learner"
+        && reports.values().any(|(report, _)| report.has_log)
+        && !cluster.consensus.is_permanent_learner();
+    let members = cluster.consensus.members();
+    let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
+    status.role = if is_joining { "joining" } else if is_quiet { "quiet" } else { raft.role }.to_string();
+    status.term = raft.term;
+    status.leader = raft.leader.map(|id| id.to_string()).filter(|_| status.majority);
+    status.disk_ok = raft.is_disk_ok;
+    status.stuck = status.majority && !is_joining && cluster.consensus.is_stuck();
+    status.voters = members.voters().iter().map(NodeId::to_string).collect();
+    status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
+    status.config_problem.clone_from(&cluster.config_problem.borrow());
+}
+
+fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeStatus) -> AddressStatus {
+    let (now, core, holder) = (now(), node.core(), find_holder(&node.me, local));
+    let to_unix_secs = |at: Instant| of.at.saturating_sub((now - at).as_secs());
+    // The holder's own measure is right even if this node has started later.
+    let reported_since = |id: &NodeId| {
+        let reports = node.cluster()?.reports.borrow();
+        let (report, at) = reports.get(id)?;
+        let (_, secs) = report.addresses.get(&vip.address)?.as_ref().filter(|(it, _)| it == id)?;
+        Some(to_unix_secs(*at).saturating_sub(*secs))
+    };
+    // An isolated node can't know whether another node holds the address.
+    let is_nobodys = holder.is_none() && explanation::explain_isolation(of).is_none();
+    let obstacle = describe_obstacle(&core, vip);
+    let mut status = AddressStatus {
+        address: vip.address.to_string(),
+        interface: vip.interface.clone(),
+        holder: holder.as_ref().map(|(id, _)| id.to_string()),
+        held_since: holder.as_ref().map(|(id, at)| reported_since(id).unwrap_or(to_unix_secs(*at))),
+        nobody_since: is_nobodys.then(|| to_unix_secs(local.holder.1)),
+        return_delay: holder.as_ref().and_then(|(id, _)| describe_return_delay(node, vip, id, of.at)),
+        moves_with: vip.moves_with().map(|first| first.to_string()),
+        wanted_on: Bidder::choose(&core.bidders(vip.address)).map(|best| best.node.to_string()),
+        held: local.held_since().is_some(),
+        hold_left_ms: local.held_since().map(|_| to_millis(core.deadline(local) - now)),
+        gains: local.tally.gains,
+        fit: obstacle.is_none(),
+        obstacle,
+        link_down: !local.has_link(),
+        interface_missing: !local.has_link() && is_interface_missing(vip),
+        unheard_nodes: lan::unheard_nodes(node, local).iter().map(NodeId::to_string).collect(),
+        foreign: local.obstacles.contains_key(&Obstacle::Foreign),
+        fenced: core.fence_errno == Some(0),
+        fence_problem: (core.fence_errno.filter(|errno| *errno != 0))
+            .map(|errno| std::io::Error::from_raw_os_error(errno).to_string()),
+        claims: local.tally.claims,
+        last_claim: local.tally.stranger.map(format_mac),
+        hook_failures: node.hooks.failure_count(vip.address),
+        ..AddressStatus::default()
+    };
+    // Without a holder, no client reaches any of the servers.
+    if let Some(spread) = Spread::of(node).filter(|_| !vip.spread.ports.is_empty() && holder.is_some()) {
+        (status.servers, status.spread_problem) = spread.status(vip.address);
+    }
+    status
+}
+
+/// Describes until when and why the address doesn't return to a preferred node that failed
+/// repeatedly.
+fn describe_return_delay(node: &Node, vip: &VipConfig, holder: &NodeId, unix_secs: u64) -> Option<String> {
+    let (address, history) = (vip.address, node.journal.history.borrow());
+    let better = vip.prefer.0.iter().take_while(|id| *id != holder.as_str());
+    let mut failed = better.map(|id| (id, history.failures(address, &settings::node_id(id))));
+    let (id, (count, failed_at)) = failed.find(|(_, (count, _))| *count > 1)?;
+    if node.core().bidders(address).iter().any(|it| it.node == holder && it.bid.handover > 0) {
+        return None; // it stays there
+    }
+    let probation = core::probation(count).as_secs();
+    let earliest = match failed_at.saturating_add(probation).saturating_sub(unix_secs).min(probation) {
+        0 => String::new(),
+        left => format!(", in {} at the earliest", format_elapsed(left * 1000)),
+    };
+    Some(format!(
+        "{address} returns to {id} when that has worked for {}{earliest}, because it failed {count} times in a row. `kube-vip handover {address} --to {id}` moves it at once",
+        format_elapsed(probation * 1000),
+    ))
+}
+
+fn is_interface_missing(vip: &VipConfig) -> bool {
+    !vip.interface.is_empty() && host::find_interface_name(&vip.interface).is_none()
+}
+
+/// Returns why this node can't take the address now.
+fn describe_obstacle(core: &Core, vip: &VipConfig) -> Option<String> {
+    let obstacle = core.obstacle(core.address(vip.address)?).filter(|it| it.fitness() < Fitness::Poor)?;
+    Some(match (obstacle, &vip.interface[..]) {
+        (Obstacle::NoLink, "") => "no interface there is in its network".to_owned(),
+        (Obstacle::NoLink, name) if is_interface_missing(vip) => format!("there is no interface {name}"),
+        (Obstacle::NoLink, name) => format!("{name} has no link"),
+        (obstacle, _) => obstacle.to_string(),
+    })
+}
+
+fn peer_status(peer: &PeerView, report: Option<&NodeReport>) -> PeerStatus {
+    let to_obstacle = |(address, reason): (&IpAddr, &String)| (address.to_string(), to_printable(reason));
+    PeerStatus {
+        id: peer.id.to_string(),
+        address: peer.address.to_string(),
+        last_contact_ms: peer.last_contact.map(|at| to_millis(now() - at)),
+        refuses: peer.refuses,
+        problem: peer.problem.clone(),
+        fit: report.map(|report| report.obstacles.len() < report.addresses.len().max(1)),
+        quiet: report.is_some_and(|report| report.is_quiet),
+        connected: report.map(|report| report.connected.iter().map(NodeId::to_string).collect()),
+        obstacles: report.iter().flat_map(|report| &report.obstacles).map(to_obstacle).collect(),
+        file: None,
+    }
+}
+
+fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
+    let text = match event {
+        Event::Moved(addresses, arrival) => {
+            let first = addresses.first().map(IpAddr::to_string).unwrap_or_default();
+            let others = match addresses.len() {
+                0 | 1 => String::new(),
+                count => format!(" and {} more", count - 1),
+            };
+            let from = arrival.from.as_ref().filter(|(from, _)| from != node);
+            let from = from.map(|(from, _)| format!("{from} ")).unwrap_or_default();
+            let outage = arrival.outage_ms.map_or(String::new(), |ms| {
+                format!("; {} without an answer", explanation::format_outage(ms.into()))
+            });
+            format!("{first}{others}: {from}→ {node}, {}{outage}", arrival.describe(node))
+        }
+        Event::CordonSet { node: id, is_cordoned } => {
+            format!("{id} was {}cordoned with a command on {node}", if *is_cordoned { "" } else { "un" })
+        }
+    };
+    ChangeStatus { at: *unix_secs, text }
+}
+
+pub(crate) fn to_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
