@@ -131,6 +131,7 @@ impl Arrival {
     pub fn describe(&self, to: &NodeId) -> String {
         let Some((from, reason)) = &self.from else { return "first holder".to_owned() };
         match (reason, &self.ordered_by) {
+_ if self.outage_ms.is_none() => "the nodes were off, or had no majority".to_owned(),
             (Reason::Handover | Reason::Together, Some(by)) => format!("ordered with a command on {by}"),
             (Reason::Handover, None) => "ordered with a command".to_owned(),
             (Reason::Stopped, _) if from == to => "it was restarted".to_owned(),

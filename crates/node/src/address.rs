@@ -99,7 +99,7 @@ pub enum AddressInput {
     Acquire(HoldId, Option<Departure>),
     Token(u64),
     Release(Release),
-    /// Which node has the address, as far as this one knows.
+    /// Which other node has the address, as far as this one knows.
     Holder(Option<NodeId>),
     Keeper(KeeperReport),
     /// The balancer has reset the connections to the address.
@@ -191,7 +191,7 @@ pub struct Address {
     pub hold: Hold,
     /// Those that only concern this address.
     pub obstacles: Obstacles,
-    /// The node that has it as far as this one knows, and since when that is so.
+    /// The other node that has it as far as this one knows, and since when that is so.
     pub holder: (Option<NodeId>, Instant),
     /// The keeper's last [`KeeperReport::Lan`].
     pub lan: Option<u32>,
@@ -318,7 +318,8 @@ impl Address {
     fn on_added(&mut self, took: Duration, now: Instant) {
         self.enter(Stage::Held, None);
         self.hold.added_at = Some(now);
-        self.obstacles.remove(&Obstacle::Unit); // no other node was better
+        self.obstacles.remove(&Obstacle::LastHolder);
+self.obstacles.remove(&Obstacle::Unit); // no other node was better
         (self.tally.gains, self.tally.refusals) = (self.tally.gains + 1, 0);
         self.tell_source(HoldInput::Added);
         self.actions.push(Action::Log(LogEvent::Held { took }));
@@ -379,10 +380,16 @@ impl Address {
         if let Some(since) = self.hold.added_at {
             self.actions.push(Action::Log(LogEvent::Released { why, took, held_for: now - since }));
         }
-        if self.hold.added_at.is_some() && !(why.ends_connections() && self.has_link()) {
-            self.clients = if self.clients == Clients::Served { Clients::Waiting } else { self.clients };
+        let is_given_up = why.ends_connections() && self.has_link();
+        if self.hold.added_at.is_some() && self.clients == Clients::Served && !is_given_up {
+            self.clients = Clients::Waiting;
         } else {
             self.stop_serving();
+        }
+        match self.holder.0 {
+            Some(_) => self.close_old_connections(),
+            None if self.hold.added_at.is_some() => self.holder.1 = now,
+            None => {}
         }
         if why == RemovalReason::NotConfigured {
             self.obstruct_until(Obstacle::Refused, now + KEEPER_RELOAD_TIME);

@@ -1,28 +1,24 @@
 //! Commands that users send to the running node over the control socket: hand over an address,
 //! cordon a node, apply a configuration and others.
 
-use super::daemon::Daemon;
-use super::reload::to_one_line;
-use super::{Node, settings};
-use kube_vip_cluster::consensus::{
-    AssignmentReason, ClusterCommand, Consensus, ConsensusRequest, ConsensusResponse,
-    ConsensusTransport, placement,
-};
-use kube_vip_holds::NodeId;
-use kube_vip_sys::runtime::{self, now};
+use crate::cluster::Cluster;
+use crate::daemon::Daemon;
+use crate::reload::to_one_line;
+use crate::spread::Spread;
+use crate::{Node, journal, settings, snapshot};
+use kube_vip_cluster::consensus::ClusterCommand;
+use kube_vip_cluster::history::Event;
+use kube_vip_common::text::join_all;
+use kube_vip_config::HolderChoice;
+use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
 use kube_vip_status::control_socket::{self, ControlHandler};
 use kube_vip_status::protocol::{CommandResult, ControlCommand};
 use kube_vip_status::{NodeStatus, explanation};
-use kube_vip_common::text::join_all;
+use kube_vip_sys::runtime::{self, now};
 use log::{Level, debug, info, log};
 use std::net::IpAddr;
-
 use std::rc::Rc;
-use std::time::Duration;
 
-/// How long a new holder may take to add the address after it got the permission. The `gaining`
-/// program runs in this time.
-const GAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ControlHandler for Daemon {
     async fn node_status(&self) -> NodeStatus {
@@ -34,12 +30,12 @@ impl ControlHandler for Daemon {
             return self.list_nodes().await;
         }
         if command == ControlCommand::Drain {
-            self.node.set_draining(true);
+            self.set_draining(true);
             let me = &self.node.me;
             let text =
                 self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
             info!("drain: {text}");
-            return if self.node.must_drain(me) { Err(text) } else { Ok(text) };
+            return if self.draining(me).is_some() { Err(text) } else { Ok(text) };
         }
         let Some(lock) = self.command_lock.try_lock() else {
             return Err("another command is running: try again when it has finished".to_string());
@@ -79,12 +75,20 @@ impl ControlHandler for Daemon {
 }
 
 impl Daemon {
+    pub(crate) fn set_draining(&self, is_draining: bool) {
+        Spread::of(&self.node).into_iter().for_each(|spread| spread.set_draining(is_draining));
+    }
+
+    /// Returns `None` unless the node has clients, or may get some, that others could serve.
+    pub(crate) fn draining(&self, id: &NodeId) -> Option<Spread> {
+        Spread::of(&self.node).filter(|spread| spread.must_drain(id))
+    }
+
     /// Waits for the connections of a node that takes no new clients, and says how that has ended.
     /// `None` if it serves nothing together with others.
     async fn drain(&self, node: &NodeId) -> Option<String> {
         let limit = self.running.borrow().drain_timeout;
-        self.node.must_drain(node).then_some(())?;
-        Some(match self.node.wait_until_drained(node, limit).await {
+        Some(match self.draining(node)?.wait_until_drained(node, limit).await {
             true => format!("{node} has no clients any more"),
             false => format!(
                 "{node} still has connections. A reboot would break them; `kube-vip status` shows when they have ended"
@@ -104,37 +108,30 @@ impl Daemon {
             ControlCommand::Reload { discard: true, .. } => self.discard_own_changes().await,
             ControlCommand::Reload { fingerprint, .. } => self.reload_all(fingerprint).await,
             ControlCommand::ListNodes | ControlCommand::Drain => self.list_nodes().await, // see above
-            ControlCommand::Recover => self.node.recover().await,
+            ControlCommand::Recover => recover(&self.node).await,
         }
     }
 
     async fn hand_over(&self, address: Option<IpAddr>, to: Option<&str>) -> CommandResult {
         let started = now();
-        #[cfg(feature = "kubernetes")]
-        if self.config.holder_choice == kube_vip_config::HolderChoice::Lease {
-            if to.is_some() {
-                return Err(
-                    "`--to` doesn't work with a Kubernetes Lease, because the first node that \
-                     asks gets the address: omit it, or list the nodes in `peers`"
-                        .into(),
-                );
-            }
-            let first = self.config.vips.first().map(|vip| vip.address);
-            let address = self.choose_address(address.or(first))?;
-            let holder = self.node.hand_over_lease(address).await?;
-            let elapsed = (now() - started).as_millis();
-            return Ok(format!("{holder} now holds {address} (moved in {elapsed} ms)"));
-        }
-        let to = to.map(|id| self.find_node_id(id)).transpose()?;
-        let address = self.choose_address(address)?;
-        let holder = self.node.hand_over(address, to.as_ref()).await?;
-        let elapsed = (now() - started).as_millis();
-        Ok(format!("{holder} now holds {address} (moved in {elapsed} ms)"))
+        let (holder, address) = if self.config.holder_choice != HolderChoice::Lease {
+            let to = to.map(|id| self.find_node_id(id)).transpose()?;
+            let address = self.choose_address(address)?;
+            (hand_over(&self.node, address, to.as_ref()).await?, address)
+        } else if to.is_none() {
+            let address = self.choose_address(address.or(self.config.vips.first().map(|vip| vip.address)))?;
+            (self.node.leases.hand_over(&self.node, address).await?, address)
+        } else {
+            return Err("`--to` doesn't work with a Kubernetes Lease, because the first node that asks gets \
+                        the address: omit it, or list the nodes in `peers`"
+                .into());
+        };
+        Ok(format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis()))
     }
 
     /// Returns the address that the user means. It can be omitted if there is only one.
     fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, String> {
-        let config = self.with_service_addresses(&self.running.borrow());
+        let config = self.node.config();
         let addresses: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
         let list = || join_all(&addresses);
         match (address, &addresses[..]) {
@@ -159,14 +156,14 @@ impl Daemon {
                 ids.join(", ")
             ));
         }
-        NodeId::new(id)
+        Ok(settings::node_id(id))
     }
 
     async fn cordon_node(&self, node: Option<&str>, force: bool) -> CommandResult {
         let started = now();
         let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
-        self.node.cordon(&id, true, force).await?;
-        let kept = self.node.addresses_held_by(&id);
+        cordon(&self.node, &id, true, force).await?;
+        let kept = addresses_held_by(&self.node, &id);
         if !kept.is_empty() {
             return Ok(format!(
                 "{id} is cordoned, but keeps {} until another node can take over",
@@ -184,180 +181,138 @@ impl Daemon {
     async fn uncordon_node(&self, node: Option<&str>) -> CommandResult {
         let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
         if id == self.node.me {
-            self.node.set_draining(false);
+            self.set_draining(false);
         }
-        self.node.cordon(&id, false, false).await?;
+        cordon(&self.node, &id, false, false).await?;
         Ok(format!("{id} is no longer cordoned: it can hold addresses again"))
     }
 }
 
-/// Commands that concern all nodes. They are written to the shared log, and each node follows it.
-impl Node {
-    /// Returns the shared log if commands can be written to it now.
-    fn consensus_with_majority(&self) -> Result<&Consensus, String> {
-        let Some(cluster) = &self.cluster else {
-            return Err(
-                "this node has no cluster: its configuration lists no other nodes in `peers`"
-                    .to_owned(),
-            );
-        };
-        let consensus = cluster.consensus().ok_or("this node is starting")?;
-        let status = self.node_snapshot(now());
-        if !status.majority {
-            return Err(format!(
-                "the nodes can't agree on anything now: {}",
-                explanation::explain_no_majority(&status)
-            ));
-        }
-        Ok(consensus)
+/// Returns the cluster if commands can be written to its log now.
+fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, String> {
+    let cluster = node.cluster().ok_or("this node has no cluster: its configuration lists no other nodes in `peers`")?;
+    if !snapshot::has_majority(node) {
+        let why = explanation::explain_no_majority(&snapshot::node_status(node, None));
+        return Err(format!("the nodes can't agree on anything now: {why}"));
     }
+    Ok(cluster)
+}
 
-    /// Repairs a log in which the members can't agree on anything any more. Returns what was done.
-    ///
-    /// # Errors
-    /// Why this failed, and what the user can do instead.
-    pub async fn recover(&self) -> Result<String, String> {
-        self.consensus_with_majority()?.recover().await
+/// Repairs a log in which the members can't agree on anything any more. Returns what was done.
+///
+/// # Errors
+/// Why this failed, and what the user can do instead.
+pub async fn recover(node: &Rc<Node>) -> Result<String, String> {
+    cluster_with_majority(node)?.consensus.recover().await
+}
+
+/// Moves an address and its group to the given node, or to the best other one. Returns the new
+/// holder once it has added the addresses to its interfaces. Callers need a timeout.
+///
+/// # Errors
+/// Why the address can't move there.
+pub async fn hand_over(node: &Rc<Node>, address: IpAddr, to: Option<&NodeId>) -> Result<NodeId, String> {
+    let cluster = cluster_with_majority(node)?;
+    if cluster.consensus.is_permanent_learner() {
+        let leader = cluster.consensus.raft_status().leader.map(|id| format!(", for example {id}"));
+        return Err(format!(
+            "{} has no vote and doesn't know which nodes can take the address: run the command on a node that votes{}",
+            node.me,
+            leader.unwrap_or_default()
+        ));
     }
+    let (to, run) = match (choose_successor(node, address, to)?, to) {
+        (Some(found), _) => found,
+        (None, Some(to)) => return Err(explain_missing_bid(node, cluster, address, to).await),
+        (None, None) => return Err(format!("no other node can take {address} at the moment")),
+    };
+    let config = node.config();
+    let anchor = config.vips.iter().find(|vip| vip.address == address).and_then(|vip| vip.group);
+    let group = config.vips.iter().filter(|vip| vip.address == address || anchor.is_some() && vip.group == anchor);
+    let can_take = |address: &IpAddr| node.core().bidders(*address).iter().any(|it| it.run == run);
+    let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
+    let (address, ordered_by) = (anchor.unwrap_or(address), node.me.clone());
+    let command = ClusterCommand::HandOver { address, to: run, node: to.clone(), ordered_by };
+    cluster.consensus.write_with_retry(command).await?;
+    node.wait_for(|| moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())).await;
+    Ok(to)
+}
 
-    /// Moves an address and its group to the given node, or to the best other one. Returns the new
-    /// holder once it has added the addresses to its interfaces. Callers need a timeout.
-    ///
-    /// # Errors
-    /// Why the address didn't move, or hasn't moved yet.
-    pub async fn hand_over(&self, address: IpAddr, to: Option<&NodeId>) -> Result<NodeId, String> {
-        let consensus = self.consensus_with_majority()?;
-        if consensus.is_permanent_learner() {
-            let leader = consensus
-                .raft_status()
-                .leader
-                .map_or_else(String::new, |id| format!(", for example {id}"));
-            return Err(format!(
-                "{} has no vote and doesn't know which nodes can take the address: run the command on a node that votes{leader}",
-                self.me
-            ));
-        }
-        let view = self.cluster_view(false).ok_or("this node is starting")?;
-        if let Some(to) = to.filter(|to| self.lacks_address(to, address)) {
-            return Err(format!(
-                "{to} has no {address} in its file: add it there, then run `kube-vip reload`"
-            ));
-        }
-        let facts = view.placement_facts();
-        let (to, run) = placement::plan_ordered_move(&facts, address, to)?;
-        let is_movable =
-            |other: &IpAddr| placement::plan_ordered_move(&facts, *other, Some(&to)).is_ok();
-        let others = facts.rest_of_group(address).filter(is_movable);
-        let moves: Vec<_> = std::iter::once(address)
-            .chain(others)
-            .filter_map(|address| {
-                let node = self.weak_self.upgrade()?;
-                Some(runtime::spawn(node.assign_and_wait(address, to.clone(), run)))
-            })
-            .collect();
-        for done in moves {
-            done.await.map_err(|_| "this node is stopping")??;
-        }
-        Ok(to)
+/// Returns the process of the node `to`, or the best other one, if it bids for the address.
+fn choose_successor(node: &Node, address: IpAddr, to: Option<&NodeId>) -> Result<Option<(NodeId, RunId)>, String> {
+    let core = node.core();
+    let (holders, mut others): (Vec<Bidder>, Vec<Bidder>) =
+        core.bidders(address).into_iter().partition(|it| it.bid.is_holding());
+    if let Some(Bidder { node, .. }) = holders.iter().find(|holder| Some(holder.node) == to) {
+        return Err(format!("{node} already has {address}"));
     }
-
-    /// Assigns an address to a node, and waits until it is there.
-    async fn assign_and_wait(
-        self: Rc<Self>,
-        address: IpAddr,
-        to: NodeId,
-        run: u64,
-    ) -> Result<(), String> {
-        let reason = AssignmentReason::Order;
-        let command =
-            ClusterCommand::Assign { addresses: vec![address], to: to.clone(), run, reason };
-        let consensus = self.consensus().ok_or("this node is starting")?;
-        let assignment = consensus.write_with_retry(command).await?;
-        self.wait_for(|| {
-            let holder = self.core.borrow().holder(now(), address)?;
-            (holder.node == to && holder.assignment >= assignment).then_some(())
-        })
-        .await;
-
-        let answer = match self.network().filter(|_| to != self.me) {
-            Some(network) => {
-                let request = ConsensusRequest::AwaitAddress(address);
-                network.send_request(&to, request, GAIN_TIMEOUT).await
-            }
-            None => Ok(self.wait_until_held(address).await),
-        };
-        match answer {
-            Ok(ConsensusResponse::Done) => Ok(()),
-            _ => Err(format!(
-                "{to} has the right to hold {address} now, but hasn't added it yet. Perhaps its `gaining` \
-                 program is still running: see `kube-vip status`"
-            )),
-        }
+    others.retain(|other| to.is_none_or(|to| other.node == to));
+    match Bidder::choose(&others) {
+        Some(best) if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) => Err(format!(
+            "{} can't serve {address}: the service behind it doesn't answer there, or that node doesn't \
+             hear the holder in the network of the address. `kube-vip status` there says which",
+            best.node
+        )),
+        best => Ok(best.map(|best| (best.node.clone(), best.run))),
     }
+}
 
-    /// Waits until this node has added the address to its interface, up to [`GAIN_TIMEOUT`].
-    pub(super) async fn wait_until_held(&self, address: IpAddr) -> ConsensusResponse {
-        let is_held = || self.addresses_held_by(&self.me).contains(&address).then_some(());
-        match runtime::timeout(GAIN_TIMEOUT, self.wait_for(is_held)).await {
-            Ok(()) => ConsensusResponse::Done,
-            Err(_) => ConsensusResponse::Refused(format!("{address} hasn't been added yet")),
-        }
+async fn explain_missing_bid(node: &Node, cluster: &Cluster, address: IpAddr, id: &NodeId) -> String {
+    let asked_at = now();
+    cluster.update_reports(node).await;
+    let reported = cluster.reports.borrow().get(id).filter(|(_, at)| *at >= asked_at).map(|(it, _)| it.clone());
+    let report = if *id == node.me { Some(snapshot::own_report(node, cluster)) } else { reported };
+    match report.map(|it| (it.addresses.contains_key(&address), it.obstacles.get(&address).cloned())) {
+        _ if cluster.consensus.state().cordoned.contains(id) => format!("{id} is cordoned"),
+        Some((false, _)) => format!("{id} has no {address} in its file: add it there, then run `kube-vip reload`"),
+        Some((_, Some(obstacle))) => format!("{id} can't take {address}: {}", to_one_line(&obstacle)),
+        _ => format!("{id} does not answer, or has just started: try again in a few seconds"),
     }
+}
 
-    /// Cordons or uncordons a node. A cordon waits until the node holds no address, unless no other
-    /// node could take one of them. Callers need a timeout.
-    ///
-    /// # Errors
-    /// Why this failed, as a message for the user.
-    pub async fn cordon(
-        &self,
-        node: &NodeId,
-        is_cordoned: bool,
-        force: bool,
-    ) -> Result<(), String> {
-        let consensus = self.consensus_with_majority()?;
-        if is_cordoned
-            && !force
-            && let Some(address) = self.unmovable_addresses(node, true).first()
-        {
-            return Err(format!(
-                "no other node could take {address} and serve it now. Use `--force` to cordon \
-                 {node} anyway"
-            ));
-        }
-        let command = ClusterCommand::SetCordon { node: node.clone(), is_cordoned };
-        consensus.write_with_retry(command).await?;
-        if is_cordoned && self.unmovable_addresses(node, false).is_empty() {
-            self.wait_for(|| self.addresses_held_by(node).is_empty().then_some(())).await;
-        }
-        Ok(())
+/// Cordons or uncordons the node `id`. A cordon waits until it holds no address, unless no other
+/// node could take one of them. Callers need a timeout.
+///
+/// # Errors
+/// Why this failed, as a message for the user.
+pub async fn cordon(node: &Rc<Node>, id: &NodeId, is_cordoned: bool, force: bool) -> Result<(), String> {
+    let consensus = &cluster_with_majority(node)?.consensus;
+    // A node without a vote gets no bids, so it can't know.
+    let find_unmovable = |must_serve| {
+        let held = addresses_held_by(node, id).into_iter().filter(|_| !consensus.is_permanent_learner());
+        held.into_iter().find(|address| !can_leave(node, *address, id, must_serve))
+    };
+    if let Some(address) = find_unmovable(true).filter(|_| is_cordoned && !force) {
+        return Err(format!(
+            "no other node could take {address} and serve it now. Use `--force` to cordon {id} anyway"
+        ));
     }
+    let is_change = consensus.state().cordoned.contains(id) != is_cordoned;
+    consensus.write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned }).await?;
+    if is_change {
+        journal::record(node, Event::CordonSet { node: id.clone(), is_cordoned });
+    }
+    let is_done = || addresses_held_by(node, id).is_empty() || find_unmovable(false).is_some();
+    node.wait_for(|| (!is_cordoned || is_done()).then_some(())).await;
+    Ok(())
+}
 
-    /// Returns the addresses that a node holds, as far as this node knows.
-    pub(super) fn addresses_held_by(&self, node: &NodeId) -> Vec<IpAddr> {
-        let (core, now) = (self.core.borrow(), now());
-        let timeout = self
-            .cluster
-            .as_ref()
-            .map(|cluster| cluster.placement_rules.get().node_timeout())
-            .unwrap_or_default();
-        let is_held = |address: IpAddr| {
-            if *node == self.me {
-                return core.held_since(address).is_some();
-            }
-            core.holder(now, address)
-                .is_some_and(|holder| holder.node == *node && holder.heard_at >= now - timeout)
-        };
-        core.addresses().map(|(address, _)| *address).filter(|address| is_held(*address)).collect()
-    }
+/// Returns true if another node than `holder` bids for the address. With `must_serve`, it must be
+/// as fit.
+fn can_leave(node: &Node, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
+    let core = node.core();
+    let (own, others): (Vec<_>, Vec<_>) = core.bidders(address).into_iter().partition(|it| it.node == holder);
+    let needed = own.first().filter(|_| must_serve).map_or(Fitness::Poor, |it| it.bid.fitness);
+    others.iter().any(|other| other.bid.fitness >= needed)
+}
 
-    /// Returns the addresses of a node that no other node could take. With `must_serve`, the other
-    /// node must also be able to serve them well.
-    fn unmovable_addresses(&self, node: &NodeId, must_serve: bool) -> Vec<IpAddr> {
-        let Some(view) = self.cluster_view(false) else { return Vec::new() };
-        let facts = view.placement_facts();
-        let mut addresses = self.addresses_held_by(node);
-        addresses.retain(|address| !placement::can_leave(&facts, *address, node, must_serve));
-        addresses
-    }
+fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
+    Some(snapshot::find_holder(&node.me, node.core().address(address)?)?.0)
+}
+
+/// Returns the addresses that the node `id` holds, as far as this one knows.
+fn addresses_held_by(node: &Node, id: &NodeId) -> Vec<IpAddr> {
+    let config = node.config();
+    let all = config.vips.iter().map(|vip| vip.address);
+    all.filter(|address| holder_of(node, *address).as_ref() == Some(id)).collect()
 }

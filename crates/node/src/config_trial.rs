@@ -3,10 +3,11 @@
 //! At first the configuration is on trial: if a node can't apply it, or if the nodes can't reach
 //! each other with it, all of them return to the previous one. The raft leader ends the trial.
 
+use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::settings;
 use super::shared_config::edited_file_error;
-use kube_vip_config::{self as config, ResolvedConfig};
+use kube_vip_config as config;
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport};
 use kube_vip_holds::EntryId;
@@ -66,7 +67,6 @@ impl Daemon {
     /// reach a majority with the new one.
     pub(super) async fn follow_config(self: Rc<Self>) {
         let Some(consensus) = self.consensus_if_shared() else { return };
-        let Some(cluster) = &self.node.cluster else { return };
         let agreed = consensus.state().config.clone();
         if let Some(config) = &agreed
             && *config.text == *self.running.borrow().text
@@ -80,11 +80,12 @@ impl Daemon {
         }
         self.file_from.replace(agreed);
         loop {
-            let newest = consensus.state().config.clone();
+            let (changed, state) = (self.node.next_change(), consensus.state());
+let newest = &state.config;
             if let Some(config) = newest.as_ref().filter(|config| self.needs_adoption(config)) {
                 let result = self.adopt_config(config).await;
-                if result.is_ok() {
-                    self.file_from.replace(newest.clone());
+                if result.is_ok() || !config.is_ordered {
+self.file_from.replace(newest.clone());
                 }
                 self.set_adopted(AdoptedConfig {
                     id: config.id.clone(),
@@ -93,16 +94,14 @@ impl Daemon {
                     is_on_trial: true,
                 });
             }
-            if let Some(config) = newest.as_ref().filter(|config| config.previous_text.is_none()) {
-                self.use_agreed_timing(config);
-            }
+
             let next = self.adopted.borrow().as_ref().and_then(AdoptedConfig::next_check);
             if next.is_some_and(|next| now() >= next)
                 && let Some(config) = newest
             {
-                self.end_own_trial(&config).await;
+                self.end_own_trial(config).await;
             }
-            let changed = cluster.config_changed.wait();
+            
             match next.filter(|next| *next > now()) {
                 Some(next) => changed.or(runtime::sleep_until(next)).await,
                 None => changed.await,
@@ -121,25 +120,12 @@ impl Daemon {
         })
     }
 
-    /// Uses the timing that the members agreed on, even if this node has another file. Nodes with
-    /// different timing would take the address from each other.
-    fn use_agreed_timing(&self, agreed: &SharedConfig) {
-        let running = self.running.borrow().clone();
-        if *agreed.text == *running.text {
-            self.node.use_timing(running.timing);
-        } else if let Ok(draft) =
-            config::check_text(&running.file, &agreed.text, &running.overrides)
-            && let Ok(ResolvedConfig { config, .. }) = draft.resolve_here()
-        {
-            self.node.use_timing(config.timing);
-        }
-    }
+
 
     /// Saves the result of applying the newest configuration, for the peers and for `status`.
     pub(super) fn set_adopted(&self, adopted: AdoptedConfig) {
         let problem = adopted.result.clone().err();
-        if let Some(cluster) = &self.node.cluster
-            && cluster.config_problem.replace(problem.clone()) != problem
+        if let Some(cluster) = self.node.cluster() && cluster.config_problem.replace(problem.clone()) != problem
             && let Some(why) = problem
         {
             warn!("this node doesn't use the configuration that the nodes agreed on: {why}");
@@ -150,6 +136,9 @@ impl Daemon {
     /// Stores the configuration that the members agreed on in this node's file, and applies it.
     async fn adopt_config(&self, agreed: &SharedConfig) -> ApplyResult {
         let running = self.running.borrow().clone();
+        if !agreed.is_ordered {
+            return if *running.text == *agreed.text { Ok(()) } else { Err(edited_file_error(&running)) };
+        }
         let own_text = self.read_own_text().await?;
         if own_text == agreed.text {
             return self.reload(None).await.map(drop); // perhaps only the secrets have changed
@@ -196,7 +185,7 @@ impl Daemon {
             return;
         }
         let result = match &config.previous_text {
-            Some(previous_text) if !self.node_snapshot().majority => {
+            Some(previous_text) if !crate::snapshot::has_majority(&self.node) => {
                 let why = format!(
                     "this node couldn't reach a majority for {} s after the change, so it returned \
                      to the previous configuration",
@@ -221,8 +210,7 @@ impl Daemon {
 
     /// While this node is the raft leader, ends the trials of new configurations.
     pub(super) async fn end_trials(self: Rc<Self>) {
-        let Some(cluster) = &self.node.cluster else { return };
-        let Some(consensus) = cluster.consensus() else { return };
+        let Some(Cluster { consensus, .. }) = self.node.cluster().map(Rc::as_ref) else { return };
         let mut trial: Option<(EntryId, Instant)> = None;
         loop {
             let on_trial = consensus
@@ -233,7 +221,7 @@ impl Daemon {
                 .map(|config| config.id.clone());
             let Some(id) = on_trial.filter(|_| consensus.raft_status().leading_term() > 0) else {
                 trial = None;
-                cluster.trial_changed.wait().await;
+                self.node.next_change().await;
                 continue;
             };
             let started = match trial {
@@ -258,7 +246,7 @@ impl Daemon {
     /// Asks all members that stay in the cluster whether they use the new configuration. The result
     /// is `None` for a member that doesn't respond or is still applying it.
     async fn request_trial_results(&self, id: &EntryId) -> BTreeMap<String, Option<ApplyResult>> {
-        let Some((consensus, network)) = self.node.consensus().zip(self.node.network()) else {
+        let Some(Cluster { consensus, network, .. }) = self.node.cluster().map(Rc::as_ref) else {
             return BTreeMap::new();
         };
         let me = self.config.local.id.clone();
@@ -266,9 +254,7 @@ impl Daemon {
         let running = self.running.borrow().clone();
         let is_configured = |id: &str| settings::all_nodes(&running).any(|node| node.id == id);
         let answers: Vec<_> = consensus
-            .consensus_view()
-            .members
-            .unique_voters()
+            .members().voters()
             .into_iter()
             .filter(|member| member.as_str() != me && is_configured(member.as_str()))
             .map(|member| {

@@ -436,6 +436,7 @@ impl Core {
         let Some(entry) = self.entries.get(&ip) else { return };
         let AddressSettings { source, anchor, preference, .. } = entry.address.settings;
         let (own_fitness, fault) = (self.own_fitness(entry), self.fault(&entry.address));
+let takes_part = self.obstacle(&entry.address).is_none_or(|it| it > Obstacle::NoKeeper);
         let group = anchor.and_then(|anchor| self.groups.get(&anchor)).map_or(&[][..], Vec::as_slice);
         if own_fitness != entry.own_fitness {
             self.changed.extend(group);
@@ -454,7 +455,7 @@ impl Core {
         entry.own_fitness = own_fitness;
         if fault.is_none() {
             entry.able_since.get_or_insert(now);
-        } else if entry.able_since.take().is_some_and(|since| since <= now) && own_fitness != Fitness::Stopping {
+        } else if entry.able_since.take().is_some_and(|since| since <= now) && takes_part {
             entry.address.run_hook(Hook::Unable);
         }
         let is_gone = offer.is_none() && entry.address.stage == Stage::Idle;

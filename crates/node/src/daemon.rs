@@ -1,34 +1,36 @@
 //! The daemon process: starts the node, the balancer and the control socket, and stops them on a
 //! signal.
 
-use super::config_trial::AdoptedConfig;
-use super::off_parts::OffParts;
-use super::systemd_notifier::SystemdNotifier;
-use super::{Node, NodeParts, PromiseFile, last_held, settings};
+use crate::config_trial::AdoptedConfig;
+use crate::core::Input;
+use crate::fitness::{Obstacle, Obstacles, Scope};
+use crate::off_parts::OffParts;
+use crate::spread::Spread;
+use crate::systemd_notifier::SystemdNotifier;
+use crate::{Node, NodeParts, snapshot, unit};
 use kube_vip_balancer::{self as balancer, FailingService, FailingServices, ForwarderHandle};
-use kube_vip_config::Config;
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
-use kube_vip_holds::Fitness;
-use kube_vip_holds::release_proof::ReleaseKey;
-use kube_vip_keeper::{KeeperClient, KeeperLink, MAX_ADDRESS_LIFETIME, ToKeeper};
 use kube_vip_cluster::peers::PeerSockets;
+use kube_vip_config::Config;
+use kube_vip_holds::{Instant, RunId};
+use kube_vip_keeper::{KeeperClient, KeeperLink, MAX_ADDRESS_LIFETIME, ToKeeper};
+use kube_vip_kubernetes::services::ServiceAddresses;
+use kube_vip_status::{NodeStatus, control_socket, page};
+use kube_vip_sys::host;
+use kube_vip_sys::process::{self, SignalReader};
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::runtime::{self, Notify, now};
-use kube_vip_status::control_socket;
-use kube_vip_status::page;
-use kube_vip_sys::clock::Instant;
-use kube_vip_sys::host;
-use kube_vip_sys::process::{self, SignalReader};
 use kube_vip_sys::service_manager::ServiceManager;
 use log::{error, info, warn};
 use nix::sys::signal::Signal;
 use smol::LocalExecutor;
-use smol::future::FutureExt;
+use smol::future::{FutureExt, yield_now};
 use smol::lock::Mutex;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -41,14 +43,20 @@ const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::fro
 /// How often to check whether the control socket is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long tasks may run before sockets and timers are looked at again.
+const TASK_TURN: Duration = Duration::from_millis(1);
+
+/// How long to wait for the balancer's counters. If it is too busy, the status lacks them.
+const COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// What the daemon needs besides its configuration.
 pub struct DaemonParts {
     /// The connection to the keeper. Without a keeper, this node never holds an address.
     pub keeper_link: Option<KeeperLink>,
     pub signals: SignalReader,
-    /// The secrets that prove a release are derived from this key.
-    pub key: ReleaseKey,
-    /// systemd, if it has started this program and wants reports.
+    /// Identifies this process. The keeper can prove that it has ended.
+pub run: RunId,
+/// systemd, if it has started this program and wants reports.
     pub service_manager: Option<ServiceManager>,
 }
 
@@ -65,16 +73,14 @@ pub fn run_daemon(config: Config, parts: DaemonParts) -> bool {
 fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), String> {
     let executor = Rc::new(LocalExecutor::new());
     let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-    let DaemonParts { keeper_link, signals, key, service_manager } = parts;
+    let DaemonParts { keeper_link, signals, run, service_manager } = parts;
     let notifier = Rc::new(SystemdNotifier::new(service_manager));
     let options = balancer::ForwarderOptions::from(&config);
     let balancer = balancer::start_forwarder(options).map_err(|e| e.to_string())?;
     let socket_path = config.control_socket.clone();
-    let result = reactor::block_on(executor.run(async {
-        let daemon = Daemon::start(config, keeper_link, balancer, key, notifier.clone()).await?;
-        let daemon = Rc::new(daemon);
-        #[cfg(feature = "kubernetes")]
-        {
+    let work = executor.spawn(async move {
+        let daemon = Rc::new(Daemon::start(config, keeper_link, balancer, run, notifier).await?);
+        if kube_vip_kubernetes::ENABLED {
             runtime::spawn(daemon.clone().follow_found_nodes());
             runtime::spawn(daemon.clone().follow_kubernetes_services());
         }
@@ -82,25 +88,32 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), String> {
         daemon.share_config();
         runtime::spawn(daemon.clone().keep_last_config());
         runtime::spawn(daemon.clone().follow_services());
-        if daemon.node.cluster.is_some() {
-            runtime::spawn(daemon.clone().remember_last_held());
-        }
         runtime::spawn(daemon.clone().serve_commands());
         runtime::spawn(daemon.clone().serve_page());
-        notifier
-            .run_and_notify(
-                daemon.run_until_stopped(signals),
-                || daemon.stopping.get(),
-                || daemon.node_snapshot(),
-            )
-            .await
-    }));
+        runtime::spawn(daemon.clone().keep_reporting());
+        daemon.run_until_stopped(signals).await
+    });
+    let result = reactor::block_on(work.or(run_tasks(&executor)));
     control_socket::remove(&socket_path);
     result.map_err(|e| format!("the event loop failed: {e}"))?
 }
 
+/// Runs the executor's tasks forever. However many are ready, heartbeats are read in between.
+async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
+    loop {
+        executor.tick().await;
+        let end = now() + TASK_TURN;
+        while executor.try_tick() {
+            if now() >= end {
+                yield_now().await;
+                break;
+            }
+        }
+    }
+}
+
 /// The node and everything else in this process.
-pub(super) struct Daemon {
+pub struct Daemon {
     /// The configuration at the start. `running` has the current one.
     pub config: Config,
     pub running: RefCell<Rc<Config>>,
@@ -127,8 +140,7 @@ pub(super) struct Daemon {
     /// Held by a command that changes something, so that only one runs at a time.
     pub command_lock: Mutex<()>,
     pub stopping: Cell<bool>,
-    #[cfg(feature = "kubernetes")]
-    pub service_addresses: RefCell<kube_vip_kubernetes::services::ServiceAddresses>,
+    pub service_addresses: RefCell<ServiceAddresses>,
 }
 
 impl Daemon {
@@ -136,18 +148,11 @@ impl Daemon {
         config: Config,
         mut keeper_link: Option<KeeperLink>,
         balancer: ForwarderHandle,
-        key: ReleaseKey,
+        run: RunId,
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, String> {
-        let (peer_sockets, max_promise) = if !config.has_cluster() {
-            (None, Duration::ZERO)
-        } else {
-            let me = settings::parse_node_id(&config.local)?;
-            let sockets = PeerSockets::open(&settings::peer_network_settings(&config, &me)?)?;
-            let max_promise = settings::max_promise(&config)?;
-            (Some(sockets), max_promise)
-        };
-        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
+        let peer_sockets = config.has_cluster().then(|| PeerSockets::open(config.local.address)).transpose()?;
+let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
             balancer: balancer.clone(),
@@ -158,26 +163,17 @@ impl Daemon {
                     Box::pin(async move { balancer.run_program(program).await })
                 })
             },
-            key,
-            promise_file: PromiseFile::for_this_boot(
-                config.control_socket.with_extension("promises"),
-            ),
-            max_promise,
+            run,
         };
         let node = Node::start(&config, parts, peer_sockets).await?;
-        if let Some(socket) = spread_socket {
-            runtime::spawn(node.clone().follow_spread_reports(socket));
-        }
-        node.held_before_start.set(last_held::read(&config.state_dir));
-        #[cfg(feature = "kubernetes")]
-        if config.holder_choice == kube_vip_config::HolderChoice::Lease {
-            node.start_lease_threads(&config)?;
+        if let Some((spread, socket)) = Spread::of(&node).zip(spread_socket) {
+            runtime::spawn(spread.follow_reports(socket));
         }
         Ok(Self {
             running: RefCell::new(Rc::new(config.clone())),
-            config,
-            started: now(),
-            had_own_address: host::list_addresses().contains(&node.address),
+            had_own_address: host::list_addresses().contains(&config.local.address.ip()),
+config,
+started: now(),
             node,
             balancer,
             failing_services: RefCell::default(),
@@ -190,7 +186,6 @@ impl Daemon {
             file_from: RefCell::default(),
             command_lock: Mutex::new(()),
             stopping: Cell::new(false),
-            #[cfg(feature = "kubernetes")]
             service_addresses: RefCell::default(),
         })
     }
@@ -236,29 +231,66 @@ impl Daemon {
         }
     }
 
-    /// Passes on to the node how well it could serve each address.
-    pub(super) fn report_service_fitness(&self) {
-        // The worst service counts. One without a reason is only in doubt.
-        let mut fitness = BTreeMap::new();
+    /// Tells the core which services fail on this node. One without a reason is only in doubt.
+    pub fn report_service_fitness(&self) {
+        let mut found = BTreeMap::<IpAddr, Obstacles>::new();
         for FailingService { address, strict, reason } in self.failing_services.borrow().iter() {
-            let failing = if *strict { Fitness::Broken } else { Fitness::Poor };
-            let (as_holder, as_candidate) =
-                fitness.entry(*address).or_insert((Fitness::Fit, Fitness::Fit));
-            *as_candidate = failing.min(*as_candidate);
-            if reason.is_some() {
-                *as_holder = failing.min(*as_holder);
-            }
+            let obstacle = if *strict { Obstacle::RequiredService } else { Obstacle::Service };
+            let scope = if reason.is_some() { Scope::Always } else { Scope::Taking };
+            let known = found.entry(*address).or_default().entry(obstacle).or_insert(scope);
+            *known = scope.max(*known);
         }
-        #[cfg(feature = "kubernetes")]
         for address in self.addresses_without_local_pod() {
-            fitness.insert(address, (Fitness::Poor, Fitness::Poor));
+            found.entry(address).or_default().insert(Obstacle::NoPod, Scope::Always);
         }
-        self.node.handle_event(|core, now| {
-            core.set_service_fitness(now, |address| {
-                fitness.get(&address).copied().unwrap_or((Fitness::Fit, Fitness::Fit))
-            });
-        });
-        self.node.review_spread();
+        self.node.handle(Input::Services(found));
+    }
+
+    /// Returns the complete status.
+    pub async fn status_snapshot(&self) -> NodeStatus {
+        let balancers = runtime::timeout(COUNTERS_TIMEOUT, self.balancer.counters()).await.unwrap_or_default();
+        if let Some(cluster) = self.node.cluster() {
+            cluster.update_reports(&self.node).await;
+        }
+        let mut status = self.node_snapshot();
+        snapshot::add_moves(&self.node, &mut status);
+        let without_pod = self.addresses_without_local_pod();
+        for (status, vip) in status.addresses.iter_mut().zip(&self.node.config().vips) {
+            let failing = self.failing_services.borrow();
+            let failing = failing.iter().filter(|failing| failing.address == vip.address);
+            let lacks_pod = status.held && without_pod.contains(&vip.address);
+            let problems: Vec<String> = (failing.filter_map(|failing| failing.reason.clone()))
+                .chain(unit::find_problem(&self.node, vip.address))
+                .chain(lacks_pod.then(|| "this node has no ready Pod of it".to_owned()))
+                .collect();
+            status.service_problem = (!problems.is_empty()).then(|| problems.join("; "));
+        }
+        status.version = env!("CARGO_PKG_VERSION").to_string();
+        status.off_parts = self.off_parts.describe();
+        status.uptime_ms = snapshot::to_millis(now() - self.started);
+        status.balancers = balancers;
+        if status.config_problem.is_none() || self.running.borrow().file_problem.is_some() {
+            status.config_problem = self.unused_changes().await;
+        }
+        status
+    }
+
+    /// Returns the status without the balancer's counters and other slow parts.
+    pub fn node_snapshot(&self) -> NodeStatus {
+        let is_lost = |address: &IpAddr| {
+            self.had_own_address && !snapshot::has_majority(&self.node) && !host::list_addresses().contains(address)
+        };
+        snapshot::node_status(&self.node, Some(self.config.local.address.ip()).filter(is_lost))
+    }
+
+    /// Reports each change to systemd, and logs if an address has no holder.
+    async fn keep_reporting(self: Rc<Self>) {
+        loop {
+            let (changed, status) = (self.node.next_change(), self.node_snapshot());
+            let [soonest, latest] = self.systemd_notifier.report(self.stopping.get(), &status);
+            runtime::sleep_between(soonest, soonest + (soonest - now()) / 2).await;
+            changed.or(runtime::sleep_between(latest, latest + (latest - now()) / 2)).await;
+        }
     }
 
     /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
@@ -276,13 +308,13 @@ impl Daemon {
         }
         self.stopping.set(true);
         let started = now();
-        self.node.begin_stop();
-        if result.is_ok() && self.node.must_drain(&self.node.me) {
-            self.drain_before_stop(&signals).await;
+        self.node.handle(Input::Obstacle(Obstacle::Stopping, true));
+        self.set_draining(true);
+        self.systemd_notifier.report(true, &self.node_snapshot());
+        if let Some(spread) = self.draining(&self.node.me).filter(|_| result.is_ok()) {
+            self.drain_before_stop(&spread, &signals).await;
         }
-        #[cfg(feature = "kubernetes")]
-        if result.is_ok() {
-            self.pass_on_only_vote().await;
+        if kube_vip_kubernetes::ENABLED && result.is_ok() { self.pass_on_only_vote().await;
         }
         match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
             Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
@@ -294,7 +326,7 @@ impl Daemon {
     }
 
     /// Waits for the connections that this node serves together with others, or for another signal.
-    async fn drain_before_stop(&self, signals: &AsyncFd<SignalReader>) {
+    async fn drain_before_stop(&self, spread: &Spread, signals: &AsyncFd<SignalReader>) {
         let limit = self.running.borrow().drain_timeout;
         info!(
             "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
@@ -309,7 +341,7 @@ impl Daemon {
             while next_signal().await.is_ok() && now() < is_repeated {}
             false
         };
-        if !self.node.wait_until_drained(&self.node.me, limit).or(second_signal).await {
+        if !spread.wait_until_drained(&self.node.me, limit).or(second_signal).await {
             info!("connections are still open. They continue as long as their services run");
         }
     }

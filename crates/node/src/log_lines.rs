@@ -1,100 +1,98 @@
 //! Log lines about addresses and holds. Administrators read them every day.
 
-use super::Node;
-use crate::hold::HoldEvent;
-use crate::keeper::frames::{MacAddress, format_mac};
-use crate::keeper::{KernelTask, RefusalReason, RemovalReason};
-use crate::runtime::now;
-use crate::status::explanation::format_elapsed;
-use log::{Level, debug, info, warn};
+use crate::address::Hold;
+use crate::{Node, journal};
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_holds::{Instant, Reason, Release};
+use kube_vip_keeper::frames::{MacAddress, format_mac};
+use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
+use kube_vip_status::explanation::format_elapsed;
+use kube_vip_sys::runtime::now;
+use log::{Level, info, log, warn};
 use std::io::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// Maximum number of lines in [`LINE_WINDOW`]: about the addresses of the configuration, and about
+/// those of Services.
+const MAX_LINES: [u32; 2] = [200, 20];
+const LINE_WINDOW: Duration = Duration::from_secs(10);
+
+/// How long the longest delay is shown, and the minimum time between two warnings.
+const DELAY_WINDOW: Duration = Duration::from_secs(60);
+
 /// Something about an address that is worth a log line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressLogEvent {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogEvent {
+/// This node may add the address.
+Taking(Box<Hold>),
+Releasing(Release),
     /// The address is on its interface.
     Held {
         /// Time since the keeper got the order.
         took: Duration,
     },
     Released {
-        reason: RemovalReason,
+        why: RemovalReason,
         /// Time from the decision until the kernel confirmed that the address is gone.
         took: Duration,
         held_for: Duration,
     },
     /// The keeper refused to add the address.
-    Refused { reason: RefusalReason },
+    Refused(RefusalReason),
     /// Someone removed the address from its interface, and the keeper added it again.
     Restored { took: Duration },
-    /// The keeper didn't respond for a while, and now sends reports again.
-    KeeperAnswers,
     /// The interface went up or down.
     Link { up: bool },
-    /// This node doesn't hear most of the other nodes in the network of the address, or hears them
-    /// again.
-    LanContact { lost: bool },
-    /// This node can't have another address of the group, so all of them move.
-    GroupMoves { with: IpAddr },
     /// Another host answers for the address while this node holds it.
-    Claimed { mac: MacAddress },
+    Claimed(MacAddress),
     /// Another program added the address to this machine, or it was removed again.
     Foreign { present: bool },
     /// The kernel refused something. The keeper tries again.
     KeeperError { task: KernelTask, errno: i32 },
 }
 
-impl AddressLogEvent {
-    pub fn level(self) -> Level {
+impl LogEvent {
+    fn level(&self) -> Level {
         match self {
             Self::KeeperError { task: KernelTask::Fence, .. } => Level::Info,
             Self::Refused { .. }
             | Self::KeeperError { .. }
-            | Self::Released { reason: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
+            | Self::Released { why: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
             Self::Restored { .. }
             | Self::Claimed { .. }
             | Self::Link { up: false }
-            | Self::LanContact { lost: true }
+            
             | Self::Foreign { present: true } => Level::Warn,
             _ => Level::Info,
         }
     }
 
-    /// Returns the log line. `name` is the address with its interface.
-    pub fn to_text(self, name: &str) -> String {
-        match self {
+    fn to_text(&self, node: &Node, address: IpAddr) -> String {
+        let name = name_with_interface(node, address);
+        match *self {
+            Self::Taking(ref hold) => {
+                format!("taking {name}: {}", journal::describe_arrival(node, address, hold).describe(&node.me))
+            }
+            Self::Releasing(ref release) => format!("releasing {name}: {}", describe_release(release)),
             Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),
-            Self::Released { reason, took, held_for } => format!(
-                "released {name} after {}: {reason} (removed in {} ms)",
+            Self::Released { why, took, held_for } => format!(
+                "released {name} after {}: {why} (removed in {} ms)",
                 match held_for.as_millis() as u64 {
                     ms @ ..1000 => format!("{ms} ms"),
                     ms => format_elapsed(ms),
                 },
                 to_millis(took)
             ),
-            Self::Refused { reason } => format!("can't hold {name}: {reason}"),
+            Self::Refused(reason) => format!("can't hold {name}: {reason}"),
             Self::Restored { took } => format!(
                 "someone removed {name} from this machine: it was added again after {} ms",
                 to_millis(took)
             ),
-            Self::KeeperAnswers => {
-                format!("the keeper answers again: this node can hold {name}")
-            }
+
             Self::Link { up: true } => format!("link is up: this node can hold {name} again"),
             Self::Link { up: false } => format!("link is down: this node can't hold {name}"),
-            Self::LanContact { lost: true } => format!(
-                "{name} moves to another node: this one doesn't hear the others on that interface, \
-                 although they hear each other. Check its switch"
-            ),
-            Self::LanContact { lost: false } => {
-                format!("this node hears the others again in the network of {name}")
-            }
-            Self::GroupMoves { with } => {
-                format!("{name} moves together with {with}, which this node can't have now")
-            }
-            Self::Claimed { mac } => format!(
+            Self::Claimed(mac) => format!(
                 "another host ({}) claims {name}: find the machine with this MAC address and \
                  remove the address there, or configure another one. `kube-vip status` counts the \
                  claims",
@@ -124,61 +122,66 @@ fn to_millis(duration: Duration) -> String {
     format!("{:.1}", duration.as_secs_f64() * 1000.0)
 }
 
-impl Node {
-    /// Returns the address as the log shows it: `10.0.0.100/32 on eth0`.
-    pub(super) fn name_with_interface(&self, address: IpAddr) -> String {
-        let prefix = if address.is_ipv4() { 32 } else { 128 };
-        let vips = self.vips.borrow();
-        // Those of Services come last and are sorted. There may be thousands.
-        let (configured, services) = vips.split_at(vips.partition_point(|v| !v.spread.is_service));
-        let service = services.binary_search_by_key(&address, |vip| vip.address).ok();
-        match service.map(|n| &services[n]).or(configured.iter().find(|v| v.address == address)) {
-            Some(vip) if !vip.interface.is_empty() => {
-                format!("{address}/{prefix} on {}", vip.interface)
-            }
-            _ => format!("{address}/{prefix}"),
+/// Says why this node gives up an address.
+pub fn describe_release(Release { reason, to }: &Release) -> String {
+    let why = match reason {
+        Reason::Lost | Reason::NoMajority => "no majority of the members acknowledged in time",
+        Reason::Stopped => "this node is stopping",
+        Reason::Unable => "this node can't have it now",
+        Reason::Removed => "it was removed from the configuration",
+        Reason::Cordoned => "this node is cordoned",
+        Reason::Fitter => "that node can serve it better",
+        Reason::Together => "the other addresses of its group are there",
+        Reason::Handover => "ordered with a command",
+        Reason::Preferred => "that node is preferred",
+    };
+    to.as_ref().map_or(why.to_owned(), |to| format!("it moves to {to}: {why}"))
+}
+
+/// Returns the address as the log shows it: `10.0.0.100/32 on eth0`.
+fn name_with_interface(node: &Node, address: IpAddr) -> String {
+    let prefix = if address.is_ipv4() { 32 } else { 128 };
+    match node.config().vips.iter().find(|vip| vip.address == address) {
+        Some(vip) if !vip.interface.is_empty() => format!("{address}/{prefix} on {}", vip.interface),
+        _ => format!("{address}/{prefix}"),
+    }
+}
+
+/// Writes the lines about addresses, but not thousands of them.
+#[derive(Default)]
+pub struct AddressLog {
+    /// The events of both kinds since the window began.
+    counts: [u32; 2],
+    window_end: Instant,
+}
+
+impl AddressLog {
+    pub fn write(&mut self, node: &Node, address: IpAddr, event: &LogEvent) {
+        self.report_skipped(now());
+        if self.counts == [0; 2] {
+            self.window_end = now() + LINE_WINDOW;
+        }
+        let kind = usize::from(node.core().address(address).is_none_or(|it| it.settings.is_service));
+        self.counts[kind] = self.counts[kind].saturating_add(1);
+        if self.counts[kind] <= MAX_LINES[kind] {
+            log!(event.level(), "{}", event.to_text(node, address));
         }
     }
 
-    pub(super) fn log_hold_event(&self, event: &HoldEvent) {
-        let name = |address: &IpAddr| self.name_with_interface(*address);
-        match event {
-            HoldEvent::QuietStartBegan(time) => info!(
-                "waiting up to {:.1} s: promises made before the restart may still be valid",
-                time.as_secs_f64()
-            ),
-            HoldEvent::QuietStartEnded { early: true } => {
-                info!("no need to wait any longer: no node holds an address")
-            }
-            HoldEvent::QuietStartEnded { early: false } => {
-                info!(
-                    "promises made before the restart have expired: this node makes promises and requests addresses again"
-                )
-            }
-            // A node that doesn't get the address keeps requesting it.
-            HoldEvent::Requested { address, lost_holder }
-                if !self.request_log.should_log(now(), (*address, lost_holder.clone())) => {}
-            HoldEvent::Requested { address, lost_holder: Some(node) } => {
-                info!("{}: trying to take over {}", self.explain_departure(node), name(address))
-            }
-            HoldEvent::Requested { address, lost_holder: None } => {
-                info!("requesting {} from the other nodes", name(address))
-            }
-            HoldEvent::Acquired { address, assignment } => {
-                debug!(
-                    "a majority promised {} to this node (term {})",
-                    name(address),
-                    assignment.term
-                )
-            }
-            HoldEvent::Releasing { address, reason } => {
-                info!("releasing {}: {reason}", name(address))
+    /// At the end of a window, says how many lines were left out.
+    pub fn report_skipped(&mut self, now: Instant) {
+        if now >= self.window_end {
+            let counts = std::mem::take(&mut self.counts).into_iter().zip(MAX_LINES);
+            let skipped: u64 = counts.map(|(count, max)| u64::from(count.saturating_sub(max))).sum();
+            if skipped > 0 {
+                info!("and {skipped} more lines about addresses: see `kube-vip status`");
             }
         }
     }
+}
 
-    /// Logs that the kernel fence works (0), or why it doesn't.
-    pub(super) fn log_fence_change(&self, errno: i32) {
+/// Logs that the kernel fence works (0), or why it doesn't.
+    pub fn log_fence_change(errno: i32) {
         if errno == 0 {
             info!(
                 "there is a kernel fence: if kube-vip crashes or hangs here, the kernel stops \
@@ -193,12 +196,52 @@ impl Node {
         }
     }
 
-    pub(super) fn log_own_address_claimed(&self, mac: MacAddress) {
-        warn!(
-            "another machine ({}) has the same address as this node, {}. If it is a copy of this \
-             machine (an SD card or disk image used twice), give the copy another address and id",
-            format_mac(mac),
-            self.address
-        );
+    
+/// Limits how often the log repeats that a machine claims this node's own address.
+pub fn copy_log() -> LogOnce<MacAddress> {
+    LogOnce::new(Duration::from_secs(3600), 16)
+}
+
+pub fn log_copy(mac: MacAddress, own_address: IpAddr) {
+    warn!(
+        "another machine ({}) has the same address as this node, {own_address}. If it is a copy of \
+         this machine (an SD card or disk image used twice), give the copy another address and id",
+        format_mac(mac),
+    );
+}
+
+/// How late this thread handles its deadlines. If heartbeats or acknowledgements are late, a hold
+/// may end although the lease hasn't.
+#[derive(Debug, Default)]
+pub struct LoopDelay {
+    pub last: Duration,
+    /// When the longest delay occurred, and its length.
+    longest: (Instant, Duration),
+    next_warning: Instant,
+}
+
+impl LoopDelay {
+    /// Records how late a deadline was handled, and warns if that is more than half of `margin`.
+    pub fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
+        self.last = delay;
+        if delay >= self.longest(now) {
+            self.longest = (now, delay);
+        }
+        if delay > margin / 2 && now >= self.next_warning {
+            self.next_warning = now + DELAY_WINDOW;
+            warn!(
+                "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \
+                 the machine overloaded, or was its clock changed? A longer timing.lease tolerates \
+                 longer delays",
+                delay.as_millis(),
+                margin.as_millis()
+            );
+        }
+    }
+
+    /// Returns the longest delay of the last minute.
+    pub fn longest(&self, now: Instant) -> Duration {
+        let (at, longest) = self.longest;
+        if now - at < DELAY_WINDOW { longest } else { Duration::ZERO }
     }
 }

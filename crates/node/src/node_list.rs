@@ -23,9 +23,9 @@ impl Daemon {
         let mut ids = voters.clone();
         ids.extend(settings::all_nodes(&running).map(|node| node.id.clone()));
         let mut table = String::new();
-        self.node.update_reports().await;
-        let reports = self.node.cluster.as_ref().map(|c| c.reports.borrow());
-        let reports = reports.as_deref();
+        let cluster = self.node.cluster().ok_or("this node is starting")?;
+        cluster.update_reports(&self.node).await;
+        let reports = cluster.reports.borrow();
         for id in ids {
             let address = settings::all_nodes(&running)
                 .find(|node| node.id == id)
@@ -36,7 +36,7 @@ impl Daemon {
                 .map(|(_, info)| info.configured_fingerprint);
             // This node may have no connection to it, but another one may.
             let is_reported =
-                reports.is_some_and(|all| all.values().any(|peer| peer.has_contact_with(&id)));
+                reports.values().any(|(it, _)| it.connected.contains(&settings::node_id(&id)));
             let is_here = if fingerprint.is_some() || is_reported { "here" } else { "not here" };
             let votes = match (voters.contains(&id), running.voter_names().is_some()) {
                 (true, _) => "votes",
@@ -58,7 +58,7 @@ impl Daemon {
     }
 
     fn consensus(&self) -> Result<&Consensus, String> {
-        self.node.consensus().ok_or_else(|| {
+        self.node.cluster().map(|cluster| &cluster.consensus).ok_or_else(|| {
             format!(
                 "{} has no cluster: its configuration lists no other nodes",
                 self.config.local.id
@@ -98,7 +98,7 @@ impl Daemon {
 }
 
 fn voter_names(consensus: &Consensus) -> NodeNames {
-    consensus.consensus_view().members.unique_voters().iter().map(ToString::to_string).collect()
+    consensus.members().voters().iter().map(ToString::to_string).collect()
 }
 
 /// The state of the cluster when the list of nodes is about to change.

@@ -14,7 +14,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The parts that are off at the moment, each with the reason.
 #[derive(Debug, Default)]
-pub(super) struct OffParts(RefCell<BTreeMap<&'static str, String>>);
+pub struct OffParts(RefCell<BTreeMap<&'static str, String>>);
 
 impl OffParts {
     /// Starts a part. If that fails, tries again until it works.
@@ -41,7 +41,6 @@ impl OffParts {
     }
 
     /// Sets why a running part doesn't work at the moment. `None`: it works.
-    #[cfg(feature = "kubernetes")]
     pub fn set_problem(&self, part: &'static str, reason: Option<String>) {
         match reason {
             Some(reason) => drop(self.0.borrow_mut().insert(part, reason)),

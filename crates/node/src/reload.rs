@@ -1,12 +1,9 @@
 //! Applies a changed configuration file on this node without a restart: all changes or none.
 
-use super::cluster::Cluster;
+
 use super::daemon::Daemon;
-use super::{Node, settings};
-use kube_vip_config::{self as config, Config, ConfigWarning, LastConfig, LeaseTiming, ResolvedConfig, diff};
-use kube_vip_cluster::consensus::placement::PlacementRules;
-use kube_vip_holds::hold_duration;
-use kube_vip_keeper::ToKeeper;
+
+use kube_vip_config::{self as config, Config, ConfigWarning, LastConfig,  ResolvedConfig, diff};
 use kube_vip_config::preflight;
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::runtime;
@@ -14,17 +11,13 @@ use kube_vip_status::control_socket;
 use kube_vip_status::protocol::ControlCommand::Reload;
 use log::{error, info, warn};
 use nix::unistd::{getegid, geteuid};
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::net::IpAddr;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long the keeper may take to read the file.
-const KEEPER_RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to check whether a file that could not be used at the start can be used again.
 const FILE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of problems in one log line.
@@ -122,24 +115,13 @@ impl Daemon {
     pub(super) async fn apply_config(&self, new: Config) -> Result<(), String> {
         let running = self.running.borrow().clone();
         self.balancer.apply_config((&new).into()).await.map_err(|e| to_one_line(&e.to_string()))?;
-        if (&running.vips, &running.remotes, running.timing)
-            != (&new.vips, &new.remotes, new.timing)
-            && let Err(why) = self.apply_addresses(&new).await
-        {
-            // This works: the balancer used the same ports a moment ago.
+        if let Err(why) = self.node.configure(&self.with_service_addresses(&new)).await {
+// This works: the balancer used the same ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
             return Err(why);
         }
-        self.report_service_fitness(); // new addresses don't have it yet
-        if running.secrets != new.secrets
-            && let Some(network) = self.node.network()
-        {
+        if running.secrets != new.secrets {
             info!("the nodes' secrets have changed: there are {} now", new.secrets.len());
-            network.set_secrets(new.secrets.clone());
-        }
-        if let Some(cluster) = &self.node.cluster {
-            cluster.configure(&new)?;
-            self.node.prepare_timing(&new).await?;
         }
         *self.running.borrow_mut() = Rc::new(new);
         Ok(())
@@ -172,110 +154,7 @@ impl Daemon {
         }
     }
 
-    /// Without Kubernetes there are no other addresses than those of the configuration.
-    #[cfg(not(feature = "kubernetes"))]
-    pub(super) fn with_service_addresses(&self, config: &Config) -> Config {
-        config.clone()
     }
-
-    /// The same as with Kubernetes, whose Services have more addresses.
-    #[cfg(not(feature = "kubernetes"))]
-    async fn apply_addresses(&self, config: &Config) -> Result<(), String> {
-        self.node.configure(config).await
-    }
-}
-
-impl Node {
-    /// Prepares for another timing: from now on, this member's promises last as long as nodes with
-    /// the new timing need.
-    async fn prepare_timing(&self, new: &Config) -> Result<(), String> {
-        let (Some(cluster), config) = (&self.cluster, new.clone()) else { return Ok(()) };
-        let max_promise = runtime::run_blocking(move || settings::max_promise(&config)).await??;
-        let rules = PlacementRules { max_promise, ..cluster.placement_rules.get() };
-        cluster.placement_rules.set(rules);
-        if let Some(consensus) = cluster.consensus() {
-            consensus.raise_max_promise(max_promise);
-        }
-        self.handle_event(|core, _| {
-            if let Some(holds) = core.holds() {
-                holds.raise_max_promise(max_promise);
-            }
-        });
-        Ok(())
-    }
-
-    /// Uses the timing that the members agreed on. At this point, most of them are prepared for it.
-    pub(super) fn use_timing(&self, agreed: LeaseTiming) {
-        let Some(cluster) = &self.cluster else { return };
-        cluster.agreed_timing.set(agreed);
-        let LeaseTiming { heartbeat, lease } = self.wanted_timing(cluster);
-        cluster.placement_rules.set(PlacementRules { lease, ..cluster.placement_rules.get() });
-        if let Some(network) = cluster.network() {
-            network.set_timing(heartbeat, lease);
-        }
-        self.hold_margin.set(lease - hold_duration(lease));
-        self.handle_event(|core, _| {
-            if let Some(holds) = core.holds() {
-                holds.set_timing(heartbeat, lease);
-            }
-        });
-    }
-
-    /// Returns the agreed timing, [slowed down](settings::service_timing) for many addresses.
-    fn wanted_timing(&self, cluster: &Cluster) -> LeaseTiming {
-        let is_fenced = self.core.borrow().fence_errno == Some(0);
-        let count = if is_fenced { cluster.peak_service_count.get() } else { 0 };
-        settings::service_timing(cluster.agreed_timing.get(), count)
-    }
-
-    /// Must be called when the number of addresses or the state of the kernel fence has changed.
-    #[cfg(feature = "kubernetes")]
-    pub(super) fn adapt_timing(&self) {
-        let Some(cluster) = &self.cluster else { return };
-        let wanted = self.wanted_timing(cluster);
-        if wanted.lease != cluster.placement_rules.get().lease {
-            info!(
-                "for {} addresses, there is now a heartbeat every {} ms, and a lease of {} ms",
-                cluster.peak_service_count.get(),
-                wanted.heartbeat.as_millis(),
-                wanted.lease.as_millis()
-            );
-            self.use_timing(cluster.agreed_timing.get());
-        }
-    }
-
-    /// Applies changed addresses. The keeper reads them from the file itself, because it doesn't
-    /// trust the daemon.
-    pub(super) async fn configure(&self, new: &Config) -> Result<(), String> {
-        if let Some(keeper) = &self.keeper {
-            self.keeper_reload_result.set(None);
-            keeper
-                .send(ToKeeper::Reload)
-                .map_err(|e| format!("the keeper process has ended: {e}"))?;
-            let result = self.wait_for(|| self.keeper_reload_result.take());
-            match runtime::timeout(KEEPER_RELOAD_TIMEOUT, result).await {
-                Ok(result) => result.map_err(|e| e.to_string())?,
-                Err(_) => return Err("the keeper process doesn't respond".to_string()),
-            }
-        }
-        let old = self.vips.replace(new.vips.clone());
-        let addresses = settings::address_settings(new, self.keeper.is_none());
-        self.handle_event(|core, now| core.set_addresses(now, &addresses));
-        let configured: BTreeSet<IpAddr> = new.vips.iter().map(|vip| vip.address).collect();
-        self.hook_queues
-            .borrow_mut()
-            .retain(|address, queue| queue.is_busy() || configured.contains(address));
-        self.manage_units(&old);
-        let (Some(cluster), Some(consensus)) = (&self.cluster, self.consensus()) else {
-            return Ok(());
-        };
-        cluster.spread.changed.notify();
-        // Each node writes this. What counts is the last one that reloads.
-        let removed = old.iter().map(|vip| vip.address).filter(|ip| !configured.contains(ip));
-        runtime::spawn(consensus.clone().remove_addresses(removed.collect()));
-        Ok(())
-    }
-}
 
 /// Reads and checks the file and the secrets. Blocks.
 fn load_config(running: &Config) -> LoadedConfig {

@@ -12,7 +12,8 @@ pub enum SessionOutput {
     Send(NodeId, PeerMessage, Route),
     Hold(HoldEvent),
     Save(Limits),
-    Holder(IpAddr, Option<NodeId>),
+    /// The other node that has the address.
+Holder(IpAddr, Option<NodeId>),
 }
 
 pub struct Sessions {
@@ -117,7 +118,8 @@ impl Sessions {
             VoterOutput::Ack(to, ack) => self.send(to, PeerMessage::Ack(ack), ack_route, now),
             VoterOutput::Save(limits) => self.outputs.push_back(SessionOutput::Save(limits)),
             VoterOutput::Holder(address, holder) => {
-                self.outputs.push_back(SessionOutput::Holder(address, holder));
+                let other = holder.filter(|id| *id != self.me);
+self.outputs.push_back(SessionOutput::Holder(address, other));
             }
         }
     }

@@ -134,7 +134,7 @@ impl Daemon {
     /// Returns the log if all nodes share one file. Files of the Go program are different on each node, because
     /// they name it in `localPeer`.
     pub(super) fn consensus_if_shared(&self) -> Option<&Consensus> {
-        self.node.consensus().filter(|_| self.running.borrow().is_shared)
+        self.node.cluster().map(|cluster| &cluster.consensus).filter(|_| self.running.borrow().is_shared)
     }
 
     pub(super) async fn read_own_text(&self) -> Result<String, String> {
@@ -155,7 +155,7 @@ impl Daemon {
         &self,
         new: &Config,
     ) -> Result<(BTreeSet<String>, BTreeSet<String>), String> {
-        let network = self.node.network().ok_or("this node is starting")?;
+        let network = self.node.network.get().ok_or("this node is starting")?;
         let running = self.running.borrow().clone();
         let nonce = secret::random_bytes().map_err(|e| format!("can't get random numbers: {e}"))?;
         let request = ConsensusRequest::CheckConfig {
@@ -217,7 +217,7 @@ impl Daemon {
 
     /// Starts to follow the configuration in the log, and to answer the peers' requests about it.
     pub(super) fn share_config(self: &Rc<Self>) {
-        let Some(cluster) = &self.node.cluster else { return };
+        let Some(cluster) = self.node.cluster() else { return };
         let daemon = Rc::downgrade(self);
         let answer_request = Box::new(move |request| {
             let daemon = daemon.upgrade();

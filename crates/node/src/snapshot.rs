@@ -83,7 +83,7 @@ pub(crate) fn has_majority(node: &Node) -> bool {
 pub(crate) fn find_holder(me: &NodeId, address: &Address) -> Option<(NodeId, Instant)> {
     match (address.held_since(), &address.holder) {
         (Some(since), _) => Some((me.clone(), since)),
-        (None, (holder, since)) => Some((holder.clone().filter(|id| id != me)?, *since)),
+        (None, (holder, since)) => Some((holder.clone()?, *since)),
     }
 }
 

@@ -1,17 +1,16 @@
 //! Reports to systemd that the daemon is ready, alive or stopping, and what its addresses do.
 //!
-//! Only the daemon's event loop sends these reports, when it wakes up anyway. If it hangs, the
+//! Only the daemon's event loop sends these reports. If it hangs, the
 //! reports stop, and systemd's watchdog restarts the daemon.
 
-use kube_vip_sys::runtime;
+
 use kube_vip_status::NodeStatus;
 use kube_vip_status::explanation::{self, HolderAlarm};
 use kube_vip_sys::clock::{Instant, monotonic_usec, now};
 use kube_vip_sys::service_manager::ServiceManager;
 use log::log;
 use std::cell::RefCell;
-use std::future::{Future, poll_fn};
-use std::pin::pin;
+
 use std::time::Duration;
 
 /// Minimum time between two checks for changes.
@@ -19,24 +18,24 @@ const STATUS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time, a node counts as started even without a leader. Its peers may be down, and
 /// other services must not wait forever.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
-/// The event loop wakes up at least this often: a single node renews its hold, and a node of a
-/// cluster sends messages to its peers.
-const LOOP_WAKE_INTERVAL: Duration = Duration::from_secs(1);
-/// In a Pod, a status with thousands of addresses is checked less often, because it takes a while.
+/// Maximum time between two checks. Some reports only depend on the time.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A status with thousands of addresses is checked less often, because it takes a while.
 const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
 
-/// Returns true if the first election has ended, or if there is none to wait for.
+/// Returns true if this node votes, so that the next one may be restarted, or if it has no cluster.
 fn is_settled(node: &NodeStatus) -> bool {
     let is_held = node.addresses.iter().any(|address| address.held);
     let can_hold = node.addresses.iter().any(|address| address.fit);
-    node.leader.is_some() || node.role == "single" && (is_held || !can_hold)
+    node.leader.is_some() && node.role != "quiet" || node.role == "single" && (is_held || !can_hold)
 }
 
 /// What was reported so far.
 #[derive(Clone, Debug, Default)]
 struct NotifierState {
     started: Instant,
-    last_check: Option<Instant>,
+    
     last_watchdog: Instant,
     is_ready: bool,
     is_stopping: bool,
@@ -48,10 +47,7 @@ impl NotifierState {
         Self { started: now, last_watchdog: now, ..Self::default() }
     }
 
-    fn is_check_due(&self, now: Instant, check_interval: Duration, is_stopping: bool) -> bool {
-        is_stopping != self.is_stopping
-            || self.last_check.is_none_or(|last_check| now >= last_check + check_interval)
-    }
+
 
     /// Returns the lines to send now. Empty if nothing has changed.
     fn next_lines(
@@ -61,7 +57,7 @@ impl NotifierState {
         is_stopping: bool,
         node: &NodeStatus,
     ) -> String {
-        self.last_check = Some(now);
+        
         let mut lines = Vec::new();
         if !self.is_ready
             && !is_stopping
@@ -90,11 +86,7 @@ impl NotifierState {
         lines.join("\n")
     }
 
-    /// Goes back to an earlier state because the lines couldn't be sent. They are sent again with
-    /// the next check.
-    fn restore_unsent(&mut self, before: Self) {
-        *self = Self { last_check: self.last_check, ..before };
-    }
+
 }
 
 /// Sends reports to systemd.
@@ -111,48 +103,11 @@ impl SystemdNotifier {
         Self { manager, state: RefCell::new(NotifierState::new(now())), alarm: RefCell::default() }
     }
 
-    /// Runs `work`. Whenever a task of this thread was woken, reports what has changed to systemd,
-    /// and logs if an address has no holder.
-    pub async fn run_and_notify<T>(
-        &self,
-        work: impl Future<Output = T>,
-        is_stopping: impl Fn() -> bool,
-        node_status: impl Fn() -> NodeStatus,
-    ) -> T {
-        let watchdog_interval =
-            self.manager.as_ref().and_then(ServiceManager::watchdog).map(|timeout| timeout / 4);
-        if let Some(interval) = watchdog_interval.filter(|time| *time < LOOP_WAKE_INTERVAL) {
-            wake_every(interval);
-        }
-        let mut check_interval = match (&self.manager, watchdog_interval) {
-            (None, _) => LOOP_WAKE_INTERVAL,
-            (Some(_), None) => STATUS_CHECK_INTERVAL,
-            (Some(_), Some(watchdog_interval)) => watchdog_interval.min(STATUS_CHECK_INTERVAL),
-        };
-        let mut work = pin!(work);
-        poll_fn(|context| {
-            let polled = work.as_mut().poll(context);
-            let (now, is_stopping) = (now(), is_stopping());
-            if self.state.borrow().is_check_due(now, check_interval, is_stopping) {
-                let status = node_status();
-                self.notify_changes(now, watchdog_interval, is_stopping, &status);
-                if self.manager.is_none() {
-                    let needed = CHECK_INTERVAL_PER_ADDRESS * status.addresses.len() as u32;
-                    check_interval = LOOP_WAKE_INTERVAL.max(needed);
-                }
-            }
-            polled
-        })
-        .await
-    }
-
-    fn notify_changes(
-        &self,
-        now: Instant,
-        watchdog_interval: Option<Duration>,
-        is_stopping: bool,
-        node: &NodeStatus,
-    ) {
+    /// Reports what has changed to systemd, and logs if an address has no holder. Returns when to do
+    /// that again at the earliest, and when even if nothing changes.
+    pub fn report(&self, is_stopping: bool, node: &NodeStatus) -> [Instant; 2] {
+        let now = now();
+        let watchdog_interval = self.manager.as_ref().and_then(ServiceManager::watchdog).map(|it| it / 4);
         let mut state = self.state.borrow_mut();
         let before = state.clone();
         let lines = state.next_lines(now, watchdog_interval, is_stopping, node);
@@ -164,8 +119,11 @@ impl SystemdNotifier {
         if !lines.is_empty()
             && self.manager.as_ref().is_some_and(|manager| !manager.send_lines(&lines))
         {
-            state.restore_unsent(before);
+            *state = before; // the next check sends them again
         }
+        let needed = CHECK_INTERVAL_PER_ADDRESS * node.addresses.len() as u32;
+        let pause = |time: Duration| time.max(needed).min(watchdog_interval.unwrap_or(Duration::MAX));
+        [STATUS_CHECK_INTERVAL, IDLE_CHECK_INTERVAL].map(|time| now + pause(time))
     }
 
     /// Asks for this much more time to stop.
@@ -201,15 +159,7 @@ impl Drop for ReloadNotice<'_> {
     }
 }
 
-/// Wakes the event loop regularly, for a watchdog that needs reports more often than it wakes up
-/// anyway.
-fn wake_every(interval: Duration) {
-    runtime::spawn(async move {
-        loop {
-            runtime::sleep(interval).await;
-        }
-    });
-}
+
 
 #[cfg(test)]
 mod tests {

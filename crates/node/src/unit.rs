@@ -5,20 +5,21 @@
 //!                 ▲────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! [`LocalAddress`](super::address::LocalAddress) decides when it runs. If this process is killed,
+//! The [`Stage`] of its address decides when it runs. If this process is killed,
 //! systemd runs `kube-vip cleanup`, which kills the unit.
 
-use super::Node;
-use super::address::{AddressEvent, UnitOrder};
-use super::event_loop::ProgramRunner;
-use super::unit_parts::{COMMAND_TIMEOUT, WholeUnit};
+use crate::address::{AddressInput, Stage};
+use crate::fitness::Obstacle;
+use crate::unit_parts::{COMMAND_TIMEOUT, WholeUnit};
+use crate::{Node, ProgramRunner, hooks};
 use kube_vip_config::{Config, VipConfig};
-use kube_vip_holds::HoldId;
-use kube_vip_holds::faults::{HoldFault, has_fault};
+use kube_vip_keeper::HoldId;
 use kube_vip_sys::reactor;
 use kube_vip_sys::runtime::{self, now};
 use log::{error, info, warn};
 use smol::future::FutureExt;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -31,73 +32,113 @@ const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// the address has killed its own, unless it is frozen. That can happen during a planned move, too.
 const OLD_HOLDER_KILL_TIME: Duration = Duration::from_millis(500);
 
-impl Node {
-    /// Manages the units that `old`, the addresses before, didn't have.
-    pub(super) fn manage_units(&self, old: &[VipConfig]) {
-        let Some(node) = self.weak_self.upgrade().filter(|node| node.keeper.is_some()) else {
-            return;
-        };
-        for vip in &*self.vips.borrow() {
-            let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
-            if let Some(unit) = vip.unit.clone().filter(|_| !old.iter().any(is_same)) {
-                runtime::spawn(node.clone().manage_unit(vip.address, unit));
-            }
+#[derive(Default)]
+pub struct Units {
+    /// How many were started and haven't been stopped.
+    running_count: Cell<u32>,
+    /// Why each one has failed last.
+    problems: RefCell<BTreeMap<IpAddr, String>>,
+}
+
+impl Units {
+    pub fn is_idle(&self) -> bool {
+        self.running_count.get() == 0
+    }
+}
+
+/// What a unit has to do now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Order {
+    /// Run as long as this order is the same.
+    Run(HoldId),
+    /// The release of this hold waits until the unit has stopped.
+    Stop(HoldId),
+}
+
+/// The task for one unit.
+struct Manager<'a> {
+    node: &'a Node,
+    address: IpAddr,
+    unit: &'a str,
+}
+
+/// Manages the units that `old`, the addresses before, didn't have.
+pub fn manage_new_units(node: &Rc<Node>, old: &[VipConfig]) {
+    for vip in node.config().vips.iter().filter(|_| node.parts.keeper.is_some()) {
+        let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
+        if let Some(unit) = vip.unit.clone().filter(|_| !old.iter().any(is_same)) {
+            let (node, address) = (node.clone(), vip.address);
+            runtime::spawn(async move { Manager { node: &node, address, unit: &unit }.manage().await });
         }
     }
+}
 
+/// Returns why the address's unit doesn't run on this node.
+pub fn find_problem(node: &Node, address: IpAddr) -> Option<String> {
+    node.core().address(address)?.obstacles.get(&Obstacle::Unit)?;
+    node.units.problems.borrow().get(&address).cloned()
+}
+
+impl Manager<'_> {
     /// Runs until the unit is removed from the configuration.
-    async fn manage_unit(self: Rc<Self>, address: IpAddr, unit: String) {
-        let whole = &mut WholeUnit::new(&unit, &self.run_program);
+    async fn manage(&self) {
+        let whole = &mut WholeUnit::new(self.unit, &self.node.parts.run_program);
         // An earlier run may have started it, or systemd at boot.
-        let _ = whole.refresh().await; // `stop_unit` reports the same error
-        if let Err(why) = self.stop_unit(address, whole).await {
-            self.on_unit_failed(address, &format!("can't stop {unit}: {why}"));
+        let _ = whole.refresh().await; // `stop` reports the same error
+        if let Err(why) = self.stop(whole).await {
+            self.on_failure(&format!("can't stop {}: {why}", self.unit));
         }
         loop {
-            let next = || match self.unit_order(address, &unit) {
-                None if self.has_unit(address, &unit) => None,
+            let next = || match self.order() {
+                None if self.hook_timeout().is_some() => None,
                 order => Some(order),
             };
-            let order = self.wait_for(next).or(self.watch_repairs(address, whole)).await;
-            match order {
-                Some(UnitOrder::Run(hold)) => self.run_unit(address, whole, hold).await,
-                Some(UnitOrder::Stop(hold)) => self.handle_event(|core, now| {
-                    core.handle_event(now, address, AddressEvent::UnitStopped(hold))
-                }),
+            match self.node.wait_for(next).or(self.watch_repairs(whole)).await {
+                Some(Order::Run(hold)) => self.run(whole, hold).await,
+                Some(Order::Stop(hold)) => self.node.handle_address(self.address, AddressInput::UnitStopped(hold)),
                 None => return,
             }
         }
     }
 
-    /// Returns true if the unit belongs to the address according to the configuration.
-    fn has_unit(&self, address: IpAddr, unit: &str) -> bool {
-        let is_it = |vip: &VipConfig| vip.address == address && vip.unit.as_deref() == Some(unit);
-        self.vips.borrow().iter().any(is_it)
+    /// Returns `None` if the unit doesn't belong to the address any more.
+    fn hook_timeout(&self) -> Option<Duration> {
+        let is_it = |vip: &&VipConfig| vip.address == self.address && vip.unit.as_deref() == Some(self.unit);
+        self.node.config().vips.iter().find(is_it).map(|vip| vip.hooks.timeout)
     }
 
-    /// Returns what the unit has to do now. `None`: it must not run.
-    fn unit_order(&self, address: IpAddr, unit: &str) -> Option<UnitOrder> {
-        let order = self.core.borrow().address(address)?.unit_order(now())?;
-        (matches!(order, UnitOrder::Stop(_)) || self.has_unit(address, unit)).then_some(order)
+    /// Returns the stage of the address while this node may have it. After a freeze, the core may
+    /// not have noticed yet that the deadline has passed.
+    fn stage(&self) -> Option<(Stage, HoldId)> {
+        let core = self.node.core();
+        let address = core.address(self.address).filter(|it| now() < core.deadline(it))?;
+        Some((address.stage, address.hold.id))
+    }
+
+    /// Returns `None` if the unit must not run.
+    fn order(&self) -> Option<Order> {
+        let may_run = || self.hook_timeout().is_some() && find_problem(self.node, self.address).is_none();
+        match self.stage()? {
+            (Stage::Held | Stage::Losing, hold) if may_run() => Some(Order::Run(hold)),
+            (Stage::StoppingUnit, hold) => Some(Order::Stop(hold)),
+            _ => None,
+        }
     }
 
     /// Runs the unit until the hold ends or the unit fails.
-    async fn run_unit(&self, address: IpAddr, whole: &mut WholeUnit<'_>, hold: HoldId) {
-        let unit = &whole.name().to_owned();
-        let has_ended = || self.unit_order(address, unit) != Some(UnitOrder::Run(hold));
-        let end = self.wait_for(|| has_ended().then_some(None));
+    async fn run(&self, whole: &mut WholeUnit<'_>, hold: HoldId) {
+        let Self { node, address, unit } = *self;
+        let end = node.wait_for(|| (self.order() != Some(Order::Run(hold))).then_some(None));
         let prepared = whole.prepare().await;
-        let token = self.wait_for_token(address, hold).await;
-        if !has_fault(HoldFault::UnitOutlastsAddress) {
-            runtime::sleep(OLD_HOLDER_KILL_TIME).await;
-        }
-        if self.steady_hold(address) != Some(hold) {
+        let token = hooks::wait_for_token(node, address, hold).await;
+        runtime::sleep(OLD_HOLDER_KILL_TIME).await;
+        if self.stage() != Some((Stage::Held, hold)) {
             end.await;
             return;
         }
-        self.running_units.set(self.running_units.get() + 1);
+        node.units.running_count.update(|count| count + 1);
         let started = match prepared {
-            Ok(()) => self.start_unit(address, whole, token).await,
+            Ok(()) => self.start(whole, token).await,
             refused => refused,
         };
         let problem = match started {
@@ -105,23 +146,18 @@ impl Node {
             Err(why) => Some(format!("can't start {unit}: {why}")),
         };
         if let Some(problem) = problem {
-            self.on_unit_failed(address, &problem);
+            self.on_failure(&problem);
         }
-        if let Err(why) = self.stop_unit(address, whole).await {
+        if let Err(why) = self.stop(whole).await {
             error!("{address}: can't stop {unit}: {why}");
         }
-        self.running_units.set(self.running_units.get() - 1);
-        self.handle_event(|_, _| {}); // wakes `stop`
+        node.units.running_count.update(|count| count - 1);
+        node.notify_change();
     }
 
-    async fn start_unit(
-        &self,
-        address: IpAddr,
-        whole: &WholeUnit<'_>,
-        token: Option<u64>,
-    ) -> Result<(), String> {
-        let unit = whole.name();
-        let file = self.runtime_dir.join(format!("{address}.env"));
+    async fn start(&self, whole: &WholeUnit<'_>, token: Option<u64>) -> Result<(), String> {
+        let Self { node, address, unit } = *self;
+        let file = node.config().control_socket.with_file_name(format!("{address}.env"));
         let variable = token.map(|token| format!("KUBE_VIP_FENCING_TOKEN={token}\n"));
         if let Err(e) = std::fs::write(&file, variable.unwrap_or_default()) {
             warn!("can't write {}: {e}. {unit} doesn't get its fencing token", file.display());
@@ -132,64 +168,40 @@ impl Node {
     }
 
     /// While the unit doesn't run, looks whether an administrator has corrected why it failed.
-    async fn watch_repairs<T>(&self, address: IpAddr, whole: &mut WholeUnit<'_>) -> T {
+    async fn watch_repairs<T>(&self, whole: &mut WholeUnit<'_>) -> T {
+        let Self { node, address, unit } = *self;
         loop {
             runtime::sleep(REPAIR_CHECK_INTERVAL).await;
-            let has_failed = || self.core.borrow().address(address)?.has_failed_unit.then_some(());
-            if has_failed().is_some()
+            if find_problem(node, address).is_some()
                 && whole.stop(COMMAND_TIMEOUT).await.is_ok()
                 && whole.problem().is_none()
             {
-                info!("{address}: {} can run on this node again", whole.name());
-                self.handle_event(|core, now| {
-                    core.handle_event(now, address, AddressEvent::UnitRepaired)
-                });
+                info!("{address}: {unit} can run on this node again");
+                node.handle_address(address, AddressInput::Obstacle(Obstacle::Unit, None));
             }
         }
     }
 
     /// Stops the unit in order while the address stays. If that takes too long, or if the address
     /// isn't here, the unit is killed, because it may run on another node.
-    async fn stop_unit(&self, address: IpAddr, whole: &mut WholeUnit<'_>) -> Result<(), String> {
-        let timeout = self
-            .vips
-            .borrow()
-            .iter()
-            .find(|vip| vip.address == address)
-            .map_or(COMMAND_TIMEOUT, |vip| vip.hooks.timeout);
-        let is_lost = || {
-            let core = self.core.borrow();
-            let until = core.address(address).and_then(|local| local.held_until());
-            until.is_none_or(|until| until <= now()).then(|| Err("the address is lost".to_owned()))
-        };
-        if is_lost().is_none() {
-            let stopped = whole.stop(timeout).or(self.wait_for(is_lost)).await;
-            match stopped {
+    async fn stop(&self, whole: &mut WholeUnit<'_>) -> Result<(), String> {
+        let is_here = || matches!(self.stage(), Some((Stage::Held | Stage::Losing | Stage::StoppingUnit, _)));
+        if is_here() {
+            let lost = self.node.wait_for(|| (!is_here()).then(|| Err("the address is lost".to_owned())));
+            match whole.stop(self.hook_timeout().unwrap_or(COMMAND_TIMEOUT)).or(lost).await {
                 Ok(()) => return Ok(()),
-                Err(why) => warn!("{address}: killing {}: {why}", whole.name()),
+                Err(why) => warn!("{}: killing {}: {why}", self.address, self.unit),
             }
         }
         whole.kill().await;
         whole.stop(COMMAND_TIMEOUT).await
     }
 
-    fn on_unit_failed(&self, address: IpAddr, problem: &str) {
-        let problem = if is_denied(problem) {
-            format!("{problem} Allow it with the polkit rule in docs/recipes.md")
-        } else {
-            problem.to_owned()
-        };
-        warn!("{address}: {problem}. Another node should have the address now");
-        self.with_hook_queue(address, |queue| queue.unit_problem = Some(problem));
-        self.handle_event(|core, now| core.handle_event(now, address, AddressEvent::UnitFailed));
-    }
-
-    /// Returns why the address's unit doesn't run on this node.
-    pub(super) fn unit_problem(&self, address: &str) -> Option<String> {
-        let address: IpAddr = address.parse().ok()?;
-        let core = self.core.borrow();
-        core.address(address).filter(|local| local.has_failed_unit)?;
-        self.hook_queues.borrow().get(&address)?.unit_problem.clone()
+    fn on_failure(&self, problem: &str) {
+        let advice = if is_denied(problem) { " Allow it with the polkit rule in docs/recipes.md" } else { "" };
+        warn!("{}: {problem}{advice}. Another node should have the address now", self.address);
+        self.node.units.problems.borrow_mut().insert(self.address, format!("{problem}{advice}"));
+        self.node.handle_address(self.address, AddressInput::UnitFailed);
     }
 }
 

@@ -46,8 +46,8 @@ pub struct SharedConfig {
     /// The log entry that this text comes from.
     pub id: EntryId,
     pub text: String,
-    /// No command has made it. So a node whose file differs has never been a copy of it.
-    pub is_first: bool,
+    /// It comes from `kube-vip reload`. Otherwise it replaces no file.
+    pub is_ordered: bool,
     /// The previous configuration, while the new one is on trial.
     pub previous_text: Option<String>,
     /// The last configuration that failed its trial, and why.
@@ -95,10 +95,11 @@ impl ClusterState {
                 self.cordoned.insert(node);
             }
             ClusterCommand::SetCordon { node, is_cordoned: false } => _ = self.cordoned.remove(&node),
-            ClusterCommand::FirstConfig(text) => {
-                let id = entry_id(id);
-                let first = SharedConfig { id, text, is_first: true, previous_text: None, last_failed: None };
-                self.config.get_or_insert(first);
+            ClusterCommand::CommonConfig { text, replaces } => {
+                if self.config.as_ref().map(|config| &config.id) == replaces.as_ref() {
+                    let (id, previous_text, last_failed) = (entry_id(id), None, None);
+                    self.config = Some(SharedConfig { id, text, is_ordered: false, previous_text, last_failed });
+                }
             }
             ClusterCommand::ChangeConfig(file) => self.start_config_trial(entry_id(id), file),
             ClusterCommand::EndTrial { id: of, failed } => self.end_config_trial(entry_id(id), &of, failed),
@@ -114,7 +115,7 @@ impl ClusterState {
         self.config = Some(SharedConfig {
             id,
             text: file.text,
-is_first: false,
+is_ordered: true,
             previous_text: Some(file.previous_text),
             last_failed,
         });
@@ -170,8 +171,8 @@ mod tests {
     #[test]
     fn only_the_first_of_the_first_configurations_counts() {
         let mut state = ClusterState::default();
-        state.apply_command(&id(1), ClusterCommand::FirstConfig("one".to_owned()));
-        state.apply_command(&id(2), ClusterCommand::FirstConfig("two".to_owned()));
+        state.apply_command(&id(1), ClusterCommand::CommonConfig { text: "one".to_owned(), replaces: None });
+        state.apply_command(&id(2), ClusterCommand::CommonConfig { text: "two".to_owned(), replaces: None });
         assert_eq!(state.config.unwrap().text, "one");
     }
 

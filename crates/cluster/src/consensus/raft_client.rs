@@ -74,7 +74,7 @@ fn count_fitting_entries(entries: &[LogEntry]) -> usize {
     let mut bytes = 0;
     let fits = |entry: &&LogEntry| {
         bytes += match &entry.payload {
-            EntryPayload::Normal(ClusterCommand::FirstConfig(text)) => text.len(),
+            EntryPayload::Normal(ClusterCommand::CommonConfig { text, .. }) => text.len(),
             EntryPayload::Normal(ClusterCommand::ChangeConfig(file)) => file.text.len() + file.previous_text.len(),
             _ => 0,
         };

@@ -91,8 +91,9 @@ pub enum ClusterCommand {
     HandOver { address: IpAddr, to: RunId, node: NodeId, ordered_by: NodeId },
     /// Cordons or uncordons a node.
     SetCordon { node: NodeId, is_cordoned: bool },
-    /// Most nodes of a new cluster have this configuration file. Ignored if there is one already.
-    FirstConfig(String),
+    /// The nodes were started with this configuration file, so it is the agreed one. Ignored unless
+    /// the agreed one still comes from the entry `replaces`.
+    CommonConfig { text: String, replaces: Option<EntryId> },
     /// Gives all nodes a new configuration file.
     ChangeConfig(ConfigChange),
     /// Ends the trial of the configuration from log entry `id`.
@@ -206,6 +207,7 @@ pub struct NodeReport {
     pub connected: BTreeSet<NodeId>,
     /// It has just started, and grants nothing yet.
     pub is_quiet: bool,
+    pub has_log: bool,
     /// Fingerprint of the text of its configuration.
     pub config_fingerprint: u64,
     /// Why it doesn't use the configuration that the members agreed on.

@@ -1,16 +1,17 @@
 //! Nodes that find each other through a Kubernetes cluster, instead of being listed in the
 //! configuration.
 
-use super::address::AddressEvent;
-use super::daemon::Daemon;
-use super::settings;
+use crate::core::Input;
+use crate::daemon::Daemon;
+use crate::fitness::Obstacle;
+use crate::settings;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::nodes::{FoundNodes, NodesEvent, NodesThreadSettings, start_nodes_thread};
 use kube_vip_sys::runtime;
 use kube_vip_common::text::join_first;
 use log::{error, info, warn};
-use std::net::IpAddr;
+
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -19,12 +20,10 @@ const PART_NAME: &str = "the search for other nodes";
 
 impl Daemon {
     /// Registers this node in the cluster, and connects to the others as they come and go.
-    pub(super) async fn follow_found_nodes(self: Rc<Self>) {
+    pub async fn follow_found_nodes(self: Rc<Self>) {
         if self.config.voter_names().is_none() {
             return;
         }
-        // Until the first answer of an API server.
-        self.set_go_program(true);
         let has_log = Arc::new(AtomicBool::new(false));
         let start = || {
             start_nodes_thread(NodesThreadSettings {
@@ -43,22 +42,17 @@ impl Daemon {
         runtime::spawn(async move {
             // Earlier, the founders may still need each other's votes.
             let knows_members =
-                || node.consensus()?.consensus_view().members.is_agreed().then_some(());
+                || (!node.cluster()?.consensus.members().is_empty()).then_some(());
             node.wait_for(knows_members).await;
             has_log.store(true, Relaxed);
         });
-        let mut had_go_program = false;
+        
         while let Some(events) = inbox.receive().await {
             for event in events {
                 match event {
                     NodesEvent::Found(found) => self.use_found_nodes(found).await,
                     NodesEvent::OtherCluster(reason) => return self.node.finish(Err(reason)),
-                    NodesEvent::GoProgram(may_hold) => {
-                        self.set_go_program(may_hold);
-                        if std::mem::replace(&mut had_go_program, may_hold) {
-                            self.forget_claims();
-                        }
-                    }
+NodesEvent::GoProgram(may_hold) => self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold)),
                     NodesEvent::Problem(reason) => self.off_parts.set_problem(PART_NAME, reason),
                 }
             }
@@ -67,9 +61,9 @@ impl Daemon {
 
     /// If no majority is possible without this node's vote, lets another one vote before it stops. Otherwise a
     /// cluster of two would have no addresses until it is back.
-    pub(super) async fn pass_on_only_vote(&self) {
-        let Some(consensus) = self.node.consensus() else { return };
-        let voters = || consensus.consensus_view().members.unique_voters();
+    pub async fn pass_on_only_vote(&self) {
+        let Some(consensus) = self.node.cluster().map(|it| &it.consensus) else { return };
+        let voters = || consensus.members().voters();
         if self.config.voter_names().is_none()
             || voters().len() > 2
             || !voters().contains(&self.node.me)
@@ -92,20 +86,9 @@ impl Daemon {
         }
     }
 
-    /// The machine that answered for the addresses was one with the Go program.
-    fn forget_claims(&self) {
-        self.node.handle_event(|core, now| {
-            let addresses: Vec<IpAddr> = core.addresses().map(|(address, _)| *address).collect();
-            for address in addresses {
-                core.handle_event(now, address, AddressEvent::WasHeld);
-            }
-        });
-    }
 
-    fn set_go_program(&self, may_hold: bool) {
-        let event = AddressEvent::GoProgram(may_hold);
-        self.node.handle_event(|core, now| core.handle_event_for_all(now, event));
-    }
+
+
 
     async fn use_found_nodes(&self, found: FoundNodes) {
         let _lock = self.command_lock.lock().await;

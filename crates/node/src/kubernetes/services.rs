@@ -4,13 +4,12 @@
 //! The daemon writes them to a file for the keeper. The keeper trusts the daemon only so far: it
 //! accepts addresses from that file if they lie in the `services` ranges of the configuration.
 
-use super::Node;
-
-use super::daemon::Daemon;
-use super::settings;
-use kube_vip_config::{Config, HolderChoice, Hooks, MAX_VIPS, PreferredNodes, VipConfig};
-use kube_vip_cluster::consensus::cluster_state::MAX_ASSIGNED_ADDRESSES;
-use kube_vip_holds::{Fitness, MAX_NODE_ADDRESSES};
+use crate::daemon::Daemon;
+use crate::settings;
+use kube_vip_keeper::MAX_NODE_ADDRESSES;
+use kube_vip_kubernetes::ENABLED;
+use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
+use kube_vip_holds::Fitness;
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::{SendPermit, ThreadInbox, ThreadOutbox};
@@ -19,7 +18,7 @@ use kube_vip_kubernetes::services::controller::{
 };
 use kube_vip_kubernetes::services::parse_ranges;
 use kube_vip_kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
-use kube_vip_sys::runtime::{self, now};
+use kube_vip_sys::runtime;
 use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_sys::host;
 use log::{error, info};
@@ -30,15 +29,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-const _: () = assert!(MAX_SERVICE_ADDRESSES + MAX_VIPS <= MAX_ASSIGNED_ADDRESSES);
 
 /// How often to check if other machines claim addresses, and which Services have no ready Pod.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait after an error before the addresses are applied again.
 const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// A node counts as dead after this time without a message.
-const NODE_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Returns the file with the addresses of Services, one on each line, for the keeper.
 fn service_list_path(config: &Config) -> PathBuf {
     config.control_socket.with_extension("services")
@@ -65,6 +60,9 @@ fn format_service_list(addresses: &ServiceAddresses) -> String {
 
 /// Reads the addresses that the configuration allows.
 fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
+if !ENABLED || config.services.is_none() {
+return ServiceAddresses::new();
+}
     let allowed = parse_ranges(config.services.as_deref());
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let parse_line = |line: &str| {
@@ -93,7 +91,10 @@ fn max_service_addresses(config: &Config) -> usize {
 }
 
 fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig> {
-    let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
+if !ENABLED || addresses.is_empty() {
+return Vec::new();
+}
+let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
     let interfaces = host::list_interfaces().unwrap_or_default();
     // An address that is in none of the machine's networks gets the interface of the first `vip`.
     let find_interface = |address: IpAddr| match &config.interface[..] {
@@ -129,31 +130,17 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
 
 impl Daemon {
     /// Returns the configuration with the addresses of Services added.
-    pub(super) fn with_service_addresses(&self, config: &Config) -> Config {
+    pub fn with_service_addresses(&self, config: &Config) -> Config {
         let mut config = config.clone();
         let services = service_vips(&config, &self.service_addresses.borrow());
         config.vips.extend(services);
         config
     }
 
-    /// Applies the addresses of the configuration and of Services.
-    pub(super) async fn apply_addresses(&self, config: &Config) -> Result<(), String> {
-        let services = service_vips(config, &self.service_addresses.borrow());
-        self.node.handle_event(|core, _| {
-            if let Some(leases) = core.leases() {
-                leases.set_service_addresses(services.iter().map(|vip| vip.address));
-            }
-        });
-        self.node.configure(&self.with_service_addresses(config)).await?;
-        if let Some(cluster) = &self.node.cluster {
-            cluster.peak_service_count.update(|peak| peak.max(services.len()));
-            self.node.adapt_timing();
-        }
-        Ok(())
-    }
+
 
     /// Watches Services, if that is configured.
-    pub(super) async fn follow_kubernetes_services(self: Rc<Self>) {
+    pub async fn follow_kubernetes_services(self: Rc<Self>) {
         if self.config.services.is_none() {
             return;
         }
@@ -249,13 +236,12 @@ impl Daemon {
 
     async fn apply_service_addresses(&self) -> Result<(), String> {
         let running = self.running.borrow().clone();
-        self.apply_addresses(&running).await?;
-        self.report_service_fitness();
-        Ok(())
+        self.report_service_fitness(); // first, so that no bid is too good
+self.node.configure(&self.with_service_addresses(&running)).await
     }
 
     /// Returns the addresses that other nodes should have, because this one lacks a ready Pod.
-    pub(super) fn addresses_without_local_pod(&self) -> BTreeSet<IpAddr> {
+    pub fn addresses_without_local_pod(&self) -> BTreeSet<IpAddr> {
         let addresses = self.service_addresses.borrow();
         // With a Lease, one node holds all addresses.
         let others = addresses.iter().filter(|(_, service)| {
@@ -275,17 +261,17 @@ impl Daemon {
         loop {
             let role_change = self
                 .node
-                .wait_for(|| (self.node.is_service_allocator() != is_allocator).then_some(()));
+                .wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
-            let new_capacity = self.node.service_capacity(&self.running.borrow());
+            let new_capacity = self.service_capacity();
             if std::mem::replace(&mut capacity, new_capacity) != new_capacity {
                 outbox.push(ServiceControllerInput::Capacity(capacity));
             }
-            if self.node.is_service_allocator() != is_allocator {
+            if self.is_service_allocator() != is_allocator {
                 is_allocator = !is_allocator;
                 outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
             }
-            let new_claims = self.node.claimed_addresses();
+            let new_claims = self.claimed_addresses();
             for (address, mac) in &new_claims {
                 if claims.get(address) != Some(mac) {
                     outbox.push(ServiceControllerInput::Claimed(*address, format_mac(*mac)));
@@ -295,65 +281,46 @@ impl Daemon {
             let mut new_has_pod = BTreeMap::new();
             if is_allocator {
                 new_has_pod.extend(has_pod.keys().map(|address| (*address, true)));
-                new_has_pod.extend(self.node.addresses_without_pod().map(|ip| (ip, false)));
-                // With a Lease, this node has all of them.
-                for (address, service) in self.service_addresses.borrow().iter() {
-                    if service.lacks_pod && self.config.holder_choice == HolderChoice::Lease {
-                        new_has_pod.insert(*address, false);
-                    }
+                new_has_pod.extend(self.addresses_without_pod().into_iter().map(|ip| (ip, false)));
                 }
-            }
-            if new_has_pod != has_pod {
+if new_has_pod != has_pod {
                 outbox.push(ServiceControllerInput::HasPod(new_has_pod.clone()));
                 has_pod = new_has_pod;
             }
         }
     }
-}
 
-impl Node {
+    /// Returns true if this node assigns addresses to Services. That is a single node, the holder
+    /// of their Lease, or the raft leader.
+    fn is_service_allocator(&self) -> bool {
+        self.config.holder_choice == HolderChoice::SingleNode
+            || self.node.leases.has_services()
+            || self.node.cluster().is_some_and(|cluster| cluster.is_leader())
+    }
+
     /// Returns how many addresses Services may get: as many as the nodes can hold if one of them
     /// fails.
-    fn service_capacity(&self, config: &Config) -> usize {
-        if self.cluster.is_none() {
+    fn service_capacity(&self) -> usize {
+        let config = self.running.borrow();
+        if !config.has_cluster() {
             return MAX_NODE_ADDRESSES;
         }
-        let count = settings::all_nodes(config).filter(|node| !node.witness).count();
+        let count = settings::all_nodes(&config).filter(|node| !node.witness).count();
         (count.max(2) - 1) * MAX_NODE_ADDRESSES - config.vips.len()
     }
 
-    /// Returns the addresses whose services fail on this node and on all others that could hold
-    /// them.
-    fn addresses_without_pod(&self) -> impl Iterator<Item = IpAddr> {
-        let is_poor = |fitness: Fitness| fitness == Fitness::Poor;
-        let core = self.core.borrow();
-        let own = core.addresses().filter(|(_, local)| is_poor(local.reported_fitness));
-        let mut failing: BTreeSet<IpAddr> = own.map(|(address, _)| *address).collect();
-        let oldest = now() - NODE_TIMEOUT;
-
-        for peer in self.peers().into_iter().filter(|peer| peer.last_contact > Some(oldest)) {
-            if let Some(info) = peer.says.filter(|info| info.best_fitness == Fitness::Fit) {
-                let poor = info.less_fit.into_iter().filter(|(_, fitness)| is_poor(*fitness));
-                let poor: BTreeSet<IpAddr> = poor.map(|(address, _)| address).collect();
-                failing.retain(|address| poor.contains(address));
-            }
-        }
-        failing.into_iter()
+    /// Returns the addresses whose Pod is neither on this node nor on another that bids for them.
+    fn addresses_without_pod(&self) -> Vec<IpAddr> {
+        let (core, services) = (self.node.core(), self.service_addresses.borrow());
+        let without = services.iter().filter(|(_, service)| service.lacks_pod).map(|(address, _)| *address);
+        without.filter(|it| core.bidders(*it).iter().all(|other| other.bid.fitness < Fitness::Fit)).collect()
     }
 
     /// Returns the machines that claim an address which this node holds, or which no node takes
     /// because of that machine.
     fn claimed_addresses(&self) -> BTreeMap<IpAddr, MacAddress> {
-        let is_allocator = self.is_service_allocator();
-        let core = self.core.borrow();
-        core.addresses()
-            .filter_map(|(address, local)| {
-                let claimant = match local.held_since {
-                    Some(_) => local.last_claimant,
-                    None => local.in_use_by().filter(|_| is_allocator),
-                };
-                Some((*address, claimant?))
-            })
-            .collect()
+        let (is_allocator, core) = (self.is_service_allocator(), self.node.core());
+        let known = core.addresses().filter(|it| is_allocator || it.held_since().is_some());
+        known.filter_map(|it| Some((it.settings.address, it.tally.stranger?))).collect()
     }
 }

@@ -1,10 +1,8 @@
 //! Remembers which nodes this one hears in each network, and decides what that means for the
 //! addresses there.
 
-use super::hello::LanHello;
-use kube_vip_holds::NodeId;
-use kube_vip_holds::faults::{HoldFault, has_fault};
-use kube_vip_sys::clock::Instant;
+use kube_vip_holds::{Instant, NodeId, RunId};
+use kube_vip_keeper::LanHello;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -23,7 +21,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The newest hello of another node.
 #[derive(Clone, Copy, Debug)]
 struct Contact {
-    run: u64,
+    run: RunId,
     hello: LanHello,
     received_at: Instant,
     /// Since when the two nodes have heard each other. `None` if the other one doesn't hear this
@@ -32,11 +30,11 @@ struct Contact {
 }
 
 /// Another node that could have an address in a network.
-#[derive(Clone, Copy, Debug)]
-pub struct LanNode<'a> {
-    pub id: &'a NodeId,
-    /// It reports that it can serve the address, so it hears others in this network.
-    pub is_fit: bool,
+#[derive(Clone, Debug)]
+pub struct LanNode {
+    pub id: NodeId,
+    /// Since when this node has been in contact with it over their own network.
+    pub present_since: Instant,
 }
 
 /// Which nodes this one hears, by the index of the interface.
@@ -44,13 +42,16 @@ pub struct LanNode<'a> {
 pub struct LanContacts(BTreeMap<(u32, NodeId), Contact>);
 
 impl LanContacts {
-    /// Forgets all other networks.
+    /// Forgets what was heard in all other networks, for example before a link failed.
     pub fn keep_only(&mut self, lans: &BTreeSet<u32>) {
-        self.0.retain(|(lan, _), _| lans.contains(lan));
+        for (_, contact) in self.0.iter_mut().filter(|((lan, _), _)| !lans.contains(lan)) {
+            // The time of the hello stays, so that it can't be used again.
+            (contact.received_at, contact.mutual_since) = (Instant::default(), None);
+        }
     }
 
     /// Returns this node's next hello for a network.
-    pub fn make_hello(&self, now: Instant, lan: u32, me: &NodeId, run: u64) -> LanHello {
+    pub fn make_hello(&self, now: Instant, lan: u32, me: &NodeId, run: RunId) -> LanHello {
         let heard = self
             .0
             .iter()
@@ -68,7 +69,7 @@ impl LanContacts {
         lan: u32,
         hello: LanHello,
         me: &NodeId,
-        mut peers: impl Iterator<Item = (&'a NodeId, u64)>,
+        mut peers: impl Iterator<Item = (&'a NodeId, RunId)>,
     ) -> bool {
         let Some((id, run)) = peers.find(|(id, run)| hello.is_from(id, *run)) else { return false };
         let known = self.0.get(&(lan, id.clone())).filter(|known| known.run == run);
@@ -84,13 +85,7 @@ impl LanContacts {
         mutual_since == Some(now)
     }
 
-    /// Forgets what was heard before the link failed.
-    pub fn on_link_down(&mut self, lan: u32) {
-        for (_, contact) in self.0.iter_mut().filter(|((of, _), _)| *of == lan) {
-            // The time of the hello stays, so that it can't be used again.
-            contact.received_at = Instant::default();
-        }
-    }
+
 
     /// Returns the contact with a node if both have heard each other.
     fn mutual(&self, now: Instant, lan: u32, id: &NodeId, timeout: Duration) -> Option<&Contact> {
@@ -104,17 +99,16 @@ impl LanContacts {
         self.mutual(now, lan, id, CONTACT_TIMEOUT).is_some()
     }
 
-    /// Returns true if a holder should keep its address: it hears most of the nodes, or no other
-    /// node is better off.
+    /// Returns true if a holder is heard by most of the nodes. One that has just returned counts as
+    /// hearing it.
     ///
-    /// If two nodes don't hear each other, nobody can know which of them has the problem.
+    /// If two nodes don't hear each other, both are unheard, and the address stays where it is.
     pub fn can_keep(&self, now: Instant, lan: u32, others: &[LanNode]) -> bool {
+        let timeout = CONTACT_TIMEOUT + SETTLE_TIME;
         let heard = others.iter().filter(|other| {
-            self.mutual(now, lan, other.id, CONTACT_TIMEOUT + SETTLE_TIME).is_some()
+            now < other.present_since + timeout || self.mutual(now, lan, &other.id, timeout).is_some()
         });
         is_majority(heard.count(), others)
-            || !others.iter().any(|other| other.is_fit)
-            || has_fault(HoldFault::StayUnheard)
     }
 
     /// Returns true if this node could take an address: it hears most of the nodes, and also the
@@ -128,7 +122,7 @@ impl LanContacts {
     ) -> bool {
         let heard: Vec<(&NodeId, &Contact)> = others
             .iter()
-            .filter_map(|other| Some((other.id, self.mutual(now, lan, other.id, CONTACT_TIMEOUT)?)))
+            .filter_map(|other| Some((&other.id, self.mutual(now, lan, &other.id, CONTACT_TIMEOUT)?)))
             .filter(|(_, contact)| {
                 contact.mutual_since.is_some_and(|since| now >= since + SETTLE_TIME)
             })
