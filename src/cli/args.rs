@@ -4,8 +4,8 @@
 //! spelling: `--disableVIP` and `--disable-vip` become `--disablevip`, and help texts show the
 //! former.
 
-use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, parse_node_id};
 use argh::FromArgs;
+use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, parse_node_id};
 use std::net::IpAddr;
 use std::path::PathBuf;
 

@@ -3,10 +3,10 @@
 use super::args::CheckArgs;
 use super::{ProgramExit, print, print_problems};
 use kube_vip_balancer as balancer;
-use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
-use kube_vip_keeper::{check_spread, describe_conflict};
 use kube_vip_cluster::peers::joining;
 use kube_vip_config::preflight;
+use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
+use kube_vip_keeper::{check_spread, describe_conflict};
 use std::net::{IpAddr, SocketAddr};
 
 /// Checks the file, and with `--here` also whether this machine can run it.

@@ -6,8 +6,8 @@ use super::{
     ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, setup,
 };
-use kube_vip_config::{self as config, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use kube_vip_config::preflight;
+use kube_vip_config::{self as config, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use kube_vip_status::protocol::{ControlCommand, EXIT_NO_HOLDER, OutputFormat, StatusQuery};
 use kube_vip_status::{control_socket, table};
 use std::io::{ErrorKind, IsTerminal};

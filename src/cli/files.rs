@@ -3,9 +3,9 @@
 use super::args::{KeygenArgs, SampleConfigArgs, SampleManifestArgs, collect_overrides};
 use super::go_program::ADMIN_KUBECONFIG;
 use super::{ProgramExit, print, print_failure, print_problems, print_usage_error};
+use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::KeyOverride;
 use kube_vip_config::{self as config, ConfigOverrides};
-use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_sys::capabilities;
 use std::fs::Permissions;
 use std::io::{self, ErrorKind};

@@ -7,9 +7,9 @@
 
 use super::args::CliArgs;
 use super::go_program;
-use kube_vip_config as config;
-use kube_vip_common::text::find_nearest;
 use argh::FromArgs;
+use kube_vip_common::text::find_nearest;
+use kube_vip_config as config;
 
 /// Flags whose documented spelling has capital letters. argh only supports lower case.
 const CAMEL_CASE_FLAGS: [&str; 2] = ["disableVIP", "singleNode"];

@@ -5,10 +5,12 @@
 //! and `docs/from-go-kube-vip.md`.
 
 use super::{ProgramExit, print_failure, print_usage_error};
-use kube_vip_kubernetes::api::{ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace};
-use kube_vip_kubernetes::nodes::{CLOSED_BY, GoProgramLeases, LEASE_NAMES};
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use kube_vip_config as config;
+use kube_vip_kubernetes::api::{
+    ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace,
+};
+use kube_vip_kubernetes::nodes::{CLOSED_BY, GoProgramLeases, LEASE_NAMES};
 use kube_vip_sys::{reactor, runtime};
 use smol::LocalExecutor;
 use std::collections::BTreeMap;

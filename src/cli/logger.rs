@@ -6,8 +6,8 @@
 //! the daemon must keep running, whereas `eprintln!` would panic. Lines that can't be written are
 //! counted, and the count is logged as soon as writing works again.
 
-use kube_vip_sys::clock::{format_utc, wall_time};
 use kube_vip_common::text::wrap_line;
+use kube_vip_sys::clock::{format_utc, wall_time};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::AsFd;

@@ -12,11 +12,13 @@ mod setup; // `up`, `join` and `witness`
 mod start; // `start` and `cleanup`
 mod top; // `top`
 
-use kube_vip_config::{self as config, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig};
-use kube_vip_status::protocol::ControlCommand;
 use argh::FromArgs;
 use args::{CleanupArgs, CliArgs, CliCommand, SampleCommand, StartArgs};
 use control::send_command;
+use kube_vip_config::{
+    self as config, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig,
+};
+use kube_vip_status::protocol::ControlCommand;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -74,7 +76,9 @@ pub fn main() -> ExitCode {
 fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
     let args: Result<Vec<String>, _> = args.map(std::ffi::OsString::into_string).collect();
     let Ok(args) = args else { return print_usage_error("an argument is not valid UTF-8") };
-    if kube_vip_kubernetes::ENABLED && let Some("manager" | "service") = args.first().map(String::as_str) {
+    if kube_vip_kubernetes::ENABLED
+        && let Some("manager" | "service") = args.first().map(String::as_str)
+    {
         return go_program::run_manager(&args[1..]);
     }
     let args = match flags::normalize_args(&args) {

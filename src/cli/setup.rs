@@ -2,18 +2,18 @@
 
 use super::args::{DEFAULT_CONFIG_PATH, StartArgs, UpArgs, collect_overrides};
 use super::{ProgramExit, files, print, print_failure, print_problems, print_usage_error, start};
+use kube_vip_cluster::peers::joining::{self, JoinListener, JoiningNode};
+use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
+use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_common::text::join_all;
+use kube_vip_config::preflight;
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride};
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::describe_conflict;
-use kube_vip_cluster::peers::joining::{self, JoinListener, JoiningNode};
-use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
-use kube_vip_config::preflight;
-use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_status::control_socket::query_status;
 use kube_vip_status::protocol::{OutputFormat, StatusQuery};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::{epoll, host, tcp};
-use kube_vip_common::text::join_all;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::io::{self, ErrorKind, IsTerminal};

@@ -8,24 +8,25 @@ use super::{
     CleanupArgs, ProgramExit, StartArgs, load_config, logger, print, print_failure, print_problems,
     print_usage_error,
 };
+use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_common::text::join_all;
+use kube_vip_config::preflight::{self, FileWriter};
 use kube_vip_config::{
-    self, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig, VipConfig,
+    self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
+    VipConfig,
 };
-use kube_vip_holds::release_proof::ReleaseKey;
 use kube_vip_keeper::{
-    self, DaemonProcess, FenceCleanup, InterfaceAddress, Keeper, KeeperConfig, KeeperConfigReader,
-    KeeperLink, KeeperLinkEnd, KeeperOpenErrorKind, ReloadedKeeperConfig,
+    self as keeper, DaemonProcess, FenceCleanup, InterfaceAddress, Keeper, KeeperConfig,
+    KeeperConfigReader, KeeperLink, KeeperLinkEnd, KeeperOpenErrorKind, ReloadedKeeperConfig,
 };
 use kube_vip_node::{self as node, DaemonParts};
-use kube_vip_config::preflight::{self, FileWriter};
-use kube_vip_sys::programs::ProgramLauncher;
 use kube_vip_status::control_socket;
 use kube_vip_status::explanation::describe_last_config;
 use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
+use kube_vip_sys::programs::ProgramLauncher;
 use kube_vip_sys::service_manager::ServiceManager;
 use kube_vip_sys::writers::find_open_place;
 use kube_vip_sys::{capabilities, process};
-use kube_vip_common::text::join_all;
 use log::{error, info};
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
@@ -50,8 +51,9 @@ pub fn run(args: &StartArgs) -> ProgramExit {
     {
         return print_failure(&reason);
     }
-    #[cfg(feature = "kubernetes")]
-    if let Ok(ResolvedConfig { config, .. }) = &resolved {
+    if kube_vip_kubernetes::ENABLED
+        && let Ok(ResolvedConfig { config, .. }) = &resolved
+    {
         match kube_vip_kubernetes::nodes::discard_foreign_state(&config.state_dir) {
             Ok(false) => {}
             Ok(true) => {
@@ -165,14 +167,14 @@ fn start_processes(
     let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
     preflight::make_directories(&config, uid, gid);
-    let key = ReleaseKey::random().map_err(failed_to("read random numbers"))?;
+    let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
     if !config.can_hold() {
-        return run_daemon(config, None, key, manager);
+        return run_daemon(config, None, &secret, manager);
     }
     let (file, overrides) = (config.file.clone(), config.overrides.clone());
     let read_config = move || {
         let config = config::load(&file, &overrides).map(|resolved| resolved.config);
-        #[cfg(feature = "kubernetes")]
+
         let config = config.map(|mut config| {
             config.vips.extend(node::allowed_service_vips(&config));
             config
@@ -184,7 +186,7 @@ fn start_processes(
         };
         config.map(to_keeper_config).map_err(|problems| problems.to_string())
     };
-    let mut keeper = Keeper::open(&keeper_spec(&config, &key))
+    let mut keeper = Keeper::open(&keeper_spec(&config, &secret))
         .map_err(|e| (exit_for_error(e.kind), e.to_string()))?;
     let launcher = start_launcher(&config)?;
     let (keeper_end, daemon_end) =
@@ -196,7 +198,7 @@ fn start_processes(
             // open in the daemon.
             drop((keeper, keeper_end));
             launcher.into_iter().for_each(ProgramLauncher::install_global);
-            run_daemon(config, Some(daemon_end), key, manager)
+            run_daemon(config, Some(daemon_end), &secret, manager)
         }
         ForkSide::Parent(pid) => {
             drop((daemon_end, manager, launcher));
@@ -249,7 +251,7 @@ fn run_keeper(keeper: Keeper, link: KeeperLinkEnd, pid: Pid, other_user: bool) -
 fn run_daemon(
     config: Config,
     link: Option<KeeperLinkEnd>,
-    key: ReleaseKey,
+    secret: &ExitSecret,
     manager: Option<ServiceManager>,
 ) -> Result<ProgramExit, StartFailure> {
     let signals = SignalReader::open(&CONTROL_SIGNALS).map_err(failed_to("open a signalfd"))?;
@@ -261,7 +263,7 @@ fn run_daemon(
     Ok(
         if node::run_daemon(
             config,
-            DaemonParts { keeper_link: link, signals, key, service_manager: manager },
+            DaemonParts { keeper_link: link, signals, run: secret.run(), service_manager: manager },
         ) {
             ProgramExit::Success
         } else {
@@ -291,17 +293,15 @@ pub fn state_file(config: &Config) -> PathBuf {
     config.control_socket.with_extension("vip")
 }
 
-fn keeper_spec(config: &Config, key: &ReleaseKey) -> KeeperConfig {
+fn keeper_spec(config: &Config, secret: &ExitSecret) -> KeeperConfig {
     KeeperConfig {
         addresses: interface_addresses(config),
         max_hold: node::max_hold_time(config),
         state_file: state_file(config),
-        release_sender: node::release_notice_settings(config, key),
+        exit_notice: node::exit_notice_settings(config, secret),
         has_services: config.services.is_some(),
-        #[cfg(feature = "kubernetes")]
+
         old_services: node::saved_service_vips(config).iter().map(interface_address).collect(),
-        #[cfg(not(feature = "kubernetes"))]
-        old_services: Vec::new(),
     }
 }
 

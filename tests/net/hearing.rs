@@ -2,8 +2,8 @@
 //! fail by itself.
 
 use kube_vip_holds::NodeId;
-use kube_vip_keeper::frames::{self, HELLO_ETHERTYPE};
 use kube_vip_keeper::LanHello;
+use kube_vip_keeper::frames::{self, HELLO_ETHERTYPE};
 use kube_vip_sys::clock;
 use lab::packet::PacketSocket;
 use lab::{Cluster, Lab, isolated, ms, never_within, secs, sh, wait_for, wait_until};

@@ -8,11 +8,11 @@ use kube_vip_keeper::{
     self, FromKeeper, HoldId, Keeper, KeeperClient, KeeperConfig, KeeperOpenErrorKind, KeeperOrder,
     KeeperReport, RefusalReason, ReleaseSenderConfig, RemovalReason, ToKeeper, route_messages,
 };
-use kube_vip_sys::reactor;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::clock;
 use kube_vip_sys::host::InterfaceQuery;
 use kube_vip_sys::netlink::NetlinkSocket;
+use kube_vip_sys::reactor;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
 use lab::{isolated, patient, sh};
 use nix::sys::signal::Signal;

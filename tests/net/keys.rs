@@ -1,8 +1,8 @@
 //! Nodes that authenticate each other with a secret, and a witness that runs without privileges.
 
-use kube_vip_holds::{NodeId, SenderInfo};
 use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::{MemberAddress, PeerHello, PeerNetworkSettings};
+use kube_vip_holds::{NodeId, SenderInfo};
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::{
     Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, isolated, never_within, secs, wait_for,

@@ -50,9 +50,8 @@ impl Net {
                 .map(|n| self.nodes[*n].status())
                 .collect::<Option<Vec<_>>>()
                 .unwrap_or_default();
-            let same = |s: &kube_vip_status::NodeStatus| {
-                (s.leader.clone(), s.addresses[0].holder.clone())
-            };
+            let same =
+                |s: &kube_vip_status::NodeStatus| (s.leader.clone(), s.addresses[0].holder.clone());
             !views.is_empty()
                 && views.iter().all(|s| {
                     same(s) == same(&views[0])

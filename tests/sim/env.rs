@@ -4,8 +4,8 @@
 use super::clock::Clock;
 use super::hub::{Effect, Hub, SimEvent};
 use super::rng::Rng;
-use kube_vip_sys::runtime::{BlockingJob, LocalFuture, RuntimeEnv};
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::{BlockingJob, LocalFuture, RuntimeEnv};
 use smol::LocalExecutor;
 use std::cell::{Cell, RefCell};
 use std::future::Future;

@@ -6,6 +6,7 @@ use super::clock::{Clock, MS, Time};
 use super::kernel::{Event, GuardTime, KernelReply, KernelRequest, LANS, interface_of};
 use super::pipe::Renewals;
 use kube_vip_holds::Hold;
+use kube_vip_keeper::LanHello;
 use kube_vip_keeper::decisions::{
     AddressKeeper, AddressKeeperConfig, FenceDeadline, FenceTime, KeeperAction, KeeperInput,
     KeeperLifecycle, KernelDeadline, ShutdownProgress, common_fence_timeouts,
@@ -13,7 +14,6 @@ use kube_vip_keeper::decisions::{
 use kube_vip_keeper::fence::MIN_FENCE_TIMEOUT_MS;
 use kube_vip_keeper::frames::FrameKind;
 use kube_vip_keeper::{FromKeeper, HoldId, KeeperOrder, ToKeeper};
-use kube_vip_keeper::LanHello;
 use kube_vip_sys::clock::Instant;
 use std::collections::VecDeque;
 use std::net::IpAddr;

@@ -131,8 +131,10 @@ impl Arrival {
     pub fn describe(&self, to: &NodeId) -> String {
         let Some((from, reason)) = &self.from else { return "first holder".to_owned() };
         match (reason, &self.ordered_by) {
-_ if self.outage_ms.is_none() => "the nodes were off, or had no majority".to_owned(),
-            (Reason::Handover | Reason::Together, Some(by)) => format!("ordered with a command on {by}"),
+            _ if self.outage_ms.is_none() => "the nodes were off, or had no majority".to_owned(),
+            (Reason::Handover | Reason::Together, Some(by)) => {
+                format!("ordered with a command on {by}")
+            }
             (Reason::Handover, None) => "ordered with a command".to_owned(),
             (Reason::Stopped, _) if from == to => "it was restarted".to_owned(),
             (Reason::Stopped, _) => format!("{from} was stopped"),
@@ -179,7 +181,8 @@ mod tests {
     #[test]
     fn failures_count_until_a_hold_has_lasted() {
         let mut history = History::default();
-        for (secs, reason) in [(100, Reason::Lost), (200, Reason::Cordoned), (300, Reason::Unable)] {
+        for (secs, reason) in [(100, Reason::Lost), (200, Reason::Cordoned), (300, Reason::Unable)]
+        {
             moved(&mut history, secs - 50, 2, Reason::Preferred, 1);
             moved(&mut history, secs, 1, reason, 2);
         }

@@ -6,15 +6,14 @@
 //!
 //! Stages that aren't needed are left out. Without a majority, the next one is always `Removing`.
 
-#[cfg(test)]
-mod tests;
-
 use crate::fitness::{Obstacle, Obstacles, Scope};
 use crate::log_lines::LogEvent;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_holds::{Departure, HoldInput, Instant, NodeId, Reason, Release};
 use kube_vip_keeper::frames::MacAddress;
-use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RefusalReason, RemovalReason};
+use kube_vip_keeper::{
+    HoldId, HoldSource, KeeperOrder, KeeperReport, RefusalReason, RemovalReason,
+};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -234,11 +233,15 @@ impl Address {
                 self.hold.release = Some(release);
                 self.finish();
             }
-            (AddressInput::Release(release), stage) if stage != Stage::Idle => self.release(release, now),
+            (AddressInput::Release(release), stage) if stage != Stage::Idle => {
+                self.release(release, now)
+            }
             (AddressInput::Holder(holder), _) => self.on_holder(holder, now),
             (AddressInput::Keeper(report), _) => self.on_report(report, now),
             (AddressInput::ClientsReset, Stage::Resetting) => self.remove(),
-            (AddressInput::HookEnded(Hook::Gaining, id), Stage::Gaining) if id == self.hold.id => self.add(),
+            (AddressInput::HookEnded(Hook::Gaining, id), Stage::Gaining) if id == self.hold.id => {
+                self.add()
+            }
             (AddressInput::HookEnded(Hook::Losing, id), Stage::Losing) if id == self.hold.id => {
                 self.stop_unit(now);
             }
@@ -319,7 +322,7 @@ impl Address {
         self.enter(Stage::Held, None);
         self.hold.added_at = Some(now);
         self.obstacles.remove(&Obstacle::LastHolder);
-self.obstacles.remove(&Obstacle::Unit); // no other node was better
+        self.obstacles.remove(&Obstacle::Unit); // no other node was better
         (self.tally.gains, self.tally.refusals) = (self.tally.gains + 1, 0);
         self.tell_source(HoldInput::Added);
         self.actions.push(Action::Log(LogEvent::Held { took }));
@@ -349,7 +352,11 @@ self.obstacles.remove(&Obstacle::Unit); // no other node was better
     }
 
     fn stop_unit(&mut self, now: Instant) {
-        if self.settings.has_unit { self.enter(Stage::StoppingUnit, None) } else { self.reset_clients(now) }
+        if self.settings.has_unit {
+            self.enter(Stage::StoppingUnit, None)
+        } else {
+            self.reset_clients(now)
+        }
     }
 
     /// If clients wouldn't notice it, because the cable is unplugged, their connections stay open.
@@ -375,7 +382,8 @@ self.obstacles.remove(&Obstacle::Unit); // no other node was better
 
     /// The keeper may be first: at the deadline, or if it can't keep the address.
     fn on_removed(&mut self, why: RemovalReason, took: Duration, now: Instant) {
-        let reason = if why == RemovalReason::Deadline { Reason::NoMajority } else { Reason::Unable };
+        let reason =
+            if why == RemovalReason::Deadline { Reason::NoMajority } else { Reason::Unable };
         self.hold.release.get_or_insert(Release { reason, to: None });
         if let Some(since) = self.hold.added_at {
             self.actions.push(Action::Log(LogEvent::Released { why, took, held_for: now - since }));
@@ -424,17 +432,23 @@ self.obstacles.remove(&Obstacle::Unit); // no other node was better
     fn on_report(&mut self, report: KeeperReport, now: Instant) {
         let is_ordered = |hold| hold >= self.hold.id && self.stage >= Stage::Adding;
         let event = match report {
-            KeeperReport::Held { hold, took } if is_ordered(hold) && self.stage == Stage::Adding => {
+            KeeperReport::Held { hold, took }
+                if is_ordered(hold) && self.stage == Stage::Adding =>
+            {
                 return self.on_added(took, now);
             }
             KeeperReport::Removed { hold, why, took } if is_ordered(hold) => {
                 return self.on_removed(why, took, now);
             }
-            KeeperReport::Refused { hold, why } if is_ordered(hold) => return self.on_refused(why, now),
+            KeeperReport::Refused { hold, why } if is_ordered(hold) => {
+                return self.on_refused(why, now);
+            }
             KeeperReport::Probing if self.probe == Probe::Ordered => return self.on_probing(now),
             KeeperReport::Claimed { mac } => return self.on_claimed(mac, now),
             KeeperReport::Lan { interface } => return self.lan = interface,
-            KeeperReport::Link { up } if self.set_obstacle(Obstacle::NoLink, (!up).then_some(Scope::Always)) => {
+            KeeperReport::Link { up }
+                if self.set_obstacle(Obstacle::NoLink, (!up).then_some(Scope::Always)) =>
+            {
                 self.probe = Probe::Void;
                 LogEvent::Link { up }
             }
@@ -518,10 +532,11 @@ self.obstacles.remove(&Obstacle::Unit); // no other node was better
 
     /// Returns true if that is a change.
     fn set_obstacle(&mut self, obstacle: Obstacle, scope: Option<Scope>) -> bool {
-        scope != match scope {
-            Some(scope) => self.obstacles.insert(obstacle, scope),
-            None => self.obstacles.remove(&obstacle),
-        }
+        scope
+            != match scope {
+                Some(scope) => self.obstacles.insert(obstacle, scope),
+                None => self.obstacles.remove(&obstacle),
+            }
     }
 
     fn obstruct_until(&mut self, obstacle: Obstacle, end: Instant) {

@@ -48,7 +48,8 @@ pub struct Cluster {
 pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), String> {
     let config = node.config();
     let network_settings = settings::peer_network_settings(&config, node.run);
-    let network = PeerNetwork::start(transport, network_settings, Rc::new(Handler(Rc::downgrade(node))));
+    let network =
+        PeerNetwork::start(transport, network_settings, Rc::new(Handler(Rc::downgrade(node))));
     let network = node.network.get_or_init(|| network).clone();
     let settings = ConsensusSettings {
         me: node.me.clone(),
@@ -120,13 +121,20 @@ impl Cluster {
     pub async fn update_reports(&self, node: &Node) {
         let peers: Vec<NodeId> = self.network.peers().into_iter().map(|peer| peer.id).collect();
         self.reports.borrow_mut().retain(|id, _| peers.contains(id));
-        let ask = |id| runtime::spawn(self.network.send_request(id, ConsensusRequest::GetReport, REPORT_TIMEOUT));
+        let ask = |id| {
+            runtime::spawn(self.network.send_request(
+                id,
+                ConsensusRequest::GetReport,
+                REPORT_TIMEOUT,
+            ))
+        };
         let queries: Vec<_> = peers.iter().map(ask).collect();
         let (members, mut holders) = (self.consensus.members(), BTreeMap::new());
         for (id, query) in peers.into_iter().zip(queries) {
             let Ok(Ok(ConsensusResponse::Report(report))) = query.await else { continue };
             if members.has_vote(&id) && members.others.contains(&node.me) {
-                let held = report.addresses.iter().filter_map(|(ip, it)| Some((*ip, it.clone()?.0)));
+                let held =
+                    report.addresses.iter().filter_map(|(ip, it)| Some((*ip, it.clone()?.0)));
                 holders.extend(held.filter(|(_, holder)| *holder != node.me));
             }
             self.reports.borrow_mut().insert(id, (report, now()));
@@ -177,14 +185,24 @@ impl Cluster {
 
     /// On the leader: returns the command that makes its configuration the agreed one, if most nodes
     /// of a new cluster have it, or if all nodes were restarted with it.
-    fn find_common_config(&self, me: &NodeId, config: &Config, since: Instant) -> Option<ClusterCommand> {
-        let (state, members, reports) = (self.consensus.state(), self.consensus.members(), self.reports.borrow());
+    fn find_common_config(
+        &self,
+        me: &NodeId,
+        config: &Config,
+        since: Instant,
+    ) -> Option<ClusterCommand> {
+        let (state, members, reports) =
+            (self.consensus.state(), self.consensus.members(), self.reports.borrow());
         let own = fingerprint(config.text.bytes());
-        let same = |id: &NodeId| reports.get(id).filter(|(it, at)| *at >= since && it.config_fingerprint == own);
+        let same = |id: &NodeId| {
+            reports.get(id).filter(|(it, at)| *at >= since && it.config_fingerprint == own)
+        };
         let is_common = match &state.config {
             None => members.has_majority(|id| id == me || same(id).is_some()),
             Some(agreed) => {
-                let differs = |id: &NodeId| id == me || same(id).is_some_and(|(it, _)| it.config_problem.is_some());
+                let differs = |id: &NodeId| {
+                    id == me || same(id).is_some_and(|(it, _)| it.config_problem.is_some())
+                };
                 *agreed.text != *config.text
                     && agreed.previous_text.is_none()
                     && members.voters().iter().chain(&members.others).all(differs)
@@ -203,7 +221,9 @@ impl PeerHandler for Handler {
     fn on_event(&self, peer: &NodeId, event: PeerEvent) {
         let Some(node) = self.0.upgrade() else { return };
         match event {
-            PeerEvent::Message(PeerMessage::History(changes), _) => journal::merge(&node, peer, changes),
+            PeerEvent::Message(PeerMessage::History(changes), _) => {
+                journal::merge(&node, peer, changes)
+            }
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
                 node.handle(Input::Peer(peer.clone(), event));
@@ -217,7 +237,11 @@ impl PeerHandler for Handler {
         self.0.upgrade().into_iter().for_each(|node| node.handle(Input::Exited(run)));
     }
 
-    fn answer_request(&self, from: &NodeId, request: ConsensusRequest) -> LocalFuture<ConsensusResponse> {
+    fn answer_request(
+        &self,
+        from: &NodeId,
+        request: ConsensusRequest,
+    ) -> LocalFuture<ConsensusResponse> {
         let (node, from) = (self.0.upgrade(), from.clone());
         Box::pin(async move {
             let Some(spread) = node.as_ref().and_then(Spread::of) else {
@@ -226,9 +250,12 @@ impl PeerHandler for Handler {
             let Spread { node, cluster } = &spread;
             match (request, cluster.config_handler.get()) {
                 (ConsensusRequest::AwaitSlots(version), _) => spread.confirm_slots(version).await,
-                (ConsensusRequest::GetReport, _) => ConsensusResponse::Report(snapshot::own_report(node, cluster)),
+                (ConsensusRequest::GetReport, _) => {
+                    ConsensusResponse::Report(snapshot::own_report(node, cluster))
+                }
                 (
-                    request @ (ConsensusRequest::CheckConfig { .. } | ConsensusRequest::HasAdoptedConfig(_)),
+                    request @ (ConsensusRequest::CheckConfig { .. }
+                    | ConsensusRequest::HasAdoptedConfig(_)),
                     Some(answer),
                 ) => answer(request).await,
                 (request, _) => cluster.consensus.handle_request(&from, request).await,
@@ -237,7 +264,8 @@ impl PeerHandler for Handler {
     }
 
     fn has_no_log(&self) -> bool {
-        let has_none = |node: Rc<Node>| node.cluster().is_some_and(|it| it.consensus.raft_status().has_no_log);
+        let has_none =
+            |node: Rc<Node>| node.cluster().is_some_and(|it| it.consensus.raft_status().has_no_log);
         self.0.upgrade().is_some_and(has_none)
     }
 

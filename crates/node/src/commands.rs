@@ -19,7 +19,6 @@ use log::{Level, debug, info, log};
 use std::net::IpAddr;
 use std::rc::Rc;
 
-
 impl ControlHandler for Daemon {
     async fn node_status(&self) -> NodeStatus {
         self.status_snapshot().await
@@ -119,7 +118,8 @@ impl Daemon {
             let address = self.choose_address(address)?;
             (hand_over(&self.node, address, to.as_ref()).await?, address)
         } else if to.is_none() {
-            let address = self.choose_address(address.or(self.config.vips.first().map(|vip| vip.address)))?;
+            let address =
+                self.choose_address(address.or(self.config.vips.first().map(|vip| vip.address)))?;
             (self.node.leases.hand_over(&self.node, address).await?, address)
         } else {
             return Err("`--to` doesn't work with a Kubernetes Lease, because the first node that asks gets \
@@ -190,7 +190,9 @@ impl Daemon {
 
 /// Returns the cluster if commands can be written to its log now.
 fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, String> {
-    let cluster = node.cluster().ok_or("this node has no cluster: its configuration lists no other nodes in `peers`")?;
+    let cluster = node
+        .cluster()
+        .ok_or("this node has no cluster: its configuration lists no other nodes in `peers`")?;
     if !snapshot::has_majority(node) {
         let why = explanation::explain_no_majority(&snapshot::node_status(node, None));
         return Err(format!("the nodes can't agree on anything now: {why}"));
@@ -211,7 +213,11 @@ pub async fn recover(node: &Rc<Node>) -> Result<String, String> {
 ///
 /// # Errors
 /// Why the address can't move there.
-pub async fn hand_over(node: &Rc<Node>, address: IpAddr, to: Option<&NodeId>) -> Result<NodeId, String> {
+pub async fn hand_over(
+    node: &Rc<Node>,
+    address: IpAddr,
+    to: Option<&NodeId>,
+) -> Result<NodeId, String> {
     let cluster = cluster_with_majority(node)?;
     if cluster.consensus.is_permanent_learner() {
         let leader = cluster.consensus.raft_status().leader.map(|id| format!(", for example {id}"));
@@ -228,18 +234,28 @@ pub async fn hand_over(node: &Rc<Node>, address: IpAddr, to: Option<&NodeId>) ->
     };
     let config = node.config();
     let anchor = config.vips.iter().find(|vip| vip.address == address).and_then(|vip| vip.group);
-    let group = config.vips.iter().filter(|vip| vip.address == address || anchor.is_some() && vip.group == anchor);
+    let group = config
+        .vips
+        .iter()
+        .filter(|vip| vip.address == address || anchor.is_some() && vip.group == anchor);
     let can_take = |address: &IpAddr| node.core().bidders(*address).iter().any(|it| it.run == run);
     let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
     let (address, ordered_by) = (anchor.unwrap_or(address), node.me.clone());
     let command = ClusterCommand::HandOver { address, to: run, node: to.clone(), ordered_by };
     cluster.consensus.write_with_retry(command).await?;
-    node.wait_for(|| moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())).await;
+    node.wait_for(|| {
+        moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())
+    })
+    .await;
     Ok(to)
 }
 
 /// Returns the process of the node `to`, or the best other one, if it bids for the address.
-fn choose_successor(node: &Node, address: IpAddr, to: Option<&NodeId>) -> Result<Option<(NodeId, RunId)>, String> {
+fn choose_successor(
+    node: &Node,
+    address: IpAddr,
+    to: Option<&NodeId>,
+) -> Result<Option<(NodeId, RunId)>, String> {
     let core = node.core();
     let (holders, mut others): (Vec<Bidder>, Vec<Bidder>) =
         core.bidders(address).into_iter().partition(|it| it.bid.is_holding());
@@ -248,24 +264,42 @@ fn choose_successor(node: &Node, address: IpAddr, to: Option<&NodeId>) -> Result
     }
     others.retain(|other| to.is_none_or(|to| other.node == to));
     match Bidder::choose(&others) {
-        Some(best) if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) => Err(format!(
-            "{} can't serve {address}: the service behind it doesn't answer there, or that node doesn't \
+        Some(best) if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) => {
+            Err(format!(
+                "{} can't serve {address}: the service behind it doesn't answer there, or that node doesn't \
              hear the holder in the network of the address. `kube-vip status` there says which",
-            best.node
-        )),
+                best.node
+            ))
+        }
         best => Ok(best.map(|best| (best.node.clone(), best.run))),
     }
 }
 
-async fn explain_missing_bid(node: &Node, cluster: &Cluster, address: IpAddr, id: &NodeId) -> String {
+async fn explain_missing_bid(
+    node: &Node,
+    cluster: &Cluster,
+    address: IpAddr,
+    id: &NodeId,
+) -> String {
     let asked_at = now();
     cluster.update_reports(node).await;
-    let reported = cluster.reports.borrow().get(id).filter(|(_, at)| *at >= asked_at).map(|(it, _)| it.clone());
+    let reported = cluster
+        .reports
+        .borrow()
+        .get(id)
+        .filter(|(_, at)| *at >= asked_at)
+        .map(|(it, _)| it.clone());
     let report = if *id == node.me { Some(snapshot::own_report(node, cluster)) } else { reported };
-    match report.map(|it| (it.addresses.contains_key(&address), it.obstacles.get(&address).cloned())) {
+    match report
+        .map(|it| (it.addresses.contains_key(&address), it.obstacles.get(&address).cloned()))
+    {
         _ if cluster.consensus.state().cordoned.contains(id) => format!("{id} is cordoned"),
-        Some((false, _)) => format!("{id} has no {address} in its file: add it there, then run `kube-vip reload`"),
-        Some((_, Some(obstacle))) => format!("{id} can't take {address}: {}", to_one_line(&obstacle)),
+        Some((false, _)) => {
+            format!("{id} has no {address} in its file: add it there, then run `kube-vip reload`")
+        }
+        Some((_, Some(obstacle))) => {
+            format!("{id} can't take {address}: {}", to_one_line(&obstacle))
+        }
         _ => format!("{id} does not answer, or has just started: try again in a few seconds"),
     }
 }
@@ -275,11 +309,17 @@ async fn explain_missing_bid(node: &Node, cluster: &Cluster, address: IpAddr, id
 ///
 /// # Errors
 /// Why this failed, as a message for the user.
-pub async fn cordon(node: &Rc<Node>, id: &NodeId, is_cordoned: bool, force: bool) -> Result<(), String> {
+pub async fn cordon(
+    node: &Rc<Node>,
+    id: &NodeId,
+    is_cordoned: bool,
+    force: bool,
+) -> Result<(), String> {
     let consensus = &cluster_with_majority(node)?.consensus;
     // A node without a vote gets no bids, so it can't know.
     let find_unmovable = |must_serve| {
-        let held = addresses_held_by(node, id).into_iter().filter(|_| !consensus.is_permanent_learner());
+        let held =
+            addresses_held_by(node, id).into_iter().filter(|_| !consensus.is_permanent_learner());
         held.into_iter().find(|address| !can_leave(node, *address, id, must_serve))
     };
     if let Some(address) = find_unmovable(true).filter(|_| is_cordoned && !force) {
@@ -301,7 +341,8 @@ pub async fn cordon(node: &Rc<Node>, id: &NodeId, is_cordoned: bool, force: bool
 /// as fit.
 fn can_leave(node: &Node, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
     let core = node.core();
-    let (own, others): (Vec<_>, Vec<_>) = core.bidders(address).into_iter().partition(|it| it.node == holder);
+    let (own, others): (Vec<_>, Vec<_>) =
+        core.bidders(address).into_iter().partition(|it| it.node == holder);
     let needed = own.first().filter(|_| must_serve).map_or(Fitness::Poor, |it| it.bid.fitness);
     others.iter().any(|other| other.bid.fitness >= needed)
 }

@@ -7,13 +7,15 @@ use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::settings;
 use super::shared_config::edited_file_error;
-use kube_vip_config as config;
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
-use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport};
+use kube_vip_cluster::consensus::{
+    ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport,
+};
+use kube_vip_config as config;
 use kube_vip_holds::EntryId;
-use kube_vip_sys::runtime::{self, now};
 use kube_vip_status::control_socket::CONFIG_TRIAL_DURATION;
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::{self, now};
 use log::{info, warn};
 use smol::future::FutureExt;
 use std::collections::BTreeMap;
@@ -81,11 +83,11 @@ impl Daemon {
         self.file_from.replace(agreed);
         loop {
             let (changed, state) = (self.node.next_change(), consensus.state());
-let newest = &state.config;
+            let newest = &state.config;
             if let Some(config) = newest.as_ref().filter(|config| self.needs_adoption(config)) {
                 let result = self.adopt_config(config).await;
                 if result.is_ok() || !config.is_ordered {
-self.file_from.replace(newest.clone());
+                    self.file_from.replace(newest.clone());
                 }
                 self.set_adopted(AdoptedConfig {
                     id: config.id.clone(),
@@ -101,7 +103,7 @@ self.file_from.replace(newest.clone());
             {
                 self.end_own_trial(config).await;
             }
-            
+
             match next.filter(|next| *next > now()) {
                 Some(next) => changed.or(runtime::sleep_until(next)).await,
                 None => changed.await,
@@ -120,12 +122,11 @@ self.file_from.replace(newest.clone());
         })
     }
 
-
-
     /// Saves the result of applying the newest configuration, for the peers and for `status`.
     pub(super) fn set_adopted(&self, adopted: AdoptedConfig) {
         let problem = adopted.result.clone().err();
-        if let Some(cluster) = self.node.cluster() && cluster.config_problem.replace(problem.clone()) != problem
+        if let Some(cluster) = self.node.cluster()
+            && cluster.config_problem.replace(problem.clone()) != problem
             && let Some(why) = problem
         {
             warn!("this node doesn't use the configuration that the nodes agreed on: {why}");
@@ -137,7 +138,11 @@ self.file_from.replace(newest.clone());
     async fn adopt_config(&self, agreed: &SharedConfig) -> ApplyResult {
         let running = self.running.borrow().clone();
         if !agreed.is_ordered {
-            return if *running.text == *agreed.text { Ok(()) } else { Err(edited_file_error(&running)) };
+            return if *running.text == *agreed.text {
+                Ok(())
+            } else {
+                Err(edited_file_error(&running))
+            };
         }
         let own_text = self.read_own_text().await?;
         if own_text == agreed.text {
@@ -254,7 +259,8 @@ self.file_from.replace(newest.clone());
         let running = self.running.borrow().clone();
         let is_configured = |id: &str| settings::all_nodes(&running).any(|node| node.id == id);
         let answers: Vec<_> = consensus
-            .members().voters()
+            .members()
+            .voters()
             .into_iter()
             .filter(|member| member.as_str() != me && is_configured(member.as_str()))
             .map(|member| {

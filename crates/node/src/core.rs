@@ -14,8 +14,8 @@ use crate::fitness::{Obstacle, Obstacles, Scope};
 use crate::sessions::{SessionOutput, Sessions};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Bidder, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Limits, Members, NodeId,
-    Offer, OwnVote, RunId, Timing, Voter, VoterInput,
+    Bidder, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Limits, Members,
+    NodeId, Offer, OwnVote, RunId, Timing, Voter, VoterInput,
 };
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
@@ -194,7 +194,8 @@ impl Core {
 
     pub fn next_deadline(&self) -> Instant {
         let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
-        let timers = [sessions, self.timers.first().map(|(at, _)| *at), self.twin.map(|it| it.until)];
+        let timers =
+            [sessions, self.timers.first().map(|(at, _)| *at), self.twin.map(|it| it.until)];
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }
 
@@ -236,9 +237,17 @@ impl Core {
 
     /// Returns what keeps this node from taking the address, or from keeping it, without regard to
     /// its group.
-    pub fn obstacles(&self, address: &Address, scope: Scope) -> impl Iterator<Item = Obstacle> {
+    pub fn obstacles<'a>(
+        &'a self,
+        address: &'a Address,
+        scope: Scope,
+    ) -> impl Iterator<Item = Obstacle> {
         let AddressSettings { address: ip, is_service, .. } = address.settings;
-        let all = self.obstacles.iter().chain(&address.obstacles).chain(self.services.get(&ip).into_iter().flatten());
+        let all = self
+            .obstacles
+            .iter()
+            .chain(&address.obstacles)
+            .chain(self.services.get(&ip).into_iter().flatten());
         let was_elsewhere = self.wishes.get(&ip).is_some_and(|wish| wish.was_elsewhere);
         let is_full = is_service && address.stage == Stage::Idle && self.is_full();
         all.filter(move |(_, own)| **own >= scope)
@@ -266,7 +275,9 @@ impl Core {
     fn record_input(&mut self, input: Input, now: Instant) {
         match (input, &mut self.sessions) {
             (Input::Peer(peer, event), Some(sessions)) => sessions.handle_peer(peer, event, now),
-            (Input::Exited(run), Some(sessions)) => sessions.handle_voter(VoterInput::Exited(run), now),
+            (Input::Exited(run), Some(sessions)) => {
+                sessions.handle_voter(VoterInput::Exited(run), now)
+            }
             (Input::Members(members), Some(sessions)) => sessions.set_members(members, now),
             (Input::Saved, Some(sessions)) => sessions.handle_voter(VoterInput::Saved, now),
             (Input::Peer(..) | Input::Exited(_) | Input::Members(_) | Input::Saved, None) => {}
@@ -278,7 +289,9 @@ impl Core {
             }
             (Input::Addresses(all), _) => self.set_addresses(&all, now),
             (Input::Wishes(wishes), _) => replace_map(&mut self.wishes, wishes, &mut self.changed),
-            (Input::Services(found), _) => replace_map(&mut self.services, found, &mut self.changed),
+            (Input::Services(found), _) => {
+                replace_map(&mut self.services, found, &mut self.changed)
+            }
             (Input::Obstacle(obstacle, is_there), _) => {
                 self.set_obstacle(obstacle, is_there.then_some(Scope::Always));
             }
@@ -336,14 +349,17 @@ impl Core {
 
     /// Handles what a report about one address means for all of them.
     fn on_keeper_report(&mut self, address: IpAddr, report: KeeperReport, now: Instant) {
-        let is_frozen = matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
+        let is_frozen =
+            matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
         if is_frozen && !self.obstacles.contains_key(&Obstacle::FrozenKeeper) {
             // Otherwise it may have nothing to report when it runs again.
             self.outputs.push_back(Output::Address(address, Action::Keeper(KeeperOrder::Probe)));
         }
         self.set_obstacle(Obstacle::FrozenKeeper, is_frozen.then_some(Scope::Always));
         let is_held = self.address(address).is_some_and(|it| it.held_since().is_some());
-        if let Some(twin) = self.twin.filter(|twin| is_held && report == KeeperReport::Claimed { mac: twin.mac }) {
+        if let Some(twin) =
+            self.twin.filter(|twin| is_held && report == KeeperReport::Claimed { mac: twin.mac })
+        {
             self.set_twin(Some(Twin { holds_too: true, ..twin }), now);
         }
     }
@@ -358,10 +374,17 @@ impl Core {
                 let holder = self.sessions.as_ref().and_then(|it| it.voter.holder(ip)).cloned();
                 address.handle(AddressInput::Holder(holder), now);
                 let able_since = Some(now + FIRST_CHECKS_TIME);
-                Entry { address, is_configured: true, own_fitness: Fitness::Fit, offer: None, able_since }
+                Entry {
+                    address,
+                    is_configured: true,
+                    own_fitness: Fitness::Fit,
+                    offer: None,
+                    able_since,
+                }
             });
             let source = entry.address.settings.source;
-            (entry.address.settings, entry.is_configured) = (AddressSettings { source, ..settings }, true);
+            (entry.address.settings, entry.is_configured) =
+                (AddressSettings { source, ..settings }, true);
             settings.anchor.into_iter().for_each(|it| self.groups.entry(it).or_default().push(ip));
             self.collect_actions(ip);
         }
@@ -373,10 +396,14 @@ impl Core {
             SessionOutput::Send(to, message, route @ Route::Datagram) => {
                 self.urgent_outputs.push_back(Output::Send(to, message, route));
             }
-            SessionOutput::Send(to, message, route) => self.outputs.push_back(Output::Send(to, message, route)),
+            SessionOutput::Send(to, message, route) => {
+                self.outputs.push_back(Output::Send(to, message, route))
+            }
             SessionOutput::Hold(event) => self.on_hold_event(HoldSource::Sessions, event, now),
             SessionOutput::Save(limits) => self.outputs.push_back(Output::Save(limits)),
-            SessionOutput::Holder(address, it) => self.tell_address(address, AddressInput::Holder(it), now),
+            SessionOutput::Holder(address, it) => {
+                self.tell_address(address, AddressInput::Holder(it), now)
+            }
         }
     }
 
@@ -387,7 +414,9 @@ impl Core {
                 self.urgent_outputs.push_back(Output::Deadline(source, deadline));
             }
             // The source may not have the newest offer yet.
-            HoldEvent::Acquire(ip, _) if self.entries.get(&ip).is_none_or(|it| self.own_fitness(it) < Fitness::Poor) => {
+            HoldEvent::Acquire(ip, _)
+                if self.entries.get(&ip).is_none_or(|it| self.own_fitness(it) < Fitness::Poor) =>
+            {
                 self.news.push_back((source, HoldInput::Removed(ip)));
             }
             HoldEvent::Acquire(ip, departure) => {
@@ -436,8 +465,9 @@ impl Core {
         let Some(entry) = self.entries.get(&ip) else { return };
         let AddressSettings { source, anchor, preference, .. } = entry.address.settings;
         let (own_fitness, fault) = (self.own_fitness(entry), self.fault(&entry.address));
-let takes_part = self.obstacle(&entry.address).is_none_or(|it| it > Obstacle::NoKeeper);
-        let group = anchor.and_then(|anchor| self.groups.get(&anchor)).map_or(&[][..], Vec::as_slice);
+        let takes_part = self.obstacle(&entry.address).is_none_or(|it| it > Obstacle::NoKeeper);
+        let group =
+            anchor.and_then(|anchor| self.groups.get(&anchor)).map_or(&[][..], Vec::as_slice);
         if own_fitness != entry.own_fitness {
             self.changed.extend(group);
         }
@@ -489,7 +519,11 @@ let takes_part = self.obstacle(&entry.address).is_none_or(|it| it > Obstacle::No
 }
 
 /// Replaces a map, and adds the addresses whose values differ to `changed`.
-fn replace_map<T: PartialEq>(old: &mut BTreeMap<IpAddr, T>, new: BTreeMap<IpAddr, T>, changed: &mut BTreeSet<IpAddr>) {
+fn replace_map<T: PartialEq>(
+    old: &mut BTreeMap<IpAddr, T>,
+    new: BTreeMap<IpAddr, T>,
+    changed: &mut BTreeSet<IpAddr>,
+) {
     changed.extend(old.keys().chain(new.keys()).filter(|ip| old.get(ip) != new.get(ip)));
     *old = new;
 }

@@ -55,8 +55,8 @@ pub struct DaemonParts {
     pub keeper_link: Option<KeeperLink>,
     pub signals: SignalReader,
     /// Identifies this process. The keeper can prove that it has ended.
-pub run: RunId,
-/// systemd, if it has started this program and wants reports.
+    pub run: RunId,
+    /// systemd, if it has started this program and wants reports.
     pub service_manager: Option<ServiceManager>,
 }
 
@@ -151,8 +151,9 @@ impl Daemon {
         run: RunId,
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, String> {
-        let peer_sockets = config.has_cluster().then(|| PeerSockets::open(config.local.address)).transpose()?;
-let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
+        let peer_sockets =
+            config.has_cluster().then(|| PeerSockets::open(config.local.address)).transpose()?;
+        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
             balancer: balancer.clone(),
@@ -172,8 +173,8 @@ let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take
         Ok(Self {
             running: RefCell::new(Rc::new(config.clone())),
             had_own_address: host::list_addresses().contains(&config.local.address.ip()),
-config,
-started: now(),
+            config,
+            started: now(),
             node,
             balancer,
             failing_services: RefCell::default(),
@@ -248,7 +249,8 @@ started: now(),
 
     /// Returns the complete status.
     pub async fn status_snapshot(&self) -> NodeStatus {
-        let balancers = runtime::timeout(COUNTERS_TIMEOUT, self.balancer.counters()).await.unwrap_or_default();
+        let balancers =
+            runtime::timeout(COUNTERS_TIMEOUT, self.balancer.counters()).await.unwrap_or_default();
         if let Some(cluster) = self.node.cluster() {
             cluster.update_reports(&self.node).await;
         }
@@ -278,7 +280,9 @@ started: now(),
     /// Returns the status without the balancer's counters and other slow parts.
     pub fn node_snapshot(&self) -> NodeStatus {
         let is_lost = |address: &IpAddr| {
-            self.had_own_address && !snapshot::has_majority(&self.node) && !host::list_addresses().contains(address)
+            self.had_own_address
+                && !snapshot::has_majority(&self.node)
+                && !host::list_addresses().contains(address)
         };
         snapshot::node_status(&self.node, Some(self.config.local.address.ip()).filter(is_lost))
     }
@@ -314,7 +318,8 @@ started: now(),
         if let Some(spread) = self.draining(&self.node.me).filter(|_| result.is_ok()) {
             self.drain_before_stop(&spread, &signals).await;
         }
-        if kube_vip_kubernetes::ENABLED && result.is_ok() { self.pass_on_only_vote().await;
+        if kube_vip_kubernetes::ENABLED && result.is_ok() {
+            self.pass_on_only_vote().await;
         }
         match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
             Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),

@@ -207,7 +207,8 @@ impl Node {
             wish.handover = handover.filter(|it| it.to == self.run).map_or(0, |it| it.number);
             if config.has_cluster() && !vip.spread.is_service {
                 wish.failures = history.failures(vip.address, &self.me).0;
-                wish.was_elsewhere = history.last_holder(vip.address).is_some_and(|id| *id != self.me);
+                wish.was_elsewhere =
+                    history.last_holder(vip.address).is_some_and(|id| *id != self.me);
             }
             (wish != Wish::default()).then_some((vip.address, wish))
         };
@@ -330,7 +331,10 @@ impl Node {
         let config = self.config();
         let path = config.state_dir.join(LIMITS_FILE_NAME);
         if let Err(e) = stored::write(&path, &limits).await {
-            warn!("can't write {}: {e}. This node goes on, but may run out of fencing tokens", path.display());
+            warn!(
+                "can't write {}: {e}. This node goes on, but may run out of fencing tokens",
+                path.display()
+            );
             while config.has_cluster() && stored::write(&path, &limits).await.is_err() {
                 runtime::sleep(SAVE_RETRY_INTERVAL).await;
             }

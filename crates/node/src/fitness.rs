@@ -82,7 +82,9 @@ impl fmt::Display for Obstacle {
             Self::Foreign => "another program added the address there",
             Self::Refused => "it couldn't add the address, and its log says why",
             Self::GoProgram => "the Go program kube-vip still has a Lease for it",
-            Self::RequiredService | Self::Service => "the service that the address follows fails there",
+            Self::RequiredService | Self::Service => {
+                "the service that the address follows fails there"
+            }
             Self::InUse => "another machine uses the address",
             Self::Full => "it has as many other addresses as a node can have",
             Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",

@@ -54,7 +54,8 @@ impl HookQueues {
 
 impl Hook {
     /// In the order of the discriminants.
-    pub const ALL: [Self; 5] = [Self::Gaining, Self::Gained, Self::Losing, Self::Lost, Self::Unable];
+    pub const ALL: [Self; 5] =
+        [Self::Gaining, Self::Gained, Self::Losing, Self::Lost, Self::Unable];
 
     /// Returns the hook's key in the configuration.
     fn key(self) -> &'static str {
@@ -85,8 +86,15 @@ pub fn queue(node: &Rc<Node>, address: IpAddr, hook: Hook, hold: &Hold) {
 }
 
 /// Runs a program after those that were queued before it.
-async fn run(node: Rc<Node>, address: IpAddr, (hook, hold): (Hook, Hold), place: u64, mut program: ProgramSpec) {
-    node.wait_for(|| (node.hooks.update(address, |_| {}).finished + 1 == place).then_some(())).await;
+async fn run(
+    node: Rc<Node>,
+    address: IpAddr,
+    (hook, hold): (Hook, Hold),
+    place: u64,
+    mut program: ProgramSpec,
+) {
+    node.wait_for(|| (node.hooks.update(address, |_| {}).finished + 1 == place).then_some(()))
+        .await;
     let token = match hook {
         Hook::Gained => wait_for_token(&node, address, hold.id).await,
         Hook::Losing | Hook::Lost => hold.token,
@@ -95,9 +103,13 @@ async fn run(node: Rc<Node>, address: IpAddr, (hook, hold): (Hook, Hold), place:
     program.variables.extend(token.map(|token| ("fencing_token".to_owned(), token.to_string())));
     let (started, key, name) = (now(), hook.key(), program.command[0].clone());
     // The process that runs the program may hang. The address must not wait for it.
-    let result = runtime::timeout(program.timeout + HOOK_GRACE_TIME, (node.parts.run_program)(program)).await;
+    let result =
+        runtime::timeout(program.timeout + HOOK_GRACE_TIME, (node.parts.run_program)(program))
+            .await;
     match result.unwrap_or_else(|_| Err("no result within its timeout".to_owned())) {
-        Ok(_) => debug!("{address}: hook `{key}` ({name}) took {} ms", (now() - started).as_millis()),
+        Ok(_) => {
+            debug!("{address}: hook `{key}` ({name}) took {} ms", (now() - started).as_millis())
+        }
         Err(why) => {
             warn!("{address}: hook `{key}` ({name}) failed: {why}");
             node.hooks.update(address, |counts| counts.failed += 1);
@@ -136,10 +148,17 @@ fn list_variables(node: &Node, vip: &VipConfig, hook: Hook, hold: &Hold) -> Vec<
         }
         (Hook::Unable, _) => {
             let core = node.core();
-            (None, None, core.address(address).and_then(|it| core.fault(it)).map(|it| it.to_string()))
+            (
+                None,
+                None,
+                core.address(address).and_then(|it| core.fault(it)).map(|it| it.to_string()),
+            )
         }
     };
-    let (name, reason) = (|id: Option<&NodeId>| id.map(NodeId::to_string).unwrap_or_default(), reason.unwrap_or_default());
+    let (name, reason) = (
+        |id: Option<&NodeId>| id.map(NodeId::to_string).unwrap_or_default(),
+        reason.unwrap_or_default(),
+    );
     let mut variables = vec![
         ("address", address.to_string()),
         ("interface", vip.interface.clone()),

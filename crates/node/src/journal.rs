@@ -30,7 +30,11 @@ impl Journal {
     /// Blocks.
     pub fn read(state_dir: &Path) -> Self {
         let history = stored::read(&state_dir.join(FILE_NAME)).unwrap_or_default();
-        Self { history: RefCell::new(history), arrivals: Default::default(), unsaved: Notify::default() }
+        Self {
+            history: RefCell::new(history),
+            arrivals: Default::default(),
+            unsaved: Notify::default(),
+        }
     }
 }
 
@@ -51,7 +55,8 @@ pub fn describe_arrival(node: &Node, address: IpAddr, hold: &Hold) -> Arrival {
         return Arrival { from: from.map(|id| (id, Reason::Stopped)), ..Arrival::default() };
     };
     let anchor = node.core().address(address).and_then(|it| it.settings.anchor).unwrap_or(address);
-    let handover = node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
+    let handover =
+        node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
     let outage = hold.added_at.unwrap_or_else(now) - left_at;
     Arrival {
         from: Some((from, reason)),

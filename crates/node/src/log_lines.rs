@@ -24,9 +24,9 @@ const DELAY_WINDOW: Duration = Duration::from_secs(60);
 /// Something about an address that is worth a log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogEvent {
-/// This node may add the address.
-Taking(Box<Hold>),
-Releasing(Release),
+    /// This node may add the address.
+    Taking(Box<Hold>),
+    Releasing(Release),
     /// The address is on its interface.
     Held {
         /// Time since the keeper got the order.
@@ -41,15 +41,24 @@ Releasing(Release),
     /// The keeper refused to add the address.
     Refused(RefusalReason),
     /// Someone removed the address from its interface, and the keeper added it again.
-    Restored { took: Duration },
+    Restored {
+        took: Duration,
+    },
     /// The interface went up or down.
-    Link { up: bool },
+    Link {
+        up: bool,
+    },
     /// Another host answers for the address while this node holds it.
     Claimed(MacAddress),
     /// Another program added the address to this machine, or it was removed again.
-    Foreign { present: bool },
+    Foreign {
+        present: bool,
+    },
     /// The kernel refused something. The keeper tries again.
-    KeeperError { task: KernelTask, errno: i32 },
+    KeeperError {
+        task: KernelTask,
+        errno: i32,
+    },
 }
 
 impl LogEvent {
@@ -62,7 +71,6 @@ impl LogEvent {
             Self::Restored { .. }
             | Self::Claimed { .. }
             | Self::Link { up: false }
-            
             | Self::Foreign { present: true } => Level::Warn,
             _ => Level::Info,
         }
@@ -72,9 +80,14 @@ impl LogEvent {
         let name = name_with_interface(node, address);
         match *self {
             Self::Taking(ref hold) => {
-                format!("taking {name}: {}", journal::describe_arrival(node, address, hold).describe(&node.me))
+                format!(
+                    "taking {name}: {}",
+                    journal::describe_arrival(node, address, hold).describe(&node.me)
+                )
             }
-            Self::Releasing(ref release) => format!("releasing {name}: {}", describe_release(release)),
+            Self::Releasing(ref release) => {
+                format!("releasing {name}: {}", describe_release(release))
+            }
             Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),
             Self::Released { why, took, held_for } => format!(
                 "released {name} after {}: {why} (removed in {} ms)",
@@ -142,7 +155,9 @@ pub fn describe_release(Release { reason, to }: &Release) -> String {
 fn name_with_interface(node: &Node, address: IpAddr) -> String {
     let prefix = if address.is_ipv4() { 32 } else { 128 };
     match node.config().vips.iter().find(|vip| vip.address == address) {
-        Some(vip) if !vip.interface.is_empty() => format!("{address}/{prefix} on {}", vip.interface),
+        Some(vip) if !vip.interface.is_empty() => {
+            format!("{address}/{prefix} on {}", vip.interface)
+        }
         _ => format!("{address}/{prefix}"),
     }
 }
@@ -161,7 +176,8 @@ impl AddressLog {
         if self.counts == [0; 2] {
             self.window_end = now() + LINE_WINDOW;
         }
-        let kind = usize::from(node.core().address(address).is_none_or(|it| it.settings.is_service));
+        let kind =
+            usize::from(node.core().address(address).is_none_or(|it| it.settings.is_service));
         self.counts[kind] = self.counts[kind].saturating_add(1);
         if self.counts[kind] <= MAX_LINES[kind] {
             log!(event.level(), "{}", event.to_text(node, address));
@@ -172,7 +188,8 @@ impl AddressLog {
     pub fn report_skipped(&mut self, now: Instant) {
         if now >= self.window_end {
             let counts = std::mem::take(&mut self.counts).into_iter().zip(MAX_LINES);
-            let skipped: u64 = counts.map(|(count, max)| u64::from(count.saturating_sub(max))).sum();
+            let skipped: u64 =
+                counts.map(|(count, max)| u64::from(count.saturating_sub(max))).sum();
             if skipped > 0 {
                 info!("and {skipped} more lines about addresses: see `kube-vip status`");
             }
@@ -181,22 +198,21 @@ impl AddressLog {
 }
 
 /// Logs that the kernel fence works (0), or why it doesn't.
-    pub fn log_fence_change(errno: i32) {
-        if errno == 0 {
-            info!(
-                "there is a kernel fence: if kube-vip crashes or hangs here, the kernel stops \
+pub fn log_fence_change(errno: i32) {
+    if errno == 0 {
+        info!(
+            "there is a kernel fence: if kube-vip crashes or hangs here, the kernel stops \
                  answering for the shared addresses in time"
-            );
-        } else {
-            warn!(
-                "there is no kernel fence ({}): if kube-vip crashes here, the shared addresses stay for \
+        );
+    } else {
+        warn!(
+            "there is no kernel fence ({}): if kube-vip crashes here, the shared addresses stay for \
                  some seconds, and the other nodes wait that much longer before they take them over",
-                Error::from_raw_os_error(errno)
-            );
-        }
+            Error::from_raw_os_error(errno)
+        );
     }
+}
 
-    
 /// Limits how often the log repeats that a machine claims this node's own address.
 pub fn copy_log() -> LogOnce<MacAddress> {
     LogOnce::new(Duration::from_secs(3600), 16)

@@ -3,9 +3,9 @@
 
 use super::daemon::Daemon;
 use super::settings;
-use kube_vip_config::{ClusterNode, NodeChange};
 use kube_vip_cluster::consensus::Consensus;
 use kube_vip_common::text::join_all;
+use kube_vip_config::{ClusterNode, NodeChange};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 

@@ -1,14 +1,13 @@
 //! Applies a changed configuration file on this node without a restart: all changes or none.
 
-
 use super::daemon::Daemon;
 
-use kube_vip_config::{self as config, Config, ConfigWarning, LastConfig,  ResolvedConfig, diff};
 use kube_vip_config::preflight;
-use kube_vip_sys::programs::launcher;
-use kube_vip_sys::runtime;
+use kube_vip_config::{self as config, Config, ConfigWarning, LastConfig, ResolvedConfig, diff};
 use kube_vip_status::control_socket;
 use kube_vip_status::protocol::ControlCommand::Reload;
+use kube_vip_sys::programs::launcher;
+use kube_vip_sys::runtime;
 use log::{error, info, warn};
 use nix::unistd::{getegid, geteuid};
 use std::fs::File;
@@ -116,7 +115,7 @@ impl Daemon {
         let running = self.running.borrow().clone();
         self.balancer.apply_config((&new).into()).await.map_err(|e| to_one_line(&e.to_string()))?;
         if let Err(why) = self.node.configure(&self.with_service_addresses(&new)).await {
-// This works: the balancer used the same ports a moment ago.
+            // This works: the balancer used the same ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
             return Err(why);
         }
@@ -153,8 +152,7 @@ impl Daemon {
             }
         }
     }
-
-    }
+}
 
 /// Reads and checks the file and the secrets. Blocks.
 fn load_config(running: &Config) -> LoadedConfig {

@@ -13,7 +13,7 @@ pub enum SessionOutput {
     Hold(HoldEvent),
     Save(Limits),
     /// The other node that has the address.
-Holder(IpAddr, Option<NodeId>),
+    Holder(IpAddr, Option<NodeId>),
 }
 
 pub struct Sessions {
@@ -114,12 +114,14 @@ impl Sessions {
 
     fn pass_on_voter_output(&mut self, output: VoterOutput, ack_route: Route, now: Instant) {
         match output {
-            VoterOutput::Message(to, it) => self.send(to, PeerMessage::Voter(it), Route::Connection, now),
+            VoterOutput::Message(to, it) => {
+                self.send(to, PeerMessage::Voter(it), Route::Connection, now)
+            }
             VoterOutput::Ack(to, ack) => self.send(to, PeerMessage::Ack(ack), ack_route, now),
             VoterOutput::Save(limits) => self.outputs.push_back(SessionOutput::Save(limits)),
             VoterOutput::Holder(address, holder) => {
                 let other = holder.filter(|id| *id != self.me);
-self.outputs.push_back(SessionOutput::Holder(address, other));
+                self.outputs.push_back(SessionOutput::Holder(address, other));
             }
         }
     }

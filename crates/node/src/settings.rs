@@ -38,7 +38,8 @@ pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
 }
 
 pub fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings {
-    let member = |node: &ClusterNode| MemberAddress { id: node_id(&node.id), address: node.address };
+    let member =
+        |node: &ClusterNode| MemberAddress { id: node_id(&node.id), address: node.address };
     PeerNetworkSettings {
         me: node_id(&config.local.id),
         run,
@@ -71,7 +72,11 @@ pub fn address_settings(config: &Config) -> Vec<AddressSettings> {
 }
 
 fn lease_timing(config: &Config) -> LeaseTiming {
-    if config.holder_choice == HolderChoice::SingleNode { SINGLE_NODE_TIMING } else { config.timing }
+    if config.holder_choice == HolderChoice::SingleNode {
+        SINGLE_NODE_TIMING
+    } else {
+        config.timing
+    }
 }
 
 /// Returns the timing with and without a kernel fence.

@@ -11,20 +11,20 @@ use super::config_trial::AdoptedConfig;
 use super::daemon::Daemon;
 
 use super::settings;
-use kube_vip_config::{self as config, ClusterNode, Config, NodeChange, ResolvedConfig, diff};
 use kube_vip_cluster::consensus::cluster_state::{MAX_CONFIG_BYTES, SharedConfig};
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConfigChange, Consensus, ConsensusRequest, ConsensusResponse,
     ConsensusTransport,
 };
-use kube_vip_holds::{EntryId, NodeId};
 use kube_vip_cluster::peers::authentication;
-use kube_vip_config::preflight;
-use kube_vip_sys::runtime::{self, now};
 use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_common::text::join_all;
+use kube_vip_config::preflight;
+use kube_vip_config::{self as config, ClusterNode, Config, NodeChange, ResolvedConfig, diff};
+use kube_vip_holds::{EntryId, NodeId};
 use kube_vip_status::explanation;
 use kube_vip_sys::file;
-use kube_vip_common::text::join_all;
+use kube_vip_sys::runtime::{self, now};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -134,7 +134,10 @@ impl Daemon {
     /// Returns the log if all nodes share one file. Files of the Go program are different on each node, because
     /// they name it in `localPeer`.
     pub(super) fn consensus_if_shared(&self) -> Option<&Consensus> {
-        self.node.cluster().map(|cluster| &cluster.consensus).filter(|_| self.running.borrow().is_shared)
+        self.node
+            .cluster()
+            .map(|cluster| &cluster.consensus)
+            .filter(|_| self.running.borrow().is_shared)
     }
 
     pub(super) async fn read_own_text(&self) -> Result<String, String> {

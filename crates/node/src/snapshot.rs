@@ -49,7 +49,8 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
         status.leader = Some(holder.to_string());
     }
     let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
-    status.addresses = config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
+    status.addresses =
+        config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
     status.outlook = outlook::predict(&status);
     status
 }
@@ -74,7 +75,9 @@ pub(crate) fn has_majority(node: &Node) -> bool {
     let peers = node.peers();
     let present = || peers.iter().filter(|peer| peer.present_since.is_some());
     match node.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty()) {
-        Some(members) => members.has_majority(|id| *id == node.me || present().any(|peer| peer.id == *id)),
+        Some(members) => {
+            members.has_majority(|id| *id == node.me || present().any(|peer| peer.id == *id))
+        }
         None => present().count() * 2 >= peers.len(),
     }
 }
@@ -120,7 +123,14 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
         && !cluster.consensus.is_permanent_learner();
     let members = cluster.consensus.members();
     let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
-    status.role = if is_joining { "joining" } else if is_quiet { "quiet" } else { raft.role }.to_string();
+    status.role = if is_joining {
+        "joining"
+    } else if is_quiet {
+        "quiet"
+    } else {
+        raft.role
+    }
+    .to_string();
     status.term = raft.term;
     status.leader = raft.leader.map(|id| id.to_string()).filter(|_| status.majority);
     status.disk_ok = raft.is_disk_ok;
@@ -130,7 +140,12 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     status.config_problem.clone_from(&cluster.config_problem.borrow());
 }
 
-fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeStatus) -> AddressStatus {
+fn address_status(
+    node: &Rc<Node>,
+    vip: &VipConfig,
+    local: &Address,
+    of: &NodeStatus,
+) -> AddressStatus {
     let (now, core, holder) = (now(), node.core(), find_holder(&node.me, local));
     let to_unix_secs = |at: Instant| of.at.saturating_sub((now - at).as_secs());
     // The holder's own measure is right even if this node has started later.
@@ -149,7 +164,9 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         holder: holder.as_ref().map(|(id, _)| id.to_string()),
         held_since: holder.as_ref().map(|(id, at)| reported_since(id).unwrap_or(to_unix_secs(*at))),
         nobody_since: is_nobodys.then(|| to_unix_secs(local.holder.1)),
-        return_delay: holder.as_ref().and_then(|(id, _)| describe_return_delay(node, vip, id, of.at)),
+        return_delay: holder
+            .as_ref()
+            .and_then(|(id, _)| describe_return_delay(node, vip, id, of.at)),
         moves_with: vip.moves_with().map(|first| first.to_string()),
         wanted_on: Bidder::choose(&core.bidders(vip.address)).map(|best| best.node.to_string()),
         held: local.held_since().is_some(),
@@ -170,7 +187,9 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
         ..AddressStatus::default()
     };
     // Without a holder, no client reaches any of the servers.
-    if let Some(spread) = Spread::of(node).filter(|_| !vip.spread.ports.is_empty() && holder.is_some()) {
+    if let Some(spread) =
+        Spread::of(node).filter(|_| !vip.spread.ports.is_empty() && holder.is_some())
+    {
         (status.servers, status.spread_problem) = spread.status(vip.address);
     }
     status
@@ -178,7 +197,12 @@ fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeSt
 
 /// Describes until when and why the address doesn't return to a preferred node that failed
 /// repeatedly.
-fn describe_return_delay(node: &Node, vip: &VipConfig, holder: &NodeId, unix_secs: u64) -> Option<String> {
+fn describe_return_delay(
+    node: &Node,
+    vip: &VipConfig,
+    holder: &NodeId,
+    unix_secs: u64,
+) -> Option<String> {
     let (address, history) = (vip.address, node.journal.history.borrow());
     let better = vip.prefer.0.iter().take_while(|id| *id != holder.as_str());
     let mut failed = better.map(|id| (id, history.failures(address, &settings::node_id(id))));
@@ -187,10 +211,11 @@ fn describe_return_delay(node: &Node, vip: &VipConfig, holder: &NodeId, unix_sec
         return None; // it stays there
     }
     let probation = core::probation(count).as_secs();
-    let earliest = match failed_at.saturating_add(probation).saturating_sub(unix_secs).min(probation) {
-        0 => String::new(),
-        left => format!(", in {} at the earliest", format_elapsed(left * 1000)),
-    };
+    let earliest =
+        match failed_at.saturating_add(probation).saturating_sub(unix_secs).min(probation) {
+            0 => String::new(),
+            left => format!(", in {} at the earliest", format_elapsed(left * 1000)),
+        };
     Some(format!(
         "{address} returns to {id} when that has worked for {}{earliest}, because it failed {count} times in a row. `kube-vip handover {address} --to {id}` moves it at once",
         format_elapsed(probation * 1000),
@@ -203,17 +228,21 @@ fn is_interface_missing(vip: &VipConfig) -> bool {
 
 /// Returns why this node can't take the address now.
 fn describe_obstacle(core: &Core, vip: &VipConfig) -> Option<String> {
-    let obstacle = core.obstacle(core.address(vip.address)?).filter(|it| it.fitness() < Fitness::Poor)?;
+    let obstacle =
+        core.obstacle(core.address(vip.address)?).filter(|it| it.fitness() < Fitness::Poor)?;
     Some(match (obstacle, &vip.interface[..]) {
         (Obstacle::NoLink, "") => "no interface there is in its network".to_owned(),
-        (Obstacle::NoLink, name) if is_interface_missing(vip) => format!("there is no interface {name}"),
+        (Obstacle::NoLink, name) if is_interface_missing(vip) => {
+            format!("there is no interface {name}")
+        }
         (Obstacle::NoLink, name) => format!("{name} has no link"),
         (obstacle, _) => obstacle.to_string(),
     })
 }
 
 fn peer_status(peer: &PeerView, report: Option<&NodeReport>) -> PeerStatus {
-    let to_obstacle = |(address, reason): (&IpAddr, &String)| (address.to_string(), to_printable(reason));
+    let to_obstacle =
+        |(address, reason): (&IpAddr, &String)| (address.to_string(), to_printable(reason));
     PeerStatus {
         id: peer.id.to_string(),
         address: peer.address.to_string(),
@@ -244,7 +273,10 @@ fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus
             format!("{first}{others}: {from}→ {node}, {}{outage}", arrival.describe(node))
         }
         Event::CordonSet { node: id, is_cordoned } => {
-            format!("{id} was {}cordoned with a command on {node}", if *is_cordoned { "" } else { "un" })
+            format!(
+                "{id} was {}cordoned with a command on {node}",
+                if *is_cordoned { "" } else { "un" }
+            )
         }
     };
     ChangeStatus { at: *unix_secs, text }

@@ -4,18 +4,20 @@
 use crate::Node;
 use crate::cluster::Cluster;
 use crate::fitness::{Obstacle, Scope};
-use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport};
+use kube_vip_cluster::consensus::{
+    ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport,
+};
+use kube_vip_common::spread::{
+    AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
+};
 use kube_vip_holds::{Fitness, NodeId};
 use kube_vip_keeper::{
     SpreadOrders, SpreadReport, describe_spread_refusal, receive_spread_message,
     send_spread_message,
 };
+use kube_vip_status::{ServerStatus, explanation};
 use kube_vip_sys::reactor::AsyncFd;
 use kube_vip_sys::runtime::{self, now};
-use kube_vip_common::spread::{
-    AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
-};
-use kube_vip_status::{ServerStatus, explanation};
 
 use log::{info, warn};
 use smol::future::FutureExt;
@@ -94,7 +96,6 @@ impl Spread {
                     warn!("this node only serves {} while it has it: {reason}", result.address);
                 }
             }
-            
         }
     }
 
@@ -122,7 +123,10 @@ impl Spread {
                 let running: Vec<NodeId> = running.map(|peer| peer.id.clone()).collect();
                 let is_silent = |id: &NodeId| *id != node.me && !running.contains(id);
                 let is_spread = |address| {
-                    node.config().vips.iter().any(|vip| vip.address == address && !vip.spread.ports.is_empty())
+                    node.config()
+                        .vips
+                        .iter()
+                        .any(|vip| vip.address == address && !vip.spread.ports.is_empty())
                 };
                 let is_removed = |id: &NodeId| peers.iter().all(|peer| peer.id != *id);
                 state.plan_as_leader(&is_silent, &is_removed, &is_spread, &mut changes);
@@ -132,7 +136,9 @@ impl Spread {
             }
             if !changes.is_empty() && !work.is_writing.replace(true) {
                 let spread = self.clone();
-runtime::spawn(async move { spread.write_changes(changes, |w| &w.is_writing).await });
+                runtime::spawn(
+                    async move { spread.write_changes(changes, |w| &w.is_writing).await },
+                );
             }
             let settled = state.tables.iter().filter_map(|table| {
                 let mut servers = server_status(table);
@@ -173,10 +179,14 @@ runtime::spawn(async move { spread.write_changes(changes, |w| &w.is_writing).awa
             let local = core.address(address);
             // A node that serves continues if it is only in doubt, or only can't have the address.
             let scope = if is_serving { Scope::Always } else { Scope::Taking };
-            let lacks = |test: &dyn Fn(Obstacle) -> bool| local.is_none_or(|it| core.obstacles(it, scope).any(test));
+            let lacks = |test: &dyn Fn(Obstacle) -> bool| {
+                local.is_none_or(|it| core.obstacles(it, scope).any(test))
+            };
             let has_service = !lacks(&Obstacle::is_service);
             let can_serve = has_service
-                && !lacks(&|it| it.fitness() == Fitness::Cordoned || !is_serving && it.fitness() < Fitness::Poor);
+                && !lacks(&|it| {
+                    it.fitness() == Fitness::Cordoned || !is_serving && it.fitness() < Fitness::Poor
+                });
             let facts = AddressFacts {
                 address,
                 own_address: result.and_then(|result| result.own_address),
@@ -204,18 +214,15 @@ runtime::spawn(async move { spread.write_changes(changes, |w| &w.is_writing).awa
         flag: fn(&SpreadWork) -> &Cell<bool>,
     ) {
         let Cluster { consensus, spread: work, .. } = &*self.cluster;
-let error = consensus.write_command(ClusterCommand::ChangeSlots(changes)).await.err();
+        let error = consensus.write_command(ClusterCommand::ChangeSlots(changes)).await.err();
         runtime::sleep(if error.is_some() { CHECK_INTERVAL } else { LOG_DELAY }).await;
         work.write_error.replace(error);
-flag(work).set(false);
-self.node.notify_change();
+        flag(work).set(false);
+        self.node.notify_change();
     }
-
-
 
     /// For the leader: waits until these peers and this node know a version, and writes that to the log.
     async fn confirm_with_all(self, version: u64, peers: Vec<NodeId>) {
-        
         let ask = |id| {
             let request = ConsensusRequest::AwaitSlots(version);
             runtime::spawn(self.cluster.network.send_request(id, request, CONFIRM_TIMEOUT))
@@ -270,14 +277,17 @@ self.node.notify_change();
     pub fn status(&self, address: IpAddr) -> (Vec<ServerStatus>, Option<String>) {
         let Self { node, cluster } = self;
         let (state, report) = (&cluster.consensus.state().spread, cluster.spread.report.borrow());
-        let is_stopping = node.core().address(address).and_then(|it| node.core().obstacle(it)) == Some(Obstacle::Stopping);
+        let is_stopping = node.core().address(address).and_then(|it| node.core().obstacle(it))
+            == Some(Obstacle::Stopping);
         let table = state.table(address);
         let result = report.addresses.iter().find(|result| result.address == address);
         let problem = match result {
             _ if cluster.spread.is_draining.get() && !is_stopping => {
                 Some("it was drained. `kube-vip uncordon` on this node ends that".into())
             }
-            _ if node.parts.keeper.is_none() || table.is_some_and(|t| t.server(&node.me).is_some()) => {
+            _ if node.parts.keeper.is_none()
+                || table.is_some_and(|t| t.server(&node.me).is_some()) =>
+            {
                 None
             }
             Some(result) if result.errno != 0 => Some(describe_spread_refusal(result.errno)),

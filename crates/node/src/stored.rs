@@ -18,5 +18,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 pub async fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let (path, mut bytes) = (path.to_owned(), encoding::encode(value).map_err(io::Error::other)?);
     bytes.extend(encoding::checksum(&bytes).to_le_bytes());
-    runtime::run_blocking(move || file::replace_file(&path, &bytes)).await.map_err(io::Error::other)?
+    runtime::run_blocking(move || file::replace_file(&path, &bytes))
+        .await
+        .map_err(io::Error::other)?
 }

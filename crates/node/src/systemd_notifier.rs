@@ -3,7 +3,6 @@
 //! Only the daemon's event loop sends these reports. If it hangs, the
 //! reports stop, and systemd's watchdog restarts the daemon.
 
-
 use kube_vip_status::NodeStatus;
 use kube_vip_status::explanation::{self, HolderAlarm};
 use kube_vip_sys::clock::{Instant, monotonic_usec, now};
@@ -35,7 +34,7 @@ fn is_settled(node: &NodeStatus) -> bool {
 #[derive(Clone, Debug, Default)]
 struct NotifierState {
     started: Instant,
-    
+
     last_watchdog: Instant,
     is_ready: bool,
     is_stopping: bool,
@@ -47,8 +46,6 @@ impl NotifierState {
         Self { started: now, last_watchdog: now, ..Self::default() }
     }
 
-
-
     /// Returns the lines to send now. Empty if nothing has changed.
     fn next_lines(
         &mut self,
@@ -57,7 +54,6 @@ impl NotifierState {
         is_stopping: bool,
         node: &NodeStatus,
     ) -> String {
-        
         let mut lines = Vec::new();
         if !self.is_ready
             && !is_stopping
@@ -85,8 +81,6 @@ impl NotifierState {
         }
         lines.join("\n")
     }
-
-
 }
 
 /// Sends reports to systemd.
@@ -107,7 +101,8 @@ impl SystemdNotifier {
     /// that again at the earliest, and when even if nothing changes.
     pub fn report(&self, is_stopping: bool, node: &NodeStatus) -> [Instant; 2] {
         let now = now();
-        let watchdog_interval = self.manager.as_ref().and_then(ServiceManager::watchdog).map(|it| it / 4);
+        let watchdog_interval =
+            self.manager.as_ref().and_then(ServiceManager::watchdog).map(|it| it / 4);
         let mut state = self.state.borrow_mut();
         let before = state.clone();
         let lines = state.next_lines(now, watchdog_interval, is_stopping, node);
@@ -122,7 +117,8 @@ impl SystemdNotifier {
             *state = before; // the next check sends them again
         }
         let needed = CHECK_INTERVAL_PER_ADDRESS * node.addresses.len() as u32;
-        let pause = |time: Duration| time.max(needed).min(watchdog_interval.unwrap_or(Duration::MAX));
+        let pause =
+            |time: Duration| time.max(needed).min(watchdog_interval.unwrap_or(Duration::MAX));
         [STATUS_CHECK_INTERVAL, IDLE_CHECK_INTERVAL].map(|time| now + pause(time))
     }
 
@@ -159,13 +155,11 @@ impl Drop for ReloadNotice<'_> {
     }
 }
 
-
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_sys::reactor;
     use kube_vip_status::AddressStatus;
+    use kube_vip_sys::reactor;
     use smol::LocalExecutor;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
     use std::rc::Rc;

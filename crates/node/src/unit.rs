@@ -68,7 +68,9 @@ pub fn manage_new_units(node: &Rc<Node>, old: &[VipConfig]) {
         let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
         if let Some(unit) = vip.unit.clone().filter(|_| !old.iter().any(is_same)) {
             let (node, address) = (node.clone(), vip.address);
-            runtime::spawn(async move { Manager { node: &node, address, unit: &unit }.manage().await });
+            runtime::spawn(
+                async move { Manager { node: &node, address, unit: &unit }.manage().await },
+            );
         }
     }
 }
@@ -95,7 +97,9 @@ impl Manager<'_> {
             };
             match self.node.wait_for(next).or(self.watch_repairs(whole)).await {
                 Some(Order::Run(hold)) => self.run(whole, hold).await,
-                Some(Order::Stop(hold)) => self.node.handle_address(self.address, AddressInput::UnitStopped(hold)),
+                Some(Order::Stop(hold)) => {
+                    self.node.handle_address(self.address, AddressInput::UnitStopped(hold))
+                }
                 None => return,
             }
         }
@@ -103,7 +107,9 @@ impl Manager<'_> {
 
     /// Returns `None` if the unit doesn't belong to the address any more.
     fn hook_timeout(&self) -> Option<Duration> {
-        let is_it = |vip: &&VipConfig| vip.address == self.address && vip.unit.as_deref() == Some(self.unit);
+        let is_it = |vip: &&VipConfig| {
+            vip.address == self.address && vip.unit.as_deref() == Some(self.unit)
+        };
         self.node.config().vips.iter().find(is_it).map(|vip| vip.hooks.timeout)
     }
 
@@ -117,7 +123,8 @@ impl Manager<'_> {
 
     /// Returns `None` if the unit must not run.
     fn order(&self) -> Option<Order> {
-        let may_run = || self.hook_timeout().is_some() && find_problem(self.node, self.address).is_none();
+        let may_run =
+            || self.hook_timeout().is_some() && find_problem(self.node, self.address).is_none();
         match self.stage()? {
             (Stage::Held | Stage::Losing, hold) if may_run() => Some(Order::Run(hold)),
             (Stage::StoppingUnit, hold) => Some(Order::Stop(hold)),
@@ -185,9 +192,11 @@ impl Manager<'_> {
     /// Stops the unit in order while the address stays. If that takes too long, or if the address
     /// isn't here, the unit is killed, because it may run on another node.
     async fn stop(&self, whole: &mut WholeUnit<'_>) -> Result<(), String> {
-        let is_here = || matches!(self.stage(), Some((Stage::Held | Stage::Losing | Stage::StoppingUnit, _)));
+        let is_here =
+            || matches!(self.stage(), Some((Stage::Held | Stage::Losing | Stage::StoppingUnit, _)));
         if is_here() {
-            let lost = self.node.wait_for(|| (!is_here()).then(|| Err("the address is lost".to_owned())));
+            let lost =
+                self.node.wait_for(|| (!is_here()).then(|| Err("the address is lost".to_owned())));
             match whole.stop(self.hook_timeout().unwrap_or(COMMAND_TIMEOUT)).or(lost).await {
                 Ok(()) => return Ok(()),
                 Err(why) => warn!("{}: killing {}: {why}", self.address, self.unit),
@@ -198,7 +207,11 @@ impl Manager<'_> {
     }
 
     fn on_failure(&self, problem: &str) {
-        let advice = if is_denied(problem) { " Allow it with the polkit rule in docs/recipes.md" } else { "" };
+        let advice = if is_denied(problem) {
+            " Allow it with the polkit rule in docs/recipes.md"
+        } else {
+            ""
+        };
         warn!("{}: {problem}{advice}. Another node should have the address now", self.address);
         self.node.units.problems.borrow_mut().insert(self.address, format!("{problem}{advice}"));
         self.node.handle_address(self.address, AddressInput::UnitFailed);

@@ -54,8 +54,6 @@ pub struct SharedConfig {
     pub last_failed: Option<(EntryId, String)>,
 }
 
-
-
 impl ClusterState {
     /// Returns true if a correct leader could have let the state become this large.
     pub fn is_within_limits(&self) -> bool {
@@ -63,7 +61,6 @@ impl ClusterState {
             self.config.iter().flat_map(|config| config.previous_text.iter().chain([&config.text]));
         self.handovers.len() <= MAX_HANDOVERS
             && self.cordoned.len() <= MAX_CORDONED_NODES
-            
             && texts.into_iter().all(|text| text.len() <= MAX_CONFIG_BYTES)
             && self.spread.is_within_limits()
     }
@@ -77,7 +74,9 @@ impl ClusterState {
             EntryPayload::Blank => {}
             EntryPayload::Normal(command) => self.apply_command(&entry.log_id, command.clone()),
             // A new node with the same name has nothing to do with a removed one.
-            EntryPayload::Membership(list) => self.cordoned.retain(|id| list.get_node(id).is_some()),
+            EntryPayload::Membership(list) => {
+                self.cordoned.retain(|id| list.get_node(id).is_some())
+            }
         }
     }
 
@@ -94,15 +93,25 @@ impl ClusterState {
                 self.handovers.retain(|_, handover| handover.node != node);
                 self.cordoned.insert(node);
             }
-            ClusterCommand::SetCordon { node, is_cordoned: false } => _ = self.cordoned.remove(&node),
+            ClusterCommand::SetCordon { node, is_cordoned: false } => {
+                _ = self.cordoned.remove(&node)
+            }
             ClusterCommand::CommonConfig { text, replaces } => {
                 if self.config.as_ref().map(|config| &config.id) == replaces.as_ref() {
                     let (id, previous_text, last_failed) = (entry_id(id), None, None);
-                    self.config = Some(SharedConfig { id, text, is_ordered: false, previous_text, last_failed });
+                    self.config = Some(SharedConfig {
+                        id,
+                        text,
+                        is_ordered: false,
+                        previous_text,
+                        last_failed,
+                    });
                 }
             }
             ClusterCommand::ChangeConfig(file) => self.start_config_trial(entry_id(id), file),
-            ClusterCommand::EndTrial { id: of, failed } => self.end_config_trial(entry_id(id), &of, failed),
+            ClusterCommand::EndTrial { id: of, failed } => {
+                self.end_config_trial(entry_id(id), &of, failed)
+            }
             ClusterCommand::ChangeSlots(changes) => {
                 changes.iter().for_each(|change| _ = self.spread.apply(change));
             }
@@ -115,7 +124,7 @@ impl ClusterState {
         self.config = Some(SharedConfig {
             id,
             text: file.text,
-is_ordered: true,
+            is_ordered: true,
             previous_text: Some(file.previous_text),
             last_failed,
         });
@@ -131,8 +140,6 @@ is_ordered: true,
                 (Some((trial.clone(), why)), previous_text, id);
         }
     }
-
-
 }
 
 /// Converts openraft's id of a log entry to the one that the rest of the program uses.
@@ -145,7 +152,6 @@ pub fn entry_id(id: &LogId) -> EntryId {
 mod tests {
     use super::*;
     use crate::consensus::types::LeaderId;
-    
 
     fn node(id: &str) -> NodeId {
         NodeId::new(id).unwrap()
@@ -159,9 +165,15 @@ mod tests {
     fn a_cordon_ends_handovers_and_ends_with_its_node() {
         let (address, mut state) = ("192.168.0.12".parse().unwrap(), ClusterState::default());
         let (to, ordered_by) = (RunId([7, 7]), node("c"));
-        state.apply_command(&id(1), ClusterCommand::HandOver { address, to, node: node("b"), ordered_by });
+        state.apply_command(
+            &id(1),
+            ClusterCommand::HandOver { address, to, node: node("b"), ordered_by },
+        );
         assert_eq!(state.handovers[&address].number, 1);
-        state.apply_command(&id(2), ClusterCommand::SetCordon { node: node("b"), is_cordoned: true });
+        state.apply_command(
+            &id(2),
+            ClusterCommand::SetCordon { node: node("b"), is_cordoned: true },
+        );
         assert_eq!((state.handovers.len(), &state.cordoned), (0, &[node("b")].into()));
         let list = BTreeMap::from([(node("a"), ())]).into();
         state.apply_entry(&LogEntry { log_id: id(3), payload: EntryPayload::Membership(list) });
@@ -171,8 +183,14 @@ mod tests {
     #[test]
     fn only_the_first_of_the_first_configurations_counts() {
         let mut state = ClusterState::default();
-        state.apply_command(&id(1), ClusterCommand::CommonConfig { text: "one".to_owned(), replaces: None });
-        state.apply_command(&id(2), ClusterCommand::CommonConfig { text: "two".to_owned(), replaces: None });
+        state.apply_command(
+            &id(1),
+            ClusterCommand::CommonConfig { text: "one".to_owned(), replaces: None },
+        );
+        state.apply_command(
+            &id(2),
+            ClusterCommand::CommonConfig { text: "two".to_owned(), replaces: None },
+        );
         assert_eq!(state.config.unwrap().text, "one");
     }
 
@@ -190,10 +208,7 @@ mod tests {
         };
         let mut state = ClusterState::default();
         let mut apply = |index, command| {
-            state.apply_command(
-                &id(index),
-                command,
-            );
+            state.apply_command(&id(index), command);
             let config = state.config.clone().unwrap();
             (
                 config.id.index,

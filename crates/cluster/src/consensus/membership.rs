@@ -1,13 +1,12 @@
 //! Creates the list of members, and adapts it to the configuration.
 
-
 use super::membership_rules::{self, MembershipChange};
 use super::raft_supervisor::{RaftSupervisor, run_to_completion};
 use super::recovery::RecoveryAction;
 use super::store::Raft;
 use super::types::{ConsensusRequest, ConsensusResponse, MemberInfo, NodeId, StoredMembership};
-use kube_vip_sys::runtime::{self, now, sleep};
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::{self, now, sleep};
 use log::{debug, info};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -58,7 +57,6 @@ impl MembershipHistory {
 
     /// Returns the nodes that have been silent for `timeout`.
     fn silent_nodes(&self, ids: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
-        
         let last_answer = |id| *self.last_answers.get(id).unwrap_or(&self.term_start);
         ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().collect()
     }
@@ -187,7 +185,6 @@ impl RaftSupervisor {
             // soon as it has a vote.
             MembershipChange::AddVoter(id)
                 if configured.voter_choice.is_some()
-                    
                     && history.answering_since.get(id).is_none_or(|at| now() < *at + min_pause) =>
             {
                 return BUSY_MEMBERSHIP_INTERVAL;

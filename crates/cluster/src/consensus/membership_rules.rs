@@ -4,7 +4,6 @@
 //! If the nodes are listed in the configuration, all of them vote. If they find each other, 1, 3 or
 //! 5 of them vote, and the others only have the log.
 
-
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
 use kube_vip_holds::fingerprint;
 use std::collections::{BTreeMap, BTreeSet};
@@ -171,7 +170,7 @@ impl VoterFacts<'_> {
         let mut candidates: Vec<&NodeId> = self.ids.iter().filter(is_candidate).collect();
         let ready_count = candidates.iter().filter(|id| !self.lost.contains(**id)).count();
         let voter_count = candidates.iter().filter(|id| self.voters.contains(**id)).count();
-        
+
         let count =
             voter_count.clamp(odd_voter_count(ready_count), odd_voter_count(self.ids.len()));
         candidates.sort_by_key(|id| {
@@ -207,7 +206,6 @@ fn has_majority_same_config(
             == answers.get(me).map(|info| info.configured_fingerprint)
     };
     voters.iter().filter(is_same).count() * 2 > voters.len()
-        
 }
 
 /// Returns the fingerprint of all voters, for a request to member `id`. Returns `None` if that

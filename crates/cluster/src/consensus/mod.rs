@@ -153,8 +153,6 @@ impl Consensus {
             && self.members().others.contains(&self.0.client.me)
     }
 
-
-
     /// Writes a command to the log and waits until a majority has it. If another node is the
     /// leader, the command is sent there.
     ///
@@ -163,9 +161,7 @@ impl Consensus {
     pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, String> {
         match self.0.raft_status().leader {
             None => Err("there is no leader at the moment: try again in a few seconds".to_string()),
-            Some(leader) if leader == self.0.client.me => {
-                self.0.write_command(command).await
-            }
+            Some(leader) if leader == self.0.client.me => self.0.write_command(command).await,
             Some(leader) => {
                 match self
                     .0

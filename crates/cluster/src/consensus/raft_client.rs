@@ -75,7 +75,9 @@ fn count_fitting_entries(entries: &[LogEntry]) -> usize {
     let fits = |entry: &&LogEntry| {
         bytes += match &entry.payload {
             EntryPayload::Normal(ClusterCommand::CommonConfig { text, .. }) => text.len(),
-            EntryPayload::Normal(ClusterCommand::ChangeConfig(file)) => file.text.len() + file.previous_text.len(),
+            EntryPayload::Normal(ClusterCommand::ChangeConfig(file)) => {
+                file.text.len() + file.previous_text.len()
+            }
             _ => 0,
         };
         bytes <= 2 * MAX_CONFIG_BYTES

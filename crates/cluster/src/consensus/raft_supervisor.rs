@@ -4,18 +4,18 @@
 use super::membership_rules::node_set_fingerprint;
 use super::raft_client::{RaftClient, RaftPeerFactory, RefusalLog};
 use super::recovery::{RecoveryAction, majorities_overlap};
+use super::runtime::AsyncMutex;
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
     AppendEntriesResponse, ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse,
-    EntryId, MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot,
-    ServerState, SnapshotResponse, StoredMembership, Vote,
+    EntryId, MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot, ServerState,
+    SnapshotResponse, StoredMembership, Vote,
 };
-use super::runtime::AsyncMutex;
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
+use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::Notify;
 use kube_vip_sys::runtime::{self, now};
-use kube_vip_sys::clock::Instant;
 use log::{error, info, warn};
 use openraft::async_runtime::Mutex as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -82,7 +82,7 @@ impl RaftSupervisor {
             last_answered: RefCell::default(),
             last_followed: Cell::new(now() - LEADER_TIMEOUT),
             raft: RefCell::default(),
-reported_leader: RefCell::default(),
+            reported_leader: RefCell::default(),
             request_lock: AsyncMutex::new(()),
             recovery: Cell::default(),
             stopping: Cell::new(false),
@@ -167,7 +167,7 @@ reported_leader: RefCell::default(),
                     );
                 }
                 let _ = runtime::timeout(DISK_RETRY_INTERVAL, self.borrow_decisions()).await;
-return;
+                return;
             }
         }
         if let (Some(RecoveryAction::StartLog | RecoveryAction::ContinueLog), Some(raft)) =
@@ -263,7 +263,8 @@ return;
         RaftStatus {
             role: metrics.as_ref().map_or("stopped", |m| role_name(m.state)),
             term: metrics.as_ref().map_or(saved, |m| m.current_term),
-            leader: metrics.map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
+            leader: metrics
+                .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
             is_disk_ok: self.client.store.is_writable(),
             has_no_log: self.client.store.is_empty(),
         }

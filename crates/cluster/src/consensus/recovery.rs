@@ -10,8 +10,8 @@
 
 use super::raft_supervisor::RaftSupervisor;
 use super::types::{MemberInfo, Membership, NodeId};
-use kube_vip_sys::runtime::sleep;
 use kube_vip_common::text::join_all;
+use kube_vip_sys::runtime::sleep;
 use log::warn;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,9 +2,9 @@
 
 use super::runtime::SmolRuntime;
 use super::store::AppliedState;
-pub use kube_vip_holds::{EntryId, NodeId};
-use kube_vip_holds::RunId;
 use kube_vip_common::spread::SpreadChange;
+use kube_vip_holds::RunId;
+pub use kube_vip_holds::{EntryId, NodeId};
 pub use openraft::ServerState;
 use openraft::alias;
 use openraft::impls::leader_id_adv;
@@ -105,8 +105,6 @@ pub enum ClusterCommand {
     /// Changes which nodes serve which clients of an address.
     ChangeSlots(Vec<SpreadChange>),
 }
-
-
 
 /// A new configuration file for all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

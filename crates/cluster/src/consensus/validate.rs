@@ -123,7 +123,6 @@ pub fn is_valid_snapshot(meta: &SnapshotMeta, state: &ClusterState) -> bool {
     members.log_id().as_ref().is_some_and(is_before)
         && is_valid_membership(members.membership())
         && state.is_within_limits()
-        
 }
 
 /// Checks the response to a heartbeat or new entries.

@@ -14,8 +14,8 @@
 //! are rejected on another connection, in another order, and if sent back to their sender.
 
 use super::error::ProtocolError;
-use kube_vip_common::secret::{ClusterSecret, hmac, shorten};
 use hmac::{Hmac, Mac};
+use kube_vip_common::secret::{ClusterSecret, hmac, shorten};
 use sha2::Sha256;
 use std::cell::Cell;
 
@@ -164,7 +164,8 @@ impl FrameAuthenticator {
     }
 
     fn verify<'a>(&self, number: u64, signed: &'a [u8]) -> Result<&'a [u8], ProtocolError> {
-        let (tag, payload) = signed.split_first_chunk::<16>().ok_or(ProtocolError::WrongFrameTag)?;
+        let (tag, payload) =
+            signed.split_first_chunk::<16>().ok_or(ProtocolError::WrongFrameTag)?;
         let verified = self.hmac(number, payload).verify_truncated_left(tag);
         verified.map(|()| payload).map_err(|_| ProtocolError::WrongFrameTag)
     }
@@ -244,8 +245,7 @@ mod tests {
             [&authenticator.sign_frame(frame)[..], frame].concat()
         };
         let (caller, called) = key.authenticators(b"b calls a");
-        let (one, two, back) =
-            (sent(&caller, b"1"), sent(&caller, b"2"), sent(&called, b"1"));
+        let (one, two, back) = (sent(&caller, b"1"), sent(&caller, b"2"), sent(&called, b"1"));
         let read = |frames: &[&Vec<u8>]| {
             let authenticator = key.authenticators(b"b calls a").0;
             frames

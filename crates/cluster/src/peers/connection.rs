@@ -109,7 +109,10 @@ impl PeerConnection {
     pub fn seal_datagram(&self, me: &NodeId, message: &PeerMessage) -> Option<Vec<u8>> {
         let payload = encoding::encode(message).ok()?;
         let tag = self.keys.as_ref().map(|keys| keys.sending.sign_datagram(&payload));
-        Some([&me.fingerprint().to_be_bytes()[..], tag.as_ref().map_or(&[], |tag| tag), &payload].concat())
+        Some(
+            [&me.fingerprint().to_be_bytes()[..], tag.as_ref().map_or(&[], |tag| tag), &payload]
+                .concat(),
+        )
     }
 
     /// Returns the message in the rest of such a datagram, if the peer has sent it.
@@ -188,7 +191,9 @@ impl PeerConnection {
             let last_contact = peer.last_contact().unwrap_or(self.opened_at);
             let (due, is_ping) = match self.unanswered_since.get() {
                 Some(since) if pinged_at < Some(since) => (since + timeout / 2, true),
-                Some(since) => ((since.max(last_contact) + timeout).min(since + STALL_TIMEOUT), false),
+                Some(since) => {
+                    ((since.max(last_contact) + timeout).min(since + STALL_TIMEOUT), false)
+                }
                 None => (last_contact + PING_AFTER_SILENCE, true),
             };
             if now < due {
@@ -220,12 +225,14 @@ impl PeerConnection {
             | FrameBody::Refused(_)
             | FrameBody::JoinRequest { .. }
             | FrameBody::ConfigFile(_) => return Err(ProtocolError::UnexpectedFrame),
-            FrameBody::Message(message) => {
-                network.handler.on_event(&peer.member.id, PeerEvent::Message(message, Route::Connection))
-            }
+            FrameBody::Message(message) => network
+                .handler
+                .on_event(&peer.member.id, PeerEvent::Message(message, Route::Connection)),
             FrameBody::Ping => self.queue(FrameBody::Pong),
             FrameBody::Pong | FrameBody::Unknown => {}
-            FrameBody::Request(number, request) => self.answer_request(network, peer, number, *request),
+            FrameBody::Request(number, request) => {
+                self.answer_request(network, peer, number, *request)
+            }
             FrameBody::Response(number, response) => {
                 let mut pending = self.pending_requests.borrow_mut();
                 if let Some(index) = pending.iter().position(|(id, _)| *id == number) {

@@ -50,7 +50,10 @@ pub enum FrameBody {
     Response(u64, Box<ConsensusResponse>),
     /// Sent instead of `Hello` by a machine that wants to join the cluster. The answer is a
     /// `ConfigFile`. A `witness` only votes.
-    JoinRequest { id: NodeId, witness: bool },
+    JoinRequest {
+        id: NodeId,
+        witness: bool,
+    },
     ConfigFile(String),
     /// A kind of frame that only newer versions know. Ignored.
     #[serde(other)]

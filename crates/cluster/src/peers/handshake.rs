@@ -109,7 +109,9 @@ impl<S: PeerStream> Channel<S> {
     /// Receives the answer to the first frame.
     pub async fn receive_answer(&self, max_bytes: usize) -> Result<FrameBody, ConnectionError> {
         match only_body(self.receive(max_bytes).await?)? {
-            FrameBody::Refused(why) => Err(ProtocolError::Refused(frame::to_printable(&why)).into()),
+            FrameBody::Refused(why) => {
+                Err(ProtocolError::Refused(frame::to_printable(&why)).into())
+            }
             answer => Ok(answer),
         }
     }

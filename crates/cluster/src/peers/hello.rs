@@ -118,7 +118,7 @@ mod tests {
             are_members_listed: true,
             run: RunId([1, 1]),
             lease: Duration::from_millis(250),
-            
+
             secrets: Vec::new(),
         }
     }
@@ -159,7 +159,7 @@ mod tests {
                 "in addition: \"d\", missing: \"c\". List the same nodes on every node",
             ),
             (hello("b", &["a", "b"], "a"), "10.0.0.2", "in addition: none, missing: \"c\""),
-            ];
+        ];
         for (hello, from, part) in cases {
             let why = check(&hello, from, true).unwrap_err();
             assert!(why.contains(part), "{why}");

@@ -155,7 +155,8 @@ fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) -> Opti
         return Some(());
     }
     let (sender, signed) = datagram.split_first_chunk()?;
-    let is_sender = |it: &MemberAddress| it.is_at(from) && it.id.fingerprint().to_be_bytes() == *sender;
+    let is_sender =
+        |it: &MemberAddress| it.is_at(from) && it.id.fingerprint().to_be_bytes() == *sender;
     let peer = network.find_peer_by(is_sender)?;
     let message = peer.connection()?.open_datagram(signed)?;
     peer.record_contact();

@@ -66,7 +66,11 @@ pub trait PeerHandler {
     fn on_exit(&self, run: RunId);
 
     /// Answers a request. Several requests can be in progress at once, even from the same peer.
-    fn answer_request(&self, from: &NodeId, request: ConsensusRequest) -> LocalFuture<ConsensusResponse>;
+    fn answer_request(
+        &self,
+        from: &NodeId,
+        request: ConsensusRequest,
+    ) -> LocalFuture<ConsensusResponse>;
 
     /// Returns true if this node is known to have no log yet.
     fn has_no_log(&self) -> bool;
@@ -167,7 +171,9 @@ impl PeerNetwork {
         match route {
             Route::Connection => connection.queue(FrameBody::Message(message)),
             Route::Datagram => {
-                if let Some(datagram) = connection.seal_datagram(&self.settings.borrow().me, &message) {
+                if let Some(datagram) =
+                    connection.seal_datagram(&self.settings.borrow().me, &message)
+                {
                     (self.send_datagram)(peer.member.address, &datagram);
                 }
             }
@@ -176,7 +182,8 @@ impl PeerNetwork {
 
     /// Returns all members that this node should be connected to, or is.
     pub fn peers(&self) -> Vec<PeerView> {
-        let is_relevant = |peer: &&Rc<RemotePeer>| peer.is_wanted.get() || peer.connection().is_some();
+        let is_relevant =
+            |peer: &&Rc<RemotePeer>| peer.is_wanted.get() || peer.connection().is_some();
         self.peers.borrow().iter().filter(is_relevant).map(|peer| peer.view()).collect()
     }
 
@@ -184,7 +191,10 @@ impl PeerNetwork {
         self.find_peer_by(|member| member.id == *id)
     }
 
-    pub(super) fn find_peer_by(&self, is_it: impl Fn(&MemberAddress) -> bool) -> Option<Rc<RemotePeer>> {
+    pub(super) fn find_peer_by(
+        &self,
+        is_it: impl Fn(&MemberAddress) -> bool,
+    ) -> Option<Rc<RemotePeer>> {
         self.peers.borrow().iter().find(|peer| is_it(&peer.member)).cloned()
     }
 
@@ -215,7 +225,9 @@ impl ConsensusTransport for PeerNetwork {
         let response = connection.map(|connection| connection.send_request(request));
         Box::pin(async move {
             match runtime::timeout(limit, response.ok_or("not connected")?).await {
-                Ok(answer) => answer.map_err(|_| "the connection ended before the answer".to_owned()),
+                Ok(answer) => {
+                    answer.map_err(|_| "the connection ended before the answer".to_owned())
+                }
                 Err(_) => Err(format!("no answer within {} ms", limit.as_millis())),
             }
         })

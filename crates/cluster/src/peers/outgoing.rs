@@ -40,7 +40,11 @@ pub async fn connect_to_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerT
     }
 }
 
-async fn keep_connected(network: &PeerNetwork, transport: &impl PeerTransport, peer: &Rc<RemotePeer>) {
+async fn keep_connected(
+    network: &PeerNetwork,
+    transport: &impl PeerTransport,
+    peer: &Rc<RemotePeer>,
+) {
     let mut backoff = RECONNECT_BACKOFF.0;
     loop {
         let had_connection = peer.connection().is_some();

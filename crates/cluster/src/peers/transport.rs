@@ -1,6 +1,5 @@
 //! How the bytes get to other nodes: TCP and UDP sockets. A simulator replaces them.
 
-
 use kube_vip_sys::reactor::AsyncFd;
 use kube_vip_sys::tcp;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
@@ -49,7 +48,7 @@ impl PeerSockets {
     /// # Errors
     /// The address can't be used. The text is for the user.
     pub fn open(address: SocketAddr) -> Result<Self, String> {
-let tcp = listen_tcp(address).map_err(|e| {
+        let tcp = listen_tcp(address).map_err(|e| {
             format!("can't listen on {address} for other nodes: {e} (does another program use the port?)")
         })?;
         let udp = listen_udp(address).map_err(|e| {
@@ -92,10 +91,10 @@ impl PeerTransport for PeerSockets {
     }
 
     fn send_datagram(&self, to: SocketAddr, datagram: &[u8]) {
- let _ = self.udp.get_ref().send_to(datagram, to);
-}
+        let _ = self.udp.get_ref().send_to(datagram, to);
+    }
 
-async fn receive_datagram(&self, buffer: &mut [u8]) -> io::Result<(usize, IpAddr)> {
+    async fn receive_datagram(&self, buffer: &mut [u8]) -> io::Result<(usize, IpAddr)> {
         let (length, from) = self.udp.read_with(|socket| socket.recv_from(buffer)).await?;
         Ok((length, from.ip()))
     }

@@ -7,8 +7,8 @@ use kube_vip_cluster::consensus::{
 };
 use kube_vip_common::encoding;
 use kube_vip_holds::NodeId;
-use kube_vip_sys::runtime::{self, BlockingJob, LocalFuture, RuntimeEnv, enter_env};
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::{self, BlockingJob, LocalFuture, RuntimeEnv, enter_env};
 use smol::LocalExecutor;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,10 +1,10 @@
 //! A node that only listens and replies.
 
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusResponse};
-use kube_vip_holds::{HoldMessage, NodeId, QuietReply, ReleaseProof, SenderInfo};
 use kube_vip_cluster::peers::{MemberAddress, PeerHandler, PeerNetworkSettings};
-use kube_vip_sys::runtime::LocalFuture;
+use kube_vip_holds::{HoldMessage, NodeId, QuietReply, ReleaseProof, SenderInfo};
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::LocalFuture;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 

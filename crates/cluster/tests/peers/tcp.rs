@@ -2,10 +2,10 @@
 
 use crate::recorder::{Recorder, answer, id, question, spec};
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusTransport};
-use kube_vip_holds::release_proof::ReleaseKey;
-use kube_vip_holds::{HoldId, HoldMessage, SenderInfo};
 use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::{PeerHello, PeerNetwork};
+use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_holds::{HoldId, HoldMessage, SenderInfo};
 use kube_vip_sys::reactor;
 use kube_vip_sys::runtime::{enter_env, real_env};
 use smol::LocalExecutor;
@@ -184,7 +184,9 @@ fn messages_requests_and_notices_arrive() {
                 })
             };
             let asked = links.send_request(&id(to), request, Duration::from_secs(2));
-            kube_vip_sys::runtime::spawn(async move { events.send(format!("{to} {:?}", asked.await)) });
+            kube_vip_sys::runtime::spawn(
+                async move { events.send(format!("{to} {:?}", asked.await)) },
+            );
         });
     }
     let told: Vec<String> = (0..3).map(|_| told.recv_timeout(LONG).expect("an answer")).collect();

@@ -2,9 +2,9 @@
 
 use crate::recorder::{Recorder, answer, id, question, spec};
 use crate::world::{Host, Port, World};
-use kube_vip_holds::SenderInfo;
 use kube_vip_cluster::peers::{PeerNetwork, PeerNetworkSettings};
 use kube_vip_common::secret::ClusterSecret;
+use kube_vip_holds::SenderInfo;
 use kube_vip_sys::clock::Instant;
 use std::cell::RefCell;
 use std::net::IpAddr;

@@ -2,8 +2,8 @@
 //! interrupted.
 
 use kube_vip_cluster::peers::{PeerStream, PeerTransport};
-use kube_vip_sys::runtime::{BlockingJob, LocalFuture, RuntimeEnv, enter_env, sleep, sleep_until};
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::{BlockingJob, LocalFuture, RuntimeEnv, enter_env, sleep, sleep_until};
 use smol::LocalExecutor;
 use smol::channel::{Receiver, Sender, unbounded};
 use std::cell::{Cell, RefCell};

@@ -5,11 +5,11 @@ use crate::core::Input;
 use crate::daemon::Daemon;
 use crate::fitness::Obstacle;
 use crate::settings;
+use kube_vip_common::text::join_first;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::nodes::{FoundNodes, NodesEvent, NodesThreadSettings, start_nodes_thread};
 use kube_vip_sys::runtime;
-use kube_vip_common::text::join_first;
 use log::{error, info, warn};
 
 use std::rc::Rc;
@@ -41,18 +41,19 @@ impl Daemon {
         let node = self.node.clone();
         runtime::spawn(async move {
             // Earlier, the founders may still need each other's votes.
-            let knows_members =
-                || (!node.cluster()?.consensus.members().is_empty()).then_some(());
+            let knows_members = || (!node.cluster()?.consensus.members().is_empty()).then_some(());
             node.wait_for(knows_members).await;
             has_log.store(true, Relaxed);
         });
-        
+
         while let Some(events) = inbox.receive().await {
             for event in events {
                 match event {
                     NodesEvent::Found(found) => self.use_found_nodes(found).await,
                     NodesEvent::OtherCluster(reason) => return self.node.finish(Err(reason)),
-NodesEvent::GoProgram(may_hold) => self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold)),
+                    NodesEvent::GoProgram(may_hold) => {
+                        self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold))
+                    }
                     NodesEvent::Problem(reason) => self.off_parts.set_problem(PART_NAME, reason),
                 }
             }
@@ -85,10 +86,6 @@ NodesEvent::GoProgram(may_hold) => self.node.handle(Input::Obstacle(Obstacle::Go
             );
         }
     }
-
-
-
-
 
     async fn use_found_nodes(&self, found: FoundNodes) {
         let _lock = self.command_lock.lock().await;

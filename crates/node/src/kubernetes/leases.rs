@@ -64,7 +64,12 @@ impl Leases {
             let mut holds = LeaseHolds::new(settings.clone(), now());
             // Its holder chooses the addresses.
             holds.is_always_wanted = source == HoldSource::ServicesLease;
-            Rc::new(Lease { source, holds: holds.into(), outbox: OnceCell::new(), changed: Notify::default() })
+            Rc::new(Lease {
+                source,
+                holds: holds.into(),
+                outbox: OnceCell::new(),
+                changed: Notify::default(),
+            })
         };
         let services = config.services.as_ref().map(|_| HoldSource::ServicesLease);
         Self([HoldSource::Lease].into_iter().chain(services).map(lease).collect())
@@ -122,7 +127,9 @@ impl Leases {
     pub async fn hand_over(&self, node: &Node, address: IpAddr) -> Result<NodeId, String> {
         let source = node.core().address(address).map(|it| it.settings.source);
         let lease = source.and_then(|source| self.find(source));
-        let (lease, holder) = lease.zip(lease.and_then(|it| it.holder())).ok_or_else(|| format!("no node holds {address}"))?;
+        let (lease, holder) = lease
+            .zip(lease.and_then(|it| it.holder()))
+            .ok_or_else(|| format!("no node holds {address}"))?;
         if holder != node.me {
             return Err(format!(
                 "{holder} holds {address}, and only the holder can hand it over: run `kube-vip \
@@ -164,7 +171,8 @@ impl Lease {
             let mut holds = self.holds.borrow_mut();
             holds.set_fenced(now(), node.core().fence_errno == Some(0));
             let (deadline, is_mine) = (holds.tick(now()), holds.is_mine());
-            std::iter::from_fn(|| holds.poll_event()).for_each(|it| node.handle(Input::Lease(self.source, it)));
+            std::iter::from_fn(|| holds.poll_event())
+                .for_each(|it| node.handle(Input::Lease(self.source, it)));
             for request in holds.take_requests() {
                 self.outbox.get().into_iter().for_each(|outbox| outbox.push(request.clone()));
             }

@@ -6,11 +6,12 @@
 
 use crate::daemon::Daemon;
 use crate::settings;
-use kube_vip_keeper::MAX_NODE_ADDRESSES;
-use kube_vip_kubernetes::ENABLED;
+use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
 use kube_vip_holds::Fitness;
+use kube_vip_keeper::MAX_NODE_ADDRESSES;
 use kube_vip_keeper::frames::{MacAddress, format_mac};
+use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::{SendPermit, ThreadInbox, ThreadOutbox};
 use kube_vip_kubernetes::services::controller::{
@@ -18,9 +19,8 @@ use kube_vip_kubernetes::services::controller::{
 };
 use kube_vip_kubernetes::services::parse_ranges;
 use kube_vip_kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
-use kube_vip_sys::runtime;
-use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_sys::host;
+use kube_vip_sys::runtime;
 use log::{error, info};
 use smol::future::{FutureExt, pending};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,6 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
-
 
 /// How often to check if other machines claim addresses, and which Services have no ready Pod.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,9 +59,9 @@ fn format_service_list(addresses: &ServiceAddresses) -> String {
 
 /// Reads the addresses that the configuration allows.
 fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
-if !ENABLED || config.services.is_none() {
-return ServiceAddresses::new();
-}
+    if !ENABLED || config.services.is_none() {
+        return ServiceAddresses::new();
+    }
     let allowed = parse_ranges(config.services.as_deref());
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let parse_line = |line: &str| {
@@ -91,10 +90,10 @@ fn max_service_addresses(config: &Config) -> usize {
 }
 
 fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig> {
-if !ENABLED || addresses.is_empty() {
-return Vec::new();
-}
-let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
+    if !ENABLED || addresses.is_empty() {
+        return Vec::new();
+    }
+    let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
     let interfaces = host::list_interfaces().unwrap_or_default();
     // An address that is in none of the machine's networks gets the interface of the first `vip`.
     let find_interface = |address: IpAddr| match &config.interface[..] {
@@ -136,8 +135,6 @@ impl Daemon {
         config.vips.extend(services);
         config
     }
-
-
 
     /// Watches Services, if that is configured.
     pub async fn follow_kubernetes_services(self: Rc<Self>) {
@@ -237,7 +234,7 @@ impl Daemon {
     async fn apply_service_addresses(&self) -> Result<(), String> {
         let running = self.running.borrow().clone();
         self.report_service_fitness(); // first, so that no bid is too good
-self.node.configure(&self.with_service_addresses(&running)).await
+        self.node.configure(&self.with_service_addresses(&running)).await
     }
 
     /// Returns the addresses that other nodes should have, because this one lacks a ready Pod.
@@ -259,9 +256,8 @@ self.node.configure(&self.with_service_addresses(&running)).await
         let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
         let mut capacity = 0;
         loop {
-            let role_change = self
-                .node
-                .wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
+            let role_change =
+                self.node.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
             let new_capacity = self.service_capacity();
             if std::mem::replace(&mut capacity, new_capacity) != new_capacity {
@@ -282,8 +278,8 @@ self.node.configure(&self.with_service_addresses(&running)).await
             if is_allocator {
                 new_has_pod.extend(has_pod.keys().map(|address| (*address, true)));
                 new_has_pod.extend(self.addresses_without_pod().into_iter().map(|ip| (ip, false)));
-                }
-if new_has_pod != has_pod {
+            }
+            if new_has_pod != has_pod {
                 outbox.push(ServiceControllerInput::HasPod(new_has_pod.clone()));
                 has_pod = new_has_pod;
             }
@@ -312,8 +308,11 @@ if new_has_pod != has_pod {
     /// Returns the addresses whose Pod is neither on this node nor on another that bids for them.
     fn addresses_without_pod(&self) -> Vec<IpAddr> {
         let (core, services) = (self.node.core(), self.service_addresses.borrow());
-        let without = services.iter().filter(|(_, service)| service.lacks_pod).map(|(address, _)| *address);
-        without.filter(|it| core.bidders(*it).iter().all(|other| other.bid.fitness < Fitness::Fit)).collect()
+        let without =
+            services.iter().filter(|(_, service)| service.lacks_pod).map(|(address, _)| *address);
+        without
+            .filter(|it| core.bidders(*it).iter().all(|other| other.bid.fitness < Fitness::Fit))
+            .collect()
     }
 
     /// Returns the machines that claim an address which this node holds, or which no node takes

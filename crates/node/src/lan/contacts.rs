@@ -85,8 +85,6 @@ impl LanContacts {
         mutual_since == Some(now)
     }
 
-
-
     /// Returns the contact with a node if both have heard each other.
     fn mutual(&self, now: Instant, lan: u32, id: &NodeId, timeout: Duration) -> Option<&Contact> {
         self.0
@@ -106,7 +104,8 @@ impl LanContacts {
     pub fn can_keep(&self, now: Instant, lan: u32, others: &[LanNode]) -> bool {
         let timeout = CONTACT_TIMEOUT + SETTLE_TIME;
         let heard = others.iter().filter(|other| {
-            now < other.present_since + timeout || self.mutual(now, lan, &other.id, timeout).is_some()
+            now < other.present_since + timeout
+                || self.mutual(now, lan, &other.id, timeout).is_some()
         });
         is_majority(heard.count(), others)
     }
@@ -122,7 +121,9 @@ impl LanContacts {
     ) -> bool {
         let heard: Vec<(&NodeId, &Contact)> = others
             .iter()
-            .filter_map(|other| Some((&other.id, self.mutual(now, lan, &other.id, CONTACT_TIMEOUT)?)))
+            .filter_map(|other| {
+                Some((&other.id, self.mutual(now, lan, &other.id, CONTACT_TIMEOUT)?))
+            })
             .filter(|(_, contact)| {
                 contact.mutual_since.is_some_and(|since| now >= since + SETTLE_TIME)
             })

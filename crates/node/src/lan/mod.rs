@@ -50,9 +50,13 @@ pub async fn watch(node: Rc<Node>) {
         let changes: Vec<_> = (node.core().addresses())
             .map(|address| (address, judge(&node, &voters, address)))
             .filter(|(address, scope)| address.obstacles.get(&Obstacle::Unheard) != scope.as_ref())
-            .map(|(address, scope)| (address.settings.address, address.held_since().is_some(), scope))
+            .map(|(address, scope)| {
+                (address.settings.address, address.held_since().is_some(), scope)
+            })
             .collect();
-        if let Some((address, ..)) = changes.iter().find(|(_, is_held, it)| *is_held && *it == Some(Scope::Always)) {
+        if let Some((address, ..)) =
+            changes.iter().find(|(_, is_held, it)| *is_held && *it == Some(Scope::Always))
+        {
             warn!(
                 "this node doesn't hear most others in the network of {address}: check its switch. \
                  The address moves if they hear each other"
@@ -72,8 +76,10 @@ pub async fn watch(node: Rc<Node>) {
 /// doesn't hear, or only this one if it hears none.
 pub fn unheard_nodes(node: &Node, address: &Address) -> Vec<NodeId> {
     let Some(lan) = address.lan.filter(|_| address.has_link()) else { return Vec::new() };
-    let (others, contacts) = (list_others(node, &list_voters(node), address), node.lan.contacts.borrow());
-    let (heard, unheard): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| contacts.hears(now(), lan, &it.id));
+    let (others, contacts) =
+        (list_others(node, &list_voters(node), address), node.lan.contacts.borrow());
+    let (heard, unheard): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|it| contacts.hears(now(), lan, &it.id));
     if heard.is_empty() && !unheard.is_empty() {
         return vec![node.me.clone()];
     }
@@ -91,10 +97,14 @@ fn judge(node: &Node, voters: &[LanNode], address: &Address) -> Option<Scope> {
 
 /// Returns the other voters that run and aren't witnesses.
 fn list_voters(node: &Node) -> Vec<LanNode> {
-    let (config, members) = (node.config(), node.cluster().map(|it| it.consensus.members()).unwrap_or_default());
-    let is_witness = |id: &NodeId| settings::all_nodes(&config).any(|it| it.witness && it.id == id.as_str());
-    let voters = node.peers().into_iter().filter(|peer| members.has_vote(&peer.id) && !is_witness(&peer.id));
-    let to_node = |PeerView { id, present_since, .. }| Some(LanNode { id, present_since: present_since? });
+    let (config, members) =
+        (node.config(), node.cluster().map(|it| it.consensus.members()).unwrap_or_default());
+    let is_witness =
+        |id: &NodeId| settings::all_nodes(&config).any(|it| it.witness && it.id == id.as_str());
+    let voters =
+        node.peers().into_iter().filter(|peer| members.has_vote(&peer.id) && !is_witness(&peer.id));
+    let to_node =
+        |PeerView { id, present_since, .. }| Some(LanNode { id, present_since: present_since? });
     voters.filter_map(to_node).collect()
 }
 
@@ -102,6 +112,7 @@ fn list_voters(node: &Node) -> Vec<LanNode> {
 fn list_others(node: &Node, voters: &[LanNode], address: &Address) -> Vec<LanNode> {
     let core = node.core();
     let bidders = core.bidders(address.settings.address);
-    let could_have = |it: &&LanNode| bidders.is_empty() || bidders.iter().any(|bidder| *bidder.node == it.id);
+    let could_have =
+        |it: &&LanNode| bidders.is_empty() || bidders.iter().any(|bidder| *bidder.node == it.id);
     voters.iter().filter(could_have).cloned().collect()
 }

@@ -7,20 +7,20 @@ mod tests;
 
 pub use sync::AsyncMutex;
 
-use kube_vip_sys::runtime::{
-    JoinHandle, LocalFuture, TimedOut, Timeout, enter_env, now, random_u64, real_env, sleep_between,
-    spawn, timeout, timeout_at,
-};
-use std::ops::{Add, AddAssign, Sub, SubAssign};
-use sync::{MpscChannel, OneshotChannel, WatchChannel};
-use kube_vip_sys::clock::Instant;
 use futures_channel::oneshot::Canceled;
+use kube_vip_sys::clock::Instant;
+use kube_vip_sys::runtime::{
+    JoinHandle, LocalFuture, TimedOut, Timeout, enter_env, now, random_u64, real_env,
+    sleep_between, spawn, timeout, timeout_at,
+};
 use openraft::async_runtime::AsyncRuntime;
 use rand_core::TryRng;
 use smol::LocalExecutor;
 use std::convert::Infallible;
+use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::rc::Rc;
 use std::time::Duration;
+use sync::{MpscChannel, OneshotChannel, WatchChannel};
 
 /// openraft's runtime, which uses this thread's environment.
 ///
@@ -114,7 +114,10 @@ impl AsyncRuntime for SmolRuntime {
         timeout(duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R>>(RaftInstant(deadline): RaftInstant, future: F) -> Timeout<F> {
+    fn timeout_at<R, F: Future<Output = R>>(
+        RaftInstant(deadline): RaftInstant,
+        future: F,
+    ) -> Timeout<F> {
         timeout_at(deadline, future)
     }
 

@@ -4,8 +4,8 @@ use super::SmolRuntime;
 use super::sync::{AsyncMutex, MpscChannel, WatchChannel};
 use kube_vip_sys::runtime::{sleep, spawn, timeout};
 use openraft::async_runtime::{
-    AsyncRuntime, Mpsc, MpscReceiver as _, MpscSender as _, MpscWeakSender as _, Mutex as _, TryRecvError, Watch,
-    WatchReceiver as _, WatchSender as _,
+    AsyncRuntime, Mpsc, MpscReceiver as _, MpscSender as _, MpscWeakSender as _, Mutex as _,
+    TryRecvError, Watch, WatchReceiver as _, WatchSender as _,
 };
 use smol::future::poll_once;
 use std::cell::{Cell, RefCell};
@@ -21,8 +21,6 @@ fn run<T>(future: impl Future<Output = T>) -> T {
 fn passes_openrafts_test_suite() {
     openraft::testing::runtime::Suite::<SmolRuntime>::test_all();
 }
-
-
 
 #[test]
 fn a_sender_waits_while_the_queue_is_full_and_the_order_is_kept() {
@@ -183,4 +181,3 @@ fn a_mutex_serves_all_waiting_tasks_even_if_one_was_cancelled() {
         assert_eq!(*lock.lock().await, 3);
     });
 }
-

@@ -75,7 +75,7 @@ impl RaftStore {
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
     pub fn reset(&self) {
-self.0.borrowed.take();
+        self.0.borrowed.take();
         drop(self.0.change(|saved| *saved = SavedRaftState::new(saved.node.clone())));
     }
 
@@ -203,7 +203,7 @@ self.0.borrowed.take();
         let saved = self.saved();
         let Some(last) = saved.log.last() else { return Ok(()) };
         state.apply_command(last, command.clone());
-match command {
+        match command {
             _ if state.is_within_limits() => Ok(()),
             ClusterCommand::SetCordon { .. } => {
                 Err("too many nodes are cordoned: uncordon one first".to_string())
@@ -274,7 +274,7 @@ impl StoreInner {
         change: impl FnOnce(&mut SavedRaftState),
     ) -> LocalFuture<io::Result<()>> {
         change(&mut self.saved.borrow_mut());
-        
+
         self.change_count.set(self.change_count.get() + 1);
         self.changed.notify();
         self.flush()
@@ -312,7 +312,7 @@ impl StoreInner {
         change(&mut saved);
         self.replace_file(saved.encode()).await?;
         change(&mut self.saved.borrow_mut());
-        
+
         self.changed.notify();
         Ok(())
     }

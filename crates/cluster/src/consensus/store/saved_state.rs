@@ -246,7 +246,7 @@ impl SavedRaftState {
 
     fn is_valid(&self) -> bool {
         self.applied.is_valid()
-&& self.log.last_purged() <= self.applied.last.as_ref()
+            && self.log.last_purged() <= self.applied.last.as_ref()
             && are_consecutive(self.log.last_purged(), self.log.entries())
             && self.log.memberships().all(|list| is_valid_membership(list.membership()))
     }
