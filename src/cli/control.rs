@@ -173,7 +173,7 @@ pub fn manage_nodes(args: &NodeArgs) -> ProgramExit {
 /// user should do next.
 fn change_nodes(file: &Path, text: &str) -> Result<String, String> {
     let change = NodeChange::parse(text)?;
-    preflight::act_as_writer(file)?;
+    preflight::act_as_writer(file).map_err(|e| e.to_string())?;
     let resolved = load_config(file).map_err(|problems| problems.to_string())?;
     let (config, id) = (&resolved.config, change.node_id());
     let is_witness = match &change {
@@ -201,7 +201,7 @@ fn change_nodes(file: &Path, text: &str) -> Result<String, String> {
     match control_socket::send_command(&config.control_socket, reload) {
         Ok(result) => Ok(format!("{result}\n{next_step}")),
         Err(reason) => {
-            config::write_file(file, &config.text)?;
+            config::write_file(file, &config.text).map_err(|e| e.to_string())?;
             Err(reason)
         }
     }

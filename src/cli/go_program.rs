@@ -228,7 +228,7 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
         let names = names.map(|((name, usual), _)| name.unwrap_or(usual.to_owned())).collect();
         let mut leases = GoProgramLeases::new(names, has_services);
         ask_api_server(kubeconfig, &format!("{LEASE_API}/leases"), &mut |response| {
-            leases.check_abandoned(runtime::now(), response)
+            leases.check_abandoned(runtime::now(), response).map_err(|e| e.to_string())
         });
     }
     if let Some(file) = kubeconfig {
@@ -315,7 +315,8 @@ fn ask_api_server(
         let mut client = ApiClient::new(source, &[]);
         let (request, mut last_problem) = (ApiRequest::get(path), String::new());
         loop {
-            let response = client.send_request(&request, API_TIMEOUT).await;
+            let response =
+                client.send_request(&request, API_TIMEOUT).await.map_err(|e| e.to_string());
             let Err(problem) = response.and_then(|response| check(&response)) else { return };
             if problem != last_problem {
                 eprintln!("kube-vip: {problem}. Trying again every 2 s");

@@ -19,6 +19,7 @@ use kube_vip_config::{
     self as config, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig,
 };
 use kube_vip_status::protocol::ControlCommand;
+use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -168,7 +169,7 @@ fn print_result(result: Result<String, String>) -> ProgramExit {
 }
 
 /// Prints why a command failed.
-fn print_failure(reason: &str) -> ProgramExit {
+fn print_failure(reason: &(impl Display + ?Sized)) -> ProgramExit {
     eprintln!("kube-vip: {reason}");
     ProgramExit::Failed
 }

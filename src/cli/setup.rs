@@ -125,9 +125,9 @@ fn explain_no_network(vip: IpAddr) -> String {
 
 /// Returns the secret of this machine, or a new one.
 fn read_or_create_secret() -> Result<ClusterSecret, String> {
-    match secret::read_secrets(None)?.all.into_iter().next() {
+    match secret::read_secrets(None).map_err(|e| e.to_string())?.all.into_iter().next() {
         Some(secret) => Ok(secret),
-        None => ClusterSecret::random(),
+        None => ClusterSecret::random().map_err(|e| e.to_string()),
     }
 }
 
@@ -384,7 +384,9 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool
     if let Some(file) = file {
         text = std::fs::read_to_string(file)
             .map_err(|e| format!("can't read {}: {e}", file.display()))?;
-    } else if let Some(secret) = secret::read_secrets(None)?.all.into_iter().next() {
+    } else if let Some(secret) =
+        secret::read_secrets(None).map_err(|e| e.to_string())?.all.into_iter().next()
+    {
         return Ok((secret, false));
     } else {
         if io::stdin().is_terminal() {
@@ -398,7 +400,7 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool
             "that isn't the secret. It has 64 digits from 0 to 9 and a to f. {}",
             secret_hint(node)
         )),
-        (Err(reason), _) => Err(reason),
+        (Err(error), _) => Err(error.to_string()),
     }
 }
 

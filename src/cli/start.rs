@@ -93,14 +93,14 @@ pub fn run(args: &StartArgs) -> ProgramExit {
 
 /// If this is root and another user can change the file, becomes that user.
 fn become_writer(file: &Path, overrides: &ConfigOverrides) -> Result<(), String> {
-    let Some(writer) = FileWriter::find(file)? else { return Ok(()) };
+    let Some(writer) = FileWriter::find(file).map_err(|e| e.to_string())? else { return Ok(()) };
     eprintln!("kube-vip: {}", writer.explain());
     let config = config::load(file, overrides).ok().map(|resolved| resolved.config);
     // The directories of a node that runs stay as they are.
     let is_running = |config: &Config| control_socket::check_not_running(&config.control_socket);
-    config.as_ref().map_or(Ok(()), is_running)?;
+    config.as_ref().map_or(Ok(()), is_running).map_err(|e| e.to_string())?;
     writer.make_directories(config.as_ref());
-    writer.take_role()
+    writer.take_role().map_err(|e| e.to_string())
 }
 
 /// Returns the last configuration that worked, if this machine can still run it.

@@ -18,7 +18,7 @@ use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::now;
 use kube_vip_sys::epoll::EpollWaker;
 use kube_vip_sys::process;
-use kube_vip_sys::programs::ProgramSpec;
+use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::reactor::{self, ReplySender, sleep};
 use smol::{LocalExecutor, Task};
 use std::cell::{RefCell, RefMut};
@@ -256,7 +256,7 @@ impl Forwarder {
     pub(super) fn run_program(
         &self,
         program: ProgramSpec,
-        reply: ReplySender<Result<String, String>>,
+        reply: ReplySender<Result<String, ProgramError>>,
     ) {
         if let Some(task) = self.0.spawner.spawn(async move { reply.send(program.run().await) }) {
             task.detach();

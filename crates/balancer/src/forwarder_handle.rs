@@ -5,7 +5,7 @@ use super::queue::BoundedQueue;
 use super::{FailingServices, Forwarder, ForwarderConfig, ForwarderOptions, ListenError};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::epoll::EpollWaker;
-use kube_vip_sys::programs::ProgramSpec;
+use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::reactor::{self, ReplyReceiver, ReplySender};
 
 use std::future::pending;
@@ -171,11 +171,11 @@ impl ForwarderHandle {
     ///
     /// # Errors
     /// Returns an error if the program can't be started or fails.
-    pub async fn run_program(&self, program: ProgramSpec) -> Result<String, String> {
+    pub async fn run_program(&self, program: ProgramSpec) -> Result<String, ProgramError> {
         let ended = self
             .call_forwarder(move |forwarder, reply| forwarder.run_program(program, reply))
             .await;
-        ended.unwrap_or_else(|| Err("can't start it: the forwarder did not answer".into()))
+        ended.unwrap_or(Err(ProgramError::NoForwarder))
     }
 
     /// Runs `query` on the forwarder's thread and returns its result, or None if there is no

@@ -4,6 +4,7 @@
 //! The same file is on every node. It has one secret per line, and two nodes can connect if they
 //! have one in common. So a secret can be replaced without an interruption.
 
+use crate::os_error::OsError;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use std::io::{self, ErrorKind, Read, Write};
@@ -29,6 +30,29 @@ pub struct ClusterSecrets {
     pub all: Vec<ClusterSecret>,
     /// The secret file, if every user of this machine can read it.
     pub world_readable_file: Option<PathBuf>,
+}
+
+/// Why the secrets can't be used. `name` is a file or an environment variable.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error(
+        "{0} does not exist: copy it from another node, or create it with `kube-vip keygen {0}` if this is the first node"
+    )]
+    Missing(PathBuf),
+    #[error(
+        "this user may not read {0}: it should belong to root and to kube-vip's group, with mode 640"
+    )]
+    Forbidden(PathBuf),
+    #[error(transparent)]
+    Unreadable(#[from] OsError),
+    #[error(
+        "line {line} of {name} is not a secret (64 hex digits): create one with `kube-vip keygen`"
+    )]
+    Invalid { name: String, line: usize },
+    #[error("{name} is empty: create a secret with `kube-vip keygen`")]
+    Empty { name: String },
+    #[error("{name} has {count} secrets, but {MAX_SECRETS} is the maximum: remove old ones")]
+    TooMany { name: String, count: usize },
 }
 
 /// Returns random bytes from the kernel, suitable for secrets.
@@ -58,9 +82,9 @@ impl ClusterSecret {
         Self(bytes)
     }
 
-    /// Creates a new secret. An error is a message for the user.
-    pub fn random() -> Result<Self, String> {
-        random_bytes().map(Self).map_err(|e| format!("can't get random numbers: {e}"))
+    /// Creates a new secret.
+    pub fn random() -> Result<Self, OsError> {
+        random_bytes().map(Self).map_err(|e| OsError::new("get random numbers", e))
     }
 
     pub const fn bytes(&self) -> &[u8; 32] {
@@ -90,14 +114,11 @@ impl fmt::Debug for ClusterSecret {
 /// credential, the environment variable, the default file.
 ///
 /// # Errors
-/// A text for the user: what can't be read or used, and how to fix it.
-pub fn read_secrets(file: Option<&Path>) -> Result<ClusterSecrets, String> {
+/// They can't be read or used.
+pub fn read_secrets(file: Option<&Path>) -> Result<ClusterSecrets, SecretError> {
     let credential = || Some(Path::new(&env::var_os("CREDENTIALS_DIRECTORY")?).join("secret"));
     if let Some(file) = file {
-        return read_secret_file(file)?.ok_or_else(|| {
-            let file = file.display();
-            format!("{file} does not exist: copy it from another node, or create it with `kube-vip keygen {file}` if this is the first node")
-        });
+        return read_secret_file(file)?.ok_or_else(|| SecretError::Missing(file.to_owned()));
     }
     if let Some(found) = credential().map(|file| read_secret_file(&file)).transpose()?.flatten() {
         return Ok(found);
@@ -112,17 +133,15 @@ pub fn read_secrets(file: Option<&Path>) -> Result<ClusterSecrets, String> {
 }
 
 /// Returns `None` if there is no such file.
-fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, String> {
+fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, SecretError> {
     let name = path.display().to_string();
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
         Err(e) if e.kind() == ErrorKind::PermissionDenied => {
-            return Err(format!(
-                "this user may not read {name}: it should belong to root and to kube-vip's group, with mode 640"
-            ));
+            return Err(SecretError::Forbidden(path.to_owned()));
         }
-        Err(e) => return Err(format!("can't read {name}: {e}")),
+        Err(e) => return Err(OsError::for_file("read", path, e).into()),
     };
     let all = parse_secrets(&text, &name)?;
     let exposed = fs::metadata(path).is_ok_and(|meta| meta.mode() & 0o4 != 0);
@@ -134,24 +153,21 @@ fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, String> {
 /// # Errors
 /// A line is not a secret, or there are none or too many. `name` is the text's source, for the
 /// message.
-pub fn parse_secrets(text: &str, name: &str) -> Result<Vec<ClusterSecret>, String> {
+pub fn parse_secrets(text: &str, name: &str) -> Result<Vec<ClusterSecret>, SecretError> {
     let lines = text
         .lines()
         .map(str::trim)
         .enumerate()
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let all = lines.map(|(n, line)| {
-        ClusterSecret::parse(line).ok_or_else(|| {
-            format!("line {} of {name} is not a secret (64 hex digits): create one with `kube-vip keygen`", n + 1)
-        })
+        ClusterSecret::parse(line)
+            .ok_or_else(|| SecretError::Invalid { name: name.into(), line: n + 1 })
     });
     let all: Vec<ClusterSecret> = all.collect::<Result<_, _>>()?;
     match all.len() {
-        0 => Err(format!("{name} is empty: create a secret with `kube-vip keygen`")),
+        0 => Err(SecretError::Empty { name: name.into() }),
         1..=MAX_SECRETS => Ok(all),
-        n => Err(format!(
-            "{name} has {n} secrets, but {MAX_SECRETS} is the maximum: remove old ones"
-        )),
+        count => Err(SecretError::TooMany { name: name.into(), count }),
     }
 }
 
@@ -188,7 +204,7 @@ mod tests {
             (&format!("{cut}ä"), "line 1 of f is not a secret"),
             (&format!("{}\n", first.to_hex()).repeat(9), "f has 9 secrets"),
         ] {
-            let why = parse_secrets(text, "f").unwrap_err();
+            let why = parse_secrets(text, "f").unwrap_err().to_string();
             assert!(why.starts_with(expected) && !why.contains(cut), "{why}");
         }
         assert_eq!(format!("{first:?}"), "Secret");

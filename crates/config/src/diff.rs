@@ -3,11 +3,18 @@
 use super::types::Config;
 use std::mem::discriminant;
 
+/// A running node can't apply a change.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a change of {keys} needs a restart. Restart kube-vip, or undo the change")]
+pub struct NeedsRestart {
+    keys: String,
+}
+
 /// Returns the names of the changed keys; empty if there are none.
 ///
 /// # Errors
-/// Some of the changes need a restart. The message names them.
-pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
+/// Some of the changes need a restart.
+pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> {
     let has_new_interface = |vip: &super::VipConfig| {
         new.vips.iter().any(|other| {
             let is_known = !vip.interface.is_empty() && !other.interface.is_empty();
@@ -55,9 +62,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, String> {
     };
     match join_changed(&need_restart) {
         keys if keys.is_empty() => Ok(join_changed(&can_change)),
-        keys => {
-            Err(format!("a change of {keys} needs a restart. Restart kube-vip, or undo the change"))
-        }
+        keys => Err(NeedsRestart { keys }),
     }
 }
 
@@ -98,9 +103,7 @@ loadBalancers:
 
     #[test]
     fn names_changes_and_refuses_those_that_need_a_restart() {
-        let restart_error = |keys: &str| {
-            Err(format!("a change of {keys} needs a restart. Restart kube-vip, or undo the change"))
-        };
+        let restart_error = |keys: &str| Err(NeedsRestart { keys: keys.to_owned() });
         for (from, to, expected) in [
             ("", "", Ok("")),
             ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("addresses")),

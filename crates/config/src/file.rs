@@ -1,6 +1,7 @@
 //! Reads and writes the configuration file.
 
 use super::diagnostics::ConfigProblem;
+use kube_vip_common::os_error::OsError;
 use kube_vip_sys::file::replace_keeping_mode;
 use kube_vip_sys::host;
 use nix::unistd::geteuid;
@@ -52,21 +53,27 @@ pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
     text.lines().find_map(explain_line)
 }
 
+/// This process may change neither a file nor its directory.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "kube-vip (uid {user}) has no permission to write to {directory}. On that machine, run `sudo chown {user} {directory}`, or copy the file there yourself"
+)]
+pub struct NotWritable {
+    user: u32,
+    directory: std::path::PathBuf,
+}
+
 /// Returns an error if [`write_file`] would fail.
 ///
 /// # Errors
-/// A message for the user.
-pub fn check_writable(path: &Path) -> Result<(), String> {
+/// This user has no permission.
+pub fn check_writable(path: &Path) -> Result<(), NotWritable> {
     let directory =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if host::can_write(directory) || File::options().write(true).open(path).is_ok() {
         return Ok(());
     }
-    let user = geteuid();
-    Err(format!(
-        "kube-vip (uid {user}) has no permission to write to {0}. On that machine, run `sudo chown {user} {0}`, or copy the file there yourself",
-        directory.display()
-    ))
+    Err(NotWritable { user: geteuid().as_raw(), directory: directory.to_owned() })
 }
 
 /// Replaces the file atomically, so that a power cut leaves either the old or the new one.
@@ -75,8 +82,8 @@ pub fn check_writable(path: &Path) -> Result<(), String> {
 /// instead.
 ///
 /// # Errors
-/// A message for the user.
-pub fn write_file(path: &Path, text: &str) -> Result<(), String> {
+/// Neither way works.
+pub fn write_file(path: &Path, text: &str) -> Result<(), OsError> {
     let replaced = replace_keeping_mode(path, text.as_bytes());
     let written = replaced.or_else(|_| {
         let mut file = File::options().write(true).open(path)?;
@@ -84,7 +91,7 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), String> {
         file.set_len(text.len() as u64)?;
         file.sync_all()
     });
-    written.map_err(|e| format!("can't write {}: {e}", path.display()))
+    written.map_err(|e| OsError::for_file("write", path, e))
 }
 
 fn decode_text(bytes: Vec<u8>) -> Result<String, ConfigProblem> {

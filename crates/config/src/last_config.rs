@@ -7,6 +7,7 @@
 use super::checked_file::{ResolvedConfig, check_text};
 use super::types::{Config, ConfigOverrides, STATE_ROOT};
 use kube_vip_common::encoding;
+use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_sys::writers::find_open_place;
 use kube_vip_sys::{capabilities, file, host};
@@ -37,8 +38,8 @@ impl LastConfig {
     /// Saves the configuration of a running node. Blocks.
     ///
     /// # Errors
-    /// A message for the user.
-    pub fn save(config: &Config) -> Result<(), String> {
+    /// The file can't be written.
+    pub fn save(config: &Config) -> Result<(), OsError> {
         if config.file.as_os_str().is_empty() || config.file_problem.is_some() {
             return Ok(()); // there is no file, or this is the last configuration already
         }
@@ -55,8 +56,7 @@ impl LastConfig {
             return Ok(());
         }
         let bytes = encoding::encode(&last).unwrap_or_default(); // it only contains types that can be encoded
-        file::replace_private_file(&path, &bytes)
-            .map_err(|e| format!("can't write {}: {e}", path.display()))
+        file::replace_private_file(&path, &bytes).map_err(|e| OsError::for_file("write", &path, e))
     }
 
     /// Finds the last configuration that worked with this file. The newest one, if the file named

@@ -24,6 +24,11 @@ pub enum NodeChange {
     Replace(String, Option<IpAddr>),
 }
 
+/// The nodes with these names have changed at once.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("several nodes have changed: {}. Add, remove or replace one node at a time", .0.join(", "))]
+pub struct SeveralChanges(Vec<String>);
+
 impl NodeChange {
     /// Parses `add ID:ADDRESS`, `remove ID` or `replace ID:ADDRESS`.
     ///
@@ -53,7 +58,7 @@ impl NodeChange {
     pub fn find_change(
         before: &[ClusterNode],
         after: &[ClusterNode],
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, SeveralChanges> {
         let find_address = |nodes: &[ClusterNode], id: &str| {
             nodes.iter().find(|node| node.id == id).map(|node| node.address)
         };
@@ -71,11 +76,7 @@ impl NodeChange {
         let moved = moved.map(|node| Self::Replace(node.id.clone(), Some(node.address.ip())));
         let mut changes: Vec<Self> = added.chain(removed).chain(moved).collect();
         if changes.len() > 1 {
-            let ids: Vec<&str> = changes.iter().map(Self::node_id).collect();
-            return Err(format!(
-                "several nodes have changed: {}. Add, remove or replace one node at a time",
-                ids.join(", ")
-            ));
+            return Err(SeveralChanges(changes.iter().map(|it| it.node_id().to_owned()).collect()));
         }
         Ok(changes.pop())
     }

@@ -180,7 +180,8 @@ impl Daemon {
 
     async fn write_file(&self, text: &str) -> ApplyResult {
         let (path, text) = (self.config.file.clone(), text.to_owned());
-        runtime::run_blocking(move || config::write_file(&path, &text)).await?
+        let write = move || config::write_file(&path, &text).map_err(|e| e.to_string());
+        runtime::run_blocking(write).await.map_err(|e| e.to_string())?
     }
 
     /// Keeps the new configuration if this node reaches a majority some time after the change.

@@ -161,7 +161,9 @@ impl Daemon {
                 let balancer = balancer.clone();
                 Box::new(move |program| {
                     let balancer = balancer.clone();
-                    Box::pin(async move { balancer.run_program(program).await })
+                    Box::pin(async move {
+                        balancer.run_program(program).await.map_err(|e| e.to_string())
+                    })
                 })
             },
             run,
@@ -196,8 +198,8 @@ impl Daemon {
         let path = &self.config.control_socket;
         loop {
             let start = || {
-                let socket = control_socket::bind(path)?;
-                let listeners = socket.clone_listeners()?;
+                let socket = control_socket::bind(path).map_err(|e| e.to_string())?;
+                let listeners = socket.clone_listeners().map_err(|e| e.to_string())?;
                 Ok((socket, listeners))
             };
             let (socket, listeners) = self.off_parts.start("the control socket", start).await;
@@ -217,7 +219,8 @@ impl Daemon {
     /// Starts the status page, if that is configured.
     async fn serve_page(self: Rc<Self>) {
         if let Some(address) = self.config.page {
-            let start = || page::start(address, &self.config.control_socket);
+            let start =
+                || page::start(address, &self.config.control_socket).map_err(|e| e.to_string());
             self.off_parts.start("the status page", start).await;
         }
     }
@@ -304,7 +307,7 @@ impl Daemon {
         let result = self
             .wait_for_stop_signal(&signals)
             .or(self.node.wait_for_end())
-            .or(launcher::wait_for_exit())
+            .or(async { launcher::wait_for_exit().await.map_err(|e| e.to_string()) })
             .await;
         match &result {
             Ok(()) => info!("stopping: received a signal"),

@@ -70,7 +70,7 @@ impl Daemon {
             loaded
         })
         .await
-        .flatten();
+        .map_err(|e| e.to_string())?;
         let (config, warnings, fingerprint) = loaded?;
         if checked_fingerprint.is_some_and(|checked| checked != fingerprint) {
             return Err(format!(
@@ -95,7 +95,7 @@ impl Daemon {
             .await
             .map_err(|why| format!("nothing has changed: {why}"))?;
         let failed = |why: String| format!("nothing has changed: {file}: {why}");
-        let changes = diff::list_changes(&running, &new).map_err(failed)?;
+        let changes = diff::list_changes(&running, &new).map_err(|e| failed(e.to_string()))?;
         self.apply_config(new).await.map_err(failed)?;
         self.save_config().await;
         launcher::reload_programs();

@@ -70,8 +70,8 @@ impl Daemon {
             ))
         })?;
         let nodes = |config| settings::all_nodes(config).cloned().collect::<Vec<ClusterNode>>();
-        if let Some(change) =
-            NodeChange::find_change(&nodes(&running), &nodes(&new)).map_err(failed)?
+        if let Some(change) = NodeChange::find_change(&nodes(&running), &nodes(&new))
+            .map_err(|e| failed(e.to_string()))?
         {
             self.check_node_change(&change).await.map_err(failed)?;
         }
@@ -146,7 +146,8 @@ impl Daemon {
             std::fs::read_to_string(&path)
                 .map_err(|e| format!("can't read {}: {e}", path.display()))
         })
-        .await?
+        .await
+        .map_err(|e| e.to_string())?
     }
 
     /// Asks all nodes that are in both configurations whether they can use the new one. Returns the
@@ -215,7 +216,9 @@ impl Daemon {
     /// Checks whether this node can use a configuration.
     pub(super) async fn check_config(&self, text: String) -> Result<Config, String> {
         let running = (**self.running.borrow()).clone();
-        runtime::run_blocking(move || check_config_text(&running, &text)).await?
+        runtime::run_blocking(move || check_config_text(&running, &text))
+            .await
+            .map_err(|e| e.to_string())?
     }
 
     /// Starts to follow the configuration in the log, and to answer the peers' requests about it.
@@ -281,7 +284,7 @@ fn check_config_text(running: &Config, text: &str) -> Result<Config, String> {
         .and_then(|resolved| preflight::check_machine(resolved, Some(running)))
         .map_err(|problems| problems.to_string())?;
     let ResolvedConfig { config, .. } = resolved;
-    diff::list_changes(running, &config)?;
+    diff::list_changes(running, &config).map_err(|e| e.to_string())?;
     let own_text =
         std::fs::read_to_string(path).map_err(|e| format!("can't read {}: {e}", path.display()))?;
     if own_text == text {
@@ -307,7 +310,7 @@ fn check_config_text(running: &Config, text: &str) -> Result<Config, String> {
     if own_text != *running.text {
         return Err(edited_file_error(running));
     }
-    config::check_writable(path)?;
+    config::check_writable(path).map_err(|e| e.to_string())?;
     Ok(config)
 }
 

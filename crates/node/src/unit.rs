@@ -241,7 +241,7 @@ fn is_denied(error: &str) -> bool {
 /// Kills the units that an earlier run left behind. Returns a line about each.
 pub fn kill_units(config: &Config) -> Vec<String> {
     let run_program: ProgramRunner =
-        Box::new(|program| Box::pin(async move { program.run().await }));
+        Box::new(|program| Box::pin(async move { program.run().await.map_err(|e| e.to_string()) }));
     let _entered = runtime::enter_env(runtime::real_env(Rc::default())); // for timers
     let kill = |unit: &String| {
         let mut whole = WholeUnit::new(unit, &run_program);

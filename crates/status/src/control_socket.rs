@@ -8,6 +8,7 @@ use super::protocol::{
     MAX_CONTROL_REQUEST_BYTES, OutputFormat, QueryResult, StatusQuery,
 };
 use super::{AddressStatus, NodeStatus, explanation, metrics, table, timeline};
+use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::MAX_DRAIN_TIMEOUT;
 use kube_vip_config::MAX_LEASE;
 use kube_vip_config::socket_path::{connect, second_path};
@@ -63,20 +64,33 @@ pub struct ControlSocket {
     inode: u64,
 }
 
+/// Why a daemon can't have its control socket.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    #[error(
+        "kube-vip is already running and uses {0}. Stop it first, or give this node another id"
+    )]
+    Running(PathBuf),
+    #[error("{0} exists, but isn't a socket. Remove it")]
+    NotASocket(PathBuf),
+    #[error(transparent)]
+    Os(#[from] OsError),
+}
+
 /// Creates the control socket. Replaces one that an earlier run left behind.
 ///
 /// If the usual directory can't be used, because `/run` is full or a clean-up job has removed the
 /// directory, the socket is in the default state directory.
 ///
 /// # Errors
-/// A message for the user, also if the node is already running.
-pub fn bind(path: &Path) -> Result<ControlSocket, String> {
+/// It can't be created, or the node is already running.
+pub fn bind(path: &Path) -> Result<ControlSocket, BindError> {
     check_not_running(path)?;
     bind_at(path).or_else(|reason| bind_at(&second_path(path)).map_err(|_| reason))
 }
 
-fn bind_at(path: &Path) -> Result<ControlSocket, String> {
-    let describe_error = |e: io::Error| format!("can't create {}: {e}", path.display());
+fn bind_at(path: &Path) -> Result<ControlSocket, BindError> {
+    let describe_error = |e| OsError::for_file("create", path, e);
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).map_err(describe_error)?;
     }
@@ -90,26 +104,20 @@ fn bind_at(path: &Path) -> Result<ControlSocket, String> {
 }
 
 /// Returns an error if a node with this control socket is running.
-///
-/// # Errors
-/// A message for the user.
-pub fn check_not_running(path: &Path) -> Result<(), String> {
+pub fn check_not_running(path: &Path) -> Result<(), BindError> {
     match connect(path) {
-        Ok(_) => Err(format!(
-            "kube-vip is already running and uses {}. Stop it first, or give this node another id",
-            path.display()
-        )),
+        Ok(_) => Err(BindError::Running(path.to_owned())),
         Err(_) => Ok(()),
     }
 }
 
-fn remove_stale_socket(path: &Path) -> Result<(), String> {
+fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
     let Ok(meta) = std::fs::symlink_metadata(path) else { return Ok(()) };
     if !meta.file_type().is_socket() {
-        return Err(format!("{} exists, but isn't a socket. Remove it", path.display()));
+        return Err(BindError::NotASocket(path.to_owned()));
     }
     std::fs::remove_file(path)
-        .map_err(|e| format!("can't remove the old control socket {}: {e}", path.display()))
+        .map_err(|e| OsError::for_file("remove the old control socket", path, e).into())
 }
 
 /// Removes the socket when the daemon stops.
@@ -121,9 +129,9 @@ pub fn remove(path: &Path) {
 
 impl ControlSocket {
     /// Returns a descriptor for each [`serve_clients`].
-    pub fn clone_listeners(&self) -> Result<Vec<UnixListener>, String> {
+    pub fn clone_listeners(&self) -> Result<Vec<UnixListener>, OsError> {
         let listeners = (0..MAX_CONTROL_CLIENTS).map(|_| self.listener.try_clone());
-        listeners.collect::<Result<_, _>>().map_err(|e| format!("can't share it: {e}"))
+        listeners.collect::<Result<_, _>>().map_err(|e| OsError::new("share it", e))
     }
 
     /// Returns false if somebody has removed or replaced the socket.

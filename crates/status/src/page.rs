@@ -32,16 +32,22 @@ const MAX_PAGE_REQUEST_BYTES: usize = 16 << 10;
 /// How long a response of the daemon is cached.
 const PAGE_CACHE_DURATION: Duration = Duration::from_millis(500);
 
+/// The page can't be served.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "can't serve the status page on {address}: {cause}. Choose another `page` in the configuration"
+)]
+pub struct PageError {
+    address: SocketAddr,
+    cause: io::Error,
+}
+
 /// Starts serving the page, on its own thread with a lower priority than the daemon.
 ///
 /// # Errors
 /// The address can't be used.
-pub fn start(address: SocketAddr, socket: &Path) -> Result<(), String> {
-    let describe_error = |e: io::Error| {
-        format!(
-            "can't serve the status page on {address}: {e}. Choose another `page` in the configuration"
-        )
-    };
+pub fn start(address: SocketAddr, socket: &Path) -> Result<(), PageError> {
+    let describe_error = |cause| PageError { address, cause };
     let listener = TcpListener::from(tcp::listen(address, true, 128).map_err(describe_error)?);
     let server = PageServer { socket: socket.to_owned(), cached: RefCell::default() };
     let serve = move || {

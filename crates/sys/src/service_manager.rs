@@ -1,6 +1,7 @@
 //! Notifies the service manager that started this program, with the protocol of sd_notify(3):
 //! datagrams of `KEY=value` lines.
 
+use kube_vip_common::os_error::OsError;
 use std::env;
 use std::ffi::OsStr;
 use std::io;
@@ -29,7 +30,7 @@ impl ServiceManager {
     ///
     /// # Errors
     /// If the variables are set but notifications can't be sent.
-    pub fn take_from_environment() -> Result<Option<Self>, String> {
+    pub fn take_from_environment() -> Result<Option<Self>, OsError> {
         let [socket, usec, pid] = NOTIFY_VARIABLES.map(env::var_os);
         // SAFETY: the caller has only one thread, so nothing else reads the environment now.
         NOTIFY_VARIABLES.iter().for_each(|name| unsafe { env::remove_var(name) });
@@ -37,7 +38,10 @@ impl ServiceManager {
         let watchdog = parse_watchdog(usec.as_deref(), pid.as_deref(), std::process::id());
         let opened = parse_address(&name).and_then(|address| Self::open(address, watchdog));
         opened.map(Some).map_err(|e| {
-            format!("can't notify the service manager at NOTIFY_SOCKET={}: {e}", name.display())
+            OsError::new(
+                format!("notify the service manager at NOTIFY_SOCKET={}", name.display()),
+                e,
+            )
         })
     }
 

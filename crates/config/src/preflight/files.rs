@@ -92,7 +92,7 @@ pub(super) fn check_root_is_safe(
             ("", Some(text))
         }
         Some(_) => match FileWriter::find(&config.file) {
-            Err(reason) => ("", Some(reason)),
+            Err(error) => ("", Some(error.to_string())),
             Ok(writer) => {
                 let other = writer.filter(|writer| config.user.is_some() && writer.uid != daemon);
                 ("user", other.map(|writer| writer.explain() + ". Remove this key"))

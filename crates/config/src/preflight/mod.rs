@@ -8,7 +8,7 @@ mod requirements; // everything that can be judged from `MachineFacts` alone
 mod rights; // as whom root acts if other users can change the file
 
 pub use files::find_replaceable_program;
-pub use rights::{FileWriter, act_as_writer, make_directories};
+pub use rights::{FileWriter, WriterError, act_as_writer, make_directories};
 
 pub use listeners::{advise_on_listeners, name_server_redirects};
 
@@ -166,7 +166,7 @@ fn find_secrets(config: &Config, running: Option<&Config>) -> Result<ClusterSecr
         // The daemon has given up the right to read it. The next start has it again.
         return Ok(ClusterSecrets { all: running.secrets.clone(), world_readable_file: None });
     }
-    let secrets = secret::read_secrets(config.secret_file.as_deref())?;
+    let secrets = secret::read_secrets(config.secret_file.as_deref()).map_err(|e| e.to_string())?;
     let had_secret = || match running {
         Some(running) => !running.secrets.is_empty(),
         None => LastConfig::find(&config.file).is_some_and(|last| !last.secrets().is_empty()),

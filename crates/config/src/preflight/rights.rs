@@ -20,13 +20,26 @@ pub struct FileWriter {
     place: PathBuf,
 }
 
+/// Why this process can't act as the user who can change a file.
+#[derive(Debug, thiserror::Error)]
+pub enum WriterError {
+    #[error("{0} doesn't exist")]
+    Missing(PathBuf),
+    #[error(
+        "other users can change {place}, and so could run any program as root. Give it to the user that kube-vip should run as, or run {advice}"
+    )]
+    Several { place: PathBuf, advice: String },
+    #[error(transparent)]
+    CantBecome(std::io::Error),
+}
+
 impl FileWriter {
     /// Returns `None` if only root can change the file, or if this process can't become another
     /// user. It is then the daemon's user itself, as in a container.
     ///
     /// # Errors
-    /// Others can change the file, but they aren't one user. The message is for the user.
-    pub fn find(file: &Path) -> Result<Option<Self>, String> {
+    /// Others can change the file, but they aren't one user.
+    pub fn find(file: &Path) -> Result<Option<Self>, WriterError> {
         let place = find_untrusted(file).filter(|_| capabilities::can_change_user());
         let Some(place) = place else { return Ok(None) };
         let uid = match place.writer {
@@ -36,21 +49,17 @@ impl FileWriter {
         };
         match uid {
             Some(uid) => Ok(Some(Self { uid, place: place.path })),
-            None if !place.path.exists() => Err(format!("{} doesn't exist", file.display())),
-            None => Err(format!(
-                "other users can change {}, and so could run any program as root. Give it to the user that kube-vip should run as, or run {}",
-                place.path.display(),
-                place.advice()
-            )),
+            None if !place.path.exists() => Err(WriterError::Missing(file.to_owned())),
+            None => Err(WriterError::Several { advice: place.advice(), place: place.path }),
         }
     }
 
     /// Makes this process that user for good, with only the capabilities for addresses.
     ///
     /// # Errors
-    /// A message for the user.
-    pub fn take_role(&self) -> Result<(), String> {
-        capabilities::become_keeper_user(&self.uid.to_string()).map_err(|e| e.to_string())
+    /// The kernel refuses.
+    pub fn take_role(&self) -> Result<(), WriterError> {
+        capabilities::become_keeper_user(&self.uid.to_string()).map_err(WriterError::CantBecome)
     }
 
     /// Creates the default directories for this user. `config` isn't trusted, so nothing that it
@@ -78,8 +87,8 @@ impl FileWriter {
 /// Becomes the [`FileWriter`] of `file`, if there is one. Call it before reading the file.
 ///
 /// # Errors
-/// A message for the user.
-pub fn act_as_writer(file: &Path) -> Result<(), String> {
+/// There are several, or the kernel refuses.
+pub fn act_as_writer(file: &Path) -> Result<(), WriterError> {
     FileWriter::find(file)?.map_or(Ok(()), |writer| writer.take_role())
 }
 

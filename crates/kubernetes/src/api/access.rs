@@ -27,6 +27,11 @@ pub enum ApiAccessSource {
     Kubeconfig(PathBuf),
 }
 
+/// Nothing says where the API server is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("kube-vip doesn't run in a Pod, and no kubeconfig is set")]
+pub struct NoApiAccess;
+
 impl ApiAccessSource {
     /// Returns the source for a Pod, from its environment variables. Returns `None` outside of a
     /// Pod.
@@ -40,12 +45,9 @@ impl ApiAccessSource {
     ///
     /// # Errors
     /// There is neither.
-    pub fn from_kubeconfig_or_pod(kubeconfig: Option<&Path>) -> Result<Self, String> {
+    pub fn from_kubeconfig_or_pod(kubeconfig: Option<&Path>) -> Result<Self, NoApiAccess> {
         let pod = || Self::from_pod(|name| std::env::var(name).ok());
-        kubeconfig
-            .map(|path| Self::Kubeconfig(path.to_owned()))
-            .or_else(pod)
-            .ok_or_else(|| "kube-vip doesn't run in a Pod, and no kubeconfig is set".into())
+        kubeconfig.map(|path| Self::Kubeconfig(path.to_owned())).or_else(pod).ok_or(NoApiAccess)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Sends one request at a time, over one connection that stays open.
 
 use super::access::{ApiAccess, ApiAccessSource, ApiServer, is_floating, super_admin_file};
+use super::error::ApiError;
 use super::http::{self, ApiRequest, ApiResponse, ResponseBody, ResponseHead};
 use super::tls::{self, TlsStream};
 use kube_vip_sys::clock::Instant;
@@ -63,11 +64,12 @@ impl ApiClient {
         &mut self,
         request: &ApiRequest,
         limit: Duration,
-    ) -> Result<ApiResponse, String> {
+    ) -> Result<ApiResponse, ApiError> {
         let response = runtime::timeout(limit, self.read_response(request)).await;
         response
             .unwrap_or_else(|_| Err(format!("no answer within {} ms", limit.as_millis())))
             .inspect_err(|_| self.drop_connection())
+            .map_err(ApiError::from)
     }
 
     /// Closes the connection. The next one tries another server first.
@@ -171,8 +173,9 @@ impl ApiClient {
 
     async fn connect(&mut self) -> Result<ApiConnection, String> {
         let (source, uses_super_admin) = (self.source.clone(), self.uses_super_admin);
-        let access =
-            runtime::run_blocking(move || ApiAccess::read(&source, uses_super_admin)).await??;
+        let access = runtime::run_blocking(move || ApiAccess::read(&source, uses_super_admin))
+            .await
+            .map_err(|e| e.to_string())??;
         let config = tls::client_config(&access)?;
         let mut problems = Vec::new();
         for offset in 0..access.servers.len() {
@@ -225,7 +228,9 @@ async fn resolve_server(server: &ApiServer) -> Result<SocketAddr, String> {
         return Ok(SocketAddr::new(address, server.port));
     }
     let host = server.host.clone();
-    let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await?;
+    let found = runtime::run_blocking(move || name_lookup::look_up_host(&host))
+        .await
+        .map_err(|e| e.to_string())?;
     let found = found.map_err(|e| e.to_string())?;
     Ok(SocketAddr::new(*found.first().ok_or("its name has no IP address")?, server.port))
 }

@@ -80,6 +80,8 @@ impl fmt::Display for ApiError {
     }
 }
 
+impl std::error::Error for ApiError {}
+
 /// Returns the shell command that grants the missing permission.
 fn grant_command(refusal: &str) -> Option<String> {
     let mut quoted = refusal.split(" is forbidden: ").nth(1)?.split('"').skip(1).step_by(2);

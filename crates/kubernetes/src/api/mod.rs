@@ -11,8 +11,9 @@ pub mod thread_channel; // passes messages between threads
 pub mod tls; // encrypted connections
 pub(super) mod watch; // follows the changes in a collection
 
-pub use access::{ApiAccessSource, pod_namespace};
+pub use access::{ApiAccessSource, NoApiAccess, pod_namespace};
 pub use client::ApiClient;
+pub use error::ApiError;
 pub use http::{ApiRequest, ApiResponse};
 pub use objects::ObjectMeta;
 pub use watch::{CollectionWatch, ObjectEvent};

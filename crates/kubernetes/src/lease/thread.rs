@@ -106,7 +106,7 @@ async fn send_lease_requests(
             {
                 Ok(response) => parse_response(&ask, &response)
                     .ok_or_else(|| ApiError::from_response(&response)),
-                Err(why) => Err(ApiError::from(why)),
+                Err(error) => Err(error),
             };
             out.push(LeaseEvent::Watched(WatchEvent::Response(answer.unwrap_or_else(|problem| {
                 problem.log_error(&format!("{} the Lease {}", request_verb(&ask), spec.name));

@@ -78,6 +78,16 @@ struct LeaseList {
     items: Vec<LeaseObject>,
 }
 
+/// Why it isn't certain that the Go program is gone.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MayBeRunning {
+    /// With the message of the API server.
+    #[error("can't see if the Go program is still running: {0}")]
+    NoList(String),
+    #[error("the Go program may still use the Lease {0}")]
+    UsesLease(String),
+}
+
 impl GoProgramLeases {
     pub fn new(names: Vec<String>, has_services: bool) -> Self {
         Self { names, has_services, observers: BTreeMap::new() }
@@ -88,10 +98,13 @@ impl GoProgramLeases {
     ///
     /// # Errors
     /// Why that isn't certain yet.
-    pub fn check_abandoned(&mut self, now: Instant, response: &ApiResponse) -> Result<(), String> {
-        let list: LeaseList = serde_json::from_slice(&response.body).map_err(|_| {
-            format!("can't see if the Go program is still running: {}", response.error_message())
-        })?;
+    pub fn check_abandoned(
+        &mut self,
+        now: Instant,
+        response: &ApiResponse,
+    ) -> Result<(), MayBeRunning> {
+        let list: LeaseList = serde_json::from_slice(&response.body)
+            .map_err(|_| MayBeRunning::NoList(response.error_message()))?;
         let mut result = Ok(());
         for lease in list.items {
             let name = &lease.metadata.name;
@@ -105,7 +118,7 @@ impl GoProgramLeases {
             let Some(found) = lease.into_record().filter(is_foreign) else { continue };
             let observer = self.observers.entry(key.clone()).or_default();
             if observer.observe(now, Some(found)) == LeaseState::Taken {
-                result = Err(format!("the Go program may still use the Lease {key}"));
+                result = Err(MayBeRunning::UsesLease(key));
             }
         }
         result

@@ -15,7 +15,7 @@ mod node_list; // what the Secret contains, and who writes what (pure)
 mod saved; // the last list, for a restart
 mod thread; // reads and writes the Secret on a thread of its own
 
-pub use go_program::{CLOSED_BY, GoProgramLeases, LEASE_NAMES};
+pub use go_program::{CLOSED_BY, GoProgramLeases, LEASE_NAMES, MayBeRunning};
 pub use node_list::{FoundNode, FoundNodes};
 pub use saved::discard_foreign_state;
 pub use thread::{NodesEvent, NodesThreadSettings, start_nodes_thread};

@@ -2,6 +2,7 @@
 
 use super::node_list::FoundNodes;
 use crate::api::access::{ApiAccess, ApiAccessSource};
+use kube_vip_common::os_error::OsError;
 use kube_vip_holds::fingerprint;
 use kube_vip_sys::file;
 use nix::errno::Errno;
@@ -29,12 +30,11 @@ impl FoundNodes {
     /// the file, because it contains the nodes' secret. Blocks.
     ///
     /// # Errors
-    /// A message for the user.
-    pub fn save(&self, state_dir: &Path) -> Result<(), String> {
+    /// The file can't be written.
+    pub fn save(&self, state_dir: &Path) -> Result<(), OsError> {
         let path = state_dir.join(FILE_NAME);
         let json = serde_json::to_vec(&self.to_data()).unwrap_or_default(); // it only has texts
-        file::replace_private_file(&path, &json)
-            .map_err(|e| format!("can't write {}: {e}", path.display()))
+        file::replace_private_file(&path, &json).map_err(|e| OsError::for_file("write", &path, e))
     }
 }
 
@@ -96,8 +96,8 @@ fn read_owner(state_dir: &Path) -> String {
 /// Deletes the state if the last run has found that it belongs to another cluster. Returns true then.
 ///
 /// # Errors
-/// It can't be deleted. The message is for the user.
-pub fn discard_foreign_state(state_dir: &Path) -> Result<bool, String> {
+/// It can't be deleted.
+pub fn discard_foreign_state(state_dir: &Path) -> Result<bool, OsError> {
     // This may be root, and the daemon's user may replace the directory by a link meanwhile. So only
     // files beside the mark are deleted.
     let Ok(directory) = nix::fcntl::open(state_dir, OFlag::O_DIRECTORY, Mode::empty()) else {
@@ -111,10 +111,9 @@ pub fn discard_foreign_state(state_dir: &Path) -> Result<bool, String> {
         if let Err(e) = unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir)
             && e != Errno::ENOENT
         {
-            return Err(format!(
-                "can't delete {}, which is from an earlier cluster: {e}",
-                state_dir.join(name).display()
-            ));
+            let path = state_dir.join(name);
+            let action = format!("delete {}, which is from an earlier cluster", path.display());
+            return Err(OsError::new(action, e));
         }
     }
     Ok(true)

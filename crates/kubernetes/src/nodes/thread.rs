@@ -378,7 +378,7 @@ async fn is_preferred_voter(client: &mut ApiClient, me: &str) -> bool {
                 return nodes.is_empty() || nodes.iter().any(|node| node.metadata.name == me);
             }
             Ok(response) => ApiError::from_response(&response),
-            Err(why) => ApiError::from(why),
+            Err(error) => error,
         };
         error.log_error("find out whether this node belongs to the control plane");
         if error.is_refusal {

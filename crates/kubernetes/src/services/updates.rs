@@ -123,14 +123,14 @@ pub async fn write_event(client: &mut ApiClient, event: &ApiRequest) -> Result<(
 /// The request should be tried again.
 async fn check_response(
     request: &ApiRequest,
-    result: Result<ApiResponse, String>,
+    result: Result<ApiResponse, ApiError>,
 ) -> Result<(), ApiError> {
     let error = match result {
         Ok(response) if response.is_success() || matches!(response.status, 404 | 409) => {
             return Ok(());
         }
         Ok(response) => ApiError::from_response(&response),
-        Err(why) => ApiError::from(why),
+        Err(error) => error,
     };
     error.log_error(&format!("write {}", request.path));
     runtime::sleep(error.retry_after).await;

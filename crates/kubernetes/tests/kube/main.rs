@@ -57,13 +57,14 @@ fn expired_tokens_are_read_again_and_incomplete_responses_are_errors() {
         let broken = client
             .send_request(&ApiRequest::get("/breaks"), LIMIT)
             .await
-            .expect_err("half an answer");
+            .expect_err("half an answer")
+            .message;
         assert!(broken.contains("middle of a response") || broken.contains("broke"), "{broken}");
         let silent = client
             .send_request(&ApiRequest::get("/silent"), Duration::from_millis(300))
             .await
             .expect_err("no answer");
-        assert_eq!(silent, "no answer within 300 ms");
+        assert_eq!(silent.message, "no answer within 300 ms");
         let request = ApiRequest::get("/silent");
         let ended =
             runtime::timeout(Duration::from_millis(300), client.send_request(&request, LIMIT));

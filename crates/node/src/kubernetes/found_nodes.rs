@@ -27,7 +27,8 @@ impl Daemon {
         let has_log = Arc::new(AtomicBool::new(false));
         let start = || {
             start_nodes_thread(NodesThreadSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
+                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())
+                    .map_err(|e| e.to_string())?,
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
                 me: self.node.me.to_string(),
                 address: self.config.local.address,
@@ -95,7 +96,9 @@ impl Daemon {
         let directory = self.config.state_dir.clone();
         // First, because the keeper reads it too.
         let saved = runtime::run_blocking(move || found.save(&directory)).await;
-        if let Err(why) = saved.flatten() {
+        if let Err(why) =
+            saved.map_err(|e| e.to_string()).and_then(|saved| saved.map_err(|e| e.to_string()))
+        {
             warn!("{why}. This node can't restart while no API server answers");
         }
         if new == *running {

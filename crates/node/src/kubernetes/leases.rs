@@ -82,7 +82,8 @@ impl Leases {
     pub fn start(node: &Rc<Node>, config: &Config) -> Result<(), String> {
         for (lease, name) in node.leases.all().zip(LEASE_NAMES) {
             let inbox = start_lease_thread(LeaseThreadSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?,
+                source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())
+                    .map_err(|e| e.to_string())?,
                 namespace: LEASE_NAMESPACE.into(),
                 name: name.into(),
                 floating: config.vips.iter().map(|vip| vip.address).collect(),

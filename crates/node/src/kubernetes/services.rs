@@ -149,7 +149,8 @@ impl Daemon {
         }
         let start = || {
             start_service_thread(ServiceControllerSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
+                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())
+                    .map_err(|e| e.to_string())?,
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
                 allowed: parse_ranges(self.config.services.as_deref()),
             })
@@ -210,7 +211,7 @@ impl Daemon {
         let result = match written {
             Ok(Ok(())) => self.apply_service_addresses().await,
             Ok(Err(e)) => Err(e.to_string()),
-            Err(lost) => Err(lost),
+            Err(lost) => Err(lost.to_string()),
         };
         let max = max_service_addresses(&self.config);
         match &result {

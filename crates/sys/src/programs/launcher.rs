@@ -12,6 +12,7 @@
 //!
 //! The launcher and its programs end with the daemon. If the launcher ends first, the daemon stops.
 
+use super::ProgramError;
 use crate::capabilities::{self, UserLogin};
 use crate::reactor::{self, AsyncFd};
 use crate::{ipc, process};
@@ -91,21 +92,24 @@ pub fn reload_programs() {
     }
 }
 
+/// The launcher is gone, so no program with a `user` can run any more.
+#[derive(Debug, thiserror::Error)]
+#[error("the process that runs programs as their `user` has ended ({0})")]
+pub struct LauncherEnded(io::Error);
+
 /// Waits until the launcher ends, which happens before the daemon's end only if something kills it.
 ///
 /// # Errors
-/// Always: the error describes the end for the log.
-pub async fn wait_for_exit() -> Result<(), String> {
+/// Always.
+pub async fn wait_for_exit() -> Result<(), LauncherEnded> {
     let Some(launcher) = LAUNCHER.get() else { return pending().await };
     let received = async {
         AsyncFd::new(launcher.try_clone()?)?
             .read_with(|launcher| ipc::receive(launcher, &mut [0]))
             .await
     };
-    let reason = received
-        .await
-        .map_or_else(|e: io::Error| e.to_string(), |_| "it sent an unexpected message".to_owned());
-    Err(format!("the process that runs programs as their `user` has ended ({reason})"))
+    let cause = received.await.err();
+    Err(LauncherEnded(cause.unwrap_or_else(|| io::Error::other("it sent an unexpected message"))))
 }
 
 /// Runs a program through the launcher. Dropping the future kills the program.
@@ -113,14 +117,17 @@ pub(super) async fn run_as_user(
     user: &str,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<(), String> {
+) -> Result<(), ProgramError> {
     match LAUNCHER.get() {
         Some(launcher) => request_launch(launcher, user, command, variables).await,
-        None => Err(format!(
-            "can't run {} as {user}: root must start kube-vip for that, without --disableVIP",
-            command[0]
-        )),
+        None => {
+            Err(cant_run(user, command, "root must start kube-vip for that, without --disableVIP"))
+        }
     }
+}
+
+fn cant_run(user: &str, command: &[String], why: &str) -> ProgramError {
+    ProgramError::CantRun { what: format!("{} as {user}", command[0]), why: why.to_owned() }
 }
 
 async fn request_launch(
@@ -128,7 +135,7 @@ async fn request_launch(
     user: &str,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<(), String> {
+) -> Result<(), ProgramError> {
     let launched = async {
         let (own_end, launcher_end) = ipc::socket_pair()?;
         let program = (user.to_owned(), command.to_vec());
@@ -140,9 +147,7 @@ async fn request_launch(
         let (n, _) = own_end.read_with(|end| ipc::receive(end, &mut buffer)).await?;
         encoding::decode(&buffer[..n]).map_err(io::Error::other)
     };
-    launched
-        .await
-        .unwrap_or_else(|e: io::Error| Err(format!("can't run {} as {user}: {e}", command[0])))
+    launched.await.unwrap_or_else(|e: io::Error| Err(cant_run(user, command, &e.to_string())))
 }
 
 /// The launcher's main loop. Returns when the daemon closes its socket.
@@ -202,9 +207,9 @@ async fn handle_request(
     let caller = AsyncFd::new(caller)?;
     let finished = async {
         // These errors don't repeat anything from the request: an attacker may have written it.
-        let login = login.ok_or("the configuration doesn't allow this program for this user")?;
+        let login = login.ok_or(ProgramError::NotAllowed)?;
         if !request.variables.iter().all(|(name, value)| is_allowed_variable(name, value)) {
-            return Err("a variable isn't allowed or has an invalid value".to_owned());
+            return Err(ProgramError::InvalidVariable);
         }
         let _slot = slots.acquire().await;
         // If the caller has given up meanwhile, the program must not start any more: the address
@@ -214,12 +219,12 @@ async fn handle_request(
                 let (_, command) = &request.program;
                 super::run_as_login(Some(&login), command, &request.variables).await.map(drop)
             }
-            _ => Err(String::new()),
+            _ => Err(ProgramError::Cancelled),
         }
     };
     let cancelled = async {
         let _ = caller.read_with(|caller| ipc::receive(caller, &mut [0])).await;
-        Err(String::new())
+        Err(ProgramError::Cancelled)
     };
     let result = or(finished, cancelled).await;
     ipc::send(caller.get_ref(), &encoding::encode(&result).unwrap_or_default(), None)
@@ -238,8 +243,6 @@ fn is_allowed_variable(name: &str, value: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const NOT_ALLOWED: &str = "the configuration doesn't allow this program for this user";
 
     fn own_user() -> String {
         nix::unistd::getuid().to_string()
@@ -264,7 +267,7 @@ mod tests {
         result
     }
 
-    fn launch(daemon: &OwnedFd, user: &str, command: &[&str]) -> Result<(), String> {
+    fn launch(daemon: &OwnedFd, user: &str, command: &[&str]) -> Result<(), ProgramError> {
         let (_, command) = own_command(command);
         reactor::block_on(request_launch(daemon, user, &command, &[])).expect("epoll works")
     }
@@ -273,19 +276,20 @@ mod tests {
     fn only_programs_of_the_configuration_run_and_only_as_their_user() {
         with_launcher("/no/old", "/no/new", |daemon| {
             let is_started = |program: &str| {
-                launch(daemon, &own_user(), &[program])
-                    .is_err_and(|error| error.starts_with(&format!("can't run {program}: ")))
+                launch(daemon, &own_user(), &[program]).is_err_and(|error| {
+                    error.to_string().starts_with(&format!("can't run {program}: "))
+                })
             };
             assert!(is_started("/no/old"));
-            assert_eq!(launch(daemon, "4294967294", &["/no/old"]), Err(NOT_ALLOWED.into()));
+            assert_eq!(launch(daemon, "4294967294", &["/no/old"]), Err(ProgramError::NotAllowed));
             assert!(is_started("/no/new"), "an unknown program makes the launcher reload");
-            assert_eq!(launch(daemon, &own_user(), &["/no/old"]), Err(NOT_ALLOWED.into()));
+            assert_eq!(launch(daemon, &own_user(), &["/no/old"]), Err(ProgramError::NotAllowed));
         });
         let after_reload = with_launcher("/no/old", "/no/new", |daemon| {
             ipc::send(daemon, &[0], None).expect("the launcher runs");
             launch(daemon, &own_user(), &["/no/old"])
         });
-        assert_eq!(after_reload, Err(NOT_ALLOWED.into()));
+        assert_eq!(after_reload, Err(ProgramError::NotAllowed));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::{error_text, process};
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
 use smol::future::or;
 use std::io::{self, PipeReader, Read};
 use std::os::unix::process::CommandExt;
@@ -45,15 +46,36 @@ pub struct ProgramSpec {
     pub timeout: Duration,
 }
 
+/// Why a program hasn't succeeded. The launcher sends it to the daemon.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ProgramError {
+    /// `what` is the program, with its `user` if it has one.
+    #[error("can't run {what}: {why}")]
+    CantRun { what: String, why: String },
+    /// `output` has the first words that it printed, each after a space.
+    #[error("{status}:{output}")]
+    Failed { status: String, output: String },
+    #[error("killed, because it took longer than {0:?}")]
+    TimedOut(Duration),
+    #[error("the configuration doesn't allow this program for this user")]
+    NotAllowed,
+    #[error("a variable isn't allowed or has an invalid value")]
+    InvalidVariable,
+    #[error("nobody waits for it any more")]
+    Cancelled,
+    #[error("can't start it: the forwarder did not answer")]
+    NoForwarder,
+}
+
 impl ProgramSpec {
     /// Runs the program to its end. Returns its output, unless it has a `user`.
     ///
     /// # Errors
     /// If it can't be started, exits with another code than 0 or takes longer than its timeout.
-    pub async fn run(&self) -> Result<String, String> {
+    pub async fn run(&self) -> Result<String, ProgramError> {
         let timeout = async {
             reactor::sleep(self.timeout).await;
-            Err(format!("killed, because it took longer than {:?}", self.timeout))
+            Err(ProgramError::TimedOut(self.timeout))
         };
         or(run_program(self.user.as_deref(), &self.command, &self.variables), timeout).await
     }
@@ -68,7 +90,7 @@ pub async fn run_program(
     user: Option<&str>,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<String, String> {
+) -> Result<String, ProgramError> {
     match user {
         None => run_as_login(None, command, variables).await,
         Some(user) => launcher::run_as_user(user, command, variables).await.map(|()| String::new()),
@@ -80,7 +102,7 @@ async fn run_as_login(
     login: Option<&UserLogin>,
     command: &[String],
     variables: &[(String, String)],
-) -> Result<String, String> {
+) -> Result<String, ProgramError> {
     match run_to_exit(login, command, variables).await {
         Ok((status, output)) if status.success() => Ok(String::from_utf8_lossy(&output).into()),
         Ok((status, output)) => {
@@ -88,9 +110,10 @@ async fn run_as_login(
             let words = output
                 .split(|c: char| c.is_whitespace() || c.is_control())
                 .filter(|word| !word.is_empty());
-            Err(words.fold(format!("{status}:"), |line, word| line + " " + word))
+            let output = words.fold(String::new(), |line, word| line + " " + word);
+            Err(ProgramError::Failed { status: status.to_string(), output })
         }
-        Err(e) => Err(format!("can't run {}: {}", command[0], error_text(&e))),
+        Err(e) => Err(ProgramError::CantRun { what: command[0].clone(), why: error_text(&e) }),
     }
 }
 
@@ -169,7 +192,8 @@ mod tests {
 
     fn run(command: &[&str]) -> Result<String, String> {
         let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
-        reactor::block_on(run_as_login(None, &command, &[])).expect("epoll works")
+        let ended = reactor::block_on(run_as_login(None, &command, &[])).expect("epoll works");
+        ended.map_err(|e| e.to_string())
     }
 
     #[test]

@@ -16,6 +16,6 @@ pub use env::{
 };
 pub use notify::Notify;
 pub use tasks::{
-    JoinHandle, TimedOut, Timeout, run_blocking, sleep, sleep_between, sleep_until, spawn, timeout,
-    timeout_at,
+    JoinHandle, NoResult, TimedOut, Timeout, run_blocking, sleep, sleep_between, sleep_until,
+    spawn, timeout, timeout_at,
 };

@@ -92,16 +92,21 @@ impl fmt::Display for TimedOut {
     }
 }
 
+/// Blocking work couldn't be started, or was interrupted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the task ended without a result")]
+pub struct NoResult;
+
 /// Runs `work` on a thread where it may block, and returns its result.
 ///
 /// The work runs to its end even if this future is dropped.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, NoResult> {
     let (tx, mut rx) = oneshot::channel();
     // As in `sleep_between`, the task must not own its environment while it waits.
     let ended = env::current_env().run_blocking(Box::new(move || drop(tx.send(work()))));
     ended.await;
     // Not awaited: the other thread must not wake a task (see `reactor::reply_channel`).
-    rx.try_recv().ok().flatten().ok_or_else(|| "the task ended without a result".to_owned())
+    rx.try_recv().ok().flatten().ok_or(NoResult)
 }
