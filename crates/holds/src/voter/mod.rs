@@ -214,6 +214,10 @@ impl Voter {
         {
             return;
         }
+        // The first heartbeat, and the bids, may have waited while this process was frozen.
+        if session.term.is_none() && now > session.heard_at + heartbeat.lease {
+            return self.end_session(run, now, now);
+        }
         let Limits { lease, token } = self.ledger.admit(heartbeat.lease, heartbeat.token);
         if session.renew(heartbeat, lease, now) {
             self.changed.extend(session.bids.keys());
@@ -242,7 +246,7 @@ impl Voter {
         self.connections.insert(node.clone(), run);
         let session = self.sessions.entry(run).or_insert_with(|| {
             self.last_session.0 = self.last_session.0.wrapping_add(1);
-            Session::new(self.last_session, node.clone())
+            Session::new(self.last_session, node.clone(), now)
         });
         let old_bids = mem::replace(&mut session.bids, bids);
         self.changed.extend(old_bids.keys().chain(session.bids.keys()));

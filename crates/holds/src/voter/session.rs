@@ -15,7 +15,7 @@ pub(super) struct Session {
     pub can_acquire: bool,
     /// When the newest heartbeat was sent, on the candidate's clock.
     pub newest_heartbeat: Instant,
-    /// When it arrived.
+    /// When it arrived, or else when the session was opened.
     pub heard_at: Instant,
     pub bids: BTreeMap<IpAddr, Bid>,
     /// Addresses to recall for this candidate once its next heartbeat shows that it is alive.
@@ -31,14 +31,14 @@ pub(super) struct Term {
 }
 
 impl Session {
-    pub fn new(id: SessionId, node: NodeId) -> Self {
+    pub fn new(id: SessionId, node: NodeId, now: Instant) -> Self {
         Self {
             id,
             node,
             term: None,
             can_acquire: false,
             newest_heartbeat: Instant::default(),
-            heard_at: Instant::default(),
+            heard_at: now,
             bids: BTreeMap::new(),
             successions: BTreeSet::new(),
         }

@@ -1,0 +1,16 @@
+//! Three ways to test the protocol. Each finds mistakes that the other two miss.
+//!
+//! - [`chaos`] injects random faults into a [`World`], and then expects the best holders.
+//! - [`explore`] visits every state of a very small system.
+//! - The scenes in `../tests` arrange races, and events that must not move an address.
+//!
+//! `../tests/rules.toml` says which of them finds the absence of each rule.
+
+pub mod chaos;
+pub mod explore;
+mod random;
+pub mod trials;
+mod world;
+
+pub use random::Random;
+pub use world::*;

@@ -1,0 +1,202 @@
+//! Ways to two holders that random faults rarely take. The world itself looks for two holders.
+
+use crate::scene;
+use kube_vip_holds::{Fitness, Offer, OwnVote};
+use kube_vip_holds_simulator::{CUT, FIRST, FIT, MS, SECOND, World, address, members, timing};
+
+#[test]
+fn a_return_arrives_in_the_next_session() {
+    let mut world = scene((3, 1));
+    world.set_fitness(2, Fitness::Unable);
+    world.run_for(MS);
+    world.set_fitness(0, Fitness::Unable);
+    world.run_for(2 * SECOND);
+    world.paths[1][0] = CUT;
+    world.set_fitness(1, Fitness::Unable);
+    world.run_for(10 * MS);
+    world.set_fitness(1, Fitness::Fit);
+    world.run_for(300 * MS);
+    world.paths[1][0].drops_datagrams = false;
+    world.run_for(400 * MS);
+    assert_eq!(world.holder(FIRST), Some(1));
+    world.set_fitness(2, Fitness::Fit);
+    world.run_for(10 * MS);
+    world.paths[1][0].stalls_streams = false;
+    world.run_for(SECOND);
+}
+
+#[test]
+fn a_return_arrives_over_an_old_connection() {
+    let mut world = scene((3, 1));
+    world.set_fitness(0, Fitness::Unable);
+    world.set_fitness(2, Fitness::Poor);
+    for _ in 0..50 {
+        world.run_for(2 * SECOND);
+        assert_eq!(world.holder(FIRST), Some(1));
+        world.paths[1][0].extra_delay = 400 * MS;
+        world.set_fitness(1, Fitness::Unable);
+        world.run_for(5 * MS);
+        world.paths[1][0].extra_delay = 0;
+        world.break_between(1, 0, 800 * MS);
+        world.set_fitness(1, Fitness::Fit);
+    }
+}
+
+#[test]
+fn a_new_address_has_an_older_majority_and_its_holder_freezes() {
+    let second = address(1);
+    for wait in 5..14 {
+        let mut world = scene((5, 3));
+        world.set_offer(3, second, Some(FIT));
+        world.run_for(2 * SECOND);
+        // Node 4 needs voter 2, which doesn't get the bid of node 0.
+        world.set_offer(4, second, Some(Offer { fitness: Fitness::Poor, ..FIT }));
+        world.paths[0][2].stalls_streams = true;
+        world.set_offer(0, second, Some(FIT));
+        world.paths[0][1].drops_datagrams = true;
+        world.run_for(wait * 10 * MS);
+        world.set_offer(3, second, None);
+        world.run_for(5 * MS);
+        world.freeze(0, 500 * MS);
+        world.run_for(600 * MS);
+    }
+}
+
+#[test]
+fn a_former_voter_restarts_and_has_no_list_yet() {
+    let mut world = scene((3, 1));
+    world.set_fitness(0, Fitness::Unable);
+    world.set_offer(1, FIRST, Some(Offer { handover: 1, ..FIT }));
+    // Node 2 learns nothing of this.
+    for (version, voters) in [(1, &[0, 1][..]), (2, &[1])] {
+        (0..2).for_each(|node| world.set_members(node, members(version, 3, &[voters])));
+        world.run_for(2 * SECOND);
+    }
+    world.machines[0].list_delay = 5 * SECOND;
+    world.kill_daemon(0);
+    world.start(0);
+    world.run_for(4 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(1));
+}
+
+/// Node 0 has the only vote, and node 1 holds the address.
+fn holder_without_a_vote() -> World {
+    let mut world = scene((2, 1));
+    world.set_offer(1, FIRST, Some(Offer { handover: 1, ..FIT }));
+    world.run_for(2 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(1));
+    world
+}
+
+#[test]
+fn the_only_voter_restarts_while_the_holder_is_cut_off() {
+    let mut world = holder_without_a_vote();
+    world.isolate(1);
+    world.cut_power(0);
+    world.start(0);
+    world.run_for(3 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0));
+}
+
+#[test]
+fn the_only_voter_restarts_after_the_holder_has_left_the_list() {
+    let mut world = holder_without_a_vote();
+    world.set_members(0, members(1, 1, &[&[0]]));
+    world.isolate(1);
+    world.cut_power(0);
+    world.start(0);
+    world.run_for(3 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0));
+}
+
+#[test]
+fn the_only_voter_restarts_and_its_welcome_is_slow() {
+    let mut world = holder_without_a_vote();
+    world.kill_daemon(0);
+    world.paths[0][1].extra_delay = 100 * MS;
+    world.start(0);
+    world.run_for(3 * SECOND);
+}
+
+#[test]
+fn the_only_voter_loses_its_disk_while_the_holder_has_a_long_lease() {
+    let mut world = holder_without_a_vote();
+    world.set_timing(1, timing(5000, true));
+    world.run_for(3 * SECOND);
+    world.isolate(1);
+    world.lose_disk(0);
+    world.start(0);
+    world.run_for(7 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0));
+}
+
+#[test]
+fn the_only_voter_restarts_twice_while_the_holder_has_a_long_lease() {
+    let mut world = holder_without_a_vote();
+    world.set_timing(1, timing(5000, true));
+    world.run_for(3 * SECOND);
+    world.isolate(1);
+    for pause in [200 * MS, 7 * SECOND] {
+        world.cut_power(0);
+        world.start(0);
+        world.run_for(pause);
+    }
+    assert_eq!(world.holder(FIRST), Some(0));
+}
+
+#[test]
+fn a_long_lease_is_wanted_again_while_a_short_one_is_written() {
+    // The write reaches the disk in some of these.
+    for seed in 0..8 {
+        let mut world = holder_without_a_vote();
+        world.random.0 = seed;
+        world.set_timing(1, timing(5000, true));
+        world.run_for(3 * SECOND);
+        world.machines[0].is_disk_full = true;
+        for lease_ms in [250, 5000] {
+            world.set_timing(1, timing(lease_ms, true));
+            world.run_for(6 * SECOND);
+        }
+        world.isolate(1);
+        world.cut_power(0);
+        world.start(0);
+        world.run_for(7 * SECOND);
+        assert_eq!(world.holder(FIRST), Some(0));
+    }
+}
+
+/// Machine 3 is a copy of node 0, and off. Only these two offer the address.
+fn with_a_copy() -> World {
+    let mut world = World::new(1, 4, 3);
+    world.machines[3].node = 0;
+    for machine in 0..4 {
+        world.machines[machine].members = members(0, 3, &[&[0, 1, 2]]);
+        world.set_offer(machine, FIRST, (machine % 3 == 0).then_some(FIT));
+    }
+    (0..3).for_each(|node| world.start(node));
+    world.run_for(3 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0));
+    world
+}
+
+#[test]
+fn a_machine_and_its_copy_each_reach_one_other_voter() {
+    let mut world = with_a_copy();
+    world.cut_between(0, 2);
+    world.cut_between(3, 1);
+    [0, 3].into_iter().for_each(|machine| world.set_own_vote(machine, OwnVote::OnlyKeeps));
+    world.start(3);
+    world.run_for(10 * SECOND);
+    assert_eq!((world.holder(FIRST), world.released.len()), (Some(0), 0));
+}
+
+#[test]
+fn a_holder_whose_own_vote_is_void_needs_the_other_voters() {
+    let mut world = with_a_copy();
+    world.set_own_vote(0, OwnVote::Void);
+    world.run_for(SECOND);
+    assert_eq!(world.holder(FIRST), Some(0));
+    world.cut_between(0, 2);
+    world.run_for(250 * MS);
+    assert_eq!(world.holder(FIRST), None, "the void vote has counted");
+}

@@ -1,0 +1,72 @@
+//! How long things take, and how much is sent. A message needs 0.25 ms, and a removal up to 2 ms.
+
+use crate::scene;
+use kube_vip_holds::{Fitness, Offer, Reason};
+use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS};
+use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World};
+
+#[test]
+fn a_takeover_needs_one_lease() {
+    for (trial, seed) in TAKEOVERS.iter().flat_map(|it| (0..10).map(move |seed| (it, seed))) {
+        let outcome = trial.run(seed);
+        assert!(outcome.took <= 251 * MS && outcome.token <= 101 * MS, "too slow: {}", trial.name);
+        assert_eq!(outcome.moves, 1, "needless move: {}", trial.name);
+    }
+}
+
+#[test]
+fn a_planned_move_has_a_gap_of_two_messages() {
+    for (trial, seed) in MOVES.iter().flat_map(|it| (0..10).map(move |seed| (it, seed))) {
+        let outcome = trial.run(seed);
+        // If only the holder's bid has changed, the successor has to show that it is alive.
+        let waits = matches!(trial.reason, Reason::Cordoned | Reason::Fitter);
+        let limit = if waits { 253 * MS } else { 3 * MS };
+        assert!(outcome.gap <= MS / 2 && outcome.took <= limit, "too slow: {}", trial.name);
+        assert_eq!(outcome.moves, 1, "needless move: {}", trial.name);
+    }
+}
+
+#[test]
+fn a_new_cluster_waits_for_nothing() {
+    let mut world = World::new(1, 4, 3);
+    for node in 0..4 {
+        world.set_offer(node, FIRST, Some(FIT));
+        world.start(node);
+    }
+    world.run_for(5 * MS);
+    assert!(world.holder(FIRST).is_some(), "too slow");
+}
+
+#[test]
+fn three_idle_nodes_send_112_datagrams_a_second() {
+    let mut world = scene((3, 3));
+    world.run_for(60 * SECOND);
+    let tally = world.tally;
+    assert!(tally.datagrams <= 112 * 60, "too much: {tally:?}");
+    assert_eq!((tally.messages, tally.writes), (0, 0));
+}
+
+#[test]
+fn a_node_that_hears_no_majority_repeats_no_faster_than_eight_times() {
+    let mut world = scene((3, 3));
+    (1..3).for_each(|voter| world.paths[voter][0].drops_datagrams = true);
+    world.run_for(2 * SECOND);
+    world.tally = Default::default();
+    world.run_for(10 * SECOND);
+    // At most 8 × 20 heartbeats a second go to two voters, which answer. The others need 96.
+    assert!(world.tally.datagrams <= (160 * 4 + 96) * 10, "too much: {:?}", world.tally);
+}
+
+#[test]
+fn tokens_never_wait_for_a_disk() {
+    let mut world = scene((3, 3));
+    world.set_fitness(2, Fitness::Unable);
+    for handover in 1..=700 {
+        // The reserve has to last for a while, whenever the disks get full.
+        world.machines.iter_mut().for_each(|it| it.is_disk_full = handover % 110 > 10);
+        world.set_offer(handover as usize % 2, FIRST, Some(Offer { handover, ..FIT }));
+        world.run_for(105 * MS);
+        assert_eq!(world.tally.tokens, handover, "too slow");
+    }
+    assert!(world.tally.writes <= 3 * 6, "too much: {:?}", world.tally);
+}
