@@ -27,7 +27,9 @@ pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, String> {
             return Err(config::BUILT_WITHOUT_KUBERNETES.to_owned());
         }
         // Commands of the Go program that print manifests.
-        ["kubeadm", "init" | "join", ..] | ["manifest", "pod" | "daemonset" | "rbac", ..] => {
+        ["kubeadm", "init" | "join", ..] | ["manifest", "pod" | "daemonset" | "rbac", ..]
+            if kube_vip_kubernetes::ENABLED =>
+        {
             let sample_args = ["sample".to_owned(), "manifest".to_owned()];
             let kind = args[1..2].iter().filter(|kind| *kind == "daemonset" || *kind == "rbac");
             let kind = kind.map(|kind| format!("--{kind}"));
