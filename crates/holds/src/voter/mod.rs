@@ -89,8 +89,8 @@ struct Granted {
 impl Voter {
     /// Creates a voter, which acknowledges nothing until it has a list of members.
     ///
-    /// `saved` comes from its disk. If that was lost, it needs the longest lease in use, and fencing
-    /// tokens may repeat until the next [`Members::first_token`].
+    /// `saved` comes from its disk. If that was lost, it needs the longest lease in use, and
+    /// fencing tokens may repeat until the next [`Members::first_token`].
     pub fn new(run: RunId, saved: Limits, now: Instant) -> Self {
         Self {
             members: Members::default(),

@@ -2,12 +2,14 @@
 
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, OwnVote};
-use kube_vip_holds_simulator::{CUT, FIRST, FIT, MS, SECOND, World, address, members, timing};
+use kube_vip_holds_simulator::{
+    CUT, FIRST, FIT, MS, SECOND, Time, World, address, members, timing,
+};
 
 #[test]
 fn a_return_arrives_in_the_next_session() {
     let mut world = scene((3, 1));
-    world.set_fitness(2, Fitness::Unable);
+    world.set_fitness(2, Fitness::Poor);
     world.run_for(MS);
     world.set_fitness(0, Fitness::Unable);
     world.run_for(2 * SECOND);
@@ -19,8 +21,7 @@ fn a_return_arrives_in_the_next_session() {
     world.paths[1][0].drops_datagrams = false;
     world.run_for(400 * MS);
     assert_eq!(world.holder(FIRST), Some(1));
-    world.set_fitness(2, Fitness::Fit);
-    world.run_for(10 * MS);
+
     world.paths[1][0].stalls_streams = false;
     world.run_for(SECOND);
 }
@@ -63,6 +64,35 @@ fn a_new_address_has_an_older_majority_and_its_holder_freezes() {
 }
 
 #[test]
+fn one_of_two_addresses_loses_a_voter_unnoticed() {
+    let (mut world, second) = (scene((4, 3)), address(1));
+    world.set_offer(3, second, Some(Offer { fitness: Fitness::Poor, ..FIT }));
+    world.run_for(2 * SECOND);
+    world.paths[0][2].stalls_streams = true;
+    world.set_offer(0, second, Some(FIT));
+    world.run_for(20 * MS);
+    assert_eq!(world.holder(second), Some(0));
+    world.cut_between(0, 1);
+    world.run_for(500 * MS);
+    assert_eq!((world.holder(FIRST), world.holder(second)), (Some(0), Some(3)));
+}
+
+#[test]
+fn the_only_voter_is_replaced_by_one_that_knows_no_token() {
+    let mut world = scene((3, 1));
+    world.isolate(1);
+    for handover in 1..5 {
+        world.set_offer(handover as usize % 2 * 2, FIRST, Some(Offer { handover, ..FIT }));
+        world.run_for(SECOND);
+    }
+    for (version, voters) in [(1, &[0, 1][..]), (2, &[1])] {
+        (0..3).for_each(|node| world.set_members(node, members(version, 3, &[voters])));
+        world.run_for(2 * SECOND);
+    }
+    assert_eq!((world.holder(FIRST), world.tally.tokens), (Some(1), 5));
+}
+
+#[test]
 fn a_former_voter_restarts_and_has_no_list_yet() {
     let mut world = scene((3, 1));
     world.set_fitness(0, Fitness::Unable);
@@ -86,6 +116,54 @@ fn holder_without_a_vote() -> World {
     world.run_for(2 * SECOND);
     assert_eq!(world.holder(FIRST), Some(1));
     world
+}
+
+/// The holder runs for 3 s and reboots. What is sent on a path in its `last` moments has a `delay`.
+fn reboot_holder((from, to): (usize, usize), last: Time, delay: Time) -> World {
+    let mut world = holder_without_a_vote();
+    world.cut_power(1);
+    world.start(1);
+    world.run_for(3 * SECOND - last);
+    world.paths[from][to].extra_delay = delay;
+    world.run_for(last);
+    world.heal_network();
+    world.cut_power(1);
+    world.start(1);
+    world
+}
+
+#[test]
+fn heartbeats_from_before_a_reboot_arrive_just_before_their_time() {
+    let mut world = reboot_holder((1, 0), 100 * MS, 2920 * MS);
+    world.run_for(2800 * MS);
+    assert_eq!(world.holder(FIRST), Some(1));
+    world.paths[0][1].extra_delay = 90 * MS;
+    world.run_for(60 * MS);
+    world.paths[1][0] = CUT;
+    world.run_for(SECOND);
+}
+
+#[test]
+fn acknowledgements_from_before_a_reboot_arrive_just_after_their_time() {
+    let mut world = reboot_holder((0, 1), 150 * MS, 3010 * MS);
+    world.run_for(2850 * MS);
+    assert_eq!(world.holder(FIRST), Some(1));
+    world.isolate(1);
+    world.run_for(SECOND);
+}
+
+#[test]
+fn the_only_voter_restarts_after_it_could_not_save_a_long_lease() {
+    let mut world = holder_without_a_vote();
+    world.machines[0].is_disk_full = true;
+    world.set_timing(1, timing(5000, true));
+    world.run_for(3 * SECOND);
+    world.machines[0].saving = None;
+    world.isolate(1);
+    world.cut_power(0);
+    world.start(0);
+    world.run_for(7 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0));
 }
 
 #[test]
@@ -112,8 +190,10 @@ fn the_only_voter_restarts_after_the_holder_has_left_the_list() {
 #[test]
 fn the_only_voter_restarts_and_its_welcome_is_slow() {
     let mut world = holder_without_a_vote();
+    world.set_timing(1, timing(5000, true));
+    world.run_for(3 * SECOND);
     world.kill_daemon(0);
-    world.paths[0][1].extra_delay = 100 * MS;
+    world.paths[0][1].extra_delay = 10 * SECOND;
     world.start(0);
     world.run_for(3 * SECOND);
 }
@@ -163,6 +243,32 @@ fn a_long_lease_is_wanted_again_while_a_short_one_is_written() {
         world.run_for(7 * SECOND);
         assert_eq!(world.holder(FIRST), Some(0));
     }
+}
+
+#[test]
+fn the_fence_fails_just_before_a_second_address_is_granted() {
+    let (mut world, second) = (holder_without_a_vote(), address(1));
+    world.set_timing(0, timing(250, false));
+    world.run_for(SECOND + 10 * MS);
+    for node in 0..2 {
+        world.set_offer(node, second, Some(Offer { preference: node as u8, ..FIT }));
+    }
+    world.run_for(MS / 10);
+    world.set_timing(1, timing(250, false));
+    world.run_for(SECOND);
+    assert!(world.holder(second).is_some());
+}
+
+#[test]
+fn two_nodes_doubt_their_own_votes_and_get_those_of_each_other() {
+    let mut world = World::new(1, 2, 2);
+    for node in 0..2 {
+        world.paths[node][node] = CUT;
+        world.set_own_vote(node, OwnVote::Void);
+        world.set_offer(node, FIRST, Some(FIT));
+        world.start(node);
+    }
+    world.run_for(3 * SECOND);
 }
 
 /// Machine 3 is a copy of node 0, and off. Only these two offer the address.

@@ -3,7 +3,7 @@
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, Reason};
 use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS};
-use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World};
+use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, address};
 
 #[test]
 fn a_takeover_needs_one_lease() {
@@ -23,6 +23,20 @@ fn a_planned_move_has_a_gap_of_two_messages() {
         let limit = if waits { 253 * MS } else { 3 * MS };
         assert!(outcome.gap <= MS / 2 && outcome.took <= limit, "too slow: {}", trial.name);
         assert_eq!(outcome.moves, 1, "needless move: {}", trial.name);
+    }
+}
+
+#[test]
+fn a_group_follows_its_first_address_at_once() {
+    let (mut world, second) = (scene((3, 3)), address(1));
+    (0..3)
+        .for_each(|node| world.set_offer(node, second, Some(Offer { anchor: Some(FIRST), ..FIT })));
+    for handover in 1..4 {
+        let node = handover as usize % 3;
+        world.run_for(SECOND);
+        world.set_offer(node, FIRST, Some(Offer { handover, ..FIT }));
+        world.run_for(10 * MS);
+        assert_eq!([FIRST, second].map(|it| world.holder(it)), [Some(node); 2], "apart");
     }
 }
 
