@@ -305,7 +305,7 @@ impl Candidate {
         self.address_mut(grant.address).grants.insert(voter, granted);
     }
 
-    /// After a session has expired, its voter no longer believes that an address is on this machine.
+    /// After a session has expired, its voter no longer believes that an address is here.
     fn repeat_holding_bids(&mut self) {
         for (id, address) in &mut self.addresses {
             if address.state == AddressState::Added {
