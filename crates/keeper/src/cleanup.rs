@@ -15,7 +15,6 @@ use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
 
 /// An address of this host, for messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,7 +181,7 @@ pub(super) fn remove_dead_fences(
     let removed: Vec<String> = names
         .into_iter()
         .filter(|name| !is_kept(name))
-        .filter(|name| KernelFence::open(name.clone(), Duration::ZERO).delete_tables() == Ok(true))
+        .filter(|name| KernelFence::open(name.clone()).delete_tables() == Ok(true))
         .collect();
     if removed.is_empty() { FenceCleanup::Absent } else { FenceCleanup::Removed(removed) }
 }

@@ -3,20 +3,23 @@
 //!
 //! Everything here is pure. The caller passes all [`KeeperInput`]s that are available, then calls
 //! [`AddressKeeper::next_action`] with the current time and carries the action out, until it has to
-//! wait. So the deadline of a hold is checked before and after each change of the address, and
-//! before each frame. After a delay, the keeper acts on the newest order, not on the oldest.
+//! wait. After a delay, the keeper acts on the newest order, not on the oldest.
+//!
+//! An address doesn't know its deadline. [`Deadlines`] has one for each source, and the caller passes
+//! on its [`SourceTerms`] before each action if a hold may have expired.
 
 mod announcing;
-mod fence_deadlines;
+mod deadlines;
 mod fencing;
 mod holds;
 mod lifecycle;
 mod types;
 
-pub use fence_deadlines::{FenceDeadline, FenceTime, KernelDeadline, common_fence_timeouts};
+pub use deadlines::{Deadlines, PerSource, Protection, RENEWAL_TIMEOUTS, Renewal, SourceTerms, TimerEnd, Transaction, TransactionKind};
+pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;
 pub use types::{
-    ADDRESS_LIFETIME, AddressKeeperConfig, DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput,
+    ADDRESS_LIFETIME, AddressKeeperConfig, AddressPresence, DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput,
     MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME, RENEWAL_MARGIN, UNFENCED_ADDRESS_LIFETIME,
 };
 
@@ -26,26 +29,15 @@ use super::messages::{
 use super::route_messages::AddressChange;
 use crate::HoldId;
 use announcing::{AddressClaims, FrameSchedule};
-use fencing::FenceState;
 use holds::{CurrentHold, EndingHold};
 use kube_vip_sys::clock::Instant;
 use lifecycle::ReportQueue;
 use std::time::Duration;
 
-/// The keeper looks for a renewal when this part of the hold is left.
-///
-/// A third is enough for a keeper that is late, and it means one look for two heartbeats: a hold
-/// lasts for almost four.
-const RENEWAL_CHECK_FRACTION: u32 = 3;
-/// If there is none, it looks again whenever half of the rest has passed, down to this time.
-const LAST_RENEWAL_CHECK: Duration = Duration::from_millis(10);
 /// Pause before a request that the kernel refused is repeated.
 const KERNEL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time between restorations of an address that another program keeps removing.
 const MIN_RESTORE_INTERVAL: Duration = Duration::from_millis(50);
-/// How much later than possible an address is renewed, unless the keeper is awake anyway. It
-/// normally wakes up more often than that because of the hold.
-const RENEWAL_SLACK: Duration = Duration::from_millis(150);
 /// Interval between dumps without a reason. The kernel can lose events without reporting it.
 const DUMP_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between reports of kernel errors.
@@ -53,20 +45,6 @@ const MIN_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the keeper tries to add an address that exists according to the kernel (EEXIST), but
 /// isn't in the dump.
 const MAX_ADD_ATTEMPTS: u8 = 5;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hold {
-    pub id: HoldId,
-    pub until: Instant,
-    pub fenced: bool,
-}
-
-/// Which programs have added the address to this host, according to the last dump.
-#[derive(Clone, Copy, Debug)]
-struct AddressPresence {
-    ours: bool,
-    foreign: bool,
-}
 
 /// The keeper's state for one address.
 #[derive(Debug, Default)]
@@ -77,12 +55,11 @@ pub struct AddressKeeper {
     ending: Option<EndingHold>,
     /// The newest hold that has ended.
     last_ended: Option<HoldId>,
-    /// The newest hold whose refusal was reported. Each is reported once.
-    last_refused: Option<HoldId>,
+    terms: PerSource<SourceTerms>,
     /// `None` if unknown. The keeper then reads the addresses before it does anything else.
     seen: Option<AddressPresence>,
-    /// The daemon knows that another program has added the address.
-    is_foreign_reported: bool,
+    /// The result of the last complete dump.
+    last_seen: AddressPresence,
     /// `seen` may be outdated.
     needs_dump: bool,
     /// A request that the kernel has not answered yet.
@@ -97,11 +74,9 @@ pub struct AddressKeeper {
     /// removing the address makes the keeper restore it again and again.
     last_restored: Option<(Instant, Instant)>,
     renew_at: Instant,
-    /// The members' promises rely on the fence, according to the newest order.
-    relies_on_fence: bool,
     /// Lifetime in the last request to add or renew the address.
     requested_lifetime: Duration,
-    /// The kernel may keep the address for longer than the members' promises last without a fence.
+    /// The kernel may keep the address for longer than the voters wait without a fence.
     has_long_lifetime: bool,
     /// No requests to the kernel before this time.
     retry_at: Instant,
@@ -162,19 +137,23 @@ impl AddressKeeper {
     }
 
     /// Doesn't add, renew or remove the address before this time, because many others were changed.
-    /// Until then, only the fence ends its hold.
     pub fn delay_changes(&mut self, until: Instant) {
         self.changes_from = until;
     }
 
-    pub fn current_hold(&self) -> Option<Hold> {
-        self.hold.map(|current| current.hold)
+    /// Returns true if the kernel may keep the address for longer than is safe without a fence.
+    pub const fn has_long_lifetime(&self) -> bool {
+        self.has_long_lifetime
+    }
+
+    /// Keeps what the kernel's fence has for the address from an earlier state.
+    pub fn with_fence(self, fence: FenceState) -> Self {
+        Self { fence, ..self }
     }
 
     /// Returns true if there is no hold, and the kernel has confirmed that the address is gone.
     pub fn is_gone(&self) -> bool {
         let is_idle = self.pending_task.is_none()
-            && !self.is_awaiting_fence()
             && !self.needs_dump
             && self.hold.is_none()
             && self.ending.is_none();
@@ -187,20 +166,20 @@ impl AddressKeeper {
         self.not_configured
             && self.is_gone()
             && self.reports.is_empty()
-            && self.fence_deadline().is_none()
+            && [self.fence.current, self.fence.next] == [None; 2]
     }
 
     pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
         self.idle_until = Instant::default();
         match input {
-            KeeperInput::Order(KeeperOrder::Hold { .. }) => {}
-            KeeperInput::Hold(hold) => self.handle_hold_order(hold, now),
+            KeeperInput::Order(KeeperOrder::Hold { hold, source }) => self.handle_hold_order(hold, source, now),
+            KeeperInput::Terms(terms) => self.set_terms(terms, now),
             KeeperInput::Order(KeeperOrder::Release { hold }) => self.release_hold(hold, now),
             KeeperInput::Order(KeeperOrder::Probe) => {
                 self.start_probing(now);
                 // This may be the first order for a new address. The daemon didn't know it yet when
                 // the first reports arrived.
-                if self.lan.is_some() || self.is_foreign_reported || !self.has_link() {
+                if self.lan.is_some() || self.last_seen.foreign || !self.has_link() {
                     self.report_state();
                 }
             }
@@ -208,10 +187,7 @@ impl AddressKeeper {
                 self.must_close_connections |= self.hold.is_none()
             }
             KeeperInput::KernelAnswer(errno) => self.on_kernel_answer(errno, now),
-            KeeperInput::AddressesDumped { ours, foreign } => {
-                self.on_dump(AddressPresence { ours, foreign }, now)
-            }
-            KeeperInput::FenceAnswer(result) => self.on_fence_answer(result, now),
+            KeeperInput::AddressesDumped(seen) => self.on_dump(seen, now),
             KeeperInput::FenceLost => {
                 self.report_kernel_error(KernelTask::Fence, libc::ENOENT, now)
             }
@@ -235,7 +211,8 @@ impl AddressKeeper {
         }
     }
 
-    /// Returns the next action: first the end of connections, then changes of the fence and the address, then frames, then reports.
+    /// Returns the next action: first the end of connections, then changes of the address,
+    /// then frames, then reports.
     pub fn next_action(&mut self, now: Instant) -> KeeperAction {
         if now < self.idle_until {
             return KeeperAction::Wait(Some(self.idle_until));
@@ -244,11 +221,9 @@ impl AddressKeeper {
         if now >= self.changes_from && std::mem::take(&mut self.must_close_connections) {
             return KeeperAction::CloseConnections; // while the address is still there
         }
-        self.next_fence_action(now)
-            .or_else(|| self.next_address_action(now))
+        self.next_address_action(now)
             .or_else(|| self.next_frame(now))
             .or_else(|| self.reports.next_to_send().map(KeeperAction::SendReport))
-            .or_else(|| self.next_unfence_action(now))
             .unwrap_or_else(|| {
                 let next = self.next_wake_time(now);
                 self.idle_until = next.unwrap_or_default();
@@ -264,8 +239,15 @@ impl AddressKeeper {
             (self.needs_dump, self.pending_task) = (false, Some(KernelTask::Dump));
             return Some(KeeperAction::DumpAddresses);
         };
+        if self.has_open_copy() {
+            return None;
+        }
         if !seen.ours {
             let ended = self.ending.take();
+            if ended.is_some() || self.hold.is_none() {
+                self.has_long_lifetime = false;
+                self.unguard(seen.foreign);
+            }
             if let Some(EndingHold { id, why, since }) = ended {
                 self.queue_report(KeeperReport::Removed { hold: id, why, took: now - since });
             }
@@ -292,8 +274,8 @@ impl AddressKeeper {
                 self.refuse_hold(RefusalReason::KeepsDisappearing, now)
             }
             (false, false, true) if now < self.restore_at => return None,
-            (true, ..) => return self.change_after_fence(current, AddressChange::Renew, now),
-            (false, false, _) => return self.change_after_fence(current, AddressChange::Add, now),
+            (true, ..) => return self.change_after_fence(current, AddressChange::Renew),
+            (false, false, _) => return self.change_after_fence(current, AddressChange::Add),
         }
         self.next_address_action(now)
     }
@@ -313,30 +295,20 @@ impl AddressKeeper {
             && self.first_lost().is_some_and(|first| now >= first + self.config.max_hold)
     }
 
-    /// Changes the address, but writes the fence first if the hold has just begun.
-    ///
-    /// If the hold depends on the fence, the address has to wait until the fence works.
+    /// Changes the address. If the hold has just begun, it has to wait for the fence.
     fn change_after_fence(
         &mut self,
         current: CurrentHold,
         change: AddressChange,
-        now: Instant,
     ) -> Option<KeeperAction> {
-        if !current.is_held {
-            if let Some(write_fence) = self.arm_fence_if_due(current, now) {
-                return Some(write_fence);
-            }
-            if self.is_awaiting_fence() || current.hold.fenced && !self.fence.is_armed() {
-                return None;
-            }
-        }
-        Some(self.request_change(change))
+        (current.is_held || self.guard_hold(current.source, current.id))
+            .then(|| self.request_change(change))
     }
 
     /// Returns the lifetime for the address. It is long only if the fence ends the hold in time.
     pub fn address_lifetime(&self) -> Duration {
-        let is_fenced = self.relies_on_fence && self.fence.is_armed();
-        if is_fenced { ADDRESS_LIFETIME } else { UNFENCED_ADDRESS_LIFETIME }
+        let is_long = self.hold.is_some_and(|c| self.terms[c.source as usize].has_long_lifetime);
+        if is_long { ADDRESS_LIFETIME } else { UNFENCED_ADDRESS_LIFETIME }
     }
 
     fn request_change(&mut self, change: AddressChange) -> KeeperAction {
@@ -381,17 +353,15 @@ impl AddressKeeper {
 
     /// Handles a successful addition or renewal.
     fn on_address_present(&mut self, now: Instant) {
-        self.seen = Some(AddressPresence {
-            ours: true,
-            foreign: self.seen.is_some_and(|seen| seen.foreign),
-        });
+        self.seen = Some(AddressPresence { ours: true, ..self.last_seen });
         self.has_long_lifetime = self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME;
-        self.renew_at = next_renewal(self.requested_lifetime, now);
+        let is_too_long = self.requested_lifetime > self.address_lifetime();
+        self.renew_at = if is_too_long { now } else { next_renewal(self.requested_lifetime, now) };
         let Some(current) = &mut self.hold else { return };
         if !std::mem::replace(&mut current.is_held, true) {
             current.held_since = now;
             let took = now - current.ordered_at;
-            let report = KeeperReport::Held { hold: current.hold.id, took };
+            let report = KeeperReport::Held { hold: current.id, took };
             self.queue_report(report);
             self.start_announcing(now);
         } else if let Some(lost_since) = self.lost_since {
@@ -423,7 +393,7 @@ impl AddressKeeper {
         self.pending_task = None;
         self.seen = Some(seen);
         self.dump_at = now + DUMP_INTERVAL;
-        if std::mem::replace(&mut self.is_foreign_reported, seen.foreign) != seen.foreign {
+        if std::mem::replace(&mut self.last_seen, seen).foreign != seen.foreign {
             self.queue_report(KeeperReport::Foreign { present: seen.foreign });
         }
         if std::mem::take(&mut self.was_removed) && seen.ours {
@@ -460,19 +430,13 @@ impl AddressKeeper {
     /// Returns when the next action is due if there is no input before.
     fn next_wake_time(&self, now: Instant) -> Option<Instant> {
         let held = self.hold.filter(|current| current.is_held);
-        let must_shorten_lifetime =
-            self.has_long_lifetime && self.address_lifetime() < ADDRESS_LIFETIME;
-        let renewal_slack = if must_shorten_lifetime { Duration::ZERO } else { RENEWAL_SLACK };
         let times = [
-            self.hold.map(|current| current.hold.until),
-            self.hold.and_then(|current| next_renewal_check(current, now)),
-            held.map(|_| self.renew_at + renewal_slack),
+            held.map(|_| self.renew_at),
             held.map(|_| self.restore_at),
             Some(self.retry_at),
             Some(self.changes_from),
             Some(self.dump_at),
             self.next_frame_time(),
-            self.next_fence_time(),
             self.stop_at,
         ];
         times.into_iter().flatten().filter(|at| *at > now).min()
@@ -495,7 +459,7 @@ impl AddressKeeper {
         if let Some((_, up)) = self.link {
             self.queue_report(KeeperReport::Link { up });
         }
-        if self.is_foreign_reported {
+        if self.last_seen.foreign {
             self.queue_report(KeeperReport::Foreign { present: true });
         }
     }
@@ -510,17 +474,6 @@ impl AddressKeeper {
     fn queue_report(&mut self, report: KeeperReport) {
         self.reports.push(FromKeeper::Address(self.config.address, report));
     }
-}
-
-/// Returns when to look for a later deadline of the hold.
-///
-/// It may only come shortly before the old one: heartbeats were lost, or the lease is shorter now. A
-/// look at the deadline itself would be too late, because the fence has closed by then.
-fn next_renewal_check(current: CurrentHold, now: Instant) -> Option<Instant> {
-    let first = current.length / RENEWAL_CHECK_FRACTION;
-    let halve = |left: &Duration| Some(*left / 2).filter(|left| *left >= LAST_RENEWAL_CHECK);
-    let times_left = std::iter::successors(Some(first), halve);
-    times_left.map(|left| current.hold.until - left).find(|at| *at > now)
 }
 
 /// Returns when to renew an address. It is the same time for all addresses, so that one wake-up

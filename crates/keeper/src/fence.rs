@@ -4,23 +4,26 @@
 //! ```text
 //! table inet kube-vip_<first address> {
 //!     set guarded4 { addresses that are only allowed until a deadline }     guarded6 for IPv6
-//!     set held4    { those that are allowed now, some with a timeout }      held6 for IPv6
-//!     set alive    { IPv4 and IPv6, until the common deadline of all addresses }
-//!     chain arriving { renews the common deadline, and drops packets to the others }
+//!     set held4    { those that are held }                                  held6 for IPv6
+//!     set alive    { IPv4 and IPv6, with a timeout: the timer for the held addresses }
+//!     chain arriving { renews the timer, and drops packets to the others }
 //!     chain leaving  { drops packets from the others }
 //! }
 //! table arp kube-vip_<first address> {
 //!     set guarded  { all configured IPv4 addresses }    set held, set alive { the same as above }
-//!     chain renewing { renews the common deadline }
+//!     chain renewing { renews the timer }
 //!     chain leaving  { drops ARP packets about the others, so nobody finds them }
 //! }
 //! ```
 //!
+//! The addresses of each Kubernetes Lease have sets `held` and `alive` of their own, which are created
+//! with its first hold.
+//!
 //! Each change of the tables is a transaction, and the kernel only handles one at a time. A program
 //! that loads thousands of rules (kube-proxy) can delay the next one for a second. So the deadline
 //! is usually renewed without one: the keeper sends a frame to itself on `lo`, a rule in the tables
-//! moves the common deadline, and the keeper reads it to see whether that has worked. A transaction
-//! is only needed when an address comes or goes, or when its hold ends before the others.
+//! renews the timer, and the keeper reads it to see whether that has worked. A transaction
+//! is only needed when an address comes or goes, or when the timer has ended.
 //!
 //! The rule only accepts frames with a random token of this process, so no other keeper on the host
 //! renews this fence, and no later run does. Other machines can't reach `lo`, and local programs
@@ -49,12 +52,14 @@
 
 mod nft_messages;
 mod redirect;
+mod renewer;
 mod reset_rules;
 mod spread;
 mod table;
 mod transactions;
 
 pub use redirect::{LocalRedirect, RedirectedPort};
+pub use renewer::FenceRenewer;
 pub(super) use reset_rules::{STRAY_SEGMENT_ACK, add_reset_table, delete_reset_table};
 pub(super) use spread::PacketLayout;
 pub use spread::{
@@ -62,45 +67,38 @@ pub use spread::{
     delete_spread_table, spread_table_name,
 };
 pub use table::{
-    FenceChange, FenceTable, FencedAddress, MIN_FENCE_TIMEOUT_MS, RESETS_SUFFIX, TABLE_NAME_PREFIX,
+    FenceChange, RESETS_SUFFIX, TABLE_NAME_PREFIX,
     table_address, table_name,
 };
 
-use super::decisions::common_fence_timeouts;
-use super::frames::{RenewalToken, build_renewals};
+use super::decisions::PerSource;
+use super::messages::HoldSource;
+use super::ownership::is_release_at_least;
 use super::netlink::{NetlinkBatch, NetlinkClient, errno_of};
 use super::route_messages::{NetlinkEvent, NetlinkMessages};
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::netlink::NetlinkSocket;
-use kube_vip_sys::packet::FrameSender;
+use kube_vip_sys::host;
 use nft_messages::{
-    LOOPBACK_INDEX, NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, TableMention,
+    NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, TableMention,
 };
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::time::Duration;
-use table::ALIVE_PROTOCOLS;
+use table::FenceTable;
 use transactions::TransactionSender;
-
-/// How much earlier than requested the kernel may end a deadline. Its ticks are up to 10 ms apart.
-const MAX_TICK: Duration = Duration::from_millis(20);
 
 /// Result of a change of the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceUpdate {
-    /// The common deadline, or the error that prevented the change.
-    pub result: Result<Instant, i32>,
-    /// Another program has changed or deleted the tables, or the kernel refuses some rules. They have
-    /// to be written again.
-    pub must_repeat: bool,
+    /// 0 or an errno. `None` if the tables have to be written again: another program has changed or
+    /// deleted them, or the kernel refuses some rules.
+    pub errno: Option<i32>,
     /// Another program had changed or deleted the tables, and they were created again.
     pub recreated: bool,
-    /// When the change began.
-    pub started_at: Instant,
 }
 
 /// The fence of one keeper. Only [`KernelFence::reserve`] allocates memory.
@@ -108,24 +106,12 @@ pub struct FenceUpdate {
 pub struct KernelFence {
     /// An errno if this kernel has no nf_tables.
     transactions: Result<TransactionSender, i32>,
-    /// For questions. The kernel also answers them during a transaction of another program.
-    queries: Option<NetlinkClient>,
-    table_name: String,
-    token: RenewalToken,
-    /// How long after a renewal the common deadline ends, for each kind of frames.
-    common_timeouts: [Duration; 2],
-    /// The common deadline in the kernel.
-    common: Instant,
-    /// Sends the frames that renew it. `None` if this process isn't allowed to.
-    frame_sender: Option<FrameSender>,
+    table: FenceTable,
     state: TableState,
-    /// When the last transaction was sent.
-    written_at: Instant,
-    /// It also created the tables.
+    /// The last transaction created the tables.
     has_written_tables: bool,
     /// Another program may have changed the tables since.
     has_changed_since: bool,
-    can_change_packets: bool,
     /// Ports that are never blocked, because all nodes serve them.
     open_ports: Vec<(IpAddr, SpreadPort)>,
 }
@@ -153,37 +139,40 @@ pub enum TableChange {
 impl KernelFence {
     /// Opens the sockets for the tables, but doesn't create them yet. If the kernel has no
     /// nf_tables, all changes return that error.
-    pub fn open(table_name: String, max_hold: Duration) -> Self {
-        let queries = NetlinkSocket::open_netfilter().ok();
+    pub fn open(name: String) -> Self {
         // The kernel seeds RandomState.
-        let [token @ .., _, _] = RandomState::new().hash_one(&table_name).to_ne_bytes();
+        let [token @ .., _, _] = RandomState::new().hash_one(&name).to_ne_bytes();
+        let release = host::read_proc("sys/kernel/osrelease").unwrap_or_default();
         Self {
             transactions: TransactionSender::open(8192).map_err(|e| errno_of(&e)),
-            queries: queries.map(|socket| NetlinkClient::new(socket, 256, 1024)),
-            table_name,
-            token,
-            common_timeouts: common_fence_timeouts(max_hold),
-            common: Instant::default(),
-            frame_sender: FrameSender::open().ok(),
+            table: FenceTable {
+                name,
+                token,
+                sources: HoldSource::ALL.map(|source| source == HoldSource::Sessions),
+                can_change_packets: true,
+                can_set_expiration: is_release_at_least(&release, (5, 3)),
+            },
             state: TableState::Absent,
-            written_at: Instant::default(),
             has_written_tables: false,
             has_changed_since: false,
-            can_change_packets: true,
             open_ports: Vec::new(),
         }
     }
 
     /// A fence that can't be changed, for a keeper without addresses.
     pub fn disabled() -> Self {
-        Self { transactions: Err(libc::EOPNOTSUPP), ..Self::open(String::new(), Duration::ZERO) }
+        Self { transactions: Err(libc::EOPNOTSUPP), ..Self::open(String::new()) }
     }
 
-    /// Adapts the length of the common deadline to a new maximum length of holds. The next
-    /// [`KernelFence::write`] creates the tables again.
-    pub fn set_max_hold(&mut self, max_hold: Duration) {
-        let timeouts = common_fence_timeouts(max_hold);
-        if std::mem::replace(&mut self.common_timeouts, timeouts) != timeouts {
+    /// Opens the sockets for renewals. Without them, each renewal needs a transaction.
+    pub fn open_renewer(&self) -> io::Result<FenceRenewer> {
+        FenceRenewer::open(self.table.clone())
+    }
+
+    /// Provides for addresses of this source. If it is new, the next [`KernelFence::write`] creates
+    /// the tables again.
+    pub fn add_source(&mut self, source: HoldSource) {
+        if !std::mem::replace(&mut self.table.sources[source as usize], true) {
             self.mark_outdated(TableChange::Possible);
         }
     }
@@ -224,22 +213,6 @@ impl KernelFence {
         self.state == TableState::Installed
     }
 
-    /// Returns what the next [`KernelFence::write`] does: true if it has to start the common deadline,
-    /// and until when that may run afterwards.
-    ///
-    /// A transaction may be late. So it doesn't touch a common deadline that still runs.
-    pub fn plan_common_deadline(&self) -> (bool, Instant) {
-        let must_start = !self.is_installed() || self.common <= clock::now();
-        let [long, short] = self.next_common_deadlines();
-        (must_start, if must_start { long } else { self.common.max(short) })
-    }
-
-    /// Returns the common deadline after each kind of renewal: normally, and for a shorter time.
-    pub fn next_common_deadlines(&self) -> [Instant; 2] {
-        let now = clock::now();
-        self.common_timeouts.map(|timeout| now + timeout)
-    }
-
     /// Returns true while a transaction is in progress. Then there can't be another one.
     pub fn is_busy(&self) -> bool {
         self.transactions.as_ref().is_ok_and(TransactionSender::is_busy)
@@ -250,44 +223,31 @@ impl KernelFence {
         self.transactions.as_ref().ok()?.finished()
     }
 
-    /// Starts to replace the guarded addresses, and the common deadline if `must_start` is true.
+    /// Starts to write the entries of all addresses, and to start the `timers` that have an end.
     /// Creates the tables if necessary.
     ///
     /// The kernel gets relative timeouts. If this process is frozen between reading the clock and
     /// the system call, they end too late. So the caller has to check the time afterwards.
-    ///
-    /// `changes` are those addresses whose deadlines differ from the last successful write.
     pub fn write(
         &mut self,
-        guards: impl Iterator<Item = FencedAddress> + Clone,
-        changes: impl Iterator<Item = FenceChange> + Clone,
-        must_start: bool,
+        entries: impl Iterator<Item = FenceChange> + Clone,
+        timers: PerSource<Option<Instant>>,
     ) {
         let Ok(transactions) = &mut self.transactions else { return };
-        let now = clock::now();
         let is_installed = self.state == TableState::Installed;
-        let mut table = FenceTable::new(&self.table_name, self.token, self.common_timeouts);
-        if !self.can_change_packets {
-            table = table.without_packet_changes();
-        }
+        let changes = entries.map(|c| FenceChange { old: c.old.filter(|_| is_installed), ..c });
         transactions.send(|b| {
             if !is_installed {
-                table.add_tables(b, &self.open_ports);
+                self.table.add_tables(b, &self.open_ports);
             }
-            if must_start {
-                table.start_common_deadline(b);
+            for (source, until) in HoldSource::ALL.into_iter().zip(timers) {
+                if let Some(until) = until {
+                    self.table.start_timer(b, source, until - clock::now());
+                }
             }
-            if is_installed {
-                table.change_elements(b, changes, clock::now());
-            } else {
-                table.add_elements(b, guards, clock::now());
-            }
+            self.table.change_elements(b, changes);
         });
-        (self.written_at, self.has_written_tables, self.has_changed_since) =
-            (now, !is_installed, false);
-        if must_start {
-            self.common = now + self.common_timeouts[0];
-        }
+        (self.has_written_tables, self.has_changed_since) = (!is_installed, false);
     }
 
     /// Returns the result of the last [`KernelFence::write`] once, as soon as it is known.
@@ -299,47 +259,14 @@ impl KernelFence {
         let recreated = errno == 0 && self.state == TableState::Outdated && self.has_written_tables;
         let were_deleted = matches!(errno, libc::ENOENT | libc::EEXIST) && !self.has_written_tables;
         let is_too_much =
-            errno == libc::EPERM && std::mem::replace(&mut self.can_change_packets, false);
+            errno == libc::EPERM && std::mem::replace(&mut self.table.can_change_packets, false);
         if were_deleted {
             self.mark_outdated(TableChange::Certain);
         } else if errno == 0 && !self.has_changed_since {
             self.state = TableState::Installed;
         }
-        Some(FenceUpdate {
-            result: if errno == 0 { Ok(self.common) } else { Err(errno) },
-            must_repeat: were_deleted || is_too_much || errno == 0 && self.has_changed_since,
-            recreated,
-            started_at: self.written_at,
-        })
-    }
-
-    /// Renews the common deadline without a transaction, for IPv4 and for IPv6 addresses. `kind` is
-    /// an index in [`KernelFence::next_common_deadlines`]. Returns the new deadline, or `None` if that
-    /// didn't work. Then the next transaction starts it again.
-    pub fn renew_common_deadline(&mut self, kind: usize, families: [bool; 2]) -> Option<Instant> {
-        let renewed = self.send_renewals(kind, families);
-        self.common = renewed.unwrap_or_default();
-        renewed
-    }
-
-    fn send_renewals(&mut self, kind: usize, [ipv4, ipv6]: [bool; 2]) -> Option<Instant> {
-        let is_used = [ipv4, ipv4, ipv6]; // ARP belongs to IPv4
-        let wanted = self.next_common_deadlines()[kind];
-        let frames = build_renewals(kind, self.token);
-        for (frame, _) in frames.iter().zip(is_used).filter(|(_, is_used)| *is_used) {
-            self.frame_sender.as_ref()?.send(LOOPBACK_INDEX, frame.as_bytes()).ok()?;
-        }
-        let table = FenceTable::new(&self.table_name, self.token, self.common_timeouts);
-        let mut renewed = wanted;
-        for (protocol, _) in ALIVE_PROTOCOLS.iter().zip(is_used).filter(|(_, is_used)| *is_used) {
-            let asked_at = clock::now();
-            let remaining = self.queries.as_mut()?.request_message(
-                |b| table.add_deadline_request(b.clear(), *protocol),
-                nft_messages::parse_remaining_time,
-            )?;
-            renewed = renewed.min(asked_at + remaining);
-        }
-        Some(renewed).filter(|renewed| *renewed + MAX_TICK >= wanted)
+        let must_repeat = were_deleted || is_too_much || errno == 0 && self.has_changed_since;
+        Some(FenceUpdate { errno: (!must_repeat).then_some(errno), recreated })
     }
 
     /// Deletes the tables, and those of [`LocalRedirect`]. Call it only when all addresses are gone.
@@ -359,7 +286,7 @@ impl KernelFence {
     }
 
     fn delete_families(&mut self, families: &[u8]) -> Result<bool, i32> {
-        delete_tables(wait_idle(&mut self.transactions)?, &self.table_name, families)
+        delete_tables(wait_idle(&mut self.transactions)?, &self.table.name, families)
     }
 }
 
@@ -412,7 +339,7 @@ impl TableEvents {
         Ok(Self {
             socket: NetlinkSocket::open_netfilter_events(own.into_iter().flatten())?,
             list_tables,
-            table_name: fence.table_name.clone(),
+            table_name: fence.table.name.clone(),
         })
     }
 

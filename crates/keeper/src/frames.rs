@@ -92,22 +92,22 @@ pub fn build_frame(kind: FrameKind, mac: MacAddress, vip: IpAddr) -> Option<Ethe
     })
 }
 
-/// ARP operations and IP protocols of the packets that renew the kernel fence: normally, and for a
-/// shorter time. All are for experiments (RFC 5494, RFC 3692).
-pub(super) const RENEWAL_ARP_OPERATIONS: [u8; 2] = [24, 25];
-pub(super) const RENEWAL_IP_PROTOCOLS: [u8; 2] = [253, 254];
+/// ARP operation and IP protocol of the packets that renew the kernel fence. Both are for
+/// experiments (RFC 5494, RFC 3692).
+pub(super) const RENEWAL_ARP_OPERATION: u8 = 24;
+pub(super) const RENEWAL_IP_PROTOCOL: u8 = 253;
 
 /// A random number in the packets that renew a fence. All tables of a host see each packet on `lo`,
-/// but only the one with the same token may react to it.
+/// but only the one with the same token may react to it. The last byte names the timer and its time.
 pub(super) type RenewalToken = [u8; 6];
 /// Where an ARP packet has the token: in place of the sender's MAC address. In IP packets, it
 /// follows the header.
 pub(super) const RENEWAL_ARP_TOKEN_OFFSET: u32 = 8;
 
-/// Returns the frames that renew the kernel fence, for ARP, IPv4 and IPv6. `kind` is the index of
-/// their protocol. They are only sent on `lo`, where a rule of the fence drops them.
-pub(super) fn build_renewals(kind: usize, token: RenewalToken) -> [EthernetFrame; 3] {
-    let (operation, protocol) = (RENEWAL_ARP_OPERATIONS[kind], RENEWAL_IP_PROTOCOLS[kind]);
+/// Returns the frames that renew the kernel fence, for ARP, IPv4 and IPv6. They are only sent on
+/// `lo`, where a rule of the fence drops them.
+pub(super) fn build_renewals(token: RenewalToken) -> [EthernetFrame; 3] {
+    let (operation, protocol) = (RENEWAL_ARP_OPERATION, RENEWAL_IP_PROTOCOL);
     let (host, host6) = (Ipv4Addr::LOCALHOST.octets(), Ipv6Addr::LOCALHOST.octets());
     let build = |ethertype: [u8; 2], parts: &[&[u8]]| {
         let mut frame = EthernetFrame::new();
@@ -117,8 +117,7 @@ pub(super) fn build_renewals(kind: usize, token: RenewalToken) -> [EthernetFrame
         }
         frame
     };
-    let checksum = 0xe5 - (protocol - RENEWAL_IP_PROTOCOLS[0]);
-    let ipv4 = [0x45, 0, 0, 26, 0, 0, 0, 0, 1, protocol, 0xba, checksum];
+    let ipv4 = [0x45, 0, 0, 26, 0, 0, 0, 0, 1, protocol, 0xba, 0xe5];
     let ipv6 = [0x60, 0, 0, 0, 0, 6, protocol, 1];
     [
         build(ARP_ETHERTYPE, &[&ARP_FOR_IPV4, &[0, operation], &token, &host, &[0; 6], &host]),

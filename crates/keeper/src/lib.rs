@@ -1,22 +1,22 @@
 //! The keeper: a small privileged process that adds, renews, announces and removes addresses, each
-//! only until the deadline of its hold.
+//! only until the deadline of its [source](HoldSource).
 //!
 //! ```text
 //! daemon ── KeeperOrder ──▶ link ─▶ process ─▶ decisions (pure, one for each address)
-//!        ◀─ KeeperReport ──           │ ▲          │
-//!                                     │ └──────────┘ KeeperAction
-//!                                     ├─▶ kernel: address, fence, frames
-//!                                     └─▶ peers: exit notice (UDP)
+//!   │    ◀─ KeeperReport ──     ▲     │ ▲          │
+//!   │                           │     │ └──────────┘ KeeperAction
+//!   └─ deadlines ─▶ deadline_thread   ├─▶ kernel: address, fence, frames
+//!                     └─▶ fence timer └─▶ peers: exit notice (UDP)
 //! ```
 //!
 //! Three mechanisms remove an address, the fastest first:
-//! 1. The keeper removes it at the deadline, or when the daemon ends. This takes milliseconds, and
-//!    the peers are notified.
+//! 1. The keeper removes it at the deadline, or when the daemon ends. This takes milliseconds.
+//!    In the second case, the peers are notified.
 //! 2. The kernel fence, an nf_tables element with a timeout, blocks it even if all processes are
 //!    dead or frozen. It is exact to one tick of the kernel.
 //! 3. The lifetime of the address itself ends ([`MAX_ADDRESS_LIFETIME`]).
 //!
-//! Every hold that the keeper has begun ends with a [`KeeperReport::Removed`], and never begins
+//! Every hold that was ordered ends with a [`KeeperReport::Removed`], and never begins
 //! again. The keeper reads the configuration file itself, so the daemon can't add other addresses.
 //! Both processes use CLOCK_BOOTTIME.
 
@@ -24,7 +24,8 @@ mod cleanup; // removes what earlier runs left
 mod connection_resets; // resets connections if the kernel can't close them
 pub mod connections; // closes the connections to an address before it moves
 mod conntrack; // finds the address that a client used
-pub mod decisions; // what to do about an address (pure)
+mod deadline_thread; // follows the deadlines and renews the fence
+pub mod decisions; // what to do about deadlines and addresses (pure)
 mod error;
 pub mod fence; // nf_tables rules that block an address after its deadline
 pub mod frames; // ARP and neighbour discovery

@@ -93,9 +93,14 @@ pub fn format_record(interface: &str, vip: IpAddr, boot_id: &str) -> String {
 /// Returns true if a kernel release (`uname -r`) is 5.18 or later, which stores IFA_PROTO. An
 /// invalid release counts as older.
 pub fn release_has_proto(release: &str) -> bool {
+    is_release_at_least(release, (5, 18))
+}
+
+/// Returns true if a kernel release is this version or a later one.
+pub fn is_release_at_least(release: &str, version: (u32, u32)) -> bool {
     let mut numbers =
         release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse::<u32>().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (5, 18)
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= version
 }
 
 #[cfg(test)]

@@ -15,8 +15,9 @@ mod spread;
 
 use super::cleanup::OwnershipRecord;
 use super::connections::ConnectionCloser;
+use super::deadline_thread::DeadlineKeeper;
 use super::decisions::{
-    AddressKeeper, FenceDeadline, FenceTime, KeeperInput, KeeperLifecycle, KernelDeadline,
+    AddressKeeper, AddressPresence, KeeperInput, KeeperLifecycle, PerSource, SourceTerms,
 };
 use super::fence::{KernelFence, LocalRedirect, RedirectedPort, TableEvents};
 use super::host_addresses::HostAddressTable;
@@ -103,8 +104,13 @@ pub struct Keeper {
     host: HostAddressTable,
     fence: KernelFence,
     lifecycle: KeeperLifecycle,
-    /// The fence needs another change after the transaction that is in progress.
-    is_fence_outdated: bool,
+    deadlines: DeadlineKeeper,
+    /// What the addresses know about their sources.
+    terms: PerSource<SourceTerms>,
+    /// No further hold expires before this time.
+    terms_valid_until: Instant,
+    /// Not all addresses have acted on `terms` yet.
+    has_new_terms: bool,
     redirect: Option<LocalRedirect>,
     spread: SpreadControl,
     /// False until there is an address to name them after.
@@ -168,12 +174,7 @@ struct AddressRow {
     ownership: OwnershipRule,
     /// Index of its interface in [`Keeper::row_interfaces`].
     interface: usize,
-    source: crate::HoldSource,
     dumped: DumpedAddress,
-    /// When the kernel fence blocks the address.
-    in_kernel: KernelDeadline,
-    /// `address_keeper` waits for the result of the transaction that is in progress.
-    is_in_transaction: bool,
     /// It had TCP connections when those of all addresses were listed last.
     has_connections: bool,
 }
@@ -297,25 +298,6 @@ impl AddressRow {
         dumped.foreign |= dumped.other.has_address && dumped.other.is_in_network;
     }
 
-    /// Returns when the kernel fence has to block the address. `None` if it should never do so.
-    ///
-    /// Another interface may have a copy of the address, now or later. While this node doesn't hold
-    /// the address, other machines must not find the copy. But packets for it may arrive: a load
-    /// balancer sends them to its servers, and kube-proxy handles those of local Pods.
-    fn wanted_deadline(&self) -> Option<FenceDeadline> {
-        let only_arp = self.dumped.has_copy && self.place.address.is_ipv4();
-        let at = |until, only_arp| FenceDeadline { until: FenceTime::At(until), only_arp };
-        let has_ended = only_arp && self.address_keeper.current_hold().is_none();
-        match self.address_keeper.fence_deadline() {
-            // The copy must not answer for the rest of the hold.
-            Some(_) if has_ended => Some(at(Instant::default(), true)),
-            Some(until) => Some(at(until, only_arp)),
-            // An address of another program is none of our business.
-            None if self.dumped.foreign || !self.address_keeper.is_configured() => None,
-            None => Some(at(Instant::default(), true)),
-        }
-    }
-
     /// Returns this node's own address, at which its services answer for the shared one.
     ///
     /// If there is a copy, the program that added it handles the traffic.
@@ -332,17 +314,19 @@ impl AddressRow {
 
     /// Returns true if the address has to be added again, behind the host's own address or with
     /// another prefix.
-    fn must_move_back(&self, now: Instant) -> bool {
+    fn must_move_back(&self) -> bool {
         (self.dumped.is_first
             || self.dumped.our_prefix.is_some_and(|is| is != self.wanted_prefix()))
             && self.dumped.stray_index.is_none()
             && self.address_keeper.is_holding()
-            && self.address_keeper.current_hold().is_some_and(|hold| now < hold.until)
     }
 
     /// Returns the result of a complete dump.
     fn dump_result(&self) -> KeeperInput {
-        KeeperInput::AddressesDumped { ours: self.dumped.ours, foreign: self.dumped.foreign }
+        let DumpedAddress { ours, foreign, has_copy, .. } = self.dumped;
+        // For IPv6, the kernel only answers for addresses of the interface that was asked.
+        let has_copy = has_copy && self.place.address.is_ipv4();
+        KeeperInput::AddressesDumped(AddressPresence { ours, foreign, has_copy })
     }
 }
 

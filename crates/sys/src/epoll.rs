@@ -175,6 +175,7 @@ impl std::task::Wake for EpollWaker {
 #[repr(i16)]
 pub enum PollInterest {
     Read = libc::POLLIN,
+    Write = libc::POLLOUT,
     ReadOrWrite = libc::POLLIN | libc::POLLOUT,
 }
 

@@ -1,193 +1,140 @@
-//! When the kernel fence is armed and cleared.
+//! What the kernel fence has to do with one address.
 //!
-//! It is armed before the address is added, never for longer than the hold, and cleared when the
-//! address is gone. A fence that doesn't work delays nothing: then only the lifetime of the address
-//! limits it, so the kernel gets a shorter one.
+//! The address is in the fence before it is added, and until it is gone. While its hold lasts, the
+//! timer of its source decides whether it passes.
 
-use super::holds::CurrentHold;
-use super::{AddressKeeper, KeeperAction};
+use super::deadlines::{Protection, TransactionKind};
+use super::{AddressKeeper, AddressPresence};
+use crate::messages::{HoldId, HoldSource};
 use kube_vip_sys::clock::Instant;
-use std::time::Duration;
 
-/// Pause before retrying a fence that has worked before.
-const FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause before retrying a fence that has never worked. This kernel may not have nf_tables.
-const UNSUPPORTED_FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-
-#[derive(Debug, Default)]
-pub(super) struct FenceState {
-    /// When the kernel starts to block the address. `None` if it never does.
-    confirmed: Option<Instant>,
-    /// The same, including the change that the kernel has not answered yet.
-    requested: Option<Instant>,
-    /// The kernel has not answered the last change yet.
-    is_pending: bool,
-    /// The newest confirmed deadline of the current hold.
-    armed: Option<Instant>,
-    /// The kernel will block the address during the hold, because the deadline can't be updated.
-    blocks_hold: bool,
-    /// The last attempt to arm it for the current hold failed.
-    has_failed: bool,
-    retry_at: Instant,
-    has_worked: bool,
+/// How the fence treats an address. One without an entry is never blocked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FenceEntry {
+    /// It passes while the timer of this source runs. `None`: never.
+    pub source: Option<HoldSource>,
+    /// Only ARP packets are blocked.
+    pub only_arp: bool,
 }
 
-impl FenceState {
-    /// Forgets failures during the last hold.
-    pub(super) fn on_hold_started(&mut self) {
-        (self.armed, self.blocks_hold, self.has_failed) = (None, false, false);
-        if self.has_worked {
-            self.retry_at = Instant::default();
-        }
-    }
+/// Why an address needs the fence.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Guard {
+    #[default]
+    Unneeded,
+    /// It may be on its interface for this hold.
+    Held(HoldSource, HoldId),
+    /// It may be there although its hold has expired, or another program has added it.
+    Blocked,
+}
 
-    /// The renewed hold doesn't depend on a fence that has failed, so the fence must not block it.
-    pub(super) fn on_hold_renewed(&mut self) {
-        self.blocks_hold |= self.confirmed.is_some() && self.has_failed;
-    }
-
-    /// Returns true if the kernel has a deadline of the current hold.
-    pub(super) fn is_armed(&self) -> bool {
-        self.armed.is_some()
-    }
-
-    /// Returns true if the last attempt to arm it for the current hold failed.
-    pub(super) fn has_failed(&self) -> bool {
-        self.has_failed
-    }
-
-    /// Returns true if the kernel needs the new deadline of the hold: it has a later one, or less
-    /// than a third of the hold is left until the one it has.
-    fn is_due(&self, current: CurrentHold, now: Instant) -> bool {
-        let until = current.hold.until;
-        let needs_update =
-            |armed: Instant| armed > until || armed < until && now + current.length / 3 >= armed;
-        !self.is_pending && now >= self.retry_at && self.armed.is_none_or(needs_update)
-    }
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FenceState {
+    guard: Guard,
+    /// The entry that the kernel has.
+    pub current: Option<FenceEntry>,
+    /// The same after the transaction that is in progress.
+    pub next: Option<FenceEntry>,
 }
 
 impl AddressKeeper {
-    /// Returns when the kernel should start to block the address, even if this process is dead.
-    /// `None` if it should never do so.
-    pub fn fence_deadline(&self) -> Option<Instant> {
-        self.fence.requested
+    pub const fn fence(&self) -> &FenceState {
+        &self.fence
     }
 
-    /// Returns true if the kernel wouldn't block the address at the end of the current hold.
-    pub fn lacks_fence(&self) -> bool {
-        self.hold.is_some() && self.fence.has_failed
+    /// Returns true if the address needs the deadline of this source.
+    pub fn uses_source(&self, source: HoldSource) -> bool {
+        self.hold.is_some_and(|current| current.source == source)
+            || matches!(self.fence.guard, Guard::Held(guarded, _) if guarded == source)
     }
 
-    /// Returns true if the kernel has not answered the last change of the fence yet.
-    pub fn is_awaiting_fence(&self) -> bool {
-        self.fence.is_pending
+    /// Returns true if a transaction of this kind would change the entry.
+    pub fn needs_fence_change(&self, kind: TransactionKind) -> bool {
+        self.entry_after(kind) != self.fence.current
     }
 
-    pub(super) fn arm_fence_if_due(
-        &mut self,
-        current: CurrentHold,
-        now: Instant,
-    ) -> Option<KeeperAction> {
-        self.fence.is_due(current, now).then(|| self.request_fence(Some(current.hold.until)))
+    /// Chooses the entry for the transaction that begins now.
+    pub fn start_fence_change(&mut self, kind: TransactionKind) {
+        self.fence.next = self.entry_after(kind);
     }
 
-    /// Updates the fence while the address is held.
-    pub(super) fn next_fence_action(&mut self, now: Instant) -> Option<KeeperAction> {
-        let is_free = self.pending_task.is_none() && !self.fence.is_pending;
-        let current = self.hold.filter(|hold| hold.is_held && is_free)?;
-        if std::mem::take(&mut self.fence.blocks_hold) {
-            return Some(self.request_fence(None));
+    pub fn finish_fence_change(&mut self, has_succeeded: bool) {
+        let FenceState { current, next, .. } = &mut self.fence;
+        if current != next {
+            let entry = if has_succeeded { *next } else { *current };
+            (*current, *next, self.idle_until) = (entry, entry, Instant::default());
         }
-        self.arm_fence_if_due(current, now)
     }
 
-    /// Clears the fence when the address is gone. This is the last action, because nothing waits
-    /// for it.
+    fn entry_after(&self, kind: TransactionKind) -> Option<FenceEntry> {
+        match kind {
+            TransactionKind::Update | TransactionKind::Recreate => self.wanted_entry(),
+            TransactionKind::Clear => self.fence.current.filter(|_| !self.is_held_without_fence()),
+        }
+    }
+
+    /// Another interface may have a copy of the address, now or later. While this node doesn't hold
+    /// the address, other machines must not find the copy. But packets for it may arrive: a load
+    /// balancer sends them to its servers, and kube-proxy handles those of local Pods.
+    fn wanted_entry(&self) -> Option<FenceEntry> {
+        let AddressPresence { foreign, has_copy: only_arp, .. } = self.last_seen;
+        let has_ended = self.hold.is_none() || self.ending.is_some();
+        let silent = FenceEntry { source: None, only_arp: true };
+        match self.fence.guard {
+            Guard::Held(..) if only_arp && has_ended => Some(silent),
+            Guard::Held(source, _) => Some(FenceEntry { source: Some(source), only_arp }),
+            Guard::Blocked => Some(FenceEntry { source: None, only_arp }),
+            // An address of another program is none of our business.
+            Guard::Unneeded if foreign || self.not_configured => None,
+            Guard::Unneeded => Some(silent),
+        }
+    }
+
+    fn is_held_without_fence(&self) -> bool {
+        let Guard::Held(source, _) = self.fence.guard else { return false };
+        self.terms[source as usize].protection == Protection::Lifetime
+    }
+
+    /// Puts the address into the fence. Returns true if it may be added.
+    pub(super) fn guard_hold(&mut self, source: HoldSource, hold: HoldId) -> bool {
+        self.fence.guard = Guard::Held(source, hold);
+        match self.terms[source as usize].protection {
+            Protection::Missing => false,
+            Protection::Timer => [self.fence.current, self.fence.next] == [self.wanted_entry(); 2],
+            Protection::Lifetime => true,
+        }
+    }
+
+    /// Blocks the address if its hold has expired, because the timer may start again for others.
+    pub(super) fn block_if_expired(&mut self) {
+        if let Guard::Held(source, hold) = self.fence.guard
+            && hold <= self.terms[source as usize].expired
+        {
+            self.fence.guard = Guard::Blocked;
+        }
+    }
+
+    /// Takes the address out of the fence when it is gone.
     ///
     /// If another program has added the same address, it would answer in addition to the next
     /// holder. So the kernel blocks the address until that program removes it, or until this one
     /// ends. A single node has no next holder.
-    pub(super) fn next_unfence_action(&mut self, now: Instant) -> Option<KeeperAction> {
-        let is_idle = self.hold.is_none()
-            && self.ending.is_none()
-            && self.pending_task.is_none()
-            && !self.fence.is_pending
-            && !self.needs_dump;
-        let seen = self.seen.filter(|seen| is_idle && !seen.ours)?;
-        let must_block =
-            seen.foreign && self.config.has_peers && !self.not_configured && self.stop_at.is_none();
-        let wanted = self.fence.confirmed.filter(|_| must_block).map(|until| until.min(now));
-        (self.fence.confirmed != wanted && now >= self.fence.retry_at)
-            .then(|| self.request_fence(wanted))
+    pub(super) fn unguard(&mut self, is_foreign: bool) {
+        let must_block = is_foreign
+            && self.fence.guard != Guard::Unneeded
+            && self.config.has_peers
+            && !self.not_configured
+            && self.stop_at.is_none();
+        self.fence.guard = if must_block { Guard::Blocked } else { Guard::Unneeded };
     }
 
-    /// Updates the fence early, because another address needs an update anyway. From then on, all
-    /// addresses are updated together.
-    pub fn renew_fence_early(&mut self) {
-        let can_update =
-            self.pending_task.is_none() && !self.fence.is_pending && !self.fence.blocks_hold;
-        let Some(current) = self.hold.filter(|hold| hold.is_held && can_update) else { return };
-        if self.fence.armed != Some(current.hold.until) {
-            self.request_fence(Some(current.hold.until));
-        }
-    }
-
-    fn request_fence(&mut self, until: Option<Instant>) -> KeeperAction {
-        (self.fence.is_pending, self.fence.requested) = (true, until);
-        self.idle_until = Instant::default();
-        KeeperAction::WriteFence
-    }
-
-    /// Handles the result of a change. An address that didn't wait for one gets to know that the
-    /// fence works.
-    pub(super) fn on_fence_answer(&mut self, result: Result<Instant, i32>, now: Instant) {
-        let fence = &mut self.fence;
-        let is_change = std::mem::take(&mut fence.is_pending);
-        if is_change && result.is_ok() {
-            fence.confirmed = fence.requested.min(result.ok());
-            if fence.confirmed.is_none() {
-                return; // clearing the fence doesn't prove that arming works again
-            }
-            (fence.armed, fence.blocks_hold, fence.has_failed) = (fence.confirmed, false, false);
-        } else if is_change && std::mem::replace(&mut fence.requested, fence.confirmed).is_some() {
-            self.on_arming_failed(now);
-        }
-        self.fence.retry_at = match result {
-            Ok(_) => Instant::default(),
-            Err(_) if self.fence.has_worked => now + FENCE_RETRY_INTERVAL,
-            Err(_) => now + UNSUPPORTED_FENCE_RETRY_INTERVAL,
-        };
-        self.fence.has_worked |= result.is_ok();
-    }
-
-    /// Shortens a hold that depends on the fence to the deadline that the kernel has.
-    ///
-    /// It can be renewed when the peers know that there is no fence, and have made longer promises.
-    fn on_arming_failed(&mut self, now: Instant) {
-        self.fence.has_failed = true;
-        let armed = self.fence.armed.take();
-        if self.has_long_lifetime {
-            self.renew_at = now; // with a short one
-        }
-        match self.hold.as_mut().filter(|current| current.hold.fenced) {
-            Some(current) if current.is_held => {
-                current.hold.until = current.hold.until.min(armed.unwrap_or(now))
-            }
-            Some(_) => {}
-            None => self.fence.blocks_hold = self.fence.confirmed.is_some(),
-        }
-    }
-
-    /// Returns the time of the next change to the fence, if no input comes earlier.
-    pub(super) fn next_fence_time(&self) -> Option<Instant> {
-        let FenceState { armed, confirmed, retry_at, .. } = self.fence;
-        match self.hold {
-            // With a quarter left. Normally, a renewal wakes the keeper before.
-            Some(current) if current.is_held && armed != Some(current.hold.until) => {
-                Some(armed.map_or(retry_at, |armed| (armed - current.length / 4).max(retry_at)))
-            }
-            None if confirmed.is_some() => Some(retry_at),
-            _ => None,
-        }
+    /// Returns true if the hold has ended, but the kernel still answers ARP requests for a copy.
+    /// The removal has to wait, because the next holder may answer right after it.
+    pub(super) fn has_open_copy(&self) -> bool {
+        self.last_seen.has_copy
+            && self.ending.is_some()
+            && matches!(self.fence.guard, Guard::Held(..))
+            && !self.is_held_without_fence()
+            && [self.fence.current, self.fence.next].iter().flatten().any(|e| e.source.is_some())
     }
 }

@@ -1,18 +1,14 @@
-//! How a hold begins and ends. Each hold begins once, and after its end the peers get the proof of
-//! release.
+//! How a hold begins and ends. Each hold begins at most once, and its end is always reported.
 
-use super::Hold;
-use super::{AddressKeeper, DAEMON_STOP_TIMEOUT};
-use crate::HoldId;
-use crate::messages::{KeeperReport, RefusalReason, RemovalReason};
+use super::deadlines::{PerSource, SourceTerms};
+use super::{ADDRESS_LIFETIME, AddressKeeper, DAEMON_STOP_TIMEOUT};
+use crate::messages::{HoldId, HoldSource, KeeperReport, RefusalReason, RemovalReason};
 use kube_vip_sys::clock::Instant;
-use std::time::Duration;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CurrentHold {
-    pub(super) hold: Hold,
-    /// Time from the last renewal until the deadline.
-    pub(super) length: Duration,
+    pub(super) id: HoldId,
+    pub(super) source: HoldSource,
     pub(super) ordered_at: Instant,
     /// The kernel has added the address.
     pub(super) is_held: bool,
@@ -28,52 +24,39 @@ pub(super) struct EndingHold {
 }
 
 impl AddressKeeper {
-    pub(super) fn handle_hold_order(&mut self, mut hold: Hold, now: Instant) {
-        hold.until = hold.until.min(now + self.config.max_hold);
-        if hold.until <= now {
+    pub(super) fn handle_hold_order(&mut self, id: HoldId, source: HoldSource, now: Instant) {
+        if Some(id) <= self.last_ended.max(self.hold.map(|current| current.id)) {
+            let why = RefusalReason::AlreadyEnded;
+            self.queue_report(KeeperReport::Refused { hold: id, why });
+            // Otherwise the end of the current hold is also reported for this one.
+            if self.hold.is_none() {
+                self.release_hold(id, now);
+            }
             return;
         }
-        if let Some(current) = self.hold.as_mut().filter(|current| current.hold.id == hold.id) {
-            if hold.fenced && self.fence.has_failed() {
-                return; // the hold keeps its deadline, and the daemon knows about the fence
-            }
-            if std::mem::replace(&mut self.relies_on_fence, hold.fenced) && !hold.fenced {
-                self.renew_at = now;
-            }
-            if !hold.fenced && self.has_long_lifetime {
-                return; // the hold keeps its deadline until the kernel has the shorter lifetime
-            }
-            if hold.until > current.hold.until {
-                current.length = hold.until - now;
-            }
-            current.hold = hold;
-            return self.fence.on_hold_renewed();
-        }
-        let is_outdated = |known: HoldId| hold.id.0 <= known.0;
-        if self.last_ended.is_some_and(is_outdated)
-            || self.hold.is_some_and(|current| is_outdated(current.hold.id))
-        {
-            return self.refuse_once(hold.id, RefusalReason::AlreadyEnded);
-        }
-        if self.not_configured {
-            return self.refuse_once(hold.id, RefusalReason::NotConfigured);
-        }
-        if self.stop_at.is_some() {
-            return self.refuse_once(hold.id, RefusalReason::Stopping);
-        }
         self.end_hold(RemovalReason::Released, now);
-        self.fence.on_hold_started();
-        self.relies_on_fence = hold.fenced;
         self.hold = Some(CurrentHold {
-            hold,
-            length: hold.until - now,
+            id,
+            source,
             ordered_at: now,
             is_held: false,
             held_since: now,
             add_attempts: 0,
         });
-        if self.link.is_some_and(|(present, _)| !present) {
+        if self.not_configured {
+            self.refuse_hold(RefusalReason::NotConfigured, now);
+        } else if self.stop_at.is_some() {
+            self.refuse_hold(RefusalReason::Stopping, now);
+        } else if self.link.is_some_and(|(present, _)| !present) {
             self.refuse_hold(RefusalReason::NoInterface, now);
+        }
+    }
+
+    pub(super) fn set_terms(&mut self, terms: PerSource<SourceTerms>, now: Instant) {
+        self.terms = terms;
+        self.expire_hold(now);
+        if self.has_long_lifetime && self.address_lifetime() < ADDRESS_LIFETIME {
+            self.renew_at = now;
         }
     }
 
@@ -82,7 +65,7 @@ impl AddressKeeper {
     pub(super) fn release_hold(&mut self, id: HoldId, now: Instant) {
         self.expire_hold(now);
         self.end_hold(RemovalReason::Released, now);
-        let newest = self.last_ended.filter(|ended| ended.0 >= id.0).unwrap_or(id);
+        let newest = self.last_ended.map_or(id, |ended| ended.max(id));
         self.last_ended = Some(newest);
         match &mut self.ending {
             Some(ending) => ending.id = newest,
@@ -97,7 +80,7 @@ impl AddressKeeper {
     /// Ends the current hold, if there is one. Its removal is reported once the address is gone.
     pub(super) fn end_hold(&mut self, why: RemovalReason, now: Instant) {
         let Some(current) = self.hold.take() else { return };
-        let id = current.hold.id;
+        let id = current.id;
         // Without a cable, clients wouldn't notice it, and this node may get the address back.
         let is_final = self.stop_at.is_some() || self.not_configured || self.has_link();
         self.must_close_connections |= current.is_held && why.ends_connections() && is_final;
@@ -111,7 +94,8 @@ impl AddressKeeper {
     }
 
     pub(super) fn expire_hold(&mut self, now: Instant) {
-        if self.hold.is_some_and(|current| now >= current.hold.until) {
+        self.block_if_expired();
+        if self.hold.is_some_and(|hold| hold.id <= self.terms[hold.source as usize].expired) {
             self.end_hold(RemovalReason::Deadline, now);
         }
         if self.stop_at.is_some_and(|at| now >= at) {
@@ -121,15 +105,8 @@ impl AddressKeeper {
 
     pub(super) fn refuse_hold(&mut self, why: RefusalReason, now: Instant) {
         let Some(current) = self.hold else { return };
-        self.queue_report(KeeperReport::Refused { hold: current.hold.id, why });
+        self.queue_report(KeeperReport::Refused { hold: current.id, why });
         self.end_hold(RemovalReason::Refused, now);
-    }
-
-    /// Refuses a hold that can't begin. Repeated orders for it are ignored.
-    fn refuse_once(&mut self, id: HoldId, why: RefusalReason) {
-        if self.last_refused.replace(id) != Some(id) {
-            self.queue_report(KeeperReport::Refused { hold: id, why });
-        }
     }
 
     /// Gives the daemon time to hand over. After that, the hold ends.

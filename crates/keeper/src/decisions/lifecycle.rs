@@ -54,12 +54,14 @@ impl KeeperLifecycle {
         self.reports.push(report);
     }
 
-    /// Handles the result of a change of the kernel fence: 0 or an errno. `is_complete` is false if an
-    /// address still [lacks it](super::AddressKeeper::lacks_fence), because an earlier change failed.
-    ///
-    /// Other nodes only wait for a short time if the kernel is certain to block each address.
-    pub fn on_fence_changed(&mut self, errno: i32, is_complete: bool) {
-        if (errno != 0 || is_complete) && self.fence_errno.replace(errno) != Some(errno) {
+    /// Returns true if further reports could soon be dropped.
+    pub fn is_backed_up(&self) -> bool {
+        self.reports.queue.len() + 2 > MAX_QUEUED_REPORTS && !self.reports.is_closed
+    }
+
+    /// Handles the result of a change of the kernel fence: 0 or an errno.
+    pub fn on_fence_changed(&mut self, errno: i32) {
+        if self.fence_errno.replace(errno) != Some(errno) {
             self.queue_report(FromKeeper::Fence { errno });
         }
     }

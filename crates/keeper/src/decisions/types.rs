@@ -1,5 +1,6 @@
 //! Inputs and actions of the keeper's decisions.
 
+use super::deadlines::{PerSource, SourceTerms};
 use crate::frames::{FrameKind, MacAddress};
 use crate::messages::{FromKeeper, KeeperOrder};
 use crate::route_messages::AddressChange;
@@ -52,27 +53,28 @@ impl Default for AddressKeeperConfig {
     }
 }
 
+/// Which programs have added the address to this host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AddressPresence {
+    /// Our interface has the address, and this program added it.
+    pub ours: bool,
+    /// This host has the address, and another program added it.
+    pub foreign: bool,
+    /// An interface outside its network has it too, for which the kernel would answer ARP requests.
+    pub has_copy: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeeperInput {
     Order(KeeperOrder),
-    Hold(super::Hold),
+    /// The terms of all sources. Sent before each order to hold the address, and after each change.
+    Terms(PerSource<SourceTerms>),
     /// Result of a [`KeeperAction::ChangeAddress`], or of a failed [`KeeperAction::DumpAddresses`]:
     /// 0 or an errno.
     KernelAnswer(i32),
     /// Result of a successful [`KeeperAction::DumpAddresses`].
-    AddressesDumped {
-        /// Our interface has the address, and this program added it.
-        ours: bool,
-        /// This host has the address, and another program added it.
-        foreign: bool,
-    },
-    /// Result of a [`KeeperAction::WriteFence`]: the common deadline of all addresses, or an errno.
-    /// An address may have an earlier deadline of its own.
-    ///
-    /// The other addresses get it too if a change has succeeded.
-    FenceAnswer(Result<Instant, i32>),
-    /// Another program had deleted the fence's table. The result of the last
-    /// [`KeeperAction::WriteFence`] follows.
+    AddressesDumped(AddressPresence),
+    /// Another program had deleted the fence's table.
     FenceLost,
     /// The kernel refused to translate the ports of `redirect`. Contains the errno.
     RedirectFailed(i32),
@@ -108,9 +110,6 @@ pub enum KeeperAction {
     ChangeAddress(AddressChange),
     /// Close all TCP connections to the address. There is no result.
     CloseConnections,
-    /// Write [`super::AddressKeeper::fence_deadline`] to the kernel fence. The result is a
-    /// [`KeeperInput::FenceAnswer`].
-    WriteFence,
     /// Tell all peers that the daemon has ended and that its addresses are gone. There is no result.
     SendExitNotice,
     /// Read all addresses of this host. The result is [`KeeperInput::AddressesDumped`], or

@@ -75,7 +75,7 @@ impl LocalRedirect {
     pub fn open(fence: &KernelFence) -> io::Result<Self> {
         Ok(Self {
             transactions: TransactionSender::open(TABLES_BYTES)?,
-            table_name: fence.table_name.clone(),
+            table_name: fence.table.name.clone(),
             ports: Vec::new(),
             is_outdated: true,
         })

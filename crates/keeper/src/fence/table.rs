@@ -1,18 +1,18 @@
-//! Encodes the requests that create the fence's tables and set its deadlines.
+//! Encodes the requests that create the fence's tables and start its timers.
 
 use super::nft_messages::{
     LOOPBACK_INDEX, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING, NFPROTO_ARP, NFPROTO_INET,
     NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, PacketHeader, PacketMeta, VALUE_REGISTER,
 };
 use super::spread::{PacketLayout, SPREAD_SUFFIX, match_probe, port_protocol};
-use crate::decisions::{FenceDeadline, FenceTime};
+use crate::decisions::{FenceEntry, PerSource, RENEWAL_TIMEOUTS};
 use crate::frames::{
-    RENEWAL_ARP_OPERATIONS, RENEWAL_ARP_TOKEN_OFFSET, RENEWAL_IP_PROTOCOLS, RenewalToken,
+    RENEWAL_ARP_OPERATION, RENEWAL_ARP_TOKEN_OFFSET, RENEWAL_IP_PROTOCOL, RenewalToken,
 };
+use crate::messages::HoldSource;
 use crate::netlink::{NLM_F_CREATE as CREATE, NLM_F_EXCL as EXCL, NetlinkBatch};
 use crate::route_messages::address_bytes;
 use kube_vip_common::spread::SpreadPort;
-use kube_vip_sys::clock::Instant;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const NF_ARP_OUT: u32 = 1;
 
 /// Minimum timeout of an element. With the kernel's coarsest tick (100 Hz), a shorter one could be
 /// rounded to 0, which means no timeout.
-pub const MIN_FENCE_TIMEOUT_MS: u64 = 10;
+const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The list of elements in a message can be 64 KiB long. One element has up to 52 bytes.
 pub(super) const MAX_ELEMENTS_PER_MESSAGE: usize = 1000;
@@ -35,122 +35,96 @@ pub const TABLE_NAME_PREFIX: &str = "kube-vip_";
 /// Follows the name of the tables that exist while connections are reset.
 pub const RESETS_SUFFIX: &str = "_resets";
 
-/// An address that the kernel blocks after a deadline.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FencedAddress {
-    pub address: IpAddr,
-    pub deadline: FenceDeadline,
-}
-
-/// The deadline that the kernel has for an address, and the next one. `None`: it is never blocked.
+/// The entry that the kernel has for an address, and the next one.
 #[derive(Clone, Copy, Debug)]
 pub struct FenceChange {
     pub address: IpAddr,
-    pub old: Option<FenceDeadline>,
-    pub new: Option<FenceDeadline>,
-}
-
-/// Gets an address before and after a change. Returns an element of a set, with its timeout in ms.
-type ElementChoice<'a> =
-    &'a dyn Fn(Option<FencedAddress>, Option<FencedAddress>) -> Option<(IpAddr, Option<u64>)>;
-
-/// Returns the timeout in whole milliseconds, or 0 if it would be too short.
-fn remaining_ms(until: Instant, now: Instant) -> u64 {
-    let remaining = timeout_ms(until - now);
-    if remaining < MIN_FENCE_TIMEOUT_MS { 0 } else { remaining }
+    pub old: Option<FenceEntry>,
+    pub new: Option<FenceEntry>,
 }
 
 fn timeout_ms(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The set that is empty when the keeper has not renewed the common deadline in time.
-const ALIVE_SET: &str = "alive";
+/// The timer of each source: a set that is empty when the keeper has not renewed it in time.
+const ALIVE_SETS: PerSource<&str> = ["alive", "alive_lease", "alive_services"];
+/// The chain with a rule for each source and timeout.
+const RENEWAL_CHAIN: &str = "renewals";
 /// The tables and the protocols in their set `alive`, by Ethernet type.
 pub(super) const ALIVE_PROTOCOLS: [(u8, [u8; 2]); 3] =
     [(NFPROTO_ARP, [0x08, 0x06]), (NFPROTO_INET, [0x08, 0]), (NFPROTO_INET, [0x86, 0xdd])];
 
-/// The two sets for addresses of one length in one table.
+/// The sets for addresses of one length in one table.
 #[derive(Clone, Copy, Debug)]
 struct AddressSets {
     /// The family of the table: NFPROTO_*.
     table: u8,
     guarded: &'static str,
-    held: &'static str,
+    held: PerSource<&'static str>,
     /// nft(8)'s number for the type of the addresses (ipv4_addr or ipv6_addr), and their length.
     key_type: (u32, u32),
 }
 
 const ARP_SETS: AddressSets =
-    AddressSets { table: NFPROTO_ARP, guarded: "guarded", held: "held", key_type: (7, 4) };
+    AddressSets { table: NFPROTO_ARP, guarded: "guarded", held: ["held", "held_lease", "held_services"], key_type: (7, 4) };
 const IPV4_SETS: AddressSets =
-    AddressSets { table: NFPROTO_INET, guarded: "guarded4", held: "held4", key_type: (7, 4) };
+    AddressSets { table: NFPROTO_INET, guarded: "guarded4", held: ["held4", "held4_lease", "held4_services"], key_type: (7, 4) };
 const IPV6_SETS: AddressSets =
-    AddressSets { table: NFPROTO_INET, guarded: "guarded6", held: "held6", key_type: (8, 16) };
-
-impl FencedAddress {
-    /// Returns the address and the time that is left in milliseconds, or `None` if there is none.
-    /// With the common deadline, the element has no time of its own.
-    fn held_element(&self, now: Instant) -> Option<(IpAddr, Option<u64>)> {
-        let remaining = match self.deadline.until {
-            FenceTime::Common => None,
-            FenceTime::At(until) => Some(remaining_ms(until, now)),
-        };
-        (remaining != Some(0)).then_some((self.address, remaining))
-    }
-}
+    AddressSets { table: NFPROTO_INET, guarded: "guarded6", held: ["held6", "held6_lease", "held6_services"], key_type: (8, 16) };
 
 impl AddressSets {
     const ALL: [Self; 3] = [ARP_SETS, IPV4_SETS, IPV6_SETS];
 
-    fn has_family(&self, address: IpAddr) -> bool {
-        (self.key_type.1 == 4) == address.is_ipv4()
-    }
-
-    fn contains(&self, guard: &FencedAddress) -> bool {
-        self.has_family(guard.address) && (self.table == NFPROTO_ARP || !guard.deadline.only_arp)
+    /// Returns the entry if it concerns these sets.
+    fn own_entry(&self, address: IpAddr, entry: Option<FenceEntry>) -> Option<FenceEntry> {
+        let has_family = (self.key_type.1 == 4) == address.is_ipv4();
+        entry.filter(|entry| has_family && (self.table == NFPROTO_ARP || !entry.only_arp))
     }
 }
 
 /// The tables of one keeper.
-#[derive(Clone, Copy, Debug)]
-pub struct FenceTable<'a> {
-    name: &'a str,
-    token: RenewalToken,
-    common_timeouts: [Duration; 2],
-    /// The kernel allows rules that change packets.
-    can_change_packets: bool,
+#[derive(Clone, Debug)]
+pub(super) struct FenceTable {
+    /// The [`table_name`] of an address that this keeper has locked.
+    pub(super) name: String,
+    /// Only frames with this token renew a timer.
+    pub(super) token: RenewalToken,
+    /// The sources that have sets and rules.
+    pub(super) sources: PerSource<bool>,
+    /// The kernel allows rules that change packets. It doesn't in containers with their own users.
+    pub(super) can_change_packets: bool,
+    /// The kernel lets an element expire before its timeout (since Linux 5.3).
+    pub(super) can_set_expiration: bool,
 }
 
-impl<'a> FenceTable<'a> {
-    /// `name` is the [`table_name`] of an address that this keeper has locked. Only frames with
-    /// `token` renew the common deadline. `common_timeouts` is how long after a renewal it ends, for
-    /// each kind of frames.
-    pub fn new(name: &'a str, token: RenewalToken, common_timeouts: [Duration; 2]) -> Self {
-        Self { name, token, common_timeouts, can_change_packets: true }
-    }
-
-    /// Leaves out rules that change packets. The kernel refuses them in containers with their own
-    /// users.
-    pub fn without_packet_changes(self) -> Self {
-        Self { can_change_packets: false, ..self }
-    }
-
+impl FenceTable {
     /// Returns the maximum length of a transaction with this number of addresses and open ports. A test
     /// verifies it.
-    pub fn max_batch_bytes(addresses: usize, open_ports: usize) -> usize {
-        10752 + 132 * addresses + 2048 * open_ports
+    pub(super) fn max_batch_bytes(addresses: usize, open_ports: usize) -> usize {
+        36 * 1024 + 132 * addresses + 2048 * open_ports
+    }
+
+    fn sources(&self) -> impl Iterator<Item = HoldSource> {
+        HoldSource::ALL.into_iter().filter(|source| self.sources[*source as usize])
+    }
+
+    /// Returns the token of the frames that renew a timer for one of the [`RENEWAL_TIMEOUTS`].
+    pub(super) fn renewal_token(&self, source: HoldSource, step: usize) -> RenewalToken {
+        let mut token = self.token;
+        token[5] = (source as usize * RENEWAL_TIMEOUTS.len() + step) as u8;
+        token
     }
 
     /// Creates the tables without addresses. Replaces existing tables with the same name.
-    pub fn add_tables(&self, b: &mut NetlinkBatch, open_ports: &[(IpAddr, SpreadPort)]) {
+    pub(super) fn add_tables(&self, b: &mut NetlinkBatch, open_ports: &[(IpAddr, SpreadPort)]) {
         for family in [NFPROTO_ARP, NFPROTO_INET] {
-            b.replace_table((family, self.name));
-            self.add_alive_set(b, family);
+            b.replace_table((family, &self.name));
+            self.sources().for_each(|source| self.add_alive_set(b, family, source));
         }
         for sets in &AddressSets::ALL {
-            self.add_set(b, sets, sets.guarded, false);
-            self.add_set(b, sets, sets.held, true);
+            self.add_set(b, sets, sets.guarded);
+            self.sources().for_each(|source| self.add_set(b, sets, sets.held[source as usize]));
         }
         self.add_chain(b, NFPROTO_ARP, "renewing", (NF_ARP_IN, FIRST_PRIORITY));
         self.add_renewal_rules(b, NFPROTO_ARP, "renewing");
@@ -165,116 +139,96 @@ impl<'a> FenceTable<'a> {
         self.add_drop_rules(b, NFPROTO_INET, "leaving", &sources, open_ports);
     }
 
-    /// Adds the guarded addresses and their deadlines to new tables.
-    pub fn add_elements(
-        &self,
-        b: &mut NetlinkBatch,
-        guards: impl Iterator<Item = FencedAddress> + Clone,
-        now: Instant,
-    ) {
-        let add = (NftRequest::NewElement, CREATE | EXCL);
-        for sets in &AddressSets::ALL {
-            let own = guards.clone().filter(|guard| sets.contains(guard));
-            let guarded = own.clone().map(|guard| (guard.address, None));
-            self.send_elements(b, add, sets.table, sets.guarded, guarded);
-            let held = own.filter_map(|guard| guard.held_element(now));
-            self.send_elements(b, add, sets.table, sets.held, held);
-        }
-    }
-
-    /// Changes the deadlines of some addresses, and leaves the others as they are.
+    /// Changes the entries of some addresses, and leaves the others as they are.
     ///
     /// Touches as few elements as possible, because the kernel sends an event for each.
-    pub fn change_elements(
+    pub(super) fn change_elements(
         &self,
         b: &mut NetlinkBatch,
         changes: impl Iterator<Item = FenceChange> + Clone,
-        now: Instant,
     ) {
         // Adds nothing. Kernels before 6.10 don't answer a transaction without a request.
-        b.add_nft_message((NFPROTO_ARP, self.name), NftRequest::NewElement, CREATE, |b| {
-            b.add_text(2, ALIVE_SET); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
+        b.add_nft_message((NFPROTO_ARP, &self.name), NftRequest::NewElement, CREATE, |b| {
+            b.add_text(2, ARP_SETS.guarded); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
             b.add_nested(3, |_| {});
         });
+        let (add, delete) = ((NftRequest::NewElement, CREATE | EXCL), (NftRequest::DelElement, 0));
         for sets in &AddressSets::ALL {
-            let mut send = |request, set, choose: ElementChoice| {
-                let elements = changes.clone().filter_map(|FenceChange { address, old, new }| {
-                    let guard = |deadline| FencedAddress { address, deadline };
-                    let own =
-                        |deadline: Option<_>| deadline.map(guard).filter(|g| sets.contains(g));
-                    choose(own(old), own(new))
-                });
-                self.send_elements(b, request, sets.table, set, elements);
-            };
-            let (add, delete) = ((NftRequest::NewElement, CREATE), (NftRequest::DelElement, 0));
-            let add_new = (NftRequest::NewElement, CREATE | EXCL);
-            send(delete, sets.guarded, &|old, new| {
-                Some((old.filter(|_| new.is_none())?.address, None))
-            });
-            send(add, sets.guarded, &|old, new| {
-                Some((new.filter(|_| old.is_none())?.address, None))
-            });
-            let was_held = |old: Option<FencedAddress>| {
-                old.filter(|old| old.deadline.until != FenceTime::At(Instant::default()))
-            };
-            // The kernel may already have removed an element at the end of its time. Deleting it
-            // would then be an error, so it is added first.
-            send(add, sets.held, &|old, _| {
-                let timed = was_held(old).filter(|old| old.deadline.until != FenceTime::Common);
-                Some((timed?.address, None))
-            });
-            send(delete, sets.held, &|old, _| Some((was_held(old)?.address, None)));
-            send(add_new, sets.held, &|_, new| new?.held_element(now));
+            let held = self.sources().map(|source| (sets.held[source as usize], Some(source)));
+            for (set, source) in [(sets.guarded, None)].into_iter().chain(held) {
+                let contains = |address, entry| {
+                    let entry = sets.own_entry(address, entry);
+                    entry.is_some_and(|entry| source.is_none() || entry.source == source)
+                };
+                for (request, is_new) in [(delete, false), (add, true)] {
+                    let changed = changes.clone().filter(|c| {
+                        c.old != c.new
+                            && contains(c.address, c.new) == is_new
+                            && contains(c.address, c.old) != is_new
+                    });
+                    self.send_elements(b, request, sets.table, set, changed.map(|c| c.address));
+                }
+            }
         }
     }
 
-    /// Starts the common deadline for the longer time, whether or not the old one has passed.
-    ///
-    /// With a shorter timeout, a later renewal would exceed it, and nft(8) refuses to load that.
-    pub fn start_common_deadline(&self, b: &mut NetlinkBatch) {
+    /// Starts the timer of a source, whether or not it still runs.
+    pub(super) fn start_timer(&self, b: &mut NetlinkBatch, source: HoldSource, time: Duration) {
+        // A later renewal may exceed the timeout, and nft(8) can't load such an element.
+        let longest = RENEWAL_TIMEOUTS[RENEWAL_TIMEOUTS.len() - 1];
+        let timeout = if self.can_set_expiration { time.max(longest) } else { time };
         for family in [NFPROTO_ARP, NFPROTO_INET] {
-            let table = (family, self.name);
-            b.add_nft_message(table, NftRequest::DelElement, 0, |b| b.add_text(2, ALIVE_SET));
+            let (table, set) = ((family, self.name.as_str()), ALIVE_SETS[source as usize]);
+            b.add_nft_message(table, NftRequest::DelElement, 0, |b| b.add_text(2, set));
+            if time < MIN_TIMEOUT {
+                continue;
+            }
             b.add_nft_message(table, NftRequest::NewElement, CREATE | EXCL, |b| {
-                b.add_text(2, ALIVE_SET); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
+                b.add_text(2, set); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
                 b.add_nested(3, |b| {
                     let protocols = ALIVE_PROTOCOLS.iter().filter(|(table, _)| *table == family);
                     for (_, protocol) in protocols {
-                        add_element(b, protocol, Some(timeout_ms(self.common_timeouts[0])));
+                        b.add_list_element(|b| {
+                            b.add_value(1, protocol); // NFTA_SET_ELEM_KEY, TIMEOUT, EXPIRATION
+                            b.add_u64(4, timeout_ms(timeout));
+                            b.add_u64(5, timeout_ms(time));
+                        });
                     }
                 });
             });
         }
     }
 
-    /// Encodes a request for when the common deadline of a protocol ends.
-    pub fn add_deadline_request(&self, b: &mut NetlinkBatch, (family, protocol): (u8, [u8; 2])) {
-        b.add_nft_message((family, self.name), NftRequest::GetElement, 0, |b| {
-            b.add_text(2, ALIVE_SET); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
+    /// Encodes a request for when the timer of a source ends for a protocol.
+    pub(super) fn add_timer_request(
+        &self,
+        b: &mut NetlinkBatch,
+        source: HoldSource,
+        (family, protocol): (u8, [u8; 2]),
+    ) {
+        b.add_nft_message((family, &self.name), NftRequest::GetElement, 0, |b| {
+            b.add_text(2, ALIVE_SETS[source as usize]); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
             b.add_nested(3, |b| b.add_list_element(|b| b.add_value(1, &protocol)));
         });
     }
 
-    fn add_alive_set(&self, b: &mut NetlinkBatch, family: u8) {
-        b.add_nft_message((family, self.name), NftRequest::NewSet, CREATE, |b| {
-            b.add_text(2, ALIVE_SET); // NFTA_SET_NAME, FLAGS, KEY_TYPE, KEY_LEN, ID
+    fn add_alive_set(&self, b: &mut NetlinkBatch, family: u8, source: HoldSource) {
+        b.add_nft_message((family, &self.name), NftRequest::NewSet, CREATE, |b| {
+            b.add_text(2, ALIVE_SETS[source as usize]); // NFTA_SET_NAME, FLAGS, KEY_TYPE, KEY_LEN, ID
             b.add_numbers(&[(3, 0x10 | 0x20), (4, 10), (5, 2), (10, 2)]); // NFT_SET_TIMEOUT, EVAL; ether_type
             b.add_nested(9, |b| b.add_u32(1, 16)); // NFTA_SET_DESC_SIZE
         });
     }
 
-    fn add_set(&self, b: &mut NetlinkBatch, sets: &AddressSets, name: &str, timeout: bool) {
-        b.add_nft_message((sets.table, self.name), NftRequest::NewSet, CREATE, |b| {
-            b.add_text(2, name); // NFTA_SET_NAME, FLAGS, KEY_TYPE, KEY_LEN, ID
-            b.add_u32(3, if timeout { 0x10 } else { 0 }); // NFT_SET_TIMEOUT
-            b.add_u32(4, sets.key_type.0);
-            b.add_u32(5, sets.key_type.1);
-            b.add_u32(10, 1);
+    fn add_set(&self, b: &mut NetlinkBatch, sets: &AddressSets, name: &str) {
+        b.add_nft_message((sets.table, &self.name), NftRequest::NewSet, CREATE, |b| {
+            b.add_text(2, name); // NFTA_SET_NAME, KEY_TYPE, KEY_LEN, ID
+            b.add_numbers(&[(4, sets.key_type.0), (5, sets.key_type.1), (10, 1)]);
         });
     }
 
     fn add_chain(&self, b: &mut NetlinkBatch, family: u8, name: &str, hook: (u32, i32)) {
-        b.add_chain((family, self.name), (name, "filter"), hook);
+        b.add_chain((family, &self.name), (name, "filter"), hook);
     }
 
     fn add_rule(
@@ -284,38 +238,42 @@ impl<'a> FenceTable<'a> {
         chain: &str,
         expressions: impl FnOnce(&mut NetlinkBatch),
     ) {
-        b.add_rule((family, self.name), chain, expressions);
+        b.add_rule((family, &self.name), chain, expressions);
     }
 
-    /// Adds the rules for [`build_renewals`](crate::frames::build_renewals): they move the
-    /// common deadline, unless that has passed. Frames of other keepers go on to their tables.
+    /// Adds the rules for [`build_renewals`](crate::frames::build_renewals): they renew a timer,
+    /// unless that has ended. Frames of other keepers go on to their tables.
     fn add_renewal_rules(&self, b: &mut NetlinkBatch, family: u8, chain: &str) {
-        for (kind, timeout) in self.common_timeouts.into_iter().enumerate() {
-            self.add_rule(b, family, chain, |b| {
-                b.match_meta(PacketMeta::InputInterface, &LOOPBACK_INDEX.to_ne_bytes());
-                if family == NFPROTO_ARP {
-                    let operation = [0, RENEWAL_ARP_OPERATIONS[kind]];
-                    b.match_payload(PacketHeader::Network, 6, &operation);
-                    b.match_payload(PacketHeader::Network, RENEWAL_ARP_TOKEN_OFFSET, &self.token);
-                } else {
-                    b.match_meta(PacketMeta::L4Proto, &[RENEWAL_IP_PROTOCOLS[kind]]);
-                    b.match_payload(PacketHeader::Transport, 0, &self.token);
-                }
-                b.load_meta(PacketMeta::Protocol);
-                b.match_set(ALIVE_SET, true);
-                b.add_expression("dynset", |b| {
-                    b.add_text(1, ALIVE_SET); // NFTA_DYNSET_SET_NAME, OP: update, SREG_KEY, TIMEOUT
-                    b.add_u32(3, 1);
-                    b.add_u32(4, VALUE_REGISTER);
-                    b.add_u64(6, timeout_ms(timeout));
+        let (header, offset) = match family {
+            NFPROTO_ARP => (PacketHeader::Network, RENEWAL_ARP_TOKEN_OFFSET),
+            _ => (PacketHeader::Transport, 0),
+        };
+        b.add_nft_message((family, &self.name), NftRequest::NewChain, CREATE, |b| {
+            b.add_text(3, RENEWAL_CHAIN); // NFTA_CHAIN_NAME
+        });
+        for source in self.sources() {
+            for (step, timeout) in RENEWAL_TIMEOUTS.into_iter().enumerate() {
+                self.add_rule(b, family, RENEWAL_CHAIN, |b| {
+                    b.match_payload(header, offset + 5, &self.renewal_token(source, step)[5..]);
+                    renew_timer(b, ALIVE_SETS[source as usize], timeout);
                 });
-                b.drop_packet();
-            });
+            }
         }
+        self.add_rule(b, family, RENEWAL_CHAIN, NetlinkBatch::drop_packet);
+        self.add_rule(b, family, chain, |b| {
+            b.match_meta(PacketMeta::InputInterface, &LOOPBACK_INDEX.to_ne_bytes());
+            if family == NFPROTO_ARP {
+                b.match_payload(PacketHeader::Network, 6, &[0, RENEWAL_ARP_OPERATION]);
+            } else {
+                b.match_meta(PacketMeta::L4Proto, &[RENEWAL_IP_PROTOCOL]);
+            }
+            b.match_payload(header, offset, &self.token[..5]);
+            b.goto_chain(RENEWAL_CHAIN);
+        });
     }
 
-    /// Adds the rules that drop packets with a guarded address after its deadline, or after the
-    /// common one. For each kind of addresses, `addresses` has their offset in the packet.
+    /// Adds the rules that drop packets with a guarded address unless it is held and the timer
+    /// of its source runs. For each kind of addresses, `addresses` has their offset in the packet.
     fn add_drop_rules(
         &self,
         b: &mut NetlinkBatch,
@@ -340,14 +298,16 @@ impl<'a> FenceTable<'a> {
                 b.accept_packet();
             });
         }
-        for (sets, offset) in addresses {
-            self.add_rule(b, family, chain, |b| {
-                load_address(b, sets, *offset);
-                b.match_set(sets.held, true);
-                b.load_meta(PacketMeta::Protocol);
-                b.match_set(ALIVE_SET, true);
-                b.accept_packet();
-            });
+        for source in self.sources() {
+            for (sets, offset) in addresses {
+                self.add_rule(b, family, chain, |b| {
+                    load_address(b, sets, *offset);
+                    b.match_set(sets.held[source as usize], true);
+                    b.load_meta(PacketMeta::Protocol);
+                    b.match_set(ALIVE_SETS[source as usize], true);
+                    b.accept_packet();
+                });
+            }
         }
         for (n, (address, port)) in open_ports.iter().enumerate() {
             let (sets, offset) = addresses[usize::from(address.is_ipv6())];
@@ -396,16 +356,16 @@ impl<'a> FenceTable<'a> {
         request: (NftRequest, u16),
         family: u8,
         set: &str,
-        elements: impl Iterator<Item = (IpAddr, Option<u64>)>,
+        elements: impl Iterator<Item = IpAddr>,
     ) {
         let mut elements = elements.peekable();
         while elements.peek().is_some() {
-            b.add_nft_message((family, self.name), request.0, request.1, |b| {
+            b.add_nft_message((family, &self.name), request.0, request.1, |b| {
                 b.add_text(2, set); // NFTA_SET_ELEM_LIST_SET, ELEMENTS
                 b.add_nested(3, |b| {
-                    for (address, timeout) in elements.by_ref().take(MAX_ELEMENTS_PER_MESSAGE) {
+                    for address in elements.by_ref().take(MAX_ELEMENTS_PER_MESSAGE) {
                         let (octets, len) = address_bytes(address);
-                        add_element(b, &octets[..len], timeout);
+                        b.add_list_element(|b| b.add_value(1, &octets[..len])); // NFTA_SET_ELEM_KEY
                     }
                 });
             });
@@ -413,12 +373,14 @@ impl<'a> FenceTable<'a> {
     }
 }
 
-fn add_element(b: &mut NetlinkBatch, key: &[u8], timeout: Option<u64>) {
-    b.add_list_element(|b| {
-        b.add_value(1, key); // NFTA_SET_ELEM_KEY, TIMEOUT
-        if let Some(ms) = timeout {
-            b.add_u64(4, ms);
-        }
+/// Gives the packet's protocol a new timeout in `set`, if it is still there.
+fn renew_timer(b: &mut NetlinkBatch, set: &str, timeout: Duration) {
+    b.load_meta(PacketMeta::Protocol);
+    b.match_set(set, true);
+    b.add_expression("dynset", |b| {
+        b.add_text(1, set); // NFTA_DYNSET_SET_NAME, OP: update, SREG_KEY, TIMEOUT
+        b.add_numbers(&[(3, 1), (4, VALUE_REGISTER)]);
+        b.add_u64(6, timeout_ms(timeout));
     });
 }
 

@@ -13,7 +13,6 @@ use crate::hello::LanHello;
 use crate::link::KeeperLinkEnd;
 use crate::messages::{FromKeeper, send_message};
 use crate::route_messages::{AddressChange, HostAddress};
-use crate::shared_deadlines::SharedDeadlines;
 use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::host::InterfaceInfo;
@@ -21,15 +20,15 @@ use kube_vip_sys::{capabilities, host, process};
 use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) struct KeeperLoop {
     pub(super) keeper: Keeper,
     pub(super) daemon: Option<OwnedFd>,
-    pub(super) deadlines: Arc<SharedDeadlines>,
     pub(super) child: Option<DaemonProcess>,
     pub(super) socket_full: bool,
+    /// How many orders were read after the last wait.
+    pub(super) order_count: usize,
     frame_budget: FrameBudget,
     /// No frames of other hosts are read before this time.
     pub(super) frames_paused_until: Option<Instant>,
@@ -77,18 +76,20 @@ impl FrameBudget {
 }
 
 /// Once changes of addresses have taken this fraction of the longest hold, further ones wait for the
-/// next turn. A thousand would take longer than the holds of the others last.
+/// next turn. A thousand would delay the next orders and reports.
 const CHANGE_TIME_FRACTION: u32 = 16;
 /// The keeper pauses after each turn for twice as long as that took, but at most for this time. It has
 /// a higher priority than the daemon, and would look at all addresses after each single order.
 const MAX_PAUSE: Duration = Duration::from_millis(3);
+/// After so many orders at once, more are on their way. Those for Services wait for them, because one
+/// may be for a configured address.
+const MANY_ORDERS: usize = 64;
 /// With so few addresses, turns are short enough without these limits.
 const MAX_QUICK_ADDRESSES: usize = 16;
 
 /// Requests to the kernel that are combined for all addresses.
 #[derive(Clone, Copy, Debug, Default)]
 struct BatchedWork {
-    fence: bool,
     /// For IPv4 and IPv6.
     dump: [bool; 2],
     /// How many addresses had to close their connections.
@@ -101,7 +102,6 @@ impl Keeper {
     /// `daemon` is the keeper's end of [`crate::link::create_link`]. If the daemon isn't a
     /// child, it counts as ended when it closes its end.
     pub fn run(mut self, daemon: KeeperLinkEnd, child: Option<DaemonProcess>) -> KeeperExit {
-        reserve_resources();
         let kill = child.is_some_and(|child| child.other_user).then_some(capabilities::CAP_KILL);
         let needed: Vec<u32> = [
             capabilities::CAP_NET_ADMIN,
@@ -111,6 +111,15 @@ impl Keeper {
         .into_iter()
         .chain(kill)
         .collect();
+        // Priorities and capabilities belong to threads. The loop logs the same errors.
+        let prepare = || {
+            let _ = process::set_realtime_priority(process::priority::KEEPER_PRIORITY);
+            let _ = capabilities::keep_only_capabilities(&[capabilities::CAP_NET_ADMIN]);
+        };
+        if let Err(e) = self.deadlines.start(daemon.deadlines, prepare) {
+            log::warn!("can't start a thread: {e}; changing many addresses may move all of them");
+        }
+        reserve_resources();
         if let Err(e) = capabilities::keep_only_capabilities(&needed) {
             log::warn!("can't drop capabilities that the keeper doesn't need: {e}");
         }
@@ -121,9 +130,9 @@ impl Keeper {
         let mut keeper_loop = KeeperLoop {
             keeper: self,
             daemon: Some(daemon.fd),
-            deadlines: daemon.deadlines,
             child,
             socket_full: false,
+            order_count: 0,
             frame_budget: FrameBudget::default(),
             frames_paused_until: None,
             stopped: false,
@@ -195,10 +204,19 @@ impl KeeperLoop {
         loop {
             let mut wake_at = None;
             let mut batch = BatchedWork::default();
+            self.keeper.read_terms();
+            self.keeper.has_new_terms = false;
             let (count, first) = (self.keeper.rows.len(), self.frame_budget.first_row);
-            for row in (0..count).map(|n| (first + n) % count) {
-                let at = self.run_row_actions(row, &mut change_time, &mut batch);
-                wake_at = wake_at.into_iter().chain(at).min();
+            // Configured addresses get time and frames before those of Services.
+            for is_service in [false, true] {
+                let has_to_wait = is_service && self.order_count >= MANY_ORDERS;
+                let time = if has_to_wait { &mut Duration::default() } else { &mut change_time };
+                for row in (0..count).map(|n| (first + n) % count) {
+                    if self.keeper.rows[row].place.spread.is_service == is_service {
+                        let at = self.run_row_actions(row, time, &mut batch);
+                        wake_at = wake_at.into_iter().chain(at).min();
+                    }
+                }
             }
             if self.run_batched_work(batch) {
                 continue;
@@ -222,7 +240,8 @@ impl KeeperLoop {
                 KeeperAction::Exit { gone } => return ControlFlow::Break(gone),
                 KeeperAction::Wait(at) => {
                     self.update_redirect();
-                    let times = [wake_at, at, self.frames_paused_until, self.lock_retry_at];
+                    let fence_at = self.keeper.deadlines.update(|d| d.next_transaction_time(clock::now()));
+ let times = [wake_at, at, fence_at, self.frames_paused_until, self.lock_retry_at];
                     let times = times.into_iter().flatten();
                     return ControlFlow::Continue(
                         times.min().unwrap_or(Instant::from_nanos(u64::MAX)),
@@ -246,10 +265,8 @@ impl KeeperLoop {
             self.keeper.rows[row].address_keeper.delay_changes(now + MAX_PAUSE);
         }
         loop {
-            // A system call may have taken longer than what was left of the hold. So the deadline
-            // is read again before each action.
-            self.read_renewal(row);
-            self.keeper.silence_copy(row, now);
+            // A system call may have taken longer than what was left of the hold.
+            self.check_deadlines(now);
             let address_row = &mut self.keeper.rows[row];
             let address = address_row.place.address;
             if let Some(at) = self.frame_budget.wait_time(now, scale) {
@@ -258,7 +275,7 @@ impl KeeperLoop {
             match address_row.address_keeper.next_action(now) {
                 KeeperAction::ChangeAddress(change) => {
                     let errno = self.keeper.rows[row].change_address(&mut self.keeper.host, change);
-                    self.read_renewal(row);
+                    self.check_deadlines(clock::now());
                     self.handle_input(row, KeeperInput::KernelAnswer(errno));
                     // Reads the event about this change, which would end the next wait immediately.
                     self.read_event();
@@ -269,7 +286,6 @@ impl KeeperLoop {
                     self.keeper.close_connections(row, batch.closed_count);
                     *change_time = change_time.saturating_sub(clock::now() - now);
                 }
-                KeeperAction::WriteFence => batch.fence = true,
                 KeeperAction::DumpAddresses => batch.dump[usize::from(address.is_ipv6())] = true,
                 KeeperAction::SendFrame(kind) => {
                     self.frame_budget.on_frame_sent(row);
@@ -283,22 +299,11 @@ impl KeeperLoop {
         }
     }
 
-    /// Reads the newest deadline of the current hold. Other holds are ordered with messages.
-    fn read_renewal(&mut self, row: usize) {
-        let row = &mut self.keeper.rows[row];
-        let address_keeper = &mut row.address_keeper;
-        let Some(current) = address_keeper.current_hold() else { return };
-        self.deadlines.read(row.source, |deadline, withdrawn| {
-            let hold = crate::decisions::Hold {
-                id: current.id,
-                until: deadline.until,
-                fenced: deadline.is_fenced,
-            };
-            if current.id > withdrawn && current.until < hold.until {
-                address_keeper.handle_input(KeeperInput::Hold(hold), clock::now());
-            }
-            address_keeper.current_hold().map_or(Instant::default(), |hold| hold.until)
-        });
+    /// Ends the holds that have expired.
+    fn check_deadlines(&mut self, now: Instant) {
+        if now >= self.keeper.terms_valid_until {
+            self.keeper.read_terms();
+        }
     }
 
     /// Keeps the rules for `redirect` up to date.
@@ -312,15 +317,16 @@ impl KeeperLoop {
     }
 
     /// Returns false if there was nothing to do.
-    fn run_batched_work(&mut self, BatchedWork { fence, dump, .. }: BatchedWork) -> bool {
-        if fence {
-            // This comes first, because the result of a dump ends any other wait of an address.
-            self.keeper.write_fence();
-        }
+    fn run_batched_work(&mut self, BatchedWork { dump, .. }: BatchedWork) -> bool {
         for ipv6 in [false, true].into_iter().filter(|ipv6| dump[usize::from(*ipv6)]) {
             self.dump_addresses(ipv6);
         }
-        fence || dump != [false; 2]
+        if dump != [false; 2] || self.keeper.write_fence() {
+            return true;
+        }
+        self.keeper.report_source_use();
+        self.keeper.read_terms();
+        self.keeper.has_new_terms || self.keeper.deadlines.update(|d| d.needs_transaction())
     }
 
     /// Reads all addresses of one family, and passes the result to every row of that family.
@@ -353,14 +359,14 @@ impl KeeperLoop {
             let input = dumped.map_or_else(KeeperInput::KernelAnswer, |()| row.dump_result());
             row.address_keeper.handle_input(input, clock::now());
         }
-        for row in rows.iter_mut().filter(own).filter(|row| row.must_move_back(clock::now())) {
+        self.check_deadlines(clock::now());
+        for row in self.keeper.rows.iter_mut().filter(own).filter(|row| row.must_move_back()) {
             // Open connections don't notice it. If adding fails, the event about the removal makes
             // the keeper restore the address.
             for change in [AddressChange::Remove, AddressChange::Renew] {
                 row.change_address(&mut self.keeper.host, change);
             }
         }
-        self.keeper.write_fence(); // another program may have added or removed a copy
     }
 
     fn send_frame(&self, row: usize, kind: frames::FrameKind) {

@@ -27,7 +27,7 @@ use std::time::Duration;
 /// Maximum number of messages of one kind that are read before other kinds have their turn.
 const MAX_READS_PER_TURN: usize = 64;
 /// The same for orders. Those that arrive together only need one change of the fence.
-const MAX_ORDERS_PER_TURN: usize = 256;
+const MAX_ORDERS_PER_TURN: usize = 1024;
 /// Minimum time between reading frames of other hosts.
 ///
 /// Any machine on the network can send as many as it likes, and the keeper has a higher priority
@@ -36,8 +36,11 @@ const FRAME_READ_INTERVAL: Duration = Duration::from_millis(100);
 
 impl KeeperLoop {
     pub(super) fn wait_for_events(&mut self) -> io::Result<()> {
-        let daemon_interest =
-            if self.socket_full { PollInterest::ReadOrWrite } else { PollInterest::Read };
+        let daemon_interest = match (self.socket_full, self.keeper.lifecycle.is_backed_up()) {
+            (true, true) => PollInterest::Write,
+            (true, false) => PollInterest::ReadOrWrite,
+            (false, _) => PollInterest::Read,
+        };
         let listeners =
             self.keeper.listeners.as_ref().filter(|_| self.frames_paused_until.is_none());
         let [arp, advertisements, hellos] =
@@ -57,6 +60,7 @@ impl KeeperLoop {
             hellos,
             config,
             fence,
+            deadlines,
             ..,
         ] = epoll::wait_ready([
             Some((self.keeper.timer.as_fd(), PollInterest::Read)),
@@ -69,11 +73,15 @@ impl KeeperLoop {
             hellos.map(|fd| (fd, PollInterest::Read)),
             self.reader_process.as_ref().map(|r| (r.as_fd(), PollInterest::Read)),
             fence.map(|fd| (fd, PollInterest::Read)),
+            Some((self.keeper.deadlines.waker(), PollInterest::Read)),
             redirect.map(|fd| (fd, PollInterest::Read)),
         ])?;
         // Changes of addresses come first, because the decisions about orders depend on them.
         if events {
             self.read_events();
+        }
+        if deadlines {
+            self.keeper.deadlines.on_woken();
         }
         if fence {
             self.keeper.finish_fence_write();
@@ -81,9 +89,7 @@ impl KeeperLoop {
         if tables {
             self.read_table_events();
         }
-        if daemon {
-            self.read_orders();
-        }
+        self.order_count = if daemon { self.read_orders() } else { 0 };
         if signals {
             self.read_signals();
         }
@@ -120,7 +126,6 @@ impl KeeperLoop {
             return;
         }
         self.keeper.fence.mark_outdated(change);
-        self.keeper.write_fence();
         if let Some(redirect) = &mut self.keeper.redirect {
             redirect.mark_outdated(); // updated before the next wait
         }
@@ -247,18 +252,22 @@ impl KeeperLoop {
         }
     }
 
-    fn read_orders(&mut self) {
+    /// Returns the number of orders.
+    fn read_orders(&mut self) -> usize {
         if std::mem::take(&mut self.socket_full) {
             self.handle_input_everywhere(KeeperInput::SocketFull(false));
         }
-        for _ in 0..MAX_ORDERS_PER_TURN {
-            let Some(fd) = &self.daemon else { return };
-            match receive_message(fd) {
-                Ok(Some(message)) => self.handle_message(message),
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return,
-                Ok(None) | Err(_) => return self.on_daemon_closed(),
+        for count in 0..MAX_ORDERS_PER_TURN {
+            // The reply to an order for an unknown address must not be dropped.
+            let daemon = self.daemon.as_ref().filter(|_| !self.keeper.lifecycle.is_backed_up());
+            match daemon.map(receive_message) {
+                Some(Ok(Some(message))) => self.handle_message(message),
+                Some(Err(e)) if e.kind() == io::ErrorKind::WouldBlock => return count,
+                Some(Ok(None) | Err(_)) => self.on_daemon_closed(),
+                None => return count,
             }
         }
+        MAX_ORDERS_PER_TURN
     }
 
     fn handle_message(&mut self, message: ToKeeper) {
@@ -269,17 +278,10 @@ impl KeeperLoop {
             ToKeeper::DelayStop(delay) => return self.keeper.lifecycle.delay_exit(delay),
         };
         if let Some(row) = self.keeper.find_row(address) {
-            if let KeeperOrder::Hold { hold: id, source } = order {
-                let row = &mut self.keeper.rows[row];
-                row.source = source;
-                return self.deadlines.read(source, |deadline, withdrawn| {
-                    let until = if id > withdrawn { deadline.until } else { Default::default() };
-                    let hold = crate::decisions::Hold { id, until, fenced: deadline.is_fenced };
-                    row.address_keeper.handle_input(KeeperInput::Hold(hold), clock::now());
-                    until
-                });
-            }
-            return self.handle_input(row, KeeperInput::Order(order));
+            return match order {
+                KeeperOrder::Hold { hold, source } => self.keeper.begin_hold(row, hold, source),
+                _ => self.handle_input(row, KeeperInput::Order(order)),
+            };
         }
         let report = match order {
             KeeperOrder::Hold { hold, .. } => {

@@ -5,6 +5,7 @@ use super::{ExitNoticeSender, Keeper, KeeperConfig};
 use crate::MAX_KEEPER_ADDRESSES;
 use crate::cleanup::{self, OwnershipRecord};
 use crate::connections::ConnectionCloser;
+use crate::deadline_thread::DeadlineKeeper;
 use crate::decisions::KeeperLifecycle;
 use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
 use crate::fence::{
@@ -16,7 +17,7 @@ use crate::host_addresses::HostAddressTable;
 use crate::locks::AddressLocks;
 use crate::messages::MAX_KEEPER_MESSAGE_BYTES;
 use crate::ownership::InterfaceAddress;
-use kube_vip_sys::clock::Timer;
+use kube_vip_sys::clock::{Instant, Timer};
 use kube_vip_sys::host::InterfaceQuery;
 use kube_vip_sys::netlink::{ADDRESS_EVENT_GROUPS, NetlinkSocket};
 use kube_vip_sys::packet::{FrameListener, FrameSender};
@@ -66,6 +67,7 @@ impl Keeper {
         let signals = SignalReader::open(&[term, int, hup, Signal::SIGCHLD])
             .map_err(failed_to("open a signalfd"))?;
         let timer = Timer::open().map_err(failed_to("open a timerfd"))?;
+        let deadlines = DeadlineKeeper::open(config.max_hold).map_err(failed_to("open a timerfd"))?;
         let mut keeper = Self {
             config: config.clone(),
             locks,
@@ -77,7 +79,10 @@ impl Keeper {
             connections: None,
             fence: KernelFence::disabled(),
             lifecycle: KeeperLifecycle::default(),
-            is_fence_outdated: false,
+            deadlines,
+            terms: Default::default(),
+            terms_valid_until: Instant::default(),
+            has_new_terms: false,
             record,
             exit_sender: open_exit_sender(config),
             events,
@@ -99,7 +104,7 @@ impl Keeper {
         keeper.open_tables();
         keeper.add_rows(&places);
         keeper.cover_addresses();
-        keeper.write_fence();
+        while keeper.write_fence() {}
         Ok(keeper)
     }
 
@@ -108,7 +113,8 @@ impl Keeper {
         let Some(name) = self.locks.first().map(table_name) else { return };
         self.has_tables = true;
         self.connections = open_connection_closer(&name);
-        self.fence = KernelFence::open(name, self.config.max_hold);
+        self.fence = KernelFence::open(name);
+        self.deadlines.set_renewer(self.fence.open_renewer().ok());
         self.redirect = LocalRedirect::open(&self.fence).ok();
         self.open_table_events();
     }

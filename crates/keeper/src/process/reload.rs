@@ -7,7 +7,7 @@ use super::event_loop::KeeperLoop;
 use super::{AddressRow, DumpedAddress, Keeper, RowInterface, find_row};
 use crate::MAX_KEEPER_ADDRESSES;
 use crate::cleanup;
-use crate::decisions::{AddressKeeper, AddressKeeperConfig, KeeperInput, KernelDeadline};
+use crate::decisions::{AddressKeeper, AddressKeeperConfig, KeeperInput};
 use crate::messages::{FromKeeper, KeeperReloadError, KeeperReport};
 use crate::ownership::{InterfaceAddress, OwnershipRule};
 use kube_vip_common::encoding;
@@ -137,7 +137,7 @@ impl KeeperLoop {
         }
         // Never lowered, because holds with the old maximum may still be renewed.
         self.keeper.config.max_hold = self.keeper.config.max_hold.max(config.max_hold);
-        self.keeper.fence.set_max_hold(self.keeper.config.max_hold);
+        self.keeper.deadlines.update(|deadlines| deadlines.raise_max_hold(config.max_hold));
         for row in &mut self.keeper.rows {
             row.address_keeper.raise_max_hold(config.max_hold);
         }
@@ -156,8 +156,10 @@ impl KeeperLoop {
         // The daemon didn't know these addresses yet, so it needs all reports about them again.
         for place in std::mem::take(&mut self.keeper.config.old_services) {
             let Some(row) = self.keeper.find_row(place.address) else { continue };
-            let in_kernel = self.keeper.rows[row].in_kernel;
-            self.keeper.rows[row] = AddressRow { in_kernel, ..self.keeper.new_row(&place) };
+            let fence = *self.keeper.rows[row].address_keeper.fence();
+            let new = self.keeper.new_row(&place);
+            let address_keeper = new.address_keeper.with_fence(fence);
+            self.keeper.rows[row] = AddressRow { address_keeper, ..new };
         }
         self.use_addresses();
         Ok(())
@@ -195,7 +197,6 @@ impl KeeperLoop {
         }
         self.keeper.add_rows(&places);
         self.keeper.cover_addresses();
-        self.keeper.write_fence();
         let _ = process::lock_memory(); // an error was logged at the start
         self.refresh_interfaces();
     }
@@ -205,7 +206,7 @@ impl KeeperLoop {
         let before = self.keeper.rows.len();
         let locks = &mut self.keeper.locks;
         self.keeper.rows.retain(|row| {
-            let is_finished = row.address_keeper.can_be_forgotten() && row.in_kernel.is_absent();
+            let is_finished = row.address_keeper.can_be_forgotten();
             if is_finished {
                 locks.unlock(row.place.address);
             }
@@ -248,10 +249,7 @@ impl Keeper {
             // `refresh_interfaces` sets the index, like that of an interface that was just added.
             ownership: OwnershipRule { vip: place.address, interface_index: 0, has_record },
             interface: 0,
-            source: crate::HoldSource::Sessions,
             dumped: DumpedAddress::default(),
-            in_kernel: KernelDeadline::default(),
-            is_in_transaction: false,
             has_connections: false,
         }
     }

@@ -1,0 +1,378 @@
+//! The deadline of each source of holds: which one the keeper follows, and what the kernel fence
+//! needs to enforce it. Nothing here depends on the number of addresses.
+//!
+//! The fence has one timer for each source. It must never run longer than the deadline. It is
+//! renewed without a transaction, but only for one of the [`RENEWAL_TIMEOUTS`], and only while it
+//! runs. Otherwise a transaction starts it, which also blocks the addresses of all expired holds.
+//!
+//! A fence that doesn't work delays nothing: then only the lifetime of the addresses limits them, so
+//! the kernel gets a shorter one, and the daemon asks the voters to wait for longer.
+
+use crate::messages::{HoldId, HoldSource};
+use kube_vip_holds::Deadline;
+use kube_vip_sys::clock::Instant;
+use std::time::Duration;
+
+const fn ms(n: u64) -> Duration {
+    Duration::from_millis(n)
+}
+
+/// For how long the fence's timer can be renewed. Each needs a rule. With the default lease, between
+/// 140 and 190 ms are left. The kernel's ticks may be 10 ms apart, so shorter ones aren't exact.
+pub const RENEWAL_TIMEOUTS: [Duration; 9] =
+    [ms(20), ms(40), ms(80), ms(135), ms(160), ms(300), ms(600), ms(1000), ms(3000)];
+/// The keeper looks for a new deadline when a third of the time is left, but at least this much. If
+/// there is none, it looks again whenever half of the rest has passed.
+const MIN_RENEWAL_MARGIN: Duration = ms(50);
+/// Looking or renewing more often isn't worth it.
+const MIN_RENEWAL_INTERVAL: Duration = ms(10);
+/// How much later than the deadline the timer may end. The daemon allows for a bit more.
+const MAX_TIMER_DELAY: Duration = ms(5);
+/// How much earlier than requested the kernel may end a timer, because of its ticks.
+const MAX_TICK: Duration = ms(20);
+/// Pause before retrying a fence that has worked before.
+const FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause before retrying a fence that has never worked. This kernel may not have nf_tables.
+const UNSUPPORTED_FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Pause between attempts to take addresses out of a fence that has failed.
+const CLEARING_INTERVAL: Duration = ms(50);
+
+/// One value for each [`HoldSource`].
+pub type PerSource<T> = [T; HoldSource::ALL.len()];
+
+/// What a source means for its addresses. A renewal changes none of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SourceTerms {
+    /// This hold and all earlier ones have expired.
+    pub expired: HoldId,
+    pub protection: Protection,
+    /// The fence ends the holds in time, so the addresses needn't expire soon by themselves.
+    pub has_long_lifetime: bool,
+}
+
+/// What would end a new address of a source if the keeper froze.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protection {
+    /// Nothing, so it has to wait.
+    #[default]
+    Missing,
+    /// The fence's timer, once the address is in the fence.
+    Timer,
+    /// Its lifetime. The fence has failed, and the deadline doesn't rely on it.
+    Lifetime,
+}
+
+/// When the fence's timer of a source ends. Each protocol has its own, and the time isn't exact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimerEnd {
+    pub earliest: Instant,
+    pub latest: Instant,
+}
+
+/// A request to renew the timer of a source without a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Renewal {
+    pub source: HoldSource,
+    /// Index in [`RENEWAL_TIMEOUTS`].
+    pub step: usize,
+    /// The source has IPv4 addresses, and IPv6 addresses.
+    pub families: [bool; 2],
+}
+
+/// What a transaction does with the addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransactionKind {
+    /// Makes the changes that they need.
+    Update,
+    /// Creates the tables again, with all of them.
+    Recreate,
+    /// Takes those out of a failed fence that don't rely on it. It must not block them.
+    Clear,
+}
+
+/// A change of the fence's tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transaction {
+    pub kind: TransactionKind,
+    /// The timers to start, each with its end.
+    pub timers: PerSource<Option<Instant>>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum FenceHealth {
+    /// The next transaction shows whether it works.
+    #[default]
+    Untested,
+    Working,
+    Failed {
+        retry_at: Instant,
+        clear_at: Instant,
+    },
+}
+
+/// The deadline that the keeper follows while a source has holds.
+#[derive(Clone, Copy, Debug)]
+struct Followed {
+    deadline: Deadline,
+    /// The daemon's newest deadline relies on the fence, whether or not it is followed.
+    is_fence_wanted: bool,
+    /// The kernel may keep an address for longer than the voters wait without a fence.
+    had_long_lifetime: bool,
+    families: [bool; 2],
+    look_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SourceState {
+    followed: Option<Followed>,
+    newest: HoldId,
+    expired: HoldId,
+    /// `None` if unknown, or if it doesn't run.
+    timer: Option<TimerEnd>,
+    /// The last renewal didn't work.
+    needs_start: bool,
+}
+
+/// The deadlines of all sources, and the state of the fence.
+#[derive(Debug, Default)]
+pub struct Deadlines {
+    max_hold: Duration,
+    sources: PerSource<SourceState>,
+    health: FenceHealth,
+    has_worked: bool,
+    /// The transaction that is in progress, and when it began.
+    pending: Option<(Transaction, Instant)>,
+}
+
+impl Deadlines {
+    /// No deadline is followed for longer than `max_hold` without being read again.
+    pub fn new(max_hold: Duration) -> Self {
+        Self { max_hold, ..Self::default() }
+    }
+
+    /// Raises the maximum duration of a hold.
+    pub fn raise_max_hold(&mut self, max_hold: Duration) {
+        self.max_hold = self.max_hold.max(max_hold);
+    }
+
+    /// Handles an order to hold an address. The deadline is due now, because it may be earlier.
+    pub fn begin_hold(&mut self, source: HoldSource, hold: HoldId, is_ipv6: bool) {
+        let state = &mut self.sources[source as usize];
+        state.newest = state.newest.max(hold);
+        let followed = state.followed.get_or_insert(Followed {
+            deadline: Deadline { until: Instant::NEVER, is_fenced: false },
+            is_fence_wanted: false,
+            had_long_lifetime: false,
+            families: [false; 2],
+            look_at: Instant::default(),
+        });
+        followed.look_at = Instant::default();
+        if !std::mem::replace(&mut followed.families[usize::from(is_ipv6)], true) {
+            state.timer = None; // it wasn't renewed for this family
+        }
+    }
+
+    /// Handles the end of the last hold of a source.
+    pub fn on_source_unused(&mut self, source: HoldSource) {
+        self.sources[source as usize].followed = None;
+    }
+
+    /// Must be called when a source has no address with a long lifetime, and its terms forbid one.
+    pub fn on_lifetimes_short(&mut self, source: HoldSource) {
+        let is_allowed = self.terms_of(source).has_long_lifetime;
+        if let Some(followed) = &mut self.sources[source as usize].followed
+            && followed.had_long_lifetime
+            && !is_allowed
+        {
+            (followed.had_long_lifetime, followed.look_at) = (false, Instant::default());
+        }
+    }
+
+    /// Returns true if [`Self::follow`] is due, and then [`Self::renew`].
+    pub fn is_due(&self, source: HoldSource, now: Instant) -> bool {
+        self.sources[source as usize].followed.is_some_and(|followed| now >= followed.look_at)
+    }
+
+    /// Returns when the next source is due. No hold expires before.
+    pub fn next_look(&self) -> Option<Instant> {
+        self.sources.iter().filter_map(|state| Some(state.followed?.look_at)).min()
+    }
+
+    /// Handles the daemon's deadline, which isn't valid for `withdrawn` and earlier holds. Returns
+    /// the time that the keeper follows from now on.
+    pub fn follow(
+        &mut self,
+        source: HoldSource,
+        ordered: Deadline,
+        withdrawn: HoldId,
+        now: Instant,
+    ) -> Instant {
+        let state = &mut self.sources[source as usize];
+        state.expired = state.expired.max(withdrawn);
+        let Some(followed) = &mut state.followed else { return Instant::default() };
+        let until = ordered.until.min(now + self.max_hold);
+        let is_enforced = if ordered.is_fenced {
+            self.health == FenceHealth::Working
+        } else {
+            !followed.had_long_lifetime
+        };
+        followed.is_fence_wanted = ordered.is_fenced;
+        followed.deadline = if is_enforced {
+            Deadline { until, ..ordered }
+        } else {
+            let is_fenced = followed.deadline.is_fenced || ordered.is_fenced;
+            Deadline { until: until.min(followed.deadline.until), is_fenced }
+        };
+        followed.had_long_lifetime |= followed.deadline.is_fenced && is_enforced;
+        if now < followed.deadline.until && state.expired < state.newest {
+            return followed.deadline.until;
+        }
+        (state.followed, state.expired) = (None, state.expired.max(state.newest));
+        Instant::default()
+    }
+
+    /// Renews the timer of a source if that is useful, and plans the next look.
+    ///
+    /// `send` returns the end of the timer afterwards, or `None` if it doesn't run.
+    pub fn renew(
+        &mut self,
+        source: HoldSource,
+        now: Instant,
+        send: impl FnOnce(Renewal) -> Option<TimerEnd>,
+    ) {
+        let state = &mut self.sources[source as usize];
+        let Some(Followed { deadline: Deadline { until, .. }, families, .. }) = state.followed
+        else {
+            return;
+        };
+        let step = RENEWAL_TIMEOUTS.iter().rposition(|timeout| now + *timeout <= until);
+        if let Some(step) = step.filter(|_| self.has_worked) {
+            let wanted = now + RENEWAL_TIMEOUTS[step];
+            if !state.is_timer_past(wanted - MIN_RENEWAL_INTERVAL) {
+                state.timer = send(Renewal { source, step, families });
+                state.needs_start = !state.is_timer_past(wanted - MAX_TICK);
+            }
+        }
+        state.plan_look(now);
+    }
+
+    pub fn terms(&self) -> PerSource<SourceTerms> {
+        HoldSource::ALL.map(|source| self.terms_of(source))
+    }
+
+    fn terms_of(&self, source: HoldSource) -> SourceTerms {
+        let state = &self.sources[source as usize];
+        let expired = state.expired;
+        let Some(followed) = state.followed else {
+            return SourceTerms { expired, ..SourceTerms::default() };
+        };
+        let is_starting = self.pending.is_some_and(|(t, _)| t.timers[source as usize].is_some());
+        let protection = match self.health {
+            FenceHealth::Working if state.is_timer_past(Instant::default()) && !is_starting => {
+                Protection::Timer
+            }
+            FenceHealth::Failed { .. } if !followed.deadline.is_fenced => Protection::Lifetime,
+            _ => Protection::Missing,
+        };
+        let has_long_lifetime = self.health == FenceHealth::Working
+            && followed.is_fence_wanted
+            && followed.had_long_lifetime;
+        SourceTerms { expired, protection, has_long_lifetime }
+    }
+
+    /// Returns true if a timer needs a transaction.
+    pub fn needs_transaction(&self) -> bool {
+        let is_possible = self.health == FenceHealth::Working && self.pending.is_none();
+        is_possible && self.sources.iter().any(|s| s.needs_start && s.followed.is_some())
+    }
+
+    /// Returns the next transaction, if one is due. The addresses must know the newest
+    /// [`Self::terms`]. `has_changes` returns true if a kind of transaction would change one of them.
+    pub fn start_transaction(
+        &mut self,
+        has_tables: bool,
+        has_changes: impl FnOnce(TransactionKind) -> bool,
+        now: Instant,
+    ) -> Option<Transaction> {
+        use TransactionKind::{Clear, Recreate, Update};
+        let kind = match self.health {
+            FenceHealth::Working if has_tables => {
+                (self.needs_transaction() || has_changes(Update)).then_some(Update)?
+            }
+            FenceHealth::Working => Recreate,
+            FenceHealth::Failed { retry_at, clear_at } if now < retry_at => {
+                (now >= clear_at && has_changes(Clear)).then_some(Clear)?
+            }
+            FenceHealth::Failed { .. } | FenceHealth::Untested => {
+                self.health = FenceHealth::Untested;
+                Recreate
+            }
+        };
+        // A transaction may be late. So it doesn't touch a timer that can be renewed.
+        let timers = self.sources.map(|state| {
+            let must_start = kind == Recreate || !has_tables || kind == Update && state.needs_start;
+            Some(state.followed.filter(|_| must_start)?.deadline.until)
+        });
+        self.pending = Some((Transaction { kind, timers }, now));
+        Some(Transaction { kind, timers })
+    }
+
+    /// Handles the result of the transaction: 0, an errno, or `None` if it has to be repeated.
+    /// Returns the same if that is the new state of the fence.
+    pub fn finish_transaction(&mut self, errno: Option<i32>, now: Instant) -> Option<i32> {
+        let (Transaction { kind, timers }, started_at) = self.pending.take()?;
+        for (state, until) in self.sources.iter_mut().zip(timers) {
+            if let Some(until) = until.filter(|_| errno == Some(0)) {
+                state.on_timer_started(until, now - started_at);
+            }
+            // The timer may be late, and the fence may now allow another deadline.
+            state.followed.iter_mut().for_each(|followed| followed.look_at = now);
+        }
+        let clear_at = now + CLEARING_INTERVAL;
+        if let (TransactionKind::Clear, FenceHealth::Failed { retry_at, .. }) = (kind, self.health) {
+            self.health = FenceHealth::Failed { retry_at, clear_at };
+            return None; // this doesn't show that the fence works again
+        }
+        self.has_worked |= errno? == 0;
+        let pause =
+            if self.has_worked { FENCE_RETRY_INTERVAL } else { UNSUPPORTED_FENCE_RETRY_INTERVAL };
+        self.health = match errno? {
+            0 => FenceHealth::Working,
+            _ => FenceHealth::Failed { retry_at: now + pause, clear_at: now },
+        };
+        errno
+    }
+
+    /// Returns when a fence that has failed may need its next transaction.
+    pub fn next_transaction_time(&self, now: Instant) -> Option<Instant> {
+        let FenceHealth::Failed { retry_at, clear_at } = self.health else { return None };
+        let next = if now < clear_at { clear_at.min(retry_at) } else { retry_at };
+        self.pending.is_none().then_some(next)
+    }
+}
+
+impl SourceState {
+    /// Returns true if the timer ends after `time`, but not after the deadline.
+    fn is_timer_past(&self, time: Instant) -> bool {
+        self.timer.zip(self.followed).is_some_and(|(timer, followed)| {
+            timer.earliest > time && timer.latest <= followed.deadline.until + MAX_TIMER_DELAY
+        })
+    }
+
+    /// The kernel got a relative time, so it ends the timer later if the transaction `took` long. A
+    /// renewal may have come after it.
+    fn on_timer_started(&mut self, until: Instant, took: Duration) {
+        let latest = self.timer.map_or(until + took, |renewed| renewed.latest.max(until + took));
+        (self.timer, self.needs_start) = (Some(TimerEnd { earliest: until, latest }), false);
+    }
+
+    /// A look at the deadline itself would be too late, because the fence has closed by then.
+    fn plan_look(&mut self, now: Instant) {
+        let Some(followed) = &mut self.followed else { return };
+        let until = followed.deadline.until;
+        let closes_at = self.timer.map(|timer| timer.earliest).filter(|end| *end > now);
+        let left = closes_at.map_or(until, |end| end.min(until)) - now;
+        let margin = (left / 3).max(MIN_RENEWAL_MARGIN).min(left / 2);
+        followed.look_at = until.min(now + (left - margin).max(MIN_RENEWAL_INTERVAL));
+    }
+}
