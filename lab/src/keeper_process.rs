@@ -2,22 +2,26 @@
 #![allow(unsafe_code)] // the keeper needs its own process: fork
 
 use super::patient;
-use kube_vip_holds::Hold;
+use kube_vip_holds::Deadline;
 use kube_vip_keeper::{
-    self, DaemonProcess, FromKeeper, HoldId, InterfaceAddress, Keeper, KeeperClient, KeeperConfig,
-    KeeperLink, KeeperOrder, KeeperReport, RemovalReason, ToKeeper,
+    DaemonProcess, FromKeeper, HoldId, HoldSource, InterfaceAddress, Keeper, KeeperClient,
+    KeeperConfig, KeeperLink, KeeperOrder, KeeperReport, RemovalReason, ToKeeper,
 };
-use kube_vip_sys::reactor;
 use kube_vip_sys::clock::{self, Instant};
+use kube_vip_sys::reactor;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 /// The longest hold in these tests: long enough for a busy machine, and shorter than the lifetime
 /// of the address in the kernel.
 pub const HOLD: Duration = Duration::from_millis(1200);
+
+/// The time between two renewals.
+const HEARTBEAT: Duration = ms(50);
 
 pub const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
@@ -46,7 +50,7 @@ pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
         addresses,
         max_hold: HOLD,
         state_file: "/run/kube-vip-test/keeper".into(),
-        release_sender: None,
+        exit_notice: None,
     }
 }
 
@@ -71,8 +75,12 @@ pub struct KeeperProcess {
     pub vip: IpAddr,
     /// Whether the kernel fence was active in the keeper's newest report.
     pub fenced: bool,
-    /// Holds that `report` renews repeatedly, as heartbeats would.
-    pub holding: Vec<(IpAddr, HoldId)>,
+    /// `report` renews the deadlines of the sources of these addresses, as heartbeats would.
+    pub holding: BTreeMap<IpAddr, HoldSource>,
+    /// For how long it renews them.
+    pub length: Duration,
+    next_heartbeat: Instant,
+    ordered: BTreeSet<(IpAddr, HoldId)>,
 }
 
 impl KeeperProcess {
@@ -89,7 +97,7 @@ impl KeeperProcess {
         prepare: impl FnOnce(),
         finish: impl FnOnce(&mut Keeper),
     ) -> Self {
-        let (ours, theirs) = keeper::link::create_link().expect("a socket pair");
+        let (ours, theirs) = kube_vip_keeper::link::create_link().expect("a socket pair");
         let spec = spec.clone();
         // SAFETY: the only other thread (libtest's) just waits for this one. The child runs the
         // keeper and exits without unwinding.
@@ -102,7 +110,10 @@ impl KeeperProcess {
                     link,
                     vip: spec.addresses[0].address,
                     fenced: false,
-                    holding: vec![],
+                    holding: BTreeMap::new(),
+                    length: spec.max_hold,
+                    next_heartbeat: Instant::default(),
+                    ordered: BTreeSet::new(),
                 }
             }
             ForkResult::Child => {
@@ -131,11 +142,11 @@ impl KeeperProcess {
     /// [`Self::start`] without a child process. Sets the interfaces up first.
     pub fn up(spec: &KeeperConfig, prepare: impl FnOnce()) -> Self {
         let mut k = Self::start(spec, false, prepare);
-        let mut missing: Vec<IpAddr> = spec.addresses.iter().map(|place| place.address).collect();
+        let mut missing: BTreeSet<_> = spec.addresses.iter().map(|place| place.address).collect();
         while !missing.is_empty() {
             match k.report(patient(Duration::from_secs(10))) {
                 Some(FromKeeper::Address(address, KeeperReport::Link { up: true })) => {
-                    missing.retain(|waiting| *waiting != address)
+                    missing.remove(&address);
                 }
                 Some(_) => {}
                 None => panic!("no link for {missing:?}"),
@@ -161,26 +172,52 @@ impl KeeperProcess {
 
     /// Like [`Self::hold`], for any of its addresses.
     pub fn hold_at(&mut self, address: IpAddr, hold: HoldId, for_: Duration) -> Instant {
-        let until = clock::now() + for_;
-        self.stop_renewing(address);
-        self.holding.push((address, hold));
-        self.order(address, KeeperOrder::Hold(Hold { id: hold, until, fenced: self.fenced }));
+        self.hold_from(HoldSource::Sessions, address, hold, for_)
+    }
+
+    /// Sets the deadline of a source, and orders the hold unless that has been done.
+    pub fn hold_from(
+        &mut self,
+        source: HoldSource,
+        address: IpAddr,
+        hold: HoldId,
+        for_: Duration,
+    ) -> Instant {
+        let until = self.renew(source, for_);
+        self.holding.insert(address, source);
+        if self.ordered.insert((address, hold)) {
+            self.order(address, KeeperOrder::Hold { hold, source });
+        }
         until
     }
 
-    /// Stops renewing the hold of this address.
+    /// Sets the deadline of a source, and returns it.
+    pub fn renew(&self, source: HoldSource, for_: Duration) -> Instant {
+        let deadline = Deadline { until: clock::now() + for_, is_fenced: self.fenced };
+        self.link.as_ref().expect("a link").set_deadline(source, deadline);
+        deadline.until
+    }
+
+    /// Stops renewing the deadline for this address. Others of its source may still need it.
     pub fn stop_renewing(&mut self, address: IpAddr) {
-        self.holding.retain(|(held, _)| *held != address);
+        self.holding.remove(&address);
     }
 
     /// Waits up to `patience` for the next report. Renews the holds meanwhile, as heartbeats would.
     pub fn report(&mut self, patience: Duration) -> Option<FromKeeper> {
-        let start = clock::now();
-        while clock::now() - start < patience {
+        let end = clock::now() + patience;
+        while clock::now() < end {
+            if clock::now() >= self.next_heartbeat {
+                self.next_heartbeat = clock::now() + HEARTBEAT;
+                let is_used = |source: &HoldSource| self.holding.values().any(|s| s == source);
+                for source in HoldSource::ALL.into_iter().filter(is_used) {
+                    self.renew(source, self.length);
+                }
+            }
             let link = self.link.as_ref().expect("a link");
             let next = async { Some(link.receive().await.expect("the keeper lives")) };
             let pause = async {
-                reactor::sleep(patience.min(ms(50))).await;
+                reactor::sleep_until(end.min(self.next_heartbeat)).await;
                 None
             };
             if let Some(report) =
@@ -190,9 +227,6 @@ impl KeeperProcess {
                     self.fenced = errno == 0;
                 }
                 return Some(report);
-            }
-            for (address, hold) in self.holding.clone() {
-                self.hold_at(address, hold, HOLD);
             }
         }
         None

@@ -25,6 +25,7 @@
 pub mod backend;
 pub mod browser;
 pub mod dns;
+pub mod fence;
 #[cfg(feature = "keeper")]
 pub mod keeper_process;
 pub mod kubernetes;

@@ -138,7 +138,7 @@ fn holds(data: &[u8]) {
 /// Datagrams and broadcasts.
 fn notices(data: &[u8]) {
     if let Some(hello) = frames::parse_hello(data) {
-        let frame = frames::build_hello([2; 6], &hello).expect("it fits");
+        let frame = frames::build_hello([2; 6], &hello, &mut Vec::new()).expect("it fits");
         assert_eq!(frames::parse_hello(frame.as_bytes()), Some(hello));
     }
     if let Some(release) = ReleaseProof::decode(data) {

@@ -144,7 +144,7 @@ fn forged_hellos_change_nothing() {
             let all = [0, 1, 2].map(id);
             let later = clock::Instant::from_nanos(u64::MAX / 2);
             let forged = LanHello::new(&id(first), 1, later, all.iter().map(|node| (node, true)));
-            let frame = frames::build_hello(socket.mac, &forged).expect("it fits");
+            let frame = frames::build_hello(socket.mac, &forged, &mut Vec::new()).expect("it fits");
             socket.send(frame.as_bytes());
             std::thread::sleep(ms(50)); // between two attempts
             holder(&cluster).is_some_and(|now| now != first)

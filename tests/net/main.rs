@@ -10,7 +10,6 @@ mod closing; // connections to an address that has left
 mod copies; // the VIP on other interfaces of the nodes
 mod election; // which node holds the VIP, and which takes over
 mod fence; // the kernel silences an address when its hold ends
-mod fence_table; // the same with several addresses
 mod flapping; // a node that fails again and again
 mod follow; // addresses that move to where a service works
 mod forward; // TCP through a node's balancer
@@ -21,8 +20,6 @@ mod health; // health checks of backends
 mod hearing; // nodes that hear each other, or don't, in the network of the address
 mod hooks; // programs that run when an address moves
 mod imported; // configurations of keepalived and HAProxy, converted
-mod keeper; // the keeper process
-mod keeper_table; // the same with several addresses
 mod keys; // secrets, and a witness without privileges
 #[cfg(feature = "kubernetes")]
 mod kubernetes; // holders elected by a Lease, and addresses for Services

@@ -15,12 +15,16 @@ mod holds;
 mod lifecycle;
 mod types;
 
-pub use deadlines::{Deadlines, PerSource, Protection, RENEWAL_TIMEOUTS, Renewal, SourceTerms, TimerEnd, Transaction, TransactionKind};
+pub use deadlines::{
+    Deadlines, PerSource, Protection, RENEWAL_TIMEOUTS, Renewal, SourceTerms, TimerEnd,
+    Transaction, TransactionKind,
+};
 pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;
 pub use types::{
-    ADDRESS_LIFETIME, AddressKeeperConfig, AddressPresence, DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput,
-    MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME, RENEWAL_MARGIN, UNFENCED_ADDRESS_LIFETIME,
+    ADDRESS_LIFETIME, AddressKeeperConfig, AddressPresence, DAEMON_STOP_TIMEOUT, KeeperAction,
+    KeeperInput, MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME, RENEWAL_MARGIN,
+    UNFENCED_ADDRESS_LIFETIME,
 };
 
 use super::messages::{
@@ -172,7 +176,9 @@ impl AddressKeeper {
     pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
         self.idle_until = Instant::default();
         match input {
-            KeeperInput::Order(KeeperOrder::Hold { hold, source }) => self.handle_hold_order(hold, source, now),
+            KeeperInput::Order(KeeperOrder::Hold { hold, source }) => {
+                self.handle_hold_order(hold, source, now)
+            }
             KeeperInput::Terms(terms) => self.set_terms(terms, now),
             KeeperInput::Order(KeeperOrder::Release { hold }) => self.release_hold(hold, now),
             KeeperInput::Order(KeeperOrder::Probe) => {

@@ -66,20 +66,17 @@ pub use spread::{
     FOR_OWNER, PROBE_MAGIC, RETURNED_PROBE, SPREAD_BATCH_BYTES, SPREAD_SUFFIX, SpreadRules,
     delete_spread_table, spread_table_name,
 };
-pub use table::{
-    FenceChange, RESETS_SUFFIX, TABLE_NAME_PREFIX,
-    table_address, table_name,
-};
+pub use table::{FenceChange, RESETS_SUFFIX, TABLE_NAME_PREFIX, table_address, table_name};
 
 use super::decisions::PerSource;
 use super::messages::HoldSource;
-use super::ownership::is_release_at_least;
 use super::netlink::{NetlinkBatch, NetlinkClient, errno_of};
+use super::ownership::is_release_at_least;
 use super::route_messages::{NetlinkEvent, NetlinkMessages};
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_sys::clock::{self, Instant};
-use kube_vip_sys::netlink::NetlinkSocket;
 use kube_vip_sys::host;
+use kube_vip_sys::netlink::NetlinkSocket;
 use nft_messages::{
     NFPROTO_ARP, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NftRequest, TableMention,
 };

@@ -269,7 +269,7 @@ pub fn parse_claim(frame: &[u8], vip: IpAddr) -> Option<MacAddress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_holds::NodeId;
+    use kube_vip_holds::{NodeId, RunId};
     use kube_vip_sys::clock::Instant;
 
     const MAC: MacAddress = [0x02, 0, 0, 0, 0, 0xaa];
@@ -333,8 +333,10 @@ mod tests {
         let nodes: Vec<NodeId> = (u64::MAX - 40..u64::MAX).map(NodeId::from).collect();
         let heard = nodes.iter().map(|node| (node, true));
         let sent_at = Instant::from_nanos(u64::MAX);
-        let hello = LanHello::new(&nodes[0], u64::MAX, sent_at, heard);
-        let frame = build_hello(MAC, &hello).map(|f| f.as_bytes().to_vec()).unwrap_or_default();
+        let hello = LanHello::new(&nodes[0], RunId([1, 2]), sent_at, heard);
+        let frame = build_hello(MAC, &hello, &mut Vec::new())
+            .map(|f| f.as_bytes().to_vec())
+            .unwrap_or_default();
         assert_eq!(parse_hello(&frame), Some(hello), "the longest one fits");
         for len in 0..frame.len() {
             assert_eq!(parse_hello(&frame[..len]), None);

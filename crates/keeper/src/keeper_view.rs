@@ -302,3 +302,6 @@ impl KeeperView {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -223,3 +223,62 @@ fn list_host_addresses() -> io::Result<BTreeSet<IpAddr>> {
     let all = HostAddressTable::open()?.find_addresses(|_| true)?;
     Ok(all.into_iter().map(|found| found.address).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::{HoldId, KeeperReport};
+    use kube_vip_sys::reactor::block_on;
+
+    fn order(number: u32, order: KeeperOrder) -> ToKeeper {
+        ToKeeper::Address(number.to_be_bytes().into(), order)
+    }
+
+    fn hold(number: u32) -> ToKeeper {
+        order(number, KeeperOrder::Hold { hold: HoldId(number.into()), source: HoldSource::Lease })
+    }
+
+    fn connect() -> (KeeperLinkEnd, KeeperLink) {
+        let (keeper, daemon) = create_link().expect("a socket pair");
+        (keeper, KeeperLink::new(daemon).expect("a link"))
+    }
+
+    #[test]
+    fn orders_wait_in_their_sequence_while_the_keeper_does_not_read() {
+        let (keeper, link) = connect();
+        let mut expected = Vec::new();
+        while link.unsent.borrow().is_empty() {
+            expected.push(hold(expected.len() as u32 + 1));
+            link.send(expected[expected.len() - 1]).expect("a full socket is no error");
+        }
+        let release = order(1, KeeperOrder::Release { hold: HoldId(1) });
+        for message in [ToKeeper::Reload, release, ToKeeper::Reload] {
+            link.send(message).expect("a full socket is no error");
+        }
+        expected.extend([release, ToKeeper::Reload]);
+        let read = || std::iter::from_fn(|| receive_message(&keeper.fd).ok().flatten());
+        let mut received: Vec<ToKeeper> = read().collect();
+        link.flush_unsent(link.fd.get_ref()).expect("the socket has space");
+        received.extend(read());
+        assert_eq!(received, expected);
+    }
+
+    #[test]
+    fn receiving_fails_if_the_keeper_ends_or_sends_garbage() {
+        for garbage in [false, true] {
+            let (keeper, link) = connect();
+            let report = FromKeeper::Address([10, 0, 0, 1].into(), KeeperReport::Probing);
+            send_message(&keeper.fd, &report, &mut Vec::new()).expect("the socket has space");
+            let alive = garbage.then_some(keeper);
+            if let Some(keeper) = &alive {
+                send_message(&keeper.fd, &[0xee_u8; 20], &mut Vec::new()).expect("space");
+            }
+            assert_eq!(block_on(link.receive()).expect("epoll").ok(), Some(report));
+            assert_eq!(
+                block_on(link.receive()).expect("epoll").map_err(|e| e.kind()),
+                Err(io::ErrorKind::UnexpectedEof)
+            );
+            assert_eq!(link.send(hold(1)).is_ok(), alive.is_some());
+        }
+    }
+}

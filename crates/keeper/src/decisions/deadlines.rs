@@ -329,7 +329,8 @@ impl Deadlines {
             state.followed.iter_mut().for_each(|followed| followed.look_at = now);
         }
         let clear_at = now + CLEARING_INTERVAL;
-        if let (TransactionKind::Clear, FenceHealth::Failed { retry_at, .. }) = (kind, self.health) {
+        if let (TransactionKind::Clear, FenceHealth::Failed { retry_at, .. }) = (kind, self.health)
+        {
             self.health = FenceHealth::Failed { retry_at, clear_at };
             return None; // this doesn't show that the fence works again
         }

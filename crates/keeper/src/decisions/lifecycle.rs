@@ -111,16 +111,16 @@ impl KeeperLifecycle {
         if let Some(kind) = self.own_address.as_mut().and_then(|own| own.next_frame(now)) {
             return KeeperAction::SendFrame(kind);
         }
+        let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay);
+        if self.was_killed && kill_at.is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT) {
+            self.handle_input(KeeperInput::DaemonEnded, now);
+        }
         if self.reports.is_closed && self.vacated_at.is_none() && are_gone() {
             self.vacated_at = Some(now);
         }
         if self.next_notice_time().is_some_and(|at| now >= at) {
             self.sent_notices += 1;
             return KeeperAction::SendExitNotice;
-        }
-        let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay);
-        if self.was_killed && kill_at.is_some_and(|at| now >= at + DAEMON_KILL_TIMEOUT) {
-            self.daemon_ended_at.get_or_insert(now);
         }
         if let Some(ended_at) = self.daemon_ended_at {
             let gone = self.vacated_at.is_some();

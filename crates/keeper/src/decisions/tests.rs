@@ -1,11 +1,11 @@
 //! Tests of the decisions with a simulated kernel.
 
 use super::*;
-use crate::frames;
+use crate::{HoldSource, frames};
 
 mod announcing;
+mod exit;
 mod fence;
-mod release;
 mod world;
 
 use world::*;
@@ -26,8 +26,7 @@ fn an_address_is_removed_exactly_at_the_deadline() {
 #[test]
 fn the_lifetime_is_rarely_renewed() {
     for (errno, count) in [(0, 9..=10), (libc::EOPNOTSUPP, 59..=60)] {
-        let mut w = World::new(false);
-        w.set_fence_errno(errno);
+        let mut w = World::with_fence_errno(CONFIG, errno);
         for n in 0..600 {
             w.order(A, n * 100 + 150);
             w.run_until((n + 1) * 100);
@@ -48,12 +47,10 @@ fn reading_shared_deadlines_keeps_the_hold_with_few_wake_ups() {
     while w.now < at(5000) {
         w.now = w.wake.expect("a hold has an end");
         wake_ups += 1;
+        assert!(w.fence.is_open(w.now + Duration::from_millis(45)), "little time to spare");
         let sent = (w.now - at(0)).as_millis() as u64 / 50 * 50; // acknowledged immediately
-        assert!(
-            w.keeper.current_hold().is_some_and(|hold| hold.id == A && hold.until > w.now),
-            "the keeper wakes up before the deadline"
-        );
         w.order(A, sent + 190);
+        w.run_actions();
     }
     assert!(wake_ups <= 60, "{wake_ups} wake-ups in 5 s, including renewals of the lifetime");
     assert_eq!(w.take_reports(), [held(A)]);
@@ -72,20 +69,17 @@ fn a_hold_that_has_ended_never_begins_again() {
             _ => w.order(B, 100), // a new hold ends the old one
         }
         w.take_reports();
-        for _ in 0..5 {
-            w.order(A, 180);
-        }
-        assert_eq!(
-            w.take_reports(),
-            [refused(A, RefusalReason::AlreadyEnded)],
-            "reported once, {how}"
-        );
+        w.order(A, 180);
+        w.send_hold(A);
+        let reports = w.take_reports();
+        assert_eq!(reports[0], refused(A, RefusalReason::AlreadyEnded), "{how}");
+        assert!(!reports.contains(&held(A)), "{how}");
         w.input(KeeperInput::Order(RELEASE));
         w.take_reports();
         let newer = id(3);
         w.order(newer, 180);
         assert_eq!(w.take_reports(), [held(newer)], "{how}");
-        w.order(B, 185);
+        w.send_hold(B);
         assert_eq!(
             w.take_reports(),
             [refused(B, RefusalReason::AlreadyEnded)],
@@ -134,16 +128,35 @@ fn a_new_hold_begins_only_after_the_address_was_removed() {
 }
 
 #[test]
-fn late_deadlines_are_limited_and_past_ones_ignored() {
+fn a_hold_whose_deadline_has_passed_ends_without_beginning() {
     let mut w = World::new(false);
     w.run_until(50);
     w.order(A, 50);
-    assert_eq!((w.take_changes(), w.take_reports()), (vec![], vec![]));
-    w.order(A, 1_000_000);
-    w.order(A, 20);
-    w.run_until(2000);
-    let removed_at = w.changes.iter().find(|(c, _)| *c == AddressChange::Remove).map(|(_, t)| *t);
-    assert_eq!(removed_at, Some(at(50) + HOLD));
+    let reports = vec![removed(A, RemovalReason::Deadline)];
+    assert_eq!((w.take_changes(), w.take_reports()), (vec![], reports));
+}
+
+#[test]
+fn a_distant_deadline_is_followed_in_steps() {
+    let mut w = World::new(false);
+    w.order(A, 1000);
+    for ms in 0..1000 {
+        w.run_until(ms);
+        assert!(w.ours && w.followed <= w.now + HOLD && w.fence.timer <= w.now + HOLD, "{ms} ms");
+    }
+    w.run_until(1000);
+    assert_eq!(w.changes.last(), Some(&(AddressChange::Remove, at(1000))));
+}
+
+#[test]
+fn a_withdrawn_hold_ends_although_the_deadline_is_renewed() {
+    let mut w = World::new(false);
+    w.order(A, 150);
+    (w.now, w.withdrawn) = (at(300), B); // the keeper was frozen
+    w.order(B, 450);
+    let expired = |hold| removed(hold, RemovalReason::Deadline);
+    assert_eq!(w.take_reports(), [held(A), expired(B)]);
+    assert_eq!(w.take_changes(), [AddressChange::Add, AddressChange::Remove]);
 }
 
 #[test]
@@ -165,6 +178,7 @@ fn a_late_keeper_acts_on_the_newest_order() {
     w.order(A, 100);
     w.now = at(300); // the keeper did not run in between
     w.order(A, 400);
+    w.run_actions();
     w.run_until(390);
     assert_eq!(w.take_changes(), [AddressChange::Add], "not removed in between");
     w.run_until(500);
@@ -234,14 +248,11 @@ fn a_copy_of_the_address_by_another_program_is_blocked_after_the_hold() {
         [AddressChange::Add, AddressChange::Remove],
         "only our address is removed"
     );
-    assert_eq!(
-        w.fences.last(),
-        Some(&(Some(at(100)), at(100))),
-        "the copy must not answer in addition to the next holder"
-    );
+    let blocked = FenceEntry { source: None, only_arp: false };
+    assert_eq!(w.fence.entry, Some(blocked), "it must not answer in addition to the next holder");
     w.foreign = false;
     w.input(KeeperInput::AddressEvent);
-    assert_eq!(w.fences.last().map(|(until, _)| *until), Some(None));
+    assert!(!w.fence.is_guarded());
 }
 
 #[test]
@@ -339,10 +350,7 @@ fn a_failed_removal_is_repeated_until_the_address_is_gone() {
 #[test]
 fn nothing_is_changed_before_the_first_complete_dump() {
     let mut keeper = AddressKeeper::new(CONFIG);
-    keeper.handle_input(
-        KeeperInput::Order(KeeperOrder::Hold(Hold { id: A, until: at(150), fenced: false })),
-        at(0),
-    );
+    keeper.handle_input(KeeperInput::Order(KeeperOrder::Hold { hold: A, source: SOURCE }), at(0));
     assert_eq!(keeper.next_action(at(0)), KeeperAction::DumpAddresses);
     keeper.handle_input(KeeperInput::KernelAnswer(libc::ENOBUFS), at(0));
     assert_eq!(
@@ -370,7 +378,8 @@ fn a_release_ends_a_hold_that_never_began() {
     w.input(KeeperInput::Order(KeeperOrder::Release { hold: B }));
     assert_eq!(w.take_reports(), [held(A), removed(B, RemovalReason::Released)]);
     w.order(B, 150);
-    assert_eq!(w.take_reports(), [refused(B, RefusalReason::AlreadyEnded)]);
+    let ended = removed(B, RemovalReason::Released);
+    assert_eq!(w.take_reports(), [refused(B, RefusalReason::AlreadyEnded), ended]);
 }
 
 #[test]
@@ -400,7 +409,12 @@ fn the_daemon_can_hand_over_after_a_stop() {
     w.input(KeeperInput::DaemonClosed);
     assert_eq!(w.exit, None, "the daemon's process has not ended yet");
     w.input(KeeperInput::DaemonEnded);
-    let want = [held(A), removed(A, RemovalReason::Released), refused(B, RefusalReason::Stopping)];
+    let want = [
+        held(A),
+        removed(A, RemovalReason::Released),
+        refused(B, RefusalReason::Stopping),
+        removed(B, RemovalReason::Refused),
+    ];
     assert_eq!(
         (w.take_reports(), w.stop_reports, w.exit, w.killed),
         (want.to_vec(), 1, Some(true), false)
@@ -539,11 +553,12 @@ fn random_faults_break_no_rule() {
             rng % n
         };
         let mut w = World::with(AddressKeeperConfig { announce: true, has_peers: true, ..CONFIG });
-        let mut term = 1;
+        let (mut term, mut ordered) = (1, 0);
         for _ in 0..300 {
             let ms = (w.now - at(0)).as_millis() as u64;
             w.errno = if pick(10) == 0 { libc::EBUSY } else { 0 };
             w.fence.errno = if pick(10) == 0 { libc::ENOMEM } else { 0 };
+            w.fence.loses_frames = pick(10) == 0;
             w.slow = Duration::from_millis(if pick(10) == 0 { pick(300) } else { 0 });
             match pick(12) {
                 0 => w.input(KeeperInput::Order(RELEASE)),
@@ -553,17 +568,23 @@ fn random_faults_break_no_rule() {
                 4 => w.foreign = pick(4) == 0,
                 5 => w.input(KeeperInput::Link { present: true, up: pick(2) == 0 }),
                 6 => w.run_until(ms + pick(3000)),
-                _ => w.order(id(term), ms + pick(250)),
+                _ => {
+                    // Only a new hold may make the deadline earlier.
+                    let last = (w.deadline.until - at(0)).as_millis() as u64;
+                    let earliest =
+                        if std::mem::replace(&mut ordered, term) == term { last } else { 0 };
+                    w.order(id(term), earliest.max(ms + pick(250)));
+                }
             }
             w.run_until(ms + pick(60));
         }
         let gone = w.take_reports();
-        let holds: Vec<_> = gone
-            .iter()
-            .filter_map(|r| {
-                if let KeeperReport::Held { hold, .. } = r { Some(hold.number) } else { None }
-            })
-            .collect();
+        let holds: Vec<_> =
+            gone.iter()
+                .filter_map(|r| {
+                    if let KeeperReport::Held { hold, .. } = r { Some(hold.0) } else { None }
+                })
+                .collect();
         assert!(
             holds.windows(2).all(|v| v[0] < v[1]),
             "seed {seed}: a hold began twice: {holds:?}"
@@ -573,9 +594,12 @@ fn random_faults_break_no_rule() {
         w.run_until((w.now - at(0)).as_millis() as u64 + 400);
         w.run_actions();
         assert!(!w.ours, "seed {seed}: the address exists without a hold");
+        let is_last_end =
+            |r: &_| matches!(r, KeeperReport::Removed { hold, .. } if hold.0 == ordered);
+        assert!(gone.iter().chain(&w.reports).any(is_last_end), "seed {seed}: no end was reported");
         // A failed change of the fence is repeated after 1 s.
         w.run_until((w.now - at(0)).as_millis() as u64 + 1500);
         w.run_actions();
-        assert!(!w.fence.guarded, "seed {seed}: the fence exists without an address");
+        assert!(!w.fence.is_guarded(), "seed {seed}: the fence exists without an address");
     }
 }

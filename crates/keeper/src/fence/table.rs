@@ -66,12 +66,24 @@ struct AddressSets {
     key_type: (u32, u32),
 }
 
-const ARP_SETS: AddressSets =
-    AddressSets { table: NFPROTO_ARP, guarded: "guarded", held: ["held", "held_lease", "held_services"], key_type: (7, 4) };
-const IPV4_SETS: AddressSets =
-    AddressSets { table: NFPROTO_INET, guarded: "guarded4", held: ["held4", "held4_lease", "held4_services"], key_type: (7, 4) };
-const IPV6_SETS: AddressSets =
-    AddressSets { table: NFPROTO_INET, guarded: "guarded6", held: ["held6", "held6_lease", "held6_services"], key_type: (8, 16) };
+const ARP_SETS: AddressSets = AddressSets {
+    table: NFPROTO_ARP,
+    guarded: "guarded",
+    held: ["held", "held_lease", "held_services"],
+    key_type: (7, 4),
+};
+const IPV4_SETS: AddressSets = AddressSets {
+    table: NFPROTO_INET,
+    guarded: "guarded4",
+    held: ["held4", "held4_lease", "held4_services"],
+    key_type: (7, 4),
+};
+const IPV6_SETS: AddressSets = AddressSets {
+    table: NFPROTO_INET,
+    guarded: "guarded6",
+    held: ["held6", "held6_lease", "held6_services"],
+    key_type: (8, 16),
+};
 
 impl AddressSets {
     const ALL: [Self; 3] = [ARP_SETS, IPV4_SETS, IPV6_SETS];
@@ -102,7 +114,7 @@ impl FenceTable {
     /// Returns the maximum length of a transaction with this number of addresses and open ports. A test
     /// verifies it.
     pub(super) fn max_batch_bytes(addresses: usize, open_ports: usize) -> usize {
-        36 * 1024 + 132 * addresses + 2048 * open_ports
+        36 * 1024 + 64 * addresses + 2048 * open_ports
     }
 
     fn sources(&self) -> impl Iterator<Item = HoldSource> {

@@ -240,8 +240,10 @@ impl KeeperLoop {
                 KeeperAction::Exit { gone } => return ControlFlow::Break(gone),
                 KeeperAction::Wait(at) => {
                     self.update_redirect();
-                    let fence_at = self.keeper.deadlines.update(|d| d.next_transaction_time(clock::now()));
- let times = [wake_at, at, fence_at, self.frames_paused_until, self.lock_retry_at];
+                    let fence_at =
+                        self.keeper.deadlines.update(|d| d.next_transaction_time(clock::now()));
+                    let times =
+                        [wake_at, at, fence_at, self.frames_paused_until, self.lock_retry_at];
                     let times = times.into_iter().flatten();
                     return ControlFlow::Continue(
                         times.min().unwrap_or(Instant::from_nanos(u64::MAX)),

@@ -67,7 +67,8 @@ impl Keeper {
         let signals = SignalReader::open(&[term, int, hup, Signal::SIGCHLD])
             .map_err(failed_to("open a signalfd"))?;
         let timer = Timer::open().map_err(failed_to("open a timerfd"))?;
-        let deadlines = DeadlineKeeper::open(config.max_hold).map_err(failed_to("open a timerfd"))?;
+        let deadlines =
+            DeadlineKeeper::open(config.max_hold).map_err(failed_to("open a timerfd"))?;
         let mut keeper = Self {
             config: config.clone(),
             locks,

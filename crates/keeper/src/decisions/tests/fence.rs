@@ -1,125 +1,131 @@
-//! When the kernel fence is armed and cleared.
+//! When the kernel fence lets the address pass.
 
 use super::*;
 
-fn armings(w: &World) -> Vec<(Instant, Instant)> {
-    w.fences.iter().filter_map(|(until, now)| Some((*now, (*until)?))).collect()
-}
-
-#[test]
-fn the_fence_is_armed_before_the_address_is_added_and_cleared_after_its_removal() {
-    let mut w = World::new(false);
-    w.order(A, 150);
-    assert_eq!(w.fences, [(Some(at(150)), at(0))]);
-    assert_eq!(w.take_changes(), [AddressChange::Add]);
-    w.run_until(1000);
-    let (last, others) = w.fences.split_last().expect("some changes");
-    assert!(others.iter().all(|(until, _)| *until == Some(at(150))), "{others:?}");
-    assert_eq!(*last, (None, at(150)));
-    assert_eq!(
-        (w.fence.guarded, w.take_reports()),
-        (false, vec![held(A), removed(A, RemovalReason::Deadline)])
-    );
-    w.order(B, 1150);
-    assert_eq!(w.fences.last(), Some(&(Some(at(1150)), at(1000))));
-}
-
-/// Heartbeats every 50 ms and holds of 190 ms, like with the preset `lan`.
-#[test]
-fn the_fence_is_armed_less_often_than_heartbeats_arrive() {
-    let mut w = World::new(false);
-    for n in 0..40 {
-        w.order(A, n * 50 + 189);
-        w.run_until((n + 1) * 50);
-        assert!(w.fence.is_open(w.now), "blocked during a hold");
+/// Renews the hold like heartbeats do, and checks that the address always passes.
+fn renew(w: &mut World, from: u64, to: u64) {
+    for ms in from..to {
+        w.run_until(ms);
+        if ms % 50 == 0 {
+            w.order(A, ms + 190);
+        }
+        assert!(w.ours && w.fence.is_open(w.now), "blocked at {ms} ms");
     }
-    assert!(armings(&w).len() <= 27, "{:?}", armings(&w));
 }
 
-/// The interval of the orders doesn't matter.
 #[test]
-fn the_address_is_blocked_exactly_when_the_hold_ends() {
-    for interval in [7, 15, 20, 33, 50, 80, 120, 180] {
+fn the_address_is_in_the_fence_from_before_it_is_added_until_it_is_gone() {
+    let mut w = World::new(false);
+    w.order(A, 150); // `World` checks the fence
+    assert_eq!((w.take_changes(), w.fence.timer), (vec![AddressChange::Add], at(150)));
+    w.run_until(150);
+    assert!(!w.ours && !w.fence.is_guarded());
+}
+
+/// The interval of the heartbeats doesn't matter, and neither does the way to the kernel.
+#[test]
+fn the_fence_is_open_during_the_hold_and_no_longer() {
+    for (interval, loses_frames) in
+        [7, 20, 33, 50, 80, 120, 160].into_iter().flat_map(|n| [(n, false), (n, true)])
+    {
         let mut w = World::new(false);
-        let (mut ordered, mut end) = (0, 0);
+        w.fence.loses_frames = loses_frames;
         for ms in 0..3000 {
             w.run_until(ms);
-            if ms >= ordered + interval || ms == 0 {
-                (ordered, end) = (ms, ms + 185);
-                w.order(A, end);
+            if ms % interval == 0 {
+                w.order(A, ms + 185);
             }
             assert!(w.fence.is_open(w.now), "interval of {interval} ms: blocked at {ms} ms");
-            assert!(w.fence.until.is_some_and(|until| until <= at(end)), "armed beyond the hold");
+            assert!(w.fence.timer <= w.deadline.until, "the fence outlasts the hold");
         }
-        assert!(
-            armings(&w).len() <= 3000 / 40,
-            "interval of {interval} ms: armed {} times in 3 s",
-            armings(&w).len()
-        );
-        w.input(KeeperInput::SocketFull(true));
-        w.now = at(end);
-        assert!(!w.fence.is_open(w.now), "this works without any process");
+        let Kernel { renewals, transactions, .. } = w.fence;
+        assert!(renewals <= 3000 / 40, "interval of {interval} ms: {renewals} renewals in 3 s");
+        assert!(loses_frames || transactions == 2, "{transactions} transactions");
     }
 }
 
 #[test]
-fn a_shortened_hold_shortens_the_fence() {
+fn an_earlier_deadline_is_in_the_fence_before_the_address_of_the_next_hold() {
+    for (until, loses_frames) in [(60, false), (60, true), (15, false)] {
+        let mut w = World::new(false);
+        w.order(A, 180);
+        w.fence.loses_frames = loses_frames;
+        w.order(B, until); // `World` checks the fence
+        assert_eq!(w.take_reports().contains(&held(B)), until == 60, "until {until} ms");
+        w.run_until(until);
+        assert!(!w.ours, "the earlier deadline was ignored");
+    }
+}
+
+#[test]
+fn a_timer_that_a_late_transaction_has_started_is_corrected() {
     let mut w = World::new(false);
-    w.order(A, 180);
-    w.order(A, 60);
-    assert_eq!(armings(&w), [(at(0), at(180)), (at(0), at(60))]);
+    w.fence.delay = Duration::from_millis(60);
+    w.order(A, 150);
+    assert!(w.ours && w.fence.timer <= at(150), "the fence outlasts the hold");
 }
 
 #[test]
-fn a_fence_that_fails_delays_no_hold_and_is_rarely_retried() {
-    let mut w = World::with(CONFIG);
-    w.set_fence_errno(libc::EOPNOTSUPP);
-    for n in 0..2000 {
-        w.order(A, n * 100 + 150);
-        w.run_until((n + 1) * 100);
-    }
-    assert_eq!((w.take_reports(), &w.fence_reports[..]), (vec![held(A)], &[libc::EOPNOTSUPP][..]));
-    assert!((3..=201).contains(&w.fences.len()), "{} tries in 200 s", w.fences.len());
+fn an_expired_address_stays_blocked_when_the_timer_starts_for_another() {
+    let mut w = World::new(false);
+    w.order(A, 150);
+    w.errno = libc::EBUSY; // it can't be removed
+    w.run_until(200);
+    w.deadline.until = at(350);
+    w.deadlines.begin_hold(SOURCE, B, false);
+    w.run_actions();
+    assert!(w.ours && w.now < w.fence.timer, "this shows nothing");
+    assert!(!w.fence.is_open(w.now), "it has come back");
 }
 
 #[test]
-fn a_fence_that_never_worked_is_retried_once_a_minute() {
-    let mut w = World { keeper: AddressKeeper::new(CONFIG), ..World::new(false) };
-    w.set_fence_errno(libc::EPROTONOSUPPORT);
-    for n in 0..2000 {
-        w.order(A, n * 100 + 150);
-        w.run_until((n + 1) * 100);
-    }
-    assert_eq!(w.fences.len(), 4, "in 200 s");
+fn a_copy_is_silent_before_the_address_is_removed() {
+    let mut w = World::new(false);
+    w.has_copy = true;
+    w.input(KeeperInput::AddressEvent);
+    w.order(A, 150);
+    assert!(w.ours && w.fence.is_open(w.now));
+    w.input(KeeperInput::Order(RELEASE)); // `World` checks the fence
+    assert_eq!(w.take_reports(), [held(A), removed(A, RemovalReason::Released)]);
+}
+
+#[test]
+fn a_fence_that_never_worked_delays_no_hold_and_is_retried_once_a_minute() {
+    let mut w = World::with_fence_errno(CONFIG, libc::EPROTONOSUPPORT);
+    w.order(A, 190);
+    renew(&mut w, 0, 200_000);
+    assert_eq!((w.fence.transactions, w.fence.renewals), (4, 0), "in 200 s");
     w.fence.errno = 0;
-    for n in 2000..2700 {
-        w.order(A, n * 100 + 150);
-        w.run_until((n + 1) * 100);
-    }
-    assert!(w.fenced && w.fence.guarded && w.fence.is_open(w.now), "used as soon as it works");
+    renew(&mut w, 200_000, 250_000);
+    assert!(w.fenced && w.fence.is_guarded(), "used as soon as it works");
+    assert_eq!((w.take_reports(), w.lifetime), (vec![held(A)], ADDRESS_LIFETIME));
+}
+
+/// Returns a keeper that holds the address until 190 ms, and whose fence fails before that.
+fn failing_fence() -> World {
+    let mut w = World::new(false);
+    w.order(A, 190);
+    assert_eq!(w.lifetime, ADDRESS_LIFETIME);
+    (w.fence.errno, w.fence.loses_frames) = (libc::ENOMEM, true);
+    w.order(A, 280);
+    w
 }
 
 #[test]
 fn a_fence_that_fails_during_a_hold_is_cleared_and_retried() {
-    let mut w = World::new(false);
-    w.order(A, 150);
-    w.fence.errno = libc::ENOMEM;
-    w.run_until(60);
-    w.order(A, 210);
-    w.run_until(100);
+    let mut w = failing_fence();
+    w.run_until(130);
+    assert_eq!(w.lifetime, UNFENCED_ADDRESS_LIFETIME);
+    w.order(A, 320); // the peers wait for longer now
     w.fence.errno = 0;
-    for n in 2..40 {
-        w.order(A, n * 50 + 150);
-        w.run_until((n + 1) * 50);
-    }
-    assert_eq!(w.fence_reports, [libc::ENOMEM, 0]);
-    assert!(w.fence.guarded && w.fence.is_open(w.now));
-    let mut armed: Vec<_> = w.fences.iter().map(|(until, _)| until.is_some()).collect();
-    armed.dedup();
-    assert_eq!(armed, [true, false, true]);
+    renew(&mut w, 130, 1000);
+    assert_eq!((w.fence.entry, &w.fence_reports[..]), (None, &[libc::ENOMEM][..]));
+    renew(&mut w, 1000, 3000);
+    assert_eq!((w.lifetime, &w.fence_reports[..]), (ADDRESS_LIFETIME, &[libc::ENOMEM, 0][..]));
+    assert!(w.fence.is_guarded());
 }
 
-/// Until the peers know that the fence is broken, their promises are too short.
+/// Until the peers know that the fence is broken, they don't wait long enough.
 #[test]
 fn a_hold_with_a_broken_fence_begins_only_when_the_peers_know() {
     let mut w = World::new(false);
@@ -127,68 +133,47 @@ fn a_hold_with_a_broken_fence_begins_only_when_the_peers_know() {
     w.order(A, 150);
     assert_eq!(w.take_changes(), [], "the peers depend on the fence");
     assert_eq!(w.fence_reports, [libc::ENOMEM]);
-    w.order(A, 160); // with longer promises
-    assert_eq!((w.take_changes(), w.take_reports()), (vec![AddressChange::Add], vec![held(A)]));
+    w.order(A, 200);
+    w.run_until(149);
+    assert_eq!((w.ours, w.lifetime), (true, UNFENCED_ADDRESS_LIFETIME));
 }
 
-/// The hold can only be extended beyond the kernel's deadline when the peers have made longer
-/// promises.
 #[test]
 fn a_hold_that_loses_its_fence_keeps_its_deadline_until_the_peers_know() {
     for know in [false, true] {
-        let mut w = World::new(false);
-        w.order(A, 150);
-        w.run_until(100);
-        w.fence.errno = libc::ENOMEM;
-        w.order(A, 250); // arming the fence fails
+        let mut w = failing_fence();
+        w.run_until(130);
         w.fenced = !know;
-        w.run_until(120);
-        w.order(A, 270);
-        w.run_until(149);
-        assert!(w.ours);
-        w.run_until(200);
+        w.order(A, 320);
+        w.run_until(290);
         assert_eq!(w.ours, know, "the deadline depends on the fence");
     }
 }
 
-/// Without a fence, the kernel must remove the address before the promises end. The hold can't be
-/// extended until the kernel knows that.
+/// Without a fence, the kernel must remove the address before the peers stop waiting.
 #[test]
-fn a_hold_that_loses_its_fence_gets_a_short_lifetime_first() {
-    let mut w = World::new(false);
-    w.order(A, 180);
-    assert_eq!(w.lifetime, ADDRESS_LIFETIME);
-    w.run_until(95);
-    (w.fence.errno, w.errno) = (libc::ENOMEM, libc::ENOMEM);
-    w.order(A, 275); // neither the fence nor the lifetime can be changed
-    w.run_until(100);
-    w.order(A, 280); // with longer promises
-    assert_eq!(w.keeper.current_hold().map(|hold| hold.until), Some(at(152)));
-    w.errno = 0;
-    w.run_until(150);
-    assert_eq!(w.lifetime, UNFENCED_ADDRESS_LIFETIME);
-    w.order(A, 310);
-    w.run_until(250);
-    assert!(w.ours, "the hold goes on");
-    w.fence.errno = 0;
-    for n in 5..80 {
-        w.order(A, n * 50 + 150);
-        w.run_until((n + 1) * 50);
+fn a_hold_that_loses_its_fence_is_only_extended_with_a_short_lifetime() {
+    for errno in [0, libc::ENOMEM] {
+        let mut w = failing_fence();
+        w.errno = errno;
+        w.run_until(130);
+        w.order(A, 320);
+        w.run_until(290);
+        assert_eq!(w.keeper.is_holding(), errno == 0, "the address outlasts the peers' wait");
     }
-    assert_eq!(w.lifetime, ADDRESS_LIFETIME, "the fence works again");
 }
 
 #[test]
-fn a_fence_that_could_not_be_cleared_does_not_block_the_next_hold() {
-    let mut w = World::new(false);
+fn a_refused_hold_leaves_no_fence() {
+    let mut w = World::with(AddressKeeperConfig { has_peers: true, ..CONFIG });
+    w.foreign = true;
+    w.input(KeeperInput::AddressEvent);
     w.order(A, 150);
-    w.run_until(140);
-    w.fence.errno = libc::ENOMEM;
-    w.run_until(160);
-    assert!(w.fence.guarded && !w.fence.is_open(w.now));
-    w.fence.errno = 0;
-    w.order(B, 310);
-    assert!(w.fence.is_open(w.now) && w.ours);
+    assert_eq!(w.fence.entry, None, "the address belongs to another program");
+    let mut w = World::new(false);
+    w.errno = libc::EPERM;
+    w.order(A, 150);
+    assert!(!w.fence.is_guarded(), "there is no address to block");
 }
 
 #[test]
@@ -222,35 +207,6 @@ fn a_deleted_table_is_reported_once() {
     );
 }
 
-#[test]
-fn a_new_interface_gets_a_new_fence() {
-    let mut w = World::new(false);
-    w.order(A, 150);
-    (w.ours, w.errno) = (false, libc::ENODEV);
-    w.input(KeeperInput::Link { present: false, up: false });
-    w.errno = 0;
-    w.fence = Kernel::default();
-    w.input(KeeperInput::FenceAnswer(Ok(at(0))));
-    w.input(KeeperInput::Link { present: true, up: true });
-    w.fences.clear();
-    w.order(B, 150);
-    assert_eq!(armings(&w), [(at(0), at(150))]);
-    assert!(w.fence.guarded && w.take_reports().contains(&held(B)));
-}
-
-#[test]
-fn a_refused_hold_leaves_no_fence() {
-    let mut w = World::new(false);
-    w.foreign = true;
-    w.input(KeeperInput::AddressEvent);
-    w.order(A, 150);
-    assert_eq!(w.fences, [], "the address belongs to another program");
-    let mut w = World::new(false);
-    w.errno = libc::EPERM;
-    w.order(A, 150);
-    assert!(!w.fence.guarded, "there is no address to block");
-}
-
 /// The fence stays, and the kernel blocks the address.
 #[test]
 fn an_address_that_cannot_be_removed_is_blocked() {
@@ -260,7 +216,7 @@ fn an_address_that_cannot_be_removed_is_blocked() {
     w.input(KeeperInput::DaemonEnded);
     w.run_until(MAX_ADDRESS_LIFETIME.as_millis() as u64);
     assert_eq!(w.exit, Some(false));
-    assert!(w.ours && w.fence.guarded && !w.fence.is_open(w.now));
+    assert!(w.ours && w.fence.is_guarded() && !w.fence.is_open(w.now));
 }
 
 /// After a change to a shorter lease, the hold is only extended shortly before its end. The keeper

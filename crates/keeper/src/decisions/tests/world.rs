@@ -1,18 +1,20 @@
 //! A model of the kernel for the tests. Time only passes when a test says so.
 
 use super::*;
+use kube_vip_holds::Deadline;
 use std::net::{IpAddr, Ipv4Addr};
 
 pub(super) const HOLD: Duration = Duration::from_millis(190);
 pub(super) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
 /// Ends any hold, because it contains an older id than all of them.
 pub(super) const RELEASE: KeeperOrder = KeeperOrder::Release { hold: id(0) };
+pub(super) const SOURCE: HoldSource = HoldSource::Sessions;
 pub(super) const A: HoldId = id(1);
 pub(super) const B: HoldId = id(2);
 pub(super) const MAC: frames::MacAddress = [2, 0, 0, 0, 0, 9];
 
 pub(super) const fn id(number: u64) -> HoldId {
-    HoldId { node: 1, run: 1, number }
+    HoldId(number)
 }
 
 pub(super) fn at(ms: u64) -> Instant {
@@ -22,35 +24,37 @@ pub(super) fn at(ms: u64) -> Instant {
 pub(super) const CONFIG: AddressKeeperConfig =
     AddressKeeperConfig { max_hold: HOLD, announce: false, address: VIP, has_peers: false };
 
-/// The kernel fence.
+/// The kernel fence, with the timer of [`SOURCE`].
 #[derive(Default)]
 pub(super) struct Kernel {
+    /// The result of transactions.
     pub(super) errno: i32,
-    pub(super) failed: bool, // the last change
-    pub(super) guarded: bool,
-    pub(super) until: Option<Instant>,
+    /// `lo` is down.
+    pub(super) loses_frames: bool,
+    /// How long a transaction waits for that of another program.
+    pub(super) delay: Duration,
+    pub(super) entry: Option<FenceEntry>,
+    pub(super) timer: Instant,
+    pub(super) renewals: usize,
+    pub(super) transactions: usize,
 }
 
 impl Kernel {
-    /// Returns the common deadline of all addresses.
-    fn set_deadline(&mut self, until: Option<Instant>, now: Instant) -> Result<Instant, i32> {
-        self.failed = self.errno != 0;
-        if self.failed {
-            return Err(self.errno);
+    fn renew(&mut self, renewal: Renewal, now: Instant) -> Option<TimerEnd> {
+        self.renewals += 1;
+        if now < self.timer && !self.loses_frames {
+            self.timer = now + RENEWAL_TIMEOUTS[renewal.step];
         }
-        let [long, short] = common_fence_timeouts(HOLD).map(|timeout| now + timeout);
-        let common = match until {
-            Some(until) if until < short => until, // of its own
-            Some(until) if until < long => short,
-            _ => long,
-        };
-        self.guarded = until.is_some();
-        self.until = until.map(|until| until.min(common));
-        Ok(common)
+        (now < self.timer).then_some(TimerEnd { earliest: self.timer, latest: self.timer })
+    }
+
+    /// Returns true if more than ARP packets may be blocked.
+    pub(super) fn is_guarded(&self) -> bool {
+        self.entry.is_some_and(|entry| !entry.only_arp)
     }
 
     pub(super) fn is_open(&self, now: Instant) -> bool {
-        !self.guarded || self.until.is_some_and(|until| now < until)
+        self.entry.is_none_or(|entry| entry.source.is_some() && now < self.timer)
     }
 }
 
@@ -58,6 +62,14 @@ impl Kernel {
 pub(super) struct World {
     pub(super) keeper: AddressKeeper,
     pub(super) lifecycle: KeeperLifecycle,
+    pub(super) deadlines: Deadlines,
+    /// What the daemon has written to shared memory.
+    pub(super) deadline: Deadline,
+    pub(super) withdrawn: HoldId,
+    /// The newest hold that was ordered, and the time that the keeper follows.
+    newest: HoldId,
+    pub(super) followed: Instant,
+    pub(super) has_copy: bool,
     pub(super) ours: bool,
     pub(super) foreign: bool,
     pub(super) lifetime: Duration, // that the kernel gave the address
@@ -70,12 +82,9 @@ pub(super) struct World {
     pub(super) fence: Kernel,
     pub(super) fenced: bool, // the last reported state of the fence
     pub(super) fence_reports: Vec<i32>,
-    pub(super) fences: Vec<(Option<Instant>, Instant)>,
-    pub(super) proofs: Vec<(HoldId, Instant)>,
+    pub(super) notices: Vec<Instant>,
     /// For each time that connections were closed: true if the address was there.
     pub(super) closings: Vec<bool>,
-    /// The hold during which the address was last changed.
-    pub(super) added: Option<HoldId>,
     pub(super) frames: Vec<frames::FrameKind>,
     pub(super) killed: bool,
     pub(super) exit: Option<bool>,
@@ -88,10 +97,20 @@ impl World {
     }
 
     pub(super) fn with(config: AddressKeeperConfig) -> Self {
+        Self::with_fence_errno(config, 0)
+    }
+
+    pub(super) fn with_fence_errno(config: AddressKeeperConfig, errno: i32) -> Self {
         let keeper = AddressKeeper::new(config);
         let mut w = Self {
             keeper,
             lifecycle: KeeperLifecycle::default(),
+            deadlines: Deadlines::new(config.max_hold),
+            deadline: Deadline::default(),
+            withdrawn: id(0),
+            newest: id(0),
+            followed: at(0),
+            has_copy: false,
             ours: false,
             foreign: false,
             lifetime: Duration::ZERO,
@@ -101,31 +120,23 @@ impl World {
             reports: vec![],
             stop_reports: 0,
             changes: vec![],
-            fence: Kernel::default(),
+            fence: Kernel { errno, ..Kernel::default() },
             fenced: false,
             fence_reports: vec![],
-            fences: vec![],
-            proofs: vec![],
+            notices: vec![],
             closings: vec![],
-            added: None,
             frames: vec![],
             killed: false,
             exit: None,
             wake: None,
         };
-        w.input(KeeperInput::FenceAnswer(Ok(at(0))));
-        w.set_fence_errno(0);
+        if config.has_peers {
+            w.lifecycle.defend_own_address(at(3_600_000)); // no frames during the test
+        }
         w.input(KeeperInput::Link { present: true, up: true });
         assert_eq!(w.take_reports(), [KeeperReport::Link { up: true }]);
         w.fence_reports.clear();
         w
-    }
-
-    /// Sets the result of all changes of the fence, and reports it like the one of another address.
-    pub(super) fn set_fence_errno(&mut self, errno: i32) {
-        self.fence.errno = errno;
-        self.lifecycle.on_fence_changed(errno, true);
-        self.run_actions();
     }
 
     pub(super) fn input(&mut self, input: KeeperInput) {
@@ -134,86 +145,111 @@ impl World {
         self.run_actions();
     }
 
+    /// Writes the deadline, and orders the hold if it is new.
     pub(super) fn order(&mut self, hold: HoldId, until: u64) {
-        let fenced = self.fenced; // the peers know it by then
-        self.input(KeeperInput::Order(KeeperOrder::Hold(Hold {
-            id: hold,
-            until: at(until),
-            fenced,
-        })));
+        self.deadline = Deadline { until: at(until), is_fenced: self.fenced }; // the peers know it
+        if hold > self.newest {
+            self.newest = hold;
+            self.send_hold(hold);
+        }
+    }
+
+    pub(super) fn send_hold(&mut self, hold: HoldId) {
+        self.deadlines.begin_hold(SOURCE, hold, false);
+        self.keep_deadline();
+        self.input(KeeperInput::Order(KeeperOrder::Hold { hold, source: SOURCE }));
+    }
+
+    fn keep_deadline(&mut self) {
+        if self.deadlines.is_due(SOURCE, self.now) {
+            self.followed = self.deadlines.follow(SOURCE, self.deadline, self.withdrawn, self.now);
+            self.deadlines.renew(SOURCE, self.now, |renewal| self.fence.renew(renewal, self.now));
+        }
+        if self.keeper.terms != self.deadlines.terms() {
+            self.keeper.handle_input(KeeperInput::Terms(self.deadlines.terms()), self.now);
+        }
+    }
+
+    /// Returns true if the addresses may have something to do afterwards.
+    fn write_fence(&mut self) -> bool {
+        let has_changes = |kind| self.keeper.needs_fence_change(kind);
+        let Some(transaction) = self.deadlines.start_transaction(true, has_changes, self.now)
+        else {
+            if !self.keeper.uses_source(SOURCE) {
+                self.deadlines.on_source_unused(SOURCE);
+            } else if !self.keeper.has_long_lifetime() {
+                self.deadlines.on_lifetimes_short(SOURCE);
+            }
+            return self.deadlines.is_due(SOURCE, self.now);
+        };
+        self.keeper.start_fence_change(transaction.kind);
+        let (errno, delay) = (self.fence.errno, std::mem::take(&mut self.fence.delay));
+        self.fence.transactions += 1;
+        self.now += delay;
+        if errno == 0 {
+            self.fence.entry = self.keeper.fence().next;
+            let timer = transaction.timers[SOURCE as usize];
+            self.fence.timer = timer.map_or(self.fence.timer, |until| until + delay);
+        }
+        let state = self.deadlines.finish_transaction(Some(errno), self.now);
+        state.into_iter().for_each(|errno| self.lifecycle.on_fence_changed(errno));
+        self.keeper.finish_fence_change(errno == 0);
+        true
+    }
+
+    fn check_action(&self, action: KeeperAction) {
+        use AddressChange::{Add, Remove, Renew};
+        if matches!(
+            action,
+            KeeperAction::ChangeAddress(Add | Renew)
+                | KeeperAction::SendFrame(frames::FrameKind::Announce)
+        ) {
+            let is_valid = self.keeper.hold.is_some_and(|hold| hold.id > self.withdrawn);
+            assert!(is_valid && self.now < self.followed, "{action:?} without a running hold");
+        }
+        let is_new = !self.keeper.is_holding() && self.deadline.is_fenced;
+        if action == KeeperAction::ChangeAddress(Add) && is_new {
+            assert!(self.fence.entry.is_some(), "added without the fence that the peers count on");
+            let late = self.followed + Duration::from_millis(5);
+            assert!(!self.fence.is_open(late), "added while the fence outlasts the hold");
+        }
+        if action == KeeperAction::ChangeAddress(Remove) && self.has_copy {
+            assert!(!self.fence.is_open(self.now), "the copy answers beside the next holder");
+        }
     }
 
     pub(super) fn run_actions(&mut self) {
         for _ in 0..1000 {
+            self.keep_deadline();
             let next = match self.keeper.next_action(self.now) {
+                KeeperAction::Wait(_) if self.write_fence() => continue,
                 KeeperAction::Wait(wake) => self.lifecycle_action(wake),
                 next => next,
             };
-            if matches!(
-                next,
-                KeeperAction::ChangeAddress(AddressChange::Add | AddressChange::Renew)
-                    | KeeperAction::SendFrame(frames::FrameKind::Announce)
-            ) {
-                assert!(
-                    self.keeper.hold.is_some_and(|h| self.now < h.hold.until),
-                    "{next:?} without a running hold"
-                );
-            }
-            if let KeeperAction::ChangeAddress(AddressChange::Add) = next {
-                let counts = self.keeper.hold.is_some_and(|h| h.hold.fenced);
-                assert!(
-                    self.fence.guarded || !counts,
-                    "added without the fence that the peers count on"
-                );
-            }
+            self.check_action(next);
             match next {
                 KeeperAction::CloseConnections => self.closings.push(self.ours),
-                KeeperAction::WriteFence => {
-                    let until = self.keeper.fence_deadline();
-                    self.fences.push((until, self.now));
-                    match until {
-                        Some(_) if self.keeper.hold.is_some() => {
-                            assert_eq!(self.keeper.hold.map(|h| h.hold.until), until)
-                        }
-                        Some(until) => assert!(
-                            self.foreign && until <= self.now,
-                            "without a hold, the address must be blocked"
-                        ),
-                        None => assert!(
-                            !self.ours || self.fence.failed,
-                            "cleared while the address exists"
-                        ),
-                    }
-                    let result = self.fence.set_deadline(until, self.now);
-                    self.keeper.handle_input(KeeperInput::FenceAnswer(result), self.now);
-                    let errno = result.err().unwrap_or(0);
-                    self.lifecycle.on_fence_changed(errno, !self.keeper.lacks_fence());
-                }
-                KeeperAction::SendReleaseProof { hold } => {
-                    let newer = self
-                        .added
-                        .into_iter()
-                        .chain(self.keeper.hold.map(|h| h.hold.id))
-                        .any(|other| other > hold);
-                    assert!(
-                        newer || (!self.ours && self.keeper.hold.is_none()),
-                        "the proof is wrong: the hold has not ended"
-                    );
-                    self.proofs.push((hold, self.now));
+                KeeperAction::SendExitNotice => {
+                    assert!(!self.ours, "the exit notice is wrong: the address is there");
+                    self.notices.push(self.now);
                 }
                 KeeperAction::ChangeAddress(change) => {
                     self.changes.push((change, self.now));
-                    self.added = self.keeper.hold.map(|h| h.hold.id).or(self.added);
                     self.now += self.slow;
                     let lifetime = self.keeper.address_lifetime();
                     let errno = self.kernel(change);
                     if errno == 0 {
                         self.lifetime = lifetime;
                     }
+                    self.keep_deadline();
                     self.keeper.handle_input(KeeperInput::KernelAnswer(errno), self.now);
                 }
                 KeeperAction::DumpAddresses => self.keeper.handle_input(
-                    KeeperInput::AddressesDumped { ours: self.ours, foreign: self.foreign },
+                    KeeperInput::AddressesDumped(AddressPresence {
+                        ours: self.ours,
+                        foreign: self.foreign,
+                        has_copy: self.has_copy,
+                    }),
                     self.now,
                 ),
                 KeeperAction::SendFrame(kind) => self.frames.push(kind),
@@ -233,10 +269,6 @@ impl World {
                 KeeperAction::KillDaemon => self.killed = true,
                 KeeperAction::Exit { gone } => return self.exit = Some(gone),
                 KeeperAction::Wait(wake) => {
-                    let outlasts_promises = self.ours
-                        && self.keeper.hold.is_some_and(|h| h.is_held && !h.hold.fenced)
-                        && self.lifetime > UNFENCED_ADDRESS_LIFETIME;
-                    assert!(!outlasts_promises, "the promises don't count on the fence");
                     assert!(wake.is_none_or(|t| t > self.now), "a wake-up in the past would spin");
                     return self.wake = wake;
                 }
@@ -247,8 +279,12 @@ impl World {
 
     /// Returns the next action of the process, when the address has nothing to do until `wake`.
     fn lifecycle_action(&mut self, wake: Option<Instant>) -> KeeperAction {
-        match self.lifecycle.next_action(self.now, || self.keeper.shutdown_progress()) {
-            KeeperAction::Wait(at) => KeeperAction::Wait(wake.into_iter().chain(at).min()),
+        match self.lifecycle.next_action(self.now, || self.keeper.is_gone()) {
+            KeeperAction::Wait(at) => {
+                let fence = self.deadlines.next_transaction_time(self.now);
+                let times = [wake, at, fence, self.deadlines.next_look()];
+                KeeperAction::Wait(times.into_iter().flatten().min())
+            }
             next => next,
         }
     }
@@ -274,7 +310,7 @@ impl World {
     /// Lets time pass. The keeper only runs at the times that it asked for.
     pub(super) fn run_until(&mut self, ms: u64) {
         while let Some(wake) = self.wake.filter(|t| *t <= at(ms) && self.exit.is_none()) {
-            self.now = wake;
+            self.now = self.now.max(wake);
             self.run_actions();
         }
         self.now = self.now.max(at(ms));

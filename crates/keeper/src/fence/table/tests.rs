@@ -16,17 +16,17 @@ const BEGIN: [u8; 20] = [20, 0, 0, 0, 0x10, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 
 /// NFTA_*_TABLE "kube-vip_10.0.0.9".
 const NAME: [u8; 24] = *b"\x16\0\x01\0kube-vip_10.0.0.9\0\0\0";
 
-fn at(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
-}
+const HELD: FenceEntry = FenceEntry { source: Some(HoldSource::Sessions), only_arp: false };
 
-const COMMON_TIMEOUTS: [Duration; 2] = [Duration::from_millis(152), Duration::from_millis(76)];
-const TABLE: FenceTable<'_> = FenceTable {
-    name: "kube-vip_10.0.0.9",
-    token: [1; 6],
-    common_timeouts: COMMON_TIMEOUTS,
-    can_change_packets: true,
-};
+fn table() -> FenceTable {
+    FenceTable {
+        name: "kube-vip_10.0.0.9".into(),
+        token: [1; 6],
+        sources: [true, false, false],
+        can_change_packets: true,
+        can_set_expiration: true,
+    }
+}
 
 fn batch(write: impl FnOnce(&mut NetlinkBatch)) -> Vec<u8> {
     let mut b = NetlinkBatch::new(1 << 20);
@@ -34,10 +34,8 @@ fn batch(write: impl FnOnce(&mut NetlinkBatch)) -> Vec<u8> {
     b.as_bytes().expect("the transaction fits").to_vec()
 }
 
-fn guards(addresses: &[IpAddr], until: u64) -> impl Iterator<Item = FencedAddress> + Clone {
-    let deadline = FenceDeadline { until: FenceTime::At(at(until)), only_arp: false };
-    let guard = move |address: &IpAddr| FencedAddress { address: *address, deadline };
-    addresses.iter().map(guard)
+fn held(addresses: &[IpAddr]) -> impl Iterator<Item = FenceChange> + Clone {
+    addresses.iter().map(|&address| FenceChange { address, old: None, new: Some(HELD) })
 }
 
 /// Returns the headers of an nf_tables message.
@@ -56,46 +54,51 @@ fn end(seq: u8) -> [u8; 20] {
 
 #[test]
 fn arming_is_byte_exact() {
-    let b = batch(|b| TABLE.add_elements(b, guards(&[V4], 1190), at(1000)));
+    let b = batch(|b| table().change_elements(b, held(&[V4])));
     // ELEMENTS, ELEM, KEY, VALUE
     let address = [20, 0, 3, 0x80, 16, 0, 1, 0x80, 12, 0, 1, 0x80, 8, 0, 1, 0, 10, 0, 0, 9];
-    // and NFTA_SET_ELEM_TIMEOUT: 64 bits, big endian
-    let element = [
-        &[32, 0, 3, 0x80, 28, 0, 1, 0x80, 12, 0, 1, 0x80, 8, 0, 1, 0, 10, 0, 0, 9][..],
-        &[12, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 190],
-    ]
-    .concat();
     #[rustfmt::skip]
     let want = [
         &BEGIN[..],
-        // NFT_MSG_NEWSETELEM, REQUEST|EXCL|CREATE
-        &header(76, 12, [0x01, 0x06], 2, 3), b"\x0c\0\x02\0guarded\0", &address,
-        &header(88, 12, [0x01, 0x06], 3, 3), b"\x09\0\x02\0held\0\0\0\0", &element,
-        &header(80, 12, [0x01, 0x06], 4, 1), b"\x0d\0\x02\0guarded4\0\0\0\0", &address,
-        &header(88, 12, [0x05, 0x06], 5, 1), b"\x0a\0\x02\0held4\0\0\0", &element,
-        &end(6),
+        // NFT_MSG_NEWSETELEM, REQUEST|CREATE, and then also EXCL
+        &header(60, 12, [0x01, 0x04], 2, 3), b"\x0c\0\x02\0guarded\0", &[4, 0, 3, 0x80],
+        &header(76, 12, [0x01, 0x06], 3, 3), b"\x0c\0\x02\0guarded\0", &address,
+        &header(76, 12, [0x01, 0x06], 4, 3), b"\x09\0\x02\0held\0\0\0\0", &address,
+        &header(80, 12, [0x01, 0x06], 5, 1), b"\x0d\0\x02\0guarded4\0\0\0\0", &address,
+        &header(76, 12, [0x05, 0x06], 6, 1), b"\x0a\0\x02\0held4\0\0\0", &address,
+        &end(7),
     ].concat();
     assert_eq!(b, want);
 }
 
 #[test]
-fn starting_the_common_deadline_is_byte_exact() {
+fn starting_a_timer_is_byte_exact() {
     let element = |protocol: [u8; 2]| {
-        let key = [28, 0, 1, 0x80, 12, 0, 1, 0x80, 6, 0, 1, 0, protocol[0], protocol[1], 0, 0];
-        [&key[..], &[12, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 152]].concat()
+        let key = [40, 0, 1, 0x80, 12, 0, 1, 0x80, 6, 0, 1, 0, protocol[0], protocol[1], 0, 0];
+        // NFTA_SET_ELEM_TIMEOUT of 3000 ms and EXPIRATION: 64 bits, big endian
+        [
+            &key[..],
+            &[12, 0, 4, 0, 0, 0, 0, 0, 0, 0, 11, 184],
+            &[12, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 152],
+        ]
+        .concat()
     };
     #[rustfmt::skip]
     let want = [
         &BEGIN[..],
         &header(56, 14, [0x01, 0], 2, 3), b"\x0a\0\x02\0alive\0\0\0",
-        &header(88, 12, [0x01, 0x06], 3, 3), b"\x0a\0\x02\0alive\0\0\0",
-        &[32, 0, 3, 0x80], &element([8, 6]),
+        &header(100, 12, [0x01, 0x06], 3, 3), b"\x0a\0\x02\0alive\0\0\0",
+        &[44, 0, 3, 0x80], &element([8, 6]),
         &header(56, 14, [0x01, 0], 4, 1), b"\x0a\0\x02\0alive\0\0\0",
-        &header(116, 12, [0x05, 0x06], 5, 1), b"\x0a\0\x02\0alive\0\0\0",
-        &[60, 0, 3, 0x80], &element([8, 0]), &element([0x86, 0xdd]),
+        &header(140, 12, [0x05, 0x06], 5, 1), b"\x0a\0\x02\0alive\0\0\0",
+        &[84, 0, 3, 0x80], &element([8, 0]), &element([0x86, 0xdd]),
         &end(6),
     ].concat();
-    assert_eq!(batch(|b| TABLE.start_common_deadline(b)), want);
+    let start =
+        |us| batch(|b| table().start_timer(b, HoldSource::Sessions, Duration::from_micros(us)));
+    assert_eq!(start(152_999), want);
+    let why = "the kernel could round a shorter timeout to none";
+    assert_eq!(kinds(&start(9_999)), [0x10, DEL_ELEMENT, DEL_ELEMENT, 0x11], "{why}");
 }
 
 /// Returns type and flags of each message.
@@ -118,54 +121,46 @@ fn kinds(bytes: &[u8]) -> Vec<u16> {
 }
 
 #[test]
-fn only_addresses_before_their_deadline_are_in_the_held_set() {
-    let written = |until, addresses: &[IpAddr]| {
-        kinds(&batch(|b| TABLE.add_elements(b, guards(addresses, until), at(1000))))
-    };
-    let all = |sets: usize| [&[0x10][..], &vec![NEW_ELEMENT; sets], &[0x11]].concat();
-    for until in [0, 1000, 1009] {
-        assert_eq!(written(until, &[V4]), all(2));
-    }
-    assert_eq!(written(1010, &[V4]), all(4));
-    assert_eq!(written(1010, &[LONGEST]), all(2));
-}
-
-#[test]
 fn there_is_one_message_for_each_set() {
     let addresses: Vec<IpAddr> = (0..100)
         .flat_map(|n| [[10, 0, 1, n].into(), Ipv6Addr::from(u128::from(n)).into()])
         .collect();
-    let b = batch(|b| TABLE.add_elements(b, guards(&addresses, 1190), at(1000)));
-    let sets = [NEW_ELEMENT; 6];
+    let b = batch(|b| table().change_elements(b, held(&addresses)));
+    let sets = [NEW_ELEMENT; 7];
     assert_eq!(kinds(&b), [&[0x10][..], &sets, &[0x11]].concat());
 }
 
 #[test]
-fn packets_for_a_copy_pass_but_nobody_finds_it() {
-    let deadline = FenceDeadline { until: FenceTime::At(at(0)), only_arp: true };
-    let guard = FencedAddress { address: V4, deadline };
-    let b = batch(|b| TABLE.add_elements(b, [guard].into_iter(), at(1000)));
-    assert_eq!(kinds(&b), [0x10, NEW_ELEMENT, 0x11]);
-}
-
-#[test]
-fn timeouts_are_rounded_down_and_never_too_short() {
-    for (remaining_us, timeout) in [(0, 0), (9_999, 0), (10_000, 10), (10_999, 10), (190_500, 190)]
-    {
-        let until = Instant::from_nanos(1_000_000 + remaining_us * 1000);
-        assert_eq!(remaining_ms(until, at(1)), timeout, "{remaining_us} us");
+fn a_change_touches_few_elements() {
+    let entry = |source, only_arp| Some(FenceEntry { source, only_arp });
+    let (idle, held) = (entry(None, true), Some(HELD));
+    let (add, delete) = (NEW_ELEMENT, DEL_ELEMENT);
+    for (address, old, new, expected) in [
+        (V4, idle, idle, &[][..]),
+        (V4, None, idle, &[add]), // packets for a copy pass, but nobody finds it
+        (V4, idle, held, &[add, add, add]),
+        (V4, held, idle, &[delete, delete, delete]),
+        (LONGEST, None, held, &[add, add]),
+        (LONGEST, held, entry(None, false), &[delete]),
+        (LONGEST, held, entry(Some(HoldSource::Lease), false), &[delete, add]),
+        (LONGEST, held, None, &[delete, delete]),
+    ] {
+        let change = [FenceChange { address, old, new }].into_iter();
+        let table = FenceTable { sources: [true; 3], ..table() };
+        let written = kinds(&batch(|b| table.change_elements(b, change)));
+        assert_eq!(written, [&[0x10, add], expected, &[0x11]].concat(), "{old:?} to {new:?}");
     }
-    assert_eq!(remaining_ms(at(5), at(10)), 0);
 }
 
 #[test]
 fn new_tables_replace_old_ones() {
     let (del, set, chain, rule) = (0x0a02, 0x0a09, 0x0a03, 0x0a06);
     let tables = [NEW_TABLE, del, NEW_TABLE, set].repeat(2);
-    let (arp, inet) = ([chain, rule, rule, chain, rule, rule, rule, rule], [rule; 5]);
-    let chains = [&arp[..], &[chain, rule, rule], &inet, &[chain], &inet].concat();
+    let renewals = [&[chain, chain][..], &[rule; RENEWAL_TIMEOUTS.len() + 2]].concat();
+    let (arp, inet) = ([rule; 4], [rule; 5]);
+    let chains = [&renewals[..], &[chain], &arp, &renewals, &inet, &[chain], &inet].concat();
     assert_eq!(
-        kinds(&batch(|b| TABLE.add_tables(b, &[]))),
+        kinds(&batch(|b| table().add_tables(b, &[]))),
         [&[0x10][..], &tables, &[set; 6], &chains, &[0x11]].concat()
     );
 }
@@ -173,8 +168,8 @@ fn new_tables_replace_old_ones() {
 #[test]
 fn only_the_last_message_is_acknowledged() {
     let b = batch(|b| {
-        TABLE.add_tables(b, &[]);
-        TABLE.add_elements(b, guards(&[V4], 1190), at(1000));
+        table().add_tables(b, &[]);
+        table().change_elements(b, held(&[V4]));
     });
     let acked: Vec<bool> = messages(&b).iter().map(|(_, flags)| flags & 4 != 0).collect();
     assert_eq!(
@@ -187,7 +182,7 @@ fn only_the_last_message_is_acknowledged() {
 #[test]
 fn the_longest_transaction_fits_and_one_that_does_not_fit_is_an_error() {
     let name = table_name(LONGEST);
-    let table = FenceTable::new(&name, TABLE.token, COMMON_TIMEOUTS);
+    let table = FenceTable { name: name.clone(), sources: [true; 3], ..table() };
     for count in [1, 256, 2048] {
         let addresses: Vec<IpAddr> =
             (0..count).map(|n| IpAddr::from(Ipv4Addr::from(u32::MAX - n))).collect();
@@ -196,19 +191,15 @@ fn the_longest_transaction_fits_and_one_that_does_not_fit_is_an_error() {
         let open_ports: Vec<_> = (0..u128::from(count / 64)).map(open_port).collect();
         let whole = |b: &mut NetlinkBatch| {
             table.add_tables(b, &open_ports);
-            table.start_common_deadline(b);
-            table.add_elements(b, guards(&addresses, 1190), at(1000));
+            HoldSource::ALL.into_iter().for_each(|s| table.start_timer(b, s, Duration::MAX));
+            table.change_elements(b, held(&addresses));
         };
         let (len, room) =
             (batch(whole).len(), FenceTable::max_batch_bytes(addresses.len(), open_ports.len()));
         assert!(len <= room && len > room / 4, "{count} addresses: {len} bytes, {room} of room");
-        let change = |FencedAddress { address, deadline }| FenceChange {
-            address,
-            old: Some(FenceDeadline { only_arp: false, ..deadline }),
-            new: Some(deadline),
-        };
-        let changes =
-            batch(|b| table.change_elements(b, guards(&addresses, 1190).map(change), at(1000)));
+        let old = Some(FenceEntry { source: Some(HoldSource::Lease), ..HELD });
+        let moves = held(&addresses).map(|change| FenceChange { old, ..change });
+        let changes = batch(|b| table.change_elements(b, moves));
         assert!(changes.len() + 1024 <= room, "{count} changes: {} bytes", changes.len());
         let mut small = NetlinkBatch::new(len - 1);
         small.build_transaction(whole);
@@ -223,8 +214,8 @@ fn the_longest_transaction_fits_and_one_that_does_not_fit_is_an_error() {
 fn many_addresses_need_several_messages() {
     let addresses: Vec<IpAddr> =
         (0..2048_u32).map(|n| Ipv6Addr::from(u128::from(n)).into()).collect();
-    let b = batch(|b| TABLE.add_elements(b, guards(&addresses, 1190), at(1000)));
-    assert_eq!(kinds(&b), [&[0x10][..], &[NEW_ELEMENT; 6], &[0x11]].concat());
+    let b = batch(|b| table().change_elements(b, held(&addresses)));
+    assert_eq!(kinds(&b), [&[0x10][..], &[NEW_ELEMENT; 7], &[0x11]].concat());
 }
 
 #[test]
@@ -262,27 +253,5 @@ fn table_names_are_decoded_and_truncated_messages_ignored() {
     );
     for len in 0..answer.len() {
         assert_eq!(nft_messages::parse_table_names(&answer[..len]).count(), 0);
-    }
-}
-
-#[test]
-fn a_change_touches_few_elements_and_never_fails_because_one_has_expired() {
-    let deadline = |until, only_arp| Some(FenceDeadline { until, only_arp });
-    let (timed, common) =
-        (deadline(FenceTime::At(at(1190)), false), deadline(FenceTime::Common, false));
-    let idle = deadline(FenceTime::At(at(0)), true);
-    let (add, delete) = (NEW_ELEMENT, DEL_ELEMENT);
-    for (address, old, new, expected) in [
-        (V4, idle, idle, &[][..]),
-        (V4, idle, common, &[add, add, add]),
-        (V4, common, idle, &[delete, delete, delete]),
-        (LONGEST, None, timed, &[add, add]),
-        (LONGEST, common, timed, &[delete, add]),
-        (LONGEST, timed, common, &[add, delete, add]),
-        (LONGEST, timed, None, &[delete, add, delete]),
-    ] {
-        let change = [FenceChange { address, old, new }].into_iter();
-        let written = kinds(&batch(|b| TABLE.change_elements(b, change, at(1000))));
-        assert_eq!(written, [&[0x10, add], expected, &[0x11]].concat(), "{old:?} to {new:?}");
     }
 }

@@ -1,12 +1,11 @@
-//! The keeper with the real kernel. Each test has its own namespaces and plays the daemon over the
-//! socket pair.
+//! One address: its hold, its interface and its announcements.
 
-use kube_vip_holds::release_proof::ReleaseKey;
-use kube_vip_holds::{Hold, ReleaseProof};
+use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::netlink::NetlinkBatch;
 use kube_vip_keeper::{
-    self, FromKeeper, HoldId, Keeper, KeeperClient, KeeperConfig, KeeperOpenErrorKind, KeeperOrder,
-    KeeperReport, RefusalReason, ReleaseSenderConfig, RemovalReason, ToKeeper, route_messages,
+    self as keeper, ExitNoticeConfig, FromKeeper, HoldId, HoldSource, Keeper, KeeperClient,
+    KeeperConfig, KeeperOpenErrorKind, KeeperOrder, KeeperReport, RefusalReason, RemovalReason,
+    route_messages,
 };
 use kube_vip_sys::capabilities;
 use kube_vip_sys::clock;
@@ -23,7 +22,7 @@ use std::time::Duration;
 const VIP: &str = "10.9.0.100";
 const VIP6: &str = "fd09::64";
 pub const fn id(number: u64) -> HoldId {
-    HoldId { node: 7, run: 1, number }
+    HoldId(number)
 }
 
 pub const A: HoldId = id(1);
@@ -52,6 +51,20 @@ pub fn start_keeper(vip: &str) -> KeeperProcess {
     KeeperProcess::up(&spec(vip), || {})
 }
 
+/// Returns how often the keeper's threads have woken up, and their processor time.
+pub fn effort(k: &KeeperProcess) -> (u64, Duration) {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", k.pid)).expect("its threads");
+    threads.flatten().fold((0, Duration::ZERO), |(wake_ups, time), thread| {
+        let number = |file: &str, prefix: &str| -> u64 {
+            let text = std::fs::read_to_string(thread.path().join(file)).unwrap_or_default();
+            let rest = text.lines().find_map(|line| line.strip_prefix(prefix));
+            rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+        };
+        let own_time = Duration::from_nanos(number("schedstat", ""));
+        (wake_ups + number("status", "voluntary_ctxt_switches:"), time + own_time)
+    })
+}
+
 pub fn present(vip: &str) -> bool {
     keeper::is_address_present(vip.parse().expect("an address")).expect("a dump")
 }
@@ -75,10 +88,11 @@ fn a_hold_is_renewed_and_released() {
         }
         println!("let go took {:?}", k.release());
         assert!(!present(VIP));
-        k.hold(A, HOLD);
+        k.order(k.vip, KeeperOrder::Hold { hold: A, source: HoldSource::Sessions });
         k.expect("refusal", |r| {
             matches!(r, KeeperReport::Refused { hold: A, why: RefusalReason::AlreadyEnded, .. })
         });
+        k.expect_removed(RemovalReason::Released);
         k.expect_held(B);
         k.release();
         drop(k.link.take());
@@ -196,14 +210,7 @@ fn a_stop_signal_lets_the_daemon_hand_over_and_ends_one_that_does_not() {
         k.expect_message("stopping", |m| *m == FromKeeper::Stopping);
         let start = clock::now();
         while present(VIP) {
-            k.link
-                .as_ref()
-                .expect("a link")
-                .send(ToKeeper::Address(
-                    k.vip,
-                    KeeperOrder::Hold(Hold { id: A, until: clock::now() + HOLD, fenced: false }),
-                ))
-                .expect("a keeper");
+            k.renew(HoldSource::Sessions, HOLD);
             std::thread::sleep(ms(20));
             assert!(
                 clock::now() - start < Duration::from_secs(10),
@@ -293,7 +300,7 @@ fn a_second_keeper_leaves_the_address_alone_until_the_first_has_ended() {
             second.expect("refusal", |r| {
                 matches!(r, KeeperReport::Refused { why: RefusalReason::NotConfigured, .. })
             });
-            second.stop_renewing(second.vip);
+            second.expect_removed(RemovalReason::Refused);
             if has_another {
                 second.expect_held_at(address(VIP6), id(3));
                 second.stop_renewing(address(VIP6));
@@ -542,13 +549,7 @@ fn a_flood_of_claims_costs_little() {
         while clock::now() - start < ms(1200) {
             assert_eq!(k.report(ms(50)), None, "an undisturbed hold has no news");
         }
-        let woken = |k: &KeeperProcess| {
-            let status =
-                std::fs::read_to_string(format!("/proc/{}/status", k.pid)).expect("its numbers");
-            let switches =
-                status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-            switches.and_then(|n| n.trim().parse::<u32>().ok()).expect("a number")
-        };
+        let woken = |k: &KeeperProcess| effort(k).0;
         let (before, mut told) = (woken(&k), 0);
         for round in 0..40 {
             stranger.enter(|| {
@@ -576,53 +577,34 @@ fn a_flood_of_claims_costs_little() {
 }
 
 #[test]
-fn peers_get_the_proof_once_the_vip_is_gone_and_not_before() {
-    isolated("peers_get_the_proof_once_the_vip_is_gone_and_not_before", || {
+fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone() {
+    isolated("peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone", || {
         network();
-        let (key, vip) =
-            (ReleaseKey::random().expect("random numbers"), VIP.parse().expect("an address"));
-        let peers: Vec<UdpSocket> =
-            (0..2).map(|_| UdpSocket::bind("10.9.0.1:0").expect("a port")).collect();
-        let wait = Some(Duration::from_secs(10));
-        peers.iter().for_each(|p| p.set_read_timeout(wait).expect("a timeout"));
-        let notify = ReleaseSenderConfig {
+        let peers = [0, 1].map(|_| UdpSocket::bind("10.9.0.1:0").expect("a port"));
+        let config = ExitNoticeConfig {
             from: "10.9.0.1".parse().expect("an address"),
             peers: peers.iter().map(|p| p.local_addr().expect("bound")).collect(),
-            key: key.clone(),
+            secret: ExitSecret::random().expect("random numbers"),
         };
-        let proved = |hold: HoldId| {
-            for peer in &peers {
-                for _ in 0..3 {
-                    let mut bytes = [0; 100];
-                    let (n, from) = peer.recv_from(&mut bytes).expect("a notice");
-                    assert!(!present(VIP), "it is still there");
-                    assert_eq!(from.ip(), notify.from);
-                    assert_eq!(
-                        ReleaseProof::decode(&bytes[..n]),
-                        Some(key.prove_release(vip, hold))
-                    );
-                }
-            }
-        };
-        let spec = KeeperConfig { release_sender: Some(notify.clone()), ..spec(VIP) };
+        let spec = KeeperConfig { exit_notice: Some(config.clone()), ..spec(VIP) };
         let mut k = KeeperProcess::up(&spec, || {});
         k.expect_held(A);
         k.release();
-        proved(A);
         k.expect_held(B);
-        k.expect_removed(RemovalReason::Deadline);
-        proved(B);
-        let c = id(3);
-        k.expect_held(c);
         k.signal(Signal::SIGTERM);
         k.expect_message("stopping", |m| *m == FromKeeper::Stopping);
-        let start = clock::now();
+        let mut bytes = [0; 100];
+        peers[0].set_nonblocking(true).expect("a socket");
+        assert!(peers[0].recv(&mut bytes).is_err(), "a notice while the daemon runs");
+        peers[0].set_nonblocking(false).expect("a socket");
         drop(k.link.take());
-        proved(c);
-        println!(
-            "three notices to two peers within {:?} of the daemon's end",
-            clock::now() - start
-        );
+        for peer in peers.iter().flat_map(|peer| [peer; 3]) {
+            peer.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout");
+            let (n, from) = peer.recv_from(&mut bytes).expect("a notice");
+            assert!(!present(VIP), "it is still there");
+            assert_eq!(from.ip(), config.from);
+            assert_eq!(ExitSecret::parse_notice(&bytes[..n]), Some(config.secret.run()));
+        }
         assert_eq!(k.wait_exit(), 0);
     });
 }

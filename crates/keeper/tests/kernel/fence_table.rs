@@ -1,8 +1,8 @@
-//! One kernel fence for several addresses: each falls silent at its own deadline, and not earlier.
+//! One kernel fence for several addresses: each falls silent at the deadline of its source, and not earlier.
 
+use crate::address::id;
 use crate::fence::{SLACK, has_table, outlives_a_hold, sleep_until, start_keeper_with};
-use crate::keeper::id;
-use kube_vip_keeper::{InterfaceAddress, KeeperConfig, KeeperReport, RemovalReason};
+use kube_vip_keeper::{HoldSource, InterfaceAddress, KeeperConfig, KeeperReport, RemovalReason};
 use kube_vip_sys::clock;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms};
 use lab::net::{VIP4, VIP6};
@@ -16,7 +16,7 @@ const OTHER: IpAddr = IpAddr::V4(OTHER4);
 /// Long enough for a busy machine.
 const LONG_HOLD: Duration = ms(1000);
 
-/// Starts a keeper that holds three addresses, and pings all of them.
+/// Starts a keeper that holds three addresses, each from another source, and pings all of them.
 fn hold_three_addresses(lab: &Lab, host: &Host) -> ([IpAddr; 3], KeeperProcess, [Prober; 3]) {
     let addresses = [VIP4.into(), OTHER, VIP6.into()];
     // One client host per address, because one host would mix up the replies.
@@ -26,8 +26,9 @@ fn hold_three_addresses(lab: &Lab, host: &Host) -> ([IpAddr; 3], KeeperProcess, 
         .map(|address| keeper_process::interface_address("eth0", *address))
         .collect();
     let mut k = start_keeper_with(host, &keeper_process::config_for(places), || {});
-    for (address, number) in addresses.into_iter().zip(1..) {
-        k.expect_held_at(address, id(number));
+    for ((address, source), number) in addresses.into_iter().zip(HoldSource::ALL).zip(1..) {
+        k.hold_from(source, address, id(number), HOLD);
+        k.expect_at(address, "the hold", |r| matches!(r, KeeperReport::Held { .. }));
     }
     while !pings.iter().all(|pings| pings.first_answer_after(Instant::now() - ms(100)).is_some()) {
         assert_eq!(k.report(ms(20)), None, "an undisturbed hold has no news");
@@ -45,7 +46,7 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
         let began = Instant::now();
         // The second address isn't renewed any more. The others are, and the kernel gets their new
         // deadlines while the second still has time left.
-        let short = k.hold_at(addresses[1], id(2), HOLD);
+        let short = k.renew(HoldSource::Lease, HOLD);
         k.stop_renewing(addresses[1]);
         let mut known = clock::now();
         while clock::now() + HOLD / 4 < short {
@@ -72,12 +73,10 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
             addresses.iter().all(|address| host.has(*address)),
             "an address ended by itself: this shows nothing"
         );
-        k.signal(Signal::SIGCONT);
         for address in addresses {
-            k.expect_at(address, "the end", |r| {
-                matches!(r, KeeperReport::Removed { why: RemovalReason::Deadline, .. })
-            });
+            k.expect_removed_at(address, RemovalReason::KeeperUnresponsive);
         }
+        k.signal(Signal::SIGKILL);
     });
 }
 
@@ -124,8 +123,8 @@ fn a_keeper_renews_no_fence_but_its_own() {
                 start_keeper_with(&host, &config, || {})
             });
             let renew = |k: &mut KeeperProcess, addresses: [IpAddr; 2]| {
-                let until = addresses.map(|address| k.hold_at(address, id(1), LONG_HOLD))[1];
-                k.holding.clear(); // or `report` would renew them for a shorter time
+                let until = [1, 2].map(|n| k.hold_at(addresses[n - 1], id(n as u64), LONG_HOLD))[1];
+                k.holding.clear(); // or `report` would renew them too
                 while k.report(ms(20)).is_some() {}
                 until
             };

@@ -1,11 +1,10 @@
-//! A keeper of several addresses with the real kernel: each hold ends separately, addresses can be
+//! A keeper of several addresses with the real kernel: holds end separately, addresses can be
 //! added and removed while others are held, and eight cost little more than one.
 
-use crate::keeper::{A, id, network, present, start_keeper};
-use kube_vip_holds::Hold;
+use crate::address::{A, effort, id, network, present, start_keeper};
 use kube_vip_keeper::{
-    self, FromKeeper, InterfaceAddress, KeeperConfig, KeeperConfigReader, KeeperOrder,
-    KeeperReloadError, KeeperReport, MAX_KEEPER_ADDRESSES, RefusalReason, ReloadedKeeperConfig,
+    self as keeper, FromKeeper, HoldSource, InterfaceAddress, KeeperConfig, KeeperConfigReader,
+    KeeperOrder, KeeperReloadError, KeeperReport, RefusalReason, ReloadedKeeperConfig,
     RemovalReason, ToKeeper,
 };
 use kube_vip_sys::clock;
@@ -45,9 +44,14 @@ fn each_hold_ends_separately_and_all_of_them_with_the_daemon() {
         network();
         let places = eight_addresses();
         let mut k = KeeperProcess::up(&keeper_process::config_for(places.clone()), || {});
-        hold_all(&mut k, &places);
-        assert_eq!(count_present(&places), 8);
         let [one, two, three] = [0, 1, 6].map(|n| places[n].address);
+        k.hold_from(HoldSource::Lease, one, id(1), HOLD);
+        k.expect_at(one, "the hold", |r| matches!(r, KeeperReport::Held { .. }));
+        places[1..]
+            .iter()
+            .zip(2..)
+            .for_each(|(place, n)| _ = k.expect_held_at(place.address, id(n)));
+        assert_eq!(count_present(&places), 8);
         k.expect_removed_at(one, RemovalReason::Deadline);
         k.release_at(two);
         sh(&format!("ip addr del {three}/32 dev x0"));
@@ -173,9 +177,8 @@ fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
             assert!(told[7] < patient(HOLD + ms(50)), "{told:?}");
             if signal == Signal::SIGSTOP {
                 k.signal(Signal::SIGCONT);
-                k.expect("a sign of life", |r| {
-                    matches!(r, KeeperReport::Removed { why: RemovalReason::Deadline, .. })
-                });
+                k.order(k.vip, KeeperOrder::Probe);
+                k.expect("a sign of life", |r| *r == KeeperReport::Probing);
                 drop(k.link.take());
             }
             k.wait_exit();
@@ -235,7 +238,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
         k.expect_at(comes, "refusal", |r| {
             matches!(r, KeeperReport::Refused { why: RefusalReason::NotConfigured, .. })
         });
-        k.stop_renewing(comes);
+        k.expect_removed_at(comes, RemovalReason::Refused);
 
         let file = format!("{stays} v0\n{moves} x0\n{comes} x0\n");
         std::fs::write("/run/addresses", &file).expect("a file");
@@ -288,43 +291,18 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
 
 /// Returns how often the keeper wakes per second and its CPU time in µs, while it holds the
 /// addresses with the timing of the preset `lan`.
-fn idle_cost(places: &[InterfaceAddress]) -> (u64, u64) {
-    let hold = ms(190);
-    let mut k = KeeperProcess::up(
-        &KeeperConfig { max_hold: hold, ..keeper_process::config_for(places.to_vec()) },
-        || {},
-    );
+fn idle_cost(places: &[InterfaceAddress]) -> (u64, u128) {
+    let config = KeeperConfig { max_hold: ms(190), ..keeper_process::config_for(places.to_vec()) };
+    let mut k = KeeperProcess::up(&config, || {});
     hold_all(&mut k, places);
-    let read = |file: &str| {
-        std::fs::read_to_string(format!("/proc/{}/{file}", k.pid)).expect("its numbers")
-    };
-    let numbers = || {
-        let switches = read("status")
-            .lines()
-            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:")?.trim().parse().ok());
-        let time: Option<u64> = read("schedstat").split(' ').next().and_then(|ns| ns.parse().ok());
-        (switches.unwrap_or(0u64), time.unwrap_or(0) / 1000)
-    };
-    let (mut before, mut seconds) = ((0, 0), 0);
-    for beat in 0..120 {
-        if beat == 20 {
-            // by then the initial announcements are over, except for two
-            (before, seconds) = (numbers(), 5);
-        }
-        for (address, hold) in k.holding.clone() {
-            k.order(
-                address,
-                KeeperOrder::Hold(Hold {
-                    id: hold,
-                    until: clock::now() + ms(190),
-                    fenced: k.fenced,
-                }),
-            );
-        }
-        std::thread::sleep(ms(50));
-    }
-    let after = numbers();
-    ((after.0 - before.0) / seconds, (after.1 - before.1) / seconds)
+    // By then the first announcements are over, except for two.
+    assert_eq!(k.report(ms(2500)), None, "an undisturbed hold has no news");
+    let before = effort(&k);
+    assert_eq!(k.report(ms(5000)), None, "an undisturbed hold has no news");
+    let after = effort(&k);
+    drop(k.link.take());
+    k.wait_exit();
+    ((after.0 - before.0) / 5, (after.1 - before.1).as_micros() / 5)
 }
 
 #[test]
@@ -340,41 +318,18 @@ fn timed_eight_addresses_wake_the_keeper_hardly_more_often_than_one() {
     });
 }
 
-/// More messages than the daemon's socket takes at once, in both directions.
 #[test]
-fn the_longest_table_is_held_and_released_at_once() {
-    isolated("the_longest_table_is_held_and_released_at_once", || {
+fn each_of_many_holds_for_unknown_addresses_ends() {
+    isolated("each_of_many_holds_for_unknown_addresses_ends", || {
         network();
-        let text = |n: usize| match n % 2 {
-            0 => format!("10.10.{}.{}", n / 256, n % 256),
-            _ => format!("fd0a::{n}"),
-        };
-        // With support for Kubernetes it is even longer, which a debug build needs too long for.
-        let all = (0..MAX_KEEPER_ADDRESSES.min(1024))
-            .map(|n| keeper_process::interface_address("v0", text(n).parse().expect("an address")));
-        let places: Vec<InterfaceAddress> = all.collect();
-        let hold = Duration::from_secs(60);
-        let config = KeeperConfig { max_hold: hold, ..keeper_process::config_for(places.clone()) };
-        let mut k = KeeperProcess::up(&config, || {});
-        let each = |k: &mut KeeperProcess, wanted: fn(&KeeperReport) -> bool| {
-            let start = clock::now();
-            places.iter().for_each(|_| _ = k.expect("each of them", wanted));
-            clock::now() - start
-        };
-        places.iter().zip(1..).for_each(|(place, n)| _ = k.hold_at(place.address, id(n), hold));
-        k.holding.clear(); // a renewal would shorten the holds
-        println!("held after {:?}", each(&mut k, |r| matches!(r, KeeperReport::Held { .. })));
-        assert_eq!(count_present(&places), places.len());
-        places
-            .iter()
-            .for_each(|place| k.order(place.address, KeeperOrder::Release { hold: id(10_000) }));
-        println!(
-            "gone after {:?}",
-            each(&mut k, |r| matches!(
-                r,
-                KeeperReport::Removed { why: RemovalReason::Released, .. }
-            ))
-        );
-        assert_eq!(count_present(&places), 0);
+        let mut k = start_keeper("10.9.0.100");
+        for n in 1..=1000 {
+            k.hold_at((0x0a0a_0000 + n as u32).to_be_bytes().into(), id(n), HOLD);
+        }
+        for n in 1..=1000 {
+            let end = k.expect("the end", |r| matches!(r, KeeperReport::Removed { .. }));
+            let (hold, why, took) = (id(n), RemovalReason::Refused, Duration::ZERO);
+            assert_eq!(end, KeeperReport::Removed { hold, why, took });
+        }
     });
 }
