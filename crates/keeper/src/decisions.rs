@@ -30,10 +30,11 @@ pub use types::{
 use super::messages::{
     FromKeeper, KeeperOrder, KeeperReport, KernelTask, RefusalReason, RemovalReason,
 };
-use super::route_messages::AddressChange;
+use super::route_messages::{AddressChange, address_bytes};
 use crate::HoldId;
 use announcing::{AddressClaims, FrameSchedule};
 use holds::{CurrentHold, EndingHold};
+use kube_vip_holds::fingerprint;
 use kube_vip_sys::clock::Instant;
 use lifecycle::ReportQueue;
 use std::time::Duration;
@@ -42,6 +43,11 @@ use std::time::Duration;
 const KERNEL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time between restorations of an address that another program keeps removing.
 const MIN_RESTORE_INTERVAL: Duration = Duration::from_millis(50);
+/// The addresses of Services are renewed at this many different times, because the kernel needs
+/// longer than [`RENEWAL_MARGIN`] for thousands.
+const RENEWAL_SLOTS: u64 = 29;
+/// A renewal that is this late no longer waits for the changes of other addresses.
+const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(250);
 /// Interval between dumps without a reason. The kernel can lose events without reporting it.
 const DUMP_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between reports of kernel errors.
@@ -258,8 +264,9 @@ impl AddressKeeper {
                 self.queue_report(KeeperReport::Removed { hold: id, why, took: now - since });
             }
         }
+        let is_urgent = self.is_holding() && now >= self.renew_at + MAX_RENEWAL_DELAY;
         match self.hold {
-            _ if now < self.changes_from => None,
+            _ if now < self.changes_from && !is_urgent => None,
             Some(current) if self.ending.is_none() => self.next_hold_action(current, seen, now),
             None if !seen.ours => None,
             _ => Some(self.request_change(AddressChange::Remove)),
@@ -354,7 +361,10 @@ impl AddressKeeper {
             KernelTask::Remove | KernelTask::Dump => self.retry_at = now + KERNEL_RETRY_INTERVAL,
             KernelTask::Fence | KernelTask::Redirect => {} // have their own inputs
         }
-        self.report_kernel_error(task, errno, now);
+        // While thousands of addresses expire, each dump is interrupted. The next one will succeed.
+        if (task, errno) != (KernelTask::Dump, libc::EAGAIN) {
+            self.report_kernel_error(task, errno, now);
+        }
     }
 
     /// Handles a successful addition or renewal.
@@ -362,7 +372,7 @@ impl AddressKeeper {
         self.seen = Some(AddressPresence { ours: true, ..self.last_seen });
         self.has_long_lifetime = self.requested_lifetime > UNFENCED_ADDRESS_LIFETIME;
         let is_too_long = self.requested_lifetime > self.address_lifetime();
-        self.renew_at = if is_too_long { now } else { next_renewal(self.requested_lifetime, now) };
+        self.renew_at = if is_too_long { now } else { self.next_renewal(now) };
         let Some(current) = &mut self.hold else { return };
         if !std::mem::replace(&mut current.is_held, true) {
             current.held_since = now;
@@ -377,6 +387,15 @@ impl AddressKeeper {
             self.queue_report(KeeperReport::Restored { took: now - lost_since });
             self.start_announcing(now);
         }
+    }
+
+    /// Returns when to renew the address. Many have the same time, so that one wake-up renews them.
+    fn next_renewal(&self, now: Instant) -> Instant {
+        let period = (self.requested_lifetime - RENEWAL_MARGIN).as_nanos() as u64;
+        let (octets, _) = address_bytes(self.config.address);
+        let slot = if self.config.is_service { fingerprint(octets.into_iter()) } else { 0 };
+        let offset = period / RENEWAL_SLOTS * (slot % RENEWAL_SLOTS);
+        now + Duration::from_nanos(period - now.as_nanos().wrapping_add(offset) % period)
     }
 
     /// Handles an addition that failed because the address exists, although the last dump didn't
@@ -480,13 +499,6 @@ impl AddressKeeper {
     fn queue_report(&mut self, report: KeeperReport) {
         self.reports.push(FromKeeper::Address(self.config.address, report));
     }
-}
-
-/// Returns when to renew an address. It is the same time for all addresses, so that one wake-up
-/// renews them together.
-fn next_renewal(lifetime: Duration, now: Instant) -> Instant {
-    let step = (lifetime - RENEWAL_MARGIN).as_nanos() as u64;
-    Instant::from_nanos((now.as_nanos() / step + 1).saturating_mul(step))
 }
 
 #[cfg(test)]

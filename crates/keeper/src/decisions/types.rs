@@ -27,7 +27,7 @@ pub const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
 const MAX_REMOVAL_DELAY: Duration = Duration::from_millis(1500);
 /// How long the kernel may keep an address after its last renewal if no process removes it.
 pub const MAX_ADDRESS_LIFETIME: Duration = ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
-/// The same for a hold without a fence. The promises of the members last at least as long.
+/// The same for a hold without a fence. The voters wait at least as long.
 pub const MAX_UNFENCED_ADDRESS_LIFETIME: Duration =
     UNFENCED_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
 
@@ -40,6 +40,8 @@ pub struct AddressKeeperConfig {
     pub address: IpAddr,
     /// There are other nodes that could hold the address.
     pub has_peers: bool,
+    /// It belongs to a Kubernetes Service, so there may be thousands like it.
+    pub is_service: bool,
 }
 
 impl Default for AddressKeeperConfig {
@@ -49,6 +51,7 @@ impl Default for AddressKeeperConfig {
             announce: false,
             address: Ipv4Addr::UNSPECIFIED.into(),
             has_peers: false,
+            is_service: false,
         }
     }
 }

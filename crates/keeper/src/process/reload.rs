@@ -241,6 +241,7 @@ impl Keeper {
             announce: self.frame_sender.is_some(),
             address: place.address,
             has_peers: self.exit_sender.is_some(),
+            is_service: place.spread.is_service,
         };
         let has_record = !cleanup::kernel_has_proto();
         AddressRow {

@@ -21,8 +21,13 @@ pub(super) fn at(ms: u64) -> Instant {
     Instant::from_nanos(1_000_000_000 + ms * 1_000_000)
 }
 
-pub(super) const CONFIG: AddressKeeperConfig =
-    AddressKeeperConfig { max_hold: HOLD, announce: false, address: VIP, has_peers: false };
+pub(super) const CONFIG: AddressKeeperConfig = AddressKeeperConfig {
+    max_hold: HOLD,
+    announce: false,
+    address: VIP,
+    has_peers: false,
+    is_service: false,
+};
 
 /// The kernel fence, with the timer of [`SOURCE`].
 #[derive(Default)]
