@@ -552,3 +552,6 @@ impl Address {
 fn backoff([shortest, longest]: [Duration; 2], earlier_count: u32) -> Duration {
     (shortest * (1 << earlier_count.min(8))).min(longest)
 }
+
+#[cfg(test)]
+mod tests;

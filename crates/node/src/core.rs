@@ -102,7 +102,7 @@ struct Entry {
     address: Address,
     is_configured: bool,
     /// Without regard to its group.
-    own_fitness: Fitness,
+    obstacle: Option<Obstacle>,
     offer: Option<Offer>,
     /// Since when a new fault deserves the `unable` hook. `None` during a fault.
     able_since: Option<Instant>,
@@ -273,6 +273,10 @@ impl Core {
     }
 
     fn record_input(&mut self, input: Input, now: Instant) {
+        if let Input::Peer(peer, PeerEvent::Connected) = &input {
+            // A `Hello`, a grant or a return is only valid on the connection that it was meant for.
+            self.outputs.retain(|output| !matches!(output, Output::Send(to, ..) if to == peer));
+        }
         match (input, &mut self.sessions) {
             (Input::Peer(peer, event), Some(sessions)) => sessions.handle_peer(peer, event, now),
             (Input::Exited(run), Some(sessions)) => {
@@ -374,13 +378,7 @@ impl Core {
                 let holder = self.sessions.as_ref().and_then(|it| it.voter.holder(ip)).cloned();
                 address.handle(AddressInput::Holder(holder), now);
                 let able_since = Some(now + FIRST_CHECKS_TIME);
-                Entry {
-                    address,
-                    is_configured: true,
-                    own_fitness: Fitness::Fit,
-                    offer: None,
-                    able_since,
-                }
+                Entry { address, is_configured: true, obstacle: None, offer: None, able_since }
             });
             let source = entry.address.settings.source;
             (entry.address.settings, entry.is_configured) =
@@ -464,17 +462,17 @@ impl Core {
     fn update_offer(&mut self, ip: IpAddr, now: Instant) {
         let Some(entry) = self.entries.get(&ip) else { return };
         let AddressSettings { source, anchor, preference, .. } = entry.address.settings;
-        let (own_fitness, fault) = (self.own_fitness(entry), self.fault(&entry.address));
-        let takes_part = self.obstacle(&entry.address).is_none_or(|it| it > Obstacle::NoKeeper);
+        let (obstacle, fault) = (self.obstacle(&entry.address), self.fault(&entry.address));
+        let takes_part = obstacle.is_none_or(|it| it > Obstacle::NoKeeper);
         let group =
             anchor.and_then(|anchor| self.groups.get(&anchor)).map_or(&[][..], Vec::as_slice);
-        if own_fitness != entry.own_fitness {
+        if obstacle != entry.obstacle {
             self.changed.extend(group);
         }
         // The others don't move because of an address that no node can have.
         let mut in_group = group.iter().filter_map(|other| self.obstacle(self.address(*other)?));
         let limit = in_group.any(|it| it != Obstacle::InUse).then_some(Obstacle::Group);
-        let fitness = own_fitness.min(limit.map_or(Fitness::Fit, Obstacle::fitness));
+        let fitness = self.own_fitness(entry).min(limit.map_or(Fitness::Fit, Obstacle::fitness));
         let Wish { handover, failures, .. } = self.wishes.get(&ip).copied().unwrap_or_default();
         let offer = Offer { fitness, anchor, handover, preference, probation: probation(failures) };
 
@@ -482,7 +480,7 @@ impl Core {
         let Some(entry) = self.entries.get_mut(&ip) else { return };
         let offer = entry.is_configured.then_some(offer);
         let old_offer = std::mem::replace(&mut entry.offer, offer);
-        entry.own_fitness = own_fitness;
+        entry.obstacle = obstacle;
         if fault.is_none() {
             entry.able_since.get_or_insert(now);
         } else if entry.able_since.take().is_some_and(|since| since <= now) && takes_part {
@@ -527,3 +525,6 @@ fn replace_map<T: PartialEq>(
     changed.extend(old.keys().chain(new.keys()).filter(|ip| old.get(ip) != new.get(ip)));
     *old = new;
 }
+
+#[cfg(test)]
+mod tests;

@@ -159,10 +159,7 @@ impl Drop for ReloadNotice<'_> {
 mod tests {
     use super::*;
     use kube_vip_status::AddressStatus;
-    use kube_vip_sys::reactor;
-    use smol::LocalExecutor;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
-    use std::rc::Rc;
 
     fn at(ms: u64) -> Instant {
         Instant::from_nanos(ms * 1_000_000)
@@ -192,6 +189,7 @@ mod tests {
     fn a_single_node_is_settled_when_it_holds_an_address_or_can_not() {
         let mut s = NodeStatus { role: "single".into(), ..node() };
         assert!(!is_settled(&s) && !is_settled(&node()) && is_settled(&led_by("n2")));
+        assert!(!is_settled(&NodeStatus { role: "quiet".into(), ..led_by("n2") }));
         s.addresses[0].fit = false;
         assert!(is_settled(&s));
         (s.addresses[0].fit, s.addresses[0].held) = (true, true);
@@ -234,22 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_reports_are_sent_in_time_and_again_after_a_failure() {
+    fn watchdog_reports_are_sent_in_time() {
         let interval = Some(Duration::from_millis(2500));
         let mut state = NotifierState::new(at(0));
         state.next_lines(at(0), interval, false, &led_by("n2"));
         assert_eq!(state.next_lines(at(2400), interval, false, &led_by("n2")), "");
-        let before = state.clone();
-        assert_eq!(state.next_lines(at(2600), interval, false, &led_by("n2")), "WATCHDOG=1");
-        state.restore_unsent(before);
-        assert!(
-            !state.is_check_due(at(2700), STATUS_CHECK_INTERVAL, false),
-            "it doesn't try again at each wake-up"
-        );
-        assert!(
-            state.is_check_due(at(2700), STATUS_CHECK_INTERVAL, true)
-                && state.is_check_due(at(2800), STATUS_CHECK_INTERVAL, false)
-        );
         assert_eq!(
             state.next_lines(at(2800), interval, false, &led_by("n3")),
             "STATUS=10.0.0.9 is on n3\nWATCHDOG=1"
@@ -286,39 +273,22 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_that_hangs_sends_no_reports() {
+    fn a_report_that_could_not_be_sent_is_repeated_before_the_watchdog_fires() {
         let path = std::env::temp_dir().join(format!("kube-vip-service-{}", std::process::id()));
-        let listener = UnixDatagram::bind(&path).expect("the temporary directory is writable");
-        listener.set_nonblocking(true).expect("a socket");
-        let received_watchdogs = || {
-            let mut buffer = [0; 256];
-            let all = std::iter::from_fn(|| {
-                listener.recv(&mut buffer).ok().map(|n| buffer[..n].ends_with(b"WATCHDOG=1"))
-            });
-            all.filter(|is_watchdog| *is_watchdog).count()
-        };
+        let listen = || UnixDatagram::bind(&path).expect("the temporary directory is writable");
+        let (listener, watchdog) = (listen(), Duration::from_millis(400));
         let address = SocketAddr::from_pathname(&path).expect("a short path");
-        let notifier = SystemdNotifier::new(Some(
-            ServiceManager::open(address, Some(Duration::from_millis(40))).expect("a socket"),
-        ));
-        let work = async {
-            for _ in 0..3 {
-                while received_watchdogs() == 0 {
-                    runtime::sleep(Duration::from_millis(5)).await;
-                }
-            }
-            received_watchdogs();
-            // Hangs for ten times the watchdog's timeout.
-            std::thread::sleep(Duration::from_millis(400));
-            assert_eq!(received_watchdogs(), 0, "another thread sends them");
-            while received_watchdogs() == 0 {
-                runtime::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let executor = Rc::new(LocalExecutor::new());
-        let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-        reactor::block_on(executor.run(notifier.run_and_notify(work, || false, node)))
-            .expect("a reactor");
+        let manager = ServiceManager::open(address, Some(watchdog)).expect("a socket");
+        let notifier = SystemdNotifier::new(Some(manager));
+        drop(listener);
+        std::fs::remove_file(&path).expect("removed");
+        let [_, latest] = notifier.report(false, &led_by("n2"));
+        assert!(latest <= now() + watchdog / 4);
+        let (listener, mut buffer) = (listen(), [0; 256]);
+        listener.set_nonblocking(true).expect("a socket");
+        notifier.report(false, &led_by("n2"));
+        listener.recv(&mut buffer).expect("a report");
+        assert!(buffer.starts_with(b"READY=1\nSTATUS=10.0.0.9 is on n2"));
         std::fs::remove_file(path).expect("removed");
     }
 }

@@ -12,8 +12,8 @@ fn id(n: usize) -> NodeId {
     NodeId::new(["a", "b", "c", "d", "e"][n]).expect("a good name")
 }
 
-fn run(n: usize) -> u64 {
-    100 + n as u64
+fn run(n: usize) -> RunId {
+    RunId([100 + n as u64, 7])
 }
 
 struct Scene {
@@ -47,7 +47,7 @@ impl Scene {
     fn takers(&self, holder: usize) -> String {
         let ids: Vec<NodeId> = (0..self.nodes.len()).map(id).collect();
         let can_take = |n: &usize| {
-            let others = others(&ids, *n, &|_| false);
+            let others = others(&ids, *n);
             self.nodes[*n].can_take(self.now, LAN, &others, Some(&ids[holder]))
         };
         (0..ids.len())
@@ -57,17 +57,17 @@ impl Scene {
             .collect()
     }
 
+    /// An unheard holder keeps the address if no other node is better off.
     fn keeps(&self, holder: usize) -> bool {
         let ids: Vec<NodeId> = (0..self.nodes.len()).map(id).collect();
-        let takers = self.takers(holder);
-        let others = others(&ids, holder, &|id| takers.contains(id.as_str()));
-        self.nodes[holder].can_keep(self.now, LAN, &others)
+        self.nodes[holder].can_keep(self.now, LAN, &others(&ids, holder))
+            || self.takers(holder).is_empty()
     }
 }
 
-fn others<'a>(ids: &'a [NodeId], me: usize, is_fit: &dyn Fn(&NodeId) -> bool) -> Vec<LanNode<'a>> {
-    let others = ids.iter().enumerate().filter(|(n, _)| *n != me);
-    others.map(|(_, id)| LanNode { id, is_fit: is_fit(id) }).collect()
+fn others(ids: &[NodeId], me: usize) -> Vec<LanNode> {
+    let others = ids.iter().filter(|id| **id != ids[me]);
+    others.map(|id| LanNode { id: id.clone(), present_since: at(0) }).collect()
 }
 
 const ALL: fn(usize, usize) -> bool = |_, _| true;
@@ -143,10 +143,17 @@ fn nothing_moves_while_contact_begins_or_returns() {
 }
 
 #[test]
+fn a_node_that_has_just_returned_does_not_count_against_the_holder() {
+    let others = [LanNode { id: id(1), present_since: at(0) }];
+    let can_keep = |ms| LanContacts::default().can_keep(at(ms), LAN, &others);
+    assert!(can_keep(3000) && !can_keep(9000));
+}
+
+#[test]
 fn a_link_that_was_down_has_no_contact_at_first() {
     let mut scene = Scene::new(3);
     scene.after(9, ALL);
-    scene.nodes[1].on_link_down(LAN);
+    scene.nodes[1].keep_only(&BTreeSet::new());
     assert_eq!(scene.takers(0), "c");
     assert_eq!(scene.after(1, ALL).takers(0), "c", "contact has to last");
     assert_eq!(scene.after(5, ALL).takers(0), "bc");

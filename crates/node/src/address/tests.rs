@@ -1,0 +1,345 @@
+use super::AddressInput::{ClientsReset, Keeper, Timeout, UnitFailed};
+use super::*;
+
+const HOST: MacAddress = [2; 6];
+const TOOK: Duration = Duration::ZERO;
+const PROBING: AddressInput = Keeper(KeeperReport::Probing);
+const CLAIMED: AddressInput = Keeper(KeeperReport::Claimed { mac: HOST });
+const PLAIN: AddressSettings = AddressSettings {
+    address: IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100)),
+    source: HoldSource::Sessions,
+    hooks: [false; 5],
+    has_unit: false,
+    is_service: false,
+    anchor: None,
+    preference: 0,
+};
+
+fn at(ms: u64) -> Instant {
+    Instant::from_nanos(1 << 50) + Duration::from_millis(ms)
+}
+
+/// No holder is known.
+fn acquire(hold: u64) -> AddressInput {
+    AddressInput::Acquire(HoldId(hold), None)
+}
+
+/// The last holder has left this many ms ago.
+fn take_over(hold: u64, ms: u64) -> AddressInput {
+    let ago = Duration::from_millis(ms);
+    AddressInput::Acquire(
+        HoldId(hold),
+        Some(Departure { node: 2.into(), reason: Reason::Lost, ago }),
+    )
+}
+
+fn release(reason: Reason) -> AddressInput {
+    AddressInput::Release(Release { reason, to: None })
+}
+
+fn held(hold: u64) -> AddressInput {
+    Keeper(KeeperReport::Held { hold: HoldId(hold), took: TOOK })
+}
+
+fn removed(hold: u64, why: RemovalReason) -> AddressInput {
+    Keeper(KeeperReport::Removed { hold: HoldId(hold), why, took: TOOK })
+}
+
+fn refused(hold: u64, why: RefusalReason) -> AddressInput {
+    Keeper(KeeperReport::Refused { hold: HoldId(hold), why })
+}
+
+fn link(up: bool) -> AddressInput {
+    Keeper(KeeperReport::Link { up })
+}
+
+fn ended(hook: Hook, hold: u64) -> AddressInput {
+    AddressInput::HookEnded(hook, HoldId(hold))
+}
+
+fn describe(action: Action) -> Option<String> {
+    Some(match action {
+        Action::Keeper(KeeperOrder::Hold { hold, .. }) => format!("add {}", hold.0),
+        Action::Keeper(KeeperOrder::Release { hold }) => format!("remove {}", hold.0),
+        Action::Keeper(KeeperOrder::Probe) => "probe".into(),
+        Action::Keeper(KeeperOrder::CloseConnections) => "close".into(),
+        Action::Serve(true) => "serve".into(),
+        Action::Serve(false) => "reset".into(),
+        Action::RunHook(hook, hold) => format!("{hook:?} {}", hold.id.0),
+        Action::Source(_, HoldInput::Added(_)) => "is here".into(),
+        Action::Source(_, HoldInput::Removed(_)) => "is gone".into(),
+        Action::Source(_, offer) => format!("{offer:?}"),
+        Action::Log(LogEvent::Claimed(_)) => "warn".into(),
+        Action::Log(_) | Action::Record(_) => return None,
+    })
+}
+
+impl Address {
+    fn started(settings: AddressSettings) -> Self {
+        let mut address = Self::new(settings, at(0));
+        address.expect([(0, Timeout, "probe")]);
+        address
+    }
+
+    fn holding(settings: AddressSettings) -> Self {
+        let mut address = Self::started(settings);
+        address.expect([(1, take_over(1, 0), "serve, add 1"), (2, held(1), "is here")]);
+        address
+    }
+
+    /// Passes each input at its time in ms, and expects exactly these actions.
+    #[track_caller]
+    fn expect<const N: usize>(&mut self, steps: [(u64, AddressInput, &str); N]) -> &mut Self {
+        for (ms, input, expected) in steps {
+            self.handle(input.clone(), at(ms));
+            let actions: Vec<String> = self.actions.drain(..).filter_map(describe).collect();
+            assert_eq!(actions.join(", "), expected, "{input:?} after {ms} ms");
+        }
+        self
+    }
+
+    /// Checks that this obstacle is there until exactly this time.
+    #[track_caller]
+    fn expect_obstacle(&mut self, obstacle: Obstacle, until: u64) -> &mut Self {
+        for (ms, is_there) in [(until - 1, true), (until, false)] {
+            self.expect([(ms, Timeout, "")]);
+            assert_eq!(self.obstacles.contains_key(&obstacle), is_there, "after {ms} ms");
+        }
+        self
+    }
+}
+
+#[test]
+fn clients_are_served_before_the_address_is_added_and_reset_before_it_is_removed() {
+    let mut address = Address::holding(PLAIN);
+    address.expect([
+        (60, release(Reason::Handover), "reset"),
+        (62, ClientsReset, "remove 1"),
+        (63, ClientsReset, ""),
+        (63, release(Reason::NoMajority), ""),
+    ]);
+    assert_eq!(address.held_since(), Some(at(2)));
+    address.expect([(64, removed(1, RemovalReason::Released), "is gone")]);
+    assert_eq!((address.tally.gains, address.held_since()), (1, None));
+    address.expect([(70, take_over(2, 6), "serve, add 2")]);
+}
+
+#[test]
+fn a_slow_balancer_does_not_delay_the_release_for_long() {
+    let mut address = Address::holding(PLAIN);
+    address.expect([(60, release(Reason::Handover), "reset"), (79, Timeout, "")]);
+    assert_eq!(address.next_deadline(), Some(at(80)));
+    address.expect([(80, Timeout, "remove 1")]);
+}
+
+#[test]
+fn connections_continue_after_a_loss_until_another_node_has_the_address() {
+    let other = || AddressInput::Holder(Some(2.into()));
+    Address::holding(PLAIN).expect([
+        (200, release(Reason::NoMajority), "remove 1"),
+        (201, removed(1, RemovalReason::Deadline), "is gone"),
+        (300, take_over(2, 100), "add 2"),
+        (301, held(2), "is here"),
+        (302, other(), ""), // outdated
+        (303, AddressInput::Holder(None), ""),
+        (499, removed(2, RemovalReason::Deadline), "is gone"),
+        (499, release(Reason::NoMajority), ""), // the keeper was first
+        (600, other(), "reset, close"),
+        (601, other(), ""),
+    ]);
+}
+
+#[test]
+fn the_address_is_gone_only_when_the_keeper_says_that_of_this_hold() {
+    Address::holding(PLAIN).expect([
+        (3, removed(1, RemovalReason::Released), "reset, is gone"),
+        (4, removed(1, RemovalReason::Released), ""),
+        (5, take_over(2, 2), "serve, add 2"),
+        (6, held(1), ""),
+        (7, removed(1, RemovalReason::Released), ""),
+        (8, refused(2, RefusalReason::KeepsDisappearing), ""),
+        (9, release(Reason::Unable), "reset"),
+        (10, ClientsReset, "remove 2"),
+        (99_000, Timeout, ""),
+        (99_001, removed(2, RemovalReason::Refused), "is gone"),
+    ]);
+}
+
+#[test]
+fn the_pause_doubles_with_each_refusal() {
+    let (mut address, mut ms) = (Address::started(PLAIN), 1);
+    for (hold, secs) in [(1, 5), (2, 10), (3, 20), (4, 40), (5, 60), (6, 60)] {
+        address.expect([
+            (ms, take_over(hold, 0), &format!("serve, add {hold}")),
+            (ms, refused(hold, RefusalReason::Foreign), ""),
+            (ms, removed(hold, RemovalReason::Refused), "reset, is gone"),
+        ]);
+        ms += secs * 1000;
+        address.expect_obstacle(Obstacle::Refused, ms);
+    }
+    address.expect([
+        (ms, take_over(7, 0), "serve, add 7"),
+        (ms, held(7), "is here"),
+        (ms, refused(7, RefusalReason::NoInterface), ""),
+    ]);
+    address.expect_obstacle(Obstacle::Refused, ms + 5000);
+}
+
+#[test]
+fn an_address_that_only_the_keeper_has_dropped_is_not_requested_at_once() {
+    Address::holding(PLAIN)
+        .expect([(9, removed(1, RemovalReason::NotConfigured), "reset, is gone")])
+        .expect_obstacle(Obstacle::Refused, 1009);
+}
+
+#[test]
+fn only_a_holder_counts_claims() {
+    let mut idle = Address::started(PLAIN);
+    idle.expect([(1, PROBING, ""), (2, CLAIMED, "")]);
+    assert_eq!((idle.tally.claims, idle.tally.stranger), (0, None), "it may be another node");
+    let mut holder = Address::holding(PLAIN);
+    holder.expect([(3, CLAIMED, "warn"), (4, CLAIMED, "")]);
+    assert_eq!((holder.tally.claims, holder.tally.stranger), (2, Some(HOST)));
+    assert_eq!((holder.stage, holder.obstacles.len()), (Stage::Held, 0));
+}
+
+#[test]
+fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
+    Address::started(AddressSettings { hooks: [true; 5], ..PLAIN }).expect([
+        (1, take_over(1, 0), "Gaining 1"),
+        (60, ended(Hook::Gaining, 1), "serve, add 1"),
+        (61, held(1), "is here, Gained 1"),
+        (110, release(Reason::Handover), "Losing 1"),
+        (155, ended(Hook::Gained, 1), ""),
+        (160, ended(Hook::Losing, 1), "reset"),
+        (162, ClientsReset, "remove 1"),
+        (163, removed(1, RemovalReason::Released), "Lost 1, is gone"),
+        // The keeper doesn't get a hold that ends before its `gaining` program.
+        (200, take_over(2, 0), "Gaining 2"),
+        (300, release(Reason::NoMajority), "Lost 2, is gone"),
+        (301, take_over(3, 0), "Gaining 3"),
+        (302, ended(Hook::Gaining, 2), ""),
+        (303, ended(Hook::Gaining, 3), "serve, add 3"),
+        (304, held(3), "is here, Gained 3"),
+        // Without a majority, nothing waits for `losing`.
+        (305, release(Reason::Handover), "Losing 3"),
+        (306, ended(Hook::Losing, 1), ""),
+        (307, release(Reason::NoMajority), "remove 3"),
+        (308, ended(Hook::Losing, 3), ""),
+    ]);
+}
+
+#[test]
+fn without_a_link_nothing_waits_and_connections_stay_open() {
+    Address::holding(AddressSettings { hooks: [false, false, true, false, false], ..PLAIN })
+        .expect([
+            (3, link(false), ""),
+            (4, release(Reason::Unable), "remove 1"),
+            (5, removed(1, RemovalReason::Released), "is gone"),
+        ]);
+}
+
+#[test]
+fn a_unit_stops_before_the_address_leaves() {
+    let stopped = |hold| AddressInput::UnitStopped(HoldId(hold));
+    Address::holding(AddressSettings { has_unit: true, ..PLAIN }).expect([
+        (3, stopped(1), ""), // nobody has asked for it
+        (60, release(Reason::Handover), ""),
+        (60_000, Timeout, ""),
+        (60_001, stopped(1), "reset"),
+        (60_002, ClientsReset, "remove 1"),
+        (60_003, removed(1, RemovalReason::Released), "is gone"),
+        (60_004, take_over(2, 0), "serve, add 2"),
+        (60_005, held(2), "is here"),
+        (60_006, release(Reason::Handover), ""),
+        (60_007, stopped(1), ""),
+        (60_008, release(Reason::NoMajority), "remove 2"),
+    ]);
+}
+
+#[test]
+fn a_failed_unit_is_tried_again_ever_later_and_only_on_the_holder() {
+    let (mut address, mut ms) = (Address::holding(AddressSettings { has_unit: true, ..PLAIN }), 3);
+    let rounds =
+        [(0, 1), (0, 2), (5, 4), (0, 8), (0, 16), (0, 32), (0, 60), (0, 60), (60, 1), (0, 2)];
+    for (works_for, pause) in rounds {
+        address.expect([(ms + works_for * 60_000, UnitFailed, "")]);
+        ms += (works_for + pause) * 60_000;
+        address.expect_obstacle(Obstacle::Unit, ms);
+    }
+    address.expect([
+        (ms, UnitFailed, ""),
+        (ms, removed(1, RemovalReason::Released), "reset, is gone"),
+        (ms * 2, Timeout, ""),
+    ]);
+    assert!(address.obstacles.contains_key(&Obstacle::Unit), "time alone repairs nothing");
+    address.expect([(ms * 2, AddressInput::Obstacle(Obstacle::Unit, None), "")]);
+    assert_eq!(address.obstacles, Obstacles::new());
+}
+
+#[test]
+fn the_network_is_asked_only_after_a_gap() {
+    for (input, expected) in
+        [(take_over(1, 2999), "serve, add 1"), (take_over(1, 3000), "probe"), (acquire(1), "probe")]
+    {
+        Address::started(PLAIN).expect([(1, PROBING, ""), (60_000, input, expected)]);
+    }
+}
+
+#[test]
+fn the_probe_at_the_start_counts_for_a_while() {
+    let started = || {
+        let mut address = Address::started(PLAIN);
+        address.expect([(100, PROBING, "")]);
+        address
+    };
+    started().expect([(500, acquire(1), ""), (999, Timeout, ""), (1000, Timeout, "serve, add 1")]);
+    started().expect([(3999, acquire(1), "serve, add 1")]);
+    started().expect([(4000, acquire(1), "probe")]);
+    started().expect([(1500, CLAIMED, ""), (2000, acquire(1), "probe")]);
+    // This process was frozen.
+    started().expect([(500, acquire(1), ""), (60_000, Timeout, "is gone")]);
+}
+
+#[test]
+fn a_stranger_keeps_the_address_until_it_is_silent_for_longer() {
+    let mut address = Address::started(PLAIN);
+    address.expect([(1, acquire(1), "probe"), (2, PROBING, ""), (100, CLAIMED, "")]);
+    assert_eq!(address.tally.stranger, Some(HOST));
+    address.expect([(902, Timeout, "is gone")]).expect_obstacle(Obstacle::InUse, 10_100).expect([
+        (10_100, acquire(2), "probe"),
+        (10_100, PROBING, ""),
+        (13_099, Timeout, ""),
+        (13_100, Timeout, "serve, add 2"),
+    ]);
+    assert_eq!(address.tally.stranger, None);
+}
+
+#[test]
+fn news_of_a_holder_ends_a_conflict() {
+    let mut address = Address::started(PLAIN);
+    address.expect([
+        (1, PROBING, ""),
+        (2, acquire(1), ""),
+        (3, CLAIMED, ""),
+        (4, release(Reason::Unable), "is gone"),
+        (5, AddressInput::Holder(Some(2.into())), ""),
+    ]);
+    assert_eq!((address.tally.stranger, address.obstacles.len()), (None, 0));
+}
+
+#[test]
+fn silence_means_nothing_without_a_keeper_or_a_link() {
+    Address::started(PLAIN)
+        .expect([(1, acquire(1), "probe"), (3001, Timeout, "")])
+        .expect([(3002, release(Reason::Unable), "is gone")])
+        .expect_obstacle(Obstacle::FrozenKeeper, 8001);
+    Address::started(PLAIN).expect([
+        (1, PROBING, ""),
+        (2, acquire(1), ""),
+        (3, link(false), ""),
+        (4, link(true), ""),
+        (901, Timeout, "is gone"),
+        (902, acquire(2), "probe"),
+    ]);
+}

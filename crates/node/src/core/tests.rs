@@ -1,0 +1,390 @@
+//! One or three nodes whose keepers, disks and peers reply at once.
+
+use super::*;
+use kube_vip_holds::CandidateMessage;
+
+const HOST: MacAddress = [2; 6];
+const TIMING: Timing = Timing {
+    heartbeat: ms(50),
+    spare_heartbeat: ms(250),
+    lease: ms(250),
+    removal_time: Duration::ZERO,
+    is_fenced: true,
+};
+
+const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+fn ip(last: u8) -> IpAddr {
+    [10, 0, 0, last].into()
+}
+
+fn id(node: usize) -> NodeId {
+    (node as u64).into()
+}
+
+fn plain(last: u8) -> AddressSettings {
+    AddressSettings {
+        address: ip(last),
+        source: HoldSource::Sessions,
+        hooks: [false, false, false, false, true],
+        has_unit: false,
+        is_service: false,
+        anchor: None,
+        preference: 0,
+    }
+}
+
+fn group() -> [AddressSettings; 2] {
+    [1, 2].map(|last| AddressSettings { anchor: Some(ip(1)), ..plain(last) })
+}
+
+fn report(address: IpAddr, report: KeeperReport) -> Input {
+    Input::Address(address, AddressInput::Keeper(report))
+}
+
+fn link(last: u8, up: bool) -> Input {
+    report(ip(last), KeeperReport::Link { up })
+}
+
+fn service(found: Option<(Obstacle, Scope)>) -> Input {
+    Input::Services([(ip(1), found.into_iter().collect())].into())
+}
+
+struct Scene {
+    cores: Vec<Core>,
+    now: Instant,
+    /// Another machine answers for this address.
+    in_use: Option<IpAddr>,
+    are_keepers_frozen: bool,
+    probe_count: usize,
+    unable_count: usize,
+}
+
+impl Scene {
+    /// Starts nodes that can have three addresses each. No time has passed yet.
+    fn new(count: usize, addresses: &[AddressSettings]) -> Self {
+        let now = Instant::from_nanos(1 << 50);
+        let voter_sets = vec![(0..count).map(id).collect()];
+        let members = Members { voter_sets, ..Members::default() };
+        let start = |node| {
+            let settings = CoreSettings {
+                me: id(node),
+                run: RunId([node as u64, 7]),
+                timing: [TIMING; 2],
+                limits: Some(Limits { lease: TIMING.spare_lease(), token: 0 }),
+                max_addresses: 3,
+            };
+            let mut core = Core::new(settings, now);
+            core.handle(Input::Addresses(addresses.to_vec()), now);
+            core.handle(Input::Members(members.clone()), now);
+            for peer in (0..count).filter(|peer| *peer != node) {
+                core.handle(Input::Peer(id(peer), PeerEvent::Connected), now);
+            }
+            core
+        };
+        let cores = (0..count).map(start).collect();
+        Self {
+            cores,
+            now,
+            in_use: None,
+            are_keepers_frozen: false,
+            probe_count: 0,
+            unable_count: 0,
+        }
+    }
+
+    fn settled(count: usize, addresses: &[AddressSettings]) -> Self {
+        let mut scene = Self::new(count, addresses);
+        scene.after(2000);
+        scene
+    }
+
+    fn tell(&mut self, node: usize, input: Input) -> &mut Self {
+        self.cores[node].handle(input, self.now);
+        self
+    }
+
+    fn after(&mut self, millis: u64) -> &mut Self {
+        let end = self.now + ms(millis);
+        for _ in 0..1_000_000 {
+            let mut nodes = 0..self.cores.len();
+            if let Some((node, it)) = nodes.find_map(|n| Some((n, self.cores[n].poll_output()?))) {
+                self.carry_out(node, it);
+                continue;
+            }
+            let deadlines = self.cores.iter().map(Core::next_deadline).zip(0..);
+            let (deadline, node) = deadlines.min().unwrap();
+            self.now = deadline.clamp(self.now, end);
+            if deadline > end {
+                return self;
+            }
+            self.tell(node, Input::Timeout);
+        }
+        panic!("the nodes never come to rest");
+    }
+
+    fn carry_out(&mut self, node: usize, output: Output) {
+        match output {
+            Output::Send(to, message, route) => {
+                let event = PeerEvent::Message(message, route);
+                self.tell(to.as_str().parse().unwrap(), Input::Peer(id(node), event));
+            }
+            Output::Save(_) => _ = self.tell(node, Input::Saved),
+            Output::Address(address, Action::Keeper(order)) => self.obey(node, address, order),
+            Output::Address(address, Action::Serve(false)) => {
+                self.tell(node, Input::Address(address, AddressInput::ClientsReset));
+            }
+            Output::Address(_, Action::RunHook(Hook::Unable, _)) => self.unable_count += 1,
+            Output::Address(..) | Output::Deadline(..) => {}
+        }
+    }
+
+    fn obey(&mut self, node: usize, address: IpAddr, order: KeeperOrder) {
+        let (why, took) = (RemovalReason::Released, Duration::ZERO);
+        self.probe_count += usize::from(order == KeeperOrder::Probe);
+        let reply = match order {
+            _ if self.are_keepers_frozen => return,
+            KeeperOrder::Hold { hold, .. } => KeeperReport::Held { hold, took },
+            KeeperOrder::Release { hold } => KeeperReport::Removed { hold, why, took },
+            KeeperOrder::Probe => KeeperReport::Probing,
+            KeeperOrder::CloseConnections => return,
+        };
+        self.tell(node, report(address, reply));
+        if order == KeeperOrder::Probe && self.in_use == Some(address) {
+            self.tell(node, report(address, KeeperReport::Claimed { mac: HOST }));
+        }
+    }
+
+    fn holder(&self, last: u8) -> Option<usize> {
+        let holds = |core: &Core| core.address(ip(last)).and_then(Address::held_since).is_some();
+        let mut holders = (0..self.cores.len()).filter(|node| holds(&self.cores[*node]));
+        holders.next().inspect(|_| assert_eq!(holders.next(), None, "two holders"))
+    }
+
+    fn fitness(&self, node: usize, last: u8) -> Fitness {
+        self.cores[node].entries[&ip(last)].offer.unwrap().fitness
+    }
+
+    /// Lets the keeper of the only node remove the first address by itself.
+    fn lose(&mut self, why: RemovalReason) -> &mut Self {
+        let hold = self.cores[0].address(ip(1)).unwrap().hold.id;
+        self.tell(0, report(ip(1), KeeperReport::Removed { hold, why, took: Duration::ZERO }))
+    }
+}
+
+#[test]
+fn a_single_node_does_not_take_an_address_that_another_machine_uses() {
+    let mut scene = Scene::new(1, &[plain(1)]);
+    scene.in_use = Some(ip(1));
+    assert_eq!(scene.after(60_000).holder(1), None);
+    assert!(scene.probe_count <= 8, "{} probes", scene.probe_count);
+    scene.in_use = None;
+    assert_eq!(scene.after(14_000).holder(1), Some(0));
+    scene.tell(0, report(ip(1), KeeperReport::Claimed { mac: HOST }));
+    assert_eq!(scene.after(1000).holder(1), Some(0), "a claim doesn't end a hold");
+}
+
+#[test]
+fn a_takeover_does_not_wait_for_a_probe() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let first = scene.after(10_000).holder(1).unwrap();
+    let next = scene.tell(first, link(1, false)).after(1).holder(1);
+    assert!(next.is_some_and(|next| next != first), "{next:?}");
+    assert_eq!(scene.probe_count, 3, "one at each start");
+}
+
+#[test]
+fn an_address_that_was_removed_and_configured_again_is_taken() {
+    for is_keeper_first in [false, true] {
+        let mut scene = Scene::settled(1, &[plain(1)]);
+        if is_keeper_first {
+            assert_eq!(scene.lose(RemovalReason::NotConfigured).after(10).holder(1), None);
+        }
+        scene.tell(0, Input::Addresses(Vec::new())).after(5000);
+        assert!(scene.cores[0].is_idle() && scene.cores[0].address(ip(1)).is_none());
+        assert_eq!(scene.tell(0, Input::Addresses(vec![plain(1)])).after(2000).holder(1), Some(0));
+    }
+}
+
+#[test]
+fn a_cordoned_node_keeps_its_address_but_takes_no_new_one() {
+    let mut scene = Scene::settled(1, &[plain(1)]);
+    scene.tell(0, Input::Obstacle(Obstacle::Cordoned, true));
+    scene.tell(0, Input::Addresses(vec![plain(1), plain(2)])).after(2000);
+    assert_eq!((scene.holder(1), scene.holder(2)), (Some(0), None));
+    scene.tell(0, Input::Obstacle(Obstacle::Cordoned, false));
+    assert_eq!(scene.after(2000).holder(2), Some(0));
+}
+
+#[test]
+fn the_worst_obstacle_gives_the_fitness() {
+    let mut scene = Scene::settled(1, &[plain(1)]);
+    let foreign = |present| report(ip(1), KeeperReport::Foreign { present });
+    for (step, (input, fitness, holder)) in [
+        (service(Some((Obstacle::Service, Scope::Taking))), Fitness::Fit, Some(0)),
+        (service(Some((Obstacle::Service, Scope::Always))), Fitness::Poor, Some(0)),
+        (Input::Obstacle(Obstacle::Witness, true), Fitness::Cordoned, Some(0)),
+        (link(1, false), Fitness::Unable, None),
+        (link(1, true), Fitness::Cordoned, None),
+        (service(Some((Obstacle::RequiredService, Scope::Taking))), Fitness::Unable, None),
+        (service(None), Fitness::Cordoned, None),
+        (foreign(true), Fitness::Unable, None),
+        (Input::Obstacle(Obstacle::Witness, false), Fitness::Unable, None),
+        (foreign(false), Fitness::Fit, Some(0)),
+        (Input::Obstacle(Obstacle::GoProgram, true), Fitness::Unable, None),
+        (Input::Obstacle(Obstacle::Stopping, true), Fitness::Stopping, None),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        scene.tell(0, input).after(2000);
+        assert_eq!((scene.fitness(0, 1), scene.holder(1)), (fitness, holder), "step {step}");
+    }
+    assert!(scene.cores[0].is_idle());
+}
+
+#[test]
+fn the_program_unable_runs_once_for_each_fault_but_not_for_decisions() {
+    let failing = |scope| service(Some((Obstacle::Service, scope)));
+    let mut scene = Scene::new(1, &[plain(1)]);
+    for (step, (input, count)) in [
+        (failing(Scope::Always), 0), // it hasn't been checked yet
+        (service(None), 0),
+        (link(1, false), 1),
+        (failing(Scope::Always), 1),
+        (link(1, true), 1),
+        (service(None), 1),
+        (Input::Obstacle(Obstacle::Cordoned, true), 1),
+        (failing(Scope::Taking), 1),
+        (failing(Scope::Always), 2),
+        (service(None), 2),
+        (Input::Obstacle(Obstacle::Stopping, true), 2),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(scene.tell(0, input).after(1000).unable_count, count, "step {step}");
+    }
+}
+
+#[test]
+fn a_frozen_keeper_gets_no_hold_until_it_replies_again() {
+    let mut scene = Scene::settled(1, &[plain(1)]);
+    (scene.are_keepers_frozen, scene.probe_count) = (true, 0);
+    scene.lose(RemovalReason::KeeperUnresponsive).after(60_000);
+    assert_eq!((scene.cores[0].is_idle(), scene.probe_count), (true, 1));
+    scene.are_keepers_frozen = false;
+    assert_eq!(scene.tell(0, report(ip(1), KeeperReport::Probing)).after(2000).holder(1), Some(0));
+}
+
+#[test]
+fn a_keeper_that_does_not_reply_to_a_probe_gives_up_the_grant() {
+    let mut scene = Scene::new(1, &[plain(1)]);
+    scene.are_keepers_frozen = true;
+    scene.after(5000);
+    assert_eq!((scene.cores[0].is_idle(), scene.fitness(0, 1)), (true, Fitness::Unable));
+    scene.are_keepers_frozen = false;
+    assert_eq!(scene.after(7000).holder(1), Some(0));
+}
+
+#[test]
+fn a_group_leaves_together_if_another_node_can_have_all() {
+    for broken in [1, 2] {
+        let mut scene = Scene::settled(3, &group());
+        let first = scene.after(2000).holder(1).unwrap();
+        assert_eq!(scene.holder(2), Some(first));
+        let next = scene.tell(first, link(broken, false)).after(2000).holder(1).unwrap();
+        assert_eq!((scene.holder(2), next == first), (Some(next), false));
+    }
+}
+
+#[test]
+fn a_node_without_others_keeps_what_is_left_of_a_group() {
+    let mut scene = Scene::settled(1, &group());
+    scene.tell(0, link(2, false)).after(2000);
+    assert_eq!((scene.holder(1), scene.holder(2)), (Some(0), None));
+}
+
+#[test]
+fn an_address_that_a_stranger_uses_does_not_count_against_its_group() {
+    let mut scene = Scene::new(1, &group());
+    scene.in_use = Some(ip(2));
+    assert_eq!(scene.after(2000).fitness(0, 1), Fitness::Fit);
+    assert_eq!(scene.tell(0, link(2, false)).fitness(0, 1), Fitness::Poor);
+    assert_eq!(scene.tell(0, link(2, true)).fitness(0, 1), Fitness::Fit);
+}
+
+#[test]
+fn a_full_node_takes_no_more_addresses_of_services() {
+    let mut all: Vec<_> =
+        (1..=5).map(|n| AddressSettings { is_service: true, ..plain(n) }).collect();
+    let held = |scene: &Scene| (1..=6).filter(|n| scene.holder(*n).is_some()).collect::<Vec<_>>();
+    let mut scene = Scene::settled(1, &all);
+    let first = held(&scene);
+    assert_eq!(first.len(), 3);
+    all.retain(|settings| settings.address != ip(first[0]));
+    assert_eq!(held(scene.tell(0, Input::Addresses(all.clone())).after(3000)).len(), 3);
+    all.push(plain(6));
+    assert_eq!(scene.tell(0, Input::Addresses(all)).after(3000).holder(6), Some(0), "no Service");
+}
+
+#[test]
+fn an_address_with_a_unit_waits_a_while_for_its_last_holder() {
+    let start = |last_holder| {
+        let mut scene = Scene::new(3, &[AddressSettings { has_unit: true, ..plain(1) }]);
+        for node in 0..3 {
+            let wish = Wish { was_elsewhere: node != last_holder, ..Wish::default() };
+            scene.tell(node, Input::Wishes([(ip(1), wish)].into()));
+        }
+        assert_eq!(scene.tell(last_holder, link(1, false)).after(5000).holder(1), None);
+        scene
+    };
+    for last_holder in 0..3 {
+        assert!(start(last_holder).after(7000).holder(1).is_some(), "it stays away");
+        let mut scene = start(last_holder);
+        assert_eq!(scene.tell(last_holder, link(1, true)).after(2000).holder(1), Some(last_holder));
+        let next = scene.tell(last_holder, link(1, false)).after(1).holder(1);
+        assert!(next.is_some(), "the wait is over");
+    }
+}
+
+/// One of the other two voters grants nothing, so the node needs its own vote.
+#[test]
+fn a_node_with_a_twin_does_not_count_on_its_own_vote() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let holder = scene.holder(1).unwrap();
+    let (other, absent) = ((holder + 1) % 3, (holder + 2) % 3);
+    scene.tell(other, link(1, false)).tell(absent, link(1, false));
+    scene.tell(absent, Input::Members(Members::default()));
+    scene.tell(holder, Input::OwnAddressClaimed(HOST));
+    scene.tell(holder, report(ip(1), KeeperReport::Claimed { mac: [4; 6] }));
+    assert_eq!(scene.after(2000).holder(1), Some(holder), "it keeps what it has");
+    scene.tell(holder, report(ip(1), KeeperReport::Claimed { mac: HOST }));
+    assert_eq!(scene.after(27_000).holder(1), None, "the twin has the address too");
+    assert_eq!(scene.after(4000).holder(1), Some(holder), "the twin is gone");
+    scene.tell(holder, Input::OwnAddressClaimed(HOST)).tell(holder, link(1, false)).after(1);
+    assert_eq!(scene.tell(holder, link(1, true)).after(5000).holder(1), None, "it takes nothing");
+}
+
+#[test]
+fn heartbeats_wake_no_task() {
+    let mut scene = Scene::settled(3, &[plain(1), plain(2)]);
+    let versions = |scene: &Scene| scene.cores.iter().map(|it| it.version).collect::<Vec<_>>();
+    let before = versions(scene.after(5000));
+    assert_eq!(versions(scene.after(60_000)), before);
+    assert_ne!(versions(scene.tell(0, link(1, false))), before);
+}
+
+/// A connection can be replaced before the driver has sent anything.
+#[test]
+fn nothing_for_an_earlier_connection_is_sent_on_a_newer_one() {
+    let mut scene = Scene::new(2, &[plain(1)]);
+    scene.tell(0, Input::Peer(id(1), PeerEvent::Disconnected));
+    scene.tell(0, Input::Peer(id(1), PeerEvent::Connected));
+    let hellos = std::iter::from_fn(|| scene.cores[0].poll_output()).filter(|output| {
+        matches!(output, Output::Send(_, PeerMessage::Candidate(CandidateMessage::Hello { .. }), _))
+    });
+    assert_eq!(hellos.count(), 1, "a message has outlived its connection");
+}
