@@ -264,8 +264,9 @@ impl PeerHandler for Handler {
     }
 
     fn has_no_log(&self) -> bool {
+        // Only a node without a log waits for its disk before it has a cluster.
         let has_none =
-            |node: Rc<Node>| node.cluster().is_some_and(|it| it.consensus.raft_status().has_no_log);
+            |node: Rc<Node>| node.cluster().is_none_or(|it| it.consensus.raft_status().has_no_log);
         self.0.upgrade().is_some_and(has_none)
     }
 
