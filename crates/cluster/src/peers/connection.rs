@@ -24,7 +24,8 @@ use std::time::Duration;
 const PING_AFTER_SILENCE: Duration = Duration::from_secs(1);
 
 /// A connection on which nothing is answered for this time ends, even if datagrams still arrive.
-/// That is enough for TCP to repeat a lost segment five times.
+/// That is enough for TCP to repeat a lost segment five times. No connection stays untested for long,
+/// because the nodes ask each other for reports.
 const STALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Maximum number of unanswered requests from one peer. More are ignored, because the peer is

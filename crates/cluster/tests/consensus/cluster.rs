@@ -1,15 +1,8 @@
 //! Members that elect a leader, write, restart, and lose contact or their disks.
 
-use crate::world::{World, id, ids};
-use kube_vip_cluster::consensus::{AssignmentReason, ClusterCommand, HistoryEvent};
-use std::net::IpAddr;
+use crate::world::{ADDRESS, World, hand_over, id, ids};
+use kube_vip_cluster::consensus::ClusterCommand;
 use std::time::Duration;
-
-const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 168, 0, 12));
-
-pub fn assign(to: &str, why: AssignmentReason) -> ClusterCommand {
-    ClusterCommand::Assign { addresses: vec![ADDRESS], to: id(to), run: 7, reason: why }
-}
 
 impl World {
     pub fn write(&mut self, name: &str, command: ClusterCommand) -> Result<u64, String> {
@@ -22,29 +15,22 @@ impl World {
         (self.leader().unwrap(), took)
     }
 
-    fn assigned(&self, name: &str) -> Option<String> {
-        self.agree(name)
-            .consensus_view()
-            .committed_assignments
-            .get(&ADDRESS)
-            .map(|assigned| assigned.to.to_string())
+    /// Returns the node of the last handover that this member knows.
+    pub fn handed_to(&self, name: &str) -> Option<String> {
+        self.agree(name).state().handovers.get(&ADDRESS).map(|it| it.node.to_string())
     }
 
-    pub fn until_assigned(&mut self, names: &str, to: &str) {
+    pub fn until_handed_to(&mut self, names: &str, to: &str) {
         for name in ids(names) {
-            self.until("all know of it", |w| w.assigned(name.as_str()).as_deref() == Some(to));
+            self.until("all know of it", |w| w.handed_to(name.as_str()).as_deref() == Some(to));
         }
     }
 
     /// Returns the members, e.g. `"abc"`, `"abc+abcd"` while the list changes, or an empty string.
     pub fn members(&self, name: &str) -> String {
-        let agreed = self.agree(name).consensus_view();
-        let sets = agreed
-            .members
-            .voters
-            .iter()
-            .map(|set| set.iter().map(|id| id.as_str()).collect::<String>());
-        if agreed.members.is_agreed() { sets.collect::<Vec<_>>().join("+") } else { String::new() }
+        let sets = self.agree(name).members().voter_sets;
+        let names = sets.iter().map(|set| set.iter().map(|id| id.as_str()).collect::<String>());
+        names.collect::<Vec<_>>().join("+")
     }
 
     pub fn until_members(&mut self, names: &str, list: &str) -> Duration {
@@ -58,7 +44,7 @@ impl World {
     }
 }
 
-fn three() -> World {
+pub fn three() -> World {
     let mut world = World::new();
     world.start("abc", "abc");
     world.until_leader();
@@ -90,36 +76,27 @@ fn a_fresh_cluster_has_a_leader_as_soon_as_a_majority_is_there() {
 #[test]
 fn writes_reach_all_members_and_survive_a_power_cut() {
     let mut world = three();
-    world.write("a", assign("b", AssignmentReason::First)).unwrap();
-    world.write("b", assign("c", AssignmentReason::Order)).unwrap();
+    world.write("a", hand_over(ADDRESS, "b")).unwrap();
+    world.write("b", hand_over(ADDRESS, "c")).unwrap();
     world.write("c", ClusterCommand::SetCordon { node: id("b"), is_cordoned: true }).unwrap();
-    world.until_assigned("abc", "c");
+    world.until_handed_to("abc", "c");
     world.run(Duration::from_secs(1));
-    let history = world.agree("a").state().history.clone();
-    assert_eq!(
-        history[1].event,
-        HistoryEvent::Assigned {
-            address: ADDRESS,
-            from: Some(id("b")),
-            to: id("c"),
-            reason: AssignmentReason::Order,
-            others: Vec::new(),
-        }
-    );
+    let state = world.agree("a").state();
+    assert_eq!(state.cordoned, [id("b")].into());
     world.kill("abc");
     world.start("abc", "abc");
     for name in ["a", "b", "c"] {
         assert_eq!(
-            (world.assigned(name).as_deref(), world.members(name).as_str()),
+            (world.handed_to(name).as_deref(), world.members(name).as_str()),
             (Some("c"), "abc"),
             "before any election"
         );
-        assert_eq!(world.agree(name).state().history, history);
+        assert_eq!(world.agree(name).state(), state);
     }
     let (leader, took) = world.until_leader();
     assert!(took < Duration::from_secs(7), "{took:?}");
     world.until("it is settled", |w| w.agree(&leader).raft_status().leader.is_some());
-    assert!(world.write(&leader, assign("a", AssignmentReason::Order)).unwrap() >= 4);
+    assert!(world.write(&leader, hand_over(ADDRESS, "a")).unwrap() >= 4);
 }
 
 #[test]
@@ -129,9 +106,9 @@ fn a_lost_leader_is_replaced_and_comes_back_as_a_follower() {
     world.kill(&lost);
     let (leader, took) = world.until_leader();
     assert!(took < Duration::from_secs(7), "{took:?}");
-    world.write(&leader, assign("c", AssignmentReason::Silent)).unwrap();
+    world.write(&leader, hand_over(ADDRESS, "c")).unwrap();
     world.start(&lost, "abc");
-    world.until_assigned("abc", "c");
+    world.until_handed_to("abc", "c");
     assert_eq!(world.leader(), Some(leader));
 }
 
@@ -140,23 +117,17 @@ fn a_leader_without_a_majority_writes_nothing() {
     let mut world = three();
     let cut_off = world.leader().unwrap();
     world.cut(&cut_off);
-    let why = world.write(&cut_off, assign("a", AssignmentReason::Order)).unwrap_err();
+    let why = world.write(&cut_off, hand_over(ADDRESS, "a")).unwrap_err();
     assert!(why.contains("no majority has confirmed this within 5 s"), "{why}");
-    let newest = world
-        .agree(&cut_off)
-        .consensus_view()
-        .newest_assignments
-        .get(&ADDRESS)
-        .map(|newest| newest.to.to_string());
-    assert_eq!((world.assigned(&cut_off), newest.as_deref()), (None, Some("a")));
+    assert_eq!(world.handed_to(&cut_off), None);
     let find_leader = |world: &World| {
         let is_leader = |name: &&str| world.agree(name).raft_status().leading_term() > 0;
         ["a", "b", "c"].into_iter().filter(|name| *name != cut_off).find(is_leader)
     };
     world.until("the others have a leader", |world| find_leader(world).is_some());
-    world.write(find_leader(&world).unwrap(), assign("b", AssignmentReason::Order)).unwrap();
+    world.write(find_leader(&world).unwrap(), hand_over(ADDRESS, "b")).unwrap();
     world.cut("");
-    world.until_assigned("abc", "b");
+    world.until_handed_to("abc", "b");
 }
 
 #[test]
@@ -172,33 +143,33 @@ fn the_list_of_members_follows_the_configuration_one_voter_at_a_time() {
     let took = world.until_members("abcd", "abcd");
     assert!(
         took >= Duration::from_secs(5),
-        "a pause of 5/4 of the longest promise comes before a change: {took:?}"
+        "a pause of 5/4 of the longest lease comes before a change: {took:?}"
     );
     wanted(&world, "abcd", "abd");
     world.until_members("abd", "abd");
     world.kill("c");
-    world.write("d", assign("d", AssignmentReason::Order)).unwrap();
-    world.until_assigned("abd", "d");
+    world.write("d", hand_over(ADDRESS, "d")).unwrap();
+    world.until_handed_to("abd", "d");
 
     world.kill("d");
     world.wipe("d");
     world.start("d", "abd");
     assert_eq!(world.members("d"), "");
     world.until_members("abd", "abd");
-    world.until_assigned("abd", "d");
+    world.until_handed_to("abd", "d");
 }
 
 #[test]
 fn a_member_without_state_rejoins_if_the_list_never_changed() {
     let mut world = three();
-    world.write("a", assign("c", AssignmentReason::First)).unwrap();
+    world.write("a", hand_over(ADDRESS, "c")).unwrap();
     for name in ["a", "b", "c"] {
         world.kill(name);
         world.wipe(name);
         world.start(name, "abc");
         let took = world.until_members(name, "abc");
         assert!(took < Duration::from_secs(8), "{took:?}");
-        world.until_assigned("abc", "c");
+        world.until_handed_to("abc", "c");
     }
 }
 
@@ -210,13 +181,13 @@ fn a_member_without_state_can_vote_while_another_is_missing() {
         let mut world = World::new();
         world.start(members, members);
         let (leader, _) = world.until_leader();
-        world.write(&leader, assign("a", AssignmentReason::First)).unwrap();
+        world.write(&leader, hand_over(ADDRESS, "a")).unwrap();
         world.run(Duration::from_secs(1));
         world.kill(members);
         world.wipe(&back[1..]);
         world.start(back, members);
         world.until_leader();
-        world.until_assigned(back, "a");
+        world.until_handed_to(back, "a");
         world.until_members(back, members);
     }
 }
@@ -287,17 +258,15 @@ fn snapshots_update_members_that_were_away_for_long() {
     let leader = world.leader().unwrap();
     for number in 0..500 {
         let to = if number % 2 == 0 { "a" } else { "b" };
-        world.write(&leader, assign(to, AssignmentReason::Order)).unwrap();
+        world.write(&leader, hand_over(ADDRESS, to)).unwrap();
     }
     world.start(away, "abc");
-    world.until_assigned("abc", "b");
-    world.until("it has caught up", |w| {
-        w.agree(away).state().history == w.agree(&leader).state().history
-    });
+    world.until_handed_to("abc", "b");
+    world.until("it has caught up", |w| w.agree(away).state() == w.agree(&leader).state());
     world.kill("abc");
     world.start("abc", "abc");
     assert_eq!(
-        ["a", "b", "c"].map(|name| world.assigned(name)),
+        ["a", "b", "c"].map(|name| world.handed_to(name)),
         [(); 3].map(|()| Some("b".to_string()))
     );
 }

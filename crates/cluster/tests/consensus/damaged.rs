@@ -1,13 +1,13 @@
 //! Damaged frames. None may crash openraft or prevent the members from agreeing afterwards.
 //! openraft's debug assertions are enabled here.
 
-use crate::world::{Forge, World, id, ids};
+use crate::world::{ADDRESS, Forge, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::types::{
     AppendEntriesRequest, AppendEntriesResponse, LeaderId, LogId, Membership, NodeId, RaftRequest,
     SnapshotMeta, StoredMembership, Vote, VoteResponse,
 };
 use kube_vip_cluster::consensus::{
-    AssignmentReason, ClusterCommand, ClusterState, ConsensusRequest, ConsensusResponse,
+    ClusterCommand, ClusterState, ConsensusRequest, ConsensusResponse,
 };
 use kube_vip_common::encoding;
 use openraft::EntryPayload;
@@ -39,13 +39,7 @@ fn world() -> World {
 
 fn agree_on_more(world: &mut World) {
     let leader = world.until_leader().0;
-    let order = ClusterCommand::Assign {
-        addresses: vec!["10.0.0.1".parse().unwrap()],
-        to: id("a"),
-        run: 1,
-        reason: AssignmentReason::Order,
-    };
-    world.write(&leader, order).unwrap();
+    world.write(&leader, hand_over(ADDRESS, "a")).unwrap();
 }
 
 /// A simple random number generator. The same seed gives the same choices.

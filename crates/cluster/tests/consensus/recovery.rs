@@ -1,9 +1,7 @@
 //! Configurations, member lists and disks that change at a bad moment: what the members solve
 //! themselves, and what needs `kube-vip recover`.
 
-use crate::world::{World, id, ids};
-use kube_vip_cluster::consensus::{AssignmentReason, ClusterCommand, Consensus};
-use kube_vip_holds::EntryId;
+use crate::world::{World, hand_over, id, ids};
 use kube_vip_sys::runtime;
 use std::time::Duration;
 
@@ -14,21 +12,10 @@ fn configure(world: &World, names: &str, members: &str) {
         .for_each(|name| world.agree(name.as_str()).set_configured_members(ids(members)));
 }
 
-async fn assign(agree: Consensus, why: AssignmentReason) -> Result<EntryId, String> {
-    agree
-        .write_command(ClusterCommand::Assign {
-            addresses: vec!["192.168.0.12".parse().unwrap()],
-            to: id("a"),
-            run: 7,
-            reason: why,
-        })
-        .await
-}
-
-fn write(world: &mut World, why: AssignmentReason) {
+/// Writes a decision about the address that ends with this number.
+fn write(world: &mut World, number: u8) {
     let leader = world.until_leader().0;
-    let agree = world.agree(&leader);
-    world.on(&id(&leader), assign(agree, why)).unwrap();
+    world.write(&leader, hand_over([10, 0, 0, number].into(), "a")).unwrap();
 }
 
 /// Waits until all of these members use this list.
@@ -38,7 +25,7 @@ fn agree_on(world: &mut World, names: &str, list: &str) {
             w.members(name.as_str()) == list && w.leader().is_some()
         });
     }
-    write(world, AssignmentReason::Order);
+    write(world, 1);
 }
 
 fn begin(names: &str) -> World {
@@ -74,9 +61,11 @@ fn a_new_disk_gets_a_log_of_any_length() {
     let agree = world.agree(&leader);
     world.on(&id(&leader), async move {
         for _ in 0..42 {
-            let all: Vec<_> = (0..100)
-                .map(|_| runtime::spawn(assign(agree.clone(), AssignmentReason::Order)))
-                .collect();
+            let start_write = |number| {
+                let (agree, command) = (agree.clone(), hand_over([10, 0, 0, number].into(), "a"));
+                runtime::spawn(async move { agree.write_command(command).await })
+            };
+            let all: Vec<_> = (0..100).map(start_write).collect();
             for one in all {
                 one.await.unwrap().unwrap();
             }
@@ -126,15 +115,14 @@ fn two_of_three_lose_their_disks_after_the_list_has_changed() {
     let mut world = begin("abcd");
     configure(&world, "abcd", "abc");
     agree_on(&mut world, "abc", "abc");
+    write(&mut world, 2);
+    world.until("a has it", |w| w.agree("a").state().handovers.len() == 2);
     world.kill("abcd");
     world.wipe("b");
     world.wipe("c");
     world.start("abc", "abc");
     agree_on(&mut world, "abc", "abc");
-    assert!(
-        world.agree("b").state().history.iter().any(|change| change.unix_secs > 0),
-        "a's log went on"
-    );
+    world.until("a's log goes on", |w| w.agree("b").state().handovers.len() == 2);
 }
 
 /// c was away while a and b agreed on something. b has lost that, and has since agreed on more with
@@ -143,17 +131,15 @@ fn two_of_three_lose_their_disks_after_the_list_has_changed() {
 fn a_member_left_behind_by_the_majority_copies_its_log() {
     let mut world = begin("abc");
     world.kill("c");
-    write(&mut world, AssignmentReason::Silent);
-    write(&mut world, AssignmentReason::Silent);
+    write(&mut world, 2);
+    write(&mut world, 2);
     world.kill("ab");
     world.wipe("b");
     world.start("bc", "abc");
-    (0..8).for_each(|_| write(&mut world, AssignmentReason::First));
+    (0..8).for_each(|_| write(&mut world, 3));
     world.start("a", "abc");
     recover_from(&mut world, "a", "a");
-    world.until("a has the same past", |w| {
-        w.agree("a").state().history == w.agree("c").state().history
-    });
+    world.until("a has the same past", |w| w.agree("a").state() == w.agree("c").state());
     agree_on(&mut world, "abc", "abc");
     assert!(recover(&mut world, "a").unwrap_err().starts_with("nothing to recover"));
 }
@@ -162,12 +148,12 @@ fn a_member_left_behind_by_the_majority_copies_its_log() {
 #[test]
 fn a_log_from_before_a_disk_loss_is_distinguished_from_the_new_one() {
     let mut world = begin("abc");
-    (0..4).for_each(|_| write(&mut world, AssignmentReason::Silent));
+    (0..4).for_each(|_| write(&mut world, 2));
     world.kill("abc");
     world.wipe("a");
     world.wipe("c");
     world.start("ac", "abc");
-    write(&mut world, AssignmentReason::First);
+    write(&mut world, 3);
     world.start("b", "abc");
     // If b's term is higher, b is elected but the others reject its entries, so there is no leader.
     // If it continues with its log, the others may agree without it, and it must then copy their
@@ -179,8 +165,8 @@ fn a_log_from_before_a_disk_loss_is_distinguished_from_the_new_one() {
         }
     }
     agree_on(&mut world, "abc", "abc");
-    let history = |w: &World, name: &str| w.agree(name).state().history.clone();
+    let state = |w: &World, name: &str| w.agree(name).state();
     world.until("all have the same past", |w| {
-        history(w, "a") == history(w, "b") && history(w, "b") == history(w, "c")
+        state(w, "a") == state(w, "b") && state(w, "b") == state(w, "c")
     });
 }

@@ -1,10 +1,9 @@
 //! The state directory: openraft's own test suite, crashes, damaged files, and disks that fail.
 
-use crate::world::{Temp, World, id, ids};
+use crate::world::{ADDRESS, Temp, World, hand_over, id, ids};
+use kube_vip_cluster::consensus::runtime::SmolRuntime;
 use kube_vip_cluster::consensus::store::{RaftStore, SavedRaftState};
 use kube_vip_cluster::consensus::types::{LeaderId, LogEntry, LogId, TypeConfig, Vote};
-use kube_vip_cluster::consensus::{AssignmentReason, ClusterCommand};
-use kube_vip_sys::runtime::SmolRuntime;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -164,28 +163,15 @@ fn a_node_with_a_failing_disk_does_not_vote_until_it_works() {
         let mut world = World::new();
         world.start("abc", "abc");
         let (leader, _) = world.until_leader();
-        let address = "192.168.0.12".parse().unwrap();
-        let order = |to: &str| ClusterCommand::Assign {
-            addresses: vec![address],
-            to: id(to),
-            run: 1,
-            reason: AssignmentReason::Order,
-        };
+        let order = |to| hand_over(ADDRESS, to);
         world.write(&leader, order("a")).unwrap();
         limit_files("0");
         assert!(world.write(&leader, order("b")).is_err());
         world.until("nobody can write", |w| {
             ids("abc").iter().any(|id| !w.agree(id.as_str()).raft_status().is_disk_ok)
         });
-        let assigned = |w: &World, name: &str| {
-            w.agree(name)
-                .consensus_view()
-                .committed_assignments
-                .get(&address)
-                .map(|a| a.to.to_string())
-        };
         assert_eq!(
-            assigned(&world, &leader).as_deref(),
+            world.handed_to(&leader).as_deref(),
             Some("a"),
             "what was agreed on stays known"
         );
@@ -225,14 +211,12 @@ fn full_and_read_only_file_systems_are_reported_at_start_and_tolerated_later() {
             assert!(refusal().contains("remount"));
             lab::sh(&format!("mount -o remount,rw {mount}"));
             world.start("a", "a");
-            world.until("it has written its list", |w| {
-                w.agree("a").consensus_view().members.is_agreed()
-            });
+            world.until("it has written its list", |w| w.members("a") == "a");
             world.kill("a");
             // A memory card that has become read-only: the node starts and knows what was agreed.
             lab::sh(&format!("mount -o remount,ro {mount}"));
             world.start("a", "a");
-            assert!(world.agree("a").consensus_view().members.is_agreed());
+            assert_eq!(world.members("a"), "a");
             world.until("the disk refused", |w| !w.agree("a").raft_status().is_disk_ok);
             lab::sh(&format!("mount -o remount,rw {mount}"));
             world.until_leader();

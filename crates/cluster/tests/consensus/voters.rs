@@ -1,9 +1,7 @@
 //! Nodes that find each other: the leader chooses the voters, and the other nodes get the log.
 
-use crate::cluster::assign;
-use crate::world::{LOST_VOTER_TIMEOUT, World, ids};
-use kube_vip_cluster::consensus::faults::{VoterFault, inject_fault};
-use kube_vip_cluster::consensus::{AssignmentReason, ConfiguredNodes, VoterChoice};
+use crate::world::{ADDRESS, LOST_VOTER_TIMEOUT, World, hand_over, ids};
+use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use std::time::Duration;
 
 /// After this time, the leader has certainly noticed that a voter is silent.
@@ -24,8 +22,7 @@ impl World {
     }
 
     fn learners(&self, name: &str) -> String {
-        let members = &self.agree(name).consensus_view().members;
-        members.nonvoting.iter().map(|id| id.as_str()).collect()
+        self.agree(name).members().others.iter().map(|id| id.as_str()).collect()
     }
 }
 
@@ -47,8 +44,8 @@ fn up_to_five_nodes_vote_and_all_have_the_log() {
     world.start_with("cdb", &nodes);
     let (leader, took) = world.until_leader();
     assert!(took < Duration::from_secs(1), "{took:?}");
-    world.write(&leader, assign("f", AssignmentReason::First)).unwrap();
-    world.until_assigned("abcdefg", "f");
+    world.write(&leader, hand_over(ADDRESS, "f")).unwrap();
+    world.until_handed_to("abcdefg", "f");
     assert_eq!((world.members("f"), world.learners("f")), ("bcd".into(), "aefg".into()));
     world.until_members("abcdefg", "abcdg");
     assert_eq!(world.learners("f"), "ef");
@@ -78,18 +75,18 @@ fn a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote() {
     world.until_members("acd", "acd");
     world.kill("c");
     let (leader, _) = world.until_leader();
-    world.write(&leader, assign("d", AssignmentReason::First)).unwrap();
+    world.write(&leader, hand_over(ADDRESS, "d")).unwrap();
     let nodes = found("abcd", "abc", "abcd");
     world.start_with("bc", &nodes);
-    world.until_assigned("abcd", "d");
+    world.until_handed_to("abcd", "d");
     world.run(LONG_SILENCE);
     assert_eq!((world.members("b"), world.learners("b")), ("acd".into(), "b".into()));
 }
 
-/// A node that was restarted waits before it makes promises, and the holders need them as soon as it
-/// has a vote.
+/// A node that was restarted waits before it grants anything, and the holders need its grants as
+/// soon as it has a vote.
 #[test]
-fn a_new_voter_has_run_for_longer_than_any_promise_lasts() {
+fn a_new_voter_has_run_for_longer_than_any_lease() {
     let (mut world, nodes) = (World::new(), found("abc", "a", "abc"));
     world.start_with("a", &nodes);
     world.run(Duration::from_secs(20));
@@ -143,31 +140,4 @@ fn a_founder_that_lost_its_state_elects_no_outdated_leader() {
             world.until_members("abcd", "abd");
         }
     }
-}
-
-/// Each of these tests breaks one rule, and passes if a test above then fails with this text.
-macro_rules! needed {
-    ($($name:ident: $fault:ident, $test:ident, $text:literal;)*) => {$(
-        #[test]
-        #[should_panic(expected = $text)]
-        fn $name() {
-            inject_fault(Some(VoterFault::$fault));
-            $test();
-        }
-    )*};
-}
-
-needed! {
-    rule_most_voters_decide: LeaderDecidesAlone,
-        what_only_the_leader_has_found_changes_nothing, "the others have found all nodes";
-    rule_a_silent_voter_goes_first: SuccessorFirst,
-        a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote, "needs the successor";
-    rule_a_voter_may_restart: ReplaceAtOnce,
-        a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote, "it may only restart";
-    rule_silence_removes_no_vote: ShrinkBySilence,
-        silence_alone_never_reduces_the_number_of_votes, "c is only silent";
-    rule_a_new_voter_can_promise: VoteDuringQuietStart,
-        a_new_voter_has_run_for_longer_than_any_promise_lasts, "it votes after";
-    rule_a_vote_needs_the_log: VoteWithoutLog,
-        a_founder_that_lost_its_state_elects_no_outdated_leader, "abd";
 }

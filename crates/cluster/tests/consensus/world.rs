@@ -2,17 +2,18 @@
 //! through memory.
 
 use kube_vip_cluster::consensus::{
-    ConfiguredNodes, Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings,
-    ConsensusTransport,
+    ClusterCommand, ConfiguredNodes, Consensus, ConsensusRequest, ConsensusResponse,
+    ConsensusSettings, ConsensusTransport,
 };
 use kube_vip_common::encoding;
-use kube_vip_holds::NodeId;
+use kube_vip_holds::{NodeId, RunId};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, BlockingJob, LocalFuture, RuntimeEnv, enter_env};
 use smol::LocalExecutor;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -58,6 +59,12 @@ pub fn id(name: &str) -> NodeId {
 /// Converts e.g. `"abc"` to the ids of the members a, b and c.
 pub fn ids(names: &str) -> Vec<NodeId> {
     names.chars().map(|name| id(&name.to_string())).collect()
+}
+
+pub const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 0, 12));
+
+pub fn hand_over(address: IpAddr, to: &str) -> ClusterCommand {
+    ClusterCommand::HandOver { address, to: RunId([7, 7]), node: id(to), ordered_by: id("a") }
 }
 
 #[derive(Default)]
@@ -235,7 +242,7 @@ impl World {
                 me: me.clone(),
                 members: members.clone(),
                 state_dir: self.state_dir(&me),
-                max_promise: Duration::from_secs(4),
+                longest_lease: Duration::from_secs(4),
                 lost_voter_timeout: LOST_VOTER_TIMEOUT,
             };
             let link = Rc::new(Link { net: self.net.clone(), me: me.clone() });

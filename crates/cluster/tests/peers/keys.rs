@@ -1,13 +1,12 @@
 //! Nodes with a secret, and attackers: some use a node's own address, others sit between two nodes.
 
-use crate::recorder::{id, question, spec};
-use crate::virtual_time::{LEASE, MEMBERS, Node, hosts, until_heard};
+use crate::recorder::{greeting, id, note, plain_frame, spec};
+use crate::virtual_time::{LEASE, MEMBERS, Node, cluster, hosts, start, until_heard};
 use crate::world::{Host, Port, World};
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest};
-use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
-use kube_vip_cluster::peers::{PeerHello, PeerStream, PeerTransport};
+use kube_vip_cluster::peers::frame::{FrameBody, PREAMBLE};
+use kube_vip_cluster::peers::{PeerStream, PeerTransport, Route};
 use kube_vip_common::secret::ClusterSecret;
-use kube_vip_holds::SenderInfo;
 use kube_vip_sys::runtime::spawn;
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -19,24 +18,18 @@ const OTHER: ClusterSecret = ClusterSecret::new([2; 32]);
 const A: IpAddr = MEMBERS[0].1;
 const B: IpAddr = MEMBERS[1].1;
 
-fn start(world: &Rc<World>, secrets: [&[ClusterSecret]; 3]) -> [Node; 3] {
-    [0, 1, 2].map(|me| Node::start_with(world, me, me as u64 + 1, secrets[me]))
-}
-
-fn cluster(world: &Rc<World>, secrets: &[ClusterSecret]) -> [Node; 3] {
-    let nodes = start(world, [secrets; 3]);
-    world.run(&hosts(nodes.each_ref()), || nodes.iter().all(|node| node.problems() == 0));
-    nodes
-}
-
-/// Another program with b's address connects to a and sends these messages. Returns what it
-/// receives.
-fn pose_as_b(world: &Rc<World>, nodes: &[Node; 3], sender: Vec<Vec<u8>>) -> Vec<u8> {
+/// Another program connects from a node's address and sends these messages. Returns what it receives.
+fn pose(
+    world: &Rc<World>,
+    nodes: &[Node; 3],
+    (from, to): (IpAddr, IpAddr),
+    sender: Vec<Vec<u8>>,
+) -> Vec<u8> {
     let (host, heard) = (world.host(), Rc::new(RefCell::new(Vec::new())));
-    let (into, port) = (heard.clone(), Port::stolen(world, B));
+    let (into, port) = (heard.clone(), Port::stolen(world, from));
     host.inside(|| {
         spawn(async move {
-            let Ok(stream) = port.connect((A, 10000).into()).await else { return };
+            let Ok(stream) = port.connect((to, 10000).into()).await else { return };
             for part in sender {
                 let _ = stream.write(&part).await;
             }
@@ -53,80 +46,54 @@ fn pose_as_b(world: &Rc<World>, nodes: &[Node; 3], sender: Vec<Vec<u8>>) -> Vec<
 
 /// Returns the first message from b to a if there is no secret.
 fn greeting_of_b() -> Vec<u8> {
-    let spec = spec("b", &MEMBERS, LEASE);
-    let mut bytes = [&PREAMBLE[..], &[0; 32]].concat();
-    let sender = SenderInfo { run: 666, ..SenderInfo::default() };
-    assert!(frame::append_frame(
-        &mut bytes,
-        None,
-        &sender,
-        &FrameBody::Hello(PeerHello::new(&spec, &spec.members, &id("a")))
-    ));
-    bytes
+    greeting(&spec("b", &MEMBERS, LEASE), "a")
 }
 
 fn assert_undisturbed(world: &Rc<World>, nodes: &[Node; 3]) {
     let all = hosts(nodes.each_ref());
     assert_eq!(nodes.each_ref().map(Node::problems), [0; 3]);
-    assert_eq!(
-        until_heard(world, &nodes[1], &nodes[0], &all),
-        Duration::from_millis(1),
-        "the connection of b is the old one"
-    );
+    until_heard(world, &nodes[1], &nodes[0], &all);
+    assert!(!nodes[0].has_heard("b disconnected"), "the connection of b is the old one");
 }
 
 #[test]
 fn a_nodes_address_is_useless_without_the_secret() {
     let world = Rc::new(World::default());
     let nodes = cluster(&world, &[ONE]);
-    let mut harmful = greeting_of_b();
-    assert!(frame::append_frame(
-        &mut harmful,
-        None,
-        &SenderInfo::default(),
-        &FrameBody::Message(question(666))
-    ));
+    let harmful = [greeting_of_b(), plain_frame(FrameBody::Message(note(666)))].concat();
     for attempt in [
         harmful.clone(),
         [&harmful[..40], &[0, 0, 16, 0], &[0xff; 4096]].concat(),
         harmful[..40].to_vec(),
     ] {
-        let heard = pose_as_b(&world, &nodes, vec![attempt]);
+        let heard = pose(&world, &nodes, (B, A), vec![attempt]);
         assert_eq!(heard.len(), 4 + 32 + 16, "a random number and a name that says nothing");
     }
-    let heard =
-        |nodes: &[Node; 3]| nodes[0].heard.borrow().iter().any(|(_, heard)| heard.contains("666"));
+    let heard = |nodes: &[Node; 3]| nodes[0].has_heard("b note 666");
     assert!(!heard(&nodes));
     assert_undisturbed(&world, &nodes);
 
     let world = Rc::new(World::default());
     let open = cluster(&world, &[]);
-    pose_as_b(&world, &open, vec![harmful]);
+    pose(&world, &open, (B, A), vec![harmful]);
     assert!(heard(&open), "without a secret the address is all that counts");
 }
 
-/// Records what b sends to a and sends it again. Returns true if a accepts the same question twice.
+/// Records what a sends to b and sends it again. Returns true if b accepts the same note twice.
 fn can_be_replayed(secrets: &[ClusterSecret]) -> bool {
     let world = Rc::new(World::default());
     let nodes = cluster(&world, secrets);
-    nodes[1].send_question("a", 7);
-    world.run(&hosts(nodes.each_ref()), || nodes[0].has_heard("b question 7"));
-    let all = world.writes.take();
-    let call = all
-        .iter()
-        .rfind(|(from, to, bytes, _)| (*from, *to) == (B, A) && bytes.starts_with(&PREAMBLE));
-    let call = call.expect("b calls a").3;
-    let said = all
-        .into_iter()
-        .filter(|(from, .., on)| (*from, *on) == (B, call))
-        .map(|(_, _, bytes, _)| bytes)
-        .collect();
-    pose_as_b(&world, &nodes, said);
-    let heard = nodes[0].heard.borrow().iter().filter(|(_, heard)| heard == "b question 7").count();
+    nodes[0].send_note("b", 7);
+    world.run(&hosts(nodes.each_ref()), || nodes[1].has_heard("a note 7"));
+    let mut writes = world.writes.take();
+    let connection = writes.last().expect("the note").3;
+    writes.retain(|(from, .., on)| (*from, *on) == (A, connection));
+    assert!(writes[0].2.starts_with(&PREAMBLE), "a has called b");
+    pose(&world, &nodes, (A, B), writes.into_iter().map(|(_, _, bytes, _)| bytes).collect());
     if !secrets.is_empty() {
         assert_undisturbed(&world, &nodes);
     }
-    heard > 1
+    nodes[1].count("a note 7") > 1
 }
 
 #[test]
@@ -156,7 +123,7 @@ fn an_attacker_in_the_middle_can_only_break_the_connection() {
     ];
     for (what, change) in changes {
         let change = Rc::new(change);
-        for nth in 0..6 {
+        for nth in 0..8 {
             let world = Rc::new(World::default());
             let (seen, change) = (Cell::new(0), change.clone());
             let meddle = move |from, to, bytes: Vec<u8>| {
@@ -168,18 +135,20 @@ fn an_attacker_in_the_middle_can_only_break_the_connection() {
             let nodes = start(&world, [&[ONE]; 3]);
             let all = hosts(nodes.each_ref());
             for number in 0..20 {
-                nodes[1].send_question("a", number);
+                nodes[1].send_note("a", number);
                 world.run_for(&all, LEASE / 5);
             }
-            world.run(&all, || nodes.iter().all(|node| node.problems() == 0));
+            world.run_for(&all, LEASE * 4);
+            nodes[1].send_note("a", 20);
+            world.run_for(&all, LEASE);
             let heard = nodes[0].heard.borrow();
-            let questions: Vec<u64> = heard
+            let notes: Vec<u64> = heard
                 .iter()
-                .filter_map(|(_, heard)| heard.strip_prefix("b question ")?.parse().ok())
+                .filter_map(|heard| heard.strip_prefix("b note ")?.parse().ok())
                 .collect();
             assert!(
-                questions.is_sorted_by(|one, next| one < next) && questions.ends_with(&[19]),
-                "{what}, {nth}: {questions:?}"
+                notes.is_sorted_by(|one, next| one < next) && notes.ends_with(&[20]),
+                "{what}, {nth}: {notes:?}"
             );
         }
     }
@@ -191,7 +160,7 @@ fn different_and_missing_secrets_are_reported_on_both_nodes() {
     let nodes = start(&world, [&[ONE], &[OTHER], &[]]);
     world.run_for(&hosts(nodes.each_ref()), Duration::from_secs(5));
     let why = |node: usize, of: &str| {
-        let peers = nodes[node].links.peers();
+        let peers = nodes[node].peers();
         peers
             .into_iter()
             .find(|peer| peer.id == id(of))
@@ -221,7 +190,7 @@ fn a_secret_is_replaced_without_a_pause() {
     let all: [&Rc<Host>; 3] = hosts(nodes.each_ref());
     for secrets in [vec![ONE, OTHER], vec![OTHER]] {
         for node in &nodes {
-            node.host.inside(|| node.links.set_secrets(secrets.clone()));
+            node.configure(|settings| settings.secrets = secrets.clone());
             for (from, to) in [(0, 1), (1, 2), (2, 0)] {
                 let took = until_heard(&world, &nodes[from], &nodes[to], &all);
                 assert!(took <= Duration::from_millis(50), "{took:?}");
@@ -243,12 +212,12 @@ fn a_handshake_fails_if_its_secret_is_removed_meanwhile() {
             let nodes = start(&world, [&old; 3]);
             let all = hosts(nodes.each_ref());
             world.run_for(&all, Duration::from_micros(micros));
-            nodes[0].host.inside(|| nodes[0].links.set_secrets(new.clone()));
+            nodes[0].configure(|settings| settings.secrets = new.clone());
             world.run_for(&all, Duration::from_secs(1));
-            nodes[0].send_question("b", 7);
-            nodes[1].send_question("a", 7);
+            nodes[0].send_note("b", 7);
+            nodes[1].send_note("a", 7);
             world.run_for(&all, Duration::from_millis(10));
-            let heard = [nodes[0].has_heard("b question 7"), nodes[1].has_heard("a question 7")];
+            let heard = [nodes[0].has_heard("b note 7"), nodes[1].has_heard("a note 7")];
             assert_eq!(heard, [false; 2], "the secret went after {micros} µs");
         }
     }
@@ -262,17 +231,12 @@ fn reconnecting_does_not_allow_more_requests_at_once() {
     for number in 0..100 {
         let never_answered =
             ConsensusRequest::Write(ClusterCommand::SetCordon { node: id("a"), is_cordoned: true });
-        assert!(frame::append_frame(
-            &mut asks,
-            None,
-            &SenderInfo::default(),
-            &FrameBody::Request(number, never_answered)
-        ));
+        asks.extend(plain_frame(FrameBody::Request(number, never_answered.into())));
     }
     for _ in 0..5 {
-        pose_as_b(&world, &nodes, vec![asks.clone()]);
+        pose(&world, &nodes, (B, A), vec![asks.clone()]);
     }
-    let asked = nodes[0].heard.borrow().iter().filter(|(_, heard)| heard == "b asks").count();
+    let asked = nodes[0].count("b asks");
     assert!((1..=16).contains(&asked), "{asked}");
 }
 
@@ -294,4 +258,68 @@ fn a_flood_of_connections_is_accepted_slowly() {
     let [a, b, c] = hosts(nodes.each_ref());
     world.run_for(&[a, b, c, &flood], Duration::from_millis(2100));
     assert!((1..500).contains(&ended.get()), "{} were let in within 100 ms", ended.get());
+}
+
+/// Sends a datagram to a. Returns what a makes of it.
+fn inject(world: &World, nodes: &[Node; 3], from: IpAddr, datagram: &[u8]) -> Vec<String> {
+    nodes[0].heard.take();
+    world.send_datagram(from, A, datagram);
+    world.run_for(&hosts(nodes.each_ref()), Duration::from_millis(2));
+    nodes[0].heard.take()
+}
+
+/// Returns a datagram that one node has sent to another.
+fn record_datagram(world: &World, nodes: &[Node; 3], from: usize, to: &str) -> Vec<u8> {
+    nodes[from].send_datagram(to, 7);
+    world.run_for(&hosts(nodes.each_ref()), Duration::from_millis(1));
+    world.last_datagram.take()
+}
+
+#[test]
+fn forged_datagrams_are_ignored() {
+    let world = Rc::new(World::default());
+    let nodes = cluster(&world, &[ONE]);
+    let good = record_datagram(&world, &nodes, 1, "a");
+    assert_eq!(inject(&world, &nodes, B, &good), ["b ack 7 by Datagram"]);
+    let from_a = record_datagram(&world, &nodes, 0, "b");
+    let mut forged = vec![
+        (MEMBERS[2].1, good.clone()),
+        (B, record_datagram(&world, &nodes, 1, "c")),
+        (B, [&good[..8], &from_a[8..]].concat()), // sent back
+        (B, [&good[..8], &good[24..]].concat()),  // without its tag
+    ];
+    forged.extend((0..good.len()).map(|length| (B, good[..length].to_vec())));
+    for bit in 0..good.len() * 8 {
+        let mut flipped = good.clone();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        forged.push((B, flipped));
+    }
+    for (from, datagram) in forged {
+        let heard = inject(&world, &nodes, from, &datagram);
+        assert!(heard.is_empty(), "a forged datagram counts: {datagram:?} from {from}");
+    }
+}
+
+#[test]
+fn a_datagram_from_an_earlier_connection_is_ignored() {
+    let world = Rc::new(World::default());
+    let nodes = cluster(&world, &[ONE]);
+    let old = record_datagram(&world, &nodes, 1, "a");
+    nodes[1].configure(|settings| drop(settings.members.remove(0)));
+    nodes[1].configure(|_| {});
+    world.run_for(&hosts(nodes.each_ref()), LEASE);
+    assert_eq!(inject(&world, &nodes, B, &old), [""; 0]);
+    let new = record_datagram(&world, &nodes, 1, "a");
+    assert_eq!(inject(&world, &nodes, B, &new), ["b ack 7 by Datagram"]);
+}
+
+/// Anybody can repeat a datagram, and a repeated return would end a later grant.
+#[test]
+fn only_heartbeats_and_their_acknowledgements_count_as_datagrams() {
+    let world = Rc::new(World::default());
+    let nodes = cluster(&world, &[ONE]);
+    nodes[1].host.inside(|| nodes[1].links.send(&id("a"), note(1), Route::Datagram));
+    nodes[1].send_datagram("a", 2);
+    world.run_for(&hosts(nodes.each_ref()), LEASE);
+    assert_eq!(nodes[0].heard.take(), ["b ack 2 by Datagram"], "another datagram counts");
 }

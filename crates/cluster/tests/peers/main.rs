@@ -1,5 +1,5 @@
 //! Connections between nodes: over real sockets (`tcp`), and on a virtual clock over a simulated
-//! network that can be cut (`virtual_time`) or has an attacker in the middle (`keys`).
+//! network that can be cut (`virtual_time`) or has an attacker (`keys`).
 
 mod keys;
 mod recorder;

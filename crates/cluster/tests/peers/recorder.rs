@@ -1,33 +1,62 @@
 //! A node that only listens and replies.
 
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusResponse};
-use kube_vip_cluster::peers::{MemberAddress, PeerHandler, PeerNetworkSettings};
-use kube_vip_holds::{HoldMessage, NodeId, QuietReply, ReleaseProof, SenderInfo};
-use kube_vip_sys::clock::Instant;
+use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
+use kube_vip_cluster::peers::{
+    MemberAddress, PeerEvent, PeerHandler, PeerHello, PeerMessage, PeerNetworkSettings,
+};
+use kube_vip_holds::{Ack, CandidateMessage, Instant, NodeId, RunId, SessionId};
 use kube_vip_sys::runtime::LocalFuture;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// Passes on a description of everything that it receives.
+/// Passes on a description of everything that it receives, and checks the order of events.
 pub struct Recorder<T> {
-    pub sender: SenderInfo,
-    pub on_event: T,
+    has_no_log: bool,
+    connected: RefCell<BTreeSet<NodeId>>,
+    record: T,
+}
+
+impl<T: Fn(String)> Recorder<T> {
+    pub fn new(has_no_log: bool, record: T) -> Self {
+        Self { has_no_log, connected: RefCell::default(), record }
+    }
 }
 
 impl<T: Fn(String)> PeerHandler for Recorder<T> {
-    fn sender_info(&self) -> SenderInfo {
-        self.sender.clone()
+    fn on_event(&self, peer: &NodeId, event: PeerEvent) {
+        let mut connected = self.connected.borrow_mut();
+        assert_eq!(connected.contains(peer), event != PeerEvent::Connected, "{peer}: {event:?}");
+        (self.record)(match event {
+            PeerEvent::Connected => {
+                connected.insert(peer.clone());
+                format!("{peer} connected")
+            }
+            PeerEvent::Disconnected => {
+                connected.remove(peer);
+                format!("{peer} disconnected")
+            }
+            PeerEvent::Message(
+                PeerMessage::Candidate(CandidateMessage::Return { session, .. }),
+                _,
+            ) => {
+                format!("{peer} note {}", session.0)
+            }
+            PeerEvent::Message(PeerMessage::Ack(ack), route) => {
+                format!("{peer} ack {} by {route:?}", ack.token)
+            }
+            PeerEvent::Message(..) => format!("{peer} other"),
+        });
     }
 
-    fn on_frame(&self, from: &NodeId, sender: SenderInfo, message: Option<HoldMessage>) {
-        (self.on_event)(match message {
-            None => format!("{from} run {}", sender.run),
-            Some(HoldMessage::QuietQuestion(at)) => format!("{from} question {}", at.as_nanos()),
-            Some(HoldMessage::QuietReply(answer)) => {
-                format!("{from} answer {}", answer.asked_at.as_nanos())
-            }
-            Some(_) => format!("{from} other"),
-        });
+    fn on_exit(&self, run: RunId) {
+        (self.record)(format!("exit of {run:?}"));
+    }
+
+    fn has_no_log(&self) -> bool {
+        self.has_no_log
     }
 
     /// Doesn't reply to a cordon request.
@@ -36,7 +65,7 @@ impl<T: Fn(String)> PeerHandler for Recorder<T> {
         from: &NodeId,
         request: ConsensusRequest,
     ) -> LocalFuture<ConsensusResponse> {
-        (self.on_event)(format!("{from} asks"));
+        (self.record)(format!("{from} asks"));
         match request {
             ConsensusRequest::Write(ClusterCommand::SetCordon { .. }) => {
                 Box::pin(std::future::pending())
@@ -44,27 +73,33 @@ impl<T: Fn(String)> PeerHandler for Recorder<T> {
             _ => Box::pin(async { ConsensusResponse::DifferentMembers }),
         }
     }
-
-    fn on_release_proof(&self, release: &ReleaseProof) {
-        (self.on_event)(format!("release {}", release.hold.number));
-    }
 }
 
 pub fn id(name: &str) -> NodeId {
     NodeId::new(name).expect("a name")
 }
 
-pub fn question(number: u64) -> HoldMessage {
-    HoldMessage::QuietQuestion(Instant::from_nanos(number))
+/// A message that needs the connection.
+pub fn note(number: u64) -> PeerMessage {
+    let (address, session) = ([10, 0, 0, 100].into(), SessionId(number));
+    PeerMessage::Candidate(CandidateMessage::Return { address, session })
 }
 
-pub fn answer(number: u64) -> HoldMessage {
-    HoldMessage::QuietReply(QuietReply {
-        asked_at: Instant::from_nanos(number),
-        is_blank: false,
-        founders_fingerprint: 0,
-        blank_runs_fingerprint: 0,
-    })
+/// A message that may be a datagram.
+pub fn ack(number: u64) -> PeerMessage {
+    let (session, sent_at, lease) = (SessionId(1), Instant::default(), Duration::ZERO);
+    PeerMessage::Ack(Ack { session, sent_at, lease, token: number })
+}
+
+/// Returns a frame of a node without a secret.
+pub fn plain_frame(body: FrameBody) -> Vec<u8> {
+    frame::make_frame(None, &frame::encode_payload(&[body]).expect("it is short"))
+}
+
+/// Returns what such a node sends first when it connects.
+pub fn greeting(from: &PeerNetworkSettings, to: &str) -> Vec<u8> {
+    let hello = plain_frame(FrameBody::Hello(PeerHello::new(from, &id(to), false)));
+    [&PREAMBLE[..], &[0; 32], &hello].concat()
 }
 
 pub fn spec(me: &str, members: &[(&str, IpAddr)], lease: Duration) -> PeerNetworkSettings {
@@ -74,10 +109,9 @@ pub fn spec(me: &str, members: &[(&str, IpAddr)], lease: Duration) -> PeerNetwor
     PeerNetworkSettings {
         me: id(me),
         members: members.collect(),
-        heartbeat: lease / 5,
+        run: RunId([666, 0]),
         lease,
         are_members_listed: true,
-        is_timing_agreed: false,
         secrets: Vec::new(),
     }
 }

@@ -1,11 +1,10 @@
 //! Real sockets on loopback addresses. Each node has its own thread.
 
-use crate::recorder::{Recorder, answer, id, question, spec};
+use crate::recorder::{Recorder, ack, greeting, id, note, spec};
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest, ConsensusTransport};
-use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
-use kube_vip_cluster::peers::{PeerHello, PeerNetwork};
-use kube_vip_holds::release_proof::ReleaseKey;
-use kube_vip_holds::{HoldId, HoldMessage, SenderInfo};
+use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerNetworkSettings, PeerSockets, Route};
+use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_holds::RunId;
 use kube_vip_sys::reactor;
 use kube_vip_sys::runtime::{enter_env, real_env};
 use smol::LocalExecutor;
@@ -13,13 +12,14 @@ use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::sync::{Mutex, Once};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-const LEASE: Duration = Duration::from_millis(250);
+/// So long that no connection times out on a busy machine.
+const LEASE: Duration = Duration::from_secs(3);
 const LONG: Duration = Duration::from_secs(20);
 
 type Job = Box<dyn FnOnce(&Rc<PeerNetwork>) + Send>;
@@ -39,13 +39,15 @@ impl Node {
         let thread = std::thread::spawn(move || {
             let executor = Rc::new(LocalExecutor::new());
             let _entered = enter_env(real_env(executor.clone()));
-            let sender =
-                SenderInfo { run: kube_vip_sys::runtime::random_u64(), ..SenderInfo::default() };
+            let run = RunId([kube_vip_sys::runtime::random_u64(), 0]);
+            let settings = PeerNetworkSettings { run, ..spec(me, &members, LEASE) };
+            let own = members.iter().find(|(name, _)| *name == me).expect("it is a member");
             let listens = events.clone();
-            let recorder = Recorder { sender, on_event: move |what| drop(events.send(what)) };
+            let recorder = Recorder::new(false, move |what| drop(events.send(what)));
             let work = async {
-                let links = PeerNetwork::start(spec(me, &members, LEASE), Rc::new(recorder))
-                    .expect("the address is free");
+                let sockets =
+                    PeerSockets::open((own.1, 10000).into()).expect("the address is free");
+                let links = PeerNetwork::start(sockets, settings, Rc::new(recorder));
                 let _ = listens.send("listens".to_owned());
                 while let Ok(job) = todo.recv().await {
                     job(&links);
@@ -62,8 +64,8 @@ impl Node {
         self.jobs.as_ref().expect("it runs").send_blocking(Box::new(job)).expect("it runs");
     }
 
-    fn send(&self, to: &'static str, message: fn(u64) -> HoldMessage, number: u64) {
-        self.run(move |links| links.send(&id(to), message(number)));
+    fn send_note(&self, to: &'static str, number: u64) {
+        self.run(move |links| links.send(&id(to), note(number), Route::Connection));
     }
 
     /// Waits until it receives something that begins with `what`.
@@ -78,6 +80,24 @@ impl Node {
             if heard.starts_with(what) {
                 return;
             }
+        }
+    }
+}
+
+/// Waits until messages arrive in both directions. If both nodes connect at once, one connection is
+/// replaced and loses what was sent.
+fn talk(one: (&'static str, &Node), other: (&'static str, &Node)) {
+    static NUMBERS: AtomicU64 = AtomicU64::new(0);
+    for ((name, from), (to_name, to)) in [(one, other), (other, one), (one, other)] {
+        let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+        let (end, wanted) = (std::time::Instant::now() + LONG, format!("{name} note {number}"));
+        loop {
+            from.send_note(to_name, number);
+            if std::iter::from_fn(|| to.heard.recv_timeout(LEASE / 100).ok()).any(|it| it == wanted)
+            {
+                break;
+            }
+            assert!(std::time::Instant::now() < end, "{name} never reaches {to_name}");
         }
     }
 }
@@ -118,18 +138,6 @@ fn read_all(mut stream: TcpStream) -> Vec<u8> {
     }
 }
 
-fn greeting(me: &'static str, to: &str, members: &[(&'static str, IpAddr)]) -> Vec<u8> {
-    let spec = spec(me, members, LEASE);
-    let mut bytes = [&PREAMBLE[..], &[0; 32]].concat();
-    assert!(frame::append_frame(
-        &mut bytes,
-        None,
-        &SenderInfo::default(),
-        &FrameBody::Hello(PeerHello::new(&spec, &spec.members, &id(to)))
-    ));
-    bytes
-}
-
 /// Everything logged by this process.
 static LINES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
@@ -165,11 +173,9 @@ fn messages_requests_and_notices_arrive() {
     let members = [("a", a), ("b", b), ("c", c)];
     let one = Node::start("a", &members);
     let other = Node::start("b", &members);
-    one.wait_for_event("b run");
-    one.send("b", question, 1);
-    other.wait_for_event("a question 1");
-    other.send("a", answer, 1);
-    one.wait_for_event("b answer 1");
+    talk(("a", &one), ("b", &other));
+    other.run(|links| links.send(&id("a"), ack(1), Route::Datagram));
+    one.wait_for_event("b ack 1 by Datagram");
 
     let (events, told) = mpsc::channel();
     for (to, answers) in [("b", false), ("b", true), ("c", true)] {
@@ -199,13 +205,12 @@ fn messages_requests_and_notices_arrive() {
         ]
     );
 
-    let hold = HoldId { node: 1, run: 2, number: 3 };
-    let notice = ReleaseKey::from_bytes([1; 32]).prove_release(a, hold).encode();
-    for (from, bytes) in [(a, &notice[..]), (b, &notice[1..]), (b, &notice)] {
-        let socket = UdpSocket::bind((from, 0)).expect("an own address");
+    let secret = ExitSecret([1; 32]);
+    let socket = UdpSocket::bind((b, 0)).expect("an own address");
+    for bytes in [&secret.notice()[1..], &secret.notice()] {
         socket.send_to(bytes, (a, 10000)).expect("sent");
     }
-    one.wait_for_event("release 3");
+    one.wait_for_event(&format!("exit of {:?}", secret.run()));
 }
 
 #[test]
@@ -213,15 +218,8 @@ fn a_node_that_returns_is_connected_again() {
     let [a, b] = addresses();
     let members = [("a", a), ("b", b)];
     let one = Node::start("a", &members);
-    for round in 0..5 {
-        let started = std::time::Instant::now();
-        let other = Node::start("b", &members);
-        other.wait_for_event("a run");
-        other.send("a", question, round);
-        one.wait_for_event(&format!("b question {round}"));
-        one.send("b", question, round);
-        other.wait_for_event(&format!("a question {round}"));
-        println!("talking after {:?}", started.elapsed());
+    for _ in 0..5 {
+        talk(("a", &one), ("b", &Node::start("b", &members)));
     }
 }
 
@@ -235,9 +233,7 @@ fn idle_connections_of_strangers_do_not_block_peers() {
         held.push(dial(from, a));
     }
     let other = Node::start("b", &members);
-    other.wait_for_event("a run"); // a replied to b's own connection, or connected to b
-    other.send("a", question, 1);
-    one.wait_for_event("b question 1");
+    talk(("a", &one), ("b", &other));
     for stream in held {
         assert_eq!(read_all(stream), b"", "who says nothing is told nothing");
     }
@@ -252,7 +248,7 @@ fn refused_connections_get_a_reason_that_is_logged_once() {
     let why = format!("\"x\" at {stranger} is not in the configuration");
     for _ in 0..3 {
         let mut stranger = dial(stranger, a);
-        stranger.write_all(&greeting("x", "a", &members)).expect("sent");
+        stranger.write_all(&greeting(&spec("x", &members, LEASE), "a")).expect("sent");
         // The first message of a node without a secret.
         let offer = [&[0, 0, 0, 32][..], &[0; 32]].concat();
         let answer = read_all(stranger);
@@ -298,7 +294,7 @@ fn a_peer_with_ever_new_errors_is_logged_only_a_few_times() {
     let [a, b] = addresses();
     let peer = TcpListener::bind((b, 10000)).expect("an own address");
     let _one = Node::start("a", &[("a", a), ("b", b)]);
-    for n in 0..20 {
+    for n in 0..12 {
         let (mut stream, _) = peer.accept().expect("it calls again");
         stream.write_all(&[0, 0xff, 0, n]).expect("sent");
         read_all(stream);
@@ -313,23 +309,15 @@ fn a_peer_that_does_not_read_is_disconnected_and_blocks_nobody() {
     let members = [("a", a), ("b", b), ("c", c)];
     let one = Node::start("a", &members);
     let third = Node::start("c", &members);
-    one.wait_for_event("c run"); // it is connected to a peer that it has heard from
+    talk(("a", &one), ("c", &third));
     let mut deaf = dial(b, a);
-    deaf.write_all(&greeting("b", "a", &members)).expect("sent");
-    one.wait_for_event("b run");
+    deaf.write_all(&greeting(&spec("b", &members, LEASE), "a")).expect("sent");
+    one.wait_for_event("b connected");
     one.run(|links| {
-        let release =
-            ReleaseKey::from_bytes([1; 32]).prove_release([10, 0, 0, 1].into(), HoldId::default());
-        for _ in 0..10_000 {
-            links.send(&id("b"), HoldMessage::ReleaseProofs(vec![release; 500]));
-        }
+        (0..200_000).for_each(|_| links.send(&id("b"), PeerMessage::Unknown, Route::Connection));
     });
-    one.send("c", question, 1);
-    third.wait_for_event("a question 1");
-    let left = read_all(deaf);
-    assert!(left.len() < 8 << 20, "{} bytes were queued", left.len());
-    let other = Node::start("b", &members);
-    one.wait_for_event("b run");
-    one.send("b", question, 2);
-    other.wait_for_event("a question 2");
+    one.wait_for_event("b disconnected");
+    assert!(read_all(deaf).len() < 100, "the queue was sent");
+    talk(("a", &one), ("c", &third));
+    talk(("a", &one), ("b", &Node::start("b", &members)));
 }

@@ -1,12 +1,12 @@
 //! Measures exactly how long things take and how much is sent, on a virtual clock.
 
-use crate::recorder::{Recorder, answer, id, question, spec};
-use crate::world::{Host, Port, World};
-use kube_vip_cluster::peers::{PeerNetwork, PeerNetworkSettings};
+use crate::recorder::{Recorder, ack, id, note, spec};
+use crate::world::{Host, Port, Sent, World};
+use kube_vip_cluster::peers::{PeerNetwork, PeerNetworkSettings, PeerView, Route};
 use kube_vip_common::secret::ClusterSecret;
-use kube_vip_holds::SenderInfo;
-use kube_vip_sys::clock::Instant;
+use kube_vip_holds::RunId;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,9 +19,10 @@ pub const MEMBERS: [(&str, IpAddr); 3] = [
 ];
 
 pub struct Node {
+    settings: PeerNetworkSettings,
     pub host: Rc<Host>,
     pub links: Rc<PeerNetwork>,
-    pub heard: Rc<RefCell<Vec<(Instant, String)>>>,
+    pub heard: Rc<RefCell<Vec<String>>>,
 }
 
 impl Node {
@@ -32,36 +33,55 @@ impl Node {
     pub fn start_with(world: &Rc<World>, me: usize, run: u64, secrets: &[ClusterSecret]) -> Self {
         let spec = PeerNetworkSettings {
             secrets: secrets.to_vec(),
+            run: RunId([run, 0]),
             ..spec(MEMBERS[me].0, &MEMBERS, LEASE)
         };
-        Self::start_as(world, me, SenderInfo { run, ..SenderInfo::default() }, spec)
+        Self::start_as(world, me, false, spec)
     }
 
     fn start_as(
         world: &Rc<World>,
         me: usize,
-        sender: SenderInfo,
-        spec: PeerNetworkSettings,
+        has_no_log: bool,
+        settings: PeerNetworkSettings,
     ) -> Self {
         let (host, heard) = (world.host(), Rc::<RefCell<Vec<_>>>::default());
-        let (told, clock) = (heard.clone(), world.clone());
-        let recorder =
-            Recorder { sender, on_event: move |what| told.borrow_mut().push((clock.now(), what)) };
+        let told = heard.clone();
+        let recorder = Rc::new(Recorder::new(has_no_log, move |what| told.borrow_mut().push(what)));
         let port = Port::open(world, MEMBERS[me].1);
-        let links = host.inside(|| PeerNetwork::start_with(port, spec, Rc::new(recorder)));
-        Self { host, links, heard }
+        let links = host.inside(|| PeerNetwork::start(port, settings.clone(), recorder));
+        Self { settings, host, links, heard }
     }
 
-    pub fn send_question(&self, to: &str, number: u64) {
-        self.host.inside(|| self.links.send(&id(to), question(number)));
+    /// Uses the settings from the start, with this change.
+    pub fn configure(&self, change: impl FnOnce(&mut PeerNetworkSettings)) {
+        let mut settings = self.settings.clone();
+        change(&mut settings);
+        self.host.inside(|| self.links.configure(settings));
+    }
+
+    pub fn send_note(&self, to: &str, number: u64) {
+        self.host.inside(|| self.links.send(&id(to), note(number), Route::Connection));
+    }
+
+    pub fn send_datagram(&self, to: &str, number: u64) {
+        self.host.inside(|| self.links.send(&id(to), ack(number), Route::Datagram));
+    }
+
+    pub fn count(&self, what: &str) -> usize {
+        self.heard.borrow().iter().filter(|heard| *heard == what).count()
     }
 
     pub fn has_heard(&self, what: &str) -> bool {
-        self.heard.borrow().iter().any(|(_, heard)| heard == what)
+        self.count(what) > 0
+    }
+
+    pub fn peers(&self) -> Vec<PeerView> {
+        self.host.inside(|| self.links.peers())
     }
 
     pub fn problems(&self) -> usize {
-        self.links.peers().iter().filter(|peer| peer.problem.is_some()).count()
+        self.peers().iter().filter(|peer| peer.problem.is_some()).count()
     }
 }
 
@@ -69,41 +89,45 @@ pub fn hosts<const N: usize>(nodes: [&Node; N]) -> [&Rc<Host>; N] {
     nodes.map(|node| &node.host)
 }
 
-/// Starts three nodes and waits until they are connected.
-fn cluster(world: &Rc<World>) -> [Node; 3] {
-    let nodes = [0, 1, 2].map(|me| Node::start(world, me, me as u64 + 1));
-    world.run(&hosts(nodes.each_ref()), || nodes.iter().all(|node| node.problems() == 0));
+pub fn start(world: &Rc<World>, secrets: [&[ClusterSecret]; 3]) -> [Node; 3] {
+    [0, 1, 2].map(|me| Node::start_with(world, me, me as u64 + 1, secrets[me]))
+}
+
+/// Starts three nodes, waits until they are connected, and forgets what they have heard.
+pub fn cluster(world: &Rc<World>, secrets: &[ClusterSecret]) -> [Node; 3] {
+    let nodes = start(world, [secrets; 3]);
+    world.run_for(&hosts(nodes.each_ref()), Duration::from_millis(5));
+    assert_eq!(nodes.each_ref().map(Node::problems), [0; 3]);
+    nodes.iter().for_each(|node| drop(node.heard.take()));
     nodes
 }
 
-/// Sends a question with each heartbeat until one arrives. Returns how long that took.
+/// Lets a and b exchange datagrams for this many seconds.
+fn exchange_datagrams(world: &World, nodes: &[Node; 3], seconds: u64) {
+    for _ in 0..seconds * 20 {
+        nodes[0].send_datagram("b", 1);
+        nodes[1].send_datagram("a", 1);
+        world.run_for(&hosts(nodes.each_ref()), Duration::from_millis(50));
+    }
+}
+
+/// Sends a note each millisecond until one arrives. Returns how long that took.
 pub fn until_heard(world: &World, from: &Node, to: &Node, all: &[&Rc<Host>]) -> Duration {
-    let (since, name) = (world.now(), to.links_name());
+    let (since, name) = (world.now(), to.settings.me.as_str());
     let number = since.as_nanos();
-    let heard = format!("{} question {number}", from.links_name());
+    let heard = format!("{} note {number}", from.settings.me);
     while !to.has_heard(&heard) {
-        from.send_question(name, number);
+        assert!(world.now() < since + LEASE * 100, "{heard} never arrives");
+        from.send_note(name, number);
         world.run_for(all, Duration::from_millis(1));
     }
     world.now() - since
 }
 
-impl Node {
-    pub fn links_name(&self) -> &'static str {
-        let others: Vec<String> =
-            self.links.peers().iter().map(|peer| peer.id.to_string()).collect();
-        MEMBERS
-            .iter()
-            .map(|(name, _)| *name)
-            .find(|name| !others.iter().any(|other| other == name))
-            .expect("one is missing")
-    }
-}
-
 #[test]
 fn a_starting_node_connects_at_once_however_long_it_was_away() {
     let world = Rc::new(World::default());
-    let [a, b, c] = cluster(&world);
+    let [a, b, c] = cluster(&world, &[]);
     let two = hosts([&a, &b]);
     drop(c.host); // closes its sockets
     world.run_for(&two, Duration::from_secs(60));
@@ -119,7 +143,7 @@ fn a_starting_node_connects_at_once_however_long_it_was_away() {
 #[test]
 fn a_rebooted_machine_connects_at_once_though_its_peers_did_not_notice() {
     let world = Rc::new(World::default());
-    let [a, b, c] = cluster(&world);
+    let [a, b, c] = cluster(&world, &[]);
     world.run_for(&hosts([&a, &b]), Duration::from_secs(1)); // c's host is frozen
     let again = Node::start(&world, 2, 9);
     let all = hosts([&a, &b, &again]);
@@ -135,14 +159,14 @@ fn a_rebooted_machine_connects_at_once_though_its_peers_did_not_notice() {
 fn after_any_interruption_nodes_reconnect_within_two_leases() {
     for cut in [100, 300, 1000, 3200, 5000, 60_000].map(Duration::from_millis) {
         let world = Rc::new(World::default());
-        let nodes = cluster(&world);
+        let nodes = cluster(&world, &[]);
         let [a, b, _] = &nodes;
         let all = hosts(nodes.each_ref());
         world.cut.replace(vec![[MEMBERS[0].1, MEMBERS[1].1]]);
         let healed = world.now() + cut;
         while world.now() < healed {
-            a.send_question("b", 1);
-            b.send_question("a", 1);
+            a.send_note("b", 1);
+            b.send_note("a", 1);
             world.run_for(&all, LEASE / 5);
         }
         world.cut.take();
@@ -155,32 +179,96 @@ fn after_any_interruption_nodes_reconnect_within_two_leases() {
 #[test]
 fn only_idle_connections_carry_a_few_pings() {
     let world = Rc::new(World::default());
-    let nodes = cluster(&world);
-    let [a, b, _] = &nodes;
-    let all = hosts(nodes.each_ref());
+    let nodes = cluster(&world, &[]);
     world.writes.take();
-    world.run_for(&all, Duration::from_secs(60));
+    world.run_for(&hosts(nodes.each_ref()), Duration::from_secs(60));
     let idle = world.writes.take().len();
-    assert!(
-        (2 * 6 * 8..=2 * 6 * 12).contains(&idle),
-        "{idle} writes on six idle connections in a minute"
-    );
+    assert!((3 * 2 * 30..=3 * 4 * 60).contains(&idle), "{idle} writes on three idle connections");
 
-    for number in 0..1200 {
-        a.send_question("b", number);
-        world.run(&all, || b.has_heard(&format!("a question {number}")));
-        b.host.inside(|| b.links.send(&id("a"), answer(number)));
-        world.run_for(&all, LEASE / 5);
+    exchange_datagrams(&world, &nodes, 60);
+    let is_between = |(from, to, ..): &&Sent| ![*from, *to].contains(&MEMBERS[2].1);
+    let between = world.writes.take().iter().filter(is_between).count();
+    assert!(between <= 4 * 12, "{between} writes between two that send datagrams");
+}
+
+/// b begins at every moment of a's handshake, and the other way round.
+#[test]
+fn nodes_that_connect_at_once_keep_one_connection() {
+    for (first, micros) in (0..1500).step_by(50).flat_map(|micros| [(0, micros), (1, micros)]) {
+        let world = Rc::new(World::default());
+        let nodes =
+            [0, 1].map(|me| Node::start_with(&world, me, 1, &[ClusterSecret::new([1; 32])]));
+        world.run_for(&[&nodes[first].host], Duration::from_micros(micros));
+        world.run_for(&hosts(nodes.each_ref()), Duration::from_millis(3));
+        nodes.iter().for_each(|node| drop(node.heard.take()));
+        world.writes.take();
+        nodes[0].send_note("b", 1);
+        nodes[1].send_note("a", 1);
+        world.run_for(&hosts(nodes.each_ref()), Duration::from_secs(5));
+        let heard = nodes.each_ref().map(|node| node.heard.take());
+        assert_eq!(heard, [["b note 1"], ["a note 1"]], "{first} was first by {micros} µs");
+        let used: BTreeSet<u64> = world.writes.take().iter().map(|sent| sent.3).collect();
+        assert_eq!(used.len(), 1, "{first} was first by {micros} µs");
     }
-    let writes = world.writes.take();
-    let between = writes.iter().filter(|(from, to, ..)| {
-        [MEMBERS[0].1, MEMBERS[1].1].iter().all(|ip| ip == from || ip == to)
-    });
-    let between = between.count();
-    assert!(
-        (2400..=2400 + 2 * 12).contains(&between),
-        "{between} writes between two that talk: the other connection is idle"
-    );
+}
+
+/// A second process of b connects while messages of the first one are on their way.
+#[test]
+fn nothing_is_delivered_from_a_replaced_connection() {
+    let world = Rc::new(World::default());
+    let [a, b, _c] = cluster(&world, &[]);
+    let again = Node::start(&world, 1, 9);
+    for _ in 0..100 {
+        if !b.has_heard("a disconnected") {
+            b.send_note("a", 1);
+        }
+        world.run_for(&hosts([&a, &b, &again]), Duration::from_micros(50));
+    }
+    let heard = a.heard.take();
+    let replaced = heard.iter().position(|it| it == "b connected").expect("it is replaced");
+    let note = "b note 1".to_owned();
+    assert!(heard[..replaced].contains(&note));
+    assert!(!heard[replaced..].contains(&note), "the old connection still delivers");
+}
+
+#[test]
+fn a_connection_survives_lost_segments_while_datagrams_arrive() {
+    let world = Rc::new(World::default());
+    let nodes = cluster(&world, &[]);
+    world.stalled.set(world.connections.get());
+    nodes[0].send_note("b", 1);
+    exchange_datagrams(&world, &nodes, 5);
+    world.stalled.set(0);
+    exchange_datagrams(&world, &nodes, 20);
+    assert_eq!((nodes[1].count("a note 1"), nodes[1].count("a disconnected")), (1, 0));
+}
+
+#[test]
+fn a_stalled_connection_is_replaced_although_datagrams_arrive() {
+    let world = Rc::new(World::default());
+    let nodes = cluster(&world, &[]);
+    world.stalled.set(world.connections.get());
+    nodes[0].send_note("b", 1);
+    exchange_datagrams(&world, &nodes, 9);
+    assert!(nodes[0].has_heard("b connected"), "it still stalls");
+    nodes[0].send_note("b", 2);
+    exchange_datagrams(&world, &nodes, 1);
+    assert_eq!((nodes[1].count("a note 1"), nodes[1].count("a note 2")), (0, 1));
+}
+
+#[test]
+fn nodes_stay_connected_only_if_one_of_them_wants_it() {
+    let world = Rc::new(World::default());
+    let nodes = cluster(&world, &[]);
+    for node in &nodes[1..] {
+        node.host.inside(|| node.links.connect_only_to(Some([id("a")].into())));
+    }
+    world.run_for(&hosts(nodes.each_ref()), Duration::from_secs(5));
+    assert_eq!(nodes.each_ref().map(|node| node.peers().len()), [2, 1, 1]);
+    assert_eq!(nodes[0].heard.take(), [""; 0]);
+    nodes[2].host.inside(|| nodes[2].links.connect_only_to(None));
+    world.run_for(&hosts(nodes.each_ref()), Duration::from_secs(5));
+    assert_eq!(nodes.each_ref().map(|node| (node.peers().len(), node.problems())), [(2, 0); 3]);
 }
 
 /// It may have lost its log and only knows the members in its configuration file. So it must not
@@ -190,13 +278,8 @@ fn a_node_without_a_log_accepts_only_peers_with_its_members() {
     for (empty, problems) in [(false, 0), (true, 1)] {
         let world = Rc::new(World::default());
         let two = spec("a", &MEMBERS[..2], LEASE);
-        let a = Node::start_as(&world, 0, SenderInfo { run: 1, ..SenderInfo::default() }, two);
-        let b = Node::start_as(
-            &world,
-            1,
-            SenderInfo { run: 2, has_no_log: empty, ..SenderInfo::default() },
-            spec("b", &MEMBERS, LEASE),
-        );
+        let a = Node::start_as(&world, 0, false, two);
+        let b = Node::start_as(&world, 1, empty, spec("b", &MEMBERS, LEASE));
         world.run_for(&hosts([&a, &b]), Duration::from_secs(5));
         assert_eq!(a.problems(), problems, "empty: {empty}");
     }
@@ -205,18 +288,14 @@ fn a_node_without_a_log_accepts_only_peers_with_its_members() {
 #[test]
 fn adding_and_removing_members_does_not_disturb_the_others() {
     let world = Rc::new(World::default());
-    let [a, b, c] = cluster(&world);
+    let [a, b, c] = cluster(&world, &[]);
     let all = hosts([&a, &b, &c]);
-    let without_c = spec("a", &MEMBERS[..2], LEASE).members;
-    let before = a.links.peers()[0].last_contact;
-    a.host.inside(|| a.links.set_members(without_c));
+    a.configure(|settings| settings.members.truncate(2));
     world.run(&all, || c.problems() == 1);
-    a.send_question("c", 1);
-    assert_eq!((a.links.peers().len(), a.problems(), b.problems()), (1, 0, 0));
-    assert_eq!(a.links.peers()[0].last_contact, before, "no new greeting");
-    a.host.inside(|| a.links.set_members(spec("a", &MEMBERS, LEASE).members));
+    a.send_note("c", 1);
+    assert_eq!((a.peers().len(), a.problems(), b.problems()), (1, 0, 0));
+    a.configure(|_| {});
     world.run(&all, || a.problems() == 0 && c.problems() == 0);
-    a.send_question("c", 2);
-    world.run(&all, || c.has_heard("a question 2"));
-    assert!(!c.has_heard("a question 1"));
+    until_heard(&world, &a, &c, &all);
+    assert!(!c.has_heard("a note 1") && !b.has_heard("a disconnected"));
 }

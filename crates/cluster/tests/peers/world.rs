@@ -21,16 +21,24 @@ pub struct World {
     now: Cell<Instant>,
     sleepers: RefCell<Vec<(Instant, Sender<()>)>>,
     listeners: RefCell<BTreeMap<IpAddr, Sender<(ConnectionEnd, IpAddr)>>>,
+    datagram_sockets: RefCell<BTreeMap<IpAddr, Sender<Datagram>>>,
     /// Pairs of addresses that can't reach each other.
     pub cut: RefCell<Vec<[IpAddr; 2]>>,
     pub writes: RefCell<Vec<Sent>>,
-    connections: Cell<u64>,
+    /// The last datagram that was sent.
+    pub last_datagram: RefCell<Vec<u8>>,
+    /// The number of the newest connection.
+    pub connections: Cell<u64>,
+    /// Connections up to this number lose all their segments.
+    pub stalled: Cell<u64>,
     /// An attacker in the middle, which can replace every message.
     pub attacker: RefCell<Option<Attacker>>,
 }
 
 /// A message: sender, receiver, bytes, and number of the connection.
 pub type Sent = (IpAddr, IpAddr, Vec<u8>, u64);
+/// When it arrives, its sender, and its bytes.
+type Datagram = (Instant, IpAddr, Vec<u8>);
 /// Gets sender, receiver and bytes, and returns the bytes that arrive.
 pub type Attacker = Box<dyn FnMut(IpAddr, IpAddr, Vec<u8>) -> Vec<u8>>;
 
@@ -101,6 +109,15 @@ impl World {
         drop(woken);
     }
 
+    pub fn send_datagram(&self, from: IpAddr, to: IpAddr, bytes: &[u8]) {
+        self.last_datagram.replace(bytes.to_vec());
+        if let Some(socket) = self.datagram_sockets.borrow().get(&to)
+            && !self.is_cut(from, to)
+        {
+            let _ = socket.try_send((self.now() + LATENCY, from, bytes.to_vec()));
+        }
+    }
+
     fn is_cut(&self, one: IpAddr, other: IpAddr) -> bool {
         self.cut.borrow().iter().any(|pair| *pair == [one, other] || *pair == [other, one])
     }
@@ -119,18 +136,21 @@ pub struct Port {
     world: Rc<World>,
     address: IpAddr,
     callers: Receiver<(ConnectionEnd, IpAddr)>,
+    datagrams: Receiver<Datagram>,
 }
 
 impl Port {
     pub fn open(world: &Rc<World>, address: IpAddr) -> Self {
         let (caller, callers) = unbounded();
         world.listeners.borrow_mut().insert(address, caller);
-        Self { world: world.clone(), address, callers }
+        let (socket, datagrams) = unbounded();
+        world.datagram_sockets.borrow_mut().insert(address, socket);
+        Self { world: world.clone(), address, callers, datagrams }
     }
 
     /// Lets another program connect from a node's address.
     pub fn stolen(world: &Rc<World>, address: IpAddr) -> Self {
-        Self { world: world.clone(), address, callers: unbounded().1 }
+        Self { world: world.clone(), address, callers: unbounded().1, datagrams: unbounded().1 }
     }
 }
 
@@ -177,8 +197,14 @@ impl PeerTransport for Port {
         self.callers.recv().await.map_err(io::Error::other)
     }
 
-    async fn receive_datagram(&self, _: &mut [u8]) -> io::Result<(usize, IpAddr)> {
-        std::future::pending().await
+    fn send_datagram(&self, to: SocketAddr, datagram: &[u8]) {
+        self.world.send_datagram(self.address, to.ip(), datagram);
+    }
+
+    async fn receive_datagram(&self, buffer: &mut [u8]) -> io::Result<(usize, IpAddr)> {
+        let (at, from, bytes) = self.datagrams.recv().await.map_err(io::Error::other)?;
+        sleep_until(at).await;
+        Ok((io::Read::read(&mut &bytes[..], buffer)?, from))
     }
 }
 
@@ -190,7 +216,7 @@ impl PeerStream for ConnectionEnd {
         sleep_until(at).await;
         // TCP's first retransmission timeout, which doubles each time
         let mut again = Duration::from_millis(200);
-        while self.world.is_cut(self.from, self.to) {
+        while self.world.is_cut(self.from, self.to) || self.connection <= self.world.stalled.get() {
             sleep(again).await;
             again *= 2;
         }

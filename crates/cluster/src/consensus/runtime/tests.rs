@@ -1,17 +1,14 @@
 //! openraft's test suite for runtimes, and the cases that it leaves out.
 
 use super::SmolRuntime;
-use super::sync::{AsyncMutex, MpscChannel, WatchChannel};
-use kube_vip_sys::runtime::{sleep, spawn, timeout};
+use super::sync::{AsyncMutex, MpscChannel, OneshotChannel, WatchChannel};
+use kube_vip_sys::runtime::spawn;
 use openraft::async_runtime::{
-    AsyncRuntime, Mpsc, MpscReceiver as _, MpscSender as _, MpscWeakSender as _, Mutex as _,
-    TryRecvError, Watch, WatchReceiver as _, WatchSender as _,
+    AsyncRuntime, Mpsc, MpscReceiver as _, Mutex as _, Oneshot, TryRecvError, Watch,
+    WatchReceiver as _, WatchSender as _,
 };
 use smol::future::poll_once;
-use std::cell::{Cell, RefCell};
-use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
 
 fn run<T>(future: impl Future<Output = T>) -> T {
     SmolRuntime::run(future)

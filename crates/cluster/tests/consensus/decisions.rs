@@ -1,0 +1,136 @@
+//! Configurations, fencing tokens, and nodes whose disks are full.
+
+use crate::cluster::three;
+use crate::world::{ADDRESS, World, hand_over, id, ids};
+use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
+use kube_vip_cluster::consensus::{ClusterCommand, ConfigChange};
+use std::time::Duration;
+
+fn config_text(world: &World, name: &str) -> Option<String> {
+    world.agree(name).state().config.as_ref().map(|config| config.text.clone())
+}
+
+#[test]
+fn a_common_configuration_only_replaces_the_one_that_its_writer_knew() {
+    let mut world = three();
+    let common =
+        |text: &str, replaces| ClusterCommand::CommonConfig { text: text.into(), replaces };
+    let until_agreed = |world: &mut World, text: &str| {
+        world.run(Duration::from_secs(1));
+        for name in ["a", "b", "c"] {
+            assert_eq!(config_text(world, name).as_deref(), Some(text));
+        }
+        world.agree("a").state().config.clone().unwrap()
+    };
+    world.write("b", common("first", None)).unwrap();
+    world.write("c", common("late", None)).unwrap();
+    let first = until_agreed(&mut world, "first");
+    assert!(!first.is_ordered && first.previous_text.is_none(), "it needs no trial");
+    world.write("c", common("second", Some(first.id.clone()))).unwrap();
+    world.write("b", common("outdated", Some(first.id))).unwrap();
+    until_agreed(&mut world, "second");
+}
+
+#[test]
+fn the_largest_configurations_reach_a_member_that_was_away() {
+    let mut world = three();
+    world.kill("c");
+    let text = |letter: &str| letter.repeat(MAX_CONFIG_BYTES);
+    let change =
+        |text| ClusterCommand::ChangeConfig(ConfigChange { previous_text: "z".into(), text });
+    assert_eq!(world.write("a", change(text("xx"))).unwrap_err(), "the log has no room for that");
+    for letter in ["k", "l", "m"] {
+        world.write("a", change(text(letter))).unwrap();
+        assert!(world.write("a", change(text("x"))).unwrap_err().contains("still on trial"));
+        let id = world.agree("a").state().config.clone().unwrap().id;
+        world.write("a", ClusterCommand::EndTrial { id, failed: None }).unwrap();
+    }
+    world.start("c", "abc");
+    world.until("c has the last one", |w| config_text(w, "c") == Some(text("m")));
+}
+
+#[test]
+fn each_list_of_members_begins_with_a_greater_token() {
+    let mut world = three();
+    let token = |world: &World, name| world.agree(name).members().first_token;
+    let first = token(&world, "a");
+    assert!(first > 0 && first < 1 << 53, "{first}");
+    world.write("a", hand_over(ADDRESS, "b")).unwrap();
+    world.kill("abc");
+    world.start("abc", "abc");
+    let (leader, _) = world.until_leader();
+    world.write(&leader, hand_over(ADDRESS, "c")).unwrap();
+    assert_eq!(["a", "b", "c"].map(|name| token(&world, name)), [first; 3], "the list is the same");
+
+    let mut last = first;
+    for list in ["ab", "abc"] {
+        for name in ["a", "b", "c"] {
+            world.agree(name).set_configured_members(ids(list));
+        }
+        world.until_members(list, list);
+        assert_eq!(token(&world, "a"), token(&world, "b"));
+        assert!(token(&world, "a") >= last + (1 << 16), "{list}");
+        last = token(&world, "a");
+    }
+}
+
+#[test]
+fn a_node_whose_disk_is_full_learns_decisions_and_sends_commands() {
+    lab::isolated(
+        "decisions::a_node_whose_disk_is_full_learns_decisions_and_sends_commands",
+        || {
+            // a is the first leader.
+            for full in ["c", "a"] {
+                let mut world = World::new();
+                let disk = world.state_dir(&id(full)).display().to_string();
+                lab::sh(&format!("mkdir {disk}; mount -t tmpfs -o size=64k none {disk}"));
+                world.start("abc", "abc");
+                world.until_members("abc", "abc");
+                world.run(Duration::from_secs(1));
+                lab::sh(&format!("cat /dev/zero > {disk}/fill || true"));
+                let write = |world: &mut World, name: &str, command| {
+                    let agree = world.agree(name);
+                    world
+                        .on(&id(name), async move { agree.write_with_retry(command).await })
+                        .unwrap();
+                };
+
+                write(
+                    &mut world,
+                    "b",
+                    ClusterCommand::SetCordon { node: id("b"), is_cordoned: true },
+                );
+                let is_cordoned = |w: &World| w.agree(full).state().cordoned.contains(&id("b"));
+                let took = world.until("the cordon is known", is_cordoned);
+                assert!(took < Duration::from_secs(1), "{took:?}");
+                assert!(!world.agree(full).raft_status().is_disk_ok);
+
+                write(&mut world, full, hand_over(ADDRESS, "c"));
+                world.until_handed_to("abc", "c");
+
+                world.start("d", "abcd");
+                for name in ["a", "b", "c"] {
+                    world.agree(name).set_configured_members(ids("abcd"));
+                }
+                world.until_members("abcd", "abcd");
+                assert_eq!(world.agree(full).members(), world.agree("b").members());
+
+                world.kill(full);
+                world.start(full, "abcd");
+                world.until("it knows all that again", |w| {
+                    is_cordoned(w) && w.members(full) == "abcd"
+                });
+                world.run(Duration::from_secs(70));
+                let agree = world.agree(full);
+                assert!(!world.on(&id(full), async move { agree.is_stuck() }));
+
+                lab::sh(&format!("rm {disk}/fill"));
+                write(&mut world, "b", hand_over(ADDRESS, "d"));
+                world.until("it follows again", |w| w.agree(full).raft_status().role == "follower");
+                world.until_handed_to("abcd", "d");
+                world.kill(full);
+                lab::sh(&format!("umount -l {disk}"));
+            }
+        },
+    );
+}
