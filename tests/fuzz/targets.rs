@@ -2,38 +2,38 @@
 //! panic nor contradict itself. `scripts/fuzz` runs them.
 #![no_main]
 
-#[path = "../consensus/world.rs"]
+#[path = "../../crates/cluster/tests/consensus/world.rs"]
 #[allow(dead_code)]
 mod world;
 
 use kube_vip_balancer::health;
+use kube_vip_cluster::consensus::ConsensusRequest;
+use kube_vip_cluster::history::{Change, History};
+use kube_vip_cluster::peers::PeerMessage;
+use kube_vip_cluster::peers::authentication::{choose_secret, offer_secrets, verify_hello};
+use kube_vip_cluster::peers::frame::{self, MAX_FRAME_BYTES};
+use kube_vip_common::encoding;
+use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_common::secret::ClusterSecret;
 use kube_vip_config::{self as config, ConfigOverrides, HealthCheckKind};
-use kube_vip_cluster::consensus::{AssignmentReason, ClusterCommand, ConsensusRequest};
-use kube_vip_holds::release_proof::ReleaseKey;
 use kube_vip_holds::{
-    AddressPreference, ConsensusView, EntryId, Fitness, HoldAction, HoldLimits, HoldMessage,
-    HoldSettings, MemberList, QuorumHolds, ReleaseProof, SavedPromises, SenderInfo,
+    Candidate, CandidateInput, CandidateOutput, Fitness, HoldEvent, HoldInput, Instant, Limits,
+    MAX_LEASE, Members, Offer, RunId, Timing, Voter, VoterInput, VoterOutput,
 };
 use kube_vip_keeper::frames;
-use kube_vip_cluster::peers::frame::{self, MAX_FRAME_BYTES};
-use kube_vip_sys::clock::Instant;
-use kube_vip_common::encoding;
 use libfuzzer_sys::fuzz_target;
-use std::net::IpAddr;
 use std::path::Path;
-use std::rc::Rc;
 use std::sync::LazyLock;
 use std::time::Duration;
-use world::{World, id, ids};
-
-const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+use world::{ADDRESS, World, hand_over, id, ids};
 
 static TARGET: LazyLock<fn(&[u8])> =
     LazyLock::new(|| match std::env::var("FUZZ_TARGET").as_deref() {
         Ok("answers") => answers,
         Ok("frames") => frames,
+        Ok("history") => history,
         Ok("holds") => holds,
-        Ok("notices") => notices,
+        Ok("datagrams") => datagrams,
         Ok("log") => log,
         Ok("yaml") => yaml,
         other => panic!("no such target: {other:?}"),
@@ -46,7 +46,8 @@ fuzz_target!(|data: &[u8]| TARGET(data));
 fn answers(data: &[u8]) {
     let Some((&early_len, data)) = data.split_first() else { return };
     let early_data = &data[..data.len().min(early_len.into())];
-    let text = HealthCheckKind::Text { send: String::new(), expected: vec!["a".into(), "bc".into()] };
+    let text =
+        HealthCheckKind::Text { send: String::new(), expected: vec!["a".into(), "bc".into()] };
     let (tls, dns) = (HealthCheckKind::Tls(None), HealthCheckKind::Dns(String::new()));
     let (status, expected) = ((200, 399), vec!["a".into()]);
     let http = HealthCheckKind::Http {
@@ -69,81 +70,111 @@ fn frames(data: &[u8]) {
     let mut bytes = data.to_vec();
     let _ = frame::take_preamble(&mut bytes);
     while let Ok(Some(payload)) = frame::take_frame(&mut bytes, MAX_FRAME_BYTES) {
-        if let (Ok((says, body)), true) =
-            (frame::parse_payload(&payload), payload.len() <= MAX_FRAME_BYTES)
+        // A field that was left out makes the payload longer.
+        if let Ok(bodies) = frame::parse_payload(&payload)
+            && let Ok(encoded) = frame::encode_payload(&bodies)
         {
-            let encoded =
-                frame::encode_payload(&says, &body).expect("it is no longer than it came");
-            let (says, body) = frame::parse_payload(&encoded).expect("this program encoded it");
-            assert_eq!(frame::encode_payload(&says, &body), Some(encoded));
+            let bodies = frame::parse_payload(&encoded).expect("this program encoded it");
+            assert_eq!(frame::encode_payload(&bodies), Ok(encoded));
         }
+    }
+    let (secrets, nonce) = ([ClusterSecret::new([1; 32])], [2; 32]);
+    assert!(choose_secret(&secrets, &nonce, data).is_err());
+    assert!(verify_hello(&secrets, &nonce, &nonce, data).is_err());
+}
+
+/// The changes that other nodes pass on. None is news twice, or they would circle for ever.
+fn history(mut data: &[u8]) {
+    let mut history = History::default();
+    while let Ok((changes, rest)) = encoding::decode_first::<Vec<Change>>(data) {
+        data = rest;
+        let news = history.merge(changes);
+        assert_eq!(history.merge(news), []);
+        history.failures(ADDRESS, &id("a"));
     }
 }
 
-/// A member receives messages from the two others, with some time in between.
-fn holds(data: &[u8]) {
-    let time = Duration::from_millis;
-    let (heartbeat, lease, max_promise, kernel_removal_delay) =
-        (time(50), time(250), time(5000), time(3500));
-    let key = ReleaseKey::from_bytes([1; 32]);
-    let set = HoldSettings {
-        me: id("a"),
-        run: 1,
-        key,
-        heartbeat,
-        lease,
-        max_promise,
-        kernel_removal_delay,
-        limits: HoldLimits { detailed_acks: 1, promised_addresses: 4, ..HoldLimits::default() },
-    };
-    let mut now = Instant::from_nanos(1 << 40);
-    let mut machine = QuorumHolds::new(
-        set,
-        Some(SavedPromises::default()),
-        &[(ADDRESS, AddressPreference::default())],
-        now,
-    );
+/// A voter and a candidate receive messages from the two other members, with some time in between.
+fn holds(mut data: &[u8]) {
+    let (time, run) = (Duration::from_millis, RunId([1, 1]));
+    let (heartbeat, lease, removal_time) = (time(50), time(250), time(1));
+    let timing = Timing { heartbeat, spare_heartbeat: lease, lease, removal_time, is_fenced: true };
+    let (mut now, saved) = (Instant::from_nanos(1 << 20), Limits { lease, token: 0 });
+    let (mut voter, mut candidate) =
+        (Voter::new(run, saved, now), Candidate::new(id("a"), run, timing));
     let members =
-        MemberList {
-            id: EntryId { term: 1, leader: id("a"), index: 0 },
-            voters: vec![ids("abc")],
-            nonvoting: Vec::new(),
-        };
-    machine.set_consensus(Rc::new(ConsensusView { members, ..ConsensusView::default() }));
-    machine.set_fitness(ADDRESS, Fitness::Fit);
-    let mut rest = data;
-    while let Ok(((who, pause, says, message), tail)) =
-        encoding::decode_first::<(bool, u8, SenderInfo, HoldMessage)>(rest)
-    {
-        rest = tail;
-        now = now + time(u64::from(pause));
-        machine.handle_message(now, &id(if who { "b" } else { "c" }), &says, message);
-        loop {
-            let next = machine.tick(now);
-            let orders = machine.take_actions();
-            assert!(
-                orders.iter().all(
-                    |out| !matches!(out, HoldAction::Hold { hold, .. } if hold.until > now + lease)
-                ),
-                "{orders:?}"
-            );
-            if orders.is_empty() {
-                assert!(next > now, "it wants to be called for nothing");
-                break;
+        Members { voter_sets: vec![ids("abc").into_iter().collect()], ..Members::default() };
+    let offer = Offer { fitness: Fitness::Fit, ..Offer::default() };
+    voter.handle(VoterInput::Members(members.clone()), now);
+    for input in [
+        CandidateInput::Members(members),
+        CandidateInput::Connected(id("b")),
+        CandidateInput::Connected(id("c")),
+        CandidateInput::Hold(HoldInput::Offer(ADDRESS, Some(offer))),
+    ] {
+        candidate.handle(input, now);
+    }
+    while let Ok(((is_b, pause, message), rest)) = encoding::decode_first::<(bool, u8, _)>(data) {
+        (data, now) = (rest, now + time(pause.into()));
+        let from = id(if is_b { "b" } else { "c" });
+        match message {
+            PeerMessage::Candidate(it) => voter.handle(VoterInput::Message(from, it), now),
+            PeerMessage::Heartbeat(it) => voter.handle(VoterInput::Heartbeat(from, it), now),
+            PeerMessage::Voter(it) => candidate.handle(CandidateInput::Message(from, it), now),
+            PeerMessage::Ack(it) => candidate.handle(CandidateInput::Ack(from, it), now),
+            PeerMessage::History(_) => voter.handle(VoterInput::Saved, now),
+            PeerMessage::Unknown => {
+                voter.handle(VoterInput::Disconnected(from.clone()), now);
+                candidate.handle(CandidateInput::Connected(from), now);
             }
         }
+        settle_voter(&mut voter, now);
+        settle_candidate(&mut candidate, now);
     }
+}
+
+fn settle_voter(voter: &mut Voter, now: Instant) {
+    let is_idle = (0..10_000).any(|_| {
+        voter.handle(VoterInput::Timeout, now);
+        voter.next_deadline().is_none_or(|next| next > now)
+    });
+    assert!(is_idle, "it wants to be called for nothing");
+    while let Some(output) = voter.poll_output() {
+        assert!(!matches!(output, VoterOutput::Ack(_, ack) if ack.lease > MAX_LEASE));
+    }
+}
+
+fn settle_candidate(candidate: &mut Candidate, now: Instant) {
+    candidate.handle(CandidateInput::Timeout, now);
+    while let Some(output) = candidate.poll_output() {
+        let reply = match output {
+            CandidateOutput::Hold(HoldEvent::Acquire(address, _)) => {
+                assert_eq!(address, ADDRESS, "it wasn't offered");
+                HoldInput::Added(address)
+            }
+            CandidateOutput::Hold(HoldEvent::Release(address, _)) => HoldInput::Removed(address),
+            _ => continue,
+        };
+        candidate.handle(CandidateInput::Hold(reply), now);
+    }
+    assert!(candidate.next_deadline() > now, "it wants to be called for nothing");
 }
 
 /// Datagrams and broadcasts.
-fn notices(data: &[u8]) {
+fn datagrams(data: &[u8]) {
     if let Some(hello) = frames::parse_hello(data) {
         let frame = frames::build_hello([2; 6], &hello, &mut Vec::new()).expect("it fits");
         assert_eq!(frames::parse_hello(frame.as_bytes()), Some(hello));
     }
-    if let Some(release) = ReleaseProof::decode(data) {
-        assert_eq!(ReleaseProof::decode(&release.encode()), Some(release));
+    assert_ne!(ExitSecret::parse_notice(data), Some(RunId([1, 1])));
+    if let Ok(message) = encoding::decode::<PeerMessage>(data) {
+        let encoded = encoding::encode(&message).expect("it was decoded");
+        assert_eq!(encoding::decode(&encoded).ok(), Some(message));
     }
+    let (secrets, nonce) = ([ClusterSecret::new([1; 32])], [2; 32]);
+    let key = choose_secret(&secrets, &nonce, &offer_secrets(&secrets, &nonce, &nonce));
+    let (authenticator, _) = key.ok().flatten().expect("the same secret").authenticators(&[]);
+    assert!(authenticator.verify_datagram(data).is_err());
 }
 
 /// One member repeats earlier messages with changes. Afterwards all members must agree on the same
@@ -166,7 +197,7 @@ fn log(data: &[u8]) {
     world.run(Duration::from_secs(12));
     agrees_on_more(&mut world);
     for name in ["a", "b", "c"] {
-        assert_eq!(world.agree(name).consensus_view().members.unique_voters(), ids("abc"));
+        assert_eq!(world.agree(name).members().voters(), ids("abc").into_iter().collect());
     }
 }
 
@@ -174,15 +205,7 @@ fn agrees_on_more(world: &mut World) {
     for _ in 0..20 {
         world.until("somebody leads", |world| world.leader().is_some());
         let leader = world.leader().expect("just now");
-        let (agree, order) = (
-            world.agree(&leader),
-            ClusterCommand::Assign {
-                addresses: vec![ADDRESS],
-                to: id("a"),
-                run: 1,
-                reason: AssignmentReason::Order,
-            },
-        );
+        let (agree, order) = (world.agree(&leader), hand_over(ADDRESS, "a"));
         if world.on(&id(&leader), async move { agree.write_command(order).await }).is_ok() {
             return;
         }
