@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// A healthy keeper notices the end of a deadline within this time.
 const EXPIRY_REPORT_TIMEOUT: Duration = Duration::from_millis(10);
+/// How long to wait for the keeper's reports if the daemon lets a deadline pass without an order.
+const UNASKED_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How much later than the deadline the kernel fence may take effect.
 ///
 /// Its timeout starts when the kernel processes the message, not when the keeper reads the clock. A
@@ -205,7 +207,7 @@ impl KeeperView {
             let Some(due) = self.response_due(source) else { return self.removal_due(source) };
             // The next deadline comes before that, and leads to the same check.
             let is_calm = counts.unanswered == 0;
-            Some(if is_calm { due.max(deadline.until + EXPIRY_REPORT_TIMEOUT) } else { due })
+            Some(if is_calm { due.max(deadline.until + UNASKED_REPORT_TIMEOUT) } else { due })
         };
         HoldSource::ALL.into_iter().filter_map(next).min()
     }
@@ -259,8 +261,10 @@ impl KeeperView {
 
     /// Returns when to check whether the kernel has ended the holds that were given up.
     fn removal_due(&self, source: HoldSource) -> Option<Instant> {
-        let SourceView { ends_by, unfenced_until, .. } = self.sources[source as usize];
-        let is_frozen_at = (!self.has_keeper_ended).then(|| self.last_answer + MIN_ANSWER_GAP);
+        let SourceView { ends_by, unfenced_until, waiting_since, .. } =
+            self.sources[source as usize];
+        let silent_since = waiting_since.max(self.last_answer);
+        let is_frozen_at = (!self.has_keeper_ended).then(|| silent_since + MIN_ANSWER_GAP);
         let next_poll = unfenced_until.map(|_| self.next_poll);
         Some(ends_by? + FENCE_TOLERANCE).max(is_frozen_at).max(next_poll)
     }

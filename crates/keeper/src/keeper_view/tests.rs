@@ -81,7 +81,7 @@ fn no_deadline_is_valid_for_holds_that_were_given_up() {
     view.order_hold(address(3), HoldId(3), SOURCE, at(201));
     view.renew(205, true);
     assert_eq!(view.read().0, Instant::default(), "a keeper that continues now could go on");
-    assert_eq!(view.declared(210, true), [1, 2, 3]);
+    assert_eq!(view.declared(251, true), [1, 2, 3]);
     assert_eq!(view.read(), (at(395), HoldId(3)), "the deadline is only for later holds");
 }
 

@@ -78,6 +78,9 @@ impl FrameBudget {
 /// Once changes of addresses have taken this fraction of the longest hold, further ones wait for the
 /// next turn. A thousand would delay the next orders and reports.
 const CHANGE_TIME_FRACTION: u32 = 16;
+/// A change counts for at most this time. On a busy machine, it may have been interrupted, and there
+/// would be a turn over all addresses for every few changes.
+const MAX_CHANGE_COST: Duration = Duration::from_micros(150);
 /// The keeper pauses after each turn for twice as long as that took, but at most for this time. It has
 /// a higher priority than the daemon, and would look at all addresses after each single order.
 const MAX_PAUSE: Duration = Duration::from_millis(3);
@@ -281,7 +284,8 @@ impl KeeperLoop {
                     self.handle_input(row, KeeperInput::KernelAnswer(errno));
                     // Reads the event about this change, which would end the next wait immediately.
                     self.read_event();
-                    *change_time = change_time.saturating_sub(clock::now() - now);
+                    let took = (clock::now() - now).min(MAX_CHANGE_COST);
+                    *change_time = change_time.saturating_sub(took);
                 }
                 KeeperAction::CloseConnections => {
                     batch.closed_count += 1;

@@ -571,7 +571,8 @@ fn a_flood_of_claims_costs_little() {
         }
         let woken = woken(&k) - before;
         println!("10000 claims: woken {woken} times, told of {told}");
-        assert!(woken < 2000 && (1..=8).contains(&told), "woken {woken} times, told of {told}");
+        let most = 4 * ((clock::now() - start).as_secs() / 10 + 2); // four in ten seconds
+        assert!(woken < 2000 && (1..=most).contains(&told), "woken {woken} times, told of {told}");
         k.release();
     });
 }
