@@ -244,8 +244,11 @@ impl AddressKeeper {
     }
 
     fn next_address_action(&mut self, now: Instant) -> Option<KeeperAction> {
-        if self.pending_task.is_some() || now < self.retry_at {
+        if self.pending_task.is_some() {
             return None;
+        }
+        if now < self.retry_at {
+            return self.renew_without_dump(now);
         }
         let Some(seen) = self.seen.filter(|_| !self.needs_dump && now < self.dump_at) else {
             (self.needs_dump, self.pending_task) = (false, Some(KernelTask::Dump));
@@ -271,6 +274,20 @@ impl AddressKeeper {
             None if !seen.ours => None,
             _ => Some(self.request_change(AddressChange::Remove)),
         }
+    }
+
+    /// Keeps a held address from expiring while dumps fail. They do for seconds if the kernel removes
+    /// thousands of other addresses.
+    fn renew_without_dump(&mut self, now: Instant) -> Option<KeeperAction> {
+        if !self.is_holding()
+            || self.seen.is_some()
+            || self.last_seen.foreign
+            || now < self.renew_at
+        {
+            return None;
+        }
+        (self.needs_dump, self.lost_since) = (true, None);
+        Some(self.request_change(AddressChange::Renew))
     }
 
     fn next_hold_action(

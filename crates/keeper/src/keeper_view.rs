@@ -273,7 +273,7 @@ impl KeeperView {
     fn give_up(&mut self, source: HoldSource) {
         let view = &mut self.sources[source as usize];
         let end = self.shared.withdraw(source, view.newest_hold, view.latest);
-        view.ends_by.get_or_insert(end);
+        view.ends_by.get_or_insert(end.max(view.waiting_since));
     }
 
     /// Returns the newest hold of an address that isn't newer than `last`.

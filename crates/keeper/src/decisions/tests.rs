@@ -348,6 +348,19 @@ fn a_failed_removal_is_repeated_until_the_address_is_gone() {
 }
 
 #[test]
+fn the_lifetime_is_renewed_while_dumps_fail() {
+    let mut w = World::new(false);
+    w.order(A, 150);
+    let (keeper, now) = (&mut w.keeper, w.now + ADDRESS_LIFETIME - RENEWAL_MARGIN);
+    keeper.handle_input(KeeperInput::AddressEvent, now);
+    assert_eq!(keeper.next_action(now), KeeperAction::DumpAddresses);
+    keeper.handle_input(KeeperInput::KernelAnswer(libc::EAGAIN), now);
+    assert_eq!(keeper.next_action(now), KeeperAction::ChangeAddress(AddressChange::Renew));
+    keeper.handle_input(KeeperInput::KernelAnswer(0), now);
+    assert_eq!(keeper.next_action(now + KERNEL_RETRY_INTERVAL), KeeperAction::DumpAddresses);
+}
+
+#[test]
 fn nothing_is_changed_before_the_first_complete_dump() {
     let mut keeper = AddressKeeper::new(CONFIG);
     keeper.handle_input(KeeperInput::Order(KeeperOrder::Hold { hold: A, source: SOURCE }), at(0));
