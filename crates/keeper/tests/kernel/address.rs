@@ -287,7 +287,8 @@ fn an_address_removed_from_outside_is_restored() {
 fn a_second_keeper_leaves_the_address_alone_until_the_first_has_ended() {
     isolated("a_second_keeper_leaves_the_address_alone_until_the_first_has_ended", || {
         network();
-        let mut k = start_keeper(VIP);
+        let long = Duration::from_secs(60); // nothing renews its hold while the second one starts
+        let mut k = KeeperProcess::up(&KeeperConfig { max_hold: long, ..spec(VIP) }, || {});
         let address = |vip: &str| vip.parse::<IpAddr>().expect("an address");
         let places = [VIP, VIP6].map(|vip| keeper_process::interface_address("v0", address(vip)));
         for places in [vec![places[0].clone()], places.to_vec()] {
@@ -307,6 +308,7 @@ fn a_second_keeper_leaves_the_address_alone_until_the_first_has_ended() {
             }
             // Its end removes neither the first keeper's address nor its fence.
             k.expect_held(id(10 + u64::from(has_another)));
+            k.renew(HoldSource::Sessions, long);
             drop(second.link.take());
             second.wait_exit();
             assert!(present(VIP));
