@@ -1,8 +1,8 @@
-//! Promises that can't be saved, because the disk is full or a clean-up job has removed the
-//! directory. Nodes must still take over an address from a lost holder, and answer commands.
+//! Nodes whose disk is full, or whose directory a clean-up job has removed. Addresses must still
+//! move for every reason, and commands must be answered.
 
 use lab::node::kube_vip;
-use lab::{Cluster, Lab, Node, NodeConfig, isolated, secs, sh, wait_until};
+use lab::{Backend, Cluster, Kind, Lab, Node, NodeConfig, isolated, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 
 /// `trouble` is a shell line that affects all nodes.
@@ -77,5 +77,58 @@ fn commands_work_again_after_the_runtime_directory_was_removed() {
 fn an_address_is_taken_over_after_the_runtime_directory_was_removed() {
     isolated("an_address_is_taken_over_after_the_runtime_directory_was_removed", || {
         an_address_is_taken_over_after("rm -r /run/kube-vip");
+    });
+}
+
+/// Starts two nodes and a witness, of which each has a small disk of its own.
+fn start_pair(lab: &Lab, edit: impl Fn(&mut NodeConfig)) -> Cluster {
+    sh("for id in n1 n2 n3; do
+            mkdir -p /var/lib/kube-vip/$id
+            mount -t tmpfs -o size=1m,mode=700 tmpfs /var/lib/kube-vip/$id
+        done");
+    Cluster::start_with(lab, 3, false, |config| {
+        config.witness = config.id == "n3";
+        edit(config);
+    })
+}
+
+fn fill_disk(node: &Node) {
+    sh(&format!("! head -c 2m /dev/zero > {}/full", node.state_dir().display()));
+}
+
+#[test]
+fn a_spare_with_a_full_disk_obeys_decisions_and_takes_over() {
+    isolated("a_spare_with_a_full_disk_obeys_decisions_and_takes_over", || {
+        let cluster = start_pair(&Lab::new(), |_| {});
+        let first = cluster.wait_settled();
+        let (holder, spare) = (&cluster.nodes[first], &cluster.nodes[1 - first]);
+        fill_disk(spare);
+        for to in [spare, holder] {
+            let (done, _, why) = holder.run_command(&["handover", "--to", to.id()]);
+            assert!(done && to.has_vip(), "{why}");
+        }
+        holder.host.unplug();
+        assert_eq!(cluster.wait_holder_other_than(first), 1 - first);
+    });
+}
+
+#[test]
+fn a_group_follows_its_service_while_all_disks_are_full() {
+    isolated("a_group_follows_its_service_while_all_disks_are_full", || {
+        let group = [100, 101, 102, 103].map(|last| std::net::Ipv4Addr::new(10, 99, 0, last));
+        let cluster = start_pair(&Lab::new(), |config| {
+            config.vips = group.map(|address| format!("{{address: {address}, group: all}}")).into();
+            config.extra.push("follow: {port: 8080}".into());
+        });
+        let mut servers =
+            [0, 1].map(|n| Some(Backend::start(&cluster.nodes[n].host, 8080, Kind::Name)));
+        let has_all = |n: usize| group.iter().all(|address| cluster.nodes[n].host.has(*address));
+        let works = |n: usize| cluster.nodes[n].wait_status().addresses[0].service_problem.is_none();
+        wait_until("both services work", secs(30), || works(0) && works(1));
+        let first = cluster.wait_settled();
+        wait_until("one node has the group", secs(30), || has_all(first));
+        cluster.nodes.iter().for_each(fill_disk);
+        servers[first] = None;
+        wait_until("the other node has the group", secs(30), || has_all(1 - first));
     });
 }

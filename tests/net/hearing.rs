@@ -1,12 +1,13 @@
 //! The nodes talk to each other over eth0. The address is on eth1, in another network, which can
 //! fail by itself.
 
-use kube_vip_holds::NodeId;
+use kube_vip_holds::{NodeId, RunId};
 use kube_vip_keeper::LanHello;
 use kube_vip_keeper::frames::{self, HELLO_ETHERTYPE};
 use kube_vip_sys::clock;
 use lab::packet::PacketSocket;
 use lab::{Cluster, Lab, isolated, ms, never_within, secs, sh, wait_for, wait_until};
+use nix::sys::signal::Signal;
 use std::time::Instant;
 
 const VIP: &str = "10.98.0.100";
@@ -78,6 +79,23 @@ fn an_address_leaves_a_node_that_nobody_hears_in_its_network() {
     });
 }
 
+/// At first it has heard nobody for a long time, and nobody has heard it.
+#[test]
+fn a_spare_that_returns_takes_nothing() {
+    isolated("a_spare_that_returns_takes_nothing", || {
+        let cluster = start(3, "");
+        let first = wait_contact(&cluster);
+        let (holder, spare) = (&cluster.nodes[first], &cluster.nodes[(first + 1) % 3]);
+        spare.signal_daemon(Signal::SIGSTOP);
+        wait_until("it is missed", secs(30), || {
+            holder.wait_status().peers.iter().any(|peer| !peer.is_reachable())
+        });
+        spare.signal_daemon(Signal::SIGCONT);
+        never_within("it moved", secs(5), || (self::holder(&cluster) != Some(first)).then_some(()));
+        assert_eq!((wait_contact(&cluster), holder.wait_status().addresses[0].gains), (first, 1));
+    });
+}
+
 /// Access points often keep their clients apart. Nobody can know then which node clients reach.
 #[test]
 fn nothing_moves_if_no_node_hears_another() {
@@ -143,7 +161,7 @@ fn forged_hellos_change_nothing() {
             recorded.iter().for_each(|frame| socket.send(frame));
             let all = [0, 1, 2].map(id);
             let later = clock::Instant::from_nanos(u64::MAX / 2);
-            let forged = LanHello::new(&id(first), 1, later, all.iter().map(|node| (node, true)));
+            let forged = LanHello::new(&id(first), RunId([1, 0]), later, all.iter().map(|node| (node, true)));
             let frame = frames::build_hello(socket.mac, &forged, &mut Vec::new()).expect("it fits");
             socket.send(frame.as_bytes());
             std::thread::sleep(ms(50)); // between two attempts

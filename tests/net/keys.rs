@@ -1,8 +1,8 @@
 //! Nodes that authenticate each other with a secret, and a witness that runs without privileges.
 
 use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
-use kube_vip_cluster::peers::{MemberAddress, PeerHello, PeerNetworkSettings};
-use kube_vip_holds::{NodeId, SenderInfo};
+use kube_vip_cluster::peers::PeerHello;
+use kube_vip_holds::{NodeId, RunId};
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::{
     Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, isolated, never_within, secs, wait_for,
@@ -32,27 +32,15 @@ fn problem(node: &Node, peer: &str) -> Option<String> {
 /// machine. Any user's program there could do that.
 fn impersonate(follower: &Node, to: &Node) {
     let id = |id: &str| NodeId::new(id).expect("a name");
-    let members = ["n1", "n2", "n3"]
-        .map(|name| MemberAddress { id: id(name), address: SocketAddr::from(([10, 99, 0, 1], 1)) })
-        .to_vec();
-    let (heartbeat, lease) = (secs(1) / 5, secs(3) / 2); // STEADY
-    let spec = PeerNetworkSettings {
-        me: id(follower.id()),
-        members,
-        heartbeat,
-        lease,
-        are_members_listed: true,
-        is_timing_agreed: false,
-        secrets: Vec::new(),
+    let hello = PeerHello {
+        id: id(follower.id()),
+        called_id: id(to.id()),
+        members: ["n1", "n2", "n3"].map(id).into(),
+        run: RunId([666, 0]),
+        has_no_log: false,
     };
-    let says = SenderInfo { run: 666, ..SenderInfo::default() };
-    let mut bytes = [&PREAMBLE[..], &[0; 32]].concat();
-    assert!(frame::append_frame(
-        &mut bytes,
-        None,
-        &says,
-        &FrameBody::Hello(PeerHello::new(&spec, &spec.members, &id(to.id())))
-    ));
+    let payload = frame::encode_payload(&[FrameBody::Hello(hello)]).expect("it is short");
+    let bytes = [&PREAMBLE[..], &[0; 32], &frame::make_frame(None, &payload)].concat();
     let address = SocketAddr::from((to.host.ip4(), RAFT_PORT));
     let mut stream = follower.host.enter(|| TcpStream::connect(address)).expect("it listens");
     let _ = stream.write_all(&bytes);

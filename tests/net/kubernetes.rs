@@ -175,7 +175,7 @@ fn addresses_need_no_api_server(cluster: &Kubernetes, nodes: &[Node], client: &H
     let probers = [VIP4, WEB].map(|address| Prober::start(client, address));
     probers.iter().for_each(|prober| prober.wait_answer(MOVE));
     cluster.etcd.signal(Signal::SIGSTOP);
-    std::thread::sleep(secs(5)); // longer than a hold, a promise and a request
+    std::thread::sleep(secs(5)); // longer than a hold, a lease and a request
     let outages = probers.map(|prober| prober.longest_outage());
     assert!(outages.iter().all(|outage| *outage < secs(1)), "{outages:?}");
 

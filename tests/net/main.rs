@@ -13,7 +13,7 @@ mod fence; // the kernel silences an address when its hold ends
 mod flapping; // a node that fails again and again
 mod follow; // addresses that move to where a service works
 mod forward; // TCP through a node's balancer
-mod full_disk; // promises that can't be saved
+mod full_disk; // nodes that can't write
 #[cfg(feature = "kubernetes")]
 mod go_program; // the DaemonSet of the Go program of the same name
 mod health; // health checks of backends

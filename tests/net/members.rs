@@ -12,7 +12,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use std::io::Read;
 use std::time::Duration;
 
-/// Time limit. A change of members waits for longer than any promise lasts.
+/// Time limit. A change of members waits for longer than any lease.
 const CHANGE: Duration = secs(60);
 
 /// Gives each of these nodes its own file that names `members`, and reloads it.
@@ -203,6 +203,30 @@ fn one_command_changes_the_members_on_all_nodes() {
             cluster.holders().first().copied()
         });
         watch.assert_one_holder();
+    });
+}
+
+#[test]
+fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
+    isolated_for(secs(300), "a_new_node_does_not_inherit_the_cordon_of_a_removed_one", || {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        cluster.wait_settled();
+        let (first, third) = (&cluster.nodes[0], &cluster.nodes[2]);
+        let run = |words: &[&str]| {
+            let (done, out, why) = first.run_command(words);
+            assert!(done, "{words:?}: {out}{why}");
+        };
+        run(&["cordon", "n3"]);
+        run(&["node", "remove", "n3"]);
+        wait_for_log(&cluster.nodes, "members: n3 has no vote any more");
+        third.stop(Signal::SIGTERM);
+        std::fs::remove_dir_all(third.state_dir()).expect("its disk");
+        run(&["node", "add", "n3:10.99.0.3"]);
+        std::fs::copy(first.file(), third.file()).expect("it gets the file");
+        third.restart();
+        wait_for_log(&cluster.nodes, "members: n3 has a vote now");
+        cluster.wait_settled();
+        run(&["handover", "--to", "n3"]);
     });
 }
 

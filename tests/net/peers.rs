@@ -3,7 +3,7 @@
 
 use lab::node::RAFT_PORT;
 use lab::{
-    ArpWatch, Cluster, Host, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until,
+    ArpWatch, Cluster, Host, Lab, Node, NodeConfig, isolated, never_within, secs, sh, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
@@ -171,10 +171,40 @@ fn a_node_with_an_unknown_id_is_refused() {
     });
 }
 
+/// Each node asks for a lease of its own.
 #[test]
-fn a_node_with_another_timing_is_refused() {
-    isolated("a_node_with_another_timing_is_refused", || {
-        refused(|c| c.timing = "wifi".into(), &["n3", "10.99.0.3", "lease", "heartbeat", "timing"])
+fn a_node_with_another_timing_takes_part() {
+    isolated("a_node_with_another_timing_takes_part", || {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
+            if c.id == "n3" {
+                c.timing = "wifi".into();
+            }
+        });
+        let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
+        cluster.wait_settled();
+        let (done, _, why) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+        assert!(done, "{why}");
+        watch.wait_answer_by(&cluster.nodes[2].host, secs(10));
+        cluster.nodes[2].kill_both();
+        wait_until("another node has it", secs(30), || cluster.nodes[..2].iter().any(Node::has_vip));
+        watch.assert_one_holder();
+    });
+}
+
+#[test]
+fn nodes_work_behind_a_firewall_that_is_only_open_for_tcp() {
+    isolated("nodes_work_behind_a_firewall_that_is_only_open_for_tcp", || {
+        let Some(_) = lab::process::find_program("nft", "nftables") else { return };
+        let lab = Lab::new();
+        sh(&format!(
+            "nft 'table bridge firewall {{ chain forward {{
+                type filter hook forward priority 0; udp dport {RAFT_PORT} drop; }}; }}'"
+        ));
+        let cluster = steady(&lab);
+        let first = cluster.wait_settled();
+        never_within("the address moved", secs(4), || (cluster.holders() != [first]).then_some(()));
+        cluster.nodes[first].host.unplug();
+        cluster.wait_holder_other_than(first);
     });
 }
 

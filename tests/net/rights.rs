@@ -95,7 +95,7 @@ fn the_daemons_user_cannot_choose_which_path_root_changes() {
         assert_private_is_untouched();
 
         // Root takes its directories back, but doesn't write through what was left in them.
-        attacker("ln -s /run/lab/private/planted /run/kube-vip/n1.promises.link");
+        attacker("ln -s /run/lab/private/planted /run/kube-vip/n1.vip.link");
         std::fs::write("/run/lab/roots.yaml", format!("{}{HOOK}", config.yaml()))
             .expect("writable");
         assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml").as_deref(), Some("0"));

@@ -204,11 +204,11 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
         let cluster = start(&Lab::new(), false);
         let watches = ALL.map(|address| ArpWatch::start(&cluster.client, address));
         // Until then, a node may take the first holder for a foreign machine.
-        let are_assigned = |node: &Node| {
+        let knows_moves = |node: &Node| {
             node.wait_status().addresses.iter().all(|address| !address.moves.is_empty())
         };
         wait_until("every node knows the first places", MOVE, || {
-            cluster.nodes.iter().all(are_assigned)
+            cluster.nodes.iter().all(knows_moves)
         });
         let before = wait_holders(&cluster);
         let (ok, _, error) = cluster.nodes[0].run_command(&["handover"]);

@@ -121,6 +121,19 @@ fn one_reload_changes_all_nodes_and_loses_no_connection() {
     });
 }
 
+#[test]
+fn the_first_file_is_an_agreed_one() {
+    isolated("the_first_file_is_an_agreed_one", || {
+        let net = Net::start(&Lab::new(), &format!("vip: {VIP}\n"));
+        let first = net.file(1);
+        net.write(1, &format!("vip: {SECOND}\n"));
+        wait_until("the edit is discarded", secs(30), || {
+            net.nodes[1].run_command(&["reload", "--discard"]).0
+        });
+        assert_eq!(net.file(1), first);
+    });
+}
+
 /// Changes from one preset to another and back while clients use the address.
 #[test]
 fn another_timing_needs_no_restart() {

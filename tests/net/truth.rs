@@ -20,23 +20,11 @@ fn first_line(node: &Node) -> String {
     output_of(node, &["status"]).1.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Waits until all nodes report that the address was moved to its holder. Initially a node may hold
-/// it without an assignment.
-fn settled(cluster: &Cluster) -> usize {
-    wait_for("it is where the log says", LONG, || {
-        let holder = cluster.settled()?;
-        let is_recorded = |node: &Node| {
-            Some(node.status()?.addresses[0].moves.last()?.to == cluster.nodes[holder].id())
-        };
-        cluster.nodes.iter().all(|node| is_recorded(node) == Some(true)).then_some(holder)
-    })
-}
-
 #[test]
 fn any_node_reports_the_holder_or_that_there_is_none() {
     isolated("any_node_reports_the_holder_or_that_there_is_none", || {
         let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = settled(&cluster);
+        let holder = cluster.wait_settled();
         let id = cluster.nodes[holder].id();
         for (i, node) in cluster.nodes.iter().enumerate() {
             wait_until("it knows the holder", LONG, || {
@@ -118,7 +106,7 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
         || {
             let cluster = Cluster::start(&Lab::new(), 3);
             let all: Vec<&Node> = cluster.nodes.iter().collect();
-            let first = settled(&cluster);
+            let first = cluster.wait_settled();
             let pings = Prober::start(&cluster.client, cluster.vip);
             pings.wait_answer(LONG);
             let (done, _, why) = all[(first + 1) % 3].run_command(&["handover"]);
@@ -172,13 +160,10 @@ fn timed_every_node_tells_why_it_moved_and_for_how_long_nobody_answered_also_aft
 }
 
 #[test]
-fn history_tells_a_stop_from_a_loss_and_knows_an_outage_of_all_nodes() {
-    isolated("history_tells_a_stop_from_a_loss_and_knows_an_outage_of_all_nodes", || {
+fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
+    isolated("history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes", || {
         let cluster = Cluster::start(&Lab::new(), 3);
-        let first = settled(&cluster);
-        // Each node remembers on its disk that there is a holder.
-        let remembers = |node: &Node| node.state_dir().join("last-held").exists();
-        wait_until("all remember it", LONG, || cluster.nodes.iter().all(remembers));
+        let first = cluster.wait_settled();
         assert!(cluster.nodes[first].stop(Signal::SIGTERM).success());
         let second = cluster.wait_holder_other_than(first);
         let others: Vec<&Node> =
@@ -186,24 +171,28 @@ fn history_tells_a_stop_from_a_loss_and_knows_an_outage_of_all_nodes() {
         let first_id = cluster.nodes[first].id();
         let moved = agreed_move(&others, &cluster.nodes[second]);
         assert_eq!(moved.why, format!("{first_id} was stopped"));
-        assert!(cluster.nodes[second].log().contains(&format!("{first_id} was stopped: trying")));
+        assert!(cluster.nodes[second].log().contains(&format!("on eth0: {first_id} was stopped")));
 
+        let is_saved = |node: &&Node| {
+            let file = std::fs::read(node.state_dir().join("history")).unwrap_or_default();
+            String::from_utf8_lossy(&file).contains(cluster.nodes[second].id())
+        };
+        wait_until("the move is on disk", LONG, || others.iter().all(is_saved));
         others.iter().for_each(|node| node.kill_both());
-        std::thread::sleep(secs(3));
         cluster.nodes.iter().for_each(Node::restart);
-        let recorded = wait_for("the outage is in the history", LONG, || {
-            let s = cluster.nodes[cluster.settled()?].status()?;
-            s.addresses[0].moves.last().filter(|last| last.at > moved.at)?.outage_ms
+        let last = wait_for("the outage is in the history", LONG, || {
+            let mut s = cluster.nodes[cluster.settled()?].status()?;
+            s.addresses[0].moves.pop().filter(|last| *last != moved)
         });
-        assert!((3000..60_000).contains(&recorded), "{recorded} ms without a holder");
-    });
+        assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no majority", None));
+});
 }
 
 #[test]
 fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
     isolated("any_node_tells_that_a_firewall_makes_the_holder_vital", || {
         let cluster = Cluster::start(&Lab::new(), 3);
-        let holder = settled(&cluster);
+        let holder = cluster.wait_settled();
         let last_line =
             |node: &Node| output_of(node, &["status"]).1.lines().last().map(str::to_owned);
         let all_say = |text: &str| {
@@ -230,7 +219,7 @@ fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
 fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
     isolated("an_unplugged_cable_is_reported_at_once_with_the_time_since", || {
         let cluster = Cluster::start(&Lab::new(), 3);
-        let first = settled(&cluster);
+        let first = cluster.wait_settled();
         cluster.nodes[first].host.unplug();
         // it took over without help, and remembers the previous holder
         let second = cluster.wait_holder_other_than(first);

@@ -16,7 +16,7 @@ pub const STATE_ROOT: &str = "/var/lib/kube-vip";
 /// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
 /// its owner says who has written it.
 pub const STATE_FILES: [&str; 6] =
-    ["agreed", "longest-promise", "nodes", "cluster", "services", "fencing-token"];
+    ["agreed", "limits", "history", "nodes", "cluster", "services"];
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -277,7 +277,7 @@ pub const MAX_LEASE: Duration = Duration::from_secs(60);
 pub struct LeaseTiming {
     /// Time between two heartbeats.
     pub heartbeat: Duration,
-    /// How long a promise lasts after a heartbeat.
+    /// How long a session lasts after a heartbeat.
     pub lease: Duration,
 }
 

@@ -122,7 +122,7 @@ fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
     if !s.majority {
         return explain_no_majority(s);
     }
-    if let (None, false, Some(mac)) = (&a.wanted_on, a.fit, &a.last_claim) {
+    if let Some(mac) = &a.last_claim {
         return format!(
             "Another machine ({mac}) uses it, so no node takes it. Give that machine another address, or choose one for kube-vip that your router doesn't assign to anybody"
         );

@@ -178,7 +178,7 @@ pub struct PeerStatus {
     pub last_contact_ms: Option<u64>,
     /// True if it reported that it can hold an address. `None` if there was no message.
     pub fit: Option<bool>,
-    /// True if it has just started, and doesn't vote until its earlier promises have expired.
+    /// True if it has just started, and doesn't vote until its earlier grants have expired.
     pub quiet: bool,
     /// True if it rejects connections from this node. `problem` contains the reason.
     pub refuses: bool,

@@ -150,7 +150,7 @@ fn is_default_directory(path: &Path) -> bool {
 /// Returns true if this is a shared directory like /tmp, or contains more than a node's state.
 fn has_other_use(directory: &Path) -> bool {
     let is_state = |file: PathBuf| {
-        let mut names = STATE_FILES.iter().chain(&["last-config", "last-held", "lost+found"]);
+        let mut names = STATE_FILES.iter().chain(&["last-config", "lost+found"]);
         names.any(|name| file.file_stem() == Some(name.as_ref()))
     };
     let is_shared = directory.metadata().is_ok_and(|meta| meta.mode() & 0o1000 != 0);

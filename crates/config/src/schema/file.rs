@@ -157,7 +157,7 @@ impl ConfigSection for AddressKeys {
         define_key(|a| &mut a.address, key_info("address: # An unused address from the nodes' network, IPv4 or IPv6").checked_by(|text| hosts::parse_vip(text).map(drop))),
         define_key(|a| &mut a.interface, key_info("interface: # The network interface that gets this address. Default: interface of the node, or of the file").checked_by(validators::check_interface)),
         define_key(|a| &mut a.prefer, key_info("prefer: # The node that should have this address, or several, the best one first. Default: prefer of the file")),
-        define_key(|a| &mut a.group, key_info("group: # Any name. Addresses with the same one are always on the same node, e.g. the two addresses of a router. If a node can't have one of them, all move")),
+        define_key(|a| &mut a.group, key_info("group: # Any name. Addresses with the same one stay on the same node, e.g. the two addresses of a router. If a node can't have one of them, all move")),
         define_key(|a| &mut a.follow, key_info("follow: # A service that must work on the node with this address. Default: follow of the file")),
         define_key(|a| &mut a.hooks, key_info("hooks: # Programs to run when a node gets or loses this address. Default: hooks of the file")),
         define_key(|a| &mut a.unit, key_info("unit: # A systemd unit that runs only on the node with this address. Default: unit of the file").checked_by(validators::check_unit)),

@@ -17,7 +17,7 @@ const FILE_NAME: &str = "nodes";
 const OWNER_FILE: &str = "cluster";
 const FOREIGN: &str = "another";
 /// The files that belong to one cluster. The last one says to which.
-const CLUSTER_FILES: [&str; 5] = ["agreed", FILE_NAME, "services", "last-held", OWNER_FILE];
+const CLUSTER_FILES: [&str; 5] = ["agreed", FILE_NAME, "services", "history", OWNER_FILE];
 
 impl FoundNodes {
     /// Returns what was saved last. It is empty if there is no such file, or only an invalid one.
