@@ -80,6 +80,9 @@ impl Leases {
     /// # Errors
     /// A message for the user.
     pub fn start(node: &Rc<Node>, config: &Config) -> Result<(), String> {
+        if !kube_vip_kubernetes::ENABLED {
+            return Ok(()); // lets the linker leave out the client
+        }
         for (lease, name) in node.leases.all().zip(LEASE_NAMES) {
             let inbox = start_lease_thread(LeaseThreadSettings {
                 source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())
