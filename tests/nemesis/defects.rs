@@ -3,11 +3,6 @@
 
 #[derive(Clone, Copy, Debug)]
 pub enum Defect {
-    /// Until the first `reload`, the nodes have no agreed file, so `reload --discard` can't undo an
-    /// edit. Each run therefore begins with a `reload`.
-    FirstFileIsNotAgreed,
-    /// A `reload` that changes `timing` can interrupt addresses, or move them.
-    NewTimingInterrupts,
     /// A keeper that was held up reads the last holder's old announcement only when it has the
     /// address itself. `status` then says that another machine uses the address, too.
     OldAnnouncementAlarms,

@@ -1,6 +1,5 @@
 //! Carries out the steps of a round, each on its own thread, so that they overlap.
 
-use crate::defects::{Defect, is_excused};
 use crate::judge::{Check, Scope, Trouble};
 use crate::machine::{Machine, send};
 use crate::plan::{Disk, Edit, Fault, Length, Step, Way};
@@ -119,7 +118,6 @@ fn take_claims(world: &World, claims: &[Claim]) -> bool {
 fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
     use Fault::*;
     match fault {
-        Reload(Edit::Timing) if is_excused(Defect::NewTimingInterrupts) => Some(Scope::Everything),
         FlushFirewall | FullDisk | Reload(_) | Shell(_) => None,
         Grow | Replace => Some(Scope::Everything),
         Handover(n) => {

@@ -1,7 +1,6 @@
 //! A running cluster with its clients and observers. It plays the rounds of a plan, and gives the
 //! judge what was seen.
 
-use crate::defects::{Defect, is_excused};
 use crate::faults;
 use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::machine::Machine;
@@ -116,10 +115,6 @@ impl World {
         // A plan may be impatient with its faults, but never with the start.
         let patience = self.plan.patience.max(Plan::default().patience);
         self.heal(patience);
-        if is_excused(Defect::FirstFileIsNotAgreed) && !self.has_failed() {
-            faults::reload(self, &members[0], Edit::Address(0));
-            self.heal(patience);
-        }
     }
 
     fn play_round(&self, steps: &[Step]) {

@@ -118,12 +118,13 @@ fn a_group_follows_its_service_while_all_disks_are_full() {
         let group = [100, 101, 102, 103].map(|last| std::net::Ipv4Addr::new(10, 99, 0, last));
         let cluster = start_pair(&Lab::new(), |config| {
             config.vips = group.map(|address| format!("{{address: {address}, group: all}}")).into();
-            config.extra.push("follow: {port: 8080}".into());
+            config.extra.push("follow: {tcp: 8080}".into());
         });
         let mut servers =
             [0, 1].map(|n| Some(Backend::start(&cluster.nodes[n].host, 8080, Kind::Name)));
         let has_all = |n: usize| group.iter().all(|address| cluster.nodes[n].host.has(*address));
-        let works = |n: usize| cluster.nodes[n].wait_status().addresses[0].service_problem.is_none();
+        let works =
+            |n: usize| cluster.nodes[n].wait_status().addresses[0].service_problem.is_none();
         wait_until("both services work", secs(30), || works(0) && works(1));
         let first = cluster.wait_settled();
         wait_until("one node has the group", secs(30), || has_all(first));

@@ -68,7 +68,7 @@ fn an_address_leaves_a_node_that_nobody_hears_in_its_network() {
             holder(&cluster).is_some_and(|now| now != first)
         });
         let node = &cluster.nodes[first];
-        node.wait_for_log("this one doesn't hear the others on that interface", secs(5));
+        node.wait_for_log("doesn't hear most others in the network of", secs(5));
         wait_until("status says why", secs(10), || {
             let (_, text, _) = node.run_command(&["status"]);
             text.contains(&format!("{} doesn't hear the other nodes on eth1", node.id()))
@@ -161,7 +161,12 @@ fn forged_hellos_change_nothing() {
             recorded.iter().for_each(|frame| socket.send(frame));
             let all = [0, 1, 2].map(id);
             let later = clock::Instant::from_nanos(u64::MAX / 2);
-            let forged = LanHello::new(&id(first), RunId([1, 0]), later, all.iter().map(|node| (node, true)));
+            let forged = LanHello::new(
+                &id(first),
+                RunId([1, 0]),
+                later,
+                all.iter().map(|node| (node, true)),
+            );
             let frame = frames::build_hello(socket.mac, &forged, &mut Vec::new()).expect("it fits");
             socket.send(frame.as_bytes());
             std::thread::sleep(ms(50)); // between two attempts

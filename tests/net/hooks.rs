@@ -61,13 +61,13 @@ fn hooks_run_in_order_in_every_move() {
         let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log")).expect("its log");
         for pair in order.windows(2) {
             let text = format!(
-                "{VIP4} has moved from n{} to n{}: ordered with a command; ",
+                "{VIP4} has moved from n{0} to n{1}: ordered with a command on n{0}; ",
                 pair[0] + 1,
                 pair[1] + 1
             );
             assert!(moves.contains(&text), "{text}: {moves}");
         }
-        // There is none if the address has already left when the log answers.
+        // There is none if the address has already left when the voters answer.
         let tokens = std::fs::read_to_string(format!("{LAB_DIR}/tokens.log")).expect("its log");
         let tokens: Vec<u64> = tokens.split_whitespace().map(|n| n.parse().expect("n")).collect();
         assert!(tokens.is_sorted_by(|a, b| a < b) && tokens.len() > MOVES / 2, "{tokens:?}");

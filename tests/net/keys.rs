@@ -1,7 +1,7 @@
 //! Nodes that authenticate each other with a secret, and a witness that runs without privileges.
 
-use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::PeerHello;
+use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
 use kube_vip_holds::{NodeId, RunId};
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::{
@@ -101,15 +101,13 @@ fn only_nodes_with_the_secret_are_accepted() {
 
         // With the right secret it is accepted, and a running node uses a new secret after a
         // reload.
-        std::fs::copy(&good, &bad).expect("the file is copied");
+        std::fs::copy(one.file(), odd.file()).expect("the file is copied");
         odd.restart();
         wait_until("all are connected", secs(20), || {
             cluster.nodes.iter().all(|n| n.wait_status().peers.iter().all(|p| p.problem.is_none()))
         });
-        for file in [&good, &bad] {
-            let old = std::fs::read_to_string(file).expect("the file");
-            std::fs::write(file, format!("{}\n{old}", "ab".repeat(32))).expect("written");
-        }
+        let old = std::fs::read_to_string(&good).expect("the file");
+        std::fs::write(&good, format!("{}\n{old}", "ab".repeat(32))).expect("written");
         for node in &cluster.nodes {
             let (done, out, err) = node.run_command(&["reload"]);
             assert!(done, "{out}{err}");

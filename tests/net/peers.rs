@@ -186,7 +186,9 @@ fn a_node_with_another_timing_takes_part() {
         assert!(done, "{why}");
         watch.wait_answer_by(&cluster.nodes[2].host, secs(10));
         cluster.nodes[2].kill_both();
-        wait_until("another node has it", secs(30), || cluster.nodes[..2].iter().any(Node::has_vip));
+        wait_until("another node has it", secs(30), || {
+            cluster.nodes[..2].iter().any(Node::has_vip)
+        });
         watch.assert_one_holder();
     });
 }

@@ -162,8 +162,8 @@ fn each_process_may_do_only_its_own_part() {
             );
             assert_eq!(proc_status(pid, "NoNewPrivs"), "1");
         }
-        // Its loop, and two threads that wait for changes of nftables.
-        assert_eq!(threads(keeper), 3, "threads in the keeper");
+        // Its loop, the thread for the deadline, and two that wait for changes of nftables.
+        assert_eq!(threads(keeper), 4, "threads in the keeper");
         assert!(threads(daemon) <= 6, "{} threads in the daemon", threads(daemon));
     });
 }

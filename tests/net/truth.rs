@@ -185,7 +185,7 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
             s.addresses[0].moves.pop().filter(|last| *last != moved)
         });
         assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no majority", None));
-});
+    });
 }
 
 #[test]

@@ -15,8 +15,7 @@ pub const RUNTIME_DIR: &str = "/run/kube-vip";
 pub const STATE_ROOT: &str = "/var/lib/kube-vip";
 /// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
 /// its owner says who has written it.
-pub const STATE_FILES: [&str; 6] =
-    ["agreed", "limits", "history", "nodes", "cluster", "services"];
+pub const STATE_FILES: [&str; 6] = ["agreed", "limits", "history", "nodes", "cluster", "services"];
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

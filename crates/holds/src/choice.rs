@@ -35,7 +35,8 @@ pub struct Bid {
     pub has_anchor: bool,
     /// Number of the handover that names this node, or 0. Later ones have greater numbers.
     pub handover: u64,
-    /// Greater for nodes that come earlier in `prefer`, and 0 for others.
+    /// Greater for nodes that come earlier in `prefer`, and 0 for others. It only displaces a holder
+    /// if this candidate is fit.
     pub preference: u8,
     pub stance: Stance,
 }
@@ -95,6 +96,11 @@ impl Bid {
         matches!(self.stance, Stance::Acquiring | Stance::Holding | Stance::Leaving(_))
     }
 
+    /// Returns true if the candidate holds the address, and has no successor that it doesn't know of.
+    fn has_tenure(&self) -> bool {
+        self.is_holding() && self.stance != Stance::Leaving(Reason::NoMajority)
+    }
+
     /// Returns true if the candidate holds the address, or did so until it was cut off.
     pub(crate) fn is_incumbent(&self) -> bool {
         self.is_holding() || self.stance == Stance::Returning
@@ -115,12 +121,12 @@ impl Bid {
 impl<'a> Bidder<'a> {
     /// Returns the bidder that should hold an address.
     pub fn choose(bidders: &[Self]) -> Option<Self> {
-        let is_held = bidders.iter().any(|bidder| bidder.bid.is_holding());
+        let is_held = bidders.iter().any(|bidder| bidder.bid.has_tenure());
         bidders.iter().copied().max_by_key(|&Bidder { node, run, bid }| {
-            let has_to_wait =
-                is_held && matches!(bid.stance, Stance::Probation | Stance::Returning);
+            let may_displace = bid.stance == Stance::Standby && bid.fitness == Fitness::Fit;
+            let has_to_wait = is_held && !bid.has_tenure() && !may_displace;
             let preference = if has_to_wait { 0 } else { bid.preference };
-            let tenure = (bid.is_holding(), bid.is_incumbent());
+            let tenure = (bid.has_tenure(), bid.is_incumbent());
             let weight = rendezvous(bid.anchor, node);
             (bid.fitness, bid.has_anchor, bid.handover, preference, tenure, weight, run)
         })
@@ -139,4 +145,27 @@ fn rendezvous(address: IpAddr, node: &NodeId) -> u64 {
     hash = (hash ^ hash >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     hash = (hash ^ hash >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     hash ^ hash >> 31
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns true if a preferred node with this bid gets the address from a holder.
+    fn displaces(fitness: Fitness, stance: Stance) -> bool {
+        let (anchor, nodes) = ([10, 0, 0, 9].into(), [1, 2].map(NodeId::from));
+        let bid = Bid { fitness, anchor, has_anchor: false, handover: 0, preference: 1, stance };
+        let holding = Bid { preference: 0, stance: Stance::Holding, ..bid };
+        let bidder = |node, bid| Bidder { node, run: RunId([0; 2]), bid };
+        let best = Bidder::choose(&[bidder(&nodes[0], bid), bidder(&nodes[1], holding)]);
+        best.is_some_and(|best| best.bid == bid)
+    }
+
+    #[test]
+    fn only_a_fit_node_that_has_passed_its_probation_displaces_a_holder() {
+        assert!(displaces(Fitness::Fit, Stance::Standby));
+        assert!(!displaces(Fitness::Poor, Stance::Standby));
+        assert!(!displaces(Fitness::Fit, Stance::Probation));
+        assert!(!displaces(Fitness::Fit, Stance::Leaving(Reason::NoMajority)));
+    }
 }

@@ -186,7 +186,12 @@ impl AddressKeeper {
                 self.handle_hold_order(hold, source, now)
             }
             KeeperInput::Terms(terms) => self.set_terms(terms, now),
-            KeeperInput::Order(KeeperOrder::Release { hold }) => self.release_hold(hold, now),
+            KeeperInput::Order(KeeperOrder::Release { hold }) => {
+                self.release_hold(hold, RemovalReason::Released, now)
+            }
+            KeeperInput::Order(KeeperOrder::Expire { hold }) => {
+                self.release_hold(hold, RemovalReason::Deadline, now)
+            }
             KeeperInput::Order(KeeperOrder::Probe) => {
                 self.start_probing(now);
                 // This may be the first order for a new address. The daemon didn't know it yet when

@@ -110,7 +110,9 @@ impl KeeperLink {
                 view.order_hold(address, hold, source, clock::now());
                 true
             }
-            KeeperOrder::Release { .. } => view.order_release(address, clock::now()),
+            KeeperOrder::Release { .. } | KeeperOrder::Expire { .. } => {
+                view.order_release(address, clock::now())
+            }
             KeeperOrder::Probe | KeeperOrder::CloseConnections => {
                 self.unsent.borrow().len() < MAX_UNSENT_MESSAGES
             }

@@ -67,6 +67,9 @@ pub enum KeeperOrder {
         /// a newer hold that has ended.
         hold: HoldId,
     },
+    /// Like `Release`, but as if the deadline had passed: the connections stay open, because this
+    /// node may get the address back.
+    Expire { hold: HoldId },
     /// Ask the network several times whether another host has the address.
     ///
     /// The reply is [`KeeperReport::Probing`]. An answer is reported as [`KeeperReport::Claimed`].

@@ -376,7 +376,12 @@ impl Address {
     }
 
     fn remove(&mut self) {
-        self.actions.push(Action::Keeper(KeeperOrder::Release { hold: self.hold.id }));
+        let hold = self.hold.id;
+        let order = match self.hold.release {
+            Some(Release { reason: Reason::NoMajority, .. }) => KeeperOrder::Expire { hold },
+            _ => KeeperOrder::Release { hold },
+        };
+        self.actions.push(Action::Keeper(order));
         self.enter(Stage::Removing, None);
     }
 
@@ -496,6 +501,8 @@ impl Address {
             if self.claim_log.should_log(now, mac) {
                 self.actions.push(Action::Log(LogEvent::Claimed(mac)));
             }
+        } else if self.holder.0.is_none() {
+            self.tally.stranger = Some(mac);
         }
     }
 

@@ -11,6 +11,7 @@
 
 use crate::address::{Action, Address, AddressInput, AddressSettings, Hook, Stage};
 use crate::fitness::{Obstacle, Obstacles, Scope};
+use crate::log_lines::LogEvent;
 use crate::sessions::{SessionOutput, Sessions};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
@@ -262,6 +263,14 @@ impl Core {
         self.obstacles(address, scope).min()
     }
 
+    /// Returns another address of the group that has an obstacle. The others don't move because of
+    /// one that no node can have.
+    pub fn group_obstacle(&self, address: &Address) -> Option<(IpAddr, Obstacle)> {
+        let group = self.groups.get(&address.settings.anchor?)?;
+        let found = group.iter().filter_map(|ip| Some((*ip, self.obstacle(self.address(*ip)?)?)));
+        found.filter(|(_, it)| *it != Obstacle::InUse).min_by_key(|(_, it)| *it)
+    }
+
     /// Returns what is broken on this machine, so that another node should have the address.
     pub fn fault(&self, address: &Address) -> Option<Obstacle> {
         let foreign = self.obstacle(address).filter(|it| *it == Obstacle::Foreign);
@@ -355,10 +364,13 @@ impl Core {
     fn on_keeper_report(&mut self, address: IpAddr, report: KeeperReport, now: Instant) {
         let is_frozen =
             matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
-        if is_frozen && !self.obstacles.contains_key(&Obstacle::FrozenKeeper) {
+        let action = match (self.obstacles.contains_key(&Obstacle::FrozenKeeper), is_frozen) {
             // Otherwise it may have nothing to report when it runs again.
-            self.outputs.push_back(Output::Address(address, Action::Keeper(KeeperOrder::Probe)));
-        }
+            (false, true) => Some(Action::Keeper(KeeperOrder::Probe)),
+            (true, false) => Some(Action::Log(LogEvent::KeeperIsBack)),
+            _ => None,
+        };
+        self.outputs.extend(action.map(|action| Output::Address(address, action)));
         self.set_obstacle(Obstacle::FrozenKeeper, is_frozen.then_some(Scope::Always));
         let is_held = self.address(address).is_some_and(|it| it.held_since().is_some());
         if let Some(twin) =
@@ -469,9 +481,7 @@ impl Core {
         if obstacle != entry.obstacle {
             self.changed.extend(group);
         }
-        // The others don't move because of an address that no node can have.
-        let mut in_group = group.iter().filter_map(|other| self.obstacle(self.address(*other)?));
-        let limit = in_group.any(|it| it != Obstacle::InUse).then_some(Obstacle::Group);
+        let limit = self.group_obstacle(&entry.address).map(|_| Obstacle::Group);
         let fitness = self.own_fitness(entry).min(limit.map_or(Fitness::Fit, Obstacle::fitness));
         let Wish { handover, failures, .. } = self.wishes.get(&ip).copied().unwrap_or_default();
         let offer = Offer { fitness, anchor, handover, preference, probation: probation(failures) };

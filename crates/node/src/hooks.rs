@@ -144,7 +144,11 @@ fn list_variables(node: &Node, vip: &VipConfig, hook: Hook, hold: &Hold) -> Vec<
         (Hook::Gaining | Hook::Gained, _) => (previous, Some(me), Some(arrival.describe(me))),
         (Hook::Losing | Hook::Lost, release) => {
             let to = release.as_ref().and_then(|release| release.to.as_ref());
-            (Some(me), to, release.as_ref().map(log_lines::describe_release))
+            (
+                Some(me),
+                to,
+                release.as_ref().map(|it| log_lines::describe_release(node, address, it)),
+            )
         }
         (Hook::Unable, _) => {
             let core = node.core();

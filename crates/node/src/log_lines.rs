@@ -1,9 +1,9 @@
 //! Log lines about addresses and holds. Administrators read them every day.
 
 use crate::address::Hold;
-use crate::{Node, journal};
+use crate::{Node, journal, snapshot};
 use kube_vip_common::log_once::LogOnce;
-use kube_vip_holds::{Instant, Reason, Release};
+use kube_vip_holds::{Fitness, Instant, Reason, Release};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
 use kube_vip_status::explanation::format_elapsed;
@@ -54,6 +54,8 @@ pub enum LogEvent {
     Foreign {
         present: bool,
     },
+    /// The keeper was frozen, and responds again.
+    KeeperIsBack,
     /// The kernel refused something. The keeper tries again.
     KeeperError {
         task: KernelTask,
@@ -86,7 +88,7 @@ impl LogEvent {
                 )
             }
             Self::Releasing(ref release) => {
-                format!("releasing {name}: {}", describe_release(release))
+                format!("releasing {name}: {}", describe_release(node, address, release))
             }
             Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),
             Self::Released { why, took, held_for } => format!(
@@ -118,6 +120,7 @@ impl LogEvent {
             Self::Foreign { present: false } => {
                 format!("no other program has {name} any more: this node can hold it again")
             }
+            Self::KeeperIsBack => "the keeper answers again".to_owned(),
             Self::KeeperError { task: KernelTask::Fence, .. } => {
                 "another program changed or deleted \
                  kube-vip's nftables tables, as reloading a firewall does: they were created again"
@@ -136,7 +139,9 @@ fn to_millis(duration: Duration) -> String {
 }
 
 /// Says why this node gives up an address.
-pub fn describe_release(Release { reason, to }: &Release) -> String {
+pub fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
+    let obstacle = snapshot::describe_obstacle(node, address, Fitness::Fit)
+        .filter(|_| matches!(reason, Reason::Unable | Reason::Fitter));
     let why = match reason {
         Reason::Lost | Reason::NoMajority => "no majority of the members acknowledged in time",
         Reason::Stopped => "this node is stopping",
@@ -148,7 +153,8 @@ pub fn describe_release(Release { reason, to }: &Release) -> String {
         Reason::Handover => "ordered with a command",
         Reason::Preferred => "that node is preferred",
     };
-    to.as_ref().map_or(why.to_owned(), |to| format!("it moves to {to}: {why}"))
+    let why = obstacle.map_or(why.to_owned(), |it| format!("this node can't serve it: {it}"));
+    to.as_ref().map_or(why.clone(), |to| format!("it moves to {to}: {why}"))
 }
 
 /// Returns the address as the log shows it: `10.0.0.100/32 on eth0`.

@@ -76,12 +76,16 @@ impl Daemon {
             self.check_node_change(&change).await.map_err(failed)?;
         }
         let (absent, with_own_file) = self.check_on_all_nodes(&new).await.map_err(failed)?;
+        let is_edited = *previous_text != *new.text;
         let change = ConfigChange { text: new.text.to_string(), previous_text };
         let id = consensus
             .write_with_retry(ClusterCommand::ChangeConfig(change))
             .await
             .map_err(failed)?;
         if let Err(why) = self.wait_for_trial_end(consensus, &id).await {
+            if !is_edited {
+                return Err(failed(why));
+            }
             // By now, this node's file has the previous text again.
             let rejected = running.file.with_extension("rejected");
             let (path, text) = (rejected.clone(), new.text.clone());

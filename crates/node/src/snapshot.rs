@@ -2,7 +2,7 @@
 
 use crate::address::Address;
 use crate::cluster::Cluster;
-use crate::core::{self, Core};
+use crate::core;
 use crate::fitness::Obstacle;
 use crate::spread::Spread;
 use crate::{Node, lan, settings};
@@ -97,7 +97,8 @@ pub(crate) fn own_report(node: &Node, cluster: &Cluster) -> NodeReport {
         let (holder, since) = find_holder(&node.me, core.address(vip.address)?)?;
         Some((holder, (now - since).as_secs()))
     };
-    let obstacle = |vip: &VipConfig| Some((vip.address, describe_obstacle(&core, vip)?));
+    let obstacle =
+        |vip: &VipConfig| Some((vip.address, describe_obstacle(node, vip.address, Fitness::Poor)?));
     let present = node.peers().into_iter().filter(|peer| peer.present_since.is_some());
     NodeReport {
         addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).collect(),
@@ -157,7 +158,7 @@ fn address_status(
     };
     // An isolated node can't know whether another node holds the address.
     let is_nobodys = holder.is_none() && explanation::explain_isolation(of).is_none();
-    let obstacle = describe_obstacle(&core, vip);
+    let obstacle = describe_obstacle(node, vip.address, Fitness::Poor);
     let mut status = AddressStatus {
         address: vip.address.to_string(),
         interface: vip.interface.clone(),
@@ -182,7 +183,11 @@ fn address_status(
         fence_problem: (core.fence_errno.filter(|errno| *errno != 0))
             .map(|errno| std::io::Error::from_raw_os_error(errno).to_string()),
         claims: local.tally.claims,
-        last_claim: local.tally.stranger.map(format_mac),
+        last_claim: local
+            .tally
+            .stranger
+            .filter(|_| is_nobodys || local.tally.claims > 0)
+            .map(format_mac),
         hook_failures: node.hooks.failure_count(vip.address),
         ..AddressStatus::default()
     };
@@ -226,17 +231,28 @@ fn is_interface_missing(vip: &VipConfig) -> bool {
     !vip.interface.is_empty() && host::find_interface_name(&vip.interface).is_none()
 }
 
-/// Returns why this node can't take the address now.
-fn describe_obstacle(core: &Core, vip: &VipConfig) -> Option<String> {
-    let obstacle =
-        core.obstacle(core.address(vip.address)?).filter(|it| it.fitness() < Fitness::Poor)?;
-    Some(match (obstacle, &vip.interface[..]) {
-        (Obstacle::NoLink, "") => "no interface there is in its network".to_owned(),
-        (Obstacle::NoLink, name) if is_interface_missing(vip) => {
-            format!("there is no interface {name}")
+/// Returns why this node can't serve the address, if that leaves it a fitness below `limit`.
+pub(crate) fn describe_obstacle(node: &Node, address: IpAddr, limit: Fitness) -> Option<String> {
+    let (core, config) = (node.core(), node.config());
+    let describe = |(address, obstacle): (IpAddr, Obstacle)| {
+        let find_vip = || config.vips.iter().find(|vip| vip.address == address);
+        match (obstacle == Obstacle::NoLink).then(find_vip).flatten() {
+            None => obstacle.to_string(),
+            Some(vip) if vip.interface.is_empty() => {
+                "no interface there is in its network".to_owned()
+            }
+            Some(vip) if is_interface_missing(vip) => {
+                format!("there is no interface {}", vip.interface)
+            }
+            Some(vip) => format!("{} has no link", vip.interface),
         }
-        (Obstacle::NoLink, name) => format!("{name} has no link"),
-        (obstacle, _) => obstacle.to_string(),
+    };
+    let (local, counts) =
+        (core.address(address)?, |it: &(IpAddr, Obstacle)| it.1.fitness() < limit);
+    let own = core.obstacle(local).map(|it| (address, it)).filter(counts);
+    own.map(describe).or_else(|| {
+        let other = core.group_obstacle(local).filter(counts)?;
+        Some(format!("it moves together with {}, and {}", other.0, describe(other)))
     })
 }
 

@@ -264,7 +264,9 @@ impl RaftSupervisor {
             role: metrics.as_ref().map_or("stopped", |m| role_name(m.state)),
             term: metrics.as_ref().map_or(saved, |m| m.current_term),
             leader: metrics
-                .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
+                .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader)
+                // A leader that restarts is one again, even if nobody follows it.
+                .filter(|leader| *leader != self.client.me || self.has_leader()),
             is_disk_ok: self.client.store.is_writable(),
             has_no_log: self.client.store.is_empty(),
         }

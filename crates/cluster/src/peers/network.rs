@@ -15,6 +15,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
+/// How long a connection outlasts its secret. The peer may still have to learn of the change over it.
+const REPLACED_SECRET_TIME: Duration = Duration::from_secs(2);
+
 #[derive(Clone, Debug)]
 pub struct PeerNetworkSettings {
     /// This node, one of `members`.
@@ -134,8 +137,13 @@ impl PeerNetwork {
             if !stays {
                 peer.removed.notify();
                 peer.disconnect(self, "it was removed from the configuration");
-            } else if peer.connection().is_some_and(|it| !it.is_valid_with(&settings.secrets)) {
-                peer.disconnect(self, "its secret was replaced");
+            } else if let Some(old) =
+                peer.connection().filter(|it| !it.is_valid_with(&settings.secrets))
+            {
+                runtime::spawn(async move {
+                    runtime::sleep(REPLACED_SECRET_TIME).await;
+                    old.shut_down("its secret was replaced");
+                });
             }
             stays
         });

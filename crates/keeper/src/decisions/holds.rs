@@ -30,7 +30,7 @@ impl AddressKeeper {
             self.queue_report(KeeperReport::Refused { hold: id, why });
             // Otherwise the end of the current hold is also reported for this one.
             if self.hold.is_none() {
-                self.release_hold(id, now);
+                self.release_hold(id, RemovalReason::Released, now);
             }
             return;
         }
@@ -62,16 +62,15 @@ impl AddressKeeper {
 
     /// Ends the current hold. The daemon gets a report even if the order to hold the address never
     /// arrived, because it waits for one.
-    pub(super) fn release_hold(&mut self, id: HoldId, now: Instant) {
+    pub(super) fn release_hold(&mut self, id: HoldId, why: RemovalReason, now: Instant) {
         self.expire_hold(now);
-        self.end_hold(RemovalReason::Released, now);
+        self.end_hold(why, now);
         let newest = self.last_ended.map_or(id, |ended| ended.max(id));
         self.last_ended = Some(newest);
         match &mut self.ending {
             Some(ending) => ending.id = newest,
             None => {
-                self.ending =
-                    Some(EndingHold { id: newest, why: RemovalReason::Released, since: now });
+                self.ending = Some(EndingHold { id: newest, why, since: now });
                 self.needs_dump = true;
             }
         }

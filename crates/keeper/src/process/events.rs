@@ -290,7 +290,7 @@ impl KeeperLoop {
                 KeeperReport::Removed { hold, why: RemovalReason::Refused, took: Duration::ZERO }
             }
             // The keeper only forgets addresses that are gone.
-            KeeperOrder::Release { hold } => {
+            KeeperOrder::Release { hold } | KeeperOrder::Expire { hold } => {
                 KeeperReport::Removed { hold, why: RemovalReason::Released, took: Duration::ZERO }
             }
             KeeperOrder::Probe => KeeperReport::Probing, // a hold would be refused

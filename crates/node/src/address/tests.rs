@@ -61,6 +61,7 @@ fn describe(action: Action) -> Option<String> {
     Some(match action {
         Action::Keeper(KeeperOrder::Hold { hold, .. }) => format!("add {}", hold.0),
         Action::Keeper(KeeperOrder::Release { hold }) => format!("remove {}", hold.0),
+        Action::Keeper(KeeperOrder::Expire { hold }) => format!("expire {}", hold.0),
         Action::Keeper(KeeperOrder::Probe) => "probe".into(),
         Action::Keeper(KeeperOrder::CloseConnections) => "close".into(),
         Action::Serve(true) => "serve".into(),
@@ -136,7 +137,7 @@ fn a_slow_balancer_does_not_delay_the_release_for_long() {
 fn connections_continue_after_a_loss_until_another_node_has_the_address() {
     let other = || AddressInput::Holder(Some(2.into()));
     Address::holding(PLAIN).expect([
-        (200, release(Reason::NoMajority), "remove 1"),
+        (200, release(Reason::NoMajority), "expire 1"),
         (201, removed(1, RemovalReason::Deadline), "is gone"),
         (300, take_over(2, 100), "add 2"),
         (301, held(2), "is here"),
@@ -224,7 +225,7 @@ fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
         // Without a majority, nothing waits for `losing`.
         (305, release(Reason::Handover), "Losing 3"),
         (306, ended(Hook::Losing, 1), ""),
-        (307, release(Reason::NoMajority), "remove 3"),
+        (307, release(Reason::NoMajority), "expire 3"),
         (308, ended(Hook::Losing, 3), ""),
     ]);
 }
@@ -253,7 +254,7 @@ fn a_unit_stops_before_the_address_leaves() {
         (60_005, held(2), "is here"),
         (60_006, release(Reason::Handover), ""),
         (60_007, stopped(1), ""),
-        (60_008, release(Reason::NoMajority), "remove 2"),
+        (60_008, release(Reason::NoMajority), "expire 2"),
     ]);
 }
 

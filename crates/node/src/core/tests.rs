@@ -148,6 +148,9 @@ impl Scene {
             _ if self.are_keepers_frozen => return,
             KeeperOrder::Hold { hold, .. } => KeeperReport::Held { hold, took },
             KeeperOrder::Release { hold } => KeeperReport::Removed { hold, why, took },
+            KeeperOrder::Expire { hold } => {
+                KeeperReport::Removed { hold, why: RemovalReason::Deadline, took }
+            }
             KeeperOrder::Probe => KeeperReport::Probing,
             KeeperOrder::CloseConnections => return,
         };
