@@ -30,7 +30,7 @@ pub enum Kind {
     Web,
 }
 
-/// A running test server. Dropping it closes the listener and all connections.
+/// A running test server. It runs until [`Self::kill`], or the end of the test.
 pub struct Backend {
     address: SocketAddr,
     shared: Arc<Shared>,

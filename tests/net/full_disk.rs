@@ -129,7 +129,7 @@ fn a_group_follows_its_service_while_all_disks_are_full() {
         let first = cluster.wait_settled();
         wait_until("one node has the group", secs(30), || has_all(first));
         cluster.nodes.iter().for_each(fill_disk);
-        servers[first] = None;
+        servers[first].take().expect("it runs").kill(&cluster.nodes[first].host);
         wait_until("the other node has the group", secs(30), || has_all(1 - first));
     });
 }
