@@ -44,7 +44,7 @@ pub use process::Process;
 
 use std::io::Write as _;
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::{OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
 /// Directory for logs, configurations and state. It is on the private `/run`, so it disappears with
@@ -103,9 +103,14 @@ fn isolate(namespaces: &[&str], limit: Duration, name: &str, body: impl FnOnce()
     if is_inside(name) {
         return inside(limit, body);
     }
+    // `cargo test` runs tests as threads of one process. Those about time get the machine alone.
+    static MACHINE: RwLock<()> = RwLock::new(());
+    let path = path_of(name);
+    let is_timed = path.contains("::timed_");
+    let _turn = (is_timed.then(|| MACHINE.write()), (!is_timed).then(|| MACHINE.read()));
     let mut command = unshared(namespaces);
     command
-        .args(["--exact", &path_of(name), "--nocapture", "--test-threads=1", "--include-ignored"])
+        .args(["--exact", &path, "--nocapture", "--test-threads=1", "--include-ignored"])
         .env(TEST_NAME_VARIABLE, name);
     let out = command.output().expect("unshare(1) of util-linux can be started");
     print!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
@@ -294,6 +299,18 @@ pub fn skip(why: &str) {
     let file = std::fs::File::options().append(true).create(true).open(file);
     file.and_then(|mut file| file.write_all(format!("{test}: {why}\n").as_bytes()))
         .expect("the list of skipped tests is writable");
+}
+
+/// Returns true, and reports the test as skipped, if an emulator has no nf_tables: QEMU's user mode
+/// lacks NETLINK_NETFILTER sockets.
+pub fn emulator_has_no_nftables() -> bool {
+    let socket = kube_vip::sys::netlink::NetlinkSocket::open_netfilter();
+    let is_refused = socket.is_err_and(|e| e.raw_os_error() == Some(libc::EPROTONOSUPPORT));
+    let is_absent = is_refused && process::emulated(std::process::id() as i32);
+    if is_absent {
+        skip("this emulator has no nf_tables");
+    }
+    is_absent
 }
 
 /// Polls `condition` until it returns a value, and returns that. Panics with `what`

@@ -150,14 +150,10 @@ pub fn binary() -> OsString {
     })
 }
 
-/// Returns a command that runs [`binary`]. If `$TEST_RUNNER` is set (e.g. to an emulator), that
-/// runs it.
+/// Returns a command that runs [`binary`].
 pub fn kube_vip() -> Command {
-    let runner = std::env::var("TEST_RUNNER").unwrap_or_default();
-    let words: Vec<OsString> =
-        runner.split_whitespace().map(Into::into).chain([binary()]).collect();
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).envs(kubernetes::environment());
+    let mut command = Command::new(binary());
+    command.envs(kubernetes::environment());
     command
 }
 

@@ -19,10 +19,8 @@ fn import_runs_the_program_beside_this_one() {
     std::fs::hard_link(env!("CARGO_BIN_EXE_kube-vip"), &program).expect("linked");
     std::fs::write(&importer, "#!/bin/sh\necho \"$@\"; exit 3\n").expect("written");
     std::fs::set_permissions(&importer, PermissionsExt::from_mode(0o755)).expect("executable");
-    let runner = std::env::var("TEST_RUNNER").unwrap_or_default();
-    let mut words = runner.split_whitespace().map(PathBuf::from).chain([program]);
-    let mut command = Command::new(words.next().expect("the program at least"));
-    command.args(words).args(["import", "a.conf", "b c.cfg"]);
+    let mut command = Command::new(program);
+    command.args(["import", "a.conf", "b c.cfg"]);
     let done = output_of(command.output().expect("it can be started"));
     assert_eq!(done, (3, "a.conf b c.cfg\n".to_owned(), String::new()));
 }

@@ -1,7 +1,6 @@
 //! Tests configuration files and the command line, with the real program and the library.
 //!
-//! `TEST_RUNNER` is a command that runs the program, e.g. `qemu-arm`. `BLESS=1` updates the
-//! expected output: review the diff afterwards.
+//! `BLESS=1` updates the expected output: review the diff afterwards.
 
 mod addresses; // the shared addresses
 mod balancers; // the keys of a balancer and its backends

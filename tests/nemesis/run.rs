@@ -69,6 +69,9 @@ impl Outcome {
 /// Plays a plan. Returns `None` and marks the test as skipped if this machine can't.
 pub fn run(name: &str, plan: &Plan) -> Option<Outcome> {
     find_program("nft", "nftables")?;
+    if lab::emulator_has_no_nftables() {
+        return None;
+    }
     let mut plan = plan.clone();
     if plan.has_spread && !nix::unistd::geteuid().is_root() {
         lab::skip("spread (all else is tested): it needs root");

@@ -255,6 +255,9 @@ fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
     let before = cluster.wait_settled();
     // An earlier claim would mean that the other machine had the address first.
     std::thread::sleep(secs(3));
+    // While a slow cluster starts, the address may have been on another node.
+    let gains = || Vec::from_iter(cluster.nodes.iter().map(|n| n.wait_status().addresses[0].gains));
+    let gains_before = gains();
     let claim = |node: &lab::Node| {
         frames::build_frame(FrameKind::Announce, stranger.mac(), node.config.address)
             .expect("a frame")
@@ -267,10 +270,10 @@ fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
             std::thread::sleep(secs(1));
         }
     });
-    for (n, node) in cluster.nodes.iter().enumerate() {
+    for node in &cluster.nodes {
         node.wait_for_log("has the same address as this node", secs(5));
-        assert_eq!(node.wait_status().addresses[0].gains, u64::from(n == before), "{}", node.log());
     }
+    assert_eq!(gains(), gains_before);
     assert_eq!(cluster.holders(), [before]);
 }
 

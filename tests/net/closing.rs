@@ -102,6 +102,9 @@ fn both_ends_notice(method: ClosingMethod) {
 
 #[test]
 fn both_ends_notice_that_the_kernel_closed_their_connection() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("both_ends_notice_that_the_kernel_closed_their_connection", || {
         both_ends_notice(ClosingMethod::Destroy)
     });
@@ -110,6 +113,9 @@ fn both_ends_notice_that_the_kernel_closed_their_connection() {
 /// As on a Raspberry Pi.
 #[test]
 fn both_ends_are_reset_if_the_kernel_cannot_close_connections() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("both_ends_are_reset_if_the_kernel_cannot_close_connections", || {
         both_ends_notice(ClosingMethod::Reset)
     });
@@ -136,6 +142,9 @@ fn start_with_balancers() -> Cluster {
 
 #[test]
 fn a_planned_move_ends_balanced_connections_on_which_the_client_only_receives() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("a_planned_move_ends_balanced_connections_on_which_the_client_only_receives", || {
         let cluster = start_with_balancers();
         let before = cluster.wait_settled();
@@ -159,6 +168,9 @@ fn old_connections_end(silence: fn(&Host), restore: fn(&Host)) {
 
 #[test]
 fn a_holder_that_was_replaced_closes_its_old_connections() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("a_holder_that_was_replaced_closes_its_old_connections", || {
         old_connections_end(Host::detach, Host::attach)
     });
@@ -166,6 +178,9 @@ fn a_holder_that_was_replaced_closes_its_old_connections() {
 
 #[test]
 fn a_holder_that_lost_its_cable_closes_its_old_connections() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("a_holder_that_lost_its_cable_closes_its_old_connections", || {
         old_connections_end(Host::unplug, Host::plug)
     });

@@ -1,6 +1,6 @@
 //! Machines that have the shared address on another interface too: kube-proxy in IPVS mode adds it
 //! to `kube-ipvs0`, and direct routing by LVS needs it on `lo`.
-use crate::fence::{emulator_has_no_fence, is_solicited, start_keeper};
+use crate::fence::{is_solicited, start_keeper};
 
 use kube_vip::keeper::{HoldId, frames};
 use lab::net::{VIP4, VIP6};
@@ -48,6 +48,9 @@ fn one_node_has_it_on_the_network(name: &str, interface: &str) {
 /// With `arp_ignore=0`, only the kernel fence keeps the copies silent.
 #[test]
 fn copies_stay_silent_while_the_address_moves() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("copies_stay_silent_while_the_address_moves", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             lab::sh(&format!("ip -n {} addr add {VIP4}/32 dev lo", config.id));
@@ -91,7 +94,7 @@ fn is_asked_directly(from: &Host, to: &Host) -> bool {
 #[test]
 fn only_local_clients_find_a_copy_without_a_hold() {
     isolated("copies::only_local_clients_find_a_copy_without_a_hold", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();

@@ -158,7 +158,7 @@ fn assert_silent(
 #[test]
 fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
     isolated("the_kernel_stops_answering_at_the_deadline_without_any_process", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -203,7 +203,7 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
 #[test]
 fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
     isolated("timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -236,7 +236,7 @@ fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
 #[test]
 fn the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed() {
     isolated("the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let host = Lab::new().host("n1");
@@ -252,7 +252,7 @@ fn the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed() {
 #[test]
 fn a_fenced_host_learns_the_next_holder() {
     isolated("a_fenced_host_learns_the_next_holder", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -282,7 +282,7 @@ fn a_fenced_host_learns_the_next_holder() {
 #[test]
 fn stop_and_cleanup_remove_only_our_table() {
     isolated("stop_and_cleanup_remove_only_our_table", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -336,7 +336,7 @@ fn stop_and_cleanup_remove_only_our_table() {
 #[test]
 fn a_deleted_table_is_restored_while_the_vip_is_held() {
     isolated("a_deleted_table_is_restored_while_the_vip_is_held", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -368,7 +368,7 @@ fn delete_tables(host: &Host) -> Result<bool, i32> {
 #[test]
 fn without_keeper_and_fence_the_lifetime_ends_the_address() {
     isolated("without_keeper_and_fence_the_lifetime_ends_the_address", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let host = Lab::new().host("n1");
@@ -385,7 +385,7 @@ fn without_keeper_and_fence_the_lifetime_ends_the_address() {
 #[test]
 fn a_new_interface_is_fenced_again() {
     isolated("a_new_interface_is_fenced_again", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -406,16 +406,6 @@ fn a_new_interface_is_fenced_again() {
         assert_silent(&host, &client, VIP4.into(), Some(&watch), &pings, until);
         k.signal(Signal::SIGKILL);
     });
-}
-
-/// Returns true, and reports the test as skipped, if an emulator has no nf_tables: QEMU's user mode
-/// lacks NETLINK_NETFILTER sockets.
-pub fn emulator_has_no_fence() -> bool {
-    let absent = refuses_netfilter() && lab::process::emulated(std::process::id() as i32);
-    if absent {
-        lab::skip("the fence: this emulator has no nf_tables");
-    }
-    absent
 }
 
 fn refuses_netfilter() -> bool {

@@ -37,6 +37,9 @@ fn hold_three_addresses(lab: &Lab, host: &Host) -> ([IpAddr; 3], KeeperProcess, 
 
 #[test]
 fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("fence_table::addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines", || {
         let lab = Lab::new();
         let host = lab.host("n1");
@@ -85,6 +88,9 @@ fn addresses_of_a_frozen_keeper_fall_silent_at_their_deadlines() {
 /// answer, and the one that is still configured must.
 #[test]
 fn a_dead_keepers_fence_lasts_as_long_as_its_addresses() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("fence_table::a_dead_keepers_fence_lasts_as_long_as_its_addresses", || {
         let lab = Lab::new();
         let host = lab.host("n1");
@@ -108,6 +114,9 @@ fn a_dead_keepers_fence_lasts_as_long_as_its_addresses() {
 /// A machine is in two clusters. The order of their starts decides which table sees a packet first.
 #[test]
 fn a_keeper_renews_no_fence_but_its_own() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("fence_table::a_keeper_renews_no_fence_but_its_own", || {
         let lab = Lab::new();
         let host = lab.host("n1");

@@ -190,6 +190,9 @@ fn tunnels_and_udp_services_get_their_packets_unchanged() {
 /// belong to a connection.
 #[test]
 fn redirected_ports_answer_whatever_their_services_are_bound_to() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("redirected_ports_answer_whatever_their_services_are_bound_to", || {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
@@ -241,6 +244,9 @@ fn unbound(host: &Host) -> Option<Process> {
 
 #[test]
 fn check_here_names_the_settings_that_services_need() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("check_here_names_the_settings_that_services_need", || {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
@@ -293,6 +299,9 @@ fn reload(node: &Node, config: &NodeConfig) {
 /// A saved rule set doesn't bring back a port that was removed.
 #[test]
 fn a_reload_adds_and_removes_the_redirected_ports_of_one_address() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("a_reload_adds_and_removes_the_redirected_ports_of_one_address", || {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
@@ -318,6 +327,9 @@ fn a_reload_adds_and_removes_the_redirected_ports_of_one_address() {
 /// the address that the node had before.
 #[test]
 fn udp_clients_are_answered_after_the_node_got_another_address() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("udp_clients_are_answered_after_the_node_got_another_address", || {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
@@ -338,6 +350,9 @@ fn udp_clients_are_answered_after_the_node_got_another_address() {
 /// already seen this flow before it got the address.
 #[test]
 fn old_flows_do_not_keep_a_client_from_the_new_holder() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("old_flows_do_not_keep_a_client_from_the_new_holder", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.extra = vec!["redirect: [51820/udp]".into()];

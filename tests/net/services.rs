@@ -38,6 +38,9 @@ fn a_move_ends_connections(v6: bool, at: impl Fn(&Host) -> IpAddr) {
 
 #[test]
 fn a_move_ends_connections_on_which_the_client_only_receives() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("a_move_ends_connections_on_which_the_client_only_receives", || {
         a_move_ends_connections(false, |_| [0; 4].into())
     });
@@ -46,6 +49,9 @@ fn a_move_ends_connections_on_which_the_client_only_receives() {
 /// The socket of an IPv4 connection is then an IPv6 socket.
 #[test]
 fn a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6", || {
         a_move_ends_connections(false, |_| [0u8; 16].into())
     });
@@ -53,6 +59,9 @@ fn a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6() {
 
 #[test]
 fn a_move_ends_ipv6_connections() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("a_move_ends_ipv6_connections", || {
         a_move_ends_connections(true, |_| [0u8; 16].into())
     });

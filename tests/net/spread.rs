@@ -102,6 +102,9 @@ fn hand_over(cluster: &Cluster, to: usize) {
 /// kube-vip is restarted or killed there.
 #[test]
 fn no_move_and_no_restart_breaks_a_connection() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("no_move_and_no_restart_breaks_a_connection", || {
         let (cluster, _services) = start_servers(&Lab::new());
         let (nodes, client) = (&cluster.nodes, &cluster.client);
@@ -157,6 +160,9 @@ fn no_move_and_no_restart_breaks_a_connection() {
 
 #[test]
 fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own", || {
         let Some(_) = find_program("nft", "nftables") else { return };
         let (cluster, mut services) = start_servers(&Lab::new());
@@ -261,6 +267,9 @@ fn complete_ipv4_header(packet: &mut [u8]) {
 /// each would pass everything on to another one. `$STRAY_PACKETS` says how many to send.
 #[test]
 fn stray_packets_take_at_most_one_step_between_nodes() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("stray_packets_take_at_most_one_step_between_nodes", || {
         let Some(_) = find_program("nft", "nftables") else { return };
         let (cluster, _services) = start_servers(&Lab::new());
@@ -324,6 +333,9 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
 /// know it.
 #[test]
 fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("clients_behind_a_narrow_link_can_download_from_all_nodes", || {
         let lab = Lab::new();
         let (cluster, _services) = start_servers(&lab);
@@ -365,6 +377,9 @@ fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
 /// else. It is reloaded from a file that has old rules of kube-vip.
 #[test]
 fn containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users(
         "containers_are_served_behind_a_firewall_and_cleanup_removes_the_rules",
         || {
@@ -437,6 +452,9 @@ E"
 
 #[test]
 fn only_nodes_serve_that_can_and_status_says_why() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("only_nodes_serve_that_can_and_status_says_why", || {
         let Some(_) = find_program("nft", "nftables") else { return };
         let (cluster, services) = start_servers(&Lab::new());
@@ -475,6 +493,9 @@ fn only_nodes_serve_that_can_and_status_says_why() {
 /// Like a Raspberry Pi with a cable and Wi-Fi. Both interfaces answer ARP requests for all addresses.
 #[test]
 fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("clients_may_arrive_on_a_second_interface_in_the_same_network", || {
         let (cluster, _services) = start_servers(&Lab::new());
         hand_over(&cluster, 0);
@@ -505,6 +526,9 @@ fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
 /// Without `follow`, all ports are checked.
 #[test]
 fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     let name = "nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service";
     isolated_with_users(name, || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
@@ -557,6 +581,9 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
 /// Otherwise anybody could send packets into other networks of a node, past its firewall.
 #[test]
 fn a_probe_is_only_returned_to_a_neighbour() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("a_probe_is_only_returned_to_a_neighbour", || {
         let Some(_) = find_program("nft", "nftables") else { return };
         let (cluster, _services) = start_servers(&Lab::new());
@@ -580,6 +607,9 @@ fn a_probe_is_only_returned_to_a_neighbour() {
 
 #[test]
 fn check_finds_what_would_keep_a_node_from_serving() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated_with_users("check_finds_what_would_keep_a_node_from_serving", || {
         let Some(_) = find_program("nft", "nftables") else { return };
         let lab = Lab::new();
@@ -609,6 +639,9 @@ fn check_finds_what_would_keep_a_node_from_serving() {
 /// Recent kernels don't let such a container change packets.
 #[test]
 fn without_rules_the_holder_serves_alone() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("without_rules_the_holder_serves_alone", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, configure);
         let _services: Vec<_> =

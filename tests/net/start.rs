@@ -32,7 +32,8 @@ fn an_interface_can_have_an_alternative_name() {
         let mut holder = cluster.wait_settled();
         for _ in 0..2 {
             let node = &cluster.nodes[holder];
-            assert!(node.wait_status().addresses[0].fenced, "{}", node.log());
+            let is_fenced = node.wait_status().addresses[0].fenced;
+            assert!(is_fenced || lab::emulator_has_no_nftables(), "{}", node.log());
             let next = cluster.nodes[(holder + 1) % 3].id();
             let (is_moved, _, error) = node.run_command(&["handover", "--to", next]);
             assert!(is_moved, "{error}");
@@ -115,7 +116,8 @@ fn a_node_without_an_interface_votes(
         second.run_command(&["handover", SECOND_VIP, "--to", second.id()]).0
     });
     wait_until("the node has the address", secs(10), || has_second_vip(second));
-    assert!(second.wait_status().addresses[1].fenced, "{}", second.log());
+    let is_fenced = second.wait_status().addresses[1].fenced;
+    assert!(is_fenced || lab::emulator_has_no_nftables(), "{}", second.log());
 }
 
 #[test]

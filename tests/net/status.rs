@@ -163,7 +163,8 @@ fn each_process_may_do_only_its_own_part() {
             assert_eq!(proc_status(pid, "NoNewPrivs"), "1");
         }
         // Its loop, and two threads that wait for changes of nftables.
-        assert_eq!(threads(keeper), 3, "threads in the keeper");
+        let expected = if lab::emulator_has_no_nftables() { 1 } else { 3 };
+        assert_eq!(threads(keeper), expected, "threads in the keeper");
         assert!(threads(daemon) <= 6, "{} threads in the daemon", threads(daemon));
     });
 }

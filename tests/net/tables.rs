@@ -20,6 +20,9 @@ fn save_ruleset(host: &Host, name: &str) -> String {
 
 #[test]
 fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_moved() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     let name = "a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_moved";
     isolated(name, || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
@@ -66,6 +69,9 @@ fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_move
 /// when the rules were saved. The copy would block the address as soon as its old deadline is over.
 #[test]
 fn a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     let name = "a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing";
     isolated(name, || {
         let cluster = Cluster::start(&Lab::new(), 3);
@@ -98,6 +104,9 @@ fn a_saved_ruleset_from_before_a_change_of_the_addresses_blocks_nothing() {
 /// The tables of a node that was killed don't stay for ever, and a normal stop leaves none.
 #[test]
 fn no_tables_are_left() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("no_tables_are_left", || {
         let host = Lab::new().host("n1");
         let node = lab::Node::start(&host, &lab::NodeConfig::single(&host));
