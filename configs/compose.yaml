@@ -1,14 +1,14 @@
 # A node in a container, for docker compose and podman-compose (1.0.6 or newer). Each machine needs
 # this file, and the same configuration and secret. Create these two on one machine, enter your
 # addresses, and copy /etc/kube-vip to the others:
-#   docker run --rm kube-vip:0.1.0 sample config >/etc/kube-vip/config.yaml
-#   docker run --rm kube-vip:0.1.0 keygen >/etc/kube-vip/secret
+#   docker run --rm localhost/kube-vip:0.1.0 sample config >/etc/kube-vip/config.yaml
+#   docker run --rm localhost/kube-vip:0.1.0 keygen >/etc/kube-vip/secret
 # `docker compose exec kube-vip /kube-vip status` shows where the address is. To change the
 # configuration later, edit it on any machine, then type there:
 #   docker compose exec kube-vip /kube-vip reload
 services:
   kube-vip:
-    image: kube-vip:0.1.0 # not in a registry yet: build and load it first (docs/operations.md#install)
+    image: localhost/kube-vip:0.1.0 # not in a registry yet: build and load it first (docs/operations.md#install)
     # kube-vip adds the address to the machine's own network interface.
     network_mode: host
     restart: always

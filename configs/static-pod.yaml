@@ -12,7 +12,7 @@ spec:
   terminationGracePeriodSeconds: 45
   containers:
     - name: kube-vip
-      image: "kube-vip:0.1.0"
+      image: "localhost/kube-vip:0.1.0"
       imagePullPolicy: IfNotPresent
       args: ["start", "-c", "/etc/kube-vip/config.yaml"]
       env:

@@ -22,7 +22,7 @@ spec:
       tolerations: [{operator: Exists}]
       containers:
         - name: kube-vip
-          image: kube-vip:0.1.0 # not in a registry yet: build and load it first (docs/operations.md#install)
+          image: localhost/kube-vip:0.1.0 # not in a registry yet: build and load it first (docs/operations.md#install)
           args: [start, -c, /etc/kube-vip/config.yaml]
           env:
             - name: NODE_NAME

@@ -183,7 +183,7 @@ images() {
     for name in apiserver controller-manager scheduler; do image "registry.k8s.io/kube-$name:$version" '[]' "kube-$name"; done
     image "registry.k8s.io/kube-proxy:$version" '[]' kube-proxy nft
     image lab/pause:1 '["sleep", "infinity"]' sleep
-    image docker.io/library/kube-vip:0.1.0 '["kube-vip"]' "$KUBE_VIP_BIN"
+    image localhost/kube-vip:0.1.0 '["kube-vip"]' "$KUBE_VIP_BIN"
     mkdir -p images/more/{etc,run,var/log/nginx,var/lib/nginx,html}
     cp -r /usr/share/nginx/html images/more/
     grep -h ^root: /etc/passwd >images/more/etc/passwd

@@ -1,6 +1,5 @@
 # `scripts/release --check`: installs the release on three machines with systemd, in every way that the release
-# notes describe, and moves the address. Prints how many commands and seconds this takes. Sourced by bash, after
-# image.sh.
+# notes describe, and moves the address. Prints how many commands and seconds this takes. Sourced by scripts/release.
 
 . "$here/scripts/lib/booted.sh"
 

@@ -103,7 +103,7 @@ pub struct SampleConfigArgs {
 )]
 #[argh(subcommand, name = "manifest")]
 pub struct SampleManifestArgs {
-    /// the container image. Default: kube-vip with the version of this program
+    /// the container image. Default: the image of this release
     #[argh(option)]
     pub image: Option<String>,
     /// path of the configuration on the node. Default: /etc/kube-vip/config.yaml

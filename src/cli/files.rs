@@ -23,6 +23,12 @@ const DAEMONSET: &str = include_str!("../../configs/kubernetes/daemonset.yaml");
 const RIGHTS: &str = include_str!("../../configs/kubernetes/rights.yaml");
 /// Installed beside this program. It is a program of its own because most people need it only once.
 const IMPORT_PROGRAM: &str = "kube-vip-import";
+/// The image in which this program is published; `scripts/release` sets it. Any other build names
+/// a local image, so that no node downloads a stranger's.
+const IMAGE: &str = match option_env!("KUBE_VIP_IMAGE") {
+    Some(name) => name,
+    None => "localhost/kube-vip",
+};
 /// The user of the systemd unit.
 const SERVICE_USER: &str = "kube-vip";
 
@@ -44,7 +50,7 @@ pub fn print_config(args: &SampleConfigArgs) -> ProgramExit {
 
 /// `sample manifest`: prints a Kubernetes static Pod.
 pub fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
-    let default_image = format!("kube-vip:{}", env!("CARGO_PKG_VERSION"));
+    let default_image = format!("{IMAGE}:{}", env!("CARGO_PKG_VERSION"));
     let image = config::quote_yaml(args.image.as_deref().unwrap_or(&default_image));
     let Some(path) = args.config.to_str().filter(|path| path.starts_with('/')) else {
         return print_usage_error(
