@@ -784,24 +784,19 @@ all_typed() {
     mapfile -t online < <(grep '^curl .*https*:' "$box_home/shown")
     because 'it needs the Internet' "${online[@]}"
     because 'it takes minutes, and CI runs it or something similar' 'scripts/test' 'scripts/demo' 'scripts/build-static' 'scripts/bench size' 'scripts/release 0.1.0' \
-        'scripts/build-static out aarch64-unknown-linux-musl' 'scripts/build-static out armv7-unknown-linux-musleabihf' \
+        'scripts/build-static out aarch64-unknown-linux-musl' 'scripts/cross test --target aarch64-unknown-linux-musl --workspace' \
+        'scripts/cross test --target armv7-unknown-linux-musleabihf --workspace' 'scripts/cross build --target aarch64-unknown-linux-musl --release' \
         'cargo build --release --target aarch64-unknown-linux-musl' 'scripts/test nemesis --seed 7 --hours 2' \
         'scripts/test nemesis --plan FILE --shrink'
     because 'scripts/release --check tests it' 'curl -fsSL URL/install.sh | sh' \
-        'docker run -d --restart always --network host --user 65534 -e vip_secret -v kube-vip:/var/lib/kube-vip kube-vip:0.1.0 witness 192.168.0.1'
+        'docker run -d --restart always --network host --user 65534 -e vip_secret -v kube-vip:/var/lib/kube-vip localhost/kube-vip:0.1.0 witness 192.168.0.1'
     mapfile -t in_cluster < <(grep '^kube-vip manifest ' "$box_home/shown")
     because 'it is for a Kubernetes cluster' "${in_cluster[@]}" 'rm -rf /var/lib/kube-vip'
     because 'the tests of the importer convert such files' 'kube-vip import /etc/nginx/nginx.conf > config.yaml' \
         'kube-vip import haproxy.cfg > config.yaml'
     because 'it opens an editor' 'systemctl edit kube-vip'
-    because 'it changes the toolchain or the packages of this machine' 'rustup target add aarch64-unknown-linux-musl' 'apt-get install qemu-user-static'
-    because 'it needs a container engine and images from the Internet' 'cargo install cross --locked --version 0.2.5' \
-        'cross build --release --target armv7-unknown-linux-musleabihf' 'cross test --target aarch64-unknown-linux-musl' \
-        'cross test --target armv7-unknown-linux-musleabihf' 'cross test --target x86_64-unknown-linux-musl' \
-        'KUBE_VIP_REVISION=$(git rev-parse --short=10 HEAD) cross build --release --target aarch64-unknown-linux-musl' \
-        'export CROSS_CONTAINER_OPTS="--cap-add NET_ADMIN --cap-add NET_RAW --cap-add SYS_ADMIN --security-opt apparmor=unconfined --security-opt systempaths=unconfined"'
-    because 'it needs a real machine' 'scp target/static/aarch64-unknown-linux-musl/kube-vip pi:' \
-        'qemu-aarch64-static target/static/aarch64-unknown-linux-musl/kube-vip version'
+    because 'it changes the toolchain or the packages of this machine' 'rustup target add aarch64-unknown-linux-musl' \
+        'cargo install cross --locked --version 0.2.5'
     problems=$(
         comm -23 "$box_home/shown" <(sort -u "$box_home"/{commands,listed}) | sed 's/^/on a page, but not tested: /'
         comm -13 "$box_home/shown" <(sort -u "$box_home/listed") | sed 's/^/in scripts\/lib\/booted.sh, but not on any page: /'

@@ -76,6 +76,13 @@ need_namespaces() {
         "in a container: docker run --security-opt seccomp=unconfined --cap-add SYS_ADMIN …"
 }
 
+# list_skipped FILE: prints the reasons that tests have written into $KUBE_VIP_TEST_SKIPPED, and removes the file.
+list_skipped() {
+    [[ ! -s $1 ]] || printf '%d skipped in whole or in part (counted as passed above):\n' "$(cut -d' ' -f1 "$1" | sort -u | wc -l)"
+    sort -u "$1" | sed 's/^/  /'
+    rm "$1"
+}
+
 # copy_extra_files DIR: copies the files that are installed with the program (man page, completions), with
 # their paths below /usr/local.
 copy_extra_files() {

@@ -8,7 +8,7 @@ size() {
     local mode='' targets dir target
     case ${1:-} in
     --check) mode=$1 && shift ;;
-    --idle) size_idle "${2:-$(uname -m)-unknown-linux-musl}"; return ;;
+    --idle) size_idle "${2:-$(uname -m)-unknown-linux-musl}" "${3:-}"; return ;;
     -*) usage >&2; exit 64 ;;
     esac
     targets=("$@")
@@ -54,19 +54,22 @@ size_check() {
 
 #---------------------------------------------------------------- an idle cluster of three nodes in namespaces
 
-# size_idle TARGET: measures with this target's program, if it was built.
+# size_idle TARGET [TIMING]: measures with this target's program, if it was built.
 size_idle() {
-    local build=${CARGO_TARGET_DIR:-target} program runner=()
-    program=$build/static/$1/kube-vip
+    local build=${CARGO_TARGET_DIR:-target} program loop='' qemu
+    program=$build/static/$1/kube-vip qemu=$(emulator_of "$1")
     if [[ ! -x $program ]]; then
         printf '\nidle cluster not measured: %s was not built\n' "$program"
         return
     fi
     need_namespaces
-    cargo build --release --locked --quiet --example idle --target "$1"
-    [[ $1 == "$(uname -m)"-* ]] || runner=(scripts/lib/run-foreign --with "$program")
-    "${runner[@]}" unshare "${unshare_options[@]}" -- "$PWD/scripts/bench" --size-inside "$(realpath "$program")" \
-        "$(realpath "$build/$1/release/examples/idle")"
+    if [[ $qemu ]]; then
+        need "${qemu%% *}=qemu-user-static"
+    else
+        cargo build --release --locked --quiet --example idle --target "$1"
+        loop=$(realpath "$build/$1/release/examples/idle")
+    fi
+    qemu=$qemu timing=${2:-lan} unshare "${unshare_options[@]}" -- "$PWD/scripts/bench" --size-inside "$(realpath "$program")" "$loop"
 }
 
 size_inside() {
@@ -90,21 +93,22 @@ size_inside() {
         peers=$(for other in 1 2 3; do ((other == number)) || printf '{id: n%s, address: 10.99.0.%s, port: 10000}, ' "$other" "$other"; done)
         printf 'localPeer: {id: %s, address: 10.99.0.%s, port: 10000}\nremotePeers: [%s]\nvip: 10.99.0.100\ninterface: eth0\n' \
             "$id" "$number" "${peers%, }" >"$id.yaml"
-        printf 'stateDir: /run/size/%s.state\n' "$id" >>"$id.yaml"
+        printf 'stateDir: /run/size/%s.state\ntiming: %s\n' "$id" "$timing" >>"$id.yaml"
         printf 'loadBalancers: [{name: web, type: tcp, port: 80, bindToVip: true, backends: [{address: 10.99.0.1, port: 8080}]}]\n' >>"$id.yaml"
-        ip netns exec "$id" "$program" start -c "$id.yaml" >"$id.log" 2>&1 &
+        QEMU_LOG=in_asm,exec,nochain,strace QEMU_LOG_FILENAME=$id.trace ip netns exec "$id" $qemu "$program" start -c "$id.yaml" >"$id.log" 2>&1 &
         keeper[$number]=$!
     done
+    size_settled "$program"
+    [[ ! $qemu ]] || { size_count "$program"; return; }
     "$loop" &
     keeper[0]=$!
-    size_settled "$program"
     size_watch "$program"
 }
 
 # Prints the role of a node: `holder`, or `another` if it knows a leader.
 size_role() {
     local json
-    json=$(ip netns exec "n$2" "$1" status -c "n$2.yaml" --json 2>/dev/null) || return 0
+    json=$(ip netns exec "n$2" $qemu "$1" status -c "n$2.yaml" --json 2>/dev/null) || return 0
     case $json in
         *'"held": true'*) echo holder ;;
         *'"role": "follower"'* | *'"role": "leader"'*) echo another ;;
@@ -113,10 +117,35 @@ size_role() {
 
 # Waits until one node holds the address and the others are connected.
 size_settled() {
-    local end=$((SECONDS + 30))
+    local end=$((SECONDS + 90))
     until [[ $(for n in 1 2 3; do size_role "$1" $n; done | sort | paste -sd' ') == 'another another holder' ]]; do
-        ((SECONDS < end)) || { tail -n 5 n?.log >&2; die 'the three nodes did not settle within 30 s'; }
+        ((SECONDS < end)) || { tail -n 5 n?.log >&2; die 'the three nodes did not settle within 90 s'; }
         sleep 0.2
+    done
+}
+
+# Prints what each emulated node executes. QEMU's log shows each block of instructions when it is translated, its address
+# whenever it runs, and each system call. Instructions of the kernel aren't in it.
+size_count() {
+    local n roles=() from=() to=()
+    for n in 1 2 3; do roles[n]=$(size_role "$1" "$n"); done
+    sleep 5 # until the announcements of the start are over
+    for n in 1 2 3; do from[n]=$(stat -c %s "n$n.trace"); done
+    sleep "$size_seconds"
+    for n in 1 2 3; do to[n]=$(stat -c %s "n$n.trace"); done
+    for n in 1 2 3; do [[ $(size_role "$1" "$n") == "${roles[n]}" ]] || die 'the address has moved: this machine is too busy'; done
+    kill "${keeper[@]}"
+    printf '\nthree nodes with timing %s, idle for %s s; per second: instructions, system calls, those that read the clock\n' "$timing" "$size_seconds"
+    for n in 1 2 3; do
+        head -c "${to[n]}" "n$n.trace" | awk -v label="${roles[n]}" -v from="${from[n]}" -v seconds="$size_seconds" '
+            function address(text) { sub(/^[0x]*/, "", text); sub(/:$/, "", text); return text }
+            { bytes += length($0) + 1 }
+            /IN: *$/ { block = "" }
+            /^0x/ { if (block == "") size[block = address($1)] = 0; size[block]++ }
+            bytes <= from { next }
+            /Trace / { count = split($0, part, "/"); instructions += size[address(part[count - 2])] }
+            /[0-9] [a-z_0-9]+\(/ { calls++; clock += /clock_gettime/ }
+            END { printf "  %-8s %9d %6d %6d\n", label, instructions / seconds, calls / seconds, clock / seconds }'
     done
 }
 

@@ -1,25 +1,9 @@
-# Functions of scripts/build-static: the ways to build a static program. Sourced after common.sh. All paths are
-# absolute.
-. "${BASH_SOURCE%/*}/musl.sh"
+# What the scripts need for static programs. Sourced after common.sh, and used in the root of the repository.
 
 static_targets=(aarch64-unknown-linux-musl armv7-unknown-linux-musleabihf arm-unknown-linux-musleabihf x86_64-unknown-linux-musl)
 
-# These versions are known to work.
-zig_packages=(ziglang==0.17.1 cargo-zigbuild==0.24.0)
-
-missing=() # why each way failed, for the final message
-
 known_target() {
     [[ " ${static_targets[*]} " == *" $1 "* ]] || die "unknown target '$1'" "use one of: ${static_targets[*]}"
-}
-
-# Sets up the environment for all builds.
-prepare() {
-    work=$1/work
-    mkdir -p "$work"
-    KUBE_VIP_REVISION=$(revision)
-    export KUBE_VIP_REVISION
-    unset CARGO_BUILD_TARGET RUSTFLAGS
 }
 
 # Prints the commit, with -dirty if the sources have changed. Prints nothing outside of git, e.g. in a tarball
@@ -33,92 +17,55 @@ revision() {
     echo "$commit"
 }
 
-# quietly NAME COMMAND…: writes the output to a file. If the command fails, adds the last error to `missing`.
-quietly() {
-    local log=$work/${1//[\/ ]/-}.log what=$1
-    shift
-    have "$1" && "$@" >"$log" 2>&1 && return 0
-    if [[ -s $log ]]; then what+=": $(grep -iE '^error|^E:|not found|could not|^no | lack ' "$log" | tail -n1 | cut -c1-200) (full output: $log)"; else what+=": no command '$1'"; fi
-    missing+=("$what")
-    return 1
+# need_target TARGET: makes `cargo build --target TARGET` work in this shell.
+need_target() {
+    [[ -d $(rustc --print target-libdir --target "$1") ]] || RUST_BACKTRACE=0 rustup target add "$1" || libraries_from_source "$1"
 }
 
-# build TARGET WAY…: builds $package in the first way whose tools can be had. Sets built, way and took.
-build() {
-    local target=$1 started=$SECONDS cargo
-    shift
-    for way; do
-        "way_$way" "$target" || continue
-        cargo+=(--release --locked --package "$package" "${features[@]}" --target "$target")
-        printf '%s%s%s\n' "$dim" "${cargo[*]}" "$plain" >&2
-        "${cargo[@]}" || die "the build for $target failed"
-        built=${CARGO_TARGET_DIR:-target}/$target/release/$package took=$((SECONDS - started))
-        check_static "$built" "$target"
-        return
-    done
-    offer_cross "$target"
-    return 1
-}
-
-# Each way gets its tools, and sets `cargo` to the beginning of the command that builds.
-
-way_rustup() {
-    has_std "$1" || quietly "rustup target add $1" rustup target add "$1" || return 1
-    cargo=(cargo build)
-}
-
-way_zig() {
-    local venv=$work/zig
-    get_std_source || return 1
-    if [[ ! -x $venv/bin/cargo-zigbuild ]]; then
-        rm -rf "$venv"
-        quietly 'python3 -m venv (apt-get install python3-venv)' python3 -m venv "$venv" &&
-            quietly "pip install ${zig_packages[*]}" "$venv/bin/pip" install -q "${zig_packages[@]}" || { rm -rf "$venv"; return 1; }
-    fi
-    # Zig has its own start files, so rustc must not add any.
-    cargo=(env "PATH=$venv/bin:$PATH" RUSTC_BOOTSTRAP=1 "$(cargo_name "$1" RUSTFLAGS)=-Clink-self-contained=no"
-        cargo-zigbuild build -Zbuild-std=std,panic_abort)
-}
-
-way_debian() {
-    local arch objects=$work/debian/$1
-    get_std_source || return 1
+# For a machine whose rustup can't download a target for 32-bit ARM. Cargo then compiles Rust's standard library, and
+# Zig compiles musl. This version of Zig has musl 1.2.5 unchanged, like rustup.
+libraries_from_source() {
+    local cpu zig file
     case $1 in
-    arm-*) missing+=("debian: Debian's armhf needs ARMv7"); return 1 ;;
-    aarch64-*) arch=arm64 ;;
-    armv7-*) arch=armhf ;;
-    x86_64-*) arch=amd64 ;;
+    armv7-*) cpu=generic+v7a+vfp3-d32+thumb2-neon ;;
+    arm-*) cpu=generic+v6+strict_align+vfp2-d32 ;;
+    *) die "rustup can't install $1" ;;
     esac
-    [[ -f $objects/libunwind.a ]] || quietly "musl-dev and libgcc-dev of $arch from Debian" unpack_musl "$arch" "$objects" || return 1
-    cargo=(env RUSTC_BOOTSTRAP=1 "$(cargo_name "$1" RUSTFLAGS)=-Clink-self-contained=yes -Lnative=$objects"
-        cargo build -Zbuild-std=std,panic_abort)
+    printf '%scompiling the libraries for %s instead%s\n' "$dim" "$1" "$plain" >&2
+    [[ -d $(rustc --print sysroot)/lib/rustlib/src ]] || rustup component add rust-src
+    zig=$(realpath -m "${CARGO_TARGET_DIR:-target}/zig")
+    export KUBE_VIP_MUSL=$zig/$1
+    if [[ ! -e $KUBE_VIP_MUSL/crtend.o ]]; then
+        need pip=python3-pip
+        [[ -d $zig/ziglang ]] || pip install --quiet --target "$zig" ziglang==0.13.0
+        mkdir -p "$KUBE_VIP_MUSL"
+        # Zig compiles the libraries when the first program needs them.
+        echo 'int main() {}' >"$zig/empty.c"
+        ZIG_GLOBAL_CACHE_DIR=$KUBE_VIP_MUSL/cache "$zig/ziglang/zig" cc -target arm-linux-musleabihf -mcpu="$cpu" -Os -w \
+            "$zig/empty.c" -lunwind -o "$zig/empty"
+        for file in "$KUBE_VIP_MUSL"/cache/o/*/{crt[1in].o,libc.a,libunwind.a}; do cp "$file" "$KUBE_VIP_MUSL"; done
+        touch "$KUBE_VIP_MUSL"/crt{begin,end}.o # rustc links them, but only C++ needs what is in them
+    fi
+    export RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std,panic_abort
+    export "CARGO_TARGET_$(tr a-z- A-Z_ <<<"$1")_RUSTFLAGS=-Clink-self-contained=yes -Lnative=$KUBE_VIP_MUSL"
 }
 
-get_std_source() {
-    [[ -d $(rustc --print sysroot)/lib/rustlib/src/rust/library ]] || quietly 'rustup component add rust-src' rustup component add rust-src
+# emulator_of TARGET: prints the command that runs its programs, or nothing if this machine needs none.
+emulator_of() {
+    case $1 in
+    "$(uname -m)"-*) ;;
+    arm-*) echo qemu-arm-static -cpu arm1176 ;; # the oldest CPU, to find instructions that it doesn't have
+    armv7-*) echo qemu-arm-static ;;
+    *) echo "qemu-${1%%-*}-static" ;;
+    esac
 }
 
-# If a container engine is running, `cross` would work as well. This only suggests it, because cross changes the
-# installed toolchains.
-offer_cross() {
-    local engine
-    for engine in docker podman; do
-        if have $engine && $engine info >/dev/null 2>&1; then
-            missing+=("$engine is available, so you can also use cross (see cross/README.md): cargo install cross --locked; cross build --release --target $1")
-            return
-        fi
-    done
-    missing+=("cross: neither docker nor podman is running")
-}
-
-# Checks that the program is static, and starts it if this machine can run it.
+# check_static FILE TARGET: checks that the program is static, and starts it if this machine can run it.
 check_static() {
-    local file=$1 machine=${2%%-*} runner=()
-    ! readelf -lW "$file" | grep -q INTERP || die "$file is not static: it needs an interpreter"
-    ! readelf -dW "$file" 2>/dev/null | grep -q NEEDED || die "$file is not static: it needs shared libraries"
-    [[ $machine != arm* ]] || machine=arm
-    [[ $machine == "$(uname -m)" ]] || runner=("qemu-$machine-static")
-    [[ $2 != arm-* ]] || runner+=(-cpu arm1176) # the oldest CPU, to find instructions that it doesn't have
-    [[ ${#runner[@]} == 0 ]] || have "${runner[0]}" || return 0
-    timeout 30 "${runner[@]}" "$file" --help >/dev/null || die "$file doesn't start"
+    local qemu
+    qemu=$(emulator_of "$2")
+    ! readelf -lW "$1" | grep -q INTERP || die "$1 is not static: it needs an interpreter"
+    ! readelf -dW "$1" 2>/dev/null | grep -q NEEDED || die "$1 is not static: it needs shared libraries"
+    [[ ! $qemu ]] || have "${qemu%% *}" || return 0
+    timeout 30 $qemu "$1" --help >/dev/null || die "$1 doesn't start"
 }
