@@ -43,6 +43,9 @@ fn one_node_has_it_on_the_network(name: &str, interface: &str) {
 /// With `arp_ignore=0`, only the kernel fence keeps the copies silent.
 #[test]
 fn copies_stay_silent_while_the_address_moves() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
     isolated("copies_stay_silent_while_the_address_moves", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             lab::sh(&format!("ip -n {} addr add {VIP4}/32 dev lo", config.id));

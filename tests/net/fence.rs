@@ -1,6 +1,6 @@
 //! The kernel fence in whole nodes: one that is frozen or killed stops answering on time.
 
-use lab::fence::{emulator_has_no_fence, lifetime};
+use lab::fence::lifetime;
 use lab::net::VIP4;
 use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 #[test]
 fn the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed() {
     isolated("the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let host = Lab::new().host("n1");

@@ -196,6 +196,9 @@ fn a_node_with_another_timing_takes_part() {
 #[test]
 fn nodes_work_behind_a_firewall_that_is_only_open_for_tcp() {
     isolated("nodes_work_behind_a_firewall_that_is_only_open_for_tcp", || {
+        if lab::emulator_has_no_nftables() {
+            return;
+        }
         let Some(_) = lab::process::find_program("nft", "nftables") else { return };
         let lab = Lab::new();
         sh(&format!(

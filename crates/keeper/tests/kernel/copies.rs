@@ -2,7 +2,6 @@
 
 use crate::fence::{is_solicited, start_keeper};
 use kube_vip_keeper::{HoldId, frames};
-use lab::fence::emulator_has_no_fence;
 use lab::net::{VIP4, VIP6};
 use lab::packet::PacketSocket;
 use lab::{ArpWatch, Host, Lab, isolated, secs, wait_until};
@@ -31,7 +30,7 @@ fn is_asked_directly(from: &Host, to: &Host) -> bool {
 #[test]
 fn only_local_clients_find_a_copy_without_a_hold() {
     isolated("copies::only_local_clients_find_a_copy_without_a_hold", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();

@@ -8,7 +8,6 @@ use kube_vip_keeper::{
     RemovalReason,
 };
 use kube_vip_sys::clock;
-use lab::fence::emulator_has_no_fence;
 use lab::keeper_process::{self, HOLD, KeeperProcess, interface_address, ms};
 use lab::net::VIP4;
 use lab::{Host, LAB_DIR, Lab, Prober, isolated, patient, secs};
@@ -37,7 +36,7 @@ fn is_held(report: &KeeperReport) -> bool {
 #[test]
 fn a_new_address_falls_silent_at_its_earlier_deadline() {
     isolated("a_new_address_falls_silent_at_its_earlier_deadline", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -63,7 +62,7 @@ fn a_new_address_falls_silent_at_its_earlier_deadline() {
 #[test]
 fn addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold() {
     isolated("addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -94,7 +93,7 @@ fn addresses_that_were_declared_removed_do_not_come_back_with_the_next_hold() {
 #[test]
 fn the_tables_can_be_saved_and_loaded_after_a_short_deadline_has_grown() {
     isolated("the_tables_can_be_saved_and_loaded_after_a_short_deadline_has_grown", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let host = Lab::new().host("n1");

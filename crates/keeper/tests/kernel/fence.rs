@@ -9,7 +9,7 @@ use kube_vip_keeper::{
 };
 use kube_vip_sys::clock;
 use kube_vip_sys::netlink::NetlinkSocket;
-use lab::fence::{emulator_has_no_fence, lifetime, refuses_netfilter};
+use lab::fence::{lifetime, refuses_netfilter};
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms};
 use lab::net::{VIP4, VIP6};
 use lab::packet::{PacketSocket, icmp6_type};
@@ -150,7 +150,7 @@ fn assert_silent(
 #[test]
 fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
     isolated("the_kernel_stops_answering_at_the_deadline_without_any_process", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -196,7 +196,7 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
 #[test]
 fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
     isolated("timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -229,7 +229,7 @@ fn timed_loading_thousands_of_firewall_rules_does_not_interrupt_the_address() {
 #[test]
 fn a_fenced_host_learns_the_next_holder() {
     isolated("a_fenced_host_learns_the_next_holder", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -259,7 +259,7 @@ fn a_fenced_host_learns_the_next_holder() {
 #[test]
 fn stop_and_cleanup_remove_only_our_table() {
     isolated("stop_and_cleanup_remove_only_our_table", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -313,7 +313,7 @@ fn stop_and_cleanup_remove_only_our_table() {
 #[test]
 fn a_deleted_table_is_restored_while_the_vip_is_held() {
     isolated("a_deleted_table_is_restored_while_the_vip_is_held", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
@@ -345,7 +345,7 @@ fn delete_tables(host: &Host) -> Result<bool, i32> {
 #[test]
 fn without_keeper_and_fence_the_lifetime_ends_the_address() {
     isolated("without_keeper_and_fence_the_lifetime_ends_the_address", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let host = Lab::new().host("n1");
@@ -362,7 +362,7 @@ fn without_keeper_and_fence_the_lifetime_ends_the_address() {
 #[test]
 fn a_new_interface_is_fenced_again() {
     isolated("a_new_interface_is_fenced_again", || {
-        if emulator_has_no_fence() {
+        if lab::emulator_has_no_nftables() {
             return;
         }
         let lab = Lab::new();
