@@ -59,7 +59,7 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
         lost_voter_timeout: LOST_VOTER_TIMEOUT,
     };
     let cluster = Rc::new(Cluster {
-        consensus: Consensus::start(settings, network.clone()).await?,
+        consensus: Consensus::start(settings, network.clone()).await.map_err(|e| e.to_string())?,
         network,
         config_handler: OnceCell::new(),
         config_problem: RefCell::default(),

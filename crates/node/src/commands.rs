@@ -205,7 +205,7 @@ fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, String> {
 /// # Errors
 /// Why this failed, and what the user can do instead.
 pub async fn recover(node: &Rc<Node>) -> Result<String, String> {
-    cluster_with_majority(node)?.consensus.recover().await
+    cluster_with_majority(node)?.consensus.recover().await.map_err(|e| e.to_string())
 }
 
 /// Moves an address and its group to the given node, or to the best other one. Returns the new
@@ -242,7 +242,7 @@ pub async fn hand_over(
     let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
     let (address, ordered_by) = (anchor.unwrap_or(address), node.me.clone());
     let command = ClusterCommand::HandOver { address, to: run, node: to.clone(), ordered_by };
-    cluster.consensus.write_with_retry(command).await?;
+    cluster.consensus.write_with_retry(command).await.map_err(|e| e.to_string())?;
     node.wait_for(|| {
         moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())
     })
@@ -328,7 +328,10 @@ pub async fn cordon(
         ));
     }
     let is_change = consensus.state().cordoned.contains(id) != is_cordoned;
-    consensus.write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned }).await?;
+    consensus
+        .write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned })
+        .await
+        .map_err(|e| e.to_string())?;
     if is_change {
         journal::record(node, Event::CordonSet { node: id.clone(), is_cordoned });
     }

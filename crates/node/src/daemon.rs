@@ -151,8 +151,11 @@ impl Daemon {
         run: RunId,
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, String> {
-        let peer_sockets =
-            config.has_cluster().then(|| PeerSockets::open(config.local.address)).transpose()?;
+        let peer_sockets = config
+            .has_cluster()
+            .then(|| PeerSockets::open(config.local.address))
+            .transpose()
+            .map_err(|e| e.to_string())?;
         let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),

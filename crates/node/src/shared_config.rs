@@ -81,7 +81,7 @@ impl Daemon {
         let id = consensus
             .write_with_retry(ClusterCommand::ChangeConfig(change))
             .await
-            .map_err(failed)?;
+            .map_err(|e| failed(e.to_string()))?;
         if let Err(why) = self.wait_for_trial_end(consensus, &id).await {
             if !is_edited {
                 return Err(failed(why));

@@ -5,7 +5,7 @@ use crate::Node;
 use crate::cluster::Cluster;
 use crate::fitness::{Obstacle, Scope};
 use kube_vip_cluster::consensus::{
-    ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport,
+    ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, WriteError,
 };
 use kube_vip_common::spread::{
     AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
@@ -47,7 +47,7 @@ pub struct SpreadWork {
     is_writing: Cell<bool>,
     is_confirming: Cell<bool>,
     /// Why the last changes couldn't be written.
-    write_error: RefCell<Option<String>>,
+    write_error: RefCell<Option<WriteError>>,
 }
 
 /// A node of a cluster, as far as it serves addresses together with the others.
@@ -297,7 +297,7 @@ impl Spread {
             _ if table.is_some_and(|table| table.servers.len() >= MAX_SERVERS) => {
                 Some(format!("at most {MAX_SERVERS} nodes can serve one address"))
             }
-            Some(_) => cluster.spread.write_error.borrow().clone(),
+            Some(_) => cluster.spread.write_error.borrow().as_ref().map(WriteError::to_string),
             None => Some("its kernel has no rules for that".into()),
         };
         (table.map(server_status).unwrap_or_default(), problem)

@@ -12,6 +12,7 @@
 //! ```
 
 pub mod cluster_state; // the result of all log entries
+mod error; // why something about the log has failed
 mod membership; // creates and updates the list of members
 mod membership_rules; // decides how that list changes (pure)
 mod raft_client; // sends openraft's requests to the other members
@@ -23,6 +24,7 @@ pub mod types; // commands, requests and openraft's types
 mod validate; // rejects data that would crash openraft
 
 pub use cluster_state::ClusterState;
+pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use types::{
     ClusterCommand, ConfigChange, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo,
     NodeReport, VoterChoice,
@@ -60,14 +62,13 @@ pub struct ConsensusSettings {
 
 /// Sends requests to the other members.
 pub trait ConsensusTransport {
-    /// Sends a request to one member and waits up to `limit` for the response. The text of an error
-    /// is for the log.
+    /// Sends a request to one member and waits up to `limit` for the response.
     fn send_request(
         &self,
         to: &NodeId,
         request: ConsensusRequest,
         limit: Duration,
-    ) -> LocalFuture<Result<ConsensusResponse, String>>;
+    ) -> LocalFuture<Result<ConsensusResponse, RequestError>>;
 }
 
 /// The state of raft on this node, for `status`.
@@ -100,11 +101,11 @@ impl Consensus {
     /// this node only reads what was agreed on.
     ///
     /// # Errors
-    /// The directory can't be used. The text is for the user.
+    /// The directory can't be used.
     pub async fn start(
         settings: ConsensusSettings,
         transport: Rc<dyn ConsensusTransport>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, StorageError> {
         let supervisor = RaftSupervisor::start(settings, transport).await?;
         spawn(supervisor.clone().keep_running());
         spawn(supervisor.clone().maintain_membership());
@@ -157,10 +158,10 @@ impl Consensus {
     /// leader, the command is sent there.
     ///
     /// # Errors
-    /// There is no leader, or no majority answered. The text is for the user.
-    pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, String> {
+    /// There is no leader, or no majority answered.
+    pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
         match self.0.raft_status().leader {
-            None => Err("there is no leader at the moment: try again in a few seconds".to_string()),
+            None => Err(WriteError::NoLeader),
             Some(leader) if leader == self.0.client.me => self.0.write_command(command).await,
             Some(leader) => {
                 match self
@@ -171,7 +172,7 @@ impl Consensus {
                     .await?
                 {
                     ConsensusResponse::Written(result) => result,
-                    _ => Err(format!("the leader, {leader}, sent an unexpected response")),
+                    _ => Err(WriteError::UnexpectedResponse(leader)),
                 }
             }
         }
@@ -182,7 +183,7 @@ impl Consensus {
     ///
     /// # Errors
     /// The same.
-    pub async fn write_with_retry(&self, command: ClusterCommand) -> Result<EntryId, String> {
+    pub async fn write_with_retry(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
         let deadline = now() + ELECTION_TIMEOUT;
         loop {
             match self.write_command(command.clone()).await {
@@ -223,8 +224,8 @@ impl Consensus {
     /// Does what `kube-vip recover` orders, and returns a description of it.
     ///
     /// # Errors
-    /// Why it isn't possible, and what to do instead. The text is for the user.
-    pub async fn recover(&self) -> Result<String, String> {
+    /// Why it isn't possible, and what to do instead.
+    pub async fn recover(&self) -> Result<String, RecoveryError> {
         self.0.recover().await
     }
 

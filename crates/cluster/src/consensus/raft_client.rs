@@ -106,7 +106,7 @@ impl RaftPeer {
             Ok((_, Err(Some(reason)))) => self.client.refusals.log_refusal(&self.target, reason),
             Ok((Some(why), _)) => why,
             Ok((None, _)) => "the response does not match the request".to_string(),
-            Err(why) => why,
+            Err(why) => why.to_string(),
         };
         sleep(RPC_FAILURE_DELAY).await;
         Err(Unreachable::from_string(why))

@@ -13,6 +13,7 @@ use super::types::{
 };
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
+use super::{StorageError, WriteError};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::Notify;
 use kube_vip_sys::runtime::{self, now};
@@ -64,7 +65,7 @@ impl RaftSupervisor {
     pub async fn start(
         settings: ConsensusSettings,
         transport: Rc<dyn ConsensusTransport>,
-    ) -> Result<Rc<Self>, String> {
+    ) -> Result<Rc<Self>, StorageError> {
         let store = RaftStore::open(&settings.state_dir, &settings.me)?;
         let client = Rc::new(RaftClient {
             me: settings.me,
@@ -96,7 +97,7 @@ impl RaftSupervisor {
     }
 
     /// Writes the state to the disk and starts raft with it.
-    pub async fn start_raft(&self) -> Result<(), String> {
+    pub async fn start_raft(&self) -> Result<(), StorageError> {
         let store = &self.client.store;
         store.save_all().await?;
         let new_raft = || {
@@ -117,7 +118,7 @@ impl RaftSupervisor {
                 );
                 store.reset();
                 store.save_all().await?;
-                new_raft().await.map_err(|error| format!("can't start raft: {error}"))?
+                new_raft().await.map_err(|error| StorageError::Raft(error.to_string()))?
             }
         };
         self.raft.replace(Some(raft));
@@ -331,35 +332,24 @@ impl RaftSupervisor {
     }
 
     /// Writes a command on the leader.
-    pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, String> {
+    pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
         self.client.store.check_command(&command)?;
         let written = runtime::timeout(LOG_WRITE_TIMEOUT, self.try_write_command(command)).await;
-        let timed_out = |_| {
-            format!(
-                "no majority has confirmed this within {} s, but it may still be done later: check with `kube-vip status`",
-                LOG_WRITE_TIMEOUT.as_secs()
-            )
-        };
-        written.map_err(timed_out)?
+        written.unwrap_or(Err(WriteError::Unconfirmed))
     }
 
     /// Writes a command. Retries while this node is the leader, because a leader accepts nothing
     /// until a majority has answered it, for example just after its election.
-    async fn try_write_command(&self, written: ClusterCommand) -> Result<EntryId, String> {
+    async fn try_write_command(&self, written: ClusterCommand) -> Result<EntryId, WriteError> {
         loop {
-            let raft = self.raft().ok_or("this node can't write to its disk")?;
+            let raft = self.raft().ok_or(WriteError::NoDisk)?;
             let written = written.clone();
             match run_to_completion(async move { raft.client_write(written).await }).await {
                 Ok(Ok(answer)) => return Ok(super::cluster_state::entry_id(&answer.log_id)),
                 _ if self.raft_status().leading_term() > 0 => {
                     runtime::sleep(WRITE_RETRY_INTERVAL).await
                 }
-                _ => {
-                    return Err(format!(
-                        "{} is not the leader any more: try again",
-                        self.client.me
-                    ));
-                }
+                _ => return Err(WriteError::FormerLeader(self.client.me.clone())),
             }
         }
     }

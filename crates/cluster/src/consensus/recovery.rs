@@ -8,9 +8,9 @@
 //! - no majority has agreed on a newer list, and
 //! - no node holds an address according to an older list any more.
 
+use super::RecoveryError;
 use super::raft_supervisor::RaftSupervisor;
 use super::types::{MemberInfo, Membership, NodeId};
-use kube_vip_common::text::join_all;
 use kube_vip_sys::runtime::sleep;
 use log::warn;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,18 +31,16 @@ pub enum RecoveryAction {
 /// the nodes report about themselves, including this one.
 ///
 /// # Errors
-/// There is nothing to recover, or another node has to do it. The text is for the user.
+/// There is nothing to recover, or another node has to do it.
 fn find_recovery_action(
     me: &NodeId,
     configured: &BTreeSet<NodeId>,
     list: Option<&Membership>,
     answers: &BTreeMap<NodeId, MemberInfo>,
-) -> Result<RecoveryAction, String> {
-    let own = answers.get(me).ok_or("this node can't report its own state")?;
+) -> Result<RecoveryAction, RecoveryError> {
+    let own = answers.get(me).ok_or(RecoveryError::NoOwnState)?;
     if own.has_leader {
-        return Err(
-            "nothing to recover: this node and most others follow the same leader".to_string()
-        );
+        return Err(RecoveryError::NotNeeded);
     }
     let same_config: Vec<_> = answers
         .iter()
@@ -53,28 +51,18 @@ fn find_recovery_action(
     }
     if same_config.len() * 2 <= configured.len() {
         let (answering, all) = (same_config.len(), configured.len());
-        return Err(format!(
-            "{answering} of {all} nodes answer and have the same `peers` in their configuration, but more than half are needed: start more nodes, or correct their `peers`"
-        ));
+        return Err(RecoveryError::NoMajority { answering, all });
     }
-    let Some(list) = list else {
-        return Err(
-            "this node has no log: run `kube-vip recover` on a node that has one".to_string()
-        );
-    };
+    let list = list.ok_or(RecoveryError::NoLog)?;
     if let Some((id, _)) = answers
         .iter()
         .filter(|(_, info)| info.last_entry > own.last_entry)
         .max_by_key(|(_, info)| &info.last_entry)
     {
-        return Err(format!("{id} has a newer log than this node: run `kube-vip recover` there"));
+        return Err(RecoveryError::NewerLog(id.clone()));
     }
     if !majorities_overlap(list, configured) {
-        let voters = join_all(list.voter_ids());
-        return Err(format!(
-            "the members were {voters}, and the configuration has too many other nodes: two nodes could hold the same address. \
-             Set `peers` to these members on each node, recover, then change one node at a time"
-        ));
+        return Err(RecoveryError::OtherMembers(list.voter_ids().collect()));
     }
     Ok(RecoveryAction::ContinueLog)
 }
@@ -101,7 +89,7 @@ impl RaftSupervisor {
         }
     }
 
-    async fn find_recovery_action(&self) -> Result<RecoveryAction, String> {
+    async fn find_recovery_action(&self) -> Result<RecoveryAction, RecoveryError> {
         let (mut answers, list) =
             (self.query_members().await, self.client.store.newest_membership());
         let voters = self.voters_after_recovery();
@@ -117,7 +105,7 @@ impl RaftSupervisor {
     }
 
     /// Does what `kube-vip recover` orders, and returns a description of it.
-    pub async fn recover(&self) -> Result<String, String> {
+    pub async fn recover(&self) -> Result<String, RecoveryError> {
         let (action, list) =
             (self.find_recovery_action().await?, self.client.store.newest_membership());
         let description = if action == RecoveryAction::CopyFromOthers {
@@ -128,9 +116,7 @@ impl RaftSupervisor {
             if self.find_recovery_action().await? != action
                 || self.client.store.newest_membership() != list
             {
-                return Err(
-                    "the nodes have agreed on something in the meantime: check `kube-vip status` and try again".to_string()
-                );
+                return Err(RecoveryError::Overtaken);
             }
             "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
              Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip recover` again to copy their log"
@@ -230,7 +216,9 @@ mod tests {
             );
             match (&found, action) {
                 (Ok(found), Ok(action)) => assert_eq!(*found, action, "{answering:?}"),
-                (Err(why), Err(starts)) => assert!(why.starts_with(starts), "{answering:?}: {why}"),
+                (Err(why), Err(starts)) => {
+                    assert!(why.to_string().starts_with(starts), "{answering:?}: {why}")
+                }
                 _ => panic!("{answering:?}: {found:?}"),
             }
         }

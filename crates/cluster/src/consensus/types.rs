@@ -1,5 +1,6 @@
 //! The commands in the log, the requests between members, and openraft's types.
 
+use super::WriteError;
 use super::runtime::SmolRuntime;
 use super::store::AppliedState;
 use kube_vip_common::spread::SpreadChange;
@@ -174,7 +175,7 @@ pub enum ConsensusResponse {
     /// the sender's voters.
     DifferentMembers,
     /// Answers `Write`: the command's log entry, or why it wasn't written.
-    Written(Result<EntryId, String>),
+    Written(Result<EntryId, WriteError>),
     /// The member can't or won't answer, for this reason.
     Refused(String),
     /// Answers `CheckConfig` and `AwaitSlots`.

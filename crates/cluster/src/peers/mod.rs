@@ -30,4 +30,4 @@ pub use frame::PeerMessage;
 pub use hello::PeerHello;
 pub use network::{MemberAddress, PeerEvent, PeerHandler, PeerNetwork, PeerNetworkSettings, Route};
 pub use peer::PeerView;
-pub use transport::{PeerSockets, PeerStream, PeerTransport};
+pub use transport::{ListenError, PeerSockets, PeerStream, PeerTransport};

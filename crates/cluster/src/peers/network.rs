@@ -4,7 +4,7 @@ use super::frame::{FrameBody, PeerMessage};
 use super::peer::{PEER_LOG_INTERVAL, PeerView, RemotePeer};
 use super::transport::PeerTransport;
 use super::{incoming, outgoing};
-use crate::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport};
+use crate::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport, RequestError};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_holds::{NodeId, RunId};
@@ -228,16 +228,14 @@ impl ConsensusTransport for PeerNetwork {
         to: &NodeId,
         request: ConsensusRequest,
         limit: Duration,
-    ) -> LocalFuture<Result<ConsensusResponse, String>> {
+    ) -> LocalFuture<Result<ConsensusResponse, RequestError>> {
         let connection = self.find_peer(to).and_then(|peer| peer.connection());
         let response = connection.map(|connection| connection.send_request(request));
         Box::pin(async move {
-            match runtime::timeout(limit, response.ok_or("not connected")?).await {
-                Ok(answer) => {
-                    answer.map_err(|_| "the connection ended before the answer".to_owned())
-                }
-                Err(_) => Err(format!("no answer within {} ms", limit.as_millis())),
-            }
+            let answer = runtime::timeout(limit, response.ok_or(RequestError::NotConnected)?).await;
+            answer
+                .map_err(|_| RequestError::TimedOut(limit))?
+                .map_err(|_| RequestError::ConnectionEnded)
         })
     }
 }

@@ -42,18 +42,27 @@ pub struct PeerSockets {
     udp: AsyncFd<UdpSocket>,
 }
 
+/// This node's address or port can't be used.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "can't listen on {address} for other nodes ({protocol}): {error} (does another program use the port?)"
+)]
+pub struct ListenError {
+    address: SocketAddr,
+    protocol: &'static str,
+    error: io::Error,
+}
+
 impl PeerSockets {
     /// Listens on this node's configured address.
     ///
     /// # Errors
-    /// The address can't be used. The text is for the user.
-    pub fn open(address: SocketAddr) -> Result<Self, String> {
-        let tcp = listen_tcp(address).map_err(|e| {
-            format!("can't listen on {address} for other nodes: {e} (does another program use the port?)")
-        })?;
-        let udp = listen_udp(address).map_err(|e| {
-            format!("can't listen on {address} (UDP) for other nodes: {e} (does another program use the port?)")
-        })?;
+    /// The address can't be used.
+    pub fn open(address: SocketAddr) -> Result<Self, ListenError> {
+        let tcp =
+            listen_tcp(address).map_err(|error| ListenError { address, protocol: "TCP", error })?;
+        let udp =
+            listen_udp(address).map_err(|error| ListenError { address, protocol: "UDP", error })?;
         Ok(Self { address: address.ip(), tcp, udp })
     }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 impl World {
     pub fn write(&mut self, name: &str, command: ClusterCommand) -> Result<u64, String> {
         let agree = self.agree(name);
-        self.on(&id(name), async move { agree.write_command(command).await }).map(|id| id.index)
+        self.on(&id(name), async move { agree.write_command(command).await })
+            .map(|id| id.index)
+            .map_err(|e| e.to_string())
     }
 
     pub fn until_leader(&mut self) -> (String, Duration) {

@@ -38,7 +38,7 @@ fn begin(names: &str) -> World {
 /// Runs `kube-vip recover` on a member.
 fn recover(world: &mut World, name: &str) -> Result<String, String> {
     let agree = world.agree(name);
-    world.on(&id(name), async move { agree.recover().await })
+    world.on(&id(name), async move { agree.recover().await }).map_err(|e| e.to_string())
 }
 
 fn is_stuck(world: &mut World, name: &str) -> bool {

@@ -1,6 +1,7 @@
 //! Members on one virtual clock, each with its own executor. Their messages are sent as bytes,
 //! through memory.
 
+use kube_vip_cluster::consensus::RequestError;
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConfiguredNodes, Consensus, ConsensusRequest, ConsensusResponse,
     ConsensusSettings, ConsensusTransport,
@@ -174,12 +175,12 @@ impl ConsensusTransport for Link {
         to: &NodeId,
         request: ConsensusRequest,
         limit: Duration,
-    ) -> LocalFuture<Result<ConsensusResponse, String>> {
+    ) -> LocalFuture<Result<ConsensusResponse, RequestError>> {
         let (net, me, to) = (self.net.clone(), self.me.clone(), to.clone());
         let request = encoding::encode(&request).unwrap();
         let travel = async move {
             let far = net.members.borrow().get(&to).cloned();
-            let Some((agree, run)) = far else { return Err("not connected".to_string()) };
+            let Some((agree, run)) = far else { return Err(RequestError::NotConnected) };
             net.frames.set(net.frames.get() + 1);
             net.note(&me, &to, &request);
             runtime::sleep(LATENCY).await;
@@ -192,7 +193,7 @@ impl ConsensusTransport for Link {
                 let _ = answered.try_send(encoding::encode(&response).unwrap());
             }));
             drop(run);
-            let response = answer.recv().await.map_err(|_| "the connection broke".to_string())?;
+            let response = answer.recv().await.map_err(|_| RequestError::ConnectionEnded)?;
             net.frames.set(net.frames.get() + 1);
             runtime::sleep(LATENCY).await;
             let response: ConsensusResponse = encoding::decode(&response).unwrap();
@@ -201,9 +202,7 @@ impl ConsensusTransport for Link {
             Ok(forged.map_or(response.clone(), |forge| forge(response)))
         };
         Box::pin(async move {
-            runtime::timeout(limit, travel)
-                .await
-                .unwrap_or_else(|_| Err("no answer in time".to_string()))
+            runtime::timeout(limit, travel).await.unwrap_or(Err(RequestError::TimedOut(limit)))
         })
     }
 }

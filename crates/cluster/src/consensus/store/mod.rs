@@ -15,6 +15,7 @@ pub use saved_state::{AppliedState, RETAINED_LOG_ENTRIES, SavedRaftState};
 use super::cluster_state::entry_id;
 use super::runtime::AsyncMutex;
 use super::types::{ClusterCommand, ConfiguredNodes, NodeId, StoredMembership};
+use super::{StorageError, WriteError};
 use kube_vip_holds::Members;
 use kube_vip_sys::runtime::{self, LocalFuture, Notify};
 use kube_vip_sys::{clock, file};
@@ -39,13 +40,14 @@ impl RaftStore {
     ///
     /// # Errors
     /// The directory can't be used, is in use, or belongs to another node.
-    pub fn open(path: &Path, node: &NodeId) -> Result<Self, String> {
+    pub fn open(path: &Path, node: &NodeId) -> Result<Self, StorageError> {
         let directory = StateDir::open(path)?;
         let saved =
             match directory.read_file(STATE_FILE_NAME)?.map(|file| SavedRaftState::decode(&file)) {
                 None => SavedRaftState::new(node.clone()),
                 Some(Ok(saved)) if saved.node != *node => {
-                    return Err(wrong_owner_error(&directory, &saved.node, node));
+                    let (path, owner) = (directory.file_path(""), saved.node);
+                    return Err(StorageError::WrongOwner { path, owner, node: node.clone() });
                 }
                 Some(Ok(saved)) => saved,
                 Some(Err(problem)) => {
@@ -64,7 +66,7 @@ impl RaftStore {
     ///
     /// # Errors
     /// The disk can't be written.
-    pub async fn save_all(&self) -> Result<(), String> {
+    pub async fn save_all(&self) -> Result<(), StorageError> {
         let written = self.0.change(|_| ()).await;
         self.0.is_writable.set(written.is_ok());
         written
@@ -178,8 +180,8 @@ impl RaftStore {
     /// Checks if a command may be written.
     ///
     /// # Errors
-    /// Why not. The text is for the user.
-    pub fn check_command(&self, command: &ClusterCommand) -> Result<(), String> {
+    /// Why not.
+    pub fn check_command(&self, command: &ClusterCommand) -> Result<(), WriteError> {
         let list = self.newest_membership();
         let is_member = |id: &NodeId| {
             list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
@@ -190,13 +192,12 @@ impl RaftStore {
             | ClusterCommand::SetCordon { node: id, is_cordoned: true }
                 if !is_member(id) =>
             {
-                return Err(format!("{id} is not a member of this cluster"));
+                return Err(WriteError::NoMember(id.clone()));
             }
             ClusterCommand::ChangeConfig(_)
                 if state.config.as_ref().is_some_and(|config| config.previous_text.is_some()) =>
             {
-                return Err("another new configuration is still on trial: try again in a minute"
-                    .to_string());
+                return Err(WriteError::ConfigOnTrial);
             }
             _ => {}
         }
@@ -205,20 +206,10 @@ impl RaftStore {
         state.apply_command(last, command.clone());
         match command {
             _ if state.is_within_limits() => Ok(()),
-            ClusterCommand::SetCordon { .. } => {
-                Err("too many nodes are cordoned: uncordon one first".to_string())
-            }
-            _ => Err("the log has no room for that".to_string()),
+            ClusterCommand::SetCordon { .. } => Err(WriteError::TooManyCordons),
+            _ => Err(WriteError::NoRoom),
         }
     }
-}
-
-fn wrong_owner_error(directory: &StateDir, owner: &NodeId, node: &NodeId) -> String {
-    format!(
-        "the state directory {} belongs to node {owner}, but this is node {node}: set stateDir to another directory, \
-         or delete this one if {owner} no longer exists",
-        directory.file_path("").display(),
-    )
 }
 
 /// Returns the first fencing token under the list of members in this log entry.

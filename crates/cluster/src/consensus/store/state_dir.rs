@@ -1,31 +1,16 @@
 //! Creates, locks and reads the state directory. All of this may block, and happens before the
 //! executor runs.
 
+use crate::consensus::StorageError;
 use nix::fcntl::{Flock, FlockArg};
-
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Says why an operation, for example "read", has failed, and how to fix it.
-pub(super) fn explain(what: &str, path: &Path, error: io::Error) -> String {
-    let advice = match error.kind() {
-        ErrorKind::ReadOnlyFilesystem => {
-            "remount its file system for writing, or set stateDir to another directory"
-        }
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            "free some space on its file system, or set stateDir to another directory"
-        }
-        ErrorKind::PermissionDenied => {
-            "change the directory's owner to this user, or set stateDir to another directory"
-        }
-        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => {
-            "a file has the same name: remove it, or set stateDir to another directory"
-        }
-        _ => "set stateDir to another directory if this can't be fixed",
-    };
-    format!("can't {what} {}: {error} ({advice})", path.display())
+/// Returns the error of an action, for example "read".
+pub(super) fn explain(action: &'static str, path: &Path, error: io::Error) -> StorageError {
+    StorageError::Io { action, path: path.to_owned(), error }
 }
 
 /// The state directory, locked for this process until dropped.
@@ -36,14 +21,14 @@ pub struct StateDir {
 
 impl StateDir {
     /// Locks the directory. Creates it with mode 0700 if it doesn't exist.
-    pub fn open(path: &Path) -> Result<Self, String> {
+    pub fn open(path: &Path) -> Result<Self, StorageError> {
         if !path.is_dir() {
             create_directory(path)?;
         }
         let file = File::open(path).map_err(|e| explain("open the state directory", path, e))?;
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
             |(file, error)| match error {
-                nix::errno::Errno::EWOULDBLOCK => in_use_message(path, &file),
+                nix::errno::Errno::EWOULDBLOCK => in_use_error(path, &file),
                 error => explain("lock the state directory", path, error.into()),
             },
         )?;
@@ -55,7 +40,7 @@ impl StateDir {
     }
 
     /// Returns a file's contents, or `None` if it doesn't exist.
-    pub fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, String> {
+    pub fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
         let path = self.file_path(name);
         match std::fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),
@@ -65,7 +50,7 @@ impl StateDir {
     }
 }
 
-fn create_directory(path: &Path) -> Result<(), String> {
+fn create_directory(path: &Path) -> Result<(), StorageError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.map_err(|e| explain("create the state directory", path, e))?;
     // Otherwise a power failure could remove the new directory with the votes in it. The parent of
@@ -76,14 +61,10 @@ fn create_directory(path: &Path) -> Result<(), String> {
     synced.map_err(|e| explain("sync the directory", parent, e))
 }
 
-fn in_use_message(path: &Path, file: &File) -> String {
+fn in_use_error(path: &Path, file: &File) -> StorageError {
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
-    let holder = file.metadata().ok().and_then(|meta| find_lock_holder(&locks, meta.ino()));
-    let process = holder.map_or("another process".into(), |pid| format!("process {pid}"));
-    format!(
-        "the state directory {} is in use by {process}: stop that one, or set stateDir to another directory",
-        path.display()
-    )
+    let pid = file.metadata().ok().and_then(|meta| find_lock_holder(&locks, meta.ino()));
+    StorageError::InUse { path: path.to_owned(), pid }
 }
 
 /// Finds the process that has locked this inode with flock(2), from the text of /proc/locks
