@@ -4,7 +4,7 @@
 use crate::faults;
 use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::machine::Machine;
-use crate::plan::{Edit, Plan, Step};
+use crate::plan::{Plan, Step};
 use crate::setup::{self, ADDRESSES, SECRET, TOKENS, v4, v6};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};

@@ -203,8 +203,8 @@ impl Node {
         let state = self.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
         let wish = |vip: &VipConfig| {
             let handover = state.handovers.get(&vip.group.unwrap_or(vip.address));
-            let mut wish = Wish::default();
-            wish.handover = handover.filter(|it| it.to == self.run).map_or(0, |it| it.number);
+            let handover = handover.filter(|it| it.to == self.run).map_or(0, |it| it.number);
+            let mut wish = Wish { handover, ..Wish::default() };
             if config.has_cluster() && !vip.spread.is_service {
                 wish.failures = history.failures(vip.address, &self.me).0;
                 wish.was_elsewhere =

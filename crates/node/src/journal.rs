@@ -19,10 +19,13 @@ const FILE_NAME: &str = "history";
 /// of Services take longer than the addresses of the configuration.
 const COLLECTING_TIME: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
 
+/// Addresses that have come for the same reason.
+type Arrived = (Vec<IpAddr>, Arrival);
+
 pub struct Journal {
     pub history: RefCell<History>,
     /// Addresses that have arrived, but aren't recorded yet: of the configuration, and of Services.
-    arrivals: [RefCell<Vec<(Vec<IpAddr>, Arrival)>>; 2],
+    arrivals: [RefCell<Vec<Arrived>>; 2],
     unsaved: Notify,
 }
 

@@ -229,7 +229,7 @@ fn damaged_replies_crash_no_member() {
         }),
         ("another kind of answer", |response| match response {
             ConsensusResponse::Append(_) | ConsensusResponse::Vote(_) => {
-                ConsensusResponse::Written(Err(String::new()))
+                ConsensusResponse::Written(Err(kube_vip_cluster::consensus::WriteError::NoLeader))
             }
             other => other,
         }),

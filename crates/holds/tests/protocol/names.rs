@@ -5,15 +5,15 @@ use kube_vip_holds_simulator::{members, number};
 
 #[test]
 fn node_ids_are_sent_as_strings_and_checked_when_received() {
-    let bytes = |name: &str| postcard::to_allocvec(name).unwrap();
+    let bytes = |name: &str| serde_json::to_vec(name).unwrap();
     for valid in ["server1", "_", "pi-1.lan", &"x".repeat(64)] {
         let id = NodeId::new(valid).unwrap();
-        assert_eq!(postcard::to_allocvec(&id).unwrap(), bytes(valid));
-        assert_eq!(postcard::from_bytes::<NodeId>(&bytes(valid)).unwrap(), id);
+        assert_eq!(serde_json::to_vec(&id).unwrap(), bytes(valid));
+        assert_eq!(serde_json::from_slice::<NodeId>(&bytes(valid)).unwrap(), id);
     }
     for invalid in ["", "a\0", "a\n", "a b", "ä", "../a", "-a", &"x".repeat(65)] {
         assert!(NodeId::new(invalid).is_err(), "{invalid:?}");
-        assert!(postcard::from_bytes::<NodeId>(&bytes(invalid)).is_err(), "{invalid:?}");
+        assert!(serde_json::from_slice::<NodeId>(&bytes(invalid)).is_err(), "{invalid:?}");
     }
 }
 

@@ -5,7 +5,7 @@ use crate::Node;
 use crate::address::AddressInput;
 use crate::core::Input;
 use kube_vip_config::{Config, HolderChoice};
-use kube_vip_holds::{HoldInput, NodeId, RunId};
+use kube_vip_holds::{HoldInput, Instant, NodeId, RunId};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
 use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
@@ -168,19 +168,25 @@ impl Lease {
         holds.holder_node(now()).filter(|_| holds.holder() != Some(CLOSED_BY))
     }
 
-    /// Passes the decisions of this Lease to the core, and its requests to its thread.
+    /// Passes the decisions of this Lease to the core, and its requests to its thread. Returns when
+    /// that is due again, and if this node has the Lease.
+    fn pass_on(&self, node: &Node) -> (Instant, bool) {
+        let mut holds = self.holds.borrow_mut();
+        holds.set_fenced(now(), node.core().fence_errno == Some(0));
+        let deadline = holds.tick(now());
+        while let Some(event) = holds.poll_event() {
+            node.handle(Input::Lease(self.source, event));
+        }
+        for request in holds.take_requests() {
+            self.outbox.get().into_iter().for_each(|outbox| outbox.push(request.clone()));
+        }
+        (deadline, holds.is_mine())
+    }
+
     async fn drive(self: Rc<Self>, node: Rc<Node>) {
         let mut known = None;
         loop {
-            let mut holds = self.holds.borrow_mut();
-            holds.set_fenced(now(), node.core().fence_errno == Some(0));
-            let (deadline, is_mine) = (holds.tick(now()), holds.is_mine());
-            std::iter::from_fn(|| holds.poll_event())
-                .for_each(|it| node.handle(Input::Lease(self.source, it)));
-            for request in holds.take_requests() {
-                self.outbox.get().into_iter().for_each(|outbox| outbox.push(request.clone()));
-            }
-            drop(holds);
+            let (deadline, is_mine) = self.pass_on(&node);
             let holder = self.holder().filter(|id| *id != node.me);
             let outdated: Vec<IpAddr> = (node.core().addresses())
                 .filter(|it| it.settings.source == self.source && it.holder.0 != holder)
