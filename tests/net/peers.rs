@@ -193,23 +193,35 @@ fn a_node_with_another_timing_takes_part() {
     });
 }
 
+/// Drops the datagrams for the peers' port that match `filter`.
+fn the_address_stays_without_datagrams(filter: &str) {
+    let Some(_) = lab::process::find_program("nft", "nftables") else { return };
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
+    let cluster = steady(&Lab::new());
+    let first = cluster.wait_settled();
+    let filter = filter.replace("HOLDER", &cluster.nodes[first].host.ip4().to_string());
+    sh(&format!(
+        "nft 'table bridge firewall {{ chain forward {{
+            type filter hook forward priority 0; {filter} udp dport {RAFT_PORT} drop; }}; }}'"
+    ));
+    never_within("the address moved", secs(4), || (cluster.holders() != [first]).then_some(()));
+    cluster.nodes[first].host.unplug();
+    cluster.wait_holder_other_than(first);
+}
+
 #[test]
-fn nodes_work_behind_a_firewall_that_is_only_open_for_tcp() {
-    isolated("nodes_work_behind_a_firewall_that_is_only_open_for_tcp", || {
-        if lab::emulator_has_no_nftables() {
-            return;
-        }
-        let Some(_) = lab::process::find_program("nft", "nftables") else { return };
-        let lab = Lab::new();
-        sh(&format!(
-            "nft 'table bridge firewall {{ chain forward {{
-                type filter hook forward priority 0; udp dport {RAFT_PORT} drop; }}; }}'"
-        ));
-        let cluster = steady(&lab);
-        let first = cluster.wait_settled();
-        never_within("the address moved", secs(4), || (cluster.holders() != [first]).then_some(()));
-        cluster.nodes[first].host.unplug();
-        cluster.wait_holder_other_than(first);
+fn nodes_work_behind_firewalls_that_are_only_open_for_tcp() {
+    isolated("nodes_work_behind_firewalls_that_are_only_open_for_tcp", || {
+        the_address_stays_without_datagrams("");
+    });
+}
+
+#[test]
+fn a_holder_keeps_the_address_if_no_datagram_reaches_it() {
+    isolated("a_holder_keeps_the_address_if_no_datagram_reaches_it", || {
+        the_address_stays_without_datagrams("ip daddr HOLDER");
     });
 }
 

@@ -19,13 +19,14 @@
 //!
 //! 1. Any two majorities have a voter in common, and that voter grants the address to one session.
 //! 2. It grants the address again only after the candidate has returned it, which happens when the
-//!    address is gone, or after the session has expired.
+//!    address is gone, or after the session has ended: it has expired, or its process has exited.
 //! 3. The candidate's deadline comes before the session expires: it counts from when a heartbeat
 //!    was *sent*, and allows for wrong clocks and for the time to remove an address.
 //! 4. A voter that restarts has forgotten its grants. So it grants nothing for as long as the
 //!    longest lease that it has acknowledged, which is on its disk. Only if every member says that
 //!    it has had no session with this node, there is nothing to wait for.
-//! 5. A voter ignores a candidate that counts its majority by an older list of members.
+//! 5. A voter renews no session of a candidate that counts its majority by an older list of
+//!    members.
 //!
 //! Which node *should* hold an address is a separate question, and `choice.rs` answers it. A wrong
 //! answer there can cause an outage, but never two holders.
@@ -39,6 +40,7 @@
 //! - The addresses of an earlier process are gone before a [`Candidate`] starts.
 //! - All addresses stop answering at the [`Deadline`], even if this process doesn't run any more.
 //! - Nothing from a connection is delivered after a newer one to the same node has begun.
+//! - [`VoterInput::Exited`] is only reported when all addresses of that process are gone.
 //! - The [`Members`] change as described there.
 #![forbid(unsafe_code)]
 

@@ -7,6 +7,7 @@ use kube_vip_holds::{
 };
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::time::Duration;
 
 pub enum SessionOutput {
     Send(NodeId, PeerMessage, Route),
@@ -100,13 +101,19 @@ impl Sessions {
             CandidateOutput::Message(to, message) => {
                 self.send(to, PeerMessage::Candidate(message), Route::Connection, now);
             }
-            CandidateOutput::Heartbeat { to, heartbeat, is_repeat } => {
-                let message = PeerMessage::Heartbeat(heartbeat);
-                // A firewall may only have been opened for TCP.
+            CandidateOutput::Heartbeat { to, mut heartbeat, is_repeat } => {
+                // A firewall may only have been opened for TCP, in one direction or both. That copy
+                // is the newer one, so that it gets an answer even if the datagram was first.
                 if is_repeat && to != self.me {
-                    self.send(to.clone(), message.clone(), Route::Connection, now);
+                    self.send(
+                        to.clone(),
+                        PeerMessage::Heartbeat(heartbeat.clone()),
+                        Route::Connection,
+                        now,
+                    );
+                    heartbeat.sent_at -= Duration::from_nanos(1);
                 }
-                self.send(to, message, Route::Datagram, now);
+                self.send(to, PeerMessage::Heartbeat(heartbeat), Route::Datagram, now);
             }
             CandidateOutput::Hold(event) => self.outputs.push_back(SessionOutput::Hold(event)),
         }

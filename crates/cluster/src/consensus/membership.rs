@@ -164,7 +164,7 @@ impl RaftSupervisor {
         // By then, every holder that counted its majority according to the previous list has given
         // up its address or uses this list. The first list stays for as long, because the nodes of a
         // new cluster are only sure of each other's start while it is in use.
-        let min_pause = self.longest_lease.get() * 5 / 4;
+        let min_pause = membership_rules::time_to_outlast_holds(&answers);
         let pause = (history.since + min_pause).since(now());
         let is_first_list = stored.log_id().as_ref().is_some_and(|id| id.index == 0);
         match &change {

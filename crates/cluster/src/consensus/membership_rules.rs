@@ -5,8 +5,10 @@
 //! 5 of them vote, and the others only have the log.
 
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
-use kube_vip_holds::fingerprint;
+use kube_vip_holds::{MAX_LEASE, fingerprint};
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Maximum number of voters that the leader chooses. Each one costs every node a heartbeat.
 const MAX_CHOSEN_VOTERS: usize = 5;
@@ -224,6 +226,15 @@ pub fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
     fingerprint(ids.iter().flat_map(|id| id.as_str().bytes().chain([0])))
 }
 
+/// Returns how long a holder may still count its majority by a list of members that was replaced.
+///
+/// A node that has missed a change of `timing` may have a lease that only some voters know of. But
+/// every majority that answers includes one of them.
+pub fn time_to_outlast_holds(answers: &BTreeMap<NodeId, MemberInfo>) -> Duration {
+    let longest = answers.values().map(|info| info.longest_lease).max();
+    longest.unwrap_or(MAX_LEASE).min(MAX_LEASE) * 5 / 4
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -244,6 +255,7 @@ mod tests {
     /// state.
     fn answers(all: &[(&str, &str)]) -> BTreeMap<NodeId, MemberInfo> {
         let info = |id, configured| MemberInfo {
+            longest_lease: Duration::ZERO,
             caught_up: id != "x",
             has_leader: true,
             last_entry: None,
@@ -451,6 +463,7 @@ mod tests {
             };
             let last = |empty: bool| (!empty).then(|| entry.clone());
             let info = |empty, configured| MemberInfo {
+                longest_lease: Duration::ZERO,
                 caught_up: true,
                 has_leader: false,
                 last_entry: last(empty),

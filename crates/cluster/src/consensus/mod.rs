@@ -215,6 +215,11 @@ impl Consensus {
         self.0.longest_lease.set(lease);
     }
 
+    /// Returns true if this node follows a leader, or is one that a majority follows.
+    pub fn has_leader(&self) -> bool {
+        self.0.has_leader()
+    }
+
     /// Returns true if the members can't agree on anything any more although most of them are
     /// running. Then [`recover`](Self::recover) is needed.
     pub fn is_stuck(&self) -> bool {

@@ -265,9 +265,7 @@ impl RaftSupervisor {
             role: metrics.as_ref().map_or("stopped", |m| role_name(m.state)),
             term: metrics.as_ref().map_or(saved, |m| m.current_term),
             leader: metrics
-                .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader)
-                // A leader that restarts is one again, even if nobody follows it.
-                .filter(|leader| *leader != self.client.me || self.has_leader()),
+                .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
             is_disk_ok: self.client.store.is_writable(),
             has_no_log: self.client.store.is_empty(),
         }
@@ -283,6 +281,7 @@ impl RaftSupervisor {
             last_entry: store.saved().log.last().cloned(),
             configured_fingerprint: node_set_fingerprint(configured.ids.clone()),
             founders_fingerprint: founders.map(node_set_fingerprint),
+            longest_lease: self.longest_lease.get(),
         }
     }
 
@@ -299,7 +298,7 @@ impl RaftSupervisor {
         now() - acked.max(Some(self.last_followed.get())).unwrap_or_default()
     }
 
-    fn has_leader(&self) -> bool {
+    pub fn has_leader(&self) -> bool {
         self.leaderless_time() < LEADER_TIMEOUT
     }
 

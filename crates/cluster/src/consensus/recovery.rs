@@ -9,6 +9,7 @@
 //! - no node holds an address according to an older list any more.
 
 use super::RecoveryError;
+use super::membership_rules::time_to_outlast_holds;
 use super::raft_supervisor::RaftSupervisor;
 use super::types::{MemberInfo, Membership, NodeId};
 use kube_vip_sys::runtime::sleep;
@@ -112,7 +113,7 @@ impl RaftSupervisor {
             "this node's log conflicts with the cluster's: discarding it and copying theirs"
         } else {
             // after this, no node holds an address according to an older list
-            sleep(self.longest_lease.get() * 5 / 4).await;
+            sleep(time_to_outlast_holds(&self.query_members().await)).await;
             if self.find_recovery_action().await? != action
                 || self.client.store.newest_membership() != list
             {
@@ -132,6 +133,7 @@ impl RaftSupervisor {
 mod tests {
     use super::*;
     use crate::consensus::types::{LeaderId, LogId};
+    use std::time::Duration;
 
     fn set(ids: &str) -> BTreeSet<NodeId> {
         ids.chars().map(|id| NodeId::new(&id.to_string()).unwrap()).collect()
@@ -149,6 +151,7 @@ mod tests {
             })
         };
         let info = |has_leader, at, configured| MemberInfo {
+            longest_lease: Duration::ZERO,
             caught_up: true,
             has_leader,
             last_entry: last(at),

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::time::Duration;
 
 openraft::declare_raft_types!(
     pub TypeConfig:
@@ -226,6 +227,8 @@ pub struct MemberInfo {
     pub configured_fingerprint: u64,
     /// Fingerprint of the voters of a new cluster, if those are chosen. See [`VoterChoice`].
     pub founders_fingerprint: Option<u64>,
+    /// The longest lease that a session with it may have.
+    pub longest_lease: Duration,
 }
 
 impl MemberInfo {

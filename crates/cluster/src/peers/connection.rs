@@ -3,7 +3,7 @@
 //! It works the same on both ends, whichever node connected.
 
 use super::error::{ConnectionError, ProtocolError};
-use super::frame::{FrameBody, MAX_FRAME_BYTES, PeerMessage};
+use super::frame::{FrameBody, MAX_FRAME_BYTES, MAX_FRAME_MESSAGES, PeerMessage};
 use super::handshake::{Channel, ChannelKeys};
 use super::network::{PeerEvent, PeerNetwork, Route};
 use super::peer::RemotePeer;
@@ -34,9 +34,6 @@ const MAX_REQUESTS_PER_PEER: usize = 16;
 
 /// Maximum number of messages that wait for the socket: a few for each of the most addresses.
 const MAX_QUEUED_MESSAGES: usize = 100_000;
-
-/// Maximum number of messages in one frame. Other tasks get a turn after each frame.
-const MAX_FRAME_MESSAGES: usize = 64;
 
 /// The state of a connection, without its socket.
 pub struct PeerConnection {

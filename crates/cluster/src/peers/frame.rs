@@ -31,6 +31,8 @@ pub const PREAMBLE: [u8; 8] = *b"kubevip\x06";
 pub const MAX_FRAME_BYTES: usize = 4608 << 10;
 /// The same before the other node is authenticated.
 pub const MAX_HELLO_BYTES: usize = 4 << 10;
+/// Maximum number of messages in a frame.
+pub const MAX_FRAME_MESSAGES: usize = 64;
 const LENGTH_FIELD_BYTES: usize = 4;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -131,12 +133,24 @@ pub fn to_printable(text: &str) -> String {
 
 /// Parses the payload of a frame. Verify its tag first.
 pub fn parse_payload(payload: &[u8]) -> Result<Vec<FrameBody>, ProtocolError> {
-    encoding::decode(payload).map_err(|_| ProtocolError::MalformedFrame)
+    // Millions of short messages would need a hundred times the memory of their frame.
+    let count = encoding::decode_first::<u64>(payload).map(|(count, _)| count);
+    let bodies =
+        count.is_ok_and(|it| it <= MAX_FRAME_MESSAGES as u64).then(|| encoding::decode(payload));
+    bodies.and_then(Result::ok).ok_or(ProtocolError::MalformedFrame)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_frame_has_a_limited_number_of_messages() {
+        let is_accepted = |count| {
+            encode_payload(&vec![FrameBody::Pong; count]).and_then(|it| parse_payload(&it)).is_ok()
+        };
+        assert!(is_accepted(MAX_FRAME_MESSAGES) && !is_accepted(MAX_FRAME_MESSAGES + 1));
+    }
 
     fn encode(body: FrameBody) -> Vec<u8> {
         make_frame(None, &encode_payload(&[body]).unwrap())

@@ -162,6 +162,19 @@ fn the_list_of_members_follows_the_configuration_one_voter_at_a_time() {
 }
 
 #[test]
+fn a_change_of_members_waits_for_a_lease_that_the_leader_does_not_know() {
+    let mut world = three();
+    let (leader, _) = world.until_leader();
+    world.agree(if leader == "a" { "b" } else { "a" }).set_longest_lease(Duration::from_secs(60));
+    world.start("d", "abcd");
+    for name in ["a", "b", "c"] {
+        world.agree(name).set_configured_members(ids("abcd"));
+    }
+    let took = world.until_members("abcd", "abcd");
+    assert!(took >= Duration::from_secs(60), "{took:?}");
+}
+
+#[test]
 fn a_member_without_state_rejoins_if_the_list_never_changed() {
     let mut world = three();
     world.write("a", hand_over(ADDRESS, "c")).unwrap();

@@ -213,7 +213,7 @@ fn a_handshake_fails_if_its_secret_is_removed_meanwhile() {
             let all = hosts(nodes.each_ref());
             world.run_for(&all, Duration::from_micros(micros));
             nodes[0].configure(|settings| settings.secrets = new.clone());
-            world.run_for(&all, Duration::from_secs(1));
+            world.run_for(&all, Duration::from_secs(3)); // a connection outlasts its secret by 2 s
             nodes[0].send_note("b", 7);
             nodes[1].send_note("a", 7);
             world.run_for(&all, Duration::from_millis(10));

@@ -196,14 +196,7 @@ fn messages_requests_and_notices_arrive() {
         });
     }
     let told: Vec<String> = (0..3).map(|_| told.recv_timeout(LONG).expect("an answer")).collect();
-    assert_eq!(
-        told,
-        [
-            "c Err(\"not connected\")",
-            "b Ok(DifferentMembers)",
-            "b Err(\"no answer within 2000 ms\")"
-        ]
-    );
+    assert_eq!(told, ["c Err(NotConnected)", "b Ok(DifferentMembers)", "b Err(TimedOut(2s))"]);
 
     let secret = ExitSecret([1; 32]);
     let socket = UdpSocket::bind((b, 0)).expect("an own address");

@@ -363,6 +363,10 @@ impl Voter {
     fn update_limits(&mut self) {
         let leases = self.sessions.values().filter_map(|session| Some(session.term?.lease));
         if let Some(longest) = leases.max().filter(|_| !self.is_quiet()) {
+            // The others may need a longer lease when they are back, and the disk may be full then.
+            let is_there = |node: &NodeId| self.connections.contains_key(node);
+            let is_alone = !self.members.has_majority(is_there);
+            let longest = if is_alone { longest.max(self.ledger.lease()) } else { longest };
             self.outputs.extend(self.ledger.start_saving(longest).map(VoterOutput::Save));
         }
     }
