@@ -1,36 +1,48 @@
-//! Short simulations of whole nodes, and checks that the simulator notices a broken rule.
-//! `scripts/simulate` runs longer ones.
+//! Short simulations of whole nodes. `scripts/simulate` runs longer ones, and `scripts/break-rules`
+//! checks that these fail without the rules in `sim/rules.toml`.
 
 mod sim;
 
 use sim::clock::{MS, SEC, Time};
-use sim::faults::UNHEARD;
+use sim::faults::{CABLE_CUT, SERVICE_FAILS, UNHEARD};
+use sim::phases::{COLD_START, EVENTS};
 use sim::run::{self, Totals};
-use sim::setup::{InjectedFault, Plan, Setup};
+use sim::setup::{Plan, Setup};
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 
-fn threads() -> usize {
-    std::thread::available_parallelism().map_or(1, |n| n.get())
-}
-
-fn hours(simulated: Time) -> f64 {
-    simulated as f64 / SEC as f64 / 3600.0
-}
-
-/// Panics with all details of the first failure.
-fn none_failed(sum: &Totals) {
-    if let Some((setup, failure)) = sum.failures.first() {
-        panic!(
-            "seed {}: {}\n{setup:?}\n{}\n{}\nagain: {}",
-            setup.seed,
-            failure.violation,
-            failure.nodes.join("\n"),
-            failure.events.join("\n"),
-            setup.repeat_arguments()
-        );
+/// Simulates the worlds with these numbers. If one fails, repeats its end with the product's log,
+/// and panics.
+fn simulate(count: u64, make: impl Fn(u64) -> Setup) -> Totals {
+    let mut sum = Totals::default();
+    for setup in (0..count).map(make) {
+        let outcome = run::run_world(setup.clone(), None);
+        if let Some(failure) = &outcome.failure {
+            run::run_world(setup.clone(), Some(failure.at.saturating_sub(SEC)));
+            panic!("{}\n{setup:?}\n{}", failure.violation, failure.nodes.join("\n"));
+        }
+        sum.add(setup, outcome);
     }
+    sum
+}
+
+/// Lets each of the events happen in the world.
+fn go_through(events: &'static [&'static str], setup: Setup) {
+    let length = (events.len() as Time + 1) * 40 * SEC;
+    let sum = simulate(1, |_| Setup { plan: Plan::Events(events), length, ..setup.clone() });
+    let total: u64 = events.iter().map(|name| sum.counts.get(name).expect("it has happened")).sum();
+    assert!(total > events.len() as u64, "the last one wasn't checked: {:?}", sum.counts);
+}
+
+/// Simulates worlds with only these faults.
+fn suffer(faults: &'static [&'static str], worlds: u64, change: impl Fn(Setup) -> Setup) {
+    let sum = simulate(worlds, |n| change(Setup::plain(n, Plan::Faults(faults))));
+    assert!(faults.iter().all(|name| sum.counts.contains_key(name)), "{:?}", sum.counts);
+}
+
+fn plain(seed: u64) -> Setup {
+    Setup::plain(seed, Plan::Usual)
 }
 
 #[test]
@@ -72,169 +84,110 @@ fn closed_output_ends_it_quietly() {
 
 #[test]
 fn no_rule_is_broken_in_some_minutes_of_faults() {
-    let make = |n: u64| Setup {
+    simulate(5, |n| Setup {
         length: 60 * SEC,
-        ..Setup::new(1000 + n, [2, 3, 3, 3, 5][n as usize % 5])
-    };
-    let sum = run::run_worlds(threads(), make, |sum| sum.worlds >= 5 || !sum.failures.is_empty());
-    none_failed(&sum);
-    println!(
-        "{:.2} simulated hours, {} events, {:?}",
-        hours(sum.simulated),
-        sum.events,
-        sum.counts
-    );
+        ..Setup::new(1000 + n, [2, 3, 3, 3, 5][n as usize])
+    });
 }
 
-/// If the timing allows it, each heartbeat goes to a part of the nodes in turn, and without faults
-/// no node asks for an address. Both are visible in the number of packets.
+/// Only a holder sends heartbeats often, and their number doesn't depend on that of the addresses.
 #[test]
-fn without_faults_each_heartbeat_goes_to_a_majority() {
+fn an_idle_cluster_sends_few_packets() {
     const SPAN: Time = 10 * SEC;
-    // (heartbeat, lease, nodes, number of peers that get each heartbeat)
-    for (heartbeat_ms, lease_ms, nodes, asked) in
-        [(50, 250, 3, 1), (50, 250, 5, 2), (500, 3000, 3, 1)]
-    {
+    for addresses in [1, 200] {
         let sent = |length| {
-            let timing = Setup {
-                heartbeat_ms,
-                lease_ms,
-                length,
-                skew: 0,
-                fenced: vec![true; nodes],
-                ..Setup::new(7, nodes)
-            };
-            let outcome =
-                run::run_world(Setup { plan: Plan::Peace, vips: vec![None], ..timing }, None);
-            assert!(outcome.failure.is_none());
-            outcome.counts["packets"]
+            let setup = Setup { length, skew: 0, vips: vec![None], ..Setup::plain(7, Plan::Peace) };
+            simulate(1, |_| setup.clone().with_addresses(addresses)).counts["packets"]
         };
-        let packets = sent(30 * SEC + SPAN) - sent(30 * SEC);
-        // Each heartbeat and its reply count as one packet each. In addition there are raft's own
-        // packets and occasional other messages: fewer than five per second from each node to each
-        // other.
-        let heartbeats = 2 * asked * SPAN / MS / heartbeat_ms;
-        let others = 5 * (nodes * (nodes - 1)) as u64 * SPAN / SEC;
-        println!(
-            "{nodes} nodes, {heartbeat_ms} ms: {packets} packets, {heartbeats} of heartbeats, at most {others} others"
-        );
+        let packets = sent(20 * SEC + SPAN) - sent(20 * SEC);
+        // Each goes to two peers, and is acknowledged. Raft and reports need a few more.
+        let holders = addresses.min(3) as u64;
+        let heartbeats = 4 * (holders * SPAN / (50 * MS) + (3 - holders) * SPAN / (250 * MS));
+        let limit = heartbeats + 18 * SPAN / SEC;
         assert!(
-            (heartbeats * 19 / 20..heartbeats * 21 / 20 + others).contains(&packets),
-            "{nodes} nodes, {heartbeat_ms} ms: {packets}"
+            (heartbeats * 19 / 20..=limit).contains(&packets),
+            "{addresses} addresses: {packets}"
         );
     }
 }
 
-/// Single events, each of which may only affect the addresses that it concerns.
 #[test]
-fn an_event_on_one_node_does_not_affect_addresses_on_others() {
-    let make = |seed| Setup {
-        plan: Plan::Events(None),
-        length: 60 * SEC,
-        fenced: vec![true; 3],
-        ..Setup::new(seed, 3)
-    };
-    let sum = run::run_worlds(threads(), make, |sum| sum.worlds >= 3 || !sum.failures.is_empty());
-    none_failed(&sum);
-    println!("{:?}", sum.outages);
+fn an_event_only_affects_the_addresses_that_it_concerns() {
+    go_through(&EVENTS, plain(1));
+}
+
+#[test]
+fn hundreds_of_addresses_move_and_do_not_delay_the_configured_ones() {
+    go_through(&["machine dead", "cordoned"], plain(1).with_addresses(300));
+    simulate(1, |_| {
+        Setup { plan: Plan::Faults(&["power cut", "both stopped", "loss"]), ..plain(2) }
+            .with_addresses(200)
+    });
+}
+
+#[test]
+fn addresses_move_although_all_disks_are_full() {
+    let setup = Setup { full_disks: 3, grouped: true, ..plain(1) };
+    go_through(&["machine dead", SERVICE_FAILS, "stopped", COLD_START], setup);
+}
+
+/// The address prefers that node, so it is there.
+#[test]
+fn decisions_reach_a_node_whose_disk_is_full() {
+    let setup = Setup { full_disks: 1, vips: vec![Some(0)], ..plain(1) };
+    go_through(&["cordoned", "planned move"], setup);
+}
+
+#[test]
+fn after_a_cold_start_an_address_returns_to_where_its_unit_ran() {
+    go_through(&["planned move", COLD_START], Setup { units: true, ..plain(1) });
+}
+
+#[test]
+fn with_one_of_three_machines_off_some_loss_moves_nothing() {
+    let sum = simulate(1, |n| Setup { length: 300 * SEC, ..Setup::plain(n, Plan::Loss(5)) });
+    assert!(sum.counts["packets lost"] > 500, "{:?}", sum.counts);
 }
 
 /// As if somebody had configured the router's address.
 #[test]
 fn a_new_cluster_leaves_an_address_in_use_alone() {
-    let sum = run::run_worlds(threads(), Setup::with_addresses_in_use, |sum| {
-        sum.worlds >= 100 || !sum.failures.is_empty()
-    });
-    none_failed(&sum);
+    let usual = |n| Setup::new(n, 2 + n as usize % 2);
+    simulate(20, |n| Setup { in_use: true, plan: Plan::Peace, length: 12 * SEC, ..usual(n) });
 }
 
-/// Simulates worlds in which the broken rule matters until one fails.
-fn found(planted: InjectedFault) {
-    let enough = |sum: &Totals| !sum.failures.is_empty() || sum.simulated > 7200 * SEC;
-    let sum = run::run_worlds(threads(), |n| planted.world(n), enough);
-    let first = sum.failures.first().unwrap_or_else(|| {
-        panic!("{planted:?} was not found in {:.1} simulated hours", hours(sum.simulated));
-    });
-    println!(
-        "{planted:?}: found after {:.2} simulated hours: {}",
-        hours(sum.simulated),
-        first.1.violation
-    );
-}
-
-#[test]
-fn finds_promises_that_are_written_too_late() {
-    found(InjectedFault::LateMemory);
-}
-
-#[test]
-fn finds_a_proof_that_is_sent_too_early() {
-    found(InjectedFault::EarlyProof);
-}
-
-#[test]
-fn finds_a_keeper_without_deadline() {
-    found(InjectedFault::NoDeadline);
-}
-
-#[test]
-fn finds_a_disk_that_loses_synced_data() {
-    found(InjectedFault::NoSync);
-}
-
-#[test]
-fn finds_a_hold_that_counts_from_the_reply() {
-    found(InjectedFault::CountedLate);
-}
-
-#[test]
-fn finds_a_missing_quiet_start() {
-    found(InjectedFault::NoQuietStart);
-}
-
-#[test]
-fn finds_an_unfenced_address_that_outlasts_the_promises() {
-    found(InjectedFault::LongLifetime);
-}
-
-#[test]
-fn finds_a_fence_that_outlasts_a_hold() {
-    found(InjectedFault::LateFence);
-}
-
-#[test]
-fn finds_an_address_added_without_a_check() {
-    found(InjectedFault::Unasked);
-}
-
-#[test]
-fn finds_a_holder_that_nobody_hears() {
-    found(InjectedFault::Unheard);
-}
-
-#[test]
-fn finds_a_group_on_two_nodes() {
-    found(InjectedFault::SplitGroup);
-}
-
-#[test]
-fn finds_a_unit_that_outlasts_its_address() {
-    found(InjectedFault::LateUnit);
-}
-
-/// Also if machines fail, freeze and restart.
-#[test]
-fn a_unit_runs_on_one_node_only() {
-    let make = |n| Setup { length: 60 * SEC, units: true, ..Setup::new(2000 + n, 3) };
-    let sum = run::run_worlds(threads(), make, |sum| sum.worlds >= 2 || !sum.failures.is_empty());
-    none_failed(&sum);
-}
-
-/// The same worlds with the rule in force.
 #[test]
 fn a_holder_that_nobody_hears_gives_its_addresses_away() {
-    let make = |n| Setup { length: 60 * SEC, ..InjectedFault::Unheard.sound_world(n) };
-    let sum = run::run_worlds(threads(), make, |sum| sum.worlds >= 2 || !sum.failures.is_empty());
-    none_failed(&sum);
-    assert!(sum.counts[UNHEARD] > 0, "{:?}", sum.counts);
+    go_through(&[UNHEARD], plain(1));
+}
+
+#[test]
+fn a_group_stays_together() {
+    go_through(&[SERVICE_FAILS, CABLE_CUT], Setup { grouped: true, ..plain(1) });
+}
+
+#[test]
+fn a_unit_runs_on_one_node_only() {
+    suffer(&["planned move", "node cut off", "SIGTERM"], 2, |setup| Setup { units: true, ..setup });
+}
+
+#[test]
+fn the_fence_ends_the_holds_of_a_frozen_node() {
+    suffer(&["both stopped", "keeper stopped"], 2, |setup| setup);
+}
+
+#[test]
+fn without_a_fence_the_keeper_or_the_lifetime_ends_the_holds() {
+    let unfenced = |setup| Setup { fenced: vec![false; 3], ..setup };
+    suffer(&["both stopped", "daemon stopped", "daemon killed"], 2, unfenced);
+}
+
+#[test]
+fn a_fence_may_come_and_go() {
+    suffer(&["fence lost", "both stopped"], 3, |setup| setup);
+}
+
+#[test]
+fn a_power_cut_costs_no_node_its_state() {
+    suffer(&["power cut", "planned move"], 2, |setup| Setup { length: 120 * SEC, ..setup });
 }

@@ -1,9 +1,11 @@
 //! Replaces the C library's `write`, `pwrite`, `fsync` and `fdatasync` in this program, so that the
-//! simulator knows what has reached a simulated disk. The product needs no special code for that.
-//! Outside of a simulated world these functions work as usual.
+//! simulator knows what has reached a simulated disk, and `clock_gettime`, so that it sets the date.
+//! The product needs no special code for that. Outside of a simulated world these functions work as
+//! usual.
 
+use super::clock::{SEC, Time};
 use libc::{c_int, c_void, off64_t, size_t, ssize_t};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::mem::ManuallyDrop;
@@ -26,25 +28,22 @@ pub enum DiskState {
 /// What has reached the simulated devices of this thread's world, by inode.
 pub struct Devices {
     pub disk_state: DiskState,
-    /// Injected fault: fsync reports success without storing anything.
-    pub ignores_sync: bool,
     pub files: HashMap<u64, Vec<u8>>,
     pub names: HashMap<u64, BTreeMap<String, u64>>,
 }
 
 thread_local! {
     static DEVICES: RefCell<Option<Devices>> = const { RefCell::new(None) };
+    /// Nanoseconds since 1970 in this thread's world.
+    pub static DATE: Cell<Option<Time>> = const { Cell::new(None) };
 }
 
 /// Starts or stops simulating devices for the files of this thread.
-pub fn watch(watched: bool, ignores_sync: bool) {
-    let new = || Devices {
-        disk_state: DiskState::Good,
-        ignores_sync,
-        files: HashMap::new(),
-        names: HashMap::new(),
-    };
+pub fn watch(watched: bool) {
+    let new =
+        || Devices { disk_state: DiskState::Good, files: HashMap::new(), names: HashMap::new() };
     DEVICES.set(watched.then(new));
+    DATE.set(None);
 }
 
 /// Gives access to the simulated devices.
@@ -105,9 +104,7 @@ fn sync(fd: c_int) -> c_int {
             DiskState::Dies { after } => *after -= 1,
             DiskState::Good | DiskState::Full { .. } => {}
         }
-        if !devices.ignores_sync {
-            devices.note(fd);
-        }
+        devices.note(fd);
         Ok(())
     });
     match synced {
@@ -182,4 +179,18 @@ pub extern "C" fn fsync(fd: c_int) -> c_int {
 #[allow(unsafe_code)]
 pub extern "C" fn fdatasync(fd: c_int) -> c_int {
     sync(fd)
+}
+
+/// # Safety
+/// See clock_gettime(2).
+#[allow(unsafe_code)]
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
+    let Some(date) = DATE.get().filter(|_| clock == libc::CLOCK_REALTIME) else {
+        // SAFETY: the caller's own arguments.
+        return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int };
+    };
+    // SAFETY: the caller has passed room for the result.
+    unsafe { ((*time).tv_sec, (*time).tv_nsec) = ((date / SEC) as _, (date % SEC) as _) };
+    0
 }

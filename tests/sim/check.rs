@@ -5,9 +5,7 @@ use super::clock::{MS, SEC, Time};
 use super::host::Host;
 use super::keeper::Keeper;
 use super::setup::Setup;
-use kube_vip_holds::{Hold, HoldId};
-use kube_vip_keeper::KeeperOrder;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Lifetimes that the keeper gives an address with and without a fence.
 const LIFETIMES: [Time; 2] = [7 * SEC, 2 * SEC];
@@ -38,8 +36,6 @@ pub struct TrackedAddress {
     /// The address moved because of this event: the event, the new node, and how long nobody
     /// answered.
     pub moved: Option<(&'static str, usize, Time)>,
-    /// Since when two nodes have answered for it, in a situation where the rules allow that.
-    allowed_overlap: Option<Time>,
 }
 
 /// All checks and their state.
@@ -51,13 +47,11 @@ pub struct Check {
     /// Duration of a hold, measured by the slowest clock.
     hold: Time,
     pub violation: Option<Violation>,
-    /// Something changed that determines which nodes answer.
-    pub dirty: bool,
+    /// Time that a keeper has to remove all its addresses.
+    removal_time: Time,
+    /// The addresses for which two nodes answer in a situation where the rules allow that, and since when.
+    overlaps: BTreeMap<usize, Time>,
     pub tracks: Vec<TrackedAddress>,
-    /// Deadline of the newest hold that each daemon ordered for each address (in true time).
-    until: Vec<Vec<Time>>,
-    /// The newest hold that each daemon ordered for each address.
-    pub newest: Vec<Vec<Option<HoldId>>>,
     /// The longest allowed overlap of two answering nodes.
     pub allowed_overlap: Time,
     /// The longest time that a healthy majority needed until every address had a holder again.
@@ -77,10 +71,9 @@ impl Check {
             split_since: None,
             hold: setup.hold().as_nanos() as Time * 10 / 9,
             violation: None,
-            dirty: false,
-            tracks: vec![TrackedAddress::default(); setup.vips.len()],
-            until: vec![vec![0; setup.vips.len()]; setup.nodes],
-            newest: vec![vec![None; setup.vips.len()]; setup.nodes],
+            removal_time: REMOVAL_TIME + setup.services_time(),
+            overlaps: BTreeMap::new(),
+            tracks: vec![TrackedAddress::default(); setup.addresses()],
             allowed_overlap: 0,
             slowest: 0,
             waiting: true,
@@ -95,15 +88,15 @@ impl Check {
 
     /// Checks that at most one node answers for each address, that in quiet phases this is always
     /// the same one, and that none answers for the address of another machine.
-    pub fn answers(&mut self, now: Time, hosts: &[Host]) {
-        if !std::mem::take(&mut self.dirty)
-            && self.tracks.iter().all(|track| track.allowed_overlap.is_none())
-        {
+    pub fn answers(&mut self, now: Time, hosts: &mut [Host]) {
+        if self.overlaps.is_empty() && hosts.iter().all(|host| host.kernel.changed.is_empty()) {
             return;
         }
-        for vip in 0..self.tracks.len() {
+        let changed = hosts.iter_mut().flat_map(|host| host.kernel.changed.drain(..));
+        let changed: BTreeSet<usize> = changed.chain(self.overlaps.keys().copied()).collect();
+        for vip in changed {
             let answering: Vec<usize> =
-                hosts.iter().filter(|host| host.answers(vip)).map(|host| host.index).collect();
+                (0..hosts.len()).filter(|node| hosts[*node].kernel.answers(vip)).collect();
             if let Some(node) = answering.first().filter(|_| self.in_use) {
                 self.fail(format!(
                     "node{} answers for address {vip}, which another machine has",
@@ -112,7 +105,7 @@ impl Check {
             }
             if answering.len() > 1 {
                 self.overlap(now, vip, &answering, hosts);
-            } else if let Some(since) = self.tracks[vip].allowed_overlap.take() {
+            } else if let Some(since) = self.overlaps.remove(&vip) {
                 self.allowed_overlap = self.allowed_overlap.max(now - since);
             }
             if self.tracks[vip].answering != answering {
@@ -121,7 +114,7 @@ impl Check {
         }
         if !self.is_group_split() {
             let lasted = self.split_since.take().map(|since| now - since);
-            let is_event = self.tracks.iter().any(|track| track.event.is_some());
+            let is_event = self.tracks[0].event.is_some();
             if let Some(lasted) = lasted.filter(|_| is_event) {
                 self.outages.entry(SPLIT).or_default().push(lasted);
             }
@@ -137,7 +130,7 @@ impl Check {
                 self.unable[host.index] = now;
             }
         }
-        for vip in 0..self.tracks.len() {
+        for vip in 0..hosts[0].units.len() {
             let is_able = |host: &&Host| now > self.unable[host.index] + UNIT_KILL_TIME;
             let running = hosts.iter().filter(|host| host.powered && host.units[vip]);
             if running.filter(is_able).count() > 1 {
@@ -147,10 +140,10 @@ impl Check {
     }
 
     fn overlap(&mut self, now: Time, vip: usize, answering: &[usize], hosts: &[Host]) {
-        self.tracks[vip].allowed_overlap.get_or_insert(now);
+        self.overlaps.entry(vip).or_insert(now);
         if answering.iter().filter(|node| !self.is_excused(now, vip, &hosts[**node])).count() > 1 {
             let who = answering.iter().map(|node| {
-                format!("node{} (its hold {})", node + 1, when(self.until[*node][vip], now))
+                format!("node{} (its hold {})", node + 1, when(hosts[*node].ordered_until, now))
             });
             self.fail(format!(
                 "{} nodes answer for address {vip}: {}",
@@ -165,16 +158,14 @@ impl Check {
     /// - somebody has just deleted the fence while the keeper can't act, or
     /// - a driver has kept the kernel from ending the hold.
     fn is_excused(&self, now: Time, vip: usize, host: &Host) -> bool {
-        let until = self.until[host.index][vip];
+        let until = host.ordered_until;
         let stall = host.kernel.stalled_until();
-        let waits = |k: &Keeper| {
-            k.paused || now <= k.awake_since + REMOVAL_TIME || now <= stall + REMOVAL_TIME
-        };
+        let waits = |k: &Keeper| k.paused || now <= k.awake_since.max(stall) + self.removal_time;
         let unable = host.keeper.as_ref().is_none_or(waits);
         let stalled = stall > until && unable;
         // A suspended keeper never received the daemon's last orders. Once the daemon knows that
-        // the fence is gone, each new hold is based on longer promises.
-        let known = host.until(vip);
+        // the fence is gone, each new hold is based on longer sessions.
+        let known = host.until();
         let surprised =
             now > known && host.kernel.told.is_none_or(|told| known <= told + self.hold);
         let deleted = host.kernel.fence_deleted && unable && surprised;
@@ -216,15 +207,6 @@ impl Check {
     /// Returns for how long nobody has answered for the address.
     pub fn away(&self, vip: usize, now: Time) -> Time {
         self.tracks[vip].lost.map_or(0, |(_, since)| now - since)
-    }
-
-    /// Called when the daemon sends an order to its keeper.
-    pub fn ordered(&mut self, node: usize, vip: usize, order: &KeeperOrder, hosts: &[Host]) {
-        if let KeeperOrder::Hold(Hold { id: hold, until, .. }) = order {
-            self.newest[node][vip] = Some(*hold);
-            self.until[node][vip] = hosts[node].clock.when(*until);
-            self.dirty = true;
-        }
     }
 
     /// Returns true if the addresses of the group are on different nodes.

@@ -7,9 +7,9 @@ use super::pipe::KeeperConnection;
 use super::sockets::{SimulatedPort, Sockets};
 use kube_vip_balancer::ForwarderHandle;
 use kube_vip_config::Config;
-use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_holds::RunId;
 use kube_vip_keeper::MAX_ADDRESS_LIFETIME;
-use kube_vip_node::{Node, NodeParts, ProgramRunner, PromiseFile, max_promise};
+use kube_vip_node::{Node, NodeParts, ProgramRunner, snapshot};
 use kube_vip_status::NodeStatus;
 use kube_vip_sys::runtime::{self, Notify};
 use smol::future::FutureExt;
@@ -43,16 +43,9 @@ pub struct DaemonParts {
     signalled: Notify,
 }
 
-/// What a daemon needs to start.
-pub struct Start {
-    pub config: Config,
-    pub key: ReleaseKey,
-    pub memory: PromiseFile,
-}
-
 impl Daemon {
     /// Creates the process. The world must then run it for the first time.
-    pub fn start(env: Rc<SimEnv>, start: Start, pipe: Rc<KeeperConnection>) -> Self {
+    pub fn start(env: Rc<SimEnv>, config: Config, id: RunId, pipe: Rc<KeeperConnection>) -> Self {
         let sockets = Sockets::new(env.effect_sender());
         let inside = Rc::new(DaemonParts {
             sockets,
@@ -63,7 +56,7 @@ impl Daemon {
         let (run, within, effect_sender) = (env.run, inside.clone(), env.effect_sender());
         let live = async move {
             let run_program = simulated_systemctl(effect_sender.clone());
-            let ended = live(start, run_program, &within).await;
+            let ended = live(config, id, run_program, &within).await;
             effect_sender.effect(Effect::Exit(ended));
         };
         env.executor.spawn(live).detach();
@@ -74,8 +67,8 @@ impl Daemon {
     pub fn status(&self) -> Option<NodeStatus> {
         let _inside = runtime::enter_env(self.env.clone());
         let node = self.inside.node.get()?;
-        let mut status = node.node_snapshot(runtime::now());
-        node.add_moves(&mut status);
+        let mut status = snapshot::node_status(node, None);
+        snapshot::add_moves(node, &mut status);
         Some(status)
     }
 
@@ -137,18 +130,16 @@ fn simulated_systemctl(effect_sender: EffectSender) -> ProgramRunner {
 }
 
 async fn live(
-    Start { config, key, memory }: Start,
+    config: Config,
+    run: RunId,
     run_program: ProgramRunner,
     inside: &DaemonParts,
 ) -> Result<(), String> {
-    let longest = max_promise(&config)?;
     let parts = NodeParts {
         keeper: Some(inside.pipe.clone()),
         balancer: ForwarderHandle::disabled(),
         run_program,
-        key,
-        promise_file: memory,
-        max_promise: longest,
+        run,
     };
     let node = Node::start(&config, parts, Some(SimulatedPort(inside.sockets.clone()))).await?;
     let _ = inside.node.set(node.clone());

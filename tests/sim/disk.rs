@@ -30,8 +30,8 @@ pub struct Disk {
     had_log: bool,
     /// It has started with an empty state since.
     has_lost_log: bool,
-    /// The disk failed a job of this run.
-    pub refused: bool,
+    /// No byte fits any more, whatever else happens.
+    pub stays_full: bool,
 }
 
 impl Disk {
@@ -45,7 +45,7 @@ impl Disk {
             disk_state: DiskState::Good,
             had_log: false,
             has_lost_log: false,
-            refused: false,
+            stays_full: false,
         }
     }
 
@@ -71,15 +71,15 @@ impl Disk {
 
     /// Returns true if nothing has been written for a second and nothing is waiting.
     pub fn rests(&self, now: Time) -> bool {
-        self.jobs.is_empty() && now > self.worked + SEC
+        (self.jobs.is_empty() || self.stays_full) && now > self.worked + SEC
     }
 
     /// Runs a job. Returns false if it was lost in a crash.
     pub fn finish(&mut self, id: u64, now: Time) -> bool {
         let Some((job, done)) = self.jobs.remove(&id) else { return false };
-        self.worked = now;
-        self.refused |= self.disk_state != DiskState::Good;
-        calls::with_disk_state(self.disk_state, job);
+        self.worked = if self.stays_full { self.worked } else { now };
+        let state = if self.stays_full { DiskState::Full { room: 0 } } else { self.disk_state };
+        calls::with_disk_state(state, job);
         self.has_lost_log |= self.had_log && !self.has_log();
         done.mark_done();
         true
@@ -88,9 +88,8 @@ impl Disk {
     /// The process was killed in the middle of its jobs. What the kernel had already accepted
     /// stays.
     pub fn killed(&mut self, rng: &mut Rng) {
-        self.refused = false;
         for (_, (job, _)) in std::mem::take(&mut self.jobs) {
-            if rng.chance(0.7) {
+            if !self.stays_full && rng.chance(0.7) {
                 let after = rng.below(12) as u32;
                 calls::with_disk_state(DiskState::Dies { after }, job);
             }

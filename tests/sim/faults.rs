@@ -8,11 +8,13 @@ use super::kernel::Event;
 use super::net::NetworkFault;
 use super::phases::{Phase, id};
 use super::rng::Rng;
-use super::setup::Setup;
+use super::setup::{Plan, Setup, address_of};
 use super::world::World;
-use kube_vip_holds::release_proof::ReleaseKey;
+use kube_vip_balancer::FailingService;
+use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::decisions::KeeperInput;
-use std::collections::{BTreeMap, VecDeque};
+use kube_vip_node::{Node, commands};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// A fault that lasts for a while.
@@ -26,10 +28,11 @@ enum ActiveFault {
     OtherTiming { node: usize },
     NoFence { node: usize },
     Disk { node: usize },
+    Service { node: usize },
 }
 
 /// All faults and how often each is chosen.
-const WEIGHTS: [(&str, u64); 34] = [
+const WEIGHTS: [(&str, u64); 35] = [
     ("loss", 4),
     ("delay", 5),
     ("one-way cut", 6),
@@ -57,10 +60,11 @@ const WEIGHTS: [(&str, u64); 34] = [
     ("interface missing", 2),
     (UNHEARD, 3),
     ("address removed by somebody", 2),
-    ("proofs late", 3),
-    ("forged proof", 2),
-    ("old proof repeated", 2),
+    ("datagrams late", 3),
+    ("forged exit notice", 2),
+    ("old exit notice repeated", 2),
     ("another lease", 1),
+    (SERVICE_FAILS, 3),
     (RESTARTS, 2),
     (REBOOTS, 2),
     (LATE, 2),
@@ -68,6 +72,9 @@ const WEIGHTS: [(&str, u64); 34] = [
 
 /// The network of the addresses fails on one node. That of the nodes still works, and the link is up.
 pub const UNHEARD: &str = "unheard where the addresses are";
+
+/// The service that an address follows fails on one node.
+pub const SERVICE_FAILS: &str = "service fails";
 
 /// Only the interface of the first address loses its link.
 pub const CABLE_CUT: &str = "one cable cut";
@@ -77,11 +84,11 @@ pub const ONE_CABLE_CUT: [bool; 2] = [false, true];
 /// Random faults rarely occur in this order.
 ///
 /// In each, one node stops receiving the holder's heartbeats and asks for its address without
-/// success. The holder then depends on the promise of the third node.
+/// success. The holder then depends on the grant of the third node.
 ///
-/// In this one, the third node restarts and has to remember its promise.
+/// In this one, the third node restarts. It has forgotten its grant and has to wait.
 pub const RESTARTS: &str = "survivor restarts beside a deaf one";
-/// The third node's machine reboots. It has forgotten its promise and has to wait.
+/// The third node's machine reboots, and may lose what it hasn't synced.
 pub const REBOOTS: &str = "survivor reboots beside a deaf one";
 /// The third node's replies are delayed, and then the holder is cut off.
 pub const LATE: &str = "late answers before a cut";
@@ -104,8 +111,8 @@ pub struct Faults {
     next: u64,
     /// Nodes without a permanent fault.
     pub healthy: Vec<bool>,
-    /// The most recent proofs of release that were sent.
-    pub proofs: VecDeque<(usize, Rc<[u8]>)>,
+    /// The exit notices that were sent, and their senders.
+    pub notices: Vec<(usize, ExitSecret)>,
     /// Average time between two faults.
     pub pause: Time,
     /// How many nodes have lost their state since the last quiet phase.
@@ -121,7 +128,7 @@ impl Faults {
             active: BTreeMap::new(),
             next: 0,
             healthy: vec![true; setup.nodes],
-            proofs: VecDeque::new(),
+            notices: Vec::new(),
             pause: SEC,
             states_lost: 0,
             state_lost: 0,
@@ -129,11 +136,12 @@ impl Faults {
     }
 
     fn choose(&mut self, setup: &Setup) -> &'static str {
-        if setup.injected_fault.is_none() && self.rng.chance(0.02) {
-            return self.rng.pick::<&str>(&STATE_LOST);
+        if let Plan::Faults(names) = setup.plan {
+            return self.rng.pick::<&str>(names);
         }
-        if !setup.focus.is_empty() {
-            return self.rng.pick::<&str>(setup.focus);
+        // A lost disk is only replaced if the others can write that down.
+        if setup.full_disks == 0 && self.rng.chance(0.02) {
+            return self.rng.pick::<&str>(&STATE_LOST);
         }
         let all: u64 = WEIGHTS.iter().map(|(_, weight)| weight).sum();
         let mut at = self.rng.below(all);
@@ -202,7 +210,7 @@ impl World {
 
     fn inflict(&mut self, name: &str, node: usize) -> bool {
         let (short, mut long) = (self.lasts(10 * MS, 8 * SEC), self.lasts(200 * MS, 15 * SEC));
-        if !self.setup.focus.is_empty() && !name.contains("cut") {
+        if matches!(self.setup.plan, Plan::Faults(_)) && !name.contains("cut") {
             // a cluster that is down can't break any rule
             long = long.min(self.faults.rng.within(100 * MS, SEC));
         }
@@ -229,7 +237,7 @@ impl World {
             }
             "disk refuses" => self.disk(node, DiskState::Fails, long),
             "address changes stall" => self.hosts[node].kernel.stall(short.min(1500 * MS)),
-            "fence deleted" => self.hosts[node].kernel.delete_fence(),
+            "fence deleted" => return self.delete_fence(node),
             "fence lost" => return self.lose_fence(node, long),
             "SIGTERM" => self.terminate(node),
             "planned move" => {
@@ -242,7 +250,7 @@ impl World {
             }
             "cordon" => {
                 let force = self.faults.rng.chance(0.5);
-                self.cordon(node, force);
+                self.cordon(node, true, force);
             }
             CABLE_CUT => {
                 self.lose_links(node, ONE_CABLE_CUT, long);
@@ -266,8 +274,9 @@ impl World {
                 self.begin(ActiveFault::NoInterface { node }, long);
             }
             UNHEARD => self.network_fault(NetworkFault::Unheard { node }, long),
-            "forged proof" => return self.forge(node, vip),
-            "old proof repeated" => return self.repeat_proof(),
+            "forged exit notice" => self.forge_notice(node),
+            SERVICE_FAILS => self.fail_service(node, vip, long),
+            "old exit notice repeated" => return self.repeat_notice(),
             "another lease" => return self.another_lease(node, long),
             RESTARTS | REBOOTS | LATE => return self.episode(name, vip).is_some(),
             _ => self.network(name, node, long),
@@ -323,9 +332,10 @@ impl World {
             "partition" => {
                 NetworkFault::Partition { sides: (0..all).map(|_| rng.chance(0.5)).collect() }
             }
-            "proofs late" => {
-                NetworkFault::LateNotices { part: rng.unit(), upto: rng.spread(100 * MS, 10 * SEC) }
-            }
+            "datagrams late" => NetworkFault::LateDatagrams {
+                part: rng.unit(),
+                upto: rng.spread(100 * MS, 10 * SEC),
+            },
             _ => NetworkFault::Alone { node },
         };
         self.network_fault(network_fault, lasts);
@@ -376,13 +386,21 @@ impl World {
         self.begin(ActiveFault::Disk { node }, lasts);
     }
 
+    fn delete_fence(&mut self, node: usize) -> bool {
+        let had_tables = self.hosts[node].kernel.delete_tables();
+        if had_tables {
+            self.hosts[node].kernel.fence_deleted = true;
+            self.kernel_event(node, Event::TablesDeleted);
+        }
+        had_tables
+    }
+
     /// The kernel module is unloaded, and its table disappears.
     fn lose_fence(&mut self, node: usize, lasts: Time) -> bool {
-        let kernel = &mut self.hosts[node].kernel;
-        if !std::mem::replace(&mut kernel.has_fence, false) {
+        if !std::mem::replace(&mut self.hosts[node].kernel.has_fence, false) {
             return false;
         }
-        kernel.delete_fence();
+        self.delete_fence(node);
         self.begin(ActiveFault::NoFence { node }, lasts);
         true
     }
@@ -407,7 +425,7 @@ impl World {
         let to_the_daemon = self.faults.rng.chance(0.3);
         let host = &mut self.hosts[node];
         if let Some(keeper) = host.keeper.as_mut().filter(|_| !to_the_daemon) {
-            keeper.signal(KeeperInput::Stop);
+            keeper.signals.push_back(KeeperInput::Stop);
             self.hub.after(0, SimEvent::Keeper { node, run: keeper.run });
         } else if let Some(daemon) = &host.daemon {
             daemon.terminate();
@@ -415,50 +433,56 @@ impl World {
         }
     }
 
+    fn command<F: Future + 'static>(&self, node: usize, command: impl FnOnce(Rc<Node>) -> F) {
+        if let Some(daemon) = &self.hosts[node].daemon {
+            daemon.command(command);
+            self.hub.after(0, SimEvent::Daemon { node, run: daemon.run });
+        }
+    }
+
     /// `kube-vip handover`, run on a node.
-    pub fn hand_over(&mut self, typed: usize, vip: usize, to: Option<usize>) {
-        let (address, to) = (self.setup.addresses()[vip], to.map(id));
-        let Some(daemon) = &self.hosts[typed].daemon else { return };
-        daemon.command(move |node| async move { node.hand_over(address, to.as_ref()).await });
-        self.hub.after(0, SimEvent::Daemon { node: typed, run: daemon.run });
+    pub fn hand_over(&self, typed: usize, vip: usize, to: Option<usize>) {
+        let (address, to) = (address_of(vip), to.map(id));
+        self.command(typed, async move |node| {
+            commands::hand_over(&node, address, to.as_ref()).await
+        });
     }
 
-    pub fn cordon(&mut self, node: usize, force: bool) {
-        let (Some(daemon), me) = (&self.hosts[node].daemon, id(node)) else { return };
-        daemon.command(move |node| async move { node.cordon(&me, true, force).await });
-        self.hub.after(0, SimEvent::Daemon { node, run: daemon.run });
+    pub fn cordon(&self, node: usize, is_cordoned: bool, force: bool) {
+        let me = id(node);
+        self.command(node, async move |node| {
+            commands::cordon(&node, &me, is_cordoned, force).await
+        });
     }
 
-    pub fn uncordon(&mut self, node: usize) {
-        let (Some(daemon), me) = (&self.hosts[node].daemon, id(node)) else { return };
-        daemon.command(move |node| async move { node.cordon(&me, false, false).await });
-        self.hub.after(0, SimEvent::Daemon { node, run: daemon.run });
-    }
-
-    pub fn recover(&mut self, node: usize) {
-        let Some(daemon) = &self.hosts[node].daemon else { return };
+    pub fn recover(&self, node: usize) {
         self.hub.note(node, "recover", 0, 0);
-        daemon.command(|node| async move { node.recover().await });
-        self.hub.after(0, SimEvent::Daemon { node, run: daemon.run });
+        self.command(node, async |node| commands::recover(&node).await);
     }
 
-    /// Sends a forged proof from this node's address that its newest hold has ended.
-    fn forge(&mut self, node: usize, vip: usize) -> bool {
-        let bytes: Vec<u8> = (0..4).flat_map(|_| self.faults.rng.next().to_le_bytes()).collect();
-        let key = ReleaseKey::from_bytes(bytes.try_into().unwrap_or([0; 32]));
-        let Some(hold) = self.check.newest[node][vip] else { return false };
-        self.send_proof(node, self.setup.addresses()[vip], hold, &key);
-        true
+    pub fn fail_service(&mut self, node: usize, vip: usize, lasts: Time) {
+        let failing = [FailingService {
+            address: address_of(vip),
+            strict: false,
+            reason: Some("refused".to_owned()),
+        }];
+        self.command(node, async move |node| node.set_failing_services(&failing, BTreeSet::new()));
+        self.begin(ActiveFault::Service { node }, lasts);
     }
 
-    /// Sends an earlier proof again.
-    fn repeat_proof(&mut self) -> bool {
-        if self.faults.proofs.is_empty() {
+    /// Sends an exit notice from this node's address, with all that the other nodes know about it.
+    fn forge_notice(&mut self, node: usize) {
+        let run = self.hosts[node].secret.run().0.map(u64::to_be_bytes).concat();
+        self.send_notice(node, &ExitSecret(std::array::from_fn(|n| run[n % run.len()])));
+    }
+
+    /// Sends an earlier notice again.
+    fn repeat_notice(&mut self) -> bool {
+        if self.faults.notices.is_empty() {
             return false;
         }
-        let at = self.faults.rng.below(self.faults.proofs.len() as u64) as usize;
-        let (node, bytes) = self.faults.proofs[at].clone();
-        self.send_datagrams(node, &bytes);
+        let (node, secret) = self.faults.rng.pick(&self.faults.notices).clone();
+        self.send_notice(node, &secret);
         true
     }
 
@@ -468,7 +492,7 @@ impl World {
     }
 
     fn set_links(&mut self, node: usize, links_up: [bool; 2]) {
-        self.hosts[node].kernel.links_up = links_up;
+        self.hosts[node].kernel.set_links(links_up);
         self.kernel_event(node, Event::Link);
     }
 
@@ -504,8 +528,10 @@ impl World {
                 self.hosts[node].kernel.has_fence = self.setup.fenced[node]
             }
             ActiveFault::Disk { node } => self.hosts[node].disk.disk_state = DiskState::Good,
+            ActiveFault::Service { node } => {
+                self.command(node, async |node| node.set_failing_services(&[], BTreeSet::new()))
+            }
         }
-        self.check.dirty = true;
     }
 
     /// Continues the processes with SIGCONT.

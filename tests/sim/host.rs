@@ -6,11 +6,11 @@ use super::disk::Disk;
 use super::hub::Hub;
 use super::keeper::Keeper;
 use super::kernel::Kernel;
-use super::setup::Setup;
+use super::setup::{Setup, address_of};
 use super::sockets::address;
-use kube_vip_config::{Config, ConfigOverrides, check_text};
-use kube_vip_holds::release_proof::ReleaseKey;
-use kube_vip_node::PromiseFile;
+use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_common::spread::SpreadPorts;
+use kube_vip_config::{Config, ConfigOverrides, VipConfig, check_text};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -24,10 +24,9 @@ pub struct Host {
     pub kernel: Kernel,
     pub disk: Disk,
     pub keeper: Option<Keeper>,
-    /// Deadline of each address's hold according to the last keeper.
-    pub left: Vec<Time>,
-    /// When the keeper will be woken next. Avoids waking it twice.
-    pub keeper_wake: Time,
+    /// The last deadline that its daemon has set, and the last one that an ended keeper has followed.
+    pub ordered_until: Time,
+    pub followed_until: Time,
     pub daemon: Option<Daemon>,
     /// Number of planned starts of the unit.
     pub unit: u64,
@@ -38,9 +37,8 @@ pub struct Host {
     pub units: Vec<bool>,
     /// Its configuration has a different lease from the others.
     pub other_timing: bool,
-    pub key: ReleaseKey,
-    /// The previous and the current content of the file in `/run`.
-    pub remembered: (Vec<u8>, Vec<u8>),
+    /// That of the newest run.
+    pub secret: ExitSecret,
     root: PathBuf,
 }
 
@@ -58,20 +56,19 @@ impl Host {
                 0,
                 clock,
                 setup.fenced[index],
-                setup.vips.len(),
+                setup.addresses(),
             ),
             disk: Disk::new(root.join(format!("node{}", index + 1))),
             keeper: None,
-            left: vec![0; setup.vips.len()],
-            keeper_wake: Time::MAX,
+            ordered_until: 0,
+            followed_until: 0,
             daemon: None,
             unit: 0,
             starting: None,
             runs: 0,
             units: vec![false; setup.vips.len()],
             other_timing: false,
-            key: ReleaseKey::from_bytes([0; 32]),
-            remembered: (Vec::new(), Vec::new()),
+            secret: ExitSecret([0; 32]),
             root: root.to_path_buf(),
         }
     }
@@ -83,7 +80,7 @@ impl Host {
         Clock::new(hub.now(), rng.spread(5 * SEC, 1_000_000 * SEC), rate)
     }
 
-    /// The power returns: a new kernel and a new clock, and `/run` is empty.
+    /// The power returns: a new kernel and a new clock.
     pub fn boots(&mut self, hub: &Rc<Hub>, setup: &Setup) {
         self.boot += 1;
         self.clock = Self::new_clock(hub, setup);
@@ -93,35 +90,10 @@ impl Host {
             self.boot,
             self.clock,
             setup.fenced[self.index],
-            setup.vips.len(),
+            setup.addresses(),
         );
         self.powered = true;
         self.units.fill(false);
-        let _ = std::fs::remove_file(self.promises());
-        self.remembered = (Vec::new(), Vec::new());
-    }
-
-    /// Returns the path of the file in `/run`.
-    pub fn promises(&self) -> PathBuf {
-        self.root.join(format!("run{}", self.index + 1))
-    }
-
-    pub fn memory(&self) -> PromiseFile {
-        PromiseFile::new(self.promises(), format!("boot {}", self.boot))
-    }
-
-    /// Injected fault: saves the content of the file, so that an older version can be restored.
-    pub fn note_memory(&mut self) {
-        let now = std::fs::read(self.promises()).unwrap_or_default();
-        if now != self.remembered.1 {
-            self.remembered = (std::mem::replace(&mut self.remembered.1, now.clone()), now);
-        }
-    }
-
-    /// Restores the previous content, as if the newest change hadn't been written when the daemon
-    /// ended.
-    pub fn forget_newest(&mut self) {
-        let _ = std::fs::write(self.promises(), &self.remembered.0);
     }
 
     /// Returns its configuration, from the same file as on every node.
@@ -136,7 +108,8 @@ impl Host {
                 writeln!(text, "- {{id: server{}, address: {}, port: 10000}}", n + 1, address(n));
         }
         text.push_str("vip:\n");
-        for (vip, (address, prefer)) in setup.addresses().iter().zip(&setup.vips).enumerate() {
+        for (vip, prefer) in setup.vips.iter().enumerate() {
+            let address = address_of(vip);
             // All nodes in turn, starting with the preferred one.
             let ids = |first: usize| {
                 (0..setup.nodes)
@@ -153,18 +126,22 @@ impl Host {
             .expect("a sound configuration");
         let resolved =
             draft.resolve(&[address(self.index)], None).expect("this node's configuration");
-        Config { control_socket: self.root.join("socket"), ..resolved.config }
+        let mut config = Config { control_socket: self.root.join("socket"), ..resolved.config };
+        let service = VipConfig {
+            prefer: Default::default(),
+            group: None,
+            unit: None,
+            spread: SpreadPorts { ports: Vec::new(), is_service: true },
+            ..config.vips[0].clone()
+        };
+        let services = (setup.vips.len()..setup.addresses()).map(address_of);
+        config.vips.extend(services.map(|address| VipConfig { address, ..service.clone() }));
+        config
     }
 
-    /// Returns when the hold of this address ends according to the current or last keeper.
-    pub fn until(&self, vip: usize) -> Time {
-        self.keeper.as_ref().map_or(self.left[vip], |keeper| keeper.until(vip))
-    }
-
-    /// Returns true if other machines on the segment would receive this machine's answers for the
-    /// address.
-    pub fn answers(&self, vip: usize) -> bool {
-        self.powered && self.kernel.answers(vip)
+    /// Returns when the holds end according to the current or last keeper.
+    pub fn until(&self) -> Time {
+        self.keeper.as_ref().map_or(self.followed_until, |keeper| keeper.until)
     }
 
     /// Returns true if no process of its unit runs.
@@ -179,7 +156,7 @@ impl Host {
             Some(k) => format!(
                 "{}{}",
                 if k.paused { "stopped " } else { "" },
-                if k.in_call { "in call" } else { "runs" }
+                if k.is_in_call() { "in call" } else { "runs" }
             ),
         };
         let daemon = match &self.daemon {
@@ -188,12 +165,12 @@ impl Host {
             Some(d) => d.describe(),
         };
         let answers: Vec<String> =
-            (0..vips).filter(|vip| self.answers(*vip)).map(|vip| vip.to_string()).collect();
+            (0..vips).filter(|vip| self.kernel.answers(*vip)).map(|vip| vip.to_string()).collect();
         format!(
             "node{}: {}, keeper {keeper}, daemon {daemon}; link {}, fence {}, answers for [{}]; clock {:+} ppm",
             self.index + 1,
             if self.powered { "on" } else { "off" },
-            self.kernel.links_up.map(|up| if up { "up" } else { "down" }).join(" and "),
+            self.kernel.links().map(|(_, up)| if up { "up" } else { "down" }).join(" and "),
             if self.kernel.has_fence { "there" } else { "none" },
             answers.join(" "),
             self.clock.rate() as i64 - 1_000_000

@@ -7,6 +7,7 @@ use super::faults::FollowUp;
 use super::net::Packet;
 use super::rng::Rng;
 use kube_vip_keeper::ToKeeper;
+use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::BlockingJob;
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
@@ -27,8 +28,8 @@ pub enum SimEvent {
     Kernel { node: usize, boot: u64, op: u64 },
     /// The lifetime of an address ends in the kernel.
     Lifetime { node: usize, boot: u64, vip: usize, turn: u64 },
-    /// A fence element expires.
-    Element { node: usize, boot: u64, vip: usize, turn: u64 },
+    /// The timer of the fence may end.
+    FenceTimer { node: usize },
     /// The keeper has something to do.
     Keeper { node: usize, run: u64 },
     /// The daemon has something to do: a message from the keeper, or it continues after a pause.
@@ -71,11 +72,9 @@ impl Ord for Entry {
 
 /// What a daemon's tasks did to the world. Processed when its executor is idle.
 pub enum Effect {
-    /// An order for the keeper. A renewal isn't a message: it is written to shared memory.
-    Order {
-        order: ToKeeper,
-        renewal: bool,
-    },
+    Order(ToKeeper),
+    /// A new deadline in the memory that the keeper reads.
+    Deadline(Instant),
     Send(Packet),
     Disk {
         job: BlockingJob,

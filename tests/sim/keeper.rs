@@ -1,38 +1,34 @@
-//! A keeper process: the product's own decisions (an [`AddressKeeper`] per address and a
-//! [`KeeperLifecycle`]) in a loop that sends requests to the simulated kernel, waits for its
+//! A keeper process: the product's own decisions ([`Deadlines`], an [`AddressKeeper`] per address and
+//! a [`KeeperLifecycle`]) in a loop that sends requests to the simulated kernel, waits for its
 //! replies, and can be stopped or killed at any point.
+//!
+//! Unlike the real loop, it only looks at addresses for which something has happened.
 
-use super::clock::{Clock, MS, Time};
-use super::kernel::{Event, GuardTime, KernelReply, KernelRequest, LANS, interface_of};
-use super::pipe::Renewals;
-use kube_vip_holds::Hold;
-use kube_vip_keeper::LanHello;
+use super::clock::{Clock, Time, ns};
+use super::host::Host;
+use super::kernel::{Event, Kernel, KernelRequest, LANS, interface_of};
+use super::setup::{Setup, address_of, vip_of};
 use kube_vip_keeper::decisions::{
-    AddressKeeper, AddressKeeperConfig, FenceDeadline, FenceTime, KeeperAction, KeeperInput,
-    KeeperLifecycle, KernelDeadline, ShutdownProgress, common_fence_timeouts,
+    AddressKeeper, AddressKeeperConfig, AddressPresence, Deadlines, KeeperAction, KeeperInput,
+    KeeperLifecycle, PerSource, RENEWAL_TIMEOUTS, SourceTerms, TransactionKind,
 };
-use kube_vip_keeper::fence::MIN_FENCE_TIMEOUT_MS;
 use kube_vip_keeper::frames::FrameKind;
-use kube_vip_keeper::{FromKeeper, HoldId, KeeperOrder, ToKeeper};
+use kube_vip_keeper::shared_deadlines::SharedDeadlines;
+use kube_vip_keeper::{FromKeeper, HoldSource, KeeperOrder, LanHello, ToKeeper};
 use kube_vip_sys::clock::Instant;
-use std::collections::VecDeque;
-use std::net::IpAddr;
-use std::rc::Rc;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of orders that fit into the socket.
-const SOCKET_CAPACITY: usize = 250;
-/// How many messages of one kind are read before the others get their turn.
-const MAX_READS_PER_TURN: usize = 64;
+const SOURCE: HoldSource = HoldSource::Sessions;
+/// After this time, the work for all addresses together doesn't wait for further single ones.
+const TURN: Duration = Duration::from_millis(12);
 
 /// What the keeper wants the world to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeeperRequest {
-    Kernel(KernelRequest),
-    /// The keeper doesn't wait for the reply.
-    Transaction(KernelRequest),
     Report(FromKeeper),
-    Notice(IpAddr, HoldId),
+    ExitNotice,
     /// Broadcast it on this interface.
     Hello(u32, LanHello),
     Kill,
@@ -43,456 +39,376 @@ pub enum KeeperRequest {
     Wake(Time),
 }
 
-/// An address of the keeper.
-struct KeptAddress {
-    address: IpAddr,
-    machine: AddressKeeper,
-    in_kernel: KernelDeadline,
-    /// `machine` waits for the transaction that is in progress.
-    is_in_transaction: bool,
+/// A system call that the loop waits for.
+enum Call {
+    Change(usize),
+    /// For these addresses.
+    Dump(Vec<usize>),
 }
 
-impl KeptAddress {
-    fn wanted(&self) -> Option<FenceDeadline> {
-        let until = FenceTime::At(self.machine.fence_deadline()?);
-        Some(FenceDeadline { until, only_arp: false })
+/// The addresses, and which of them have which property.
+#[derive(Default)]
+struct Rows {
+    all: Vec<AddressKeeper>,
+    /// They may have an action.
+    due: BTreeSet<usize>,
+    timers: BTreeSet<(Instant, usize)>,
+    to_dump: Vec<usize>,
+    /// They need a [`TransactionKind::Update`], or a [`TransactionKind::Clear`].
+    to_update: BTreeSet<usize>,
+    to_clear: BTreeSet<usize>,
+    /// They need the deadline, and some also have a long lifetime.
+    users: BTreeSet<usize>,
+    long_lived: BTreeSet<usize>,
+}
+
+impl Rows {
+    fn change<T>(&mut self, row: usize, change: impl FnOnce(&mut AddressKeeper) -> T) -> T {
+        let address = &mut self.all[row];
+        let result = change(address);
+        for (set, is_in) in [
+            (&mut self.due, true),
+            (&mut self.to_update, address.needs_fence_change(TransactionKind::Update)),
+            (&mut self.to_clear, address.needs_fence_change(TransactionKind::Clear)),
+            (&mut self.users, address.uses_source(SOURCE)),
+            (&mut self.long_lived, address.uses_source(SOURCE) && address.has_long_lifetime()),
+        ] {
+            _ = if is_in { set.insert(row) } else { set.remove(&row) };
+        }
+        result
     }
 
-    fn answer_fence(&mut self, result: Result<Instant, i32>, local: Instant) {
-        if self.machine.is_awaiting_fence() {
-            self.machine.handle_input(KeeperInput::FenceAnswer(result), local);
-        }
+    fn tell(&mut self, row: usize, input: KeeperInput, local: Instant) {
+        self.change(row, |address| address.handle_input(input, local));
+    }
+
+    fn tell_all(&mut self, input: KeeperInput, local: Instant) {
+        (0..self.all.len()).for_each(|row| self.tell(row, input, local));
     }
 }
 
 /// One run of a keeper.
 pub struct Keeper {
     pub run: u64,
-    rows: Vec<KeptAddress>,
+    rows: Rows,
     process: KeeperLifecycle,
+    deadlines: Deadlines,
+    words: Arc<SharedDeadlines>,
+    terms: PerSource<SourceTerms>,
+    /// The last deadline that it has followed, in true time.
+    pub until: Time,
     clock: Clock,
-    renewals: Rc<Renewals>,
-    orders: VecDeque<ToKeeper>,
-    events: VecDeque<Event>,
-    hellos: VecDeque<(u32, LanHello)>,
-    /// Signals and the end of its daemon.
-    signals: VecDeque<KeeperInput>,
-    /// Index of the address that is processed next. After the last one comes the work for all
-    /// addresses together.
-    at: usize,
-    /// The earliest time at which one of the processed addresses needs attention.
-    wake: Option<Instant>,
-    fence: bool,
-    dump: bool,
-    answer: Option<KernelReply>,
-    /// Result of a transaction, which may arrive during a system call.
-    fence_answer: Option<KernelReply>,
-    /// When the transaction began that is in progress.
-    transaction: Option<Instant>,
-    /// How long after a renewal the common deadline ends: normally, and if heartbeats were lost.
-    common_timeouts: [Duration; 2],
-    /// The common deadline in the kernel.
-    common: Instant,
-    /// The common deadline has been renewed, or could not be, and a transaction may have to follow.
-    has_renewed: bool,
-    /// Inside a system call: the keeper does nothing until the reply.
-    pub in_call: bool,
+    pub orders: VecDeque<ToKeeper>,
+    pub events: VecDeque<Event>,
+    /// Signals, the end of its daemon, and changes of the daemon's socket.
+    pub signals: VecDeque<KeeperInput>,
+    turn_end: Instant,
+    /// With its result, once the kernel has answered.
+    call: Option<(Call, Option<i32>)>,
+    /// The addresses that the transaction in progress changes.
+    transaction: Option<Vec<usize>>,
+    transaction_result: Option<i32>,
+    has_tables: bool,
+    /// The tables were deleted after the last transaction began.
+    are_tables_deleted: bool,
+    /// The address that the last report is from.
+    reporter: Option<usize>,
+    /// The daemon's socket is full.
+    pub is_blocked: bool,
     /// SIGKILL arrived during a system call that waits for a kernel lock. The keeper dies, and its
     /// end of the socket closes, only when that call has finished.
     pub dying: bool,
     /// Stopped by SIGSTOP.
     pub paused: bool,
-    blocked: bool,
     /// When it started or last continued after a pause.
     pub awake_since: Time,
+    /// When it will be woken next.
+    pub wake_at: Time,
     /// Another machine uses the addresses and answers requests for them.
-    pub in_use: bool,
-    /// Injected fault: deadlines don't reach the keeper's logic.
-    pub forgets_deadlines: bool,
-}
-
-/// The keeper's surroundings when it starts.
-pub struct Start<'a> {
-    pub run: u64,
-    pub addresses: &'a [IpAddr],
-    pub hold: Duration,
-    pub clock: Clock,
-    pub now: Time,
-    /// For each interface: it exists, and it is up.
-    pub links: [(bool, bool); 2],
-    pub has_fence: bool,
+    in_use: bool,
 }
 
 impl Keeper {
-    pub fn new(start: &Start<'_>, renewals: Rc<Renewals>) -> Self {
-        let row = |address: &IpAddr| {
-            let set = AddressKeeperConfig {
-                max_hold: start.hold,
+    pub fn new(host: &Host, setup: &Setup, words: Arc<SharedDeadlines>, now: Time) -> Self {
+        let max_hold = setup.hold() * if host.other_timing { 3 } else { 1 };
+        let row = |vip| {
+            let address = address_of(vip);
+            AddressKeeper::new(AddressKeeperConfig {
+                max_hold,
                 announce: true,
-                address: *address,
+                address,
                 has_peers: true,
-            };
-            KeptAddress {
-                address: *address,
-                machine: AddressKeeper::new(set),
-                in_kernel: KernelDeadline::default(),
-                is_in_transaction: false,
-            }
+            })
         };
         let mut keeper = Self {
-            run: start.run,
-            rows: start.addresses.iter().map(row).collect(),
+            run: host.runs,
+            rows: Rows { all: (0..setup.addresses()).map(row).collect(), ..Rows::default() },
             process: KeeperLifecycle::default(),
-            clock: start.clock,
-            renewals,
+            deadlines: Deadlines::new(max_hold),
+            words,
+            terms: Default::default(),
+            until: 0,
+            clock: host.clock,
             orders: VecDeque::new(),
-            events: VecDeque::new(),
-            hellos: VecDeque::new(),
+            events: [Event::Link].into(),
             signals: VecDeque::new(),
-            at: 0,
-            wake: None,
-            fence: false,
-            dump: false,
-            answer: None,
-            fence_answer: None,
+            turn_end: Instant::default(),
+            call: None,
             transaction: None,
-            common_timeouts: common_fence_timeouts(start.hold),
-            common: Instant::default(),
-            has_renewed: false,
-            in_call: false,
+            transaction_result: None,
+            has_tables: false,
+            are_tables_deleted: false,
+            reporter: None,
+            is_blocked: false,
             dying: false,
             paused: false,
-            blocked: false,
-            awake_since: start.now,
-            in_use: false,
-            forgets_deadlines: false,
+            awake_since: now,
+            wake_at: Time::MAX,
+            in_use: setup.in_use,
         };
-        let local = start.clock.show(start.now);
-        if start.has_fence {
-            keeper.send_to_all(KeeperInput::FenceAnswer(Ok(local)), local);
-        }
-        let errno = if start.has_fence { 0 } else { libc::EOPNOTSUPP };
-        keeper.process.on_fence_changed(errno, true);
-        for (n, row) in keeper.rows.iter_mut().enumerate() {
-            row.machine.handle_input(KeeperInput::Lan(Some(LANS[interface_of(n)])), local);
-        }
-        keeper.send_links(start.links, local);
+        keeper.process.defend_own_address(host.clock.show(now));
         keeper
     }
 
-    fn send_links(&mut self, links: [(bool, bool); 2], local: Instant) {
-        for (n, row) in self.rows.iter_mut().enumerate() {
-            let (present, up) = links[interface_of(n)];
-            row.machine.handle_input(KeeperInput::Link { present, up }, local);
+    /// Receives the result of a request: 0 or an errno.
+    pub fn answered(&mut self, request: &KernelRequest, errno: i32) {
+        match (request, &mut self.call) {
+            (KernelRequest::Fence { .. }, _) => self.transaction_result = Some(errno),
+            (_, Some((_, result))) => *result = Some(errno),
+            (_, None) => unreachable!("nobody has asked"),
         }
     }
 
-    /// Receives an order through the socket. If that is full, the order replaces the last one,
-    /// unless that is a probe.
-    pub fn order(&mut self, order: ToKeeper) {
-        let is_probe = |order: &ToKeeper| matches!(order, ToKeeper::Address(_, KeeperOrder::Probe));
-        if self.orders.len() >= SOCKET_CAPACITY && !self.orders.back().is_some_and(is_probe) {
-            self.orders.pop_back();
-        }
-        self.orders.push_back(order);
-    }
-
-    pub fn event(&mut self, event: Event) {
-        self.events.push_back(event);
-    }
-
-    pub fn signal(&mut self, input: KeeperInput) {
-        self.signals.push_back(input);
-    }
-
-    pub fn answered(&mut self, reply: KernelReply) {
-        if matches!(reply, KernelReply::Fenced { .. }) {
-            self.fence_answer = Some(reply);
-        } else {
-            self.answer = Some(reply);
-            self.in_call = false;
-        }
-    }
-
-    /// Returns when the current hold ends, according to the keeper.
-    pub fn until(&self, vip: usize) -> Time {
-        self.rows[vip].machine.current_hold().map_or(0, |hold| self.clock.when(hold.until))
-    }
-
-    /// Returns true if it is neither paused nor inside a system call.
-    pub fn runs(&self) -> bool {
-        !self.paused && !self.in_call
+    /// Returns true if the loop is inside a system call.
+    pub fn is_in_call(&self) -> bool {
+        matches!(self.call, Some((_, None)))
     }
 
     /// Runs until the keeper needs something from the world, and returns that. Call it again,
-    /// except after `Kernel` and `Wake`.
-    pub fn step(&mut self, now: Time, links: [(bool, bool); 2]) -> KeeperRequest {
+    /// except after `Wake`.
+    pub fn step(&mut self, now: Time, kernel: &mut Kernel) -> KeeperRequest {
         let local = self.clock.show(now);
-        if let Some(reply) = self.answer.take() {
-            self.take_answer(reply, local);
-        }
-        if let Some(reply) = self.fence_answer.take() {
-            self.take_answer(reply, local);
-        }
         loop {
-            if let Some((lan, hello)) = self.hellos.pop_front() {
-                return KeeperRequest::Hello(lan, hello);
+            self.keep_deadline(local, kernel);
+            if self.is_in_call() {
+                return self.wait([]);
             }
-            while self.at < self.rows.len() {
-                match self.serve(self.at, local) {
-                    Ok(at) => self.wake = at.into_iter().chain(self.wake).min(),
-                    Err(want) => return want,
-                }
-                self.at += 1;
+            self.read_terms(local);
+            self.take_answers(local, kernel);
+            if let Some(hello) = self.read(local, kernel) {
+                return hello;
             }
-            self.at = 0;
-            let wake = self.wake.take();
-            if std::mem::take(&mut self.fence) {
-                if let Some(request) = self.write_fence(local) {
-                    return request;
+            if let Some(&row) = self.rows.due.first().filter(|_| local < self.turn_end) {
+                match self.serve(row, local, kernel) {
+                    Some(report) => return KeeperRequest::Report(report),
+                    None => continue,
                 }
+            }
+            self.turn_end = local + TURN;
+            if self.work_for_all(local, kernel) {
                 continue;
             }
-            if std::mem::take(&mut self.dump) {
-                return self.call(KernelRequest::Dump);
-            }
-            let progress = self.rows.iter().map(|row| row.machine.shutdown_progress());
-            match self.process.next_action(local, || ShutdownProgress::combine(progress)) {
-                KeeperAction::SendReport(report) => return KeeperRequest::Report(report),
+            match self.process.next_action(local, || self.rows.all.iter().all(|it| it.is_gone())) {
+                KeeperAction::SendReport(report) => {
+                    self.reporter = None;
+                    return KeeperRequest::Report(report);
+                }
+                KeeperAction::SendExitNotice => return KeeperRequest::ExitNotice,
                 KeeperAction::KillDaemon => return KeeperRequest::Kill,
                 KeeperAction::Exit { gone } => return KeeperRequest::Exit { gone },
-                KeeperAction::Wait(at) if !self.read(local, links) => {
-                    let at = at.into_iter().chain(wake).min();
-                    return KeeperRequest::Wake(at.map_or(Time::MAX, |at| self.clock.when(at)));
+                KeeperAction::Wait(at) => {
+                    let rows_at = self.rows.timers.first().map(|(at, _)| *at);
+                    return self.wait([at, rows_at, self.deadlines.next_transaction_time(local)]);
                 }
                 _ => {}
             }
         }
     }
 
-    /// Handles one address until it has to wait: for the work done for all addresses together, or
-    /// until the returned time.
-    fn serve(&mut self, row: usize, local: Instant) -> Result<Option<Instant>, KeeperRequest> {
-        loop {
-            self.renew(row, local);
-            let r = &mut self.rows[row];
-            match r.machine.next_action(local) {
-                KeeperAction::ChangeAddress(change) => {
-                    let lifetime = r.machine.address_lifetime().as_nanos() as Time;
-                    return Err(self.call(KernelRequest::Change(row, change, lifetime)));
-                }
-                KeeperAction::WriteFence => self.fence = true,
-                KeeperAction::DumpAddresses => self.dump = true,
-                KeeperAction::SendReleaseProof { hold } => {
-                    return Err(KeeperRequest::Notice(r.address, hold));
-                }
-                KeeperAction::SendReport(report) => return Err(KeeperRequest::Report(report)),
-                KeeperAction::Wait(at) => return Ok(at),
-                KeeperAction::SendFrame(FrameKind::Probe) if self.in_use => {
-                    r.machine.handle_input(KeeperInput::Claim([2, 0, 0, 0, 0, 9]), local)
-                }
-                KeeperAction::SendFrame(_)
-                | KeeperAction::CloseConnections
-                | KeeperAction::KillDaemon
-                | KeeperAction::Exit { .. } => {} // announcements aren't simulated
-            }
+    fn wait<const N: usize>(&self, times: [Option<Instant>; N]) -> KeeperRequest {
+        let at = times.into_iter().flatten().chain(self.deadlines.next_look()).min();
+        KeeperRequest::Wake(at.map_or(Time::MAX, |at| self.clock.when(at)))
+    }
+
+    /// The real keeper has a thread for this, so it also happens during a system call.
+    fn keep_deadline(&mut self, local: Instant, kernel: &mut Kernel) {
+        if self.deadlines.is_due(SOURCE, local) {
+            self.words.read(SOURCE, |deadline, withdrawn| {
+                let until = self.deadlines.follow(SOURCE, deadline, withdrawn, local);
+                self.until = if until > local { self.clock.when(until) } else { self.until };
+                until
+            });
+            let renew = |step: usize| kernel.renew_timer(ns(RENEWAL_TIMEOUTS[step]));
+            self.deadlines.renew(SOURCE, local, |renewal| { renew }(renewal.step));
         }
     }
 
-    /// Reads the newest deadline of the current hold from shared memory.
-    fn renew(&mut self, row: usize, local: Instant) {
-        let forgets = self.forgets_deadlines;
-        let KeptAddress { address, machine, .. } = &mut self.rows[row];
-        let Some(running) = machine.current_hold() else { return };
-        self.renewals.look(*address, running.id, |latest| {
-            if running.until < latest.until {
-                let order = understood(KeeperOrder::Hold(latest), forgets);
-                machine.handle_input(KeeperInput::Order(order), local);
-            }
-            machine.current_hold().map(|hold| hold.until)
-        });
+    /// Tells all addresses the terms. Returns false if they know them.
+    fn read_terms(&mut self, local: Instant) -> bool {
+        let terms = self.deadlines.terms();
+        let are_new = std::mem::replace(&mut self.terms, terms) != terms;
+        if are_new {
+            self.rows.tell_all(KeeperInput::Terms(terms), local);
+        }
+        are_new
     }
 
-    /// As the real keeper does: renews the common deadline, and then writes the others if necessary.
-    fn write_fence(&mut self, local: Instant) -> Option<KeeperRequest> {
-        if !std::mem::take(&mut self.has_renewed) {
-            self.rows.iter_mut().for_each(|row| row.machine.renew_fence_early());
-            let is_allowed = |timeout: &&Duration| {
-                let common = local + **timeout;
-                self.rows.iter().all(|row| row.in_kernel.allows_renewal(row.wanted(), common))
-            };
-            let is_held =
-                |row: &KeptAddress| row.machine.fence_deadline().is_some_and(|until| until > local);
-            if self.rows.iter().any(is_held)
-                && let Some(timeout) = self.common_timeouts.iter().find(is_allowed)
-            {
-                self.common = local + *timeout;
-                let time = self.clock.span(timeout.as_nanos() as Time);
-                return Some(self.call(KernelRequest::RenewFence(time)));
+    /// Carries out the next action of an address, unless that is a report.
+    fn serve(&mut self, row: usize, local: Instant, kernel: &mut Kernel) -> Option<FromKeeper> {
+        match self.rows.change(row, |address| address.next_action(local)) {
+            KeeperAction::ChangeAddress(change) => {
+                let lifetime = ns(self.rows.all[row].address_lifetime());
+                kernel.ask(KernelRequest::Change(row, change, lifetime), self.run);
+                self.call = Some((Call::Change(row), None));
             }
+            KeeperAction::DumpAddresses => self.rows.to_dump.push(row),
+            KeeperAction::SendReport(report) => {
+                self.reporter = Some(row);
+                return Some(report);
+            }
+            KeeperAction::Wait(at) => {
+                self.rows.due.remove(&row);
+                self.rows.timers.extend(at.map(|at| (at, row)));
+            }
+            KeeperAction::SendFrame(FrameKind::Probe) if self.in_use => {
+                self.rows.tell(row, KeeperInput::Claim([2, 0, 0, 0, 0, 9]), local);
+            }
+            _ => {} // announcements and connections aren't simulated
         }
-        let [long, short] = self.common_timeouts;
-        let must_start = self.common <= local;
-        let common = if must_start { local + long } else { self.common.max(local + short) };
-        let is_right = |row: &KeptAddress| {
-            !row.machine.is_awaiting_fence() && row.in_kernel.is_right(row.wanted(), common)
+        None
+    }
+
+    /// Returns false if nothing is left to do for the addresses.
+    fn work_for_all(&mut self, local: Instant, kernel: &mut Kernel) -> bool {
+        self.write_fence(local, kernel);
+        if !self.rows.to_dump.is_empty() {
+            kernel.ask(KernelRequest::Dump, self.run);
+            self.call = Some((Call::Dump(std::mem::take(&mut self.rows.to_dump)), None));
+            return true;
+        }
+        if self.rows.users.is_empty() {
+            self.deadlines.on_source_unused(SOURCE);
+        } else if self.rows.long_lived.is_empty() {
+            self.deadlines.on_lifetimes_short(SOURCE);
+        }
+        self.keep_deadline(local, kernel);
+        self.read_terms(local) || !self.rows.due.is_empty() || self.deadlines.needs_transaction()
+    }
+
+    fn write_fence(&mut self, local: Instant, kernel: &mut Kernel) {
+        if self.transaction.is_some() {
+            return;
+        }
+        self.keep_deadline(local, kernel);
+        self.read_terms(local);
+        let needing = |kind| match kind {
+            TransactionKind::Clear => &self.rows.to_clear,
+            _ => &self.rows.to_update,
         };
-        if self.transaction.is_some() || self.rows.iter().all(is_right) {
-            return None;
-        }
-        for row in &mut self.rows {
-            row.in_kernel.start_change(row.wanted(), common);
-            row.is_in_transaction = row.machine.is_awaiting_fence();
-        }
-        // Whole milliseconds, and 0 if the time is too short to be exact.
-        let time = |until: Instant| match (until - local).as_millis() as u64 {
-            ms if ms < MIN_FENCE_TIMEOUT_MS => 0,
-            ms => self.clock.span(ms * MS),
+        let has_changes = |kind| !needing(kind).is_empty();
+        let Some(next) = self.deadlines.start_transaction(self.has_tables, has_changes, local)
+        else {
+            return;
         };
-        let guard_time = |row: &KeptAddress| match row.in_kernel.next()?.until {
-            FenceTime::Common => Some(GuardTime::Common),
-            FenceTime::At(until) => Some(GuardTime::Own(time(until))),
+        let creates_tables = !self.has_tables || next.kind == TransactionKind::Recreate;
+        let rows: Vec<usize> = match creates_tables {
+            true => (0..self.rows.all.len()).collect(),
+            false => needing(next.kind).iter().copied().collect(),
         };
-        let rows = self.rows.iter().enumerate();
-        let guards = rows.filter_map(|(n, row)| Some((n, guard_time(row)?))).collect();
-        let start = must_start.then(|| self.clock.span(long.as_nanos() as Time));
-        if must_start {
-            self.common = common;
+        let entry = |&row: &usize| {
+            self.rows.all[row].start_fence_change(next.kind);
+            (row, self.rows.all[row].fence().next)
+        };
+        let entries = rows.iter().map(entry).collect();
+        let timer = next.timers[SOURCE as usize].map(|until| ns(until - local));
+        kernel.ask(KernelRequest::Fence { creates_tables, entries, timer }, self.run);
+        (self.transaction, self.are_tables_deleted) = (Some(rows), false);
+    }
+
+    fn take_answers(&mut self, local: Instant, kernel: &mut Kernel) {
+        match self.call.take() {
+            Some((Call::Change(row), Some(errno))) => {
+                self.rows.tell(row, KeeperInput::KernelAnswer(errno), local)
+            }
+            Some((Call::Dump(rows), _)) => {
+                for row in rows {
+                    let seen =
+                        AddressPresence { ours: kernel.is_present(row), ..Default::default() };
+                    self.rows.tell(row, KeeperInput::AddressesDumped(seen), local);
+                }
+            }
+            _ => {}
         }
-        self.transaction = Some(local);
-        Some(KeeperRequest::Transaction(KernelRequest::Fence(guards, start)))
-    }
-
-    fn take_answer(&mut self, reply: KernelReply, local: Instant) {
-        match reply {
-            KernelReply::Errno(errno) => {
-                self.renew(self.at, local);
-                self.rows[self.at].machine.handle_input(KeeperInput::KernelAnswer(errno), local);
-            }
-            KernelReply::Renewed(is_renewed) => {
-                (self.fence, self.has_renewed) = (true, true);
-                if !is_renewed {
-                    self.common = Instant::default();
-                    return;
-                }
-                let common = self.common;
-                for row in self.rows.iter_mut().filter(|row| row.in_kernel.is_common()) {
-                    row.answer_fence(Ok(common), local);
-                }
-            }
-            KernelReply::Fenced { errno, again } => {
-                if again {
-                    self.rows[0].machine.handle_input(KeeperInput::FenceLost, local);
-                }
-                if errno != 0 {
-                    self.common = Instant::default();
-                }
-                let started_at = self.transaction.take().unwrap_or(local);
-                let result = if errno == 0 { Ok(self.common) } else { Err(errno) };
-                for row in &mut self.rows {
-                    self.fence |= !row.in_kernel.finish_change(errno == 0, started_at, local);
-                    let was_included = std::mem::take(&mut row.is_in_transaction);
-                    let is_concerned =
-                        if row.machine.is_awaiting_fence() { was_included } else { errno == 0 };
-                    if is_concerned && errno != libc::ENOENT {
-                        row.machine.handle_input(KeeperInput::FenceAnswer(result), local);
-                    }
-                    self.fence |= row.machine.is_awaiting_fence();
-                }
-                if errno != libc::ENOENT {
-                    let is_complete = !self.rows.iter().any(|row| row.machine.lacks_fence());
-                    self.process.on_fence_changed(errno, is_complete);
-                }
-            }
-            KernelReply::Dump(present) => {
-                for (row, ours) in self.rows.iter_mut().zip(present) {
-                    row.machine
-                        .handle_input(KeeperInput::AddressesDumped { ours, foreign: false }, local);
-                }
-            }
-            KernelReply::Swept => {}
+        let Some(errno) = self.transaction_result.take() else { return };
+        let must_repeat = errno == libc::ENOENT || errno == 0 && self.are_tables_deleted;
+        self.has_tables = errno == 0 && !must_repeat;
+        let state = self.deadlines.finish_transaction((!must_repeat).then_some(errno), local);
+        state.into_iter().for_each(|errno| self.process.on_fence_changed(errno));
+        for row in self.transaction.take().unwrap_or_default() {
+            self.rows.change(row, |address| address.finish_fence_change(self.has_tables));
         }
+        self.keep_deadline(local, kernel);
+        self.read_terms(local);
     }
 
-    fn call(&mut self, ask: KernelRequest) -> KeeperRequest {
-        self.in_call = true;
-        KeeperRequest::Kernel(ask)
-    }
-
-    /// Reads events first, like the product, then other input. Returns true if there was any.
-    fn read(&mut self, local: Instant, links: [(bool, bool); 2]) -> bool {
-        let mut any = false;
+    /// Reads events first, like the product, then other input. Stops at a hello.
+    fn read(&mut self, local: Instant, kernel: &mut Kernel) -> Option<KeeperRequest> {
         while let Some(event) = self.events.pop_front() {
-            any = true;
             match event {
-                Event::Added(row) if self.rows[row].machine.is_holding() => {}
+                Event::Added(row) if self.rows.all[row].is_holding() => {}
                 Event::Added(row) | Event::Gone(row) => {
-                    self.rows[row].machine.handle_input(KeeperInput::AddressEvent, local)
+                    self.rows.tell(row, KeeperInput::AddressEvent, local)
                 }
-                Event::Link => self.send_links(links, local),
+                Event::Link => self.read_links(local, kernel),
+                Event::TablesDeleted => (self.has_tables, self.are_tables_deleted) = (false, true),
             }
         }
-        for _ in 0..MAX_READS_PER_TURN {
-            let Some(order) = self.orders.pop_front() else { break };
-            any = true;
-            self.obey(order, local);
+        while let Some(message) = self.orders.pop_front() {
+            match message {
+                ToKeeper::Address(address, order) => {
+                    if let KeeperOrder::Hold { hold, source } = order {
+                        self.deadlines.begin_hold(source, hold, address.is_ipv6());
+                        self.keep_deadline(local, kernel);
+                        self.read_terms(local);
+                    }
+                    self.rows.tell(vip_of(address), KeeperInput::Order(order), local);
+                }
+                ToKeeper::SayHello { lan, hello } => return Some(KeeperRequest::Hello(lan, hello)),
+                ToKeeper::DelayStop(delay) => self.process.delay_exit(delay),
+                ToKeeper::Reload => self.process.queue_report(FromKeeper::Reloaded(Ok(()))),
+            }
         }
         while let Some(input) = self.signals.pop_front() {
-            any = true;
-            self.send_to_all(input, local);
+            self.process.handle_input(input, local);
+            self.rows.tell_all(input, local);
         }
-        any
+        while let Some(&(_, row)) = self.rows.timers.first().filter(|(at, _)| *at <= local) {
+            self.rows.timers.pop_first();
+            self.rows.due.insert(row);
+        }
+        None
     }
 
-    fn obey(&mut self, message: ToKeeper, local: Instant) {
-        match message {
-            ToKeeper::Address(address, order) => {
-                let input = KeeperInput::Order(understood(order, self.forgets_deadlines));
-                let row = self.rows.iter_mut().find(|row| row.address == address);
-                row.into_iter().for_each(|row| row.machine.handle_input(input, local));
+    fn read_links(&mut self, local: Instant, kernel: &Kernel) {
+        for row in 0..self.rows.all.len() {
+            let (present, up) = kernel.links()[interface_of(row)];
+            if !present {
+                self.rows.tell(row, KeeperInput::AddressEvent, local);
             }
-            ToKeeper::SayHello { lan, hello } => self.hellos.push_back((lan, hello)),
-            ToKeeper::DelayStop(_) => {}
-            ToKeeper::Reload => self.process.queue_report(FromKeeper::Reloaded(Ok(()))),
+            self.rows.tell(
+                row,
+                KeeperInput::Lan(present.then_some(LANS[interface_of(row)])),
+                local,
+            );
+            self.rows.tell(row, KeeperInput::Link { present, up }, local);
         }
     }
 
-    fn send_to_all(&mut self, input: KeeperInput, local: Instant) {
-        self.process.handle_input(input, local);
-        self.rows.iter_mut().for_each(|row| row.machine.handle_input(input, local));
-    }
-
-    /// Called when a report has been put into the daemon's socket.
-    pub fn reported(&mut self, message: &FromKeeper, now: Time) {
-        let local = self.clock.show(now);
-        match message {
-            FromKeeper::Address(address, _) => {
-                let row = self.rows.iter_mut().find(|row| row.address == *address);
-                row.into_iter()
-                    .for_each(|row| row.machine.handle_input(KeeperInput::ReportSent, local));
-            }
-            FromKeeper::Hello { .. } => {} // it isn't in a queue
-            _ => self.process.handle_input(KeeperInput::ReportSent, local),
+    /// Called when the last report has been put into the daemon's socket.
+    pub fn reported(&mut self, now: Time) {
+        match self.reporter {
+            Some(row) => self.rows.tell(row, KeeperInput::ReportSent, self.clock.show(now)),
+            None => self.process.handle_input(KeeperInput::ReportSent, self.clock.show(now)),
         }
-    }
-
-    /// Called when the daemon's socket becomes full, or has room again.
-    pub fn blocked(&mut self, blocked: bool, now: Time) {
-        if std::mem::replace(&mut self.blocked, blocked) != blocked {
-            self.send_to_all(KeeperInput::SocketFull(blocked), self.clock.show(now));
-        }
-    }
-
-    pub fn daemon_closed(&mut self, now: Time) {
-        self.send_to_all(KeeperInput::DaemonClosed, self.clock.show(now));
-    }
-}
-
-fn understood(order: KeeperOrder, forgets_deadlines: bool) -> KeeperOrder {
-    match order {
-        KeeperOrder::Hold(hold) if forgets_deadlines => {
-            KeeperOrder::Hold(Hold { until: hold.until + Duration::from_secs(3600), ..hold })
-        }
-        order => order,
     }
 }

@@ -4,6 +4,7 @@
 
 use super::clock::{Clock, MS, Time, US};
 use super::hub::{Hub, SimEvent};
+use kube_vip_keeper::decisions::{FenceEntry, TimerEnd};
 use kube_vip_keeper::route_messages::AddressChange;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,44 +18,18 @@ pub fn interface_of(vip: usize) -> usize {
     vip.min(1)
 }
 
-/// A keeper's request to the kernel. Addresses are given by their position in the configuration.
+/// A keeper's request to the kernel. Addresses are given by their position in the configuration, and
+/// times are on this machine's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KernelRequest {
-    /// The last part is the lifetime of the address, on this machine's clock.
+    /// The last part is the lifetime of the address.
     Change(usize, AddressChange, Time),
     /// Lists all addresses.
     Dump,
     /// Removes leftover addresses when a keeper starts.
     Sweep,
-    /// Replaces the addresses to guard, and starts the common deadline if there is a time. Times are
-    /// true ones.
-    Fence(Vec<(usize, GuardTime)>, Option<Time>),
-    /// Only renews the common deadline.
-    RenewFence(Time),
-}
-
-/// How long a guarded address may be used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GuardTime {
-    /// Until the common deadline.
-    Common,
-    /// In true time. Not at all if it is 0.
-    Own(Time),
-}
-
-/// The kernel's reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KernelReply {
-    /// 0 or an errno.
-    Errno(i32),
-    /// 0 or an errno, for the fence. `again` is true if somebody had deleted its table.
-    Fenced { errno: i32, again: bool },
-    /// False if the common deadline had passed, or if its frame got lost.
-    Renewed(bool),
-    /// Which addresses are present.
-    Dump(Vec<bool>),
-    /// Leftover addresses have been removed.
-    Swept,
+    /// Changes entries of the fence, and may start its timer.
+    Fence { creates_tables: bool, entries: Vec<(usize, Option<FenceEntry>)>, timer: Option<Time> },
 }
 
 /// An operation in progress. It completes even if its process is stopped or killed meanwhile.
@@ -71,17 +46,15 @@ pub enum Event {
     Added(usize),
     Gone(usize),
     Link,
+    TablesDeleted,
 }
 
-/// An address.
+/// What the kernel knows about an address, besides whether it is present.
 #[derive(Clone, Copy, Debug, Default)]
 struct Vip {
-    present: bool,
     /// Number of the newest lifetime. When an older one ends, nothing happens.
     lifetime: u64,
-    /// The fence blocks this address unless it is held.
-    guarded: bool,
-    held: bool,
+    entry: Option<FenceEntry>,
 }
 
 /// One boot of a node's kernel.
@@ -92,27 +65,28 @@ pub struct Kernel {
     clock: Clock,
     /// nf_tables is available.
     pub has_fence: bool,
-    /// Somebody deleted the fence's table, and the keeper hasn't created it again yet.
+    has_tables: bool,
+    /// Somebody deleted the fence's tables, and the keeper hasn't created them again yet.
     pub fence_deleted: bool,
-    /// When the keeper first learned that the table can't be created again.
+    /// When the keeper first learned that the tables can't be created again.
     pub told: Option<Time>,
     vips: Vec<Vip>,
-    /// For each address, the number of its newest element in the fence. The last one is the common
-    /// deadline.
-    elements: Vec<u64>,
-    /// The common deadline has not passed.
-    alive: bool,
-    /// No renewal of the common deadline gets lost, and no other program delays transactions.
+    /// When the fence's timer ends. `None` if it doesn't run.
+    timer: Option<Time>,
+    /// No renewal of the timer gets lost, and no other program delays transactions.
     pub is_reliable: bool,
     /// The interfaces exist, e.g. the USB adapter is plugged in.
     pub has_interface: bool,
     /// The first address has an interface of its own, like the outside address of a router.
-    pub links_up: [bool; 2],
+    links_up: [bool; 2],
     rtnl_free: Time,
+    stalled_until: Time,
     operations: BTreeMap<u64, Operation>,
     next: u64,
     /// Shared with the daemon, which can check for addresses itself.
     pub present: Rc<RefCell<Vec<bool>>>,
+    /// The addresses for which [`Self::answers`] may have changed since the last check.
+    pub changed: Vec<usize>,
 }
 
 impl Kernel {
@@ -130,24 +104,31 @@ impl Kernel {
             boot,
             clock,
             has_fence,
+            has_tables: false,
             fence_deleted: false,
             told: None,
             vips: vec![Vip::default(); vips],
-            elements: vec![0; vips + 1],
-            alive: false,
+            timer: None,
             is_reliable: true,
             has_interface: true,
             links_up: [true; 2],
             rtnl_free: 0,
+            stalled_until: 0,
             operations: BTreeMap::new(),
             next: 0,
             present: Rc::new(RefCell::new(vec![false; vips])),
+            changed: Vec::new(),
         }
     }
 
     /// For each interface, returns true if it exists, and true if it is up.
     pub fn links(&self) -> [(bool, bool); 2] {
         self.links_up.map(|up| (self.has_interface, self.has_interface && up))
+    }
+
+    pub fn set_links(&mut self, links_up: [bool; 2]) {
+        self.links_up = links_up;
+        self.change_all();
     }
 
     /// Returns true if the interface with this index is up.
@@ -158,44 +139,53 @@ impl Kernel {
     /// Removes the interfaces with their addresses.
     pub fn remove_interface(&mut self) {
         self.has_interface = false;
+        self.remove_all();
+    }
+
+    pub fn remove_all(&mut self) {
         (0..self.vips.len()).for_each(|vip| self.set(vip, false));
+    }
+
+    pub fn is_present(&self, vip: usize) -> bool {
+        self.present.borrow()[vip]
     }
 
     /// Returns true if the kernel answers requests for the address.
     pub fn answers(&self, vip: usize) -> bool {
-        let Vip { present, guarded, held, .. } = self.vips[vip];
-        present && self.links_up[interface_of(vip)] && (!guarded || held && self.alive)
+        let is_held = self.vips[vip].entry.is_some_and(|entry| entry.source.is_some());
+        let passes = !self.is_guarded(vip) || is_held && self.timer.is_some();
+        self.is_present(vip) && self.links_up[interface_of(vip)] && passes
     }
 
+    /// Clients that know the way don't need ARP, so an entry that only blocks that doesn't count.
     pub fn is_guarded(&self, vip: usize) -> bool {
-        self.vips[vip].guarded
+        self.vips[vip].entry.is_some_and(|entry| !entry.only_arp)
     }
 
     /// Simulates a driver that holds the lock for this long.
     pub fn stall(&mut self, time: Time) {
         self.rtnl_free = self.rtnl_free.max(self.hub.now() + time);
+        self.stalled_until = self.rtnl_free;
     }
 
-    /// Returns until when changes of addresses are blocked.
+    /// Returns until when a driver has blocked changes of addresses.
     pub fn stalled_until(&self) -> Time {
-        self.rtnl_free
+        self.stalled_until
     }
 
     /// Starts an operation for this run of the keeper.
     pub fn ask(&mut self, ask: KernelRequest, keeper: u64) {
-        let mut rng = self.hub.rng();
+        let (now, mut rng) = (self.hub.now(), self.hub.rng());
         let long = rng.chance(0.02);
         let takes = if long { rng.within(MS, 6 * MS) } else { rng.spread(15 * US, 400 * US) };
-        drop(rng);
         let at = match ask {
-            KernelRequest::RenewFence(_) => self.hub.now() + self.hub.rng().spread(5 * US, 50 * US),
             // Another program may be loading thousands of rules.
-            KernelRequest::Fence(..) if !self.is_reliable && self.hub.rng().chance(0.02) => {
-                self.hub.now() + self.hub.rng().within(10 * MS, 500 * MS)
+            KernelRequest::Fence { .. } if !self.is_reliable && rng.chance(0.1) => {
+                now + rng.within(10 * MS, 500 * MS)
             }
-            KernelRequest::Fence(..) => self.hub.now() + takes,
+            KernelRequest::Fence { .. } => now + takes,
             _ => {
-                self.rtnl_free = self.rtnl_free.max(self.hub.now()) + takes;
+                self.rtnl_free = self.rtnl_free.max(now) + takes;
                 self.rtnl_free
             }
         };
@@ -205,67 +195,53 @@ impl Kernel {
         self.hub.at(at, SimEvent::Kernel { node: self.node, boot: self.boot, op });
     }
 
-    /// Completes an operation.
-    pub fn done(&mut self, op: u64) -> Option<(Operation, KernelReply, Option<Event>)> {
+    /// Completes an operation. Returns it with 0 or an errno.
+    pub fn done(&mut self, op: u64) -> Option<(Operation, i32, Option<Event>)> {
         let operation = self.operations.remove(&op)?;
-        let (reply, event) = match &operation.ask {
-            KernelRequest::Change(..) if !self.has_interface => {
-                (KernelReply::Errno(libc::ENODEV), None)
-            }
-            KernelRequest::Change(vip, AddressChange::Add, _) if self.vips[*vip].present => {
-                (KernelReply::Errno(libc::EEXIST), None)
+        let (errno, event) = match &operation.ask {
+            KernelRequest::Change(..) if !self.has_interface => (libc::ENODEV, None),
+            KernelRequest::Change(vip, AddressChange::Add, _) if self.is_present(*vip) => {
+                (libc::EEXIST, None)
             }
             KernelRequest::Change(vip, AddressChange::Add | AddressChange::Renew, lifetime) => {
-                let event = (!self.vips[*vip].present).then_some(Event::Added(*vip));
+                let event = (!self.is_present(*vip)).then_some(Event::Added(*vip));
                 self.put(*vip, *lifetime);
-                (KernelReply::Errno(0), event)
+                (0, event)
             }
-            KernelRequest::Change(vip, AddressChange::Remove, _) if !self.vips[*vip].present => {
-                (KernelReply::Errno(libc::EADDRNOTAVAIL), None)
-            }
-            KernelRequest::Change(vip, AddressChange::Remove, _) => {
-                self.set(*vip, false);
-                (KernelReply::Errno(0), Some(Event::Gone(*vip)))
-            }
-            KernelRequest::Dump => (KernelReply::Dump(self.present.borrow().clone()), None),
+            KernelRequest::Change(vip, AddressChange::Remove, _) => match self.remove_address(*vip)
+            {
+                true => (0, Some(Event::Gone(*vip))),
+                false => (libc::EADDRNOTAVAIL, None),
+            },
+            KernelRequest::Dump => (0, None),
             KernelRequest::Sweep => {
-                (0..self.vips.len()).for_each(|vip| self.set(vip, false));
-                self.delete_fence();
+                self.remove_all();
+                self.delete_tables();
                 (self.fence_deleted, self.told) = (false, None);
-                (KernelReply::Swept, None)
+                self.operations.clear(); // the last keeper has only ended after its transaction
+                (0, None)
             }
-            KernelRequest::RenewFence(time) => {
-                let lost = !self.is_reliable && self.hub.rng().chance(0.01);
-                let is_renewed = self.alive && !self.fence_deleted && !lost;
-                if is_renewed {
-                    self.start_element(self.vips.len(), *time);
-                }
-                (KernelReply::Renewed(is_renewed), None)
-            }
-            KernelRequest::Fence(..) if !self.has_fence => {
+            KernelRequest::Fence { .. } if !self.has_fence => {
                 self.told.get_or_insert(self.hub.now());
-                (KernelReply::Fenced { errno: libc::EOPNOTSUPP, again: false }, None)
+                (libc::EOPNOTSUPP, None)
             }
-            KernelRequest::Fence(_, None) if self.fence_deleted => {
-                (KernelReply::Fenced { errno: libc::ENOENT, again: false }, None)
+            KernelRequest::Fence { creates_tables: false, .. } if !self.has_tables => {
+                (libc::ENOENT, None)
             }
-            KernelRequest::Fence(guards, common) => {
-                self.fence(&guards.clone());
-                if let Some(time) = common {
-                    self.start_element(self.vips.len(), *time);
-                    self.alive = true;
+            KernelRequest::Fence { creates_tables, entries, timer } => {
+                if *creates_tables {
+                    self.delete_tables();
                 }
-                self.told = None;
-                (
-                    KernelReply::Fenced {
-                        errno: 0,
-                        again: std::mem::take(&mut self.fence_deleted),
-                    },
-                    None,
-                )
+                for (vip, entry) in entries {
+                    self.vips[*vip].entry = *entry;
+                    self.changed.push(*vip);
+                }
+                timer.iter().for_each(|time| _ = self.start_timer(*time));
+                (self.has_tables, self.fence_deleted, self.told) = (true, false, None);
+                (0, None)
             }
         };
-        Some((operation, reply, event))
+        Some((operation, errno, event))
     }
 
     /// Adds the address. A lifetime never ends early, and up to 1.5 s late.
@@ -273,84 +249,70 @@ impl Kernel {
         self.set(vip, true);
         let mut rng = self.hub.rng();
         let late = if rng.chance(0.2) { rng.within(0, 1500 * MS) } else { rng.within(0, 60 * MS) };
-        drop(rng);
-        let at = self.hub.now() + self.clock.span(lifetime) + late;
-        self.hub.at(
-            at,
-            SimEvent::Lifetime {
-                node: self.node,
-                boot: self.boot,
-                vip,
-                turn: self.vips[vip].lifetime,
-            },
-        );
+        let (node, boot, turn) = (self.node, self.boot, self.vips[vip].lifetime);
+        let ends = SimEvent::Lifetime { node, boot, vip, turn };
+        self.hub.after(self.clock.span(lifetime) + late, ends);
     }
 
     fn set(&mut self, vip: usize, present: bool) {
-        self.vips[vip].present = present;
         self.vips[vip].lifetime += 1;
         self.present.borrow_mut()[vip] = present;
+        self.changed.push(vip);
     }
 
-    /// In one transaction, sets which addresses are guarded and updates the deadlines of some.
-    fn fence(&mut self, guards: &[(usize, GuardTime)]) {
-        for vip in 0..self.vips.len() {
-            let guard = guards.iter().find(|(guarded, _)| *guarded == vip).map(|(_, time)| *time);
-            let v = &mut self.vips[vip];
-            v.guarded = guard.is_some();
-            v.held = guard.is_some_and(|time| time != GuardTime::Own(0));
-            self.elements[vip] += 1; // the old one is gone
-            if let Some(GuardTime::Own(time)) = guard.filter(|_| self.vips[vip].held) {
-                self.start_element(vip, time);
-            }
+    fn change_all(&mut self) {
+        self.changed.extend(0..self.vips.len());
+    }
+
+    /// Renews the fence's timer without a transaction, and reads when it ends.
+    pub fn renew_timer(&mut self, time: Time) -> Option<TimerEnd> {
+        let old_end = self.timer?;
+        let is_lost = !self.is_reliable && self.hub.rng().chance(0.01);
+        let end = if is_lost { old_end } else { self.start_timer(time) };
+        let end = self.clock.show(end);
+        Some(TimerEnd { earliest: end, latest: end })
+    }
+
+    /// Returns its end, which waits for a tick of the kernel.
+    fn start_timer(&mut self, time: Time) -> Time {
+        let end = self.hub.now() + self.clock.span(time + self.hub.rng().within(0, 4 * MS));
+        if self.timer.replace(end).is_none() {
+            self.change_all();
+        }
+        self.hub.at(end, SimEvent::FenceTimer { node: self.node });
+        end
+    }
+
+    pub fn check_timer(&mut self) {
+        if self.timer.take_if(|end| *end <= self.hub.now()).is_some() {
+            self.change_all();
         }
     }
 
-    fn start_element(&mut self, vip: usize, time: Time) {
-        self.elements[vip] += 1;
-        let (turn, late) = (self.elements[vip], self.hub.rng().within(0, 5 * MS));
-        let ends = SimEvent::Element { node: self.node, boot: self.boot, vip, turn };
-        self.hub.after(time + late, ends);
-    }
-
-    /// Deletes the table, so that no address is guarded.
-    pub fn delete_fence(&mut self) {
-        for vip in &mut self.vips {
-            (vip.guarded, vip.held) = (false, false);
-        }
-        (self.fence_deleted, self.alive) = (true, false);
+    /// Deletes the tables, so that no address is guarded. Returns false if there were none.
+    pub fn delete_tables(&mut self) -> bool {
+        self.vips.iter_mut().for_each(|vip| vip.entry = None);
+        self.timer = None;
+        self.change_all();
+        std::mem::take(&mut self.has_tables)
     }
 
     /// Ends a lifetime, which needs the same lock. Returns true if that removed the address.
     pub fn lifetime_ends(&mut self, vip: usize, turn: u64) -> bool {
-        if turn != self.vips[vip].lifetime || !self.vips[vip].present {
+        if turn != self.vips[vip].lifetime {
             return false;
         }
-        if self.rtnl_free > self.hub.now() {
-            self.hub.at(
-                self.rtnl_free,
-                SimEvent::Lifetime { node: self.node, boot: self.boot, vip, turn },
-            );
+        if self.stalled_until > self.hub.now() {
+            let again = SimEvent::Lifetime { node: self.node, boot: self.boot, vip, turn };
+            self.hub.at(self.stalled_until, again);
             return false;
         }
-        self.set(vip, false);
-        true
+        self.remove_address(vip)
     }
 
-    pub fn element_ends(&mut self, vip: usize, turn: u64) {
-        if turn != self.elements[vip] {
-            return;
-        }
-        match self.vips.get_mut(vip) {
-            Some(vip) => vip.held = false,
-            None => self.alive = false,
-        }
-    }
-
-    /// Removes the address, as another program on this machine might. Returns false if it wasn't
-    /// there.
+    /// Returns false if the address wasn't there.
     pub fn remove_address(&mut self, vip: usize) -> bool {
-        let was = self.vips[vip].present;
+        let was = self.is_present(vip);
         self.set(vip, false);
         was
     }

@@ -4,8 +4,9 @@
 mod sim;
 
 use sim::clock::{MS, SEC, Time};
+
 use sim::run::{self, Totals};
-use sim::setup::{InjectedFault, Setup};
+use sim::setup::Setup;
 use sim::world::Failure;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -17,11 +18,8 @@ struct Options {
     seed: u64,
     nodes: usize,
     replay: bool,
-    planted: bool,
-    /// Name of the rule to break in a replay.
-    plant: Option<InjectedFault>,
-    /// The same worlds, but without breaking the rule.
-    like: Option<InjectedFault>,
+    /// Each world gets addresses of Services until it has this many in all.
+    addresses: usize,
     /// Stop after this many failures.
     failures: usize,
 }
@@ -33,19 +31,13 @@ fn options() -> Result<Options, String> {
         seed: 1,
         nodes: 3,
         replay: false,
-        planted: false,
-        plant: None,
-        like: None,
+        addresses: 0,
         failures: 1,
     };
     let mut args = std::env::args().skip(1);
     while let Some(flag) = args.next() {
-        match flag.as_str() {
-            "--replay" => options.replay = true,
-            "--planted" => options.planted = true,
-            _ => {}
-        }
-        if ["--replay", "--planted"].contains(&flag.as_str()) {
+        if flag == "--replay" {
+            options.replay = true;
             continue;
         }
         let value = args.next().ok_or(format!("{flag} needs a value"))?;
@@ -54,8 +46,7 @@ fn options() -> Result<Options, String> {
             "--hours" => options.hours = value.parse().map_err(|e| bad(&e))?,
             "--seed" => options.seed = value.parse().map_err(|e| bad(&e))?,
             "--threads" => options.threads = value.parse().map_err(|e| bad(&e))?,
-            "--plant" => options.plant = Some(rule(&value).map_err(|e| bad(&e))?),
-            "--like" => options.like = Some(rule(&value).map_err(|e| bad(&e))?),
+            "--addresses" => options.addresses = value.parse().map_err(|e| bad(&e))?,
             "--failures" => options.failures = value.parse().map_err(|e| bad(&e))?,
             "--nodes" => options.nodes = value.parse().map_err(|e| bad(&e))?,
             _ => return Err(format!("{flag} is not known")),
@@ -64,9 +55,11 @@ fn options() -> Result<Options, String> {
     Ok(options)
 }
 
-fn rule(name: &str) -> Result<InjectedFault, String> {
-    let found = InjectedFault::ALL.into_iter().find(|p| format!("{p:?}") == name);
-    found.ok_or_else(|| format!("no such rule; there are {:?}", InjectedFault::ALL))
+impl Options {
+    fn world(&self, seed: u64) -> Setup {
+        let setup = Setup::new(seed, self.nodes);
+        if self.addresses == 0 { setup } else { setup.with_addresses(self.addresses) }
+    }
 }
 
 fn main() -> ExitCode {
@@ -78,56 +71,14 @@ fn main() -> ExitCode {
             return ExitCode::from(64);
         }
     };
-    match options {
-        _ if options.replay => replay(&options),
-        _ if options.planted => planted(&options),
-        _ => simulate(&options),
-    }
-}
-
-/// Breaks each rule on purpose until the checks notice it. Then runs the same worlds with the rule
-/// intact, in which no check may fail.
-fn planted(options: &Options) -> ExitCode {
-    let looked = InjectedFault::ALL.into_iter().map(|planted| look_for(planted, options));
-    ExitCode::from(u8::from(looked.filter(|found| !found).count() > 0))
-}
-
-fn look_for(planted: InjectedFault, options: &Options) -> bool {
-    let wanted = (options.hours * 3600.0 * SEC as f64) as Time;
-    let begun = Instant::now();
-    let enough = |sum: &Totals| sum.simulated >= wanted || !sum.failures.is_empty();
-    // On one core, so that the results are always the same.
-    let broken = run::run_worlds(1, |n| planted.world(options.seed - 1 + n), enough);
-    let figures = format!(
-        "{:.1} simulated s, {} events, {:.2} s",
-        broken.simulated as f64 / SEC as f64,
-        broken.events,
-        begun.elapsed().as_secs_f64()
-    );
-    match broken.failures.first() {
-        Some((setup, f)) => {
-            println!("{planted:?}: found after {figures} (seed {}): {}", setup.seed, f.violation)
-        }
-        None => println!("{planted:?}: NOT found in {figures}"),
-    }
-    let sound = run::run_worlds(
-        options.threads,
-        |n| planted.sound_world(options.seed - 1 + n),
-        |sum| sum.worlds >= broken.worlds,
-    );
-    if let Some((setup, failure)) = sound.failures.first() {
-        println!("{planted:?}: this world fails with the rule in force, too");
-        print_failure(setup, failure);
-    }
-    !broken.failures.is_empty() && sound.failures.is_empty()
+    if options.replay { replay(&options) } else { simulate(&options) }
 }
 
 fn simulate(options: &Options) -> ExitCode {
     let wanted = (options.hours * 3600.0 * SEC as f64) as Time;
     let begun = Instant::now();
     let enough = |sum: &Totals| sum.simulated >= wanted || sum.failures.len() >= options.failures;
-    let sum =
-        run::run_worlds(options.threads, |n| Setup::new(options.seed + n, options.nodes), enough);
+    let sum = run::run_worlds(options.threads, |n| options.world(options.seed + n), enough);
     print(&sum, options, begun.elapsed().as_secs_f64());
     for (setup, failure) in sum.failures.iter().skip(1) {
         println!(
@@ -197,16 +148,17 @@ fn print_failure(setup: &Setup, failure: &Failure) {
     println!("{setup:?}");
     failure.nodes.iter().for_each(|line| println!("  {line}"));
     failure.events.iter().for_each(|line| println!("  {line}"));
-    println!("again, with the product's log: {}", setup.repeat_arguments());
+    let Setup { nodes, seed, services, .. } = setup;
+    let addresses =
+        if *services > 0 { format!(" --addresses {}", setup.addresses()) } else { String::new() };
+    println!(
+        "again, with the product's log: scripts/simulate --replay --nodes {nodes}{addresses} --seed {seed}"
+    );
 }
 
 /// Runs one world again. Prints nothing until two seconds before the failure, then everything.
 fn replay(options: &Options) -> ExitCode {
-    let setup = match (options.plant, options.like) {
-        (Some(planted), _) => planted.world(options.seed - 1),
-        (None, Some(planted)) => planted.sound_world(options.seed - 1),
-        (None, None) => Setup::new(options.seed, options.nodes),
-    };
+    let setup = options.world(options.seed);
     if let Some(from) = milliseconds("FROM_MS") {
         run::run_world(setup, Some(from)); // shows a world in which nothing fails
         return ExitCode::SUCCESS;

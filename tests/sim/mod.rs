@@ -1,4 +1,4 @@
-//! A deterministic simulator for whole nodes. It runs the product's own code (openraft, promises,
+//! A deterministic simulator for whole nodes. It runs the product's own code (openraft, sessions,
 //! peer connections, the keeper's decisions) with a virtual clock, an in-memory network, disks that
 //! lose data that wasn't synced, and simulated kernels. Everything follows from one seed, so a
 //! failure can be repeated exactly.
@@ -14,12 +14,11 @@
 //! - a quiet time in which no address may move, and
 //! - single events, each of which may only affect the addresses that it concerns.
 //!
-//! Some rules can be broken on purpose ([`setup::InjectedFault`]) to verify that the checks notice
-//! it. The checks don't know which rule is broken. The rules in `hold/` have another simulator, in
-//! tests/holds.
+//! `rules.toml` lists rules of the product whose absence these checks notice. The protocol alone has
+//! another simulator, in crates/holds.
 #![allow(missing_docs, dead_code)]
 
-pub mod calls; // this program's `write` and `fsync`: what has reached the disk
+pub mod calls; // this program's `write`, `fsync` and date
 pub mod check; // the rules
 pub mod clock; // true time and the nodes' clocks
 pub mod daemon; // a daemon process

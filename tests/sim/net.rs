@@ -24,6 +24,12 @@ pub struct Packet {
     pub content: Content,
 }
 
+impl Packet {
+    pub fn datagram(from: usize, to: usize, bytes: &[u8]) -> Self {
+        Self { from, to, line: 0, runs: (0, 0), content: Content::Datagram { bytes: bytes.into() } }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub enum Content {
     /// Requests a connection.
@@ -37,10 +43,9 @@ pub enum Content {
     Fin,
     /// The receiver doesn't know this connection.
     Reset,
-    /// A proof of release, sent to the peers' port.
-    Notice { bytes: Rc<[u8]> },
-    /// A broadcast in the network of the addresses, which is separate from that of the nodes.
-    /// A hello in the network of this interface.
+    /// A heartbeat, its acknowledgement, or an exit notice.
+    Datagram { bytes: Rc<[u8]> },
+    /// A broadcast in the network of this interface, which is separate from that of the nodes.
     Hello(u32, LanHello),
 }
 
@@ -59,8 +64,8 @@ pub enum NetworkFault {
     Loss { part: f64 },
     /// Packets from one node, or from all, take up to this long.
     Delay { from: Option<usize>, upto: Time },
-    /// Proofs of release arrive late and repeatedly.
-    LateNotices { part: f64, upto: Time },
+    /// Datagrams arrive late and repeatedly.
+    LateDatagrams { part: f64, upto: Time },
 }
 
 /// One direction of a connection.
@@ -123,7 +128,7 @@ impl Net {
                     self.send_waiting(line, from);
                 }
             }
-            Content::Notice { .. } => {
+            Content::Datagram { .. } => {
                 self.sent += 1;
                 for delay in self.datagram(&packet) {
                     self.hub.after(delay, SimEvent::Arrive(packet.clone()));
@@ -214,7 +219,7 @@ impl Net {
         let mut fates = vec![takes];
         let mut rng = self.hub.rng();
         for network_fault in self.network_faults.values() {
-            if let NetworkFault::LateNotices { part, upto } = network_fault
+            if let NetworkFault::LateDatagrams { part, upto } = network_fault
                 && rng.chance(*part)
             {
                 let late = rng.spread(10 * MS, (*upto).max(SEC));

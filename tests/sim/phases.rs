@@ -2,23 +2,26 @@
 //! each address must get a holder again. Then comes a quiet time in which no address may move, with
 //! single events that may only affect the addresses that they concern.
 
-use super::check::TrackedAddress;
 use super::clock::{MS, SEC, Time};
 use super::daemon::Daemon;
-use super::faults::{CABLE_CUT, ONE_CABLE_CUT, UNHEARD};
+use super::faults::{CABLE_CUT, ONE_CABLE_CUT, SERVICE_FAILS, UNHEARD};
+use super::host::Host;
 use super::hub::SimEvent;
 use super::net::NetworkFault;
 use super::setup::Plan;
 use super::world::World;
 use kube_vip_holds::NodeId;
 use kube_vip_status::NodeStatus;
+use std::collections::BTreeSet;
 
 /// How often the current phase is checked.
 const CHECK_INTERVAL: Time = 100 * MS;
+/// How often the nodes are asked for their status, which takes long with many addresses.
+const STATUS_INTERVAL: Time = SEC;
 /// After a quiet start, everything must be in order for this long before the quiet time begins.
 /// Longer than a preferred node must be ready before it gets its address back.
 const STABLE_TIME: Time = 12 * SEC;
-/// Time limit until raft has a leader, all nodes take part, and each address is where the log says.
+/// Time limit until raft has a leader, all nodes take part, and each address is where the bids say.
 const SETTLE_TIMEOUT: Time = 150 * SEC;
 /// Additional time if nodes have lost their disks. The others may then be unable to agree. They
 /// report that after a minute, and an administrator has to run `recover`.
@@ -26,7 +29,7 @@ const RECOVERY_EXTRA: Time = 150 * SEC;
 /// How often the administrator checks.
 const RECOVER_INTERVAL: Time = 20 * SEC;
 
-/// Additional time if one node has lost its disk. It makes no promises until a leader is elected,
+/// Additional time if one node has lost its disk. It grants nothing until a leader is elected,
 /// which takes several disk writes of up to several seconds each.
 const ELECTION_EXTRA: Time = 20 * SEC;
 
@@ -40,15 +43,18 @@ pub enum Phase {
     Settles { since: Time, well: Option<Time> },
     /// Nothing happens until then.
     Peace { until: Time },
-    /// One event has affected this node and will be undone after a while. No address may be
-    /// unreachable for longer than `bound`.
+    /// One event has affected this node and will be undone after a while. No address of the
+    /// configuration may be unreachable for longer than `bound`.
     Event { name: &'static str, node: usize, since: Time, bound: Time },
     /// Many faults at once.
     Faults,
 }
 
 /// Single events that can happen in the quiet time.
-pub const EVENTS: [&str; 11] = [
+pub const EVENTS: [&str; 14] = [
+    LEADER,
+    COLD_START,
+    SERVICE_FAILS,
     UNHEARD,
     CABLE_CUT,
     "planned move",
@@ -63,6 +69,10 @@ pub const EVENTS: [&str; 11] = [
 ];
 /// "machine dead", for raft's leader.
 pub const LEADER: &str = "raft's leader dead";
+/// All machines lose their power, and start again.
+pub const COLD_START: &str = "cold start";
+/// The events that raft has to decide.
+const DECISIONS: [&str; 2] = ["planned move", "cordoned"];
 
 impl World {
     /// Checks whether the next phase begins.
@@ -89,9 +99,10 @@ impl World {
             _ => RECOVERY_EXTRA,
         };
         self.check.recovers(now, since, self.setup.recovery() + heals);
-        if (now - since) % SEC < CHECK_INTERVAL {
-            self.uncordon_all();
+        if (now - since) % STATUS_INTERVAL >= CHECK_INTERVAL {
+            return;
         }
+        self.uncordon_all();
         if (now - since) % RECOVER_INTERVAL < CHECK_INTERVAL {
             self.recover_stuck();
         }
@@ -107,7 +118,7 @@ impl World {
             STABLE_TIME + if self.faults.states_lost > 0 { RECOVERY_EXTRA / 2 } else { 0 };
         // A node with a slow disk lags behind the others.
         let rests = self.hosts.iter().all(|host| host.disk.rests(now));
-        if rests && well.is_some_and(|well| now >= well + self.setup.promise(false) + settled) {
+        if rests && well.is_some_and(|well| now >= well + self.setup.session(false) + settled) {
             self.slowest_peace = self.slowest_peace.max(now - since);
             self.check_disks();
             self.check_history();
@@ -151,14 +162,14 @@ impl World {
             ));
         }
         // Clocks differ by up to 10 %. The others receive at least every second heartbeat of a
-        // holder. Leftovers of a dead holder may answer until its promises end.
+        // holder. Leftovers of a dead holder may answer until its sessions end.
         let beats = 2 * self.setup.heartbeat_ms + 10;
         for vip in 0..self.check.tracks.len() {
             let Some((event, to, away)) = self.check.tracks[vip].moved.take() else { continue };
             let (away, newest) = (away / MS, told[0].addresses[vip].moves.last());
             let lingers =
                 matches!(event, "cut off" | "both frozen" | "both killed" | "keeper killed");
-            let early = if lingers { self.setup.promise(false) / MS } else { 0 };
+            let early = if lingers { self.setup.session(false) / MS } else { 0 };
             // Without its keeper, a daemon sends heartbeats until the address is certainly gone,
             // but can't report when exactly that happened.
             let late = if event == "keeper killed" { early } else { 0 };
@@ -180,16 +191,29 @@ impl World {
     }
 
     fn peace(&mut self) {
+        let all_are_well = self.faults.healthy.iter().all(|healthy| *healthy);
         // A node that was frozen doesn't know yet what the others lost.
-        if self.faults.healthy.iter().all(|healthy| *healthy) {
+        if all_are_well {
             self.faults.states_lost = 0;
         }
-        for (track, prefer) in self.check.tracks.iter_mut().zip(&self.setup.vips) {
+        self.hosts[..self.setup.full_disks].iter_mut().for_each(|host| host.disk.stays_full = true);
+        if let Plan::Loss(percent) = self.setup.plan {
+            if all_are_well {
+                let holder = self.check.tracks[0].answering[0];
+                self.faults.healthy[holder] = false;
+                self.off(holder, Time::MAX);
+                self.phase = Phase::Settles { since: self.hub.now(), well: None };
+                return;
+            }
+            self.network_fault(NetworkFault::Loss { part: f64::from(percent) / 100.0 }, Time::MAX);
+        }
+        for (vip, track) in self.check.tracks.iter_mut().enumerate() {
+            let prefer = self.setup.vips.get(vip).copied().flatten();
             // It returns to a preferred node at some time, later after each failure there.
             let may_return = prefer.is_some_and(|first| track.answering != [first]);
             (track.rests, track.event) = (!may_return, None);
         }
-        let lasts = if self.setup.plan == Plan::Peace {
+        let lasts = if matches!(self.setup.plan, Plan::Peace | Plan::Loss(_)) {
             Time::MAX / 2
         } else {
             self.faults.rng.within(SEC, 6 * SEC)
@@ -201,34 +225,40 @@ impl World {
     fn end_peace(&mut self) {
         let all_are_well = self.faults.healthy.iter().all(|healthy| *healthy);
         match self.setup.plan {
-            Plan::Events(Some(name)) => self.event(name),
-            Plan::Events(None) => self.any_event(),
-            _ if all_are_well && self.setup.focus.is_empty() && self.faults.rng.chance(0.6) => {
-                self.any_event()
+            Plan::Events(names) => {
+                let done: u64 = BTreeSet::from_iter(names)
+                    .iter()
+                    .filter_map(|name| self.counts.get(**name))
+                    .sum();
+                self.event(names[done as usize % names.len()]);
             }
+            Plan::Usual if all_are_well && self.faults.rng.chance(0.6) => self.any_event(),
             _ => self.begin_faults(),
         }
     }
 
     fn any_event(&mut self) {
-        if self.hosts.len() == 2 {
-            // with only one of two nodes, no address can be held
-            let name = *self.faults.rng.pick(&["planned move", "cordoned"]);
-            return self.event(name);
-        }
-        let name = if self.faults.rng.chance(0.15) {
-            LEADER
-        } else {
-            self.faults.rng.pick::<&str>(&EVENTS)
+        // With only one of two nodes, no address can be held.
+        let is_possible = |name: &&str| match DECISIONS.contains(name) {
+            true => self.can_decide(),
+            false => self.hosts.len() > 2 || *name == SERVICE_FAILS,
         };
+        let names: Vec<&str> = EVENTS.into_iter().filter(is_possible).collect();
+        let name = *self.faults.rng.pick(&names);
         self.event(name);
+    }
+
+    /// Returns true if a majority runs and can write to its disks.
+    fn can_decide(&self) -> bool {
+        let can_write = |host: &&Host| self.faults.healthy[host.index] && !host.disk.stays_full;
+        self.hosts.iter().filter(can_write).count() * 2 > self.hosts.len()
     }
 
     fn uncordon_all(&mut self) {
         for node in 0..self.hosts.len() {
             let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
             if status.is_some_and(|status| status.cordoned) {
-                self.uncordon(node);
+                self.cordon(node, false, false);
             }
         }
     }
@@ -244,7 +274,7 @@ impl World {
                 .is_some_and(|status| status.stuck)
         };
         let stuck: Vec<usize> = (0..self.hosts.len()).filter(is_stuck).collect();
-        if !stuck.is_empty() {
+        if !stuck.is_empty() && self.can_decide() {
             let node = stuck[(self.hub.now() / RECOVER_INTERVAL) as usize % stuck.len()];
             self.count("recover");
             self.recover(node);
@@ -267,6 +297,12 @@ impl World {
             if status.cordoned {
                 return Some(format!("{name} is still cordoned"));
             }
+            if let Some(why) = self.misplaced(&status) {
+                return Some(format!("{name} says that {why}"));
+            }
+            if !self.can_decide() || self.hosts[node].disk.stays_full {
+                continue;
+            }
             if status.stuck {
                 return Some(format!("{name} is stuck"));
             }
@@ -278,9 +314,6 @@ impl World {
             }
             if *leader.get_or_insert(status.leader.clone()) != status.leader {
                 return Some(format!("{name} has another leader"));
-            }
-            if let Some(why) = self.misplaced(&status) {
-                return Some(format!("{name} says that {why}"));
             }
         }
         None
@@ -316,20 +349,29 @@ impl World {
         }
         self.hub.note(node, name, 0, 0);
         *self.counts.entry(name).or_default() += 1;
-        let moved = (name == "planned move")
-            .then(|| self.faults.rng.below(self.check.tracks.len() as u64) as usize);
-        let (cut, setup) = ((name == CABLE_CUT).then_some(0), &self.setup);
+        let chosen = self.faults.rng.below(self.setup.vips.len() as u64) as usize;
+        let typed = node;
+        if let "planned move" | SERVICE_FAILS = name {
+            node = *self.check.tracks[chosen].answering.first().unwrap_or(&node);
+        }
+        let setup = &self.setup;
         for (vip, track) in self.check.tracks.iter_mut().enumerate() {
-            let is_moved =
-                |with: usize| with == vip || setup.is_grouped(with) && setup.is_grouped(vip);
-            let concerned = moved.map_or(track.answering.first() == Some(&node), is_moved)
-                && cut.is_none_or(is_moved);
+            let moves_with =
+                |other: usize| other == vip || setup.is_grouped(other) && setup.is_grouped(vip);
+            let concerned = match name {
+                COLD_START => true,
+                "planned move" | SERVICE_FAILS => moves_with(chosen),
+                CABLE_CUT => track.answering == [node] && moves_with(0),
+                _ => track.answering == [node],
+            };
             (track.rests, track.event) = (track.rests && !concerned, concerned.then_some(name));
         }
         self.phase =
             Phase::Event { name, node, since: self.hub.now(), bound: self.bound(name, node) };
         match name {
-            "planned move" => self.move_by_order(node, moved.unwrap_or_default()),
+            "planned move" => self.move_by_order(typed, chosen),
+            SERVICE_FAILS => self.fail_service(node, chosen, Time::MAX),
+            COLD_START => (0..self.hosts.len()).for_each(|node| _ = self.off(node, SEC)),
             "daemon killed" => self.kill_daemon(node),
             "keeper killed" => self.kill_keeper(node),
             "both killed" => self.kill_both(node),
@@ -338,7 +380,7 @@ impl World {
             "cut off" => self.network_fault(NetworkFault::Alone { node }, Time::MAX),
             "both frozen" => self.stop(node, true, true, Time::MAX),
             "stopped" => self.terminate(node),
-            "cordoned" => self.cordon(node, false),
+            "cordoned" => self.cordon(node, true, false),
             _ => drop(self.off(node, Time::MAX)),
         }
     }
@@ -353,35 +395,53 @@ impl World {
     }
 
     fn end_event(&mut self, now: Time, name: &'static str, node: usize, since: Time, bound: Time) {
-        let missing =
-            (0..self.check.tracks.len()).find(|vip| self.check.tracks[*vip].answering.is_empty());
-        if let Some(vip) = missing {
-            let away = self.check.away(vip, now);
-            if away > bound {
-                self.check.fail(format!(
-                    "nobody has had address {vip} for {} ms after: {name} (node{})",
-                    away / MS,
-                    node + 1
-                ));
-            }
-            return;
+        let limit =
+            |vip| bound + if vip < self.setup.vips.len() { 0 } else { self.setup.services_time() };
+        let is_late = |vip: &usize| self.check.away(*vip, now) > limit(*vip);
+        if let Some(vip) = (0..self.check.tracks.len()).find(is_late) {
+            let away = self.check.away(vip, now) / MS;
+            self.check.fail(format!(
+                "nobody has had address {vip} for {away} ms after: {name} (node{})",
+                node + 1
+            ));
         }
-        if now > since + bound + SEC {
-            let stayed = |track: &TrackedAddress| track.answering.first() == Some(&node);
-            if name == UNHEARD && self.check.tracks.iter().any(stayed) {
-                let text =
-                    format!("node{} still has an address, but nobody hears it there", node + 1);
-                self.check.fail(text);
-            }
+        if now > since + bound + self.setup.services_time() + SEC && self.check.has_all() {
+            self.check_places(name, node);
             self.repair_all();
             self.check.tracks.iter_mut().for_each(|track| track.event = None);
             self.phase = Phase::Settles { since: now, well: None };
         }
     }
 
+    /// Checks that the addresses have left the node if they had to, and that after a cold start, one
+    /// with a unit has returned to its last holder.
+    fn check_places(&mut self, name: &str, node: usize) {
+        let must_leave = DECISIONS.contains(&name) || matches!(name, UNHEARD | SERVICE_FAILS);
+        // Only a disk remembers the holder.
+        let must_return = |vip| {
+            name == COLD_START
+                && self.setup.units
+                && self.setup.full_disks == 0
+                && self.setup.vips.get(vip) == Some(&None)
+        };
+        let wrong = self.check.tracks.iter().enumerate().find_map(|(vip, track)| {
+            if must_leave && track.event.is_some() && track.answering == [node] {
+                return Some(format!("node{} still has address {vip} after: {name}", node + 1));
+            }
+            (must_return(vip) && track.moved.is_some())
+                .then(|| format!("address {vip} hasn't returned to the node on which its unit ran"))
+        });
+        wrong.into_iter().for_each(|why| self.check.fail(why));
+    }
+
     /// Returns how long this event may make an address unreachable.
     fn bound(&self, name: &str, node: usize) -> Time {
-        if let "planned move" | "daemon killed" | "stopped" | "cordoned" | CABLE_CUT = name {
+        if name == COLD_START {
+            return self.setup.recovery();
+        }
+        if let "planned move" | "daemon killed" | "stopped" | "cordoned" | CABLE_CUT
+        | SERVICE_FAILS = name
+        {
             return self.setup.lease() + 100 * MS; // the keeper proves that the address is gone
         }
         if name == UNHEARD {
@@ -390,7 +450,7 @@ impl World {
         let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
         let fenced =
             status.is_some_and(|status| status.addresses.iter().all(|address| address.fenced));
-        self.setup.promise(fenced) + self.setup.lease() + 200 * MS
+        self.setup.session(fenced) + self.setup.lease() + 200 * MS
     }
 
     fn begin_faults(&mut self) {
@@ -398,8 +458,11 @@ impl World {
         self.hosts.iter_mut().for_each(|host| host.kernel.is_reliable = false);
         self.phase = Phase::Faults;
         let lease = self.setup.lease();
-        let paces =
-            if self.setup.focus.is_empty() { (150 * MS, 3 * SEC) } else { (lease * 2, lease * 4) };
+        let paces = if self.setup.plan == Plan::Usual {
+            (150 * MS, 3 * SEC)
+        } else {
+            (lease * 2, lease * 4)
+        };
         self.faults.pause = self.faults.rng.spread(paces.0, paces.1);
         let length = self.faults.rng.within(5 * SEC, 40 * SEC);
         self.hub.note(usize::MAX, "faults begin", length / MS, 0);
@@ -410,12 +473,11 @@ impl World {
     /// Repairs everything, except that sometimes a minority stays broken.
     fn calm(&mut self) {
         self.repair_all();
-        // Broken rules are found sooner if it isn't.
-        let is_reliable = self.setup.injected_fault.is_none();
-        self.hosts.iter_mut().for_each(|host| host.kernel.is_reliable = is_reliable);
+        self.hosts.iter_mut().for_each(|host| host.kernel.is_reliable = true);
         self.check.calm();
         self.hub.note(usize::MAX, "calm begins", 0, 0);
-        if self.faults.rng.chance(0.3) {
+        // Without the writers, a cordon couldn't be lifted.
+        if (self.setup.full_disks == 0 || !self.can_decide()) && self.faults.rng.chance(0.3) {
             self.break_some();
         }
         self.phase = Phase::Settles { since: self.hub.now(), well: None };

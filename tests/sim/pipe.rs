@@ -1,71 +1,36 @@
 //! The connection between daemon and keeper: a socket of limited size, and shared memory with the
-//! deadlines of current holds. What the daemon concludes when the keeper is silent is the product's
-//! own code ([`KeeperView`]).
+//! deadline. What the daemon concludes when the keeper is silent is the product's own code
+//! ([`KeeperView`]).
 
 use super::env::EffectSender;
 use super::hub::Effect;
-use kube_vip_holds::{Hold, HoldId};
-use kube_vip_keeper::keeper_view::{KeeperView, OrderDelivery};
-use kube_vip_keeper::{FromKeeper, KeeperClient, KeeperOrder, ToKeeper};
-use kube_vip_sys::clock::Instant;
-use kube_vip_sys::runtime::{self, Notify};
+use super::setup::vip_of;
+use kube_vip_holds::Deadline;
+use kube_vip_keeper::keeper_view::KeeperView;
+use kube_vip_keeper::shared_deadlines::SharedDeadlines;
+use kube_vip_keeper::{FromKeeper, HoldSource, KeeperClient, KeeperOrder, ToKeeper};
+use kube_vip_sys::runtime::{self, Notify, now};
 use smol::future::FutureExt;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Arc;
 
 /// Number of reports that fit into the socket.
 const SOCKET_CAPACITY: usize = 250;
-/// How often to check for an address that only its lifetime can remove.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The deadlines of current holds, written by the daemon and read by the keeper whenever it runs.
-#[derive(Default)]
-pub struct Renewals(RefCell<BTreeMap<IpAddr, Renewal>>);
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Renewal {
-    latest: Option<Hold>,
-    /// The deadline that the keeper last read.
-    known: Instant,
-}
-
-impl Renewals {
-    fn write(&self, address: IpAddr, latest: Option<Hold>) -> Instant {
-        let mut all = self.0.borrow_mut();
-        let slot = all.entry(address).or_default();
-        slot.latest = latest;
-        slot.known
-    }
-
-    fn known(&self, address: IpAddr) -> Instant {
-        self.0.borrow().get(&address).map_or(Instant::default(), |slot| slot.known)
-    }
-
-    /// Called by the keeper.
-    pub fn look(&self, address: IpAddr, id: HoldId, take: impl FnOnce(Hold) -> Option<Instant>) {
-        let mut all = self.0.borrow_mut();
-        let slot = all.entry(address).or_default();
-        if let Some(known) = slot.latest.filter(|latest| latest.id == id).and_then(take) {
-            slot.known = known;
-        }
-    }
-}
+/// Why a daemon ends after its keeper.
+pub const KEEPER_ENDED: &str = "the keeper process has ended";
 
 /// The daemon's end of the connection.
 pub struct KeeperConnection {
     effect_sender: EffectSender,
-    addresses: Vec<IpAddr>,
-    pub renewals: Rc<Renewals>,
-    lines: RefCell<BTreeMap<IpAddr, KeeperView>>,
+    view: RefCell<KeeperView>,
     reports: RefCell<VecDeque<FromKeeper>>,
+    /// Reports about holds that the kernel has ended without the keeper.
+    kernel_removals: RefCell<VecDeque<FromKeeper>>,
     closed: Cell<bool>,
-    /// The daemon has noticed that it is closed.
-    ended: Cell<bool>,
     wake: Notify,
     /// The addresses present in this host's kernel.
     present: Rc<RefCell<Vec<bool>>>,
@@ -74,22 +39,12 @@ pub struct KeeperConnection {
 impl KeeperConnection {
     pub fn new(
         effect_sender: EffectSender,
-        addresses: Vec<IpAddr>,
+        words: Arc<SharedDeadlines>,
         present: Rc<RefCell<Vec<bool>>>,
     ) -> Rc<Self> {
-        let (renewals, lines, reports) = Default::default();
-        let (closed, ended, wake) = Default::default();
-        Rc::new(Self {
-            effect_sender,
-            addresses,
-            renewals,
-            lines,
-            reports,
-            closed,
-            ended,
-            wake,
-            present,
-        })
+        let (reports, kernel_removals, closed, wake) = Default::default();
+        let view = RefCell::new(KeeperView::new(words));
+        Rc::new(Self { effect_sender, view, reports, kernel_removals, closed, wake, present })
     }
 
     /// Adds a report from the keeper. Returns false if the socket is full.
@@ -112,95 +67,67 @@ impl KeeperConnection {
         self.wake.notify();
     }
 
-    fn line<T>(&self, address: IpAddr, act: impl FnOnce(&mut KeeperView) -> T) -> T {
-        act(self.lines.borrow_mut().entry(address).or_insert_with(|| KeeperView::new(address)))
-    }
-
-    /// Withdraws renewals that the keeper hasn't read, so that it never will.
-    fn give_up(&self, address: IpAddr) {
-        let known = self.renewals.write(address, None);
-        self.line(address, |line| line.give_up(known));
-        self.wake.notify();
-    }
-
-    /// Returns a report for an address that the kernel removed without the keeper.
-    fn overtaken(&self, now: Instant) -> Option<FromKeeper> {
-        let is_there = |address| {
-            self.addresses
-                .iter()
-                .zip(&*self.present.borrow())
-                .any(|(a, there)| *a == address && *there)
-        };
-        self.lines.borrow_mut().iter_mut().find_map(|(address, line)| {
-            let report = line.take_kernel_removal(now, || is_there(*address))?;
-            Some(FromKeeper::Address(*address, report))
-        })
+    /// Reports from the keeper come first, because it may have been the daemon that was frozen.
+    fn take_report(&self) -> Option<FromKeeper> {
+        let (mut view, mut removals) = (self.view.borrow_mut(), self.kernel_removals.borrow_mut());
+        if let Some(report) = removals.pop_front() {
+            return Some(report);
+        }
+        while let Some(message) = self.reports.borrow_mut().pop_front() {
+            match message {
+                FromKeeper::Address(address, it) if !view.handle_report(address, it, now()) => {}
+                _ => return Some(message),
+            }
+        }
+        if self.closed.get() && !view.has_keeper_ended() {
+            view.on_keeper_ended();
+        }
+        if view.next_check().is_some_and(|due| due <= now()) {
+            let ended = view.take_kernel_removals(now(), |it| self.present.borrow()[vip_of(it)]);
+            removals.extend(ended.into_iter().map(|(at, report)| FromKeeper::Address(at, report)));
+        }
+        removals.pop_front()
     }
 
     async fn next_report(&self) -> io::Result<FromKeeper> {
-        let mut soonest = Instant::default();
         loop {
-            // Reports from the keeper come first, because it may have been the daemon that was
-            // frozen.
-            let next = self.reports.borrow_mut().pop_front();
-            if let Some(report) = next {
-                if let FromKeeper::Address(address, report) = &report {
-                    self.line(*address, |line| line.handle_report(report));
-                }
+            if let Some(report) = self.take_report() {
                 return Ok(report);
             }
-            if self.closed.get() && !self.ended.replace(true) {
-                let known: Vec<IpAddr> = self.lines.borrow().keys().copied().collect();
-                known.into_iter().for_each(|address| self.give_up(address));
-            }
-            let (now, due) = (
-                runtime::now(),
-                self.lines.borrow().values().filter_map(KeeperView::removal_due).min(),
-            );
-            match due.map(|due| due.max(soonest)) {
-                None if self.ended.get() => return Err(io::ErrorKind::UnexpectedEof.into()),
+            let due = self.view.borrow().next_check();
+            match due {
+                None if self.closed.get() => return Err(io::Error::other(KEEPER_ENDED)),
                 None => self.wake.wait().await,
-                Some(due) if now < due => runtime::sleep_until(due).or(self.wake.wait()).await,
-                Some(_) => match self.overtaken(now) {
-                    Some(report) => return Ok(report),
-                    None => soonest = now + POLL_INTERVAL,
-                },
+                Some(due) => runtime::sleep_until(due).or(self.wake.wait()).await,
             }
         }
     }
 }
 
 impl KeeperClient for KeeperConnection {
-    fn send(&self, order: ToKeeper) -> io::Result<()> {
-        let now = runtime::now();
-        let mut renewal = false;
-        match order {
-            ToKeeper::Address(address, KeeperOrder::Hold(hold)) => {
-                let known = self.renewals.known(address);
-                // Few addresses: the keeper never needs long for the others.
-                let step = self
-                    .line(address, |line| line.order_hold(hold, known, Instant::default(), now));
-                match step {
-                    OrderDelivery::Message | OrderDelivery::Renewal => {
-                        self.renewals.write(address, Some(hold));
-                    }
-                    OrderDelivery::GiveUp => self.give_up(address),
-                    OrderDelivery::Nothing => {}
-                }
-                if matches!(step, OrderDelivery::GiveUp | OrderDelivery::Nothing) {
-                    return Ok(());
-                }
-                renewal = step == OrderDelivery::Renewal;
+    fn send(&self, message: ToKeeper) -> io::Result<()> {
+        let mut view = self.view.borrow_mut();
+        match message {
+            ToKeeper::Address(address, KeeperOrder::Hold { hold, source }) => {
+                view.order_hold(address, hold, source, now());
             }
-            ToKeeper::Address(address, KeeperOrder::Release { hold }) => {
-                let known = self.renewals.write(address, None);
-                self.line(address, |line| line.release_hold(hold, known, now));
-                self.wake.notify();
+            ToKeeper::Address(address, KeeperOrder::Release { .. })
+                if !view.order_release(address, now()) =>
+            {
+                return Ok(());
             }
             _ => {}
         }
-        self.effect_sender.effect(Effect::Order { order, renewal });
+        self.wake.notify();
+        self.effect_sender.effect(Effect::Order(message));
         if self.closed.get() { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
+    }
+
+    fn set_deadline(&self, source: HoldSource, deadline: Deadline) {
+        if self.view.borrow_mut().set_deadline(source, deadline, now()) {
+            self.wake.notify();
+        }
+        self.effect_sender.effect(Effect::Deadline(deadline.until));
     }
 
     fn receive(&self) -> Pin<Box<dyn Future<Output = io::Result<FromKeeper>> + '_>> {

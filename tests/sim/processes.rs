@@ -2,30 +2,26 @@
 //! starts them.
 
 use super::clock::{SEC, Time};
-use super::daemon::{self, Daemon};
+use super::daemon::Daemon;
 use super::env::SimEnv;
 use super::hub::{Effect, QUIET, SimEvent};
-use super::keeper::{self, Keeper, KeeperRequest};
-use super::kernel::{Event, KernelReply, KernelRequest};
+use super::keeper::{Keeper, KeeperRequest};
+use super::kernel::{Event, KernelRequest};
 use super::net::{Content, Packet};
-use super::pipe::KeeperConnection;
-use super::setup::InjectedFault;
+use super::pipe::{KEEPER_ENDED, KeeperConnection};
+use super::setup::vip_of;
 use super::world::{World, latency};
-use kube_vip_holds::HoldId;
-use kube_vip_holds::release_proof::ReleaseKey;
-use kube_vip_keeper::LanHello;
+use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::decisions::KeeperInput;
 use kube_vip_keeper::route_messages::AddressChange;
-use kube_vip_keeper::{FromKeeper, KeeperOrder, KeeperReport, ToKeeper};
+use kube_vip_keeper::shared_deadlines::SharedDeadlines;
+use kube_vip_keeper::{FromKeeper, KeeperReport, LanHello};
 use kube_vip_sys::runtime;
-use std::net::IpAddr;
 use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Arc;
 
 /// A daemon that polls its tasks more often than this without time passing is in an endless loop.
 const MAX_POLLS: u32 = 200_000;
-/// Injected fault: the keeper has practically no deadline.
-const FOR_EVER: Duration = Duration::from_secs(3600);
 
 impl World {
     /// Plans a start of the unit by systemd.
@@ -50,78 +46,52 @@ impl World {
 
     /// The keeper has removed leftover addresses and starts its daemon.
     fn fork(&mut self, node: usize, run: u64) {
-        let bytes: Vec<u8> = (0..4).flat_map(|_| self.hub.rng().next().to_le_bytes()).collect();
-        let (now, addresses, injected_fault) =
-            (self.hub.now(), self.setup.addresses(), self.setup.injected_fault);
         let host = &mut self.hosts[node];
         host.starting = None;
-        host.key = ReleaseKey::from_bytes(bytes.try_into().unwrap_or([0; 32]));
+        host.secret = ExitSecret(std::array::from_fn(|_| self.hub.rng().next() as u8));
         let env = SimEnv::new(&self.hub, node, run, host.clock);
-        let pipe = KeeperConnection::new(
-            env.effect_sender(),
-            addresses.clone(),
-            host.kernel.present.clone(),
-        );
-        let forgets = injected_fault == Some(InjectedFault::NoDeadline);
-        let start = keeper::Start {
-            run,
-            addresses: &addresses,
-            hold: if forgets { FOR_EVER } else { self.setup.hold() },
-            clock: host.clock,
-            now,
-            links: host.kernel.links(),
-            has_fence: host.kernel.has_fence,
-        };
-        let mut keeper = Keeper::new(&start, pipe.renewals.clone());
-        keeper.forgets_deadlines = forgets;
-        keeper.in_use = self.setup.in_use;
-        host.keeper = Some(keeper);
-        let start = daemon::Start {
-            config: host.config(&self.setup),
-            key: host.key.clone(),
-            memory: host.memory(),
-        };
-        host.daemon = Some(Daemon::start(env, start, pipe));
+        let words = Arc::new(SharedDeadlines::new().expect("a page of memory"));
+        let pipe =
+            KeeperConnection::new(env.effect_sender(), words.clone(), host.kernel.present.clone());
+        host.keeper = Some(Keeper::new(host, &self.setup, words, self.hub.now()));
+        host.daemon = Some(Daemon::start(env, host.config(&self.setup), host.secret.run(), pipe));
         self.hub.note(node, "unit starts", run, 0);
         self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
         self.hub.after(latency(&self.hub), SimEvent::Daemon { node, run });
     }
 
     pub fn wake_keeper(&mut self, node: usize, run: u64) {
-        let host = &mut self.hosts[node];
-        host.keeper_wake = Time::MAX;
-        if host.keeper.as_ref().is_some_and(|k| k.run == run) {
+        if let Some(keeper) = self.hosts[node].keeper.as_mut().filter(|k| k.run == run) {
+            if keeper.wake_at <= self.hub.now() {
+                keeper.wake_at = Time::MAX;
+            }
             self.run_keeper(node);
         }
     }
 
     /// Runs the keeper until it waits.
-    pub fn run_keeper(&mut self, node: usize) {
+    fn run_keeper(&mut self, node: usize) {
         loop {
-            let now = self.hub.now();
             let host = &mut self.hosts[node];
-            let Some(keeper) = host.keeper.as_mut().filter(|k| k.runs()) else { return };
-            match keeper.step(now, host.kernel.links()) {
-                KeeperRequest::Kernel(ask) => return host.kernel.ask(ask, keeper.run),
-                KeeperRequest::Transaction(ask) => host.kernel.ask(ask, keeper.run),
+            let Some(keeper) = host.keeper.as_mut().filter(|k| !k.paused && !k.dying) else {
+                return;
+            };
+            match keeper.step(self.hub.now(), &mut host.kernel) {
                 KeeperRequest::Report(report) => self.report(node, report),
-                KeeperRequest::Notice(address, hold) => {
-                    self.send_release_proof(node, address, hold)
-                }
+                KeeperRequest::ExitNotice => self.send_exit_notice(node),
                 KeeperRequest::Hello(lan, hello) => self.say_hello(node, lan, hello),
                 KeeperRequest::Kill => self.kill_daemon(node),
                 KeeperRequest::Exit { gone } => {
                     self.hub.note(node, "keeper exits", u64::from(gone), 0);
                     if gone {
-                        self.hosts[node].kernel.ask(KernelRequest::Fence(Vec::new(), Some(0)), 0);
+                        host.kernel.delete_tables();
                     }
                     return self.end_keeper(node);
                 }
                 KeeperRequest::Wake(at) => {
-                    let run = keeper.run;
-                    if at < host.keeper_wake && at < Time::MAX {
-                        host.keeper_wake = at;
-                        self.hub.at(at, SimEvent::Keeper { node, run });
+                    if at < keeper.wake_at {
+                        keeper.wake_at = at;
+                        self.hub.at(at, SimEvent::Keeper { node, run: keeper.run });
                     }
                     return;
                 }
@@ -130,21 +100,20 @@ impl World {
     }
 
     fn report(&mut self, node: usize, report: FromKeeper) {
-        let now = self.hub.now();
         let host = &mut self.hosts[node];
         let Some(keeper) = host.keeper.as_mut() else { return };
-        let Some(daemon) = host.daemon.as_ref() else { return keeper.daemon_closed(now) };
+        let Some(daemon) = host.daemon.as_ref() else {
+            return keeper.signals.push_back(KeeperInput::DaemonClosed);
+        };
         if !daemon.inside.pipe.put(report) {
-            return keeper.blocked(true, now);
+            keeper.is_blocked = true;
+            return keeper.signals.push_back(KeeperInput::SocketFull(true));
         }
-        keeper.reported(&report, now);
-        let run = daemon.run;
+        keeper.reported(self.hub.now());
         let (what, number) = name(&report);
-        let vip =
-            if let FromKeeper::Address(address, _) = report { self.vip(address) } else { None }
-                .unwrap_or_default();
+        let vip = if let FromKeeper::Address(address, _) = report { vip_of(address) } else { 0 };
         self.hub.note(node, what, vip as u64, number);
-        self.hub.after(latency(&self.hub), SimEvent::Daemon { node, run });
+        self.hub.after(latency(&self.hub), SimEvent::Daemon { node, run: daemon.run });
     }
 
     /// Broadcasts a hello on an interface, if that is up.
@@ -157,72 +126,47 @@ impl World {
         }
     }
 
-    fn vip(&self, address: IpAddr) -> Option<usize> {
-        self.setup.addresses().iter().position(|a| *a == address)
+    fn send_exit_notice(&mut self, node: usize) {
+        self.hub.note(node, "keeper sends the exit notice", 0, 0);
+        self.count("exit notices");
+        let secret = self.hosts[node].secret.clone();
+        self.send_notice(node, &secret);
+        self.faults.notices.push((node, secret));
     }
 
-    /// Sends the proof that this hold has ended to all peers.
-    fn send_release_proof(&mut self, node: usize, address: IpAddr, hold: HoldId) {
-        self.hub.note(node, "keeper proves the release", hold.number, 0);
-        self.count("proofs of release");
-        let key = self.hosts[node].key.clone();
-        let bytes = self.send_proof(node, address, hold, &key);
-        self.faults.proofs.push_back((node, bytes));
-        if self.faults.proofs.len() > 8 {
-            self.faults.proofs.pop_front();
-        }
-    }
-
-    /// Sends the secret of this hold under this key to all peers of the node.
-    pub fn send_proof(
-        &mut self,
-        node: usize,
-        address: IpAddr,
-        hold: HoldId,
-        key: &ReleaseKey,
-    ) -> Rc<[u8]> {
-        let bytes: Rc<[u8]> = key.prove_release(address, hold).encode().to_vec().into();
-        self.send_datagrams(node, &bytes);
-        bytes
-    }
-
-    pub fn send_datagrams(&mut self, node: usize, bytes: &Rc<[u8]>) {
+    /// Sends the secret to all peers of the node.
+    pub fn send_notice(&mut self, node: usize, secret: &ExitSecret) {
         for to in (0..self.hosts.len()).filter(|to| *to != node) {
-            self.net.send(Packet {
-                from: node,
-                to,
-                line: 0,
-                runs: (0, 0),
-                content: Content::Notice { bytes: bytes.clone() },
-            });
+            self.net.send(Packet::datagram(node, to, &secret.notice()));
         }
     }
 
     /// Completes a kernel operation. The waiting process gets the reply if it is still alive.
     pub fn kernel_done(&mut self, node: usize, boot: u64, op: u64) {
         let host = &mut self.hosts[node];
-        if host.boot != boot {
+        if host.boot != boot || !host.powered {
             return;
         }
-        let Some((operation, reply, event)) = host.kernel.done(op) else { return };
-        self.check.dirty = true;
+        let Some((operation, errno, event)) = host.kernel.done(op) else { return };
         let (what, vip) = ask_name(&operation.ask);
         self.hub.note(node, what, vip, op);
         if let Some(event) = event {
             self.kernel_event(node, event);
         }
-        if reply == KernelReply::Swept {
+        if operation.ask == KernelRequest::Sweep {
             if self.hosts[node].starting == Some(operation.keeper) {
                 self.fork(node, operation.keeper);
             }
             return;
         }
         match self.hosts[node].keeper.as_mut().filter(|k| k.run == operation.keeper) {
-            Some(keeper) if keeper.dying && !matches!(reply, KernelReply::Fenced { .. }) => {
+            Some(keeper)
+                if keeper.dying && !matches!(operation.ask, KernelRequest::Fence { .. }) =>
+            {
                 self.end_keeper(node)
             }
             Some(keeper) => {
-                keeper.answered(reply);
+                keeper.answered(&operation.ask, errno);
                 self.run_keeper(node);
             }
             None => {}
@@ -231,9 +175,8 @@ impl World {
 
     /// Delivers a kernel event to the keeper.
     pub fn kernel_event(&mut self, node: usize, event: Event) {
-        self.check.dirty = true;
         let Some(keeper) = self.hosts[node].keeper.as_mut() else { return };
-        keeper.event(event);
+        keeper.events.push_back(event);
         let run = keeper.run;
         self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
     }
@@ -265,15 +208,14 @@ impl World {
         drop(env);
         daemon.pause_after = daemon.pause_after.map(|left| left.saturating_sub(polls));
         self.hub.note(node, "daemon", QUIET, u64::from(polls));
-        if self.setup.injected_fault == Some(InjectedFault::LateMemory) {
-            self.hosts[node].note_memory();
-        }
         self.effects();
-        let (now, host) = (self.hub.now(), &mut self.hosts[node]);
+        let host = &mut self.hosts[node];
         if let (Some(keeper), Some(daemon)) = (host.keeper.as_mut(), host.daemon.as_ref())
             && daemon.inside.pipe.has_room()
+            && std::mem::take(&mut keeper.is_blocked)
         {
-            keeper.blocked(false, now);
+            keeper.signals.push_back(KeeperInput::SocketFull(false));
+            self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run: keeper.run });
         }
     }
 
@@ -289,7 +231,14 @@ impl World {
 
     fn effect(&mut self, node: usize, run: u64, effect: Effect) {
         match effect {
-            Effect::Order { order, renewal } => self.order(node, order, renewal),
+            Effect::Order(order) => {
+                let Some(keeper) = self.hosts[node].keeper.as_mut() else { return };
+                keeper.orders.push_back(order);
+                self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
+            }
+            Effect::Deadline(until) => {
+                self.hosts[node].ordered_until = self.hosts[node].clock.when(until)
+            }
             Effect::Send(packet) => self.net.send(packet),
             Effect::Disk { job, done } => {
                 let mut rng = self.hub.rng();
@@ -308,35 +257,12 @@ impl World {
                     run,
                     0,
                 );
-                let disk_is_well = !self.hosts[node].disk.refused;
-                if let Err(why) = ended.as_ref().map_err(String::as_str)
-                    && !why.starts_with("the keeper process has ended")
-                    && disk_is_well
-                {
+                if let Some(why) = ended.err().filter(|why| why != KEEPER_ENDED) {
                     self.check.fail(format!("node{}: its daemon ended: {why}", node + 1));
                 }
                 self.kill_daemon(node);
             }
         }
-    }
-
-    fn order(&mut self, node: usize, order: ToKeeper, renewal: bool) {
-        if let ToKeeper::Address(address, order) = &order
-            && let Some(vip) = self.vip(*address)
-        {
-            self.check.ordered(node, vip, order, &self.hosts);
-        }
-        if let (
-            Some(InjectedFault::EarlyProof),
-            ToKeeper::Address(address, KeeperOrder::Release { hold }),
-        ) = (self.setup.injected_fault, order)
-        {
-            self.send_release_proof(node, address, hold);
-        }
-        let Some(keeper) = self.hosts[node].keeper.as_mut().filter(|_| !renewal) else { return };
-        keeper.order(order);
-        let run = keeper.run;
-        self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
     }
 
     pub fn disk_done(&mut self, node: usize, run: u64, job: u64) {
@@ -356,16 +282,12 @@ impl World {
         };
         self.drop_daemon(node);
         packets.into_iter().for_each(|packet| self.net.send(packet));
-        if self.setup.injected_fault == Some(InjectedFault::LateMemory) {
-            self.hosts[node].forget_newest();
-        }
         let mut rng = self.hub.rng();
         self.hosts[node].disk.killed(&mut rng);
         drop(rng);
         match self.hosts[node].keeper.as_mut() {
             Some(keeper) => {
-                keeper.signal(KeeperInput::DaemonClosed);
-                keeper.signal(KeeperInput::DaemonEnded);
+                keeper.signals.extend([KeeperInput::DaemonClosed, KeeperInput::DaemonEnded]);
                 let run = keeper.run;
                 self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
             }
@@ -377,7 +299,7 @@ impl World {
     /// after that call.
     pub fn kill_keeper(&mut self, node: usize) {
         match &mut self.hosts[node].keeper {
-            Some(keeper) if keeper.in_call => keeper.dying = true,
+            Some(keeper) if keeper.is_in_call() => keeper.dying = true,
             Some(_) => self.end_keeper(node),
             None => {}
         }
@@ -391,7 +313,7 @@ impl World {
     /// The keeper's process has ended, on purpose or not.
     fn end_keeper(&mut self, node: usize) {
         let host = &mut self.hosts[node];
-        host.left = (0..host.left.len()).map(|vip| host.until(vip)).collect();
+        host.followed_until = host.until();
         host.keeper = None;
         match &host.daemon {
             Some(daemon) => {
@@ -441,7 +363,7 @@ impl World {
         *self.counts.entry("files torn by power cuts").or_default() += torn;
         let host = &mut self.hosts[node];
         (host.powered, host.starting) = (false, None);
-        self.check.dirty = true;
+        host.kernel.remove_all();
     }
 
     pub fn power_on(&mut self, node: usize) {
@@ -459,8 +381,12 @@ impl World {
         }
         if let Content::Hello(lan, hello) = packet.content {
             let host = &self.hosts[node];
-            if host.kernel.is_up(lan) && host.keeper.as_ref().is_some_and(Keeper::runs) {
-                self.report(node, FromKeeper::Hello { lan, hello });
+            let is_awake = host.keeper.as_ref().is_some_and(|keeper| !keeper.paused);
+            if let Some(daemon) =
+                host.daemon.as_ref().filter(|_| host.kernel.is_up(lan) && is_awake)
+            {
+                daemon.inside.pipe.put(FromKeeper::Hello { lan, hello });
+                self.run_daemon(node);
             }
             return;
         }
@@ -474,10 +400,10 @@ impl World {
             content,
         };
         let known = match (&packet.content, daemon) {
-            (Content::Notice { bytes }, daemon) => {
+            (Content::Datagram { bytes }, daemon) => {
                 daemon
                     .into_iter()
-                    .for_each(|daemon| daemon.inside.sockets.notice(bytes.clone(), packet.from));
+                    .for_each(|daemon| daemon.inside.sockets.datagram(bytes.clone(), packet.from));
                 true
             }
             (Content::Syn, Some(_)) => return self.net.send(answer(Content::SynAck)),
@@ -504,7 +430,7 @@ fn kind(content: &Content) -> &'static str {
         Content::Data { .. } => "frames",
         Content::Fin => "closed",
         Content::Reset => "reset",
-        Content::Notice { .. } => "notice",
+        Content::Datagram { .. } => "datagram",
         Content::Hello(..) => "hello",
     }
 }
@@ -517,7 +443,7 @@ fn ask_name(ask: &KernelRequest) -> (&'static str, u64) {
         KernelRequest::Change(_, AddressChange::Renew, _) => ("kernel renews", QUIET),
         KernelRequest::Dump => ("kernel dumps", QUIET),
         KernelRequest::Sweep => ("kernel sweeps", 0),
-        KernelRequest::Fence(..) | KernelRequest::RenewFence(_) => ("fence written", QUIET),
+        KernelRequest::Fence { timer, .. } => ("fence written", timer.unwrap_or_default()),
     }
 }
 
@@ -534,9 +460,9 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         }
     };
     match report {
-        KeeperReport::Held { hold, .. } => ("keeper holds", hold.number),
-        KeeperReport::Removed { hold, .. } => ("keeper saw it gone", hold.number),
-        KeeperReport::Refused { hold, .. } => ("keeper refuses", hold.number),
+        KeeperReport::Held { hold, .. } => ("keeper holds", hold.0),
+        KeeperReport::Removed { hold, .. } => ("keeper saw it gone", hold.0),
+        KeeperReport::Refused { hold, .. } => ("keeper refuses", hold.0),
         KeeperReport::Restored { .. } => ("keeper restored it", 0),
         KeeperReport::Link { up, .. } => ("keeper saw the link", u64::from(*up)),
         KeeperReport::Lan { .. } => ("keeper saw the network", 0),

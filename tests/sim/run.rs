@@ -129,7 +129,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, setup: Setup, outcome: Outcome) {
+    pub fn add(&mut self, setup: Setup, outcome: Outcome) {
         self.worlds += 1;
         self.simulated += outcome.simulated;
         self.events += outcome.events;

@@ -1,10 +1,8 @@
-//! The properties of a world: size, timing, clocks and kernels. All follow from its seed.
+//! The properties of a world: size, timing, clocks, kernels and disks. All follow from its seed.
 
 use super::clock::{MS, SEC, Time};
-use super::faults;
 use super::rng::Rng;
-use kube_vip_holds::faults::HoldFault;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 /// What happens in a world.
@@ -12,10 +10,14 @@ use std::time::Duration;
 pub enum Plan {
     /// Faults, quiet times and single events in turn.
     Usual,
+    /// Only these faults, and quiet times.
+    Faults(&'static [&'static str]),
+    /// Only these single events, in turn.
+    Events(&'static [&'static str]),
     /// Nothing ever goes wrong.
     Peace,
-    /// Only single events, of one kind or (`None`) of all kinds.
-    Events(Option<&'static str>),
+    /// A holder is switched off for good. Then the network loses this many of 100 packets.
+    Loss(u8),
 }
 
 /// The properties of one world.
@@ -23,8 +25,10 @@ pub enum Plan {
 pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
-    /// The node that each address prefers. The others follow in order.
+    /// For each address of the configuration, the node that it prefers. The others follow in order.
     pub vips: Vec<Option<usize>>,
+    /// Number of addresses of Kubernetes Services. They come after the others.
+    pub services: usize,
     /// The first two addresses are a group: they are always on the same node.
     pub grouped: bool,
     /// Simulated duration.
@@ -33,130 +37,33 @@ pub struct Setup {
     pub lease_ms: u64,
     /// The nodes that have nf_tables.
     pub fenced: Vec<bool>,
+    /// The disks of this many nodes become full when the cluster has formed, and stay so.
+    pub full_disks: usize,
     /// Maximum error of the clocks, in ppm.
     pub skew: u64,
     /// A machine outside of the cluster uses all these addresses, so no node may ever answer for
     /// them.
     pub in_use: bool,
-    /// Each address has a systemd unit, which runs only where the address is.
+    /// Each address of the configuration has a systemd unit, which runs only where the address is.
     pub units: bool,
     pub plan: Plan,
-    /// If not empty, most faults are of these kinds.
-    pub focus: &'static [&'static str],
-    /// The rule that is broken on purpose.
-    pub injected_fault: Option<InjectedFault>,
-    /// The rule for which this world was made, broken or not.
-    pub like: Option<InjectedFault>,
 }
 
-/// A rule that can be broken on purpose, to verify that the checks notice it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InjectedFault {
-    /// Promises are written to the file in `/run` only after the acknowledgements have been sent.
-    LateMemory,
-    /// The proof that a hold has ended is sent before the address is gone.
-    EarlyProof,
-    /// The keeper has no deadline.
-    NoDeadline,
-    /// Data is reported as synced but isn't on the disk.
-    NoSync,
-    /// The duration of a hold counts from when the acknowledgement arrived, not from when the
-    /// heartbeat was sent.
-    CountedLate,
-    /// A node that has lost its memory makes promises immediately.
-    NoQuietStart,
-    /// A node adds a new address without checking whether another machine uses it.
-    Unasked,
-    /// A holder keeps its addresses although no other node hears it in their network.
-    Unheard,
-    /// The kernel keeps an address without a fence for as long as one with a fence.
-    LongLifetime,
-    /// The common deadline of the fence is renewed although a hold ends earlier.
-    LateFence,
-    /// Nothing keeps the addresses of a group together.
-    SplitGroup,
-    /// An address leaves before its systemd unit has stopped.
-    LateUnit,
+/// The fourth address is an IPv6 one.
+const IPV6_VIP: usize = 3;
+const FIRST_ADDRESS: u32 = Ipv4Addr::new(10, 0, 0, 100).to_bits();
+
+pub fn address_of(vip: usize) -> IpAddr {
+    match vip {
+        IPV6_VIP => Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0x100).into(),
+        _ => Ipv4Addr::from_bits(FIRST_ADDRESS + vip as u32).into(),
+    }
 }
 
-impl InjectedFault {
-    pub const ALL: [Self; 12] = [
-        Self::LateMemory,
-        Self::EarlyProof,
-        Self::NoDeadline,
-        Self::NoSync,
-        Self::CountedLate,
-        Self::NoQuietStart,
-        Self::Unasked,
-        Self::Unheard,
-        Self::LongLifetime,
-        Self::LateFence,
-        Self::SplitGroup,
-        Self::LateUnit,
-    ];
-
-    /// Returns one of the worlds in which the broken rule can be noticed.
-    pub fn world(self, number: u64) -> Setup {
-        // With exact fences, so that only this rule prevents two holders.
-        let sound =
-            Setup { fenced: vec![true; 3], vips: vec![None; 2], ..Setup::new(1 + number, 3) };
-        let usual = Setup { focus: self.focus(), ..sound };
-        let short = Setup {
-            heartbeat_ms: 50,
-            lease_ms: 250,
-            injected_fault: Some(self),
-            like: Some(self),
-            ..usual
-        };
-        match self {
-            // With a long lease, a reboot can fit into it.
-            Self::NoQuietStart => Setup { heartbeat_ms: 500, lease_ms: 3000, ..short },
-            Self::Unasked => Setup {
-                injected_fault: Some(self),
-                like: Some(self),
-                ..Setup::with_addresses_in_use(1 + number)
-            },
-            Self::Unheard => Setup { plan: Plan::Events(Some(faults::UNHEARD)), ..short },
-            Self::SplitGroup => Setup { plan: Plan::Events(None), grouped: true, ..short },
-            Self::LateUnit => Setup { units: true, ..short },
-            _ => short,
-        }
-    }
-
-    /// Returns the same world with the rule intact.
-    pub fn sound_world(self, number: u64) -> Setup {
-        Setup { injected_fault: None, ..self.world(number) }
-    }
-
-    /// Returns the faults that make the broken rule visible.
-    fn focus(self) -> &'static [&'static str] {
-        match self {
-            Self::LateMemory => &[faults::RESTARTS],
-            Self::EarlyProof | Self::LateUnit => &["planned move"],
-            Self::NoDeadline => &["node cut off", "daemon stopped"],
-            Self::NoSync => &["power cut"],
-            Self::CountedLate => &[faults::LATE],
-            Self::NoQuietStart => &[faults::REBOOTS],
-            Self::Unasked | Self::Unheard | Self::SplitGroup => &[],
-            Self::LongLifetime => &["fence lost", "both stopped"],
-            Self::LateFence => &["both stopped"],
-        }
-    }
-
-    /// Returns the fault if it is injected into the product. The others are in the simulated
-    /// environment.
-    pub fn inside(self) -> Option<HoldFault> {
-        match self {
-            Self::CountedLate => Some(HoldFault::CountFromReply),
-            Self::NoQuietStart => Some(HoldFault::NoQuietStart),
-            Self::Unasked => Some(HoldFault::NoConflictCheck),
-            Self::Unheard => Some(HoldFault::StayUnheard),
-            Self::LongLifetime => Some(HoldFault::LongUnfencedLifetime),
-            Self::LateFence => Some(HoldFault::FenceOutlastsHold),
-            Self::SplitGroup => Some(HoldFault::SplitGroups),
-            Self::LateUnit => Some(HoldFault::UnitOutlastsAddress),
-            _ => None,
-        }
+pub fn vip_of(address: IpAddr) -> usize {
+    match address {
+        IpAddr::V4(v4) => (v4.to_bits() - FIRST_ADDRESS) as usize,
+        IpAddr::V6(_) => IPV6_VIP,
     }
 }
 
@@ -187,30 +94,51 @@ impl Setup {
             seed,
             nodes,
             vips,
+            services: 0,
             grouped,
             length: 600 * SEC,
             heartbeat_ms,
             lease_ms,
             fenced,
             skew: *rng.pick(&[0, 1_000, 100_000, 100_000]),
+            full_disks: if rng.chance(0.25) { rng.within(1, nodes as u64) as usize } else { 0 },
             in_use: false,
-            units: false,
+            units: rng.chance(0.2),
             plan: Plan::Usual,
-            focus: &[],
-            injected_fault: None,
-            like: None,
         }
     }
 
-    /// Creates a world with the first seconds of a new cluster, whose addresses another machine
-    /// uses.
-    pub fn with_addresses_in_use(seed: u64) -> Self {
+    /// Creates a world with the default timing, fences, good disks, and two plain addresses.
+    pub fn plain(seed: u64, plan: Plan) -> Self {
         Self {
-            in_use: true,
-            plan: Plan::Peace,
-            length: 6 * SEC,
-            ..Self::new(seed, 2 + seed as usize % 2)
+            vips: vec![None; 2],
+            grouped: false,
+            length: 60 * SEC,
+            heartbeat_ms: 50,
+            lease_ms: 250,
+            fenced: vec![true; 3],
+            full_disks: 0,
+            units: false,
+            plan,
+            ..Self::new(seed, 3)
         }
+    }
+
+    /// Adds addresses of Services until there are this many in all. That needs fences, and at least
+    /// the default lease.
+    pub fn with_addresses(self, count: usize) -> Self {
+        Self {
+            services: count.saturating_sub(self.vips.len()),
+            fenced: vec![true; self.nodes],
+            heartbeat_ms: self.heartbeat_ms.max(50),
+            lease_ms: self.lease_ms.max(250),
+            ..self
+        }
+    }
+
+    /// Returns the number of all addresses.
+    pub fn addresses(&self) -> usize {
+        self.vips.len() + self.services
     }
 
     /// Returns true if the address belongs to the group.
@@ -218,26 +146,9 @@ impl Setup {
         self.grouped && vip < 2
     }
 
-    /// Returns the arguments that run this world again.
-    pub fn repeat_arguments(&self) -> String {
-        let made = match (self.injected_fault, self.like) {
-            (Some(rule), _) => format!("--plant {rule:?}"),
-            (None, Some(rule)) => format!("--like {rule:?}"),
-            (None, None) => format!("--nodes {}", self.nodes),
-        };
-        format!("scripts/simulate --replay {made} --seed {}", self.seed)
-    }
-
-    /// Returns the addresses. The fourth is an IPv6 one.
-    pub fn addresses(&self) -> Vec<IpAddr> {
-        let one = |n: usize| {
-            if n == 3 {
-                "fd00::100".parse().expect("an address")
-            } else {
-                IpAddr::from([10, 0, 0, 100 + n as u8])
-            }
-        };
-        (0..self.vips.len()).map(one).collect()
+    /// Returns how long a keeper may need to add or remove all addresses of Services.
+    pub fn services_time(&self) -> Time {
+        self.services as Time * MS / 2
     }
 
     pub fn lease(&self) -> Time {
@@ -245,23 +156,21 @@ impl Setup {
     }
 
     /// Returns the duration of a hold. Calculated independently of the product: 0.8 × lease − 10
-    /// ms, but at least a quarter of the lease.
+    /// ms.
     pub fn hold(&self) -> Duration {
-        Duration::from_millis((self.lease_ms * 4 / 5).saturating_sub(10).max(self.lease_ms / 4))
+        Duration::from_millis(self.lease_ms * 4 / 5 - 10)
     }
 
-    /// Returns how long a promise to a node with or without a fence lasts on the slowest clock.
+    /// Returns how long the session of a holder with or without a fence lasts on the slowest clock.
     /// Calculated independently of the product.
-    pub fn promise(&self, fenced: bool) -> Time {
-        let unfenced = (self.hold().as_nanos() as Time + 3500 * MS) * 5 / 4;
-        let promise = if fenced { self.lease() } else { unfenced.max(self.lease()) };
-        promise * 10 / 9
+    pub fn session(&self, fenced: bool) -> Time {
+        (self.lease() + if fenced { 0 } else { 3500 * MS * 5 / 4 }) * 10 / 9
     }
 
     /// Returns the time within which a connected majority without faults must have a holder for
-    /// each address: a quiet start, the end of earlier promises, restarts, back-offs, and a few
+    /// each address: a quiet start, the end of earlier sessions, restarts, back-offs, and a few
     /// leases.
     pub fn recovery(&self) -> Time {
-        2 * self.promise(false) + 8 * self.lease() + 10 * SEC
+        2 * self.session(false) + 8 * self.lease() + 10 * SEC + 2 * self.services_time()
     }
 }

@@ -29,8 +29,8 @@ pub struct Sockets {
     open: RefCell<BTreeMap<u64, Rc<Socket>>>,
     callers: RefCell<VecDeque<Rc<Socket>>>,
     called: Notify,
-    notices: RefCell<VecDeque<(Rc<[u8]>, IpAddr)>>,
-    noticed: Notify,
+    datagrams: RefCell<VecDeque<(Rc<[u8]>, IpAddr)>>,
+    has_datagrams: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,8 +80,8 @@ impl Sockets {
             open: RefCell::default(),
             callers: RefCell::default(),
             called: Notify::default(),
-            notices: RefCell::default(),
-            noticed: Notify::default(),
+            datagrams: RefCell::default(),
+            has_datagrams: Notify::default(),
         })
     }
 
@@ -114,9 +114,9 @@ impl Sockets {
         true
     }
 
-    pub fn notice(&self, bytes: Rc<[u8]>, from: usize) {
-        self.notices.borrow_mut().push_back((bytes, address(from)));
-        self.noticed.notify();
+    pub fn datagram(&self, bytes: Rc<[u8]>, from: usize) {
+        self.datagrams.borrow_mut().push_back((bytes, address(from)));
+        self.has_datagrams.notify();
     }
 
     /// The process has ended, so the kernel closes its connections. Returns the packets that this
@@ -188,15 +188,20 @@ impl PeerTransport for SimulatedPort {
         }
     }
 
+    fn send_datagram(&self, to: SocketAddr, datagram: &[u8]) {
+        let sender = &self.0.effect_sender;
+        sender.effect(Effect::Send(Packet::datagram(sender.node, node_at(to.ip()), datagram)));
+    }
+
     async fn receive_datagram(&self, into: &mut [u8]) -> io::Result<(usize, IpAddr)> {
         loop {
-            let next = self.0.notices.borrow_mut().pop_front();
+            let next = self.0.datagrams.borrow_mut().pop_front();
             if let Some((bytes, from)) = next {
                 let length = bytes.len().min(into.len());
                 into[..length].copy_from_slice(&bytes[..length]);
                 return Ok((length, from));
             }
-            self.0.noticed.wait().await;
+            self.0.has_datagrams.wait().await;
         }
     }
 }

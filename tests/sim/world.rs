@@ -11,11 +11,13 @@ use super::net::Net;
 use super::phases::Phase;
 use super::rng::Rng;
 use super::run;
-use super::setup::{InjectedFault, Setup};
-use kube_vip_holds::faults::inject_fault;
+use super::setup::Setup;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
+
+/// When each world begins, since 1970.
+const FIRST_DATE: Time = 1_800_000_000 * SEC;
 
 /// A simulated world.
 pub struct World {
@@ -58,8 +60,7 @@ pub struct Failure {
 
 impl World {
     pub fn new(setup: Setup, root: &Path) -> Self {
-        inject_fault(setup.injected_fault.and_then(InjectedFault::inside));
-        calls::watch(true, setup.injected_fault == Some(InjectedFault::NoSync));
+        calls::watch(true);
         let mut rng = Rng::new(setup.seed);
         let hub = Hub::new(rng.fork());
         let hosts: Vec<Host> = (0..setup.nodes).map(|n| Host::new(&hub, n, &setup, root)).collect();
@@ -85,11 +86,12 @@ impl World {
     /// Runs the world to its end or until a rule is broken.
     pub fn run(mut self) -> Outcome {
         while let Some(what) = self.hub.next(self.setup.length) {
+            calls::DATE.set(Some(FIRST_DATE + self.hub.now()));
             self.handle_event(what);
             if run::has_panicked() {
                 self.check.fail("a daemon would have ended by a panic".to_string());
             }
-            self.check.answers(self.hub.now(), &self.hosts);
+            self.check.answers(self.hub.now(), &mut self.hosts);
             self.check.units(self.hub.now(), &self.hosts);
             if self.check.violation.is_some() {
                 break;
@@ -113,7 +115,7 @@ impl World {
             failure,
         };
         (0..self.hosts.len()).for_each(|node| self.remove_processes(node));
-        calls::watch(false, false);
+        calls::watch(false);
         outcome
     }
 
@@ -145,13 +147,7 @@ impl World {
                     self.kernel_event(node, Event::Gone(vip));
                 }
             }
-            SimEvent::Element { node, boot, vip, turn } => {
-                let host = &mut self.hosts[node];
-                if host.boot == boot {
-                    host.kernel.element_ends(vip, turn);
-                    self.check.dirty = true;
-                }
-            }
+            SimEvent::FenceTimer { node } => self.hosts[node].kernel.check_timer(),
             SimEvent::Keeper { node, run } => self.wake_keeper(node, run),
             SimEvent::Daemon { node, run } => {
                 if self.is_run(node, run) {

@@ -83,7 +83,7 @@ struct SourceView {
 }
 
 #[derive(Debug)]
-pub(crate) struct KeeperView {
+pub struct KeeperView {
     shared: Arc<SharedDeadlines>,
     holds: BTreeMap<(IpAddr, HoldId), OrderedHold>,
     sources: [SourceView; HoldSource::ALL.len()],
@@ -95,7 +95,7 @@ pub(crate) struct KeeperView {
 }
 
 impl KeeperView {
-    pub(crate) fn new(shared: Arc<SharedDeadlines>) -> Self {
+    pub fn new(shared: Arc<SharedDeadlines>) -> Self {
         Self {
             shared,
             holds: BTreeMap::new(),
@@ -106,12 +106,12 @@ impl KeeperView {
         }
     }
 
-    pub(crate) const fn has_keeper_ended(&self) -> bool {
+    pub const fn has_keeper_ended(&self) -> bool {
         self.has_keeper_ended
     }
 
     /// Passes a deadline on to the keeper. Returns true if [`Self::next_check`] may be earlier now.
-    pub(crate) fn set_deadline(
+    pub fn set_deadline(
         &mut self,
         source: HoldSource,
         deadline: Deadline,
@@ -140,7 +140,7 @@ impl KeeperView {
         self.shared.write(source, view.deadline);
     }
 
-    pub(crate) fn order_hold(
+    pub fn order_hold(
         &mut self,
         address: IpAddr,
         id: HoldId,
@@ -156,7 +156,7 @@ impl KeeperView {
     }
 
     /// Returns false if the address has no hold whose end is still to be reported.
-    pub(crate) fn order_release(&mut self, address: IpAddr, now: Instant) -> bool {
+    pub fn order_release(&mut self, address: IpAddr, now: Instant) -> bool {
         let newest = self.newest_hold(address, HoldId(u64::MAX));
         if let Some((key, hold)) = newest {
             self.store(key, OrderedHold { is_released: true, ..hold }, now);
@@ -165,7 +165,7 @@ impl KeeperView {
     }
 
     /// Returns false if the report is about a hold whose end has been reported.
-    pub(crate) fn handle_report(
+    pub fn handle_report(
         &mut self,
         address: IpAddr,
         report: KeeperReport,
@@ -191,7 +191,7 @@ impl KeeperView {
         }
     }
 
-    pub(crate) fn on_keeper_ended(&mut self) {
+    pub fn on_keeper_ended(&mut self) {
         self.has_keeper_ended = true;
         for source in HoldSource::ALL {
             if self.sources[source as usize].counts.all > 0 {
@@ -201,7 +201,7 @@ impl KeeperView {
     }
 
     /// Returns when [`Self::take_kernel_removals`] is due. `None` if there is no hold.
-    pub(crate) fn next_check(&self) -> Option<Instant> {
+    pub fn next_check(&self) -> Option<Instant> {
         let next = |source| {
             let SourceView { counts, deadline, .. } = self.sources[source as usize];
             let Some(due) = self.response_due(source) else { return self.removal_due(source) };
@@ -216,7 +216,7 @@ impl KeeperView {
     ///
     /// With a fence, that is the case as soon as it is due. Otherwise the address must have
     /// disappeared, or its lifetime must have ended.
-    pub(crate) fn take_kernel_removals(
+    pub fn take_kernel_removals(
         &mut self,
         now: Instant,
         mut is_present: impl FnMut(IpAddr) -> bool,

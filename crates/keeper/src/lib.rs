@@ -31,7 +31,7 @@ pub mod fence; // nf_tables rules that block an address after its deadline
 pub mod frames; // ARP and neighbour discovery
 mod hello; // the message by which nodes find each other in a network
 mod host_addresses; // lists and changes this host's addresses
-mod keeper_view; // what the daemon knows about the keeper
+pub mod keeper_view; // what the daemon knows about the keeper
 pub mod link; // connects daemon and keeper
 mod locks; // one keeper for each address
 mod messages; // orders and reports
@@ -40,7 +40,7 @@ mod ownership; // which addresses are ours (pure)
 mod probe; // finds other hosts with an address
 pub mod process; // the keeper's process and its loop
 pub mod route_messages; // netlink messages about addresses
-mod shared_deadlines; // the deadlines in shared memory
+pub mod shared_deadlines; // the deadlines in shared memory
 mod spread_check; // whether all nodes could serve an address
 mod spread_thread; // rules and probes for addresses that all nodes serve
 

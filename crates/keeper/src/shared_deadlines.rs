@@ -19,7 +19,7 @@ const READING_BIT: u64 = 1;
 const WORDS_PER_SOURCE: usize = 3;
 
 #[derive(Debug)]
-pub(crate) struct SharedDeadlines(SharedNumbers<{ WORDS_PER_SOURCE * HoldSource::ALL.len() }>);
+pub struct SharedDeadlines(SharedNumbers<{ WORDS_PER_SOURCE * HoldSource::ALL.len() }>);
 
 struct SourceWords<'a> {
     /// Written by the daemon: the time, and [`FENCED_BIT`].
@@ -31,7 +31,7 @@ struct SourceWords<'a> {
 }
 
 impl SharedDeadlines {
-    pub(crate) fn new() -> io::Result<Self> {
+    pub fn new() -> io::Result<Self> {
         SharedNumbers::new().map(Self)
     }
 
@@ -42,7 +42,7 @@ impl SharedDeadlines {
     }
 
     /// Replaces the deadline. For the daemon.
-    pub(crate) fn write(&self, source: HoldSource, Deadline { until, is_fenced }: Deadline) {
+    pub fn write(&self, source: HoldSource, Deadline { until, is_fenced }: Deadline) {
         let word = until.as_nanos() & !FENCED_BIT | u64::from(is_fenced);
         self.words(source).deadline.store(word, SeqCst);
     }
@@ -51,7 +51,7 @@ impl SharedDeadlines {
     ///
     /// Returns when these holds end even if the keeper is frozen. If it is reading at this moment,
     /// that can be `latest`, the latest time that was ever written.
-    pub(crate) fn withdraw(&self, source: HoldSource, newest: HoldId, latest: Instant) -> Instant {
+    pub fn withdraw(&self, source: HoldSource, newest: HoldId, latest: Instant) -> Instant {
         let words = self.words(source);
         words.withdrawn.store(newest.0, SeqCst);
         words.deadline.store(0, SeqCst);
@@ -61,13 +61,13 @@ impl SharedDeadlines {
     }
 
     /// Returns the latest time that the keeper has followed. For the daemon.
-    pub(crate) fn followed(&self, source: HoldSource) -> Instant {
+    pub fn followed(&self, source: HoldSource) -> Instant {
         Instant::from_nanos(self.words(source).followed.load(SeqCst) & !READING_BIT)
     }
 
     /// Passes the deadline and the newest withdrawn hold to `follow`, which returns the time that
     /// the keeper follows from now on. For the keeper.
-    pub(crate) fn read(
+    pub fn read(
         &self,
         source: HoldSource,
         follow: impl FnOnce(Deadline, HoldId) -> Instant,

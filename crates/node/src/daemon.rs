@@ -3,12 +3,12 @@
 
 use crate::config_trial::AdoptedConfig;
 use crate::core::Input;
-use crate::fitness::{Obstacle, Obstacles, Scope};
+use crate::fitness::Obstacle;
 use crate::off_parts::OffParts;
 use crate::spread::Spread;
 use crate::systemd_notifier::SystemdNotifier;
 use crate::{Node, NodeParts, snapshot, unit};
-use kube_vip_balancer::{self as balancer, FailingService, FailingServices, ForwarderHandle};
+use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_config::Config;
@@ -28,7 +28,6 @@ use smol::LocalExecutor;
 use smol::future::{FutureExt, yield_now};
 use smol::lock::Mutex;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -238,19 +237,10 @@ impl Daemon {
         }
     }
 
-    /// Tells the core which services fail on this node. One without a reason is only in doubt.
+    /// Tells the node which services fail here.
     pub fn report_service_fitness(&self) {
-        let mut found = BTreeMap::<IpAddr, Obstacles>::new();
-        for FailingService { address, strict, reason } in self.failing_services.borrow().iter() {
-            let obstacle = if *strict { Obstacle::RequiredService } else { Obstacle::Service };
-            let scope = if reason.is_some() { Scope::Always } else { Scope::Taking };
-            let known = found.entry(*address).or_default().entry(obstacle).or_insert(scope);
-            *known = scope.max(*known);
-        }
-        for address in self.addresses_without_local_pod() {
-            found.entry(address).or_default().insert(Obstacle::NoPod, Scope::Always);
-        }
-        self.node.handle(Input::Services(found));
+        let without_pod = self.addresses_without_local_pod();
+        self.node.set_failing_services(&self.failing_services.borrow(), without_pod);
     }
 
     /// Returns the complete status.

@@ -4,7 +4,7 @@
 use crate::address::{Action, AddressInput};
 use crate::cluster::{self, Cluster};
 use crate::core::{Core, CoreSettings, Input, Output, Wish};
-use crate::fitness::Obstacle;
+use crate::fitness::{Obstacle, Obstacles, Scope};
 use crate::hooks::{self, HookQueues};
 use crate::journal::{self, Journal};
 use crate::kubernetes::leases::Leases;
@@ -13,7 +13,7 @@ use crate::log_lines::{self, AddressLog, LoopDelay};
 use crate::unit::{self, Units};
 use crate::{settings, stored};
 use event_listener::{Event, EventListener};
-use kube_vip_balancer::ForwarderHandle;
+use kube_vip_balancer::{FailingService, ForwarderHandle};
 use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
 use kube_vip_config::{Config, HolderChoice, VipConfig};
 use kube_vip_holds::{Limits, Members, NodeId, RunId};
@@ -26,7 +26,7 @@ use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
 use log::{debug, warn};
 use smol::future::{FutureExt, yield_now};
 use std::cell::{Cell, OnceCell, Ref, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -195,6 +195,22 @@ impl Node {
         self.update_wishes();
         self.handle(Input::Addresses(settings::address_settings(new)));
         unit::manage_new_units(self, &old.vips);
+    }
+
+    /// Replaces the services that fail on this node, and the addresses of Kubernetes Services that
+    /// lack a Pod here. A service without a reason is only in doubt.
+    pub fn set_failing_services(&self, failing: &[FailingService], without_pod: BTreeSet<IpAddr>) {
+        let mut found = BTreeMap::<IpAddr, Obstacles>::new();
+        for FailingService { address, strict, reason } in failing {
+            let obstacle = if *strict { Obstacle::RequiredService } else { Obstacle::Service };
+            let scope = if reason.is_some() { Scope::Always } else { Scope::Taking };
+            let known = found.entry(*address).or_default().entry(obstacle).or_insert(scope);
+            *known = scope.max(*known);
+        }
+        for address in without_pod {
+            found.entry(address).or_default().insert(Obstacle::NoPod, Scope::Always);
+        }
+        self.handle(Input::Services(found));
     }
 
     /// Tells the core what the log and the history say about the addresses.
