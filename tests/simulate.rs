@@ -4,7 +4,7 @@
 mod sim;
 
 use sim::clock::{MS, SEC, Time};
-use sim::faults::{CABLE_CUT, SERVICE_FAILS, UNHEARD};
+use sim::faults::{CABLE_CUT, REBOOTS, RESTARTS, SERVICE_FAILS, UNHEARD};
 use sim::phases::{COLD_START, EVENTS};
 use sim::run::{self, Totals};
 use sim::setup::{Plan, Setup};
@@ -169,6 +169,18 @@ fn a_group_stays_together() {
 #[test]
 fn a_unit_runs_on_one_node_only() {
     suffer(&["planned move", "node cut off", "SIGTERM"], 2, |setup| Setup { units: true, ..setup });
+}
+
+#[test]
+fn the_next_holder_waits_until_the_address_is_gone() {
+    suffer(&["planned move", "address changes stall"], 2, |setup| setup);
+}
+
+/// With a long lease, a restart can fit into it.
+#[test]
+fn a_restarted_voter_waits_for_its_old_grants() {
+    let slow = |setup| Setup { heartbeat_ms: 500, lease_ms: 3000, length: 300 * SEC, ..setup };
+    suffer(&[RESTARTS, REBOOTS], 3, slow);
 }
 
 #[test]

@@ -138,6 +138,7 @@ impl Keeper {
                 announce: true,
                 address,
                 has_peers: true,
+                is_service: vip >= setup.vips.len(),
             })
         };
         let mut keeper = Self {
@@ -238,8 +239,9 @@ impl Keeper {
                 self.until = if until > local { self.clock.when(until) } else { self.until };
                 until
             });
-            let renew = |step: usize| kernel.renew_timer(ns(RENEWAL_TIMEOUTS[step]));
-            self.deadlines.renew(SOURCE, local, |renewal| { renew }(renewal.step));
+            let timeout = |step: usize| ns(RENEWAL_TIMEOUTS[step]);
+            self.deadlines
+                .renew(SOURCE, local, |renewal| kernel.renew_timer(timeout(renewal.step)));
         }
     }
 
