@@ -101,13 +101,10 @@ fn an_idle_cluster_sends_few_packets() {
         };
         let packets = sent(20 * SEC + SPAN) - sent(20 * SEC);
         // Each goes to two peers, and is acknowledged. Raft and reports need a few more.
-        let holders = addresses.min(3) as u64;
-        let heartbeats = 4 * (holders * SPAN / (50 * MS) + (3 - holders) * SPAN / (250 * MS));
-        let limit = heartbeats + 18 * SPAN / SEC;
-        assert!(
-            (heartbeats * 19 / 20..=limit).contains(&packets),
-            "{addresses} addresses: {packets}"
-        );
+        let heartbeats =
+            |holders: u64| 4 * (holders * SPAN / (50 * MS) + (3 - holders) * SPAN / (250 * MS));
+        let expected = heartbeats(1)..=heartbeats(addresses.min(3) as u64) + 18 * SPAN / SEC;
+        assert!(expected.contains(&packets), "{addresses} addresses: {packets}");
     }
 }
 

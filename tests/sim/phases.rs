@@ -33,6 +33,9 @@ const RECOVER_INTERVAL: Time = 20 * SEC;
 /// which takes several disk writes of up to several seconds each.
 const ELECTION_EXTRA: Time = 20 * SEC;
 
+/// How long a command may wait for a new leader.
+const ELECTION_TIME: Time = 10 * SEC;
+
 /// How long a holder may keep an address after nobody hears it any more in the address's network.
 const UNHEARD_TIME: Time = 12 * SEC;
 
@@ -405,7 +408,10 @@ impl World {
                 node + 1
             ));
         }
-        if now > since + bound + self.setup.services_time() + SEC && self.check.has_all() {
+        // A leader only notices its full disk when it has something to write.
+        let needs_election = self.setup.full_disks > 0 && DECISIONS.contains(&name);
+        let time = self.setup.services_time() + if needs_election { ELECTION_TIME } else { SEC };
+        if now > since + bound + time && self.check.has_all() {
             self.check_places(name, node);
             self.repair_all();
             self.check.tracks.iter_mut().for_each(|track| track.event = None);
