@@ -95,7 +95,8 @@ pub enum Hook {
 /// Something that happened to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressInput {
-    Acquire(HoldId, Option<Departure>),
+    /// With the longest lease: a holder that is lost may have had the address that much longer.
+    Acquire(HoldId, Option<Departure>, Duration),
     Token(u64),
     Release(Release),
     /// Which other node has the address, as far as this one knows.
@@ -227,7 +228,9 @@ impl Address {
 
     pub fn handle(&mut self, input: AddressInput, now: Instant) {
         match (input, self.stage) {
-            (AddressInput::Acquire(id, departure), Stage::Idle) => self.acquire(id, departure, now),
+            (AddressInput::Acquire(id, departure, lease), Stage::Idle) => {
+                self.acquire(id, departure, lease, now)
+            }
             (AddressInput::Token(token), _) => self.hold.token = Some(token),
             (AddressInput::Release(release), Stage::Probing | Stage::Gaining) => {
                 self.hold.release = Some(release);
@@ -286,9 +289,9 @@ impl Address {
 
     // The way in.
 
-    fn acquire(&mut self, id: HoldId, departure: Option<Departure>, now: Instant) {
+    fn acquire(&mut self, id: HoldId, departure: Option<Departure>, lease: Duration, now: Instant) {
         let previous = departure.map(|Departure { node, reason, ago }| (node, reason, now - ago));
-        let was_held = previous.as_ref().is_some_and(|(.., left_at)| now < *left_at + FREE_TIME);
+        let was_held = previous.as_ref().is_some_and(|(.., at)| now < *at + lease + FREE_TIME);
         self.hold = Hold { id, previous, ..Hold::default() };
         match self.probe {
             _ if was_held => self.begin(),

@@ -431,7 +431,8 @@ impl Core {
             }
             HoldEvent::Acquire(ip, departure) => {
                 self.last_hold.0 += 1;
-                self.tell_address(ip, AddressInput::Acquire(self.last_hold, departure), now);
+                let lease = self.voter().map(Voter::longest_lease).unwrap_or_default();
+                self.tell_address(ip, AddressInput::Acquire(self.last_hold, departure, lease), now);
             }
             HoldEvent::Token(ip, token) => self.tell_address(ip, AddressInput::Token(token), now),
             HoldEvent::Release(ip, it) => self.tell_address(ip, AddressInput::Release(it), now),

@@ -21,7 +21,7 @@ fn at(ms: u64) -> Instant {
 
 /// No holder is known.
 fn acquire(hold: u64) -> AddressInput {
-    AddressInput::Acquire(HoldId(hold), None)
+    AddressInput::Acquire(HoldId(hold), None, Duration::ZERO)
 }
 
 /// The last holder has left this many ms ago.
@@ -30,6 +30,7 @@ fn take_over(hold: u64, ms: u64) -> AddressInput {
     AddressInput::Acquire(
         HoldId(hold),
         Some(Departure { node: 2.into(), reason: Reason::Lost, ago }),
+        Duration::ZERO,
     )
 }
 
