@@ -113,6 +113,12 @@ fn an_event_only_affects_the_addresses_that_it_concerns() {
     go_through(&EVENTS, plain(1));
 }
 
+/// The wait for the old holder is no reason to ask the network for strangers, which takes a second.
+#[test]
+fn a_takeover_after_a_long_lease_begins_at_once() {
+    go_through(&["machine dead"], Setup { fenced: vec![false; 3], ..plain(1) });
+}
+
 #[test]
 fn hundreds_of_addresses_move_and_do_not_delay_the_configured_ones() {
     go_through(&["machine dead", "cordoned"], plain(1).with_addresses(300));

@@ -164,7 +164,7 @@ impl Disk {
     }
 
     /// Returns true if the file says that the node has caught up. A new state never does.
-    fn has_log(&self) -> bool {
+    pub fn has_log(&self) -> bool {
         let file = fs::read(self.path.join("agreed")).unwrap_or_default();
         SavedRaftState::decode(&file).is_ok_and(|saved| saved.caught_up)
     }

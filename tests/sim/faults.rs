@@ -238,6 +238,8 @@ impl World {
             "disk refuses" => self.disk(node, DiskState::Fails, long),
             "address changes stall" => self.hosts[node].kernel.stall(short.min(1500 * MS)),
             "fence deleted" => return self.delete_fence(node),
+            // Without it, a node needs a longer lease, which voters with full disks can't allow.
+            "fence lost" if self.setup.full_disks > 0 => return false,
             "fence lost" => return self.lose_fence(node, long),
             "SIGTERM" => self.terminate(node),
             "planned move" => {

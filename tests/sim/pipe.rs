@@ -111,9 +111,10 @@ impl KeeperClient for KeeperConnection {
             ToKeeper::Address(address, KeeperOrder::Hold { hold, source }) => {
                 view.order_hold(address, hold, source, now());
             }
-            ToKeeper::Address(address, KeeperOrder::Release { .. })
-                if !view.order_release(address, now()) =>
-            {
+            ToKeeper::Address(
+                address,
+                KeeperOrder::Release { .. } | KeeperOrder::Expire { .. },
+            ) if !view.order_release(address, now()) => {
                 return Ok(());
             }
             _ => {}

@@ -257,7 +257,12 @@ impl World {
                     run,
                     0,
                 );
-                if let Some(why) = ended.err().filter(|why| why != KEEPER_ENDED) {
+                // A node needs its disk to join for the first time.
+                let cannot_join =
+                    |why: &str| why.starts_with("can't write") && !self.hosts[node].disk.has_log();
+                if let Some(why) =
+                    ended.err().filter(|why| why != KEEPER_ENDED && !cannot_join(why))
+                {
                     self.check.fail(format!("node{}: its daemon ended: {why}", node + 1));
                 }
                 self.kill_daemon(node);
