@@ -111,12 +111,7 @@ impl KeeperView {
     }
 
     /// Passes a deadline on to the keeper. Returns true if [`Self::next_check`] may be earlier now.
-    pub fn set_deadline(
-        &mut self,
-        source: HoldSource,
-        deadline: Deadline,
-        now: Instant,
-    ) -> bool {
+    pub fn set_deadline(&mut self, source: HoldSource, deadline: Deadline, now: Instant) -> bool {
         let is_overdue = self.response_due(source).is_some_and(|due| now >= due);
         if is_overdue {
             self.give_up(source);
@@ -140,13 +135,7 @@ impl KeeperView {
         self.shared.write(source, view.deadline);
     }
 
-    pub fn order_hold(
-        &mut self,
-        address: IpAddr,
-        id: HoldId,
-        source: HoldSource,
-        now: Instant,
-    ) {
+    pub fn order_hold(&mut self, address: IpAddr, id: HoldId, source: HoldSource, now: Instant) {
         self.store((address, id), OrderedHold { source, was_held: false, is_released: false }, now);
         let view = &mut self.sources[source as usize];
         view.newest_hold = view.newest_hold.max(id);
@@ -165,12 +154,7 @@ impl KeeperView {
     }
 
     /// Returns false if the report is about a hold whose end has been reported.
-    pub fn handle_report(
-        &mut self,
-        address: IpAddr,
-        report: KeeperReport,
-        now: Instant,
-    ) -> bool {
+    pub fn handle_report(&mut self, address: IpAddr, report: KeeperReport, now: Instant) -> bool {
         match report {
             KeeperReport::Held { hold: id, .. } => {
                 self.last_answer = now;

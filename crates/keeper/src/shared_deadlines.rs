@@ -67,11 +67,7 @@ impl SharedDeadlines {
 
     /// Passes the deadline and the newest withdrawn hold to `follow`, which returns the time that
     /// the keeper follows from now on. For the keeper.
-    pub fn read(
-        &self,
-        source: HoldSource,
-        follow: impl FnOnce(Deadline, HoldId) -> Instant,
-    ) {
+    pub fn read(&self, source: HoldSource, follow: impl FnOnce(Deadline, HoldId) -> Instant) {
         let words = self.words(source);
         let before = words.followed.fetch_or(READING_BIT, SeqCst);
         // In this order, a deadline never comes without the withdrawal that preceded it.
