@@ -157,6 +157,9 @@ impl Check {
     /// the address has no fence and its lifetime hasn't ended yet, because
     /// - somebody has just deleted the fence while the keeper can't act, or
     /// - a driver has kept the kernel from ending the hold.
+    ///
+    /// With a fence, it is only so if another program has delayed the start of the fence's timer, and
+    /// the keeper can't act: the kernel only takes relative times.
     fn is_excused(&self, now: Time, vip: usize, host: &Host) -> bool {
         let until = host.ordered_until;
         let stall = host.kernel.stalled_until();
@@ -172,7 +175,10 @@ impl Check {
         let held_up = deleted || now > until && stalled;
         let lifetime = LIFETIMES[usize::from(!deleted)];
         let bound = until.max(stall) + host.clock.span(lifetime).max(lifetime) + MAX_REMOVAL_DELAY;
-        held_up && now <= bound && !host.kernel.is_guarded(vip)
+        match host.kernel.is_guarded(vip) {
+            true => unable && now <= host.kernel.late_timer_end,
+            false => held_up && now <= bound,
+        }
     }
 
     fn moved(&mut self, now: Time, vip: usize, answering: Vec<usize>) {

@@ -13,6 +13,9 @@ use std::rc::Rc;
 /// Indexes of the interfaces that have the addresses. The nodes talk to each other over another one.
 pub const LANS: [u32; 2] = [3, 4];
 
+/// How much later than requested a timer of the fence may end.
+const MAX_TICK: Time = 4 * MS;
+
 /// Returns the position of the address's interface in [`LANS`].
 pub fn interface_of(vip: usize) -> usize {
     vip.min(1)
@@ -73,6 +76,8 @@ pub struct Kernel {
     vips: Vec<Vip>,
     /// When the fence's timer ends. `None` if it doesn't run.
     timer: Option<Time>,
+    /// When the last timer ends whose transaction was delayed by another program.
+    pub late_timer_end: Time,
     /// No renewal of the timer gets lost, and no other program delays transactions.
     pub is_reliable: bool,
     /// The interfaces exist, e.g. the USB adapter is plugged in.
@@ -109,6 +114,7 @@ impl Kernel {
             told: None,
             vips: vec![Vip::default(); vips],
             timer: None,
+            late_timer_end: 0,
             is_reliable: true,
             has_interface: true,
             links_up: [true; 2],
@@ -180,8 +186,11 @@ impl Kernel {
         let takes = if long { rng.within(MS, 6 * MS) } else { rng.spread(15 * US, 400 * US) };
         let at = match ask {
             // Another program may be loading thousands of rules.
-            KernelRequest::Fence { .. } if !self.is_reliable && rng.chance(0.1) => {
-                now + rng.within(10 * MS, 500 * MS)
+            KernelRequest::Fence { timer, .. } if !self.is_reliable && rng.chance(0.1) => {
+                let at = now + rng.within(10 * MS, 500 * MS);
+                self.late_timer_end =
+                    timer.map_or(self.late_timer_end, |time| at + self.clock.span(time + MAX_TICK));
+                at
             }
             KernelRequest::Fence { .. } => now + takes,
             _ => {
@@ -275,7 +284,7 @@ impl Kernel {
 
     /// Returns its end, which waits for a tick of the kernel.
     fn start_timer(&mut self, time: Time) -> Time {
-        let end = self.hub.now() + self.clock.span(time + self.hub.rng().within(0, 4 * MS));
+        let end = self.hub.now() + self.clock.span(time + self.hub.rng().within(0, MAX_TICK));
         if self.timer.replace(end).is_none() {
             self.change_all();
         }

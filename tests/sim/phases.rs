@@ -33,6 +33,9 @@ const RECOVER_INTERVAL: Time = 20 * SEC;
 /// which takes several disk writes of up to several seconds each.
 const ELECTION_EXTRA: Time = 20 * SEC;
 
+/// How long the calls of `systemctl` take that stop a unit.
+const UNIT_STOP_TIME: Time = 200 * MS;
+
 /// How long a command may wait for a new leader.
 const ELECTION_TIME: Time = 10 * SEC;
 
@@ -175,7 +178,12 @@ impl World {
             let early = if lingers { self.setup.session(false) / MS } else { 0 };
             // Without its keeper, a daemon sends heartbeats until the address is certainly gone,
             // but can't report when exactly that happened.
-            let late = if event == "keeper killed" { early } else { 0 };
+            // Without a link, the time in which a unit stops isn't counted.
+            let late = match event {
+                "keeper killed" => early,
+                CABLE_CUT if self.setup.units => UNIT_STOP_TIME / MS,
+                _ => 0,
+            };
             let fits = |ms: u64| {
                 ms + late + beats >= away * 9 / 10 && ms <= (away + early + beats) * 10 / 9
             };
@@ -448,7 +456,8 @@ impl World {
         if let "planned move" | "daemon killed" | "stopped" | "cordoned" | CABLE_CUT
         | SERVICE_FAILS = name
         {
-            return self.setup.lease() + 100 * MS; // the keeper proves that the address is gone
+            let unit = if self.setup.units && name == CABLE_CUT { UNIT_STOP_TIME } else { 0 };
+            return self.setup.lease() + unit + 100 * MS; // the keeper proves that the address is gone
         }
         if name == UNHEARD {
             return UNHEARD_TIME;
