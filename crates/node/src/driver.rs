@@ -342,7 +342,7 @@ impl Node {
         }
     }
 
-    /// A single node has made no promise to another one, so it goes on without its disk.
+    /// A single node has granted nothing to another one, so it goes on without its disk.
     async fn save_limits(self: Rc<Self>, limits: Limits) {
         let config = self.config();
         let path = config.state_dir.join(LIMITS_FILE_NAME);
