@@ -8,6 +8,7 @@ use sim::faults::{CABLE_CUT, REBOOTS, RESTARTS, SERVICE_FAILS, UNHEARD};
 use sim::phases::{COLD_START, EVENTS};
 use sim::run::{self, Totals};
 use sim::setup::{Plan, Setup};
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
@@ -31,7 +32,9 @@ fn simulate(count: u64, make: impl Fn(u64) -> Setup) -> Totals {
 fn go_through(events: &'static [&'static str], setup: Setup) {
     let length = (events.len() as Time + 1) * 40 * SEC;
     let sum = simulate(1, |_| Setup { plan: Plan::Events(events), length, ..setup.clone() });
-    let total: u64 = events.iter().map(|name| sum.counts.get(name).expect("it has happened")).sum();
+    let names = BTreeSet::from_iter(events);
+    let total: u64 =
+        names.into_iter().map(|name| sum.counts.get(name).expect("it has happened")).sum();
     assert!(total > events.len() as u64, "the last one wasn't checked: {:?}", sum.counts);
 }
 
@@ -194,7 +197,8 @@ fn the_fence_ends_the_holds_of_a_frozen_node() {
 #[test]
 fn without_a_fence_the_keeper_or_the_lifetime_ends_the_holds() {
     let unfenced = |setup| Setup { fenced: vec![false; 3], ..setup };
-    suffer(&["both stopped", "daemon stopped", "daemon killed"], 2, unfenced);
+    suffer(&["daemon stopped", "daemon killed"], 1, unfenced);
+    go_through(&["both frozen"; 4], unfenced(plain(1)));
 }
 
 #[test]
