@@ -38,8 +38,8 @@ pub enum Input {
     /// The keeper of this process has proved that it has ended.
     Exited(RunId),
     Members(Members),
-    /// The limits of the last [`Output::Save`] are on disk.
-    Saved,
+    /// The limits of the last [`Output::Save`] are on disk (true), or certainly aren't.
+    Saved(bool),
     /// With and without a kernel fence.
     Timing([Timing; 2]),
     /// The kernel fence works (0), or why it doesn't (an OS error number).
@@ -63,7 +63,7 @@ pub enum Input {
 pub enum Output {
     Send(NodeId, PeerMessage, Route),
     Deadline(HoldSource, Deadline),
-    /// Write this to disk, retry until it works, and report [`Input::Saved`].
+    /// Write this to disk, and report [`Input::Saved`].
     Save(Limits),
     Address(IpAddr, Action),
 }
@@ -292,8 +292,11 @@ impl Core {
                 sessions.handle_voter(VoterInput::Exited(run), now)
             }
             (Input::Members(members), Some(sessions)) => sessions.set_members(members, now),
-            (Input::Saved, Some(sessions)) => sessions.handle_voter(VoterInput::Saved, now),
-            (Input::Peer(..) | Input::Exited(_) | Input::Members(_) | Input::Saved, None) => {}
+            (Input::Saved(is_saved), Some(sessions)) => {
+                let input = if is_saved { VoterInput::Saved } else { VoterInput::NotSaved };
+                sessions.handle_voter(input, now)
+            }
+            (Input::Peer(..) | Input::Exited(_) | Input::Members(_) | Input::Saved(_), None) => {}
             (Input::Timing(timing), _) => self.set_timing(timing, self.fence_errno, now),
             (Input::Fence(errno), _) => self.set_timing(self.timing, Some(errno), now),
             (Input::OwnAddressClaimed(mac), _) => {

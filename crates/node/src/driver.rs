@@ -347,6 +347,13 @@ impl Node {
         let config = self.config();
         let path = config.state_dir.join(LIMITS_FILE_NAME);
         if let Err(e) = stored::write(&path, &limits).await {
+            let is_shorter =
+                self.core().voter().is_some_and(|it| limits.lease < it.longest_lease());
+            let file = path.clone();
+            let on_disk = runtime::run_blocking(move || stored::read::<Limits>(&file)).await;
+            if is_shorter && on_disk.is_ok_and(|it| it != Some(limits)) {
+                return self.handle(Input::Saved(false));
+            }
             warn!(
                 "can't write {}: {e}. This node goes on, but may run out of fencing tokens",
                 path.display()
@@ -355,7 +362,7 @@ impl Node {
                 runtime::sleep(SAVE_RETRY_INTERVAL).await;
             }
         }
-        self.handle(Input::Saved);
+        self.handle(Input::Saved(true));
     }
 
     /// Handles the keeper's messages until its process has ended.

@@ -46,6 +46,8 @@ pub enum VoterInput {
     Members(Members),
     /// The limits of the last [`VoterOutput::Save`] are on disk.
     Saved,
+    /// They couldn't be written, and the disk certainly has the earlier ones.
+    NotSaved,
     Timeout,
 }
 
@@ -117,6 +119,7 @@ impl Voter {
             VoterInput::Exited(run) => self.end_session(run, now, now),
             VoterInput::Members(members) => self.members = members,
             VoterInput::Saved => self.ledger.finish_saving(),
+            VoterInput::NotSaved => self.ledger.cancel_saving(),
             VoterInput::Timeout => {}
         }
         self.update_quiet_start(now);

@@ -131,7 +131,7 @@ impl Scene {
                 let event = PeerEvent::Message(message, route);
                 self.tell(to.as_str().parse().unwrap(), Input::Peer(id(node), event));
             }
-            Output::Save(_) => _ = self.tell(node, Input::Saved),
+            Output::Save(_) => _ = self.tell(node, Input::Saved(true)),
             Output::Address(address, Action::Keeper(order)) => self.obey(node, address, order),
             Output::Address(address, Action::Serve(false)) => {
                 self.tell(node, Input::Address(address, AddressInput::ClientsReset));
