@@ -122,11 +122,14 @@ impl<'a> Bidder<'a> {
     /// Returns the bidder that should hold an address.
     pub fn choose(bidders: &[Self]) -> Option<Self> {
         let is_held = bidders.iter().any(|bidder| bidder.bid.has_tenure());
+        // A bid from an expired session may still say `Acquiring`.
+        let is_added = bidders.iter().any(|bidder| bidder.bid.stance == Stance::Holding);
         bidders.iter().copied().max_by_key(|&Bidder { node, run, bid }| {
+            let has_tenure = bid.has_tenure() && !(is_added && bid.stance == Stance::Acquiring);
             let may_displace = bid.stance == Stance::Standby && bid.fitness == Fitness::Fit;
-            let has_to_wait = is_held && !bid.has_tenure() && !may_displace;
+            let has_to_wait = is_held && !has_tenure && !may_displace;
             let preference = if has_to_wait { 0 } else { bid.preference };
-            let tenure = (bid.has_tenure(), bid.is_incumbent());
+            let tenure = (has_tenure, bid.is_incumbent());
             let weight = rendezvous(bid.anchor, node);
             (bid.fitness, bid.has_anchor, bid.handover, preference, tenure, weight, run)
         })
@@ -166,6 +169,7 @@ mod tests {
         assert!(displaces(Fitness::Fit, Stance::Standby));
         assert!(!displaces(Fitness::Poor, Stance::Standby));
         assert!(!displaces(Fitness::Fit, Stance::Probation));
+        assert!(!displaces(Fitness::Fit, Stance::Acquiring));
         assert!(!displaces(Fitness::Fit, Stance::Leaving(Reason::NoMajority)));
     }
 }

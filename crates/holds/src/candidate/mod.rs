@@ -392,6 +392,10 @@ impl Candidate {
             self.emit(HoldEvent::Release(id, release));
         } else if address.should_acquire(&self.acquiring, &self.outlook) {
             address.state = AddressState::Acquired;
+            // Hooks and units wait for the token. Addresses that come later share the heartbeats.
+            if self.tokens.is_idle() {
+                self.pace = Pace::AtOnce;
+            }
             self.tokens.request(id, now);
             let deadline = self.fence.tighten_to(self.hold_limit(&voters));
             self.emit_deadline(deadline);
@@ -466,8 +470,12 @@ impl Candidate {
     fn issue_tokens(&mut self) {
         let read_at = self.keeping.quorum_value(|voter| Some(self.links.get(voter)?.acked_at));
         let written = self.keeping.quorum_value(|voter| Some(self.links.get(voter)?.token));
+        let highest = self.tokens.highest();
         for (id, token) in self.tokens.advance(read_at.unwrap_or_default(), written.unwrap_or(0)) {
             self.emit(HoldEvent::Token(id, token));
+        }
+        if self.tokens.highest() != highest {
+            self.pace = Pace::AtOnce;
         }
     }
 
