@@ -76,28 +76,25 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
 
 /// The nodes start with the addresses that they have saved, so this needs no API server.
 #[test]
-fn timed_many_addresses_slow_down_the_heartbeats() {
-    const COUNT: usize = 301;
-    isolated_for(secs(120), "timed_many_addresses_slow_down_the_heartbeats", || {
+fn timed_a_thousand_addresses_are_held_and_taken_over() {
+    const COUNT: usize = 1000;
+    isolated_for(secs(120), "timed_a_thousand_addresses_are_held_and_taken_over", || {
         lab::node::use_program_with_kubernetes();
         let lab = Lab::new();
-        let line = |n| format!("10.99.{}.{} true\n", 4 + n / 200, 1 + n % 200);
+        let line = |n| format!("10.99.{}.{} true\n", 4 + n / 250, 1 + n % 250);
         let Cluster { nodes, .. } = Cluster::start_with(&lab, 3, false, |config| {
             let state_dir = format!("/var/lib/kube-vip/{}", config.id);
             std::fs::create_dir_all(&state_dir).expect("it is the test's own");
             let list: String = (0..COUNT).map(line).collect();
             std::fs::write(format!("{state_dir}/services"), list).expect("it is writable");
             config.timing = "{heartbeat: 15ms, lease: 750ms}".into();
-            config.extra.push("services: 10.99.4.0/23\nkubeconfig: /dev/null".into());
+            config.extra.push("services: 10.99.4.0/22\nkubeconfig: /dev/null".into());
         });
         let held = |nodes: &[Node]| -> usize {
             // `ip` fails if the addresses change meanwhile.
-            let list = |node: &Node| node.host.sh("ip -o -4 addr | grep ' 10.99.[45][.]' || true");
+            let list = |node: &Node| node.host.sh("ip -o -4 addr | grep ' 10.99.[4-7][.]' || true");
             nodes.iter().map(|node| list(node).lines().count()).sum()
         };
-        for node in &nodes {
-            node.wait_for_log("a heartbeat every 30 ms, and a lease of 1500 ms", MOVE);
-        }
         wait_until("the nodes hold all addresses", MOVE, || held(&nodes) == COUNT);
         nodes[0].kill_both();
         wait_until("the others hold all of them", MOVE, || held(&nodes[1..]) == COUNT);

@@ -257,7 +257,8 @@ fn refused_connections_get_a_reason_that_is_logged_once() {
         logged(&format!("from {stranger}: \"x\" at {stranger} is not in the configuration")),
         1
     );
-    assert_eq!(logged(&format!("from {b} (the address of b): it is not kube-vip")), 1);
+    let line = format!("from {b} (the address of b): it is not kube-vip");
+    lab::wait_until("the log names it", LONG, || logged(&line) == 1);
 }
 
 #[test]

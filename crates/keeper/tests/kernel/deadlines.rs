@@ -132,7 +132,7 @@ fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses(
         || {
             let lab = Lab::new();
             let host = lab.host("n1");
-            let pings = Prober::start(&lab.host("client"), VIP);
+            let client = lab.host("client");
             let service = |n: usize| match n % 8 {
                 0 => IpAddr::from([0xfd0a, 0, 0, 0, 0, 0, 0, n as u16]),
                 _ => IpAddr::from((0x0a0a_0000 + n as u32).to_be_bytes()),
@@ -147,6 +147,7 @@ fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses(
             let mut k = start_keeper_with(&host, &config, || {});
             while k.report(ms(300)).is_some() {}
             k.expect_held(id(1));
+            let pings = Prober::start(&client, VIP);
             k.renew_until("an answer", || {
                 pings.first_answer_after(Instant::now() - secs(1)).is_some()
             });
