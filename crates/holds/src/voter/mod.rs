@@ -288,6 +288,7 @@ impl Voter {
             // The address may be long gone when the process is heard again. If not, it says so.
             for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
                 bid.stance = Stance::Acquiring;
+                bid.handover = 0;
             }
             self.open_session(node, run, bids, now);
         }
