@@ -267,7 +267,9 @@ impl Spread {
                 return true;
             }
             let is_draining = self.any_table(&|table| table.is_draining(node));
-            if now() - started >= if is_draining { limit } else { limit.min(DRAIN_START_TIMEOUT) } {
+            if now() - started >= if is_draining { limit } else { DRAIN_START_TIMEOUT } {
+                // The rules outlast a daemon that stops, so they must no longer choose its service.
+                self.confirm_slots(self.cluster.consensus.state().spread.version).await;
                 return false;
             }
         }
