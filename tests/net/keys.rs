@@ -191,14 +191,20 @@ fn set_typed_input(host: &Host, text: &str) {
         .expect("the lab's directory is writable");
 }
 
-/// Returns a command that runs the program with a private `/etc`.
+/// Returns a command that runs the program with a private `/etc` and `/var/lib`.
 fn with_own_etc(host: &Host, words: &[&str]) -> Command {
     let etc = etc_of(host);
-    std::fs::create_dir_all(&etc).expect("the lab's directory is writable");
+    let state = etc.with_extension("state");
+    for directory in [&etc, &state] {
+        std::fs::create_dir_all(directory).expect("the lab's directory is writable");
+    }
     let mut command = Command::new("unshare");
     let typed = etc.with_extension("typed").display().to_string();
-    let script =
-        format!("mount --bind {} /etc && touch {typed} && exec \"$@\" <{typed}", etc.display());
+    let script = format!(
+        "mount --bind {} /etc && mount --bind {} /var/lib && touch {typed} && exec \"$@\" <{typed}",
+        etc.display(),
+        state.display()
+    );
     command.args(["--mount", "sh", "-c", &script, "sh"]);
     command.arg(kube_vip().get_program()).args(kube_vip().get_args()).args(words);
     command
@@ -281,8 +287,11 @@ fn one_command_on_each_machine_is_enough() {
         assert!(!has(&hosts[2]));
         assert!(running[holder].wait_exit(secs(10)).success());
         hosts[holder].sh(&format!("rm {}/kube-vip/secret", etc_of(&hosts[holder]).display()));
-        let (done, _, err) = run(&hosts[holder], &["start", "-c", "/etc/kube-vip/config.yaml"]);
-        assert!(!done && err.contains("this node had a secret, and finds none now"), "{err}");
+        // It goes on with the secret that it has saved, and never without one.
+        running[holder] = started(&hosts[holder]);
+        running[holder].wait_for_log("this node had a secret, and finds none now", secs(10));
+        running[1 - holder].signal(Signal::SIGTERM);
+        wait_until("it holds again", secs(20), || has(&hosts[holder]));
         let (done, _, err) = run(&hosts[0], &["up", "--vip", "10.99.0.101", "--peers", &peers]);
         assert!(
             !done
