@@ -678,7 +678,7 @@ service_is_off() { ! grep -qsx postgres "/proc/${box_pid[$1]}"/root/proc/[0-9]*/
 service_is_at_holder() {
     one_holds && [[ $(servers) == "$(holders)" ]] && on "$(holders)" sh -c "pg_isready -q && systemctl -q is-active 'postgresql@*'"
 }
-service_has_left() { service_is_at_holder && [[ $(holders) != "$1" ]]; }
+service_has_left() { [[ $(holders) != @(|"$1") ]] && service_is_at_holder; }
 service_token() { on "$1" sed -n 's/^KUBE_VIP_FENCING_TOKEN=//p' /run/fencing-token.env; }
 
 programs_as_root() {
