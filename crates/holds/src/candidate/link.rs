@@ -13,7 +13,8 @@ pub(super) struct Link {
     pub was_welcomed: bool,
     /// The voter grants this node's addresses to no other before then, even if it restarts.
     pub valid_until: Instant,
-    /// When the newest acknowledged heartbeat was sent.
+    /// When the newest heartbeat was sent, and the newest acknowledged one.
+    pub sent_at: Instant,
     pub acked_at: Instant,
     /// The lease in the newest acknowledgement.
     lease: Option<Duration>,

@@ -479,11 +479,37 @@ impl Candidate {
         }
     }
 
+    /// Returns the voters that can do without this heartbeat of a holder. So the others take turns,
+    /// and an idle holder only talks to a majority at a time.
+    fn resting_voters(&self, now: Instant) -> BTreeSet<NodeId> {
+        let mut resting = BTreeSet::new();
+        if self.pace != Pace::Regular || self.is_spare() {
+            return resting;
+        }
+        let after_next_answer = now + self.heartbeat_interval() * 5 / 2;
+        for (voter, link) in self.links.iter().filter(|(node, _)| **node != self.node) {
+            let stays_fresh =
+                link.acked_at == self.last_heartbeat && self.grant_limit(voter) > after_next_answer;
+            let is_asked = |other: &NodeId| {
+                other != voter && self.outlook.fresh.contains(other) && !resting.contains(other)
+            };
+            let is_renewed = |cohort: &[NodeId]| {
+                self.keeping.has_majority(|other| cohort.contains(other) && is_asked(other))
+            };
+            if stays_fresh && self.fence.cohorts().all(is_renewed) {
+                resting.insert(voter.clone());
+            }
+        }
+        resting
+    }
+
     /// Only open links get heartbeats. Otherwise, a grant that can't be returned would never end.
     fn send_heartbeats(&mut self, now: Instant) {
         let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
         let lease = if self.is_spare() { self.timing.spare_lease() } else { self.timing.lease };
-        for (voter, link) in self.links.iter().filter(|(node, _)| self.members.has_vote(node)) {
+        let resting = self.resting_voters(now);
+        let is_asked = |node: &NodeId| self.members.has_vote(node) && !resting.contains(node);
+        for (voter, link) in self.links.iter_mut().filter(|(node, _)| is_asked(node)) {
             let Some(session) = link.session() else { continue };
             let heartbeat = Heartbeat {
                 session,
@@ -493,7 +519,9 @@ impl Candidate {
                 can_acquire,
                 token: self.tokens.highest(),
             };
-            let (to, is_repeat) = (voter.clone(), link.acked_at <= overdue);
+            let is_repeat = link.acked_at < link.sent_at && link.acked_at <= overdue;
+            link.sent_at = now;
+            let to = voter.clone();
             self.outputs.push_back(CandidateOutput::Heartbeat { to, heartbeat, is_repeat });
         }
         let open = |voter: &NodeId| self.links.get(voter).filter(|link| link.session().is_some());

@@ -52,11 +52,11 @@ fn a_new_cluster_waits_for_nothing() {
 }
 
 #[test]
-fn three_idle_nodes_send_112_datagrams_a_second() {
+fn three_idle_nodes_send_72_datagrams_a_second() {
     let mut world = scene((3, 3));
     world.run_for(60 * SECOND);
     let tally = world.tally;
-    assert!(tally.datagrams <= 112 * 60, "too much: {tally:?}");
+    assert!(tally.datagrams <= 72 * 60, "too much: {tally:?}");
     assert_eq!((tally.messages, tally.writes), (0, 0));
 }
 
