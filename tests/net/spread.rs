@@ -578,6 +578,32 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
     });
 }
 
+/// systemd signals both processes, so the daemon learns twice that it has to stop.
+#[test]
+fn a_node_that_stops_waits_for_its_client() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
+    isolated_with_users("a_node_that_stops_waits_for_its_client", || {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            config.extra = vec![format!("spread: [{PORT}]"), "drainTimeout: 60s".into()];
+        });
+        let _services: Vec<_> =
+            cluster.nodes.iter().map(|node| NameService::start(&node.host, PORT)).collect();
+        wait_shares(&cluster, &[33; 3]);
+        let on_n3 =
+            || Session::open(&cluster.client, (VIP4, PORT)).filter(|session| session.node == b'3');
+        let (mut session, node) = (wait_for("n3 has a client", secs(10), on_n3), &cluster.nodes[2]);
+        node.signal(Signal::SIGTERM);
+        node.signal_daemon(Signal::SIGTERM);
+        wait_shares(&cluster, &[50, 50, 0]);
+        assert!(!node.ended() && session.ask().is_ok());
+        drop(session);
+        assert!(node.wait_exit(secs(30)).success());
+        assert!(!node.log().contains("connections are still open"));
+    });
+}
+
 /// Otherwise anybody could send packets into other networks of a node, past its firewall.
 #[test]
 fn a_probe_is_only_returned_to_a_neighbour() {

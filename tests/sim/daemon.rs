@@ -9,6 +9,7 @@ use kube_vip_balancer::ForwarderHandle;
 use kube_vip_config::Config;
 use kube_vip_holds::RunId;
 use kube_vip_keeper::MAX_ADDRESS_LIFETIME;
+use kube_vip_node::error::NodeError;
 use kube_vip_node::{Node, NodeParts, ProgramRunner, snapshot};
 use kube_vip_status::NodeStatus;
 use kube_vip_sys::runtime::{self, Notify};
@@ -57,7 +58,7 @@ impl Daemon {
         let live = async move {
             let run_program = simulated_systemctl(effect_sender.clone());
             let ended = live(config, id, run_program, &within).await;
-            effect_sender.effect(Effect::Exit(ended));
+            effect_sender.effect(Effect::Exit(ended.map_err(|e| e.to_string())));
         };
         env.executor.spawn(live).detach();
         Self { run, env, paused: false, pause_after: None, inside }
@@ -134,7 +135,7 @@ async fn live(
     run: RunId,
     run_program: ProgramRunner,
     inside: &DaemonParts,
-) -> Result<(), String> {
+) -> Result<(), NodeError> {
     let parts = NodeParts {
         keeper: Some(inside.pipe.clone()),
         balancer: ForwarderHandle::disabled(),

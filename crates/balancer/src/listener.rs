@@ -7,7 +7,6 @@ use kube_vip_config::{BalancerConfig, BindAddress, ListenKey};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::{tcp, udp};
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -143,15 +142,10 @@ impl BalancerListener {
 /// Why the forwarder can't start or apply a new configuration.
 ///
 /// Has a line for each socket that can't be opened, with the cause and a way to fix it.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}", problems.join("\n"))]
 pub struct ListenError {
     pub problems: Vec<String>,
-}
-
-impl fmt::Display for ListenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.problems.join("\n"))
-    }
 }
 
 impl From<io::Error> for ListenError {

@@ -205,11 +205,12 @@ pub enum RefusalReason {
 }
 
 /// Why the keeper could not use the changed configuration file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum KeeperReloadError {
     /// The file can't be read or is invalid. The keeper has logged the details.
+    #[error("the keeper process can't use the file (see the log for details)")]
     InvalidFile,
-    /// Another keeper on this host has this address.
+    #[error("another kube-vip process on this host has {0}")]
     OtherKeeper(IpAddr),
 }
 
@@ -260,19 +261,6 @@ impl fmt::Display for RefusalReason {
             ),
             Self::Kernel(errno) => {
                 write!(f, "the kernel refused it: {}", io::Error::from_raw_os_error(*errno))
-            }
-        }
-    }
-}
-
-impl fmt::Display for KeeperReloadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InvalidFile => {
-                f.write_str("the keeper process can't use the file (see the log for details)")
-            }
-            Self::OtherKeeper(address) => {
-                write!(f, "another kube-vip process on this host has {address}")
             }
         }
     }

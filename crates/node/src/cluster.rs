@@ -9,7 +9,7 @@ use crate::{Node, journal, settings, snapshot};
 use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
 use kube_vip_cluster::consensus::{
     ClusterCommand, Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings,
-    ConsensusTransport, LOST_VOTER_TIMEOUT, NodeReport,
+    ConsensusTransport, LOST_VOTER_TIMEOUT, NodeReport, StorageError,
 };
 use kube_vip_cluster::peers::{PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport};
 use kube_vip_config::Config;
@@ -45,7 +45,7 @@ pub struct Cluster {
 }
 
 /// Connects to the peers and reads the log. From then on the node takes part in the cluster.
-pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), String> {
+pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), StorageError> {
     let config = node.config();
     let network_settings = settings::peer_network_settings(&config, node.run);
     let network =
@@ -59,7 +59,7 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
         lost_voter_timeout: LOST_VOTER_TIMEOUT,
     };
     let cluster = Rc::new(Cluster {
-        consensus: Consensus::start(settings, network.clone()).await.map_err(|e| e.to_string())?,
+        consensus: Consensus::start(settings, network.clone()).await?,
         network,
         config_handler: OnceCell::new(),
         config_problem: RefCell::default(),

@@ -3,6 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::daemon::Daemon;
+use crate::error::{CommandError, HandoverError};
 use crate::reload::to_one_line;
 use crate::spread::Spread;
 use crate::{Node, journal, settings, snapshot};
@@ -26,7 +27,7 @@ impl ControlHandler for Daemon {
     /// Runs a command and logs its result.
     async fn run_command(&self, command: ControlCommand) -> CommandResult {
         if command == ControlCommand::ListNodes {
-            return self.list_nodes().await;
+            return self.list_nodes().await.map_err(|e| e.to_string());
         }
         if command == ControlCommand::Drain {
             self.set_draining(true);
@@ -37,10 +38,10 @@ impl ControlHandler for Daemon {
             return if self.draining(me).is_some() { Err(text) } else { Ok(text) };
         }
         let Some(lock) = self.command_lock.try_lock() else {
-            return Err("another command is running: try again when it has finished".to_string());
+            return Err(CommandError::Busy.to_string());
         };
         if self.stopping.get() {
-            return Err(format!("{} is stopping", self.config.local.id));
+            return Err(CommandError::Stopping(self.node.me.clone()).to_string());
         }
         let description = command.describe();
         debug!("received over the control socket: {description}");
@@ -56,9 +57,8 @@ impl ControlHandler for Daemon {
             _ => None,
         };
         let result = runtime::timeout(timeout, self.execute_command(command)).await;
-        let mut result = result.unwrap_or_else(|_| {
-            Err(format!("not finished within {} s: see `kube-vip status`", timeout.as_secs()))
-        });
+        let mut result =
+            result.unwrap_or(Err(CommandError::TimedOut(timeout))).map_err(|e| e.to_string());
         drop(lock);
         if let (Ok(text), Some(node)) = (&mut result, cordoned)
             && let Some(drained) = self.drain(&node).await
@@ -95,7 +95,7 @@ impl Daemon {
         })
     }
 
-    async fn execute_command(&self, command: ControlCommand) -> CommandResult {
+    async fn execute_command(&self, command: ControlCommand) -> Result<String, CommandError> {
         match command {
             ControlCommand::HandOver { address, to } => {
                 self.hand_over(address, to.as_deref()).await
@@ -104,14 +104,18 @@ impl Daemon {
                 self.cordon_node(node.as_deref(), force).await
             }
             ControlCommand::Uncordon { node } => self.uncordon_node(node.as_deref()).await,
-            ControlCommand::Reload { discard: true, .. } => self.discard_own_changes().await,
+            ControlCommand::Reload { discard: true, .. } => Ok(self.discard_own_changes().await?),
             ControlCommand::Reload { fingerprint, .. } => self.reload_all(fingerprint).await,
             ControlCommand::ListNodes | ControlCommand::Drain => self.list_nodes().await, // see above
             ControlCommand::Recover => recover(&self.node).await,
         }
     }
 
-    async fn hand_over(&self, address: Option<IpAddr>, to: Option<&str>) -> CommandResult {
+    async fn hand_over(
+        &self,
+        address: Option<IpAddr>,
+        to: Option<&str>,
+    ) -> Result<String, CommandError> {
         let started = now();
         let (holder, address) = if self.config.holder_choice != HolderChoice::Lease {
             let to = to.map(|id| self.find_node_id(id)).transpose()?;
@@ -122,44 +126,34 @@ impl Daemon {
                 self.choose_address(address.or(self.config.vips.first().map(|vip| vip.address)))?;
             (self.node.leases.hand_over(&self.node, address).await?, address)
         } else {
-            return Err("`--to` doesn't work with a Kubernetes Lease, because the first node that asks gets \
-                        the address: omit it, or list the nodes in `peers`"
-                .into());
+            return Err(HandoverError::LeaseHasNoChoice.into());
         };
         Ok(format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis()))
     }
 
     /// Returns the address that the user means. It can be omitted if there is only one.
-    fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, String> {
+    fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, CommandError> {
         let config = self.node.config();
         let addresses: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
-        let list = || join_all(&addresses);
+
         match (address, &addresses[..]) {
             (Some(address), _) if addresses.contains(&address) => Ok(address),
-            (Some(address), _) => {
-                Err(format!("{address} is not in the configuration. Its addresses: {}", list()))
-            }
+            (Some(address), _) => Err(CommandError::UnknownAddress(address, addresses)),
             (None, [only]) => Ok(*only),
-            (None, _) => Err(format!(
-                "which address? Use `kube-vip handover ADDRESS` with one of {}",
-                list()
-            )),
+            (None, _) => Err(CommandError::WhichAddress(addresses)),
         }
     }
 
-    fn find_node_id(&self, id: &str) -> Result<NodeId, String> {
+    fn find_node_id(&self, id: &str) -> Result<NodeId, CommandError> {
         let running = self.running.borrow();
         let ids: Vec<&str> = settings::all_nodes(&running).map(|node| node.id.as_str()).collect();
         if !ids.contains(&id) {
-            return Err(format!(
-                "{id} is not a node of this cluster. Its nodes: {}",
-                ids.join(", ")
-            ));
+            return Err(CommandError::UnknownNode(id.to_owned(), ids.join(", ")));
         }
         Ok(settings::node_id(id))
     }
 
-    async fn cordon_node(&self, node: Option<&str>, force: bool) -> CommandResult {
+    async fn cordon_node(&self, node: Option<&str>, force: bool) -> Result<String, CommandError> {
         let started = now();
         let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
         cordon(&self.node, &id, true, force).await?;
@@ -178,7 +172,7 @@ impl Daemon {
         ))
     }
 
-    async fn uncordon_node(&self, node: Option<&str>) -> CommandResult {
+    async fn uncordon_node(&self, node: Option<&str>) -> Result<String, CommandError> {
         let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
         if id == self.node.me {
             self.set_draining(false);
@@ -189,48 +183,38 @@ impl Daemon {
 }
 
 /// Returns the cluster if commands can be written to its log now.
-fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, String> {
-    let cluster = node
-        .cluster()
-        .ok_or("this node has no cluster: its configuration lists no other nodes in `peers`")?;
+fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
+    let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
     if !snapshot::has_majority(node) {
         let why = explanation::explain_no_majority(&snapshot::node_status(node, None));
-        return Err(format!("the nodes can't agree on anything now: {why}"));
+        return Err(CommandError::NoMajority(why));
     }
     Ok(cluster)
 }
 
 /// Repairs a log in which the members can't agree on anything any more. Returns what was done.
-///
-/// # Errors
-/// Why this failed, and what the user can do instead.
-pub async fn recover(node: &Rc<Node>) -> Result<String, String> {
-    cluster_with_majority(node)?.consensus.recover().await.map_err(|e| e.to_string())
+pub async fn recover(node: &Rc<Node>) -> Result<String, CommandError> {
+    Ok(cluster_with_majority(node)?.consensus.recover().await?)
 }
 
 /// Moves an address and its group to the given node, or to the best other one. Returns the new
 /// holder once it has added the addresses to its interfaces. Callers need a timeout.
-///
-/// # Errors
-/// Why the address can't move there.
 pub async fn hand_over(
     node: &Rc<Node>,
     address: IpAddr,
     to: Option<&NodeId>,
-) -> Result<NodeId, String> {
+) -> Result<NodeId, CommandError> {
     let cluster = cluster_with_majority(node)?;
     if cluster.consensus.is_permanent_learner() {
-        let leader = cluster.consensus.raft_status().leader.map(|id| format!(", for example {id}"));
-        return Err(format!(
-            "{} has no vote and doesn't know which nodes can take the address: run the command on a node that votes{}",
-            node.me,
-            leader.unwrap_or_default()
-        ));
+        let leader = cluster.consensus.raft_status().leader;
+        return Err(HandoverError::NoVote { me: node.me.clone(), leader }.into());
     }
     let (to, run) = match (choose_successor(node, address, to)?, to) {
         (Some(found), _) => found,
-        (None, Some(to)) => return Err(explain_missing_bid(node, cluster, address, to).await),
-        (None, None) => return Err(format!("no other node can take {address} at the moment")),
+        (None, Some(to)) => {
+            return Err(explain_missing_bid(node, cluster, address, to).await.into());
+        }
+        (None, None) => return Err(HandoverError::NoSuccessor(address).into()),
     };
     let config = node.config();
     let anchor = config.vips.iter().find(|vip| vip.address == address).and_then(|vip| vip.group);
@@ -242,7 +226,7 @@ pub async fn hand_over(
     let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
     let (address, ordered_by) = (anchor.unwrap_or(address), node.me.clone());
     let command = ClusterCommand::HandOver { address, to: run, node: to.clone(), ordered_by };
-    cluster.consensus.write_with_retry(command).await.map_err(|e| e.to_string())?;
+    cluster.consensus.write_with_retry(command).await?;
     node.wait_for(|| {
         moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())
     })
@@ -255,21 +239,17 @@ fn choose_successor(
     node: &Node,
     address: IpAddr,
     to: Option<&NodeId>,
-) -> Result<Option<(NodeId, RunId)>, String> {
+) -> Result<Option<(NodeId, RunId)>, HandoverError> {
     let core = node.core();
     let (holders, mut others): (Vec<Bidder>, Vec<Bidder>) =
         core.bidders(address).into_iter().partition(|it| it.bid.is_holding());
     if let Some(Bidder { node, .. }) = holders.iter().find(|holder| Some(holder.node) == to) {
-        return Err(format!("{node} already has {address}"));
+        return Err(HandoverError::AlreadyThere((*node).clone(), address));
     }
     others.retain(|other| to.is_none_or(|to| other.node == to));
     match Bidder::choose(&others) {
         Some(best) if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) => {
-            Err(format!(
-                "{} can't serve {address}: the service behind it doesn't answer there, or that node doesn't \
-             hear the holder in the network of the address. `kube-vip status` there says which",
-                best.node
-            ))
+            Err(HandoverError::LessFit(best.node.clone(), address))
         }
         best => Ok(best.map(|best| (best.node.clone(), best.run))),
     }
@@ -280,7 +260,7 @@ async fn explain_missing_bid(
     cluster: &Cluster,
     address: IpAddr,
     id: &NodeId,
-) -> String {
+) -> HandoverError {
     let asked_at = now();
     cluster.update_reports(node).await;
     let reported = cluster
@@ -293,28 +273,23 @@ async fn explain_missing_bid(
     match report
         .map(|it| (it.addresses.contains_key(&address), it.obstacles.get(&address).cloned()))
     {
-        _ if cluster.consensus.state().cordoned.contains(id) => format!("{id} is cordoned"),
-        Some((false, _)) => {
-            format!("{id} has no {address} in its file: add it there, then run `kube-vip reload`")
-        }
+        _ if cluster.consensus.state().cordoned.contains(id) => HandoverError::Cordoned(id.clone()),
+        Some((false, _)) => HandoverError::NotConfigured(id.clone(), address),
         Some((_, Some(obstacle))) => {
-            format!("{id} can't take {address}: {}", to_one_line(&obstacle))
+            HandoverError::Unable(id.clone(), address, to_one_line(&obstacle))
         }
-        _ => format!("{id} does not answer, or has just started: try again in a few seconds"),
+        _ => HandoverError::Silent(id.clone()),
     }
 }
 
 /// Cordons or uncordons the node `id`. A cordon waits until it holds no address, unless no other
 /// node could take one of them. Callers need a timeout.
-///
-/// # Errors
-/// Why this failed, as a message for the user.
 pub async fn cordon(
     node: &Rc<Node>,
     id: &NodeId,
     is_cordoned: bool,
     force: bool,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let consensus = &cluster_with_majority(node)?.consensus;
     // A node without a vote gets no bids, so it can't know.
     let find_unmovable = |must_serve| {
@@ -323,15 +298,10 @@ pub async fn cordon(
         held.into_iter().find(|address| !can_leave(node, *address, id, must_serve))
     };
     if let Some(address) = find_unmovable(true).filter(|_| is_cordoned && !force) {
-        return Err(format!(
-            "no other node could take {address} and serve it now. Use `--force` to cordon {id} anyway"
-        ));
+        return Err(CommandError::LastServer(address, id.clone()));
     }
     let is_change = consensus.state().cordoned.contains(id) != is_cordoned;
-    consensus
-        .write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned })
-        .await
-        .map_err(|e| e.to_string())?;
+    consensus.write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned }).await?;
     if is_change {
         journal::record(node, Event::CordonSet { node: id.clone(), is_cordoned });
     }

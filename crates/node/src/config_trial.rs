@@ -5,6 +5,7 @@
 
 use super::cluster::Cluster;
 use super::daemon::Daemon;
+use super::error::ReloadError;
 use super::settings;
 use super::shared_config::edited_file_error;
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
@@ -30,7 +31,7 @@ const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// they are back.
 const ABSENT_AFTER: Duration = Duration::from_secs(3);
 
-/// `Ok` if a node uses the new configuration, or why it can't.
+/// What a node tells its peers: `Ok` if it uses the new configuration, or why it can't.
 type ApplyResult = Result<(), String>;
 
 /// The newest configuration in the log, and whether this node could apply it.
@@ -85,7 +86,7 @@ impl Daemon {
             let (changed, state) = (self.node.next_change(), consensus.state());
             let newest = &state.config;
             if let Some(config) = newest.as_ref().filter(|config| self.needs_adoption(config)) {
-                let result = self.adopt_config(config).await;
+                let result = self.adopt_config(config).await.map_err(|e| e.to_string());
                 if result.is_ok() || !config.is_ordered {
                     self.file_from.replace(newest.clone());
                 }
@@ -135,7 +136,7 @@ impl Daemon {
     }
 
     /// Stores the configuration that the members agreed on in this node's file, and applies it.
-    async fn adopt_config(&self, agreed: &SharedConfig) -> ApplyResult {
+    async fn adopt_config(&self, agreed: &SharedConfig) -> Result<(), ReloadError> {
         let running = self.running.borrow().clone();
         if !agreed.is_ordered {
             return if *running.text == *agreed.text {
@@ -169,7 +170,7 @@ impl Daemon {
     }
 
     /// Writes a new text to this node's file and applies it. If that fails, restores the old text.
-    pub(super) async fn replace_file(&self, new: &str, old: &str) -> ApplyResult {
+    pub(super) async fn replace_file(&self, new: &str, old: &str) -> Result<(), ReloadError> {
         self.write_file(new).await?;
         let applied = self.reload(None).await;
         if applied.is_err() {
@@ -178,10 +179,9 @@ impl Daemon {
         applied.map(drop)
     }
 
-    async fn write_file(&self, text: &str) -> ApplyResult {
+    async fn write_file(&self, text: &str) -> Result<(), ReloadError> {
         let (path, text) = (self.config.file.clone(), text.to_owned());
-        let write = move || config::write_file(&path, &text).map_err(|e| e.to_string());
-        runtime::run_blocking(write).await.map_err(|e| e.to_string())?
+        Ok(runtime::run_blocking(move || config::write_file(&path, &text)).await??)
     }
 
     /// Keeps the new configuration if this node reaches a majority some time after the change.

@@ -3,6 +3,7 @@
 
 use crate::config_trial::AdoptedConfig;
 use crate::core::Input;
+use crate::error::NodeError;
 use crate::fitness::Obstacle;
 use crate::off_parts::OffParts;
 use crate::spread::Spread;
@@ -11,6 +12,7 @@ use crate::{Node, NodeParts, snapshot, unit};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::peers::PeerSockets;
+use kube_vip_common::os_error::OsError;
 use kube_vip_config::Config;
 use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{KeeperClient, KeeperLink, MAX_ADDRESS_LIFETIME, ToKeeper};
@@ -69,13 +71,13 @@ pub fn run_daemon(config: Config, parts: DaemonParts) -> bool {
     result.is_ok()
 }
 
-fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), String> {
+fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
     let executor = Rc::new(LocalExecutor::new());
     let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
     let DaemonParts { keeper_link, signals, run, service_manager } = parts;
     let notifier = Rc::new(SystemdNotifier::new(service_manager));
     let options = balancer::ForwarderOptions::from(&config);
-    let balancer = balancer::start_forwarder(options).map_err(|e| e.to_string())?;
+    let balancer = balancer::start_forwarder(options)?;
     let socket_path = config.control_socket.clone();
     let work = executor.spawn(async move {
         let daemon = Rc::new(Daemon::start(config, keeper_link, balancer, run, notifier).await?);
@@ -94,7 +96,7 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), String> {
     });
     let result = reactor::block_on(work.or(run_tasks(&executor)));
     control_socket::remove(&socket_path);
-    result.map_err(|e| format!("the event loop failed: {e}"))?
+    result.map_err(|e| OsError::new("wait for events", e))?
 }
 
 /// Runs the executor's tasks forever. However many are ready, heartbeats are read in between.
@@ -149,12 +151,9 @@ impl Daemon {
         balancer: ForwarderHandle,
         run: RunId,
         systemd_notifier: Rc<SystemdNotifier>,
-    ) -> Result<Self, String> {
-        let peer_sockets = config
-            .has_cluster()
-            .then(|| PeerSockets::open(config.local.address))
-            .transpose()
-            .map_err(|e| e.to_string())?;
+    ) -> Result<Self, NodeError> {
+        let peer_sockets =
+            config.has_cluster().then(|| PeerSockets::open(config.local.address)).transpose()?;
         let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
@@ -163,9 +162,7 @@ impl Daemon {
                 let balancer = balancer.clone();
                 Box::new(move |program| {
                     let balancer = balancer.clone();
-                    Box::pin(async move {
-                        balancer.run_program(program).await.map_err(|e| e.to_string())
-                    })
+                    Box::pin(async move { balancer.run_program(program).await })
                 })
             },
             run,
@@ -200,9 +197,9 @@ impl Daemon {
         let path = &self.config.control_socket;
         loop {
             let start = || {
-                let socket = control_socket::bind(path).map_err(|e| e.to_string())?;
-                let listeners = socket.clone_listeners().map_err(|e| e.to_string())?;
-                Ok((socket, listeners))
+                let socket = control_socket::bind(path)?;
+                let listeners = socket.clone_listeners()?;
+                Ok::<_, NodeError>((socket, listeners))
             };
             let (socket, listeners) = self.off_parts.start("the control socket", start).await;
             for listener in listeners {
@@ -221,8 +218,7 @@ impl Daemon {
     /// Starts the status page, if that is configured.
     async fn serve_page(self: Rc<Self>) {
         if let Some(address) = self.config.page {
-            let start =
-                || page::start(address, &self.config.control_socket).map_err(|e| e.to_string());
+            let start = || page::start(address, &self.config.control_socket);
             self.off_parts.start("the status page", start).await;
         }
     }
@@ -295,12 +291,12 @@ impl Daemon {
 
     /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
     /// addresses.
-    async fn run_until_stopped(&self, signals: SignalReader) -> Result<(), String> {
-        let signals = AsyncFd::new(signals).map_err(|e| format!("can't read signals: {e}"))?;
+    async fn run_until_stopped(&self, signals: SignalReader) -> Result<(), NodeError> {
+        let signals = AsyncFd::new(signals).map_err(|e| OsError::new("read signals", e))?;
         let result = self
             .wait_for_stop_signal(&signals)
             .or(self.node.wait_for_end())
-            .or(async { launcher::wait_for_exit().await.map_err(|e| e.to_string()) })
+            .or(async { Ok(launcher::wait_for_exit().await?) })
             .await;
         match &result {
             Ok(()) => info!("stopping: received a signal"),
@@ -348,14 +344,14 @@ impl Daemon {
     }
 
     /// Waits for a signal to stop. SIGHUP means "reload", unless the terminal was closed.
-    async fn wait_for_stop_signal(&self, signals: &AsyncFd<SignalReader>) -> Result<(), String> {
+    async fn wait_for_stop_signal(&self, signals: &AsyncFd<SignalReader>) -> Result<(), NodeError> {
         let next_signal =
             |signals: &SignalReader| signals.next_signal().ok_or(io::ErrorKind::WouldBlock.into());
         loop {
             let signal = signals
                 .read_with(next_signal)
                 .await
-                .map_err(|e| format!("can't read signals: {e}"))?;
+                .map_err(|e| OsError::new("read signals", e))?;
             info!("received {signal}");
             if signal != Signal::SIGHUP {
                 return Ok(());

@@ -4,6 +4,7 @@
 use crate::address::{Action, AddressInput};
 use crate::cluster::{self, Cluster};
 use crate::core::{Core, CoreSettings, Input, Output, Wish};
+use crate::error::{NodeError, ReloadError};
 use crate::fitness::{Obstacle, Obstacles, Scope};
 use crate::hooks::{self, HookQueues};
 use crate::journal::{self, Journal};
@@ -21,7 +22,7 @@ use kube_vip_keeper::{
     FromKeeper, KeeperClient, KeeperReloadError, KeeperReport, MAX_NODE_ADDRESSES, ToKeeper,
 };
 use kube_vip_sys::clock::wall_time;
-use kube_vip_sys::programs::ProgramSpec;
+use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
 use log::{debug, warn};
 use smol::future::{FutureExt, yield_now};
@@ -51,7 +52,7 @@ pub struct NodeParts {
 }
 
 /// Runs a program to its end, for hooks and units.
-pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<String, String>>>;
+pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<String, ProgramError>>>;
 
 /// A running node.
 pub struct Node {
@@ -76,7 +77,7 @@ pub struct Node {
     /// The keeper's reply after it has read the configuration file again.
     keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
     /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.
-    end: OnceCell<Result<(), String>>,
+    end: Cell<Option<Result<(), NodeError>>>,
 }
 
 impl Node {
@@ -84,12 +85,12 @@ impl Node {
     /// with this thread's executor.
     ///
     /// # Errors
-    /// A message for the user.
+    /// Its state directory or the Kubernetes API can't be used.
     pub async fn start(
         config: &Config,
         parts: NodeParts,
         transport: Option<impl PeerTransport>,
-    ) -> Result<Rc<Self>, String> {
+    ) -> Result<Rc<Self>, NodeError> {
         let (me, run) = (settings::node_id(&config.local.id), parts.run);
         // A voter that has lost its disk must expect that it has acknowledged any lease.
         let limits = stored::read(&config.state_dir.join(LIMITS_FILE_NAME))
@@ -118,7 +119,7 @@ impl Node {
             units: Units::default(),
             loop_delay: RefCell::default(),
             keeper_reloaded: Cell::new(None),
-            end: OnceCell::new(),
+            end: Cell::new(None),
         });
         node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
         // Until an API server has said otherwise.
@@ -153,14 +154,15 @@ impl Node {
         }
     }
 
-    /// Waits until the keeper asks the daemon to stop, or until the node can't continue.
-    pub async fn wait_for_end(&self) -> Result<(), String> {
-        self.wait_for(|| self.end.get().cloned()).await
+    /// Waits until the keeper asks the daemon to stop, or until the node can't continue. Each
+    /// request is returned once.
+    pub async fn wait_for_end(&self) -> Result<(), NodeError> {
+        self.wait_for(|| self.end.take()).await
     }
 
-    /// Makes [`Node::wait_for_end`] return. Only the first result counts.
-    pub(crate) fn finish(&self, result: Result<(), String>) {
-        let _ = self.end.set(result);
+    /// Makes [`Node::wait_for_end`] return. An error isn't replaced.
+    pub(crate) fn finish(&self, result: Result<(), NodeError>) {
+        self.end.set(Some(self.end.take().unwrap_or(Ok(())).and(result)));
         self.notify_change();
     }
 
@@ -169,7 +171,7 @@ impl Node {
     ///
     /// # Errors
     /// Why nothing has changed.
-    pub async fn configure(self: &Rc<Self>, new: &Config) -> Result<(), String> {
+    pub async fn configure(self: &Rc<Self>, new: &Config) -> Result<(), ReloadError> {
         let old = self.config();
         if self.parts.keeper.is_some()
             && (&old.vips, &old.remotes, old.timing) != (&new.vips, &new.remotes, new.timing)
@@ -178,7 +180,7 @@ impl Node {
             self.send_to_keeper(ToKeeper::Reload);
             let reply = self.wait_for(|| self.keeper_reloaded.take());
             let reply = runtime::timeout(KEEPER_RELOAD_TIMEOUT, reply).await;
-            reply.map_err(|_| "the keeper process doesn't respond")?.map_err(|e| e.to_string())?;
+            reply.map_err(|_| ReloadError::SilentKeeper)??;
         }
         self.use_config(new);
         if let Some(cluster) = self.cluster() {
@@ -393,7 +395,7 @@ impl Node {
                     self.keeper_reloaded.set(Some(result));
                     self.notify_change();
                 }
-                Err(why) => return self.finish(Err(why.to_string())),
+                Err(why) => return self.finish(Err(NodeError::KeeperEnded(why))),
             }
             if count % EFFECTS_PER_TURN as u64 == 0 {
                 yield_now().await;

@@ -7,7 +7,7 @@ use kube_vip_config::{Hooks, VipConfig};
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::HoldId;
 use kube_vip_status::explanation::format_outage;
-use kube_vip_sys::programs::ProgramSpec;
+use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, now};
 use log::{debug, warn};
 use std::cell::RefCell;
@@ -103,10 +103,9 @@ async fn run(
     program.variables.extend(token.map(|token| ("fencing_token".to_owned(), token.to_string())));
     let (started, key, name) = (now(), hook.key(), program.command[0].clone());
     // The process that runs the program may hang. The address must not wait for it.
-    let result =
-        runtime::timeout(program.timeout + HOOK_GRACE_TIME, (node.parts.run_program)(program))
-            .await;
-    match result.unwrap_or_else(|_| Err("no result within its timeout".to_owned())) {
+    let limit = program.timeout + HOOK_GRACE_TIME;
+    let result = runtime::timeout(limit, (node.parts.run_program)(program)).await;
+    match result.unwrap_or(Err(ProgramError::TimedOut(limit))) {
         Ok(_) => {
             debug!("{address}: hook `{key}` ({name}) took {} ms", (now() - started).as_millis())
         }

@@ -2,9 +2,10 @@
 //! with a vote follow the list in the configuration.
 
 use super::daemon::Daemon;
+use super::error::{CommandError, NodeChangeError};
 use super::settings;
 use kube_vip_cluster::consensus::Consensus;
-use kube_vip_common::text::join_all;
+
 use kube_vip_config::{ClusterNode, NodeChange};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,8 +14,9 @@ type NodeNames = BTreeSet<String>;
 
 impl Daemon {
     /// Returns a table with one line for each node.
-    pub(super) async fn list_nodes(&self) -> Result<String, String> {
-        let consensus = self.consensus()?;
+    pub(super) async fn list_nodes(&self) -> Result<String, CommandError> {
+        let cluster = self.node.cluster().ok_or(CommandError::NoCluster)?;
+        let consensus = &cluster.consensus;
         let running = self.running.borrow().clone();
         let (reachable, voters) = (consensus.query_members().await, voter_names(consensus));
         let fingerprints = || reachable.values().map(|info| info.configured_fingerprint);
@@ -23,7 +25,7 @@ impl Daemon {
         let mut ids = voters.clone();
         ids.extend(settings::all_nodes(&running).map(|node| node.id.clone()));
         let mut table = String::new();
-        let cluster = self.node.cluster().ok_or("this node is starting")?;
+
         cluster.update_reports(&self.node).await;
         let reports = cluster.reports.borrow();
         for id in ids {
@@ -57,21 +59,12 @@ impl Daemon {
         Ok(table.trim_end().to_owned())
     }
 
-    fn consensus(&self) -> Result<&Consensus, String> {
-        self.node.cluster().map(|cluster| &cluster.consensus).ok_or_else(|| {
-            format!(
-                "{} has no cluster: its configuration lists no other nodes",
-                self.config.local.id
-            )
-        })
-    }
-
     /// Checks whether the list of nodes can be changed like this now.
-    ///
-    /// # Errors
-    /// Why not, and what to do first.
-    pub(super) async fn check_node_change(&self, change: &NodeChange) -> Result<(), String> {
-        let consensus = self.consensus()?;
+    pub(super) async fn check_node_change(
+        &self,
+        consensus: &Consensus,
+        change: &NodeChange,
+    ) -> Result<(), NodeChangeError> {
         let reachable = consensus.query_members().await.keys().map(ToString::to_string).collect();
         let running = self.running.borrow();
         let mut nodes: Vec<ClusterNode> = settings::all_nodes(&running).cloned().collect();
@@ -117,24 +110,21 @@ struct NodeListState {
 impl NodeListState {
     /// Checks that a majority remains, that no node with clients is removed, and that no other change is still
     /// in progress.
-    fn check_change(&self, change: &NodeChange) -> Result<(), String> {
+    fn check_change(&self, change: &NodeChange) -> Result<(), NodeChangeError> {
         let (id, voters) = (change.node_id(), &self.voters);
         let removes_node = !matches!(change, NodeChange::Add(_));
         if removes_node {
             if id == self.me {
-                return Err(format!("{id} is this node: run the command on another node"));
+                return Err(NodeChangeError::ThisNode(id.into()));
             }
             if !voters.contains(id) && !self.before.contains(id) {
-                return Err(format!(
-                    "{id} is not a node of this cluster. Its nodes: {}",
-                    join_all(voters)
-                ));
+                return Err(NodeChangeError::Unknown(id.into(), voters.clone()));
             }
             if matches!(change, NodeChange::Replace(..)) && self.reachable.contains(id) {
-                return Err(format!("{id} is still running: stop it first"));
+                return Err(NodeChangeError::Running(id.into()));
             }
             if let Some((_, address)) = self.used.iter().find(|(node, _)| node == id) {
-                return Err(format!("{id} serves {address}: run `kube-vip cordon {id}` first"));
+                return Err(NodeChangeError::Serving { id: id.into(), address: address.clone() });
             }
         }
         let mut remaining = voters & &self.reachable;
@@ -142,20 +132,12 @@ impl NodeListState {
             remaining.remove(id);
         }
         if remaining.len() * 2 <= voters.len() {
-            return Err(format!(
-                "only {} of {} would be running, and that is no majority: start another node first",
-                join_all(&remaining),
-                join_all(voters)
-            ));
+            return Err(NodeChangeError::NoMajority { remaining, voters: voters.clone() });
         }
         let mut unfinished = voters ^ &self.after;
         unfinished.remove(id);
         if !unfinished.is_empty() {
-            return Err(format!(
-                "the change of {} isn't complete yet: wait until `kube-vip node list` shows that \
-                 it is",
-                join_all(&unfinished)
-            ));
+            return Err(NodeChangeError::Unfinished(unfinished));
         }
         Ok(())
     }
@@ -209,7 +191,7 @@ mod tests {
             };
             match (state.check_change(&change), expected) {
                 (Ok(()), Ok(())) => {}
-                (Err(why), Err(start)) if why.starts_with(start) => {}
+                (Err(why), Err(start)) if why.to_string().starts_with(start) => {}
                 (result, _) => panic!("{change:?}: {result:?}"),
             }
         }

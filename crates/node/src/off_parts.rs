@@ -8,6 +8,7 @@ use kube_vip_sys::runtime;
 use log::{info, warn};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -18,10 +19,10 @@ pub struct OffParts(RefCell<BTreeMap<&'static str, String>>);
 
 impl OffParts {
     /// Starts a part. If that fails, tries again until it works.
-    pub async fn start<T>(
+    pub async fn start<T, E: Display>(
         &self,
         part: &'static str,
-        mut try_start: impl FnMut() -> Result<T, String>,
+        mut try_start: impl FnMut() -> Result<T, E>,
     ) -> T {
         loop {
             let reason = match try_start() {
@@ -31,7 +32,7 @@ impl OffParts {
                     }
                     return started;
                 }
-                Err(reason) => reason,
+                Err(reason) => reason.to_string(),
             };
             if self.0.borrow_mut().insert(part, reason.clone()).as_ref() != Some(&reason) {
                 warn!("{part} is off: {reason}. Everything else works");

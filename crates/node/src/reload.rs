@@ -1,18 +1,18 @@
 //! Applies a changed configuration file on this node without a restart: all changes or none.
 
 use super::daemon::Daemon;
-
+use super::error::ReloadError;
 use kube_vip_config::preflight;
-use kube_vip_config::{self as config, Config, ConfigWarning, LastConfig, ResolvedConfig, diff};
+use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff};
 use kube_vip_status::control_socket;
 use kube_vip_status::protocol::ControlCommand::Reload;
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::runtime;
 use log::{error, info, warn};
-use nix::unistd::{getegid, geteuid};
+
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::Path;
+
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,9 +21,6 @@ use std::time::Duration;
 const FILE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of problems in one log line.
 const MAX_LOGGED_LINES: usize = 5;
-
-/// A configuration with its warnings and the fingerprint of its text.
-type LoadedConfig = Result<(Config, Vec<ConfigWarning>, u64), String>;
 
 impl Daemon {
     /// Does the same as `kube-vip reload` on each SIGHUP. Signals that arrive during a reload cause
@@ -38,64 +35,50 @@ impl Daemon {
             let command = Reload { fingerprint: None, discard: false };
             let timeout = control_socket::command_timeout(&command, self.config.timing.lease);
             let result = runtime::timeout(timeout, self.reload_all(None)).await;
-            match result.unwrap_or_else(|_| {
-                let (file, secs) = (self.config.file.display(), timeout.as_secs());
-                Err(format!("nothing has changed: reading {file} takes longer than {secs} s"))
-            }) {
+            let timed_out = ReloadError::TimedOut(self.config.file.clone(), timeout);
+            match result.unwrap_or(Err(timed_out.into())) {
                 Ok(text) => info!("{text}"),
-                Err(why) => error!("{}", to_one_line(&why)),
+                Err(why) => error!("{}", to_one_line(&why.to_string())),
             }
         }
     }
 
     /// Reads and checks this node's file and its secrets. With `checked_fingerprint`, the text must
     /// be the same that the `kube-vip reload` command has checked.
-    ///
-    /// # Errors
-    /// What is wrong with the file, and how to fix it.
     pub(super) async fn read_file(
         &self,
         checked_fingerprint: Option<u64>,
-    ) -> Result<(Config, Vec<ConfigWarning>), String> {
-        let running = self.running.borrow().clone();
-        let file = running.file.display();
+    ) -> Result<ResolvedConfig, ReloadError> {
+        let (file, running) = (&self.config.file, Config::clone(&self.running.borrow()));
         if self.is_reading_file.swap(true, Ordering::Relaxed) {
             // Writing votes to the disk needs the same few threads. They must not all hang here.
-            return Err(format!("an earlier reload is still reading {file}. Its disk may hang"));
+            return Err(ReloadError::StillReading(file.clone()));
         }
-        let (config, is_reading_file) = ((*running).clone(), self.is_reading_file.clone());
-        let loaded = runtime::run_blocking(move || {
-            let loaded = load_config(&config);
+        let is_reading_file = self.is_reading_file.clone();
+        let load = move || {
+            let loaded = load_config(&running);
             is_reading_file.store(false, Ordering::Relaxed);
             loaded
-        })
-        .await
-        .map_err(|e| e.to_string())?;
-        let (config, warnings, fingerprint) = loaded?;
-        if checked_fingerprint.is_some_and(|checked| checked != fingerprint) {
-            return Err(format!(
-                "the running node uses {file}, whose text differs from the file that was just \
-                 checked. Specify that file with `-c`. If it is mounted into a container and was \
-                 replaced, restart the container"
-            ));
+        };
+        let loaded = runtime::run_blocking(load).await??;
+        if checked_fingerprint.is_some_and(|checked| checked != loaded.fingerprint) {
+            return Err(ReloadError::OtherText(file.clone()));
         }
-        Ok((config, warnings))
+        Ok(loaded)
     }
 
     /// Applies this node's file on this node.
-    ///
-    /// # Errors
-    /// Why nothing has changed, and how to fix it.
-    pub(super) async fn reload(&self, checked_fingerprint: Option<u64>) -> Result<String, String> {
+    pub(super) async fn reload(
+        &self,
+        checked_fingerprint: Option<u64>,
+    ) -> Result<String, ReloadError> {
         let _reload_notice = self.systemd_notifier.notify_reload();
         let running = self.running.borrow().clone();
         let file = running.file.display();
-        let (new, warnings) = self
-            .read_file(checked_fingerprint)
-            .await
-            .map_err(|why| format!("nothing has changed: {why}"))?;
-        let failed = |why: String| format!("nothing has changed: {file}: {why}");
-        let changes = diff::list_changes(&running, &new).map_err(|e| failed(e.to_string()))?;
+        let ResolvedConfig { config: new, warnings, .. } =
+            self.read_file(checked_fingerprint).await?;
+        let failed = |why| ReloadError::InFile(running.file.clone(), Box::new(why));
+        let changes = diff::list_changes(&running, &new).map_err(|e| failed(e.into()))?;
         self.apply_config(new).await.map_err(failed)?;
         self.save_config().await;
         launcher::reload_programs();
@@ -108,12 +91,9 @@ impl Daemon {
     }
 
     /// Replaces the running configuration.
-    ///
-    /// # Errors
-    /// Why nothing has changed.
-    pub(super) async fn apply_config(&self, new: Config) -> Result<(), String> {
+    pub(super) async fn apply_config(&self, new: Config) -> Result<(), ReloadError> {
         let running = self.running.borrow().clone();
-        self.balancer.apply_config((&new).into()).await.map_err(|e| to_one_line(&e.to_string()))?;
+        self.balancer.apply_config((&new).into()).await?;
         if let Err(why) = self.node.configure(&self.with_service_addresses(&new)).await {
             // This works: the balancer used the same ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
@@ -155,30 +135,12 @@ impl Daemon {
 }
 
 /// Reads and checks the file and the secrets. Blocks.
-fn load_config(running: &Config) -> LoadedConfig {
-    let path = &running.file;
-    if let Err(e) = File::open(path)
-        && e.kind() == ErrorKind::PermissionDenied
-    {
-        return Err(permission_error(path));
+fn load_config(running: &Config) -> Result<ResolvedConfig, ReloadError> {
+    let file = &running.file;
+    if File::open(file).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
+        return Err(ReloadError::NotReadable { file: file.clone() });
     }
-    let resolved = config::load(path, &running.overrides)
-        .and_then(|resolved| preflight::check_machine(resolved, Some(running)))
-        .map_err(|problems| problems.to_string())?;
-    let ResolvedConfig { config, warnings, fingerprint, .. } = resolved;
-    Ok((config, warnings, fingerprint))
-}
-
-/// The daemon no longer runs as root, so it may be unable to read a file that `kube-vip start`
-/// could read.
-fn permission_error(path: &Path) -> String {
-    format!(
-        "the daemon runs as uid {}, gid {} and may not read {}: change the file's permissions, or \
-         restart kube-vip, which reads the file as root",
-        geteuid(),
-        getegid(),
-        path.display()
-    )
+    Ok(preflight::check_machine(config::load(file, &running.overrides)?, Some(running))?)
 }
 
 /// Joins the first lines of a text to one line for the log.

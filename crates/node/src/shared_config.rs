@@ -9,23 +9,25 @@
 
 use super::config_trial::AdoptedConfig;
 use super::daemon::Daemon;
-
+use super::error::{CommandError, ReloadError};
 use super::settings;
 use kube_vip_cluster::consensus::cluster_state::{MAX_CONFIG_BYTES, SharedConfig};
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConfigChange, Consensus, ConsensusRequest, ConsensusResponse,
     ConsensusTransport,
 };
-use kube_vip_cluster::peers::authentication;
-use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_cluster::peers::{PeerNetwork, authentication};
+use kube_vip_common::os_error::OsError;
+use kube_vip_common::secret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
-use kube_vip_config::{self as config, ClusterNode, Config, NodeChange, ResolvedConfig, diff};
+use kube_vip_config::{self as config, ClusterNode, Config, NodeChange, diff};
 use kube_vip_holds::{EntryId, NodeId};
 use kube_vip_status::explanation;
 use kube_vip_sys::file;
 use kube_vip_sys::runtime::{self, now};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -39,63 +41,47 @@ const TRIAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Daemon {
     /// Applies this node's file on all nodes, or only here if the file is for this node only. With
     /// `checked_fingerprint`, the text must be the same that the command has checked.
-    ///
-    /// # Errors
-    /// Why nothing has changed, and what to do.
     pub(super) async fn reload_all(
         &self,
         checked_fingerprint: Option<u64>,
-    ) -> Result<String, String> {
-        let Some(consensus) = self.consensus_if_shared() else {
-            return self.reload(checked_fingerprint).await;
+    ) -> Result<String, CommandError> {
+        let Some((consensus, network)) = self.consensus_if_shared().zip(self.node.network.get())
+        else {
+            return Ok(self.reload(checked_fingerprint).await?);
         };
-        let failed = |why: String| format!("nothing has changed: {why}");
+
         let running = self.running.borrow().clone();
         let file = running.file.display();
-        let (new, _) = self.read_file(checked_fingerprint).await.map_err(failed)?;
+        let new = self.read_file(checked_fingerprint).await?.config;
         let previous_text = match &consensus.state().config {
             Some(agreed) => agreed.text.clone(),
             None => running.text.to_string(),
         };
         if *previous_text == *new.text && new.secrets == running.secrets {
             // The other nodes have this text already, or get it from the log.
-            return self.reload(checked_fingerprint).await;
+            return Ok(self.reload(checked_fingerprint).await?);
         }
         if new.text.len() > MAX_CONFIG_BYTES {
-            return Err(failed(format!("{file} is longer than {} KiB", MAX_CONFIG_BYTES >> 10)));
+            return Err(ReloadError::TooLong(running.file.clone()).into());
         }
-        let changes = diff::list_changes(&running, &new).map_err(|why| {
-            failed(format!(
-                "{why}. Alternatively, copy the file to each node and restart the nodes one by one"
-            ))
-        })?;
+        let changes = diff::list_changes(&running, &new).map_err(ReloadError::NeedsRestarts)?;
         let nodes = |config| settings::all_nodes(config).cloned().collect::<Vec<ClusterNode>>();
-        if let Some(change) = NodeChange::find_change(&nodes(&running), &nodes(&new))
-            .map_err(|e| failed(e.to_string()))?
+        if let Some(change) =
+            NodeChange::find_change(&nodes(&running), &nodes(&new)).map_err(ReloadError::from)?
         {
-            self.check_node_change(&change).await.map_err(failed)?;
+            self.check_node_change(consensus, &change).await.map_err(ReloadError::from)?;
         }
-        let (absent, with_own_file) = self.check_on_all_nodes(&new).await.map_err(failed)?;
+        let (absent, with_own_file) = self.check_on_all_nodes(network, &new).await?;
         let is_edited = *previous_text != *new.text;
         let change = ConfigChange { text: new.text.to_string(), previous_text };
-        let id = consensus
-            .write_with_retry(ClusterCommand::ChangeConfig(change))
-            .await
-            .map_err(|e| failed(e.to_string()))?;
+        let id = consensus.write_with_retry(ClusterCommand::ChangeConfig(change)).await?;
         if let Err(why) = self.wait_for_trial_end(consensus, &id).await {
-            if !is_edited {
-                return Err(failed(why));
-            }
             // By now, this node's file has the previous text again.
-            let rejected = running.file.with_extension("rejected");
-            let (path, text) = (rejected.clone(), new.text.clone());
-            let saved =
-                runtime::run_blocking(move || file::replace_file(&path, text.as_bytes())).await;
-            let hint = match saved {
-                Ok(Ok(())) => format!("\nYour changes are in {}", rejected.display()),
-                _ => String::new(),
-            };
-            return Err(failed(format!("{why}{hint}")));
+            let (path, text) = (running.file.with_extension("rejected"), new.text.clone());
+            let save = move || file::replace_file(&path, text.as_bytes()).ok().map(|()| path);
+            let copy =
+                if is_edited { runtime::run_blocking(save).await.ok().flatten() } else { None };
+            return Err(ReloadError::FailedTrial { why, copy }.into());
         }
         let updated = &(&common_node_names(&running, &new) - &absent) - &with_own_file;
         let mut others = String::new();
@@ -110,19 +96,11 @@ impl Daemon {
     }
 
     /// Replaces this node's file with the configuration that the nodes agreed on.
-    ///
-    /// # Errors
-    /// Why nothing has changed.
-    pub(super) async fn discard_own_changes(&self) -> Result<String, String> {
+    pub(super) async fn discard_own_changes(&self) -> Result<String, ReloadError> {
         let file = self.config.file.display();
         let agreed =
             self.consensus_if_shared().and_then(|consensus| consensus.state().config.clone());
-        let Some(agreed) = agreed else {
-            return Err(format!(
-                "the nodes haven't agreed on a configuration yet: run `sudo kube-vip reload` to \
-                 apply {file} on all of them"
-            ));
-        };
+        let agreed = agreed.ok_or_else(|| ReloadError::NothingAgreed(self.config.file.clone()))?;
         let own_text = self.read_own_text().await.unwrap_or_default();
         self.replace_file(&agreed.text, &own_text).await?;
         self.set_adopted(AdoptedConfig {
@@ -144,28 +122,20 @@ impl Daemon {
             .filter(|_| self.running.borrow().is_shared)
     }
 
-    pub(super) async fn read_own_text(&self) -> Result<String, String> {
+    pub(super) async fn read_own_text(&self) -> Result<String, ReloadError> {
         let path = self.config.file.clone();
-        runtime::run_blocking(move || {
-            std::fs::read_to_string(&path)
-                .map_err(|e| format!("can't read {}: {e}", path.display()))
-        })
-        .await
-        .map_err(|e| e.to_string())?
+        Ok(runtime::run_blocking(move || read_text(&path)).await??)
     }
 
     /// Asks all nodes that are in both configurations whether they can use the new one. Returns the
     /// nodes that don't respond, and those that have a file of their own.
-    ///
-    /// # Errors
-    /// Why a node can't use the configuration.
     async fn check_on_all_nodes(
         &self,
+        network: &PeerNetwork,
         new: &Config,
-    ) -> Result<(BTreeSet<String>, BTreeSet<String>), String> {
-        let network = self.node.network.get().ok_or("this node is starting")?;
+    ) -> Result<(BTreeSet<String>, BTreeSet<String>), ReloadError> {
         let running = self.running.borrow().clone();
-        let nonce = secret::random_bytes().map_err(|e| format!("can't get random numbers: {e}"))?;
+        let nonce = secret::random_bytes().map_err(|e| OsError::new("get random numbers", e))?;
         let request = ConsensusRequest::CheckConfig {
             text: new.text.to_string(),
             nonce,
@@ -187,7 +157,11 @@ impl Daemon {
                 _ => _ = absent.insert(id.to_string()),
             }
         }
-        if problems.is_empty() { Ok((absent, with_own_file)) } else { Err(problems.join("\n")) }
+        if problems.is_empty() {
+            Ok((absent, with_own_file))
+        } else {
+            Err(ReloadError::Refused(problems.join("\n")))
+        }
     }
 
     /// Waits until the nodes keep the new configuration.
@@ -218,11 +192,9 @@ impl Daemon {
     }
 
     /// Checks whether this node can use a configuration.
-    pub(super) async fn check_config(&self, text: String) -> Result<Config, String> {
+    pub(super) async fn check_config(&self, text: String) -> Result<Config, ReloadError> {
         let running = (**self.running.borrow()).clone();
-        runtime::run_blocking(move || check_config_text(&running, &text))
-            .await
-            .map_err(|e| e.to_string())?
+        runtime::run_blocking(move || check_config_text(&running, &text)).await?
     }
 
     /// Starts to follow the configuration in the log, and to answer the peers' requests about it.
@@ -244,22 +216,26 @@ impl Daemon {
     }
 
     async fn answer_about_config(&self, request: ConsensusRequest) -> ConsensusResponse {
-        let answer = match request {
+        match request {
             ConsensusRequest::CheckConfig { .. } if !self.running.borrow().is_shared => {
-                Ok(ConsensusResponse::KeepsOwnConfig)
+                ConsensusResponse::KeepsOwnConfig
             }
             ConsensusRequest::CheckConfig { text, nonce, secrets } => {
-                self.check_config(text).await.and_then(|config| {
-                    check_common_secret(&config.secrets, &nonce, &secrets)?;
-                    Ok(ConsensusResponse::Done)
-                })
+                // Without a common secret, the two nodes couldn't communicate any more.
+                let checked = self.check_config(text).await.and_then(|config| {
+                    let common = authentication::choose_secret(&config.secrets, &nonce, &secrets);
+                    common.map_err(|_| ReloadError::OtherSecret)
+                });
+                checked.map_or_else(
+                    |e| ConsensusResponse::Refused(e.to_string()),
+                    |_| ConsensusResponse::Done,
+                )
             }
             ConsensusRequest::HasAdoptedConfig(id) => {
-                Ok(ConsensusResponse::ConfigAdopted(self.has_adopted(&id)))
+                ConsensusResponse::ConfigAdopted(self.has_adopted(&id))
             }
-            _ => Err("unexpected request".to_owned()),
-        };
-        answer.unwrap_or_else(ConsensusResponse::Refused)
+            _ => ConsensusResponse::Refused("unexpected request".to_owned()),
+        }
     }
 
     /// For `status`: returns what to do if this node's file has changes that aren't applied.
@@ -281,16 +257,12 @@ impl Daemon {
 }
 
 /// Checks whether this node can use a configuration that another node wants to apply on all nodes.
-fn check_config_text(running: &Config, text: &str) -> Result<Config, String> {
+fn check_config_text(running: &Config, text: &str) -> Result<Config, ReloadError> {
     let path = &running.file;
-    let resolved = config::check_text(path, text, &running.overrides)
-        .and_then(|draft| draft.resolve_here())
-        .and_then(|resolved| preflight::check_machine(resolved, Some(running)))
-        .map_err(|problems| problems.to_string())?;
-    let ResolvedConfig { config, .. } = resolved;
-    diff::list_changes(running, &config).map_err(|e| e.to_string())?;
-    let own_text =
-        std::fs::read_to_string(path).map_err(|e| format!("can't read {}: {e}", path.display()))?;
+    let resolved = config::check_text(path, text, &running.overrides)?.resolve_here()?;
+    let config = preflight::check_machine(resolved, Some(running))?.config;
+    diff::list_changes(running, &config)?;
+    let own_text = read_text(path)?;
     if own_text == text {
         return Ok(config); // an administrator of this machine has copied it here
     }
@@ -303,33 +275,18 @@ fn check_config_text(running: &Config, text: &str) -> Result<Config, String> {
     if let Some((command, _)) =
         list_programs(text).iter().find(|program| !known_programs.contains(program))
     {
-        return Err(format!(
-            "the file runs a program that the file on {id} doesn't contain (`{}`). A machine \
-             accepts programs only from its own administrator: copy the file to {id}, then reload \
-             again",
-            command.join(" "),
-            id = running.local.id
-        ));
+        let (id, command) = (running.local.id.clone(), command.join(" "));
+        return Err(ReloadError::NewProgram { id, command });
     }
     if own_text != *running.text {
         return Err(edited_file_error(running));
     }
-    config::check_writable(path).map_err(|e| e.to_string())?;
+    config::check_writable(path)?;
     Ok(config)
 }
 
-/// Checks that this node and the sender of `offer` will have a common secret. Otherwise they
-/// couldn't communicate any more.
-fn check_common_secret(
-    own: &[ClusterSecret],
-    nonce: &[u8; 32],
-    offer: &[u8],
-) -> Result<(), String> {
-    authentication::choose_secret(own, nonce, offer).map(drop).map_err(|_| {
-        "it has a different secret: copy the secret file to all nodes before you reload \
-         (`secretFile`, usually /etc/kube-vip/secret)"
-            .to_owned()
-    })
+fn read_text(path: &Path) -> Result<String, OsError> {
+    std::fs::read_to_string(path).map_err(|e| OsError::for_file("read", path, e))
 }
 
 /// Returns the ids of the nodes that are in both configurations.
@@ -340,12 +297,6 @@ fn common_node_names(old: &Config, new: &Config) -> BTreeSet<String> {
     &ids(old) & &ids(new)
 }
 
-/// Tells an administrator how to keep or discard an edit that would be lost otherwise.
-pub(super) fn edited_file_error(running: &Config) -> String {
-    let (file, id) = (running.file.display(), &running.local.id);
-    format!(
-        "{file} on {id} was edited and differs from the configuration that the nodes agreed on. On \
-         {id}, run `sudo kube-vip reload` to apply it on all nodes, or `sudo kube-vip reload \
-         --discard` to undo the edit"
-    )
+pub(super) fn edited_file_error(running: &Config) -> ReloadError {
+    ReloadError::Edited { file: running.file.clone(), id: running.local.id.clone() }
 }

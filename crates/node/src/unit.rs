@@ -10,7 +10,7 @@
 
 use crate::address::{AddressInput, Stage};
 use crate::fitness::Obstacle;
-use crate::unit_parts::{COMMAND_TIMEOUT, WholeUnit};
+use crate::unit_parts::{COMMAND_TIMEOUT, UnitError, WholeUnit};
 use crate::{Node, ProgramRunner, hooks};
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_keeper::HoldId;
@@ -162,7 +162,7 @@ impl Manager<'_> {
         node.notify_change();
     }
 
-    async fn start(&self, whole: &WholeUnit<'_>, token: Option<u64>) -> Result<(), String> {
+    async fn start(&self, whole: &WholeUnit<'_>, token: Option<u64>) -> Result<(), UnitError> {
         let Self { node, address, unit } = *self;
         let file = node.config().control_socket.with_file_name(format!("{address}.env"));
         let variable = token.map(|token| format!("KUBE_VIP_FENCING_TOKEN={token}\n"));
@@ -191,12 +191,11 @@ impl Manager<'_> {
 
     /// Stops the unit in order while the address stays. If that takes too long, or if the address
     /// isn't here, the unit is killed, because it may run on another node.
-    async fn stop(&self, whole: &mut WholeUnit<'_>) -> Result<(), String> {
+    async fn stop(&self, whole: &mut WholeUnit<'_>) -> Result<(), UnitError> {
         let is_here =
             || matches!(self.stage(), Some((Stage::Held | Stage::Losing | Stage::StoppingUnit, _)));
         if is_here() {
-            let lost =
-                self.node.wait_for(|| (!is_here()).then(|| Err("the address is lost".to_owned())));
+            let lost = self.node.wait_for(|| (!is_here()).then_some(Err(UnitError::AddressLost)));
             match whole.stop(self.hook_timeout().unwrap_or(COMMAND_TIMEOUT)).or(lost).await {
                 Ok(()) => return Ok(()),
                 Err(why) => warn!("{}: killing {}: {why}", self.address, self.unit),
@@ -219,7 +218,7 @@ impl Manager<'_> {
 }
 
 async fn wait_for_failure(address: IpAddr, whole: &mut WholeUnit<'_>) -> Option<String> {
-    if let Some(why) = whole.try_signal().await.err().filter(|why| is_denied(why)) {
+    if let Some(why) = whole.try_signal().await.err().filter(|why| is_denied(&why.to_string())) {
         error!(
             "{address}: if this node loses the address, it can't kill all parts of {}, and they may run on two nodes until they have stopped: {why} Allow it with the polkit rule in docs/recipes.md",
             whole.name()
@@ -228,7 +227,7 @@ async fn wait_for_failure(address: IpAddr, whole: &mut WholeUnit<'_>) -> Option<
     loop {
         runtime::sleep(CHECK_INTERVAL).await;
         if let Some(problem) = whole.refresh().await.ok().and_then(|()| whole.problem()) {
-            return Some(problem);
+            return Some(problem.to_string());
         }
     }
 }
@@ -241,7 +240,7 @@ fn is_denied(error: &str) -> bool {
 /// Kills the units that an earlier run left behind. Returns a line about each.
 pub fn kill_units(config: &Config) -> Vec<String> {
     let run_program: ProgramRunner =
-        Box::new(|program| Box::pin(async move { program.run().await.map_err(|e| e.to_string()) }));
+        Box::new(|program| Box::pin(async move { program.run().await }));
     let _entered = runtime::enter_env(runtime::real_env(Rc::default())); // for timers
     let kill = |unit: &String| {
         let mut whole = WholeUnit::new(unit, &run_program);
@@ -250,8 +249,9 @@ pub fn kill_units(config: &Config) -> Vec<String> {
             whole.kill().await;
             whole.stop(COMMAND_TIMEOUT).await
         });
-        match ended.unwrap_or_else(|e| Err(e.to_string())) {
-            Ok(()) => format!("stopped {unit}"),
+        match ended {
+            Ok(Ok(())) => format!("stopped {unit}"),
+            Ok(Err(why)) => format!("can't stop {unit}: {why}"),
             Err(why) => format!("can't stop {unit}: {why}"),
         }
     };

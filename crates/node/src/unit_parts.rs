@@ -5,7 +5,7 @@
 //! has failed. So this module asks systemd for the parts.
 
 use crate::ProgramRunner;
-use kube_vip_sys::programs::ProgramSpec;
+use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,6 +22,26 @@ const STARTS: [&str; 4] = ["Wants", "Requires", "BindsTo", "Upholds"];
 /// The properties that list the units which start this one. Those in `BoundBy` are its parts.
 const STARTED_BY: [&str; 3] = ["WantedBy", "RequiredBy", "UpheldBy"];
 const OTHER_PROPERTIES: [&str; 6] = ["Id", "LoadState", "ActiveState", "Job", "Type", "ExecStop"];
+
+/// Why a unit doesn't run, or hasn't stopped.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum UnitError {
+    #[error(transparent)]
+    Systemctl(#[from] ProgramError),
+    #[error(
+        "{unit} only starts {service}, and can't stop it. Write `unit: {service}`, or add `PartOf={unit}` to that unit"
+    )]
+    EmptyShell { unit: String, service: String },
+    /// `all` names the unit and its parts.
+    #[error(
+        "{name} has failed. `systemctl status {name}` shows why. After the repair, run `sudo systemctl reset-failed {all}`"
+    )]
+    Failed { name: String, all: String },
+    #[error("{0} still runs after {1:?}")]
+    StillRuns(String, Duration),
+    #[error("the address is lost")]
+    AddressLost,
+}
 
 /// What `systemctl show` prints about one unit.
 #[derive(Clone, Debug, Default)]
@@ -110,7 +130,7 @@ impl UnitGraph {
     }
 
     /// Returns why the unit can't be used: it is a shell, and stopping it would stop nothing.
-    fn find_defect(&self) -> Option<String> {
+    fn find_defect(&self) -> Option<UnitError> {
         let is_loaded = |name: &&String| {
             self.known.get(*name).is_some_and(|service| service.get("LoadState") == "loaded")
         };
@@ -121,9 +141,7 @@ impl UnitGraph {
         let mut started =
             services.iter().filter(is_loaded).chain(others.filter(|_| unit.ends_with(".target")));
         let service = started.next().filter(|_| self.members().len() == 1)?;
-        Some(format!(
-            "{unit} only starts {service}, and can't stop it. Write `unit: {service}`, or add `PartOf={unit}` to that unit"
-        ))
+        Some(UnitError::EmptyShell { unit: unit.clone(), service: service.clone() })
     }
 }
 
@@ -144,7 +162,7 @@ impl<'a> WholeUnit<'a> {
     }
 
     /// Asks systemd for the parts and their states. One command is enough if there is no new part.
-    pub async fn refresh(&mut self) -> Result<(), String> {
+    pub async fn refresh(&mut self) -> Result<(), UnitError> {
         let keys = [&STOPS[..], &STARTS, &STARTED_BY, &OTHER_PROPERTIES].concat().join(",");
         let show = ["show", &format!("--property={keys}")];
         let mut graph = UnitGraph { unit: self.graph.unit.clone(), known: BTreeMap::new() };
@@ -164,20 +182,20 @@ impl<'a> WholeUnit<'a> {
     ///
     /// # Errors
     /// The unit must not be started, because it couldn't be stopped.
-    pub async fn prepare(&mut self) -> Result<(), String> {
+    pub async fn prepare(&mut self) -> Result<(), UnitError> {
         self.refresh().await?;
         let _ = self.systemctl(&["reset-failed"], &self.graph.members(), COMMAND_TIMEOUT).await;
         self.graph.find_defect().map_or(Ok(()), Err)
     }
 
     /// Starts the unit, without waiting for it.
-    pub async fn start(&self) -> Result<(), String> {
+    pub async fn start(&self) -> Result<(), UnitError> {
         let unit = std::slice::from_ref(&self.graph.unit);
         self.systemctl(&["start", "--no-block"], unit, COMMAND_TIMEOUT).await.map(drop)
     }
 
     /// Sends the parts a signal without an effect. The error shows if that isn't allowed.
-    pub async fn try_signal(&self) -> Result<(), String> {
+    pub async fn try_signal(&self) -> Result<(), UnitError> {
         match &self.graph.members()[1..] {
             [] => Ok(()),
             parts => {
@@ -187,18 +205,15 @@ impl<'a> WholeUnit<'a> {
     }
 
     /// Returns why the unit is unusable, according to the last [`Self::refresh`].
-    pub fn problem(&self) -> Option<String> {
-        let failed = self.graph.find_member(|state| state == Some("failed")).map(|name| {
-            let all = self.graph.members().join(" ");
-            format!(
-                "{name} has failed. `systemctl status {name}` shows why. After the repair, run `sudo systemctl reset-failed {all}`"
-            )
-        });
+    pub fn problem(&self) -> Option<UnitError> {
+        let failed = self.graph.find_member(|state| state == Some("failed"));
+        let failed =
+            failed.map(|name| UnitError::Failed { name, all: self.graph.members().join(" ") });
         failed.or_else(|| self.graph.find_defect())
     }
 
     /// Stops the unit, and waits until all its parts have ended.
-    pub async fn stop(&mut self, timeout: Duration) -> Result<(), String> {
+    pub async fn stop(&mut self, timeout: Duration) -> Result<(), UnitError> {
         let deadline = runtime::now() + timeout;
         self.systemctl(&["stop"], &self.graph.to_stop(), timeout).await?;
         loop {
@@ -206,7 +221,7 @@ impl<'a> WholeUnit<'a> {
             match self.graph.find_member(|state| !matches!(state, Some("inactive" | "failed"))) {
                 None => return Ok(()),
                 Some(name) if runtime::now() >= deadline => {
-                    return Err(format!("{name} still runs after {timeout:?}"));
+                    return Err(UnitError::StillRuns(name, timeout));
                 }
                 Some(_) => runtime::sleep(END_CHECK_INTERVAL).await,
             }
@@ -226,11 +241,11 @@ impl<'a> WholeUnit<'a> {
         verb: &[&str],
         units: &[String],
         timeout: Duration,
-    ) -> Result<String, String> {
+    ) -> Result<String, UnitError> {
         let words = [&["systemctl"], verb, &["--"]].concat().into_iter().map(str::to_owned);
         let command = words.chain(units.iter().cloned()).collect();
         let program = ProgramSpec { command, user: None, variables: Vec::new(), timeout };
-        (self.run_program)(program).await
+        Ok((self.run_program)(program).await?)
     }
 }
 
@@ -269,9 +284,9 @@ mod tests {
     fn a_shell_that_can_stop_nothing_is_refused() {
         let server = "db.service;WantedBy=app.service multi-user.target";
         let defect = graph(&["app.service;Type=oneshot;Wants=db.service", server]).find_defect();
-        assert!(defect.is_some_and(|text| text.contains("`unit: db.service`")));
+        assert!(defect.is_some_and(|it| it.to_string().contains("`unit: db.service`")));
         let defect = graph(&["app.target;Wants=db.target"]).find_defect();
-        assert!(defect.is_some_and(|text| text.contains("`unit: db.target`")));
+        assert!(defect.is_some_and(|it| it.to_string().contains("`unit: db.target`")));
         let stops_itself = "app.service;Type=oneshot;ExecStop={ path=/bin/x };Wants=db.service";
         assert_eq!(graph(&[stops_itself, server]).find_defect(), None);
     }

@@ -32,57 +32,85 @@ impl PeerHello {
     }
 }
 
+/// Why a node may not connect. The text is logged on both nodes, so it doesn't say "this node".
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("\"{caller}\" at {from} {}", self.describe())]
+pub struct HelloRefusal {
+    caller: NodeId,
+    from: IpAddr,
+    called: NodeId,
+    mismatch: Mismatch,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Mismatch {
+    SameId,
+    NotFoundYet,
+    NotListed,
+    /// With the configured one.
+    OtherAddress(IpAddr),
+    /// With the node that the caller wants.
+    OtherNode(NodeId),
+    /// The caller's list, and that of the called node.
+    OtherMembers(BTreeSet<NodeId>, BTreeSet<NodeId>),
+}
+
+impl HelloRefusal {
+    fn describe(&self) -> String {
+        let Self { caller, from, called, mismatch } = self;
+        match mismatch {
+            Mismatch::SameId => "has the same id as the node it connects to. Is one a copy of the \
+                                 other's disk? Give each node its own id and address"
+                .to_owned(),
+            Mismatch::NotFoundYet => format!("is new, and \"{called}\" hasn't found it yet"),
+            Mismatch::NotListed => format!(
+                "is not in the configuration of \"{called}\". To add it, run `kube-vip node add \
+                 {caller}:{from}` there"
+            ),
+            Mismatch::OtherAddress(expected) => format!(
+                "should have the address {expected}. If it has moved, run `kube-vip node replace \
+                 {caller}:{from}` on a running node. If another machine replaced it, turn it off \
+                 or give it a new id"
+            ),
+            Mismatch::OtherNode(wanted) => format!(
+                "connected to \"{called}\" but expected \"{wanted}\". Correct the addresses in \
+                 their configurations"
+            ),
+            Mismatch::OtherMembers(theirs, ours) => {
+                format!(
+                    "has different nodes in its configuration: {}",
+                    describe_difference(theirs, ours)
+                )
+            }
+        }
+    }
+}
+
 /// Checks if a node may connect from address `from`.
 ///
 /// If one of both nodes has no log yet, both must have the same nodes in their
 /// configuration, or two clusters could form. Later, the lists may differ while nodes are added or
 /// removed, because the list in the log counts.
-///
-/// # Errors
-/// Why the node is refused. The text is logged on both nodes, so it doesn't say "this node".
 pub fn check_hello(
     hello: &PeerHello,
     from: IpAddr,
     settings: &PeerNetworkSettings,
     has_no_log: bool,
-) -> Result<(), String> {
+) -> Result<(), HelloRefusal> {
     let own = PeerHello::new(settings, &settings.me, has_no_log);
-    let peer = format!("\"{}\" at {from}", hello.id);
-    if hello.id == own.id {
-        return Err(format!(
-            "{peer} has the same id as the node it connects to. Is one a copy of the other's disk? Give each node its own id and address"
-        ));
-    }
-    let Some(member) = settings.members.iter().find(|member| member.id == hello.id) else {
-        if !settings.are_members_listed {
-            return Err(format!("{peer} is new, and \"{}\" hasn't found it yet", own.id));
+    let member = settings.members.iter().find(|member| member.id == hello.id);
+    let mismatch = match member {
+        _ if hello.id == own.id => Mismatch::SameId,
+        None if settings.are_members_listed => Mismatch::NotListed,
+        None => Mismatch::NotFoundYet,
+        Some(it) if !it.is_at(from) => Mismatch::OtherAddress(it.address.ip().to_canonical()),
+        _ if hello.called_id != own.id => Mismatch::OtherNode(hello.called_id.clone()),
+        _ if (has_no_log || hello.has_no_log) && hello.members != own.members => {
+            Mismatch::OtherMembers(hello.members.clone(), own.members)
         }
-        return Err(format!(
-            "{peer} is not in the configuration of \"{}\". To add it, run `kube-vip node add {}:{from}` there",
-            own.id, hello.id
-        ));
+        _ => return Ok(()),
     };
-    let expected_ip = member.address.ip().to_canonical();
-    if expected_ip != from.to_canonical() {
-        return Err(format!(
-            "{peer} should have the address {expected_ip}. If it has moved, run `kube-vip node replace {}:{from}` on a running node. \
-             If another machine replaced it, turn it off or give it a new id",
-            hello.id
-        ));
-    }
-    if hello.called_id != own.id {
-        return Err(format!(
-            "{peer} connected to \"{}\" but expected \"{}\". Correct the addresses in their configurations",
-            own.id, hello.called_id
-        ));
-    }
-    if (has_no_log || hello.has_no_log) && hello.members != own.members {
-        return Err(format!(
-            "{peer} has different nodes in its configuration: {}",
-            describe_difference(&hello.members, &own.members)
-        ));
-    }
-    Ok(())
+    Err(HelloRefusal { caller: hello.id.clone(), from, called: own.id, mismatch })
 }
 
 /// Describes which nodes are in only one of the lists.
@@ -131,7 +159,7 @@ mod tests {
     /// Checks a hello as node "a" of the nodes a, b and c.
     fn check(hello: &PeerHello, from: &str, forming: bool) -> Result<(), String> {
         let own = settings("a", &["a", "b", "c"]);
-        check_hello(hello, from.parse().unwrap(), &own, forming)
+        check_hello(hello, from.parse().unwrap(), &own, forming).map_err(|e| e.to_string())
     }
 
     #[test]

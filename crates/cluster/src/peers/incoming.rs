@@ -86,8 +86,8 @@ async fn greet_caller<S: PeerStream>(
     };
     let settings = network.settings.borrow().clone();
     if let Err(why) = check_hello(&hello, from, &settings, network.handler.has_no_log()) {
-        let _ = channel.send(&[FrameBody::Refused(why.clone())]).await; // the log gets it anyway
-        return Err(ConnectionError::Closed(why));
+        let _ = channel.send(&[FrameBody::Refused(why.to_string())]).await; // the log gets it anyway
+        return Err(ConnectionError::Closed(why.to_string()));
     }
     channel.send(&[FrameBody::Welcome(settings.run)]).await?;
     Ok((channel, hello))

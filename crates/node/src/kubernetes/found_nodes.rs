@@ -3,6 +3,7 @@
 
 use crate::core::Input;
 use crate::daemon::Daemon;
+use crate::error::NodeError;
 use crate::fitness::Obstacle;
 use crate::settings;
 use kube_vip_common::text::join_first;
@@ -27,8 +28,7 @@ impl Daemon {
         let has_log = Arc::new(AtomicBool::new(false));
         let start = || {
             start_nodes_thread(NodesThreadSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())
-                    .map_err(|e| e.to_string())?,
+                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
                 me: self.node.me.to_string(),
                 address: self.config.local.address,
@@ -36,7 +36,7 @@ impl Daemon {
                 state_dir: self.config.state_dir.clone(),
                 has_log: has_log.clone(),
             })
-            .map_err(|e| format!("can't start a thread for the Kubernetes API: {e}"))
+            .map_err(NodeError::ApiThread)
         };
         let mut inbox = self.off_parts.start(PART_NAME, start).await;
         let node = self.node.clone();
@@ -51,7 +51,9 @@ impl Daemon {
             for event in events {
                 match event {
                     NodesEvent::Found(found) => self.use_found_nodes(found).await,
-                    NodesEvent::OtherCluster(reason) => return self.node.finish(Err(reason)),
+                    NodesEvent::OtherCluster(reason) => {
+                        return self.node.finish(Err(NodeError::OtherCluster(reason)));
+                    }
                     NodesEvent::GoProgram(may_hold) => {
                         self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold))
                     }
@@ -96,9 +98,7 @@ impl Daemon {
         let directory = self.config.state_dir.clone();
         // First, because the keeper reads it too.
         let saved = runtime::run_blocking(move || found.save(&directory)).await;
-        if let Err(why) =
-            saved.map_err(|e| e.to_string()).and_then(|saved| saved.map_err(|e| e.to_string()))
-        {
+        if let Ok(Err(why)) = saved {
             warn!("{why}. This node can't restart while no API server answers");
         }
         if new == *running {

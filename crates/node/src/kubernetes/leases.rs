@@ -4,6 +4,7 @@
 use crate::Node;
 use crate::address::AddressInput;
 use crate::core::Input;
+use crate::error::{HandoverError, NodeError};
 use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::{HoldInput, Instant, NodeId, RunId};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
@@ -76,23 +77,19 @@ impl Leases {
     }
 
     /// Starts the threads that talk to the API server.
-    ///
-    /// # Errors
-    /// A message for the user.
-    pub fn start(node: &Rc<Node>, config: &Config) -> Result<(), String> {
+    pub fn start(node: &Rc<Node>, config: &Config) -> Result<(), NodeError> {
         if !kube_vip_kubernetes::ENABLED {
             return Ok(()); // lets the linker leave out the client
         }
         for (lease, name) in node.leases.all().zip(LEASE_NAMES) {
             let inbox = start_lease_thread(LeaseThreadSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())
-                    .map_err(|e| e.to_string())?,
+                source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?,
                 namespace: LEASE_NAMESPACE.into(),
                 name: name.into(),
                 floating: config.vips.iter().map(|vip| vip.address).collect(),
                 answer_timeout: config.timing.lease / 4,
             })
-            .map_err(|e| format!("can't start a thread for the Kubernetes API: {e}"))?;
+            .map_err(NodeError::ApiThread)?;
             runtime::spawn(lease.clone().receive_events(inbox));
             runtime::spawn(lease.clone().drive(node.clone()));
         }
@@ -125,27 +122,18 @@ impl Leases {
 
     /// Hands over an address, with all others of its Lease, to the first node that acquires the
     /// Lease. Returns that node.
-    ///
-    /// # Errors
-    /// Why this failed, as a message for the user.
-    pub async fn hand_over(&self, node: &Node, address: IpAddr) -> Result<NodeId, String> {
+    pub async fn hand_over(&self, node: &Node, address: IpAddr) -> Result<NodeId, HandoverError> {
         let source = node.core().address(address).map(|it| it.settings.source);
         let lease = source.and_then(|source| self.find(source));
-        let (lease, holder) = lease
-            .zip(lease.and_then(|it| it.holder()))
-            .ok_or_else(|| format!("no node holds {address}"))?;
+        let (lease, holder) =
+            lease.zip(lease.and_then(|it| it.holder())).ok_or(HandoverError::NoHolder(address))?;
         if holder != node.me {
-            return Err(format!(
-                "{holder} holds {address}, and only the holder can hand it over: run `kube-vip \
-                 handover` there"
-            ));
+            return Err(HandoverError::NotHere(holder, address));
         }
         lease.update(|holds| holds.step_aside(now() + HANDOVER_TIMEOUT));
         let new_holder = node.wait_for(|| lease.holder().filter(|id| *id != node.me));
-        runtime::timeout(HANDOVER_TIMEOUT, new_holder).await.map_err(|_| {
-            let secs = HANDOVER_TIMEOUT.as_secs();
-            format!("no other node took {address} within {secs} s, so this node takes it back")
-        })
+        let new_holder = runtime::timeout(HANDOVER_TIMEOUT, new_holder).await;
+        new_holder.map_err(|_| HandoverError::NotTaken(address, HANDOVER_TIMEOUT))
     }
 
     /// Waits until the Leases are released, so that the other nodes don't have to wait until they

@@ -5,7 +5,9 @@
 //! accepts addresses from that file if they lie in the `services` ranges of the configuration.
 
 use crate::daemon::Daemon;
+use crate::error::{NodeError, ReloadError};
 use crate::settings;
+use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
 use kube_vip_holds::Fitness;
@@ -149,12 +151,11 @@ impl Daemon {
         }
         let start = || {
             start_service_thread(ServiceControllerSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())
-                    .map_err(|e| e.to_string())?,
+                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
                 allowed: parse_ranges(self.config.services.as_deref()),
             })
-            .map_err(|e| format!("can't start a thread for the Kubernetes API: {e}"))
+            .map_err(NodeError::ApiThread)
         };
         let inbox = self.off_parts.start("`services`", start).await;
         self.handle_service_events(inbox).await;
@@ -192,27 +193,19 @@ impl Daemon {
     async fn set_service_addresses(&self, addresses: &ServiceAddresses) -> bool {
         let old = self.service_addresses.replace(addresses.clone());
         let text = format_service_list(addresses);
-        let (path, copy) = (service_list_path(&self.config), saved_list_path(&self.config));
+
         if old.keys().eq(addresses.keys())
             && old.values().zip(addresses.values()).all(|(old, new)| old.spread == new.spread)
         {
             self.report_service_fitness();
             if old != *addresses {
+                let copy = saved_list_path(&self.config);
                 let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
             }
             return true;
         }
         let _lock = self.command_lock.lock().await;
-        let write = move || {
-            let _ = std::fs::write(copy, &text); // only needed without an API server
-            std::fs::write(path, text)
-        };
-        let (written, count) = (runtime::run_blocking(write).await, addresses.len());
-        let result = match written {
-            Ok(Ok(())) => self.apply_service_addresses().await,
-            Ok(Err(e)) => Err(e.to_string()),
-            Err(lost) => Err(lost.to_string()),
-        };
+        let (count, result) = (addresses.len(), self.apply_service_addresses(text).await);
         let max = max_service_addresses(&self.config);
         match &result {
             Ok(()) if count > max => {
@@ -232,7 +225,13 @@ impl Daemon {
         result.is_ok()
     }
 
-    async fn apply_service_addresses(&self) -> Result<(), String> {
+    async fn apply_service_addresses(&self, text: String) -> Result<(), ReloadError> {
+        let (path, copy) = (service_list_path(&self.config), saved_list_path(&self.config));
+        let write = move || {
+            let _ = std::fs::write(copy, &text); // only needed without an API server
+            std::fs::write(&path, text).map_err(|e| OsError::for_file("write", &path, e))
+        };
+        runtime::run_blocking(write).await??;
         let running = self.running.borrow().clone();
         self.report_service_fitness(); // first, so that no bid is too good
         self.node.configure(&self.with_service_addresses(&running)).await
