@@ -103,9 +103,10 @@ fn an_idle_cluster_sends_few_packets() {
             simulate(1, |_| setup.clone().with_addresses(addresses)).counts["packets"]
         };
         let packets = sent(20 * SEC + SPAN) - sent(20 * SEC);
-        // Each goes to two peers, and is acknowledged. Raft and reports need a few more.
+        // A holder asks one peer, the others ask both, and each is acknowledged. Raft and reports
+        // need a few more.
         let heartbeats =
-            |holders: u64| 4 * (holders * SPAN / (50 * MS) + (3 - holders) * SPAN / (250 * MS));
+            |holders: u64| 2 * holders * SPAN / (50 * MS) + 4 * (3 - holders) * SPAN / (250 * MS);
         let expected = heartbeats(1)..=heartbeats(addresses.min(3) as u64) + 18 * SPAN / SEC;
         assert!(expected.contains(&packets), "{addresses} addresses: {packets}");
     }

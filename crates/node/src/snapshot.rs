@@ -133,9 +133,9 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     }
     .to_string();
     status.term = raft.term;
-    // A leader that restarts is one again, even if nobody follows it.
-    let leads = |id: &NodeId| status.majority && (*id != node.me || cluster.consensus.has_leader());
-    status.leader = raft.leader.filter(leads).map(|id| id.to_string());
+    // After a restart, raft names the last leader, even if nobody follows that one.
+    let has_leader = status.majority && cluster.consensus.has_leader();
+    status.leader = raft.leader.filter(|_| has_leader).map(|id| id.to_string());
     status.disk_ok = raft.is_disk_ok;
     status.stuck = status.majority && !is_joining && cluster.consensus.is_stuck();
     status.voters = members.voters().iter().map(NodeId::to_string).collect();
