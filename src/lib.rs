@@ -8,12 +8,14 @@
 //! |---|---|
 //! | `node` | one running node: connects all other parts |
 //! | `cluster` | connections between the nodes, and the log of what an administrator decided |
+//! | `keeper-client` | the daemon's end of the link to the keeper, and checks of the network |
 //! | `keeper` | the privileged process that adds addresses, and removes them at their deadline |
 //! | `balancer` | accepts connections and datagrams, picks a backend and forwards |
 //! | `status` | shows the state of a node as a table, JSON, metrics and a web page |
 //! | `config` | reads and checks the configuration, and whether this machine can run it |
 //! | `kubernetes` | holders elected by a Lease, and addresses for Services |
 //! | `sys` | system calls, the event loop and child processes; the only crate with `unsafe` |
+//! | `yaml` | YAML as a tree with line numbers. The keeper never depends on it |
 //! | `common` | formats and small decisions that several parts share |
 //! | `holds` | why an address has at most one holder: sessions, bids and grants. Begin here |
 //!

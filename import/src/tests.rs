@@ -267,12 +267,12 @@ fn addresses_that_moved_together_are_a_group() {
         &config,
         &[
             "- address: 10.0.0.1\n  group: ROUTER\n  interface: lan0",
-            "- address: 192.0.2.1\n  group: ROUTER\n  interface: wan0",
+            "- address: 192.0.2.1/24\n  group: ROUTER\n  interface: wan0",
             "\nfollow: {unit: dnsmasq}",
         ],
     );
     assert_eq!(config.matches("gained: [/bin/up").count(), 1, "{config}");
-    assert_has(&summary, &["fe80::1", "link-local"]);
+    assert!(config.contains("fe80::1") && !summary.contains("link-local"), "{config}");
 }
 
 #[test]

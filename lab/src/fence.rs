@@ -1,7 +1,7 @@
 //! What tests need to know about the kernel fence.
 
 use crate::{Host, secs};
-use kube_vip_sys::netlink::NetlinkSocket;
+use kube_vip_sys::netlink::{Netlink, Protocol};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -14,5 +14,5 @@ pub fn lifetime(host: &Host, address: IpAddr) -> Duration {
 
 /// Returns true if this process can't talk to nf_tables.
 pub fn refuses_netfilter() -> bool {
-    NetlinkSocket::open_netfilter().is_err_and(|e| e.raw_os_error() == Some(libc::EPROTONOSUPPORT))
+    Netlink::open(Protocol::NetlinkNetFilter, 0).is_err_and(|e| e as i32 == libc::EPROTONOSUPPORT)
 }

@@ -2,11 +2,13 @@
 #![allow(unsafe_code)] // the keeper needs its own process: fork
 
 use super::patient;
+use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_holds::Deadline;
 use kube_vip_keeper::{
-    DaemonProcess, FromKeeper, HoldId, HoldSource, InterfaceAddress, Keeper, KeeperClient,
-    KeeperConfig, KeeperLink, KeeperOrder, KeeperReport, RemovalReason, ToKeeper,
+    DaemonProcess, FromKeeper, HoldId, HoldSource, InterfaceAddress, Keeper, KeeperConfig,
+    KeeperOrder, KeeperReport, ReadConfig, RemovalReason, ToKeeper,
 };
+use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::reactor;
 use nix::sys::signal::{Signal, kill};
@@ -31,6 +33,7 @@ pub const fn ms(n: u64) -> Duration {
 pub fn interface_address(interface: &str, address: IpAddr) -> InterfaceAddress {
     InterfaceAddress {
         address,
+        prefix_len: None,
         interface: interface.into(),
         spread: Default::default(),
         redirect: Vec::new(),
@@ -50,8 +53,14 @@ pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
         addresses,
         max_hold: HOLD,
         state_file: "/run/kube-vip-test/keeper".into(),
-        exit_notice: None,
+        peers: None,
     }
+}
+
+/// Returns the secret of all keepers that this process starts.
+pub fn exit_secret() -> &'static ExitSecret {
+    static SECRET: std::sync::OnceLock<ExitSecret> = std::sync::OnceLock::new();
+    SECRET.get_or_init(|| ExitSecret::random().expect("random numbers"))
 }
 
 /// Waits until `done` returns true, and returns how long that took.
@@ -87,18 +96,18 @@ impl KeeperProcess {
     /// Starts a keeper. With `with_child` it gets a `sleep` process in place of the daemon.
     /// `prepare` runs first in the keeper's process.
     pub fn start(spec: &KeeperConfig, with_child: bool, prepare: impl FnOnce()) -> Self {
-        Self::start_with(spec, with_child, prepare, |_| {})
+        Self::start_with(spec, with_child, prepare, Box::new(|| None))
     }
 
-    /// Like [`Self::start`]. `finish` sets up what the real `start` command adds to an open keeper.
+    /// Like [`Self::start`]. `read` is for reloads.
     pub fn start_with(
         spec: &KeeperConfig,
         with_child: bool,
         prepare: impl FnOnce(),
-        finish: impl FnOnce(&mut Keeper),
+        read: ReadConfig,
     ) -> Self {
-        let (ours, theirs) = kube_vip_keeper::link::create_link().expect("a socket pair");
-        let spec = spec.clone();
+        let (ours, theirs) = kube_vip_keeper::create_link().expect("a socket pair");
+        let (spec, secret) = (spec.clone(), exit_secret());
         // SAFETY: the only other thread (libtest's) just waits for this one. The child runs the
         // keeper and exits without unwinding.
         match unsafe { nix::unistd::fork() }.expect("fork") {
@@ -119,12 +128,12 @@ impl KeeperProcess {
             ForkResult::Child => {
                 drop(theirs);
                 prepare();
-                let mut keeper = Keeper::open(&spec).unwrap_or_else(|e| {
+                let keeper = Keeper::open(spec, secret, read).unwrap_or_else(|e| {
                     eprintln!("keeper: {e}");
                     // SAFETY: ends this process immediately, as intended.
                     unsafe { libc::_exit(100 + e.kind as i32) }
                 });
-                finish(&mut keeper);
+
                 let sleep = with_child.then(|| {
                     std::process::Command::new("sleep").arg("1000").spawn().expect("sleep")
                 });
@@ -139,16 +148,17 @@ impl KeeperProcess {
         }
     }
 
-    /// [`Self::start`] without a child process. Sets the interfaces up first.
+    /// [`Self::start`] without a child process. Waits for the links and the fence.
     pub fn up(spec: &KeeperConfig, prepare: impl FnOnce()) -> Self {
         let mut k = Self::start(spec, false, prepare);
         let mut missing: BTreeSet<_> = spec.addresses.iter().map(|place| place.address).collect();
-        while !missing.is_empty() {
+        let mut has_fence_report = false;
+        while !(missing.is_empty() && has_fence_report) {
             match k.report(patient(Duration::from_secs(10))) {
                 Some(FromKeeper::Address(address, KeeperReport::Link { up: true })) => {
                     missing.remove(&address);
                 }
-                Some(_) => {}
+                Some(other) => has_fence_report |= matches!(other, FromKeeper::Fence { .. }),
                 None => panic!("no link for {missing:?}"),
             }
         }

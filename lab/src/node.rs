@@ -227,7 +227,16 @@ impl Node {
     #[track_caller]
     pub fn daemon_pid(&self) -> i32 {
         wait_for(&format!("the keeper of {} has a child", self.id()), secs(10), || {
-            children(self.keeper_pid()).first().copied()
+            // The other children only read the file, and have no event loop.
+            let is_daemon = |pid: &i32| {
+                std::fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|mut all| {
+                    all.any(|fd| {
+                        fd.and_then(|fd| std::fs::read_link(fd.path()))
+                            .is_ok_and(|it| it.ends_with("anon_inode:[eventpoll]"))
+                    })
+                })
+            };
+            children(self.keeper_pid()).into_iter().find(is_daemon)
         })
     }
 

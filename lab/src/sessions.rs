@@ -1,11 +1,11 @@
 //! A service that runs on every node, and clients that count their broken connections.
 
 use super::{Host, ms, secs};
-use kube_vip_sys::netlink::NetlinkSocket;
-use socket2::SockRef;
+use kube_vip_sys::netlink::{Netlink, Protocol, Request};
+use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Read, Write};
-use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -57,8 +57,49 @@ impl NameService {
 pub fn forget_connections(host: &Host) {
     host.sh("nft flush ruleset");
     // IPCTNL_MSG_CT_DELETE without attributes
-    let flush = [20, 0, 0, 0, 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    host.enter(|| NetlinkSocket::open_netfilter()?.send(&flush)).expect("root may do that");
+    let flush = [Request { kind: 0x102, flags: 0, body: vec![0; 4] }];
+    host.enter(|| Netlink::open(Protocol::NetlinkNetFilter, 0)?.send(&flush))
+        .expect("root may do that");
+}
+
+/// The number of addresses of a crowd.
+const CROWD: u8 = 64;
+
+/// Returns one of the addresses of a crowd, in the family of `like`.
+pub fn crowd_address(like: IpAddr, number: u8) -> IpAddr {
+    let ipv6 = Ipv6Addr::new(0xfd00, 0x97, 0, 0, 0, 0, 1, (number % CROWD).into());
+    if like.is_ipv4() { [10, 97, 0, 128 + number % CROWD].into() } else { ipv6.into() }
+}
+
+/// Makes a host the router of many clients, for these servers.
+pub fn add_crowd<'a>(host: &Host, servers: impl IntoIterator<Item = &'a Host>) {
+    let add = |n| {
+        let [ipv4, ipv6] =
+            [host.ip4().into(), host.ip6().into()].map(|like| crowd_address(like, n));
+        format!("addr replace {ipv4} dev lo\naddr replace {ipv6} dev lo preferred_lft 0\n")
+    };
+    host.sh(&format!("ip -batch - <<E\n{}E", (0..CROWD).map(add).collect::<String>()));
+    servers.into_iter().for_each(|server| route_to_crowd(server, host, ""));
+}
+
+/// Sets the routes to the crowd, with `more` options of ip(8).
+pub fn route_to_crowd(from: &Host, via: &Host, more: &str) {
+    for (router, prefix) in [(via.ip4().into(), 26), (via.ip6().into(), 112)] {
+        from.sh(&format!(
+            "ip route replace {}/{prefix} via {router} {more}",
+            crowd_address(router, 0)
+        ));
+    }
+}
+
+/// Opens a socket in the calling thread's namespace. If that has a crowd, it uses the next one of its
+/// addresses.
+pub fn crowd_socket(to: SocketAddr, kind: Type) -> std::io::Result<Socket> {
+    static NEXT: [AtomicU8; 2] = [const { AtomicU8::new(0) }; 2];
+    let from = crowd_address(to.ip(), NEXT[usize::from(to.is_ipv6())].fetch_add(1, SeqCst));
+    let socket = Socket::new(Domain::for_address(to), kind, None)?;
+    let _ = socket.bind(&SocketAddr::new(from, 0).into()); // fails without a crowd
+    Ok(socket)
 }
 
 /// A connection to a [`NameService`], and the letter of the host that serves it.
@@ -71,7 +112,9 @@ pub struct Session {
 impl Session {
     /// Connects from the calling thread's namespace.
     pub fn open_here(to: SocketAddr) -> std::io::Result<Self> {
-        let stream = TcpStream::connect_timeout(&to, secs(5))?;
+        let socket = crowd_socket(to, Type::STREAM)?;
+        socket.connect_timeout(&to.into(), secs(5))?;
+        let stream = TcpStream::from(socket);
         stream.set_read_timeout(Some(secs(20)))?;
         let mut session = Self { stream, node: 0 };
         session.node = session.ask()?;

@@ -548,11 +548,16 @@ UNIT
     typed pi1 'kube-vip drain'
     typed pi1 'kube-vip uncordon'
     edit pi1 '/^spread: /d'
+    ip route del "$vip"
     for name in "${nodes[@]}"; do on "$name" sh -c 'systemctl --quiet disable --now name; rm /etc/systemd/system/name.service'; done
     ok 'spread: a reboot has waited for its client'
 }
-# connect_to NAME: opens a new connection as $client. Fails if another machine serves it.
+# connect_to NAME: opens a new connection as $client, from another address each time. Fails if another machine serves it.
 connect_to() {
+    local device from=${vip%.*}.$((150 + RANDOM % 50))
+    device=$(ip -o route get "$vip" | sed 's/.* dev \([^ ]*\).*/\1/')
+    ip addr replace "$from/32" dev "$device"
+    ip route replace "$vip" dev "$device" src "$from"
     [[ ! ${client:-} ]] || exec {client}>&-
     client=
     { exec {client}<>"/dev/tcp/$vip/7000"; } 2>/dev/null && is_served_by "$1"

@@ -6,7 +6,7 @@ use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_config::preflight;
 use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
-use kube_vip_keeper::{check_spread, describe_conflict};
+use kube_vip_keeper_client::{check_spread, describe_conflict};
 use std::net::{IpAddr, SocketAddr};
 
 /// Checks the file, and with `--here` also whether this machine can run it.

@@ -5,7 +5,7 @@ use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
 use super::{ProgramExit, load_config, print, print_problems, print_result};
 use kube_vip_balancer::health::ServiceProbe;
 use kube_vip_config::Config;
-use kube_vip_keeper::OwnerProbe;
+use kube_vip_keeper_client::OwnerProbe;
 use kube_vip_status::control_socket;
 use kube_vip_status::protocol::{ControlCommand, OutputFormat, StatusQuery};
 use kube_vip_sys::clock::now;

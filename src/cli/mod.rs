@@ -124,7 +124,11 @@ fn run_command(command: CliCommand) -> ProgramExit {
             send_command(args.config, ControlCommand::Uncordon { node: args.node })
         }
         CliCommand::Drain(args) => send_command(args.config, ControlCommand::Drain),
-        CliCommand::Reload(args) => control::reload(&args),
+        // The service manager runs it with the keeper's capabilities.
+        CliCommand::Reload(args) => match kube_vip_sys::capabilities::leave_network_to_keeper() {
+            Ok(()) => control::reload(&args),
+            Err(e) => print_failure(&e),
+        },
         CliCommand::Node(args) => control::manage_nodes(&args),
         CliCommand::Recover(args) => send_command(args.config, ControlCommand::Recover),
         CliCommand::Cleanup(args) => start::clean_up(&args),

@@ -9,7 +9,7 @@ use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride};
 use kube_vip_holds::NodeId;
-use kube_vip_keeper::describe_conflict;
+use kube_vip_keeper_client::describe_conflict;
 use kube_vip_status::control_socket::query_status;
 use kube_vip_status::protocol::{OutputFormat, StatusQuery};
 use kube_vip_sys::clock::now;

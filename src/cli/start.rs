@@ -1,7 +1,7 @@
 //! `start` runs this node; `cleanup` removes what an earlier run left behind.
 //!
-//! This process becomes the keeper, and its child the daemon. Everything that needs privileges is
-//! opened before the fork. Then each process drops the privileges it doesn't need.
+//! This process becomes the keeper, and its child the daemon. The daemon's user may be able to change
+//! the configuration file, so no process reads it while it has the keeper's capabilities.
 
 use super::args::DEFAULT_CONFIG_PATH;
 use super::{
@@ -16,9 +16,10 @@ use kube_vip_config::{
     VipConfig,
 };
 use kube_vip_keeper::{
-    self as keeper, DaemonProcess, FenceCleanup, InterfaceAddress, Keeper, KeeperConfig,
-    KeeperConfigReader, KeeperLink, KeeperLinkEnd, KeeperOpenErrorKind, ReloadedKeeperConfig,
+    self as keeper, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig, KeeperLinkEnd,
+    KeeperOpenErrorKind, Reader,
 };
+use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts};
 use kube_vip_status::control_socket;
 use kube_vip_status::explanation::describe_last_config;
@@ -28,11 +29,15 @@ use kube_vip_sys::service_manager::ServiceManager;
 use kube_vip_sys::writers::find_open_place;
 use kube_vip_sys::{capabilities, process};
 use log::{error, info};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, geteuid};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 pub fn run(args: &StartArgs) -> ProgramExit {
-    let threads = process::count_threads();
+    let threads = process::count_threads().unwrap_or(1);
     let overrides = args.overrides();
     let uses_default = args.config.as_os_str().is_empty() && overrides.values.is_empty();
     let file = if uses_default { Path::new(DEFAULT_CONFIG_PATH) } else { args.config.as_path() };
@@ -45,11 +50,36 @@ pub fn run(args: &StartArgs) -> ProgramExit {
         eprintln!("kube-vip: {reason}");
         return ProgramExit::BadConfig;
     }
+    preflight::remember_rights();
+    start_processes(args, file, threads).unwrap_or_else(|(exit, reason)| {
+        logger::start(args.log_filter());
+        error!("{reason}");
+        exit
+    })
+}
+
+/// Returns the result of `read`, which may read the configuration file. Unless this is root with a
+/// file that only root can change, it runs without privileges, as `user` if there is one.
+fn read_safely<T: Serialize + DeserializeOwned>(
+    user: Option<&str>,
+    read: impl FnOnce() -> Option<T>,
+) -> Option<T> {
+    if user.is_none() && geteuid().is_root() {
+        return read();
+    }
+    let result = Reader::start(user, read).ok()?.result();
+    process::wait_for_child();
+    result.ok()?
+}
+
+/// Loads the configuration, and checks that this machine can run it. Prints why if it can't.
+fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
+    let overrides = args.overrides();
     let resolved = config::load(file, &overrides);
     if let Ok(ResolvedConfig { config, .. }) = &resolved
         && let Err(reason) = control_socket::check_not_running(&config.control_socket)
     {
-        return print_failure(&reason);
+        return Err(print_failure(&reason));
     }
     if kube_vip_kubernetes::ENABLED
         && let Ok(ResolvedConfig { config, .. }) = &resolved
@@ -58,18 +88,16 @@ pub fn run(args: &StartArgs) -> ProgramExit {
             Ok(false) => {}
             Ok(true) => {
                 eprintln!("kube-vip: deleted the votes of an earlier Kubernetes cluster");
-                return run(args);
+                return choose_config(args, file);
             }
-            Err(reason) => return print_failure(&reason),
+            Err(reason) => return Err(print_failure(&reason)),
         }
     }
     let usable = resolved
         .and_then(|resolved| preflight::check_machine(resolved, None))
         .or_else(|problems| find_last_config(file, &overrides, &problems).ok_or(problems));
-    let ResolvedConfig { config, warnings, .. } = match usable {
-        Ok(resolved) => resolved,
-        Err(problems) => return print_problems(&problems),
-    };
+    let ResolvedConfig { config, warnings, .. } =
+        usable.map_err(|problems| print_problems(&problems))?;
     logger::start(args.log_filter());
     log_summary(&config);
     if let Some(problem) = &config.file_problem {
@@ -78,28 +106,22 @@ pub fn run(args: &StartArgs) -> ProgramExit {
     for warning in warnings {
         log::warn!("{warning}");
     }
-    let manager = ServiceManager::take_from_environment().unwrap_or_else(|reason| {
-        log::warn!("{reason}");
-        None
-    });
-    let result = threads
-        .map_err(failed_to("count this process's threads"))
-        .and_then(|threads| start_processes(config, threads, manager));
-    result.unwrap_or_else(|(exit, reason)| {
-        error!("{reason}");
-        exit
-    })
+    Ok(config)
 }
 
 /// If this is root and another user can change the file, becomes that user.
 fn become_writer(file: &Path, overrides: &ConfigOverrides) -> Result<(), String> {
     let Some(writer) = FileWriter::find(file).map_err(|e| e.to_string())? else { return Ok(()) };
     eprintln!("kube-vip: {}", writer.explain());
-    let config = config::load(file, overrides).ok().map(|resolved| resolved.config);
+    let paths = read_safely(Some(&writer.uid.to_string()), || {
+        let config = config::load(file, overrides).ok()?.config;
+        Some((config.control_socket, config.state_dir))
+    });
     // The directories of a node that runs stay as they are.
-    let is_running = |config: &Config| control_socket::check_not_running(&config.control_socket);
-    config.as_ref().map_or(Ok(()), is_running).map_err(|e| e.to_string())?;
-    writer.make_directories(config.as_ref());
+    if let Some((socket, _)) = &paths {
+        control_socket::check_not_running(socket).map_err(|e| e.to_string())?;
+    }
+    writer.make_directories(paths.as_ref().map(|(_, state)| state.as_path()));
     writer.take_role().map_err(|e| e.to_string())
 }
 
@@ -117,7 +139,7 @@ fn find_last_config(
 
 type StartFailure = (ProgramExit, String);
 
-fn failed_to(what: &str) -> impl FnOnce(std::io::Error) -> StartFailure + '_ {
+fn failed_to(what: &str) -> impl FnOnce(io::Error) -> StartFailure + '_ {
     move |e| (ProgramExit::Failed, format!("can't {what}: {e}"))
 }
 
@@ -159,53 +181,44 @@ fn log_summary(config: &Config) {
     );
 }
 
+/// Becomes the keeper and starts the daemon. A node that never has an address is only a daemon.
 fn start_processes(
-    config: Config,
+    args: &StartArgs,
+    file: &Path,
     threads: usize,
-    manager: Option<ServiceManager>,
 ) -> Result<ProgramExit, StartFailure> {
-    let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
-        .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
-    preflight::make_directories(&config, uid, gid);
     let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
-    if !config.can_hold() {
-        return run_daemon(config, None, &secret, manager);
-    }
-    let (file, overrides) = (config.file.clone(), config.overrides.clone());
-    let read_config = move || {
-        let config = config::load(&file, &overrides).map(|resolved| resolved.config);
+    let manager = ServiceManager::take_from_environment();
+    let can_hold = read_safely(None, || {
+        if file.metadata().is_ok_and(|meta| !meta.is_file()) {
+            return Some(true); // a pipe can only be read once
+        }
 
-        let config = config.map(|mut config| {
-            config.vips.extend(node::allowed_service_vips(&config));
-            config
-        });
-        let to_keeper_config = |config: Config| ReloadedKeeperConfig {
-            addresses: interface_addresses(&config),
-            peers: config.remotes.iter().map(|node| node.address).collect(),
-            max_hold: node::max_hold_time(&config),
-        };
-        config.map(to_keeper_config).map_err(|problems| problems.to_string())
-    };
-    let mut keeper = Keeper::open(&keeper_spec(&config, &secret))
-        .map_err(|e| (exit_for_error(e.kind), e.to_string()))?;
-    let launcher = start_launcher(&config)?;
+        let overrides = args.overrides();
+        let last = || LastConfig::find(file)?.resolve(&overrides, "");
+        Some(config::load(file, &overrides).ok().or_else(last)?.config.can_hold())
+    });
+    if can_hold != Some(true) {
+        return run_daemon(args, file, None, &secret, manager);
+    }
     let (keeper_end, daemon_end) =
-        keeper::link::create_link().map_err(failed_to("create a socket pair"))?;
-    keeper.set_config_reader(KeeperConfigReader::new(read_config));
+        keeper::create_link().map_err(failed_to("create a socket pair"))?;
+    let (to_daemon, to_keeper) = UnixStream::pair().map_err(failed_to("create a socket pair"))?;
     match process::fork(threads).map_err(failed_to("start the daemon process"))? {
         ForkSide::Child => {
-            // The keeper's open files mark the address as used on this machine. They must not stay
-            // open in the daemon.
-            drop((keeper, keeper_end));
-            launcher.into_iter().for_each(ProgramLauncher::install_global);
-            run_daemon(config, Some(daemon_end), &secret, manager)
+            drop((keeper_end, to_daemon));
+            run_daemon(args, file, Some((to_keeper, daemon_end)), &secret, manager)
         }
         ForkSide::Parent(pid) => {
-            drop((daemon_end, manager, launcher));
-            Ok(run_keeper(keeper, keeper_end, pid, config.user.is_some()))
+            drop((daemon_end, to_keeper, manager));
+            run_keeper(args, file, (to_daemon, keeper_end), &secret, pid)
         }
     }
 }
+
+/// Over the socket, the daemon first sends what the keeper needs from the file, and whether it will be
+/// another user. It goes on when it gets a byte back.
+type Connection = (UnixStream, KeeperLinkEnd);
 
 /// Starts the process that runs programs as their own `user`, if the configuration has any.
 fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, StartFailure> {
@@ -225,7 +238,26 @@ fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, StartFailu
     launcher.transpose().map_err(failed_to("start the process that runs programs as their `user`"))
 }
 
-fn run_keeper(keeper: Keeper, link: KeeperLinkEnd, pid: Pid, other_user: bool) -> ProgramExit {
+fn run_keeper(
+    args: &StartArgs,
+    file: &Path,
+    (mut socket, link): Connection,
+    secret: &ExitSecret,
+    pid: Pid,
+) -> Result<ProgramExit, StartFailure> {
+    let first = socket.try_clone().and_then(|socket| Reader::from(socket).result());
+    let Ok((config, other_user)) = first else {
+        // The daemon has said why.
+        return Ok(process::wait_for_child()
+            .map_or(ProgramExit::Failed, |(_, code)| ProgramExit::from_code(code)));
+    };
+    logger::start(args.log_filter());
+    let (file, overrides) = (file.to_owned(), args.overrides());
+    let read_again = Box::new(move || read_keeper_config(&file, &overrides));
+    let keeper = Keeper::open(config, secret, read_again)
+        .map_err(|e| (exit_for_error(e.kind), e.to_string()))?;
+    let _ = socket.write_all(&[0]); // if the daemon has ended, the keeper notices it
+    drop(socket);
     let exit = keeper.run(link, Some(DaemonProcess { pid, other_user }));
     if let Some(signal) =
         exit.daemon_exit_code.and_then(|code| code.checked_sub(128)).filter(|signal| *signal > 0)
@@ -245,31 +277,53 @@ fn run_keeper(keeper: Keeper, link: KeeperLinkEnd, pid: Pid, other_user: bool) -
             "the addresses could not be removed. The kernel removes them when their lifetime ends"
         );
     }
-    ProgramExit::from_code(exit.exit_code())
+    Ok(ProgramExit::from_code(exit.exit_code()))
 }
 
 fn run_daemon(
-    config: Config,
-    link: Option<KeeperLinkEnd>,
+    args: &StartArgs,
+    file: &Path,
+    keeper: Option<Connection>,
     secret: &ExitSecret,
-    manager: Option<ServiceManager>,
+    manager: Result<Option<ServiceManager>, impl std::fmt::Display>,
 ) -> Result<ProgramExit, StartFailure> {
+    capabilities::leave_network_to_keeper().map_err(failed_to("drop capabilities"))?;
+    let config = match choose_config(args, file) {
+        Ok(config) => config,
+        Err(exit) => return Ok(exit),
+    };
+    let service_manager = manager.unwrap_or_else(|reason| {
+        log::warn!("{reason}");
+        None
+    });
+    let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
+        .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
+    preflight::make_directories(&config, uid, gid);
     let signals = SignalReader::open(&CONTROL_SIGNALS).map_err(failed_to("open a signalfd"))?;
+    let link = match keeper {
+        Some((mut socket, link)) => {
+            Reader::send_result(&socket, &(keeper_config(&config), config.user.is_some()));
+            if socket.read_exact(&mut [0]).is_err() {
+                return Ok(ProgramExit::Failed); // the keeper has said why
+            }
+            start_launcher(&config)?.into_iter().for_each(ProgramLauncher::install_global);
+            Some(link)
+        }
+        None if config.can_hold() => {
+            return Err((
+                ProgramExit::Failed,
+                "the configuration has changed during the start. Try again".into(),
+            ));
+        }
+        None => None,
+    };
     raise_priority();
     capabilities::drop_privileges(config.user.as_deref())
         .map_err(|e| (ProgramExit::MissingPrivilege, e.to_string()))?;
-    let link =
+    let keeper_link =
         link.map(KeeperLink::new).transpose().map_err(failed_to("use the socket to the keeper"))?;
-    Ok(
-        if node::run_daemon(
-            config,
-            DaemonParts { keeper_link: link, signals, run: secret.run(), service_manager: manager },
-        ) {
-            ProgramExit::Success
-        } else {
-            ProgramExit::Failed
-        },
-    )
+    let parts = DaemonParts { keeper_link, signals, run: secret.run(), service_manager };
+    Ok(if node::run_daemon(config, parts) { ProgramExit::Success } else { ProgramExit::Failed })
 }
 
 /// Gives the daemon a higher priority than other processes, and keeps its memory from being swapped
@@ -293,16 +347,24 @@ pub fn state_file(config: &Config) -> PathBuf {
     config.control_socket.with_extension("vip")
 }
 
-fn keeper_spec(config: &Config, secret: &ExitSecret) -> KeeperConfig {
+fn keeper_config(config: &Config) -> KeeperConfig {
     KeeperConfig {
         addresses: interface_addresses(config),
         max_hold: node::max_hold_time(config),
         state_file: state_file(config),
-        exit_notice: node::exit_notice_settings(config, secret),
+        peers: node::keeper_peers(config),
         has_services: config.services.is_some(),
-
         old_services: node::saved_service_vips(config).iter().map(interface_address).collect(),
     }
+}
+
+/// Reads the file for a reload of the keeper.
+fn read_keeper_config(file: &Path, overrides: &ConfigOverrides) -> Option<KeeperConfig> {
+    let log_error = |e| error!("can't apply the changed configuration, keeping the addresses: {e}");
+    let mut config = config::load(file, overrides).map_err(log_error).ok()?.config;
+
+    config.vips.extend(node::allowed_service_vips(&config));
+    Some(KeeperConfig { old_services: Vec::new(), ..keeper_config(&config) })
 }
 
 /// Returns the addresses that this node may have, and their interfaces.
@@ -311,8 +373,8 @@ pub fn interface_addresses(config: &Config) -> Vec<InterfaceAddress> {
 }
 
 fn interface_address(vip: &VipConfig) -> InterfaceAddress {
-    let (interface, spread) = (vip.interface.clone(), vip.spread.clone());
-    InterfaceAddress { address: vip.address, interface, spread, redirect: vip.redirect.clone() }
+    let VipConfig { address, prefix_len, interface, spread, redirect, .. } = vip.clone();
+    InterfaceAddress { address, prefix_len, interface, spread, redirect }
 }
 
 /// Returns the exit code for an error of the keeper.
@@ -331,21 +393,30 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
         return print_failure(&reason);
     }
     // If the file is invalid, the last configuration that worked names the units.
-    let last = || {
-        LastConfig::find(&args.config).filter(|last| preflight::act_as_writer(&last.path).is_ok())
+    let last = LastConfig::find(&args.config);
+    let load = || {
+        let resolve = |last: &LastConfig| {
+            preflight::act_as_writer(&last.path).ok()?;
+            last.resolve(&ConfigOverrides::default(), "")
+        };
+        let resolved = load_config(&args.config)
+            .or_else(|problems| last.as_ref().and_then(resolve).ok_or(problems));
+        resolved.map(|resolved| resolved.config)
     };
-    let resolved = load_config(&args.config).or_else(|problems| {
-        last().and_then(|last| last.resolve(&ConfigOverrides::default(), "")).ok_or(problems)
-    });
-    let config = match resolved {
-        Ok(resolved) => resolved.config,
-        Err(problems) => return print_problems(&problems),
-    };
+    let places =
+        read_safely(None, || load().ok().map(|it| (interface_addresses(&it), state_file(&it))));
     // systemd sets this variable after it has stopped the program. The clients stay connected.
     let keeps_spread = std::env::var_os("SERVICE_RESULT").is_some();
     let removed =
-        keeper::remove_leftovers(&interface_addresses(&config), &state_file(&config), keeps_spread);
-
+        places.map(|(places, file)| keeper::remove_leftovers(&places, &file, keeps_spread));
+    if let Err(e) = capabilities::leave_network_to_keeper() {
+        return print_failure(&e);
+    }
+    let (config, removed) = match (load(), removed) {
+        (Ok(config), Some(removed)) => (config, removed),
+        (Ok(_), None) => return print_failure(&"can't read the configuration without privileges"),
+        (Err(problems), _) => return print_problems(&problems),
+    };
     let units = match &removed {
         Err(e) if e.kind == KeeperOpenErrorKind::OtherKeeper => Vec::new(),
         _ => node::kill_units(&config),
@@ -365,14 +436,13 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
             .iter()
             .map(|address| format!("kept {address}: it was not added by kube-vip")),
     );
-    match &report.fence {
-        FenceCleanup::Absent => {}
-        FenceCleanup::Removed(tables) => {
-            lines.extend(tables.iter().map(|table| format!("removed the nf_tables table {table}")));
+    match report.tables {
+        Ok(tables) => {
+            lines.extend(tables.iter().map(|table| format!("removed the nf_tables table {table}")))
         }
-        FenceCleanup::Unknown(errno) => lines.push(format!(
+        Err(errno) => lines.push(format!(
             "can't check for leftover nf_tables tables: {}. Try it with sudo",
-            std::io::Error::from_raw_os_error(*errno)
+            io::Error::from(errno)
         )),
     }
     lines.extend(units);

@@ -11,7 +11,7 @@ remotePeers:
 - id: b/b
   adress: 192.168.0.1
   port: 10000
-vip: 192.168.0.1/24
+vip: 192.168.0.1/42
 gratuitousArp: maybe
 interface: eth0:1
 loadBalancers:

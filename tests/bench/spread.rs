@@ -65,6 +65,7 @@ fn main() {
     lab::isolated_program_with_users(secs(7200), "spread", || {
         let (lab, mut columns) = (Lab::new(), Vec::new());
         let client = lab.host("client");
+
         for who in [Ipvs, HaProxy, Spread, Direct] {
             if who == Ipvs && !client.run(Command::new("ipvsadm").arg("-L")).status.success() {
                 println!("skipped IPVS: it needs ipvsadm and the kernel module ip_vs");
@@ -147,6 +148,7 @@ impl Scene {
         let hosts: Vec<Host> =
             (1..=3).map(|n| lab.host(&format!("{who:?}{n}").to_lowercase())).collect();
         let mut scene = Self { who, client: client.clone(), hosts, machines: Vec::new() };
+        lab::sessions::add_crowd(client, &scene.hosts);
         client.sh("ip neigh flush all; echo 1 > /proc/sys/net/ipv4/tcp_tw_reuse");
         for host in &scene.hosts {
             server::Server::start(host, ([0; 4], LOAD_PORT).into(), None);

@@ -87,6 +87,11 @@ impl TestRun {
         ));
         self.wait_all_in();
         self.check_fences(fence);
+        let sandbox = self.boards[holder].ask("sandbox", "sandbox ");
+        note(&format!("the keeper's sandbox: {sandbox}"));
+        if sandbox.trim() != "reload 0, seccomp 2" {
+            self.faults.push(format!("the keeper's sandbox: {sandbox}"));
+        }
         let before = self.pipes(holder);
         self.transfer();
         note(&format!(

@@ -108,7 +108,7 @@ fn invalid_addresses_are_refused() {
             "f:4: prefer: small is a witness, which never gets an address",
         ),
         ("vip: [10.0.0.9, x y]", "f:3: vip[1]: \"x y\" is not an IP address"),
-        ("vip: 10.0.0.9/24", "f:3: vip: 10.0.0.9/24 has a prefix length"),
+        ("vip: 10.0.0.9/33", "f:3: vip: 10.0.0.9/33 has an invalid prefix length"),
         (&many, "f:3: vip: has 257 addresses; the maximum is 256"),
     ] {
         let told = load(&format!("{NODES}interface: eth0\n{more}\n")).expect_err(more);

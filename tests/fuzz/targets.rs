@@ -163,7 +163,7 @@ fn settle_candidate(candidate: &mut Candidate, now: Instant) {
 /// Datagrams and broadcasts.
 fn datagrams(data: &[u8]) {
     if let Some(hello) = frames::parse_hello(data) {
-        let frame = frames::build_hello([2; 6], &hello, &mut Vec::new()).expect("it fits");
+        let frame = frames::build_hello([2; 6], &hello).expect("it fits");
         assert_eq!(frames::parse_hello(frame.as_bytes()), Some(hello));
     }
     assert_ne!(ExitSecret::parse_notice(data), Some(RunId([1, 1])));

@@ -3,7 +3,6 @@
 //! Nothing here measures how fast the cluster is. What must never happen is judged on the record of
 //! a round. What must happen is a list of complaints, and the world waits until that is empty.
 
-use crate::defects::{Defect, is_excused};
 use crate::setup::{self, ADDRESSES, Address};
 use lab::secs;
 use serde_json::Value;
@@ -255,9 +254,8 @@ fn find_warnings(value: &Value, witness: Option<&str>, of_witness: bool, found: 
     for (key, inner) in value.as_object().into_iter().flatten() {
         let is_among = |keys: &str| keys.split(' ').any(|known| known == key);
         let is_empty = ["null", "false", "[]", "{}"].contains(&inner.to_string().as_str());
-        let is_warning = is_among(WARNINGS)
-            || is_among(OBSTACLES) && !of_witness
-            || key == "lastClaim" && !is_excused(Defect::OldAnnouncementAlarms);
+        let is_warning =
+            is_among(WARNINGS) || is_among(OBSTACLES) && !of_witness || key == "lastClaim";
         if is_warning && !is_empty {
             found.push(format!("{key} is {inner}"));
         }

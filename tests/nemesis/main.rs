@@ -8,7 +8,6 @@
 //!
 //! The tests here play a few short plans. `scripts/test nemesis --help` tells how to play more.
 
-mod defects;
 mod faults;
 mod judge;
 mod machine;

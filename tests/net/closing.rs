@@ -1,7 +1,9 @@
 //! Connections to an address end on both sides when the address has left for good, also those on
 //! which only the server talks.
 
-use kube_vip_keeper::connections::{ClosingMethod, ConnectionCloser};
+use kube_vip_keeper::kernel::nft::Nft;
+use kube_vip_keeper::rules::resets::EndingConnections;
+use kube_vip_keeper::worker::closing::{ClosingMethod, ConnectionCloser};
 use lab::net::{VIP4, VIP6};
 use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, isolated_with_users, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -70,6 +72,12 @@ fn both_ends_notice(method: ClosingMethod) {
     config.extra = vec![format!("redirect: [{}, {}]", PORT + 2, PORT + 6)]; // on the own addresses
     let node = Node::start(&host, &config);
     wait_until("it has both", secs(20), || node.has_vip() && host.has(VIP6));
+    // The keeper would delete the rules for resets as those of a stranger. Its translations stay.
+    node.kill_both();
+    host.sh(&format!(
+        "nft delete table arp kube-vip_{VIP4}; nft delete table inet kube-vip_{VIP4}
+         ip addr replace {VIP4}/32 dev eth0; ip addr replace {VIP6}/128 dev eth0 nodad preferred_lft 0"
+    ));
     let (any4, any6) = (IpAddr::from([0; 4]), IpAddr::from([0u8; 16]));
     let (own4, own6) = (IpAddr::from(host.ip4()), IpAddr::from(host.ip6()));
     let (vip4, vip6) = (IpAddr::from(VIP4), IpAddr::from(VIP6));
@@ -90,13 +98,21 @@ fn both_ends_notice(method: ClosingMethod) {
     let over = ways.map(|(at, to)| open(at, to));
     let mut others = [(any4, own4), (own4, own4), (own6, own6)].map(|(at, to)| open(at, to));
     host.enter(|| {
-        let mut closer = ConnectionCloser::with_method(method, "test").expect("it is supported");
-        closer.close_all(vip4, Some(own4), &[]);
-        closer.close_all(vip6, Some(own6), &[]);
+        let mut nft = Nft::open();
+        let mut closer = ConnectionCloser::open(Some(method), &mut nft).expect("it is supported");
+        for (address, own) in [(vip4, own4), (vip6, own6)] {
+            let ending = EndingConnections {
+                address,
+                is_present: true,
+                redirected_to: Some(own),
+                lasting_ports: Vec::new(),
+            };
+            closer.close_all(&[ending], &mut nft);
+        }
     });
     over.into_iter().for_each(NewsConnection::wait_end);
     others.iter_mut().for_each(NewsConnection::send_news);
-    let has_rules = host.sh("nft list table ip test_resets 2> /dev/null || true").contains("table");
+    let has_rules = host.sh("nft list tables").contains("_resets");
     assert!(!has_rules, "the rules for resets are temporary");
 }
 

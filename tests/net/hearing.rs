@@ -167,10 +167,33 @@ fn forged_hellos_change_nothing() {
                 later,
                 all.iter().map(|node| (node, true)),
             );
-            let frame = frames::build_hello(socket.mac, &forged, &mut Vec::new()).expect("it fits");
+            let frame = frames::build_hello(socket.mac, &forged).expect("it fits");
             socket.send(frame.as_bytes());
             std::thread::sleep(ms(50)); // between two attempts
             holder(&cluster).is_some_and(|now| now != first)
+        });
+    });
+}
+
+/// Real hellos get lost in a socket that is full of copies.
+#[test]
+fn a_flood_of_hellos_moves_nothing() {
+    isolated("a_flood_of_hellos_moves_nothing", || {
+        let cluster = start(3, "");
+        let (first, stranger) = (wait_contact(&cluster), Lab::separate_host("stranger"));
+        connect("stranger", "eth0");
+        let socket = stranger.enter(PacketSocket::open);
+        let id = NodeId::new("n1").expect("a name");
+        let hello = LanHello::new(&id, RunId([1, 0]), clock::now(), std::iter::empty());
+        let mut frame =
+            frames::build_hello(socket.mac, &hello).expect("it fits").as_bytes().to_vec();
+        let mac = cluster.nodes[first].host.sh("ip -br link show eth1 | awk '{print $3}'");
+        let mac = mac.trim().split(':').map(|byte| u8::from_str_radix(byte, 16).expect("hex"));
+        frame.splice(..6, mac);
+        // That is longer than a holder may stay unheard.
+        never_within("it moved", secs(10), || {
+            (0..5000).for_each(|_| socket.send(&frame));
+            (!cluster.nodes[first].held()).then_some(())
         });
     });
 }

@@ -158,19 +158,19 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
                     }
                 }
             }
-            assert!(served > 10, "{served}");
+            assert!(served > 0, "the address was gone at once, so this shows nothing");
         },
     );
 }
 
-/// Returns the daemon and the keeper's other child, which runs programs as their users.
+/// Returns the daemon and its child that runs programs as their users.
 fn daemon_and_launcher(node: &Node) -> (Pid, Pid) {
-    let children = || <[i32; 2]>::try_from(lab::process::children(node.keeper_pid())).ok();
-    let [a, b] = wait_for("both", secs(20), children).map(Pid::from_raw);
+    let daemon = node.daemon_pid();
     let is_of_root =
-        |pid: Pid| std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|meta| meta.uid() == 0);
-    wait_until("one is no root any more", secs(20), || is_of_root(a) != is_of_root(b));
-    if is_of_root(a) { (b, a) } else { (a, b) }
+        |pid: &i32| std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|meta| meta.uid() == 0);
+    wait_until("the daemon is no root any more", secs(20), || !is_of_root(&daemon));
+    let launcher = lab::process::children(daemon).into_iter().find(is_of_root).expect("a launcher");
+    (Pid::from_raw(daemon), Pid::from_raw(launcher))
 }
 
 #[test]

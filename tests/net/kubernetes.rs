@@ -4,7 +4,7 @@
 use lab::kubernetes::{Kubernetes, MANIFESTS, service};
 use lab::net::VIP4;
 use lab::node::write_config;
-use lab::sessions::{NameService, Session};
+use lab::sessions::{NameService, Session, add_crowd, crowd_address};
 use lab::{
     ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process, STEADY, isolated_for,
     isolated_with_users_for, secs, wait_for, wait_until,
@@ -346,11 +346,15 @@ fn wait_servers(nodes: &[Node], address: Ipv4Addr, expected: &[&str]) {
 
 /// Returns how many connections a client has to this port of a host.
 fn count_connections(host: &Host, port: u16, client: &Host) -> usize {
-    let command = format!("ss -Htn state established sport = {port} dst {}", client.ip4());
+    let command = format!(
+        "ss -Htn state established sport = {port} dst {}/26",
+        crowd_address(client.ip4().into(), 0)
+    );
     host.sh(&command).lines().count()
 }
 
 fn connections_to_pods_survive_a_move(cluster: &Kubernetes, nodes: &[Node], client: &Host) {
+    add_crowd(client, &cluster.hosts);
     let with_pod = &cluster.hosts[1..];
     let _pods: Vec<_> = with_pod.iter().map(|host| NameService::start(host, 8080)).collect();
     for host in with_pod {
@@ -379,6 +383,7 @@ fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node
     let start_watch = |n| {
         let mut curl = Command::new("curl");
         curl.args(["-sN", "--cacert", "/run/lab/pki/ca.crt", "--oauth2-bearer", token.trim()]);
+        curl.arg("--interface").arg(crowd_address(VIP4.into(), n).to_string());
         curl.arg(format!("https://{VIP4}:6443/api/v1/services?watch=1&resourceVersion=0"));
         client.spawn(&format!("watch{n}"), &curl)
     };
@@ -450,7 +455,8 @@ fn problems_of_an_api_server_are_logged_once_with_the_command_that_solves_them()
             cluster.servers[0].signal(Signal::SIGKILL);
             cluster.servers[0].wait_exit(secs(5));
             let node = &cluster.pods(SERVICES, "")[0];
-            node.wait_for_log("can't reach the API server", MOVE);
+            // A refused connection, or one to the API's Service that got no answer.
+            wait_until("it says so", MOVE, || !logged_problems(node).is_empty());
             std::thread::sleep(secs(8)); // the length of the outage
             assert_eq!(logged_problems(node).len(), 1, "{:?}", logged_problems(node));
             cluster.restart_server(0);

@@ -28,6 +28,7 @@ mod kubernetes_services; // addresses and events of Services
 mod lab_self; // the lab itself
 mod local; // local services of the holder
 mod members; // adding and removing nodes
+mod neighbours; // routers and other hosts follow the address
 mod notify; // messages to the service manager
 mod orders; // commands that concern all nodes
 mod own_address; // the holder's own address next to the VIP

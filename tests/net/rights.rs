@@ -2,6 +2,7 @@
 //! run or change anything for them.
 
 use lab::node::kube_vip;
+use lab::process::{emulated, proc_status};
 use lab::{Host, Lab, Node, NodeConfig, isolated_with_users, secs, sh, wait_until};
 use nix::sys::signal::Signal;
 use std::path::Path;
@@ -11,8 +12,7 @@ const AS_NOBODY: &str = "setpriv --reuid nobody --regid nogroup --clear-groups";
 /// Records as whom programs run.
 const HOOK: &str = "hooks: {gained: [sh, -c, \"id -u >>/run/lab/said/users\"]}";
 
-/// Creates a directory for the configuration that nobody's group may write to, as the OpenWrt script
-/// describes, and one that only root can use.
+/// Creates a directory for the configuration that nobody's group may write to, and one that only root can use.
 fn machine() -> (Host, NodeConfig) {
     let host = Lab::new().host("n1");
     sh("cd /run/lab; install -d -g nogroup -m 2775 etc; install -d -m 1777 said
@@ -158,5 +158,24 @@ fn a_program_that_the_daemons_user_can_replace_never_runs_as_root() {
         let hooks = "user: nobody\nhooks: {gained: /run/lab/etc/hook, user: root}";
         std::fs::write("/run/lab/roots.yaml", config.yaml() + hooks).expect("writable");
         assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml"), None);
+    });
+}
+
+/// See SECURITY.md.
+#[test]
+fn each_process_only_has_the_privileges_that_it_needs() {
+    isolated_with_users("each_process_only_has_the_privileges_that_it_needs", || {
+        let (host, config) = machine();
+        attacker_writes(&config, "");
+        let node = Node::start_file(&host, &config, Path::new(FILE));
+        wait_until("it has the address", secs(30), || node.has_vip());
+        let (keeper, daemon) = (node.keeper_pid(), node.daemon_pid());
+        let permitted = |pid| {
+            sh(&format!("cat /proc/{pid}/task/*/status | awk '/^CapPrm/ {{print $2}}' | sort -u"))
+        };
+        // NET_ADMIN, NET_RAW and NET_BIND_SERVICE. The emulator has a thread of its own.
+        assert!(emulated(keeper) || permitted(keeper) == "0000000000001000\n0000000000003400\n");
+        assert_eq!(proc_status(daemon, "CapPrm"), "0000000000000400");
+        assert!([keeper, daemon].iter().all(|pid| proc_status(*pid, "Uid").starts_with("65534")));
     });
 }

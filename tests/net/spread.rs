@@ -1,19 +1,23 @@
 //! Addresses that all nodes serve at the same time.
 
-use crate::local::{ask, client_socket, echo};
-use kube_vip_keeper::frames::{build_ping, internet_checksum};
+use crate::local::{ask, echo};
+use kube_vip_keeper::frames::{build_packet, build_ping};
 use kube_vip_status::ServerStatus;
 use kube_vip_status::metrics::render_metrics;
 use lab::net::{VIP4, VIP6};
 use lab::node::{kube_vip, write_config};
 use lab::packet::PacketSocket;
 use lab::process::find_program;
-use lab::sessions::{NameService, Session, SessionLoad, forget_connections, letter};
+use lab::sessions::{
+    NameService, Session, SessionLoad, add_crowd, crowd_address, crowd_socket, forget_connections,
+    letter, route_to_crowd,
+};
 use lab::{
     Backend, Cluster, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, isolated_with_users,
     ms, secs, sh, skip, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
+use socket2::Type;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -26,7 +30,6 @@ const VIPS: [IpAddr; 2] = [IpAddr::V4(VIP4), IpAddr::V6(VIP6)];
 /// Length of a download.
 const LENGTH: u64 = 300_000;
 const FAR4: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
-const FAR6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x98, 0, 0, 0, 0, 0, 1);
 
 fn configure(config: &mut NodeConfig) {
     config.vips = VIPS.map(|vip| format!("{{address: \"{vip}\", group: both}}")).into();
@@ -34,9 +37,23 @@ fn configure(config: &mut NodeConfig) {
     config.extra = vec![spread, format!("follow: {{tcp: {PORT}}}"), "drainTimeout: 3s".into()];
 }
 
+/// Starts three nodes. Their client has many addresses.
+fn start_cluster(lab: &Lab, configure: impl Fn(&mut NodeConfig)) -> Cluster {
+    let cluster = Cluster::start_with(lab, 3, false, configure);
+    add_crowd(&cluster.client, cluster.nodes.iter().map(|node| &node.host));
+    cluster
+}
+
+/// Opens a UDP socket with the next address of the client.
+fn client_socket(client: &Host, to: SocketAddr) -> UdpSocket {
+    let socket = UdpSocket::from(client.enter(|| crowd_socket(to, Type::DGRAM)).expect("a socket"));
+    socket.set_read_timeout(Some(secs(5))).and_then(|()| socket.connect(to)).expect("a socket");
+    socket
+}
+
 /// Starts three nodes, and waits until all of them serve both addresses.
 fn start_servers(lab: &Lab) -> (Cluster, Vec<NameService>) {
-    let cluster = Cluster::start_with(lab, 3, false, configure);
+    let cluster = start_cluster(lab, configure);
     let start = |node: &Node| {
         echo(&node.host, (Ipv6Addr::UNSPECIFIED, UDP_PORT).into());
         // Like a host with containers.
@@ -96,6 +113,22 @@ fn hand_over(cluster: &Cluster, to: usize) {
     let words = ["handover", &VIP4.to_string(), "--to", cluster.nodes[to].id()];
     let has_moved = || cluster.nodes[to].has_vip() || cluster.nodes[0].run_command(&words).0;
     wait_until("the address moves", secs(20), has_moved);
+}
+
+/// A program that keeps logins in its memory needs that.
+#[test]
+fn all_connections_of_a_client_reach_one_node() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
+    isolated_with_users("all_connections_of_a_client_reach_one_node", || {
+        let lab = Lab::new();
+        let (_servers, browser) = (start_servers(&lab), lab.host("browser"));
+        for vip in VIPS {
+            let open = |_| Session::open(&browser, (vip, PORT)).expect("a new connection").node;
+            assert_eq!((0..20).map(open).collect::<BTreeSet<_>>().len(), 1, "{vip}");
+        }
+    });
 }
 
 /// Connections stay with their node while the addresses move, while nodes are cordoned, and while
@@ -207,60 +240,29 @@ fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
 /// Builds a frame with a packet that no connection expects. `kind` chooses protocol, port, flags, hop
 /// limit and IP version.
 fn stray_frame(from: &Host, to: &Host, number: u32, kind: u32) -> Vec<u8> {
-    let (source, vip): (IpAddr, IpAddr) = if kind.is_multiple_of(2) {
-        (from.ip4().into(), VIPS[0])
-    } else {
-        (from.ip6().into(), VIPS[1])
-    };
+    let vip = VIPS[kind as usize % 2];
+    let source = crowd_address(vip, (number / 7) as u8);
     let hop_limit = [64, 255, 171, 170, 1][(kind / 2 % 5) as usize];
+    let build = |protocol, body| build_packet([source, vip], hop_limit, protocol, body);
     let ports = |port: u16| [(number as u16 | 1024).to_be_bytes(), port.to_be_bytes()].concat();
     let tcp = |port, flags| {
         let rest = [0, 0, 0, 1, 0x50, flags, 0x10, 0, 0, 0, 0, 0];
-        (6, [&ports(port)[..], &number.to_be_bytes(), &rest].concat(), 16)
+        build(6, [&ports(port)[..], &number.to_be_bytes(), &rest].concat())
     };
-    let mut packet = build_ping(source, vip, hop_limit, b"kvip");
-    let header = if vip.is_ipv4() { 20 } else { 40 };
-    let (protocol, mut body, checksum_at) = match kind / 10 % 10 {
+    let packet = match kind / 10 % 10 {
         flags @ 0..6 => tcp(PORT, [0x10, 0x18, 0x11, 0x04, 0x12, 0][flags as usize]),
         6 => tcp(OTHER_PORT, 0x02), // nothing listens there
-        7 => (17, [&ports(UDP_PORT)[..], &[0, 8, 0, 0]].concat(), 6),
+        7 => build(17, [&ports(UDP_PORT)[..], &[0, 8, 0, 0]].concat()),
         8 => {
-            let mut inner = build_ping(vip, source, 64, &[0; 4]);
-            inner[if vip.is_ipv4() { 9 } else { 6 }] = 6;
-            inner[header..header + 2].copy_from_slice(&PORT.to_be_bytes());
+            let inner =
+                build_packet([vip, source], 64, 6, [&PORT.to_be_bytes()[..], &[0; 18]].concat());
             let (protocol, start) = if vip.is_ipv4() { (1, [3, 4]) } else { (58, [2, 0]) };
-            (protocol, [&start[..], &[0, 0, 0, 0, 5, 0], &inner].concat(), 2)
+            build(protocol, [&start[..], &[0, 0, 0, 0, 5, 0], &inner].concat())
         }
-        _ => {
-            packet = build_ping(vip, source, hop_limit, b"kvip"); // like a probe
-            (if vip.is_ipv4() { 1 } else { 58 }, packet[header..].to_vec(), 2)
-        }
+        _ => build_ping(vip, source, hop_limit, b"kvip"), // like a probe
     };
-    body[checksum_at..checksum_at + 2].fill(0);
-    let addresses = if vip.is_ipv4() { &packet[12..20] } else { &packet[8..40] };
-    let checksum = match protocol {
-        1 => internet_checksum(&[0xff, !(body.len() as u8)], &[], 0, &body),
-        _ => internet_checksum(addresses, &[], protocol, &body),
-    };
-    body[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
-    packet.truncate(header);
-    if vip.is_ipv4() {
-        packet[9] = protocol;
-        packet.extend(body);
-        complete_ipv4_header(&mut packet);
-    } else {
-        (packet[5], packet[6]) = (body.len() as u8, protocol);
-        packet.extend(body);
-    }
     let ethertype = if vip.is_ipv4() { [8, 0] } else { [0x86, 0xdd] };
     [&to.mac()[..], &from.mac(), &ethertype, &packet].concat()
-}
-
-/// Writes length and checksum into the header of a short packet.
-fn complete_ipv4_header(packet: &mut [u8]) {
-    packet[3] = packet.len() as u8;
-    let checksum = internet_checksum(&[0xff, !20], &[], 0, &packet[..20]);
-    packet[10..12].copy_from_slice(&checksum.to_be_bytes());
 }
 
 /// A prototype once made 3 million packets out of 60. Here the nodes disagree about the slots, and
@@ -340,32 +342,20 @@ fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
         let lab = Lab::new();
         let (cluster, _services) = start_servers(&lab);
         let (client, router) = (&cluster.client, lab.host("router"));
-        // The client's second addresses are only reachable through the router.
-        client.sh(&format!(
-            "ip addr add {FAR4}/32 dev lo; ip addr add {FAR6}/128 dev lo
-             ip route add {VIP4}/32 dev eth0 src {FAR4}; ip route add {VIP6}/128 dev eth0 src {FAR6}"
-        ));
-        router.sh(&format!(
-            "echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects
-             echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding
-             ip route add {FAR4}/32 via {} mtu lock 1280; ip route add {FAR6}/128 via {} mtu lock 1280",
-            client.ip4(),
-            client.ip6()
-        ));
-        for node in &cluster.nodes {
-            node.host.sh(&format!(
-                "ip route add {FAR4}/32 via {}; ip route add {FAR6}/128 via {}",
-                router.ip4(),
-                router.ip6()
-            ));
-        }
+        // The client's addresses are only reachable through the router.
+        router.sh("echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects
+             echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding");
+        route_to_crowd(&router, client, "mtu lock 1280");
+        cluster.nodes.iter().for_each(|node| route_to_crowd(&node.host, &router, ""));
         let any = Ipv6Addr::UNSPECIFIED.into();
         let start =
             |node: &Node| Backend::start_on(&node.host, any, OTHER_PORT, Kind::Source(LENGTH));
         let _servers: Vec<Backend> = cluster.nodes.iter().map(start).collect();
         for n in 0..24 {
             let to = SocketAddr::new(VIPS[n % 2], OTHER_PORT);
-            let mut stream = client.enter(|| TcpStream::connect(to)).expect("a new connection");
+            let socket = client.enter(|| crowd_socket(to, Type::STREAM)).expect("a socket");
+            socket.connect(&to.into()).expect("a new connection");
+            let mut stream = TcpStream::from(socket);
             stream.set_read_timeout(Some(secs(10))).expect("a socket");
             let length = std::io::copy(&mut stream, &mut std::io::sink());
             assert_eq!(length.ok(), Some(LENGTH), "download {n}");
@@ -531,7 +521,7 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
     }
     let name = "nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service";
     isolated_with_users(name, || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        let cluster = start_cluster(&Lab::new(), |config| {
             config.extra =
                 vec![format!("spread: [{PORT}, {UDP_PORT}/udp]"), "drainTimeout: 0s".into()];
         });
@@ -585,7 +575,7 @@ fn a_node_that_stops_waits_for_its_client() {
         return;
     }
     isolated_with_users("a_node_that_stops_waits_for_its_client", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        let cluster = start_cluster(&Lab::new(), |config| {
             config.extra = vec![format!("spread: [{PORT}]"), "drainTimeout: 60s".into()];
         });
         let _services: Vec<_> =
@@ -622,8 +612,8 @@ fn a_probe_is_only_returned_to_a_neighbour() {
         ));
         let socket = client.enter(PacketSocket::open);
         for to in [FAR4, FAR4, client.ip4()] {
-            let mut probe = build_ping(VIP4.into(), to.into(), 171, b"kvip");
-            complete_ipv4_header(&mut probe);
+            let probe = build_ping(VIP4.into(), to.into(), 171, b"kvip");
+
             socket.send(&[&host.mac()[..], &client.mac(), &[8, 0], &probe].concat());
         }
         let counter = || host.sh("nft list counter count sent");
@@ -669,7 +659,7 @@ fn without_rules_the_holder_serves_alone() {
         return;
     }
     isolated("without_rules_the_holder_serves_alone", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, configure);
+        let cluster = start_cluster(&Lab::new(), configure);
         let _services: Vec<_> =
             cluster.nodes.iter().map(|n| NameService::start(&n.host, PORT)).collect();
         let node = &cluster.nodes[0];

@@ -162,9 +162,8 @@ fn each_process_may_do_only_its_own_part() {
             );
             assert_eq!(proc_status(pid, "NoNewPrivs"), "1");
         }
-        // Its loop, the thread for the deadline, and two that wait for changes of nftables.
-        let expected = if lab::emulator_has_no_nftables() { 2 } else { 4 };
-        assert_eq!(threads(keeper), expected, "threads in the keeper");
+        assert_eq!(threads(keeper), 3, "its loop, the thread for the deadlines, and the worker");
+        assert!(emulated(keeper) || proc_status(keeper, "Seccomp") == "2");
         assert!(threads(daemon) <= 6, "{} threads in the daemon", threads(daemon));
     });
 }

@@ -2,8 +2,8 @@
 //! at any time.
 
 use crate::local::{ask, client_socket, echo};
-use kube_vip_keeper::fence::{RESETS_SUFFIX, table_name};
 use kube_vip_keeper::lock_address;
+use kube_vip_keeper::rules::{RESETS_SUFFIX, table_name};
 use lab::net::VIP4;
 use lab::{ArpWatch, Cluster, Host, LAB_DIR, Lab, isolated, secs, wait_until};
 use nix::sys::signal::Signal;

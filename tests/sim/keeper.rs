@@ -275,7 +275,11 @@ impl Keeper {
             KeeperAction::SendFrame(FrameKind::Probe) if self.in_use => {
                 self.rows.tell(row, KeeperInput::Claim([2, 0, 0, 0, 0, 9]), local);
             }
-            _ => {} // announcements and connections aren't simulated
+            // A worker that waits for a transaction doesn't answer in time.
+            KeeperAction::CloseConnections if self.transaction.is_none() => {
+                self.rows.tell(row, KeeperInput::ConnectionsClosed, local)
+            }
+            _ => {} // announcements aren't simulated
         }
         None
     }

@@ -5,7 +5,7 @@
 use super::clock::{Clock, MS, Time, US};
 use super::hub::{Hub, SimEvent};
 use kube_vip_keeper::decisions::{FenceEntry, TimerEnd};
-use kube_vip_keeper::route_messages::AddressChange;
+use kube_vip_keeper::kernel::route::AddressChange;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;

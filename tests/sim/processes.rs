@@ -13,7 +13,7 @@ use super::setup::vip_of;
 use super::world::{World, latency};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::decisions::KeeperInput;
-use kube_vip_keeper::route_messages::AddressChange;
+use kube_vip_keeper::kernel::route::AddressChange;
 use kube_vip_keeper::shared_deadlines::SharedDeadlines;
 use kube_vip_keeper::{FromKeeper, KeeperReport, LanHello};
 use kube_vip_sys::runtime;
@@ -459,7 +459,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         FromKeeper::Stopping => return ("keeper is stopping", 0),
         FromKeeper::OwnAddressClaimed { .. } => return ("keeper heard a copy of this node", 0),
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),
-        FromKeeper::Hello { .. } => return ("keeper heard a hello", 0),
+        FromKeeper::Hello { .. } | FromKeeper::HellosLost => return ("keeper heard a hello", 0),
         FromKeeper::Fence { errno } => {
             return ("keeper tells of the fence", u64::from(errno.unsigned_abs()));
         }

@@ -13,6 +13,7 @@ use super::resolve::{self, Resolver};
 use super::service_monitor::{FailingService, FailingServices, ServiceMonitor, ServiceNotifier};
 use super::task_spawner::TaskSpawner;
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
+use kube_vip_common::gather::Gather;
 use kube_vip_config::{BackendTarget, BalancerConfig};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::now;
@@ -275,7 +276,7 @@ fn backend_host_names(balancers: &[BalancerConfig]) -> BTreeSet<String> {
         BackendTarget::Name { host, .. } => Some(host.clone()),
         BackendTarget::Address(_) => None,
     });
-    names.collect()
+    names.gather()
 }
 
 #[cfg(test)]

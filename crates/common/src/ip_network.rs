@@ -12,6 +12,11 @@ pub struct IpNetwork {
 }
 
 impl IpNetwork {
+    /// Returns the network that contains only this address.
+    pub const fn single(address: IpAddr) -> Self {
+        Self { address, prefix_len: if address.is_ipv4() { 32 } else { 128 } }
+    }
+
     pub fn contains(&self, ip: IpAddr) -> bool {
         let address = ip.to_canonical();
         address.is_ipv4() == self.is_ipv4()
@@ -21,17 +26,28 @@ impl IpNetwork {
     /// Returns the same network with all bits after the prefix set to zero.
     #[must_use]
     pub fn without_host_bits(self) -> Self {
-        let address = match self.address {
+        Self { address: self.ends()[0], ..self }
+    }
+
+    /// Returns the first address and the last one.
+    pub fn ends(self) -> [IpAddr; 2] {
+        match self.address {
             IpAddr::V4(ip) => {
                 let host_bits = u32::MAX.checked_shr(self.prefix_len.into()).unwrap_or(0);
-                Ipv4Addr::from_bits(ip.to_bits() & !host_bits).into()
+                [ip.to_bits() & !host_bits, ip.to_bits() | host_bits]
+                    .map(|it| Ipv4Addr::from_bits(it).into())
             }
             IpAddr::V6(ip) => {
                 let host_bits = u128::MAX.checked_shr(self.prefix_len.into()).unwrap_or(0);
-                Ipv6Addr::from_bits(ip.to_bits() & !host_bits).into()
+                [ip.to_bits() & !host_bits, ip.to_bits() | host_bits]
+                    .map(|it| Ipv6Addr::from_bits(it).into())
             }
-        };
-        Self { address, ..self }
+        }
+    }
+
+    /// Returns true for an address in fe80::/10, which each link can have for itself.
+    pub const fn is_ipv6_link_local(self) -> bool {
+        matches!(self.address, IpAddr::V6(address) if address.is_unicast_link_local())
     }
 
     /// Returns true for a prefix length of 32 (IPv4) or 128 (IPv6).

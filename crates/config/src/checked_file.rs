@@ -13,8 +13,8 @@ use super::types::{
 };
 use super::{file, overrides};
 use kube_vip_common::text::{join_all, join_first};
-use kube_vip_common::yaml;
 use kube_vip_sys::host;
+use kube_vip_yaml as yaml;
 use std::net::IpAddr;
 use std::path::Path;
 

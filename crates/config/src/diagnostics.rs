@@ -1,6 +1,6 @@
 //! Problems and warnings about a configuration, and the location of each section.
 
-use kube_vip_common::yaml::YamlError;
+use kube_vip_yaml::YamlError;
 use std::fmt;
 use std::path::{Path, PathBuf};
 

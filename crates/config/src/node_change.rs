@@ -10,7 +10,7 @@ use super::schema::file::NodeKeys;
 
 use super::schema::section::ConfigEntry;
 use super::types::{ClusterNode, ConfigOverrides};
-use kube_vip_common::yaml;
+use kube_vip_yaml as yaml;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::path::Path;

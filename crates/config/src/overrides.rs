@@ -8,7 +8,7 @@ use super::schema::balancer::BalancerKeys;
 use super::schema::file::FileKeys;
 use super::schema::key::{ConfigSection, KeyInfo, SchemaKey};
 use super::types::KeyOverride;
-use kube_vip_common::yaml::{YamlNode, YamlValue};
+use kube_vip_yaml::{YamlNode, YamlValue};
 use std::path::Path;
 
 /// A key that has a flag.

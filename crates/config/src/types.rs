@@ -107,6 +107,9 @@ pub enum HolderChoice {
 pub struct VipConfig {
     /// The address. No machine has it as its own.
     pub address: IpAddr,
+    /// The prefix length of its network, if the file has one. It only matters on an interface that has
+    /// no other address there.
+    pub prefix_len: Option<u8>,
     /// The interface that gets it, e.g. `eth0`. Empty if the file doesn't name one, and none is in
     /// the address's network at the moment.
     pub interface: String,

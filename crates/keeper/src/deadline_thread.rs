@@ -5,8 +5,8 @@
 //! that wakes up regularly, and it only wakes the loop if the addresses have something to do.
 
 use crate::decisions::{Deadlines, PerSource, SourceTerms};
-use crate::fence::FenceRenewer;
 use crate::messages::HoldSource;
+use crate::renewer::FenceRenewer;
 use crate::shared_deadlines::SharedDeadlines;
 use kube_vip_sys::clock::{self, Instant, Timer};
 use kube_vip_sys::epoll::{self, PollInterest};
@@ -15,8 +15,6 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-
-const STACK_BYTES: usize = 64 * 1024;
 
 /// The [`Deadlines`], for the keeper's loop and the thread. Whichever finds them due keeps them.
 #[derive(Clone, Debug)]
@@ -27,7 +25,6 @@ struct Shared {
     state: Mutex<State>,
     /// The descriptor of [`State::timer`].
     timer: OwnedFd,
-    /// Readable when the loop has something to do.
     news: EventFd,
 }
 
@@ -63,31 +60,9 @@ impl DeadlineKeeper {
         self.lock().renewer = renewer;
     }
 
-    /// Starts the thread, which calls `prepare` first. Call it after the daemon was forked.
-    pub(crate) fn start(
-        &self,
-        words: Arc<SharedDeadlines>,
-        prepare: impl FnOnce() + Send + 'static,
-    ) -> io::Result<()> {
-        self.lock().words = Some(words);
-        let keeper = self.clone();
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-            prepare();
-            keeper.run();
-        });
-        thread.map(drop)
-    }
-
-    /// Returns what the loop has to wait for: news from the thread, or the timer if there is none.
-    pub(crate) fn waker(&self) -> BorrowedFd<'_> {
-        let has_thread = Arc::strong_count(&self.0) > 1;
-        if has_thread { self.0.news.as_fd() } else { self.0.timer.as_fd() }
-    }
-
-    /// Must be called when [`Self::waker`] is readable.
+    /// Must be called when this is readable.
     pub(crate) fn on_woken(&self) {
-        let _ = self.0.news.read(); // fails if it was the timer
-        self.lock().timer.on_expired();
+        let _ = self.0.news.read();
     }
 
     /// Calls `change`, and then does what is due.
@@ -106,20 +81,35 @@ impl DeadlineKeeper {
         (state.known_terms, state.deadlines.next_look().unwrap_or(Instant::NEVER))
     }
 
-    fn run(&self) {
-        while epoll::wait_ready([Some((self.0.timer.as_fd(), PollInterest::Read))]).is_ok() {
+    /// Sets the daemon's deadlines.
+    pub(crate) fn follow(&self, words: Arc<SharedDeadlines>) {
+        self.lock().words = Some(words);
+    }
+
+    /// Keeps the deadlines for ever. For the thread.
+    pub(crate) fn run(&self) {
+        loop {
             let mut state = self.lock();
             state.timer.on_expired();
             state.keep_deadlines();
             if state.has_news() {
                 let _ = self.0.news.write(1);
             }
+            drop(state);
+            // After an error, it only looks earlier than necessary.
+            let _ = epoll::wait_ready([Some((self.0.timer.as_fd(), PollInterest::Read))]);
         }
-        let _ = self.0.news.write(1); // the loop has to watch the timer
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Readable when the loop has something to do.
+impl AsFd for DeadlineKeeper {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.news.as_fd()
     }
 }
 

@@ -23,15 +23,16 @@ pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;
 pub use types::{
     ADDRESS_LIFETIME, AddressKeeperConfig, AddressPresence, DAEMON_STOP_TIMEOUT, KeeperAction,
-    KeeperInput, MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME, RENEWAL_MARGIN,
-    UNFENCED_ADDRESS_LIFETIME,
+    KeeperInput, MAX_ADDRESS_LIFETIME, MAX_CLOSING_TIME, MAX_UNFENCED_ADDRESS_LIFETIME,
+    RENEWAL_MARGIN, UNFENCED_ADDRESS_LIFETIME,
 };
 
 use super::messages::{
     FromKeeper, KeeperOrder, KeeperReport, KernelTask, RefusalReason, RemovalReason,
 };
-use super::route_messages::{AddressChange, address_bytes};
 use crate::HoldId;
+use crate::kernel::octets;
+use crate::kernel::route::AddressChange;
 use announcing::{AddressClaims, FrameSchedule};
 use holds::{CurrentHold, EndingHold};
 use kube_vip_holds::fingerprint;
@@ -56,6 +57,18 @@ const MIN_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// isn't in the dump.
 const MAX_ADD_ATTEMPTS: u8 = 5;
 
+/// The connections are over when this node has given the address up, or another node has it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Closing {
+    #[default]
+    Done,
+    Needed,
+    /// Their resets only reach the clients while the address is there. So it stays until then.
+    Running {
+        until: Instant,
+    },
+}
+
 /// The keeper's state for one address.
 #[derive(Debug, Default)]
 pub struct AddressKeeper {
@@ -76,8 +89,7 @@ pub struct AddressKeeper {
     pending_task: Option<KernelTask>,
     /// The kernel has answered a removal since the last dump.
     was_removed: bool,
-    /// This node has given the address up, or another node has it, so its connections are over.
-    must_close_connections: bool,
+    closing: Closing,
     /// When another program removed the address during a hold.
     lost_since: Option<Instant>,
     /// The last restoration: when it was needed first, and when it succeeded. A program that keeps
@@ -103,7 +115,7 @@ pub struct AddressKeeper {
     watching: Option<FrameSchedule>,
     /// No frames before this time.
     frames_from: Instant,
-    /// No changes of the address or its connections before this time.
+    /// No changes of the address before this time.
     changes_from: Instant,
     claims: AddressClaims,
     fence: FenceState,
@@ -141,9 +153,8 @@ impl AddressKeeper {
         !self.not_configured
     }
 
-    /// Raises the maximum duration of a hold.
-    pub fn raise_max_hold(&mut self, max_hold: Duration) {
-        self.config.max_hold = self.config.max_hold.max(max_hold);
+    pub const fn set_max_hold(&mut self, max_hold: Duration) {
+        self.config.max_hold = max_hold;
     }
 
     /// Doesn't add, renew or remove the address before this time, because many others were changed.
@@ -200,9 +211,12 @@ impl AddressKeeper {
                     self.report_state();
                 }
             }
-            KeeperInput::Order(KeeperOrder::CloseConnections) => {
-                self.must_close_connections |= self.hold.is_none()
-            }
+            KeeperInput::Order(KeeperOrder::CloseConnections) if self.hold.is_some() => {}
+            KeeperInput::Order(KeeperOrder::CloseConnections) => self.closing = Closing::Needed,
+            KeeperInput::ConnectionsClosed if self.closing == Closing::Needed => {} // an earlier time
+            KeeperInput::ConnectionsClosed => self.closing = Closing::Done,
+            KeeperInput::NewMac if self.is_holding() => self.start_announcing(now),
+            KeeperInput::NewMac => {}
             KeeperInput::KernelAnswer(errno) => self.on_kernel_answer(errno, now),
             KeeperInput::AddressesDumped(seen) => self.on_dump(seen, now),
             KeeperInput::FenceLost => {
@@ -235,8 +249,9 @@ impl AddressKeeper {
             return KeeperAction::Wait(Some(self.idle_until));
         }
         self.expire_hold(now);
-        if now >= self.changes_from && std::mem::take(&mut self.must_close_connections) {
-            return KeeperAction::CloseConnections; // while the address is still there
+        if self.closing == Closing::Needed {
+            self.closing = Closing::Running { until: now + MAX_CLOSING_TIME };
+            return KeeperAction::CloseConnections;
         }
         self.next_address_action(now)
             .or_else(|| self.next_frame(now))
@@ -277,8 +292,15 @@ impl AddressKeeper {
             _ if now < self.changes_from && !is_urgent => None,
             Some(current) if self.ending.is_none() => self.next_hold_action(current, seen, now),
             None if !seen.ours => None,
+            _ if self.closing_until().is_some_and(|until| now < until) => None,
             _ => Some(self.request_change(AddressChange::Remove)),
         }
+    }
+
+    /// Returns until when the removal waits for the end of the connections. Never beyond the deadline.
+    fn closing_until(&self) -> Option<Instant> {
+        let Closing::Running { until } = self.closing else { return None };
+        self.is_within_deadline().then_some(until)
     }
 
     /// Keeps a held address from expiring while dumps fail. They do for seconds if the kernel removes
@@ -414,8 +436,12 @@ impl AddressKeeper {
     /// Returns when to renew the address. Many have the same time, so that one wake-up renews them.
     fn next_renewal(&self, now: Instant) -> Instant {
         let period = (self.requested_lifetime - RENEWAL_MARGIN).as_nanos() as u64;
-        let (octets, _) = address_bytes(self.config.address);
-        let slot = if self.config.is_service { fingerprint(octets.into_iter()) } else { 0 };
+
+        let slot = if self.config.is_service {
+            fingerprint(octets(self.config.address).into_iter())
+        } else {
+            0
+        };
         let offset = period / RENEWAL_SLOTS * (slot % RENEWAL_SLOTS);
         now + Duration::from_nanos(period - now.as_nanos().wrapping_add(offset) % period)
     }
@@ -484,6 +510,7 @@ impl AddressKeeper {
             Some(self.changes_from),
             Some(self.dump_at),
             self.next_frame_time(),
+            self.closing_until(),
             self.stop_at,
         ];
         times.into_iter().flatten().filter(|at| *at > now).min()

@@ -1,10 +1,11 @@
 //! Encodes the Ethernet frames that announce an address or probe for it (ARP and IPv6 neighbour
-//! discovery), and decodes the claims of other hosts. Also puts [`LanHello`]s into frames.
+//! discovery), and decodes the claims of other hosts. Also builds the other packets that the
+//! keeper sends.
 
-use super::route_messages::address_bytes;
 use crate::hello::LanHello;
+use crate::kernel::{octets, parse_octets};
 use kube_vip_common::encoding;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub type MacAddress = [u8; 6];
 
@@ -19,16 +20,24 @@ pub const ARP_FRAME_LEN: usize = 42;
 pub const NEIGHBOUR_FRAME_LEN: usize = 86;
 
 /// Maximum length of the frames that this program sends.
-const MAX_FRAME_LEN: usize = 160;
+pub const MAX_FRAME_LEN: usize = 160;
 
 const ARP_ETHERTYPE: [u8; 2] = [0x08, 0x06];
 const IPV6_ETHERTYPE: [u8; 2] = [0x86, 0xdd];
 const ARP_REQUEST: [u8; 2] = [0, 1];
-pub(super) const ARP_REPLY: [u8; 2] = [0, 2];
-pub(super) const TCP_PROTOCOL: u8 = 6;
-const ICMPV6_PROTOCOL: u8 = 58;
+pub const ARP_REPLY: [u8; 2] = [0, 2];
+const TCP_PROTOCOL: u8 = libc::IPPROTO_TCP as u8;
+const ICMP_PROTOCOL: u8 = libc::IPPROTO_ICMP as u8;
+const ICMPV6_PROTOCOL: u8 = libc::IPPROTO_ICMPV6 as u8;
 const NEIGHBOR_SOLICITATION: u8 = 135;
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
+/// Flags of an advertisement, and the options with a MAC address (RFC 4861 §4.4, §4.6.1).
+const ROUTER_FLAG: u8 = 0x80;
+const OVERRIDE_FLAG: u8 = 0x20;
+const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
+const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
+/// The acknowledgement number in [`build_stray_segments`]. It is arbitrary.
+pub(super) const STRAY_SEGMENT_ACK: [u8; 4] = *b"kvip";
 
 /// For experiments and private protocols (IEEE 802, "Local Experimental Ethertype 1"). Switches and
 /// access points forward it like any other.
@@ -72,13 +81,18 @@ pub enum FrameKind {
     /// Announces that this host has the VIP: a gratuitous ARP request, or an unsolicited neighbour
     /// advertisement.
     Announce,
+    /// The same advertisement with the Router flag. Without it, hosts would drop their routes over the
+    /// VIP (RFC 4861 §7.2.5). IPv6 only.
+    AnnounceRouter,
+    /// Asks for the MAC address of a neighbour in the VIP's name, so that it learns the VIP's.
+    Ask(IpAddr),
     /// A gratuitous ARP reply. Some hosts accept only this form. IPv4 only.
     AnnounceReply,
     /// Asks which host has the VIP without claiming it (RFC 5227 §2.1.1; RFC 4862 §5.4.2).
     Probe,
 }
 
-/// Builds a frame. Returns `None` for an [`FrameKind::AnnounceReply`] with IPv6.
+/// Builds a frame. Returns `None` if its kind doesn't exist for this IP version.
 pub fn build_frame(kind: FrameKind, mac: MacAddress, vip: IpAddr) -> Option<EthernetFrame> {
     Some(match (kind, vip) {
         (FrameKind::Announce, IpAddr::V4(vip)) => build_arp(ARP_REQUEST, mac, vip, [0; 6], vip),
@@ -86,9 +100,14 @@ pub fn build_frame(kind: FrameKind, mac: MacAddress, vip: IpAddr) -> Option<Ethe
         (FrameKind::Probe, IpAddr::V4(vip)) => {
             build_arp(ARP_REQUEST, mac, Ipv4Addr::UNSPECIFIED, [0; 6], vip)
         }
-        (FrameKind::Announce, IpAddr::V6(vip)) => build_advertisement(mac, vip),
-        (FrameKind::Probe, IpAddr::V6(vip)) => build_solicitation(mac, vip),
-        (FrameKind::AnnounceReply, IpAddr::V6(_)) => return None,
+        (FrameKind::Ask(IpAddr::V4(other)), IpAddr::V4(vip)) => {
+            build_arp(ARP_REQUEST, mac, vip, [0; 6], other)
+        }
+        (FrameKind::Announce, IpAddr::V6(vip)) => build_advertisement(mac, vip, 0),
+        (FrameKind::AnnounceRouter, IpAddr::V6(vip)) => build_advertisement(mac, vip, ROUTER_FLAG),
+        (FrameKind::Probe, IpAddr::V6(vip)) => build_solicitation(mac, Ipv6Addr::UNSPECIFIED, vip),
+        (FrameKind::Ask(IpAddr::V6(other)), IpAddr::V6(vip)) => build_solicitation(mac, vip, other),
+        _ => return None,
     })
 }
 
@@ -100,9 +119,6 @@ pub(super) const RENEWAL_IP_PROTOCOL: u8 = 253;
 /// A random number in the packets that renew a fence. All tables of a host see each packet on `lo`,
 /// but only the one with the same token may react to it. The last byte names the timer and its time.
 pub(super) type RenewalToken = [u8; 6];
-/// Where an ARP packet has the token: in place of the sender's MAC address. In IP packets, it
-/// follows the header.
-pub(super) const RENEWAL_ARP_TOKEN_OFFSET: u32 = 8;
 
 /// Returns the frames that renew the kernel fence, for ARP, IPv4 and IPv6. They are only sent on
 /// `lo`, where a rule of the fence drops them.
@@ -117,7 +133,9 @@ pub(super) fn build_renewals(token: RenewalToken) -> [EthernetFrame; 3] {
         }
         frame
     };
-    let ipv4 = [0x45, 0, 0, 26, 0, 0, 0, 0, 1, protocol, 0xba, 0xe5];
+    let mut ipv4 = [0x45, 0, 0, 26, 0, 0, 0, 0, 1, protocol, 0, 0];
+    let sum = checksum(&[&ipv4, &host, &host]);
+    ipv4[10..].copy_from_slice(&sum.to_be_bytes());
     let ipv6 = [0x60, 0, 0, 0, 0, 6, protocol, 1];
     [
         build(ARP_ETHERTYPE, &[&ARP_FOR_IPV4, &[0, operation], &token, &host, &[0; 6], &host]),
@@ -126,16 +144,12 @@ pub(super) fn build_renewals(token: RenewalToken) -> [EthernetFrame; 3] {
     ]
 }
 
-/// Builds a broadcast frame with a hello, which is encoded in `buffer` first.
-pub fn build_hello(
-    mac: MacAddress,
-    hello: &LanHello,
-    buffer: &mut Vec<u8>,
-) -> Option<EthernetFrame> {
+/// Builds a broadcast frame with a hello.
+pub fn build_hello(mac: MacAddress, hello: &LanHello) -> Option<EthernetFrame> {
     let mut frame = EthernetFrame::new();
     frame.put(&BROADCAST_MAC).put(&mac).put(&HELLO_ETHERTYPE.to_be_bytes()).put(&HELLO_MAGIC);
-    let content = encoding::encode_into(hello, buffer).ok()?;
-    (frame.len + content.len() <= MAX_FRAME_LEN).then(|| *frame.put(content))
+    let content = encoding::encode(hello).ok()?;
+    (frame.len + content.len() <= MAX_FRAME_LEN).then(|| *frame.put(&content))
 }
 
 /// Returns the hello in a frame. Any machine may have sent it.
@@ -160,110 +174,108 @@ fn build_arp(
     frame
 }
 
-/// Builds an unsolicited neighbour advertisement to all nodes, with Override 1, Solicited 0 and the
-/// target link-layer address (RFC 4861 §7.2.6).
-fn build_advertisement(mac: MacAddress, vip: Ipv6Addr) -> EthernetFrame {
-    let mut body = [0; 32];
-    body[0] = NEIGHBOR_ADVERTISEMENT;
-    body[4] = 0x20; // Override
-    body[8..24].copy_from_slice(&vip.octets());
-    body[24] = 2; // option: target link-layer address
-    body[25] = 1; // length in units of 8 bytes
-    body[26..32].copy_from_slice(&mac);
-    build_neighbour_message([0x33, 0x33, 0, 0, 0, 1], mac, vip, ALL_NODES, &mut body)
+/// Builds an unsolicited neighbour advertisement to all nodes (RFC 4861 §7.2.6).
+fn build_advertisement(mac: MacAddress, vip: Ipv6Addr, flags: u8) -> EthernetFrame {
+    let head = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, OVERRIDE_FLAG | flags, 0, 0, 0];
+    let body = [&head[..], &vip.octets(), &TARGET_MAC_OPTION, &mac].concat();
+    build_neighbour_message(mac, vip, ALL_NODES, body)
 }
 
-/// Builds a solicitation from the unspecified address, like duplicate address detection. The owner
-/// replies to all nodes.
-fn build_solicitation(mac: MacAddress, vip: Ipv6Addr) -> EthernetFrame {
-    let octets = vip.octets();
-    let [.., x, y, z] = octets;
+/// Builds a neighbour solicitation. From the unspecified address it is like duplicate address
+/// detection, and the owner replies to all nodes.
+fn build_solicitation(mac: MacAddress, source: Ipv6Addr, target: Ipv6Addr) -> EthernetFrame {
+    let [.., x, y, z] = target.octets();
     // The solicited-node multicast address: ff02::1:ffxx:yyzz.
     let group = Ipv6Addr::from([0xff, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, x, y, z]);
-    let mut body = [0; 24];
-    body[0] = NEIGHBOR_SOLICITATION;
-    body[8..24].copy_from_slice(&octets);
-    let group_mac = [0x33, 0x33, 0xff, x, y, z];
-    build_neighbour_message(group_mac, mac, Ipv6Addr::UNSPECIFIED, group, &mut body)
+    let mut body = [&[NEIGHBOR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &target.octets()].concat();
+    if !source.is_unspecified() {
+        body.extend([&SOURCE_MAC_OPTION[..], &mac].concat());
+    }
+    build_neighbour_message(mac, source, group, body)
 }
 
-/// Builds an ICMPv6 message and writes the checksum into `body`.
+/// Builds a frame with an ICMPv6 message for a multicast group (RFC 2464 §7).
 fn build_neighbour_message(
-    destination_mac: MacAddress,
-    source_mac: MacAddress,
+    mac: MacAddress,
     source: Ipv6Addr,
-    destination: Ipv6Addr,
-    body: &mut [u8],
+    group: Ipv6Addr,
+    body: Vec<u8>,
 ) -> EthernetFrame {
-    let checksum =
-        internet_checksum(&source.octets(), &destination.octets(), ICMPV6_PROTOCOL, body);
-    body[2..4].copy_from_slice(&checksum.to_be_bytes());
+    let packet =
+        build_packet([source.into(), group.into()], NEIGHBOR_HOP_LIMIT, ICMPV6_PROTOCOL, body);
     let mut frame = EthernetFrame::new();
-    frame.put(&destination_mac).put(&source_mac).put(&IPV6_ETHERTYPE);
-    frame.put(&[0x60, 0, 0, 0]).put(&(body.len() as u16).to_be_bytes()); // version 6, length
-    frame.put(&[ICMPV6_PROTOCOL, NEIGHBOR_HOP_LIMIT]);
-    frame.put(&source.octets()).put(&destination.octets()).put(body);
+    frame.put(&[0x33, 0x33]).put(&group.octets()[12..]).put(&mac).put(&IPV6_ETHERTYPE).put(&packet);
     frame
 }
 
 /// Builds an IP packet with an ICMP echo request (RFC 792, RFC 4443). `content` begins with identifier
-/// and sequence number. The kernel adds the checksum of an IPv4 header.
+/// and sequence number.
 pub fn build_ping(source: IpAddr, destination: IpAddr, hop_limit: u8, content: &[u8]) -> Vec<u8> {
-    let ((from, len), (to, _)) = (address_bytes(source), address_bytes(destination));
-    let (from, to) = (&from[..len], &to[..len]);
-    let mut body = [&[if len == 4 { 8 } else { 128 }, 0, 0, 0], content].concat();
-    let size = body.len() as u8;
-    let (header, checksum): (&[u8], _) = if len == 4 {
-        // There is no pseudo header. Adding the complement of the length takes that out of the sum.
-        let checksum = internet_checksum(&[0xff, !size], &[], 0, &body);
-        (&[0x45, 0, 0, 20 + size, 0, 0, 0, 0, hop_limit, 1, 0, 0], checksum)
-    } else {
-        let checksum = internet_checksum(from, to, ICMPV6_PROTOCOL, &body);
-        (&[0x60, 0, 0, 0, 0, size, ICMPV6_PROTOCOL, hop_limit], checksum)
-    };
-    body[2..4].copy_from_slice(&checksum.to_be_bytes());
-    [header, from, to, &body].concat()
+    let (protocol, kind) =
+        if source.is_ipv4() { (ICMP_PROTOCOL, 8) } else { (ICMPV6_PROTOCOL, 128) };
+    build_packet([source, destination], hop_limit, protocol, [&[kind, 0, 0, 0], content].concat())
 }
 
-/// Returns the Internet checksum of pseudo header and message (RFC 9293 §3.1, RFC 4443 §2.3). The
-/// checksum field must be zero.
-pub fn internet_checksum(source: &[u8], destination: &[u8], protocol: u8, body: &[u8]) -> u16 {
-    let words = |bytes: &[u8]| {
-        bytes
-            .chunks(2)
-            .map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0)))
-            .sum::<u32>()
+/// Builds two IP packets that look like a client's, but have wrong numbers. At most one of them can be
+/// within the receive window. Each has one byte of data, because the kernel limits how often a socket
+/// answers segments without any.
+pub(super) fn build_stray_segments(client: SocketAddr, server: SocketAddr) -> [Vec<u8>; 2] {
+    let ports = [client.port(), server.port()].map(u16::to_be_bytes).concat();
+    let rest = [5 << 4, 0x10, 0, 0, 0, 0, 0, 0, 0]; // five words of header, ACK
+    [0u32, 1 << 31].map(|sequence| {
+        let segment = [&ports[..], &sequence.to_be_bytes(), &STRAY_SEGMENT_ACK, &rest].concat();
+        build_packet([client.ip(), server.ip()], 64, TCP_PROTOCOL, segment)
+    })
+}
+
+/// Puts a short TCP, UDP or ICMP message with a zero checksum into an IP packet from the first address
+/// to the second, and fills in all checksums (RFC 791, RFC 8200 §8.1).
+pub fn build_packet(ends: [IpAddr; 2], hop_limit: u8, protocol: u8, mut body: Vec<u8>) -> Vec<u8> {
+    let (addresses, len) = (ends.map(octets).concat(), body.len() as u8);
+    let with_pseudo_header = checksum(&[&addresses, &[0, protocol, 0, len], &body]);
+    let (at, sum) = match protocol {
+        ICMP_PROTOCOL => (2, checksum(&[&body])),
+        ICMPV6_PROTOCOL => (2, with_pseudo_header),
+        TCP_PROTOCOL => (16, with_pseudo_header),
+        _ => (6, with_pseudo_header),
     };
-    let mut sum =
-        words(source) + words(destination) + body.len() as u32 + u32::from(protocol) + words(body);
+    body[at..at + 2].copy_from_slice(&sum.to_be_bytes());
+    if ends[0].is_ipv6() {
+        return [&[0x60, 0, 0, 0, 0, len, protocol, hop_limit], &addresses[..], &body].concat();
+    }
+    let head = [0x45, 0, 0, 20 + len, 0, 0, 0, 0, hop_limit, protocol];
+    [&head[..], &checksum(&[&head, &addresses]).to_be_bytes(), &addresses, &body].concat()
+}
+
+/// Returns the Internet checksum (RFC 1071). Only the last part may have an odd length.
+fn checksum(parts: &[&[u8]]) -> u16 {
+    let words = parts.iter().flat_map(|part| part.chunks(2));
+    let mut sum: u32 =
+        words.map(|it| u32::from(it[0]) << 8 | u32::from(*it.get(1).unwrap_or(&0))).sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
     !(sum as u16)
 }
 
-/// Returns the MAC address of the host that claims `vip` with this ARP packet or neighbour
-/// advertisement. Returns `None` for any other frame, including truncated ones.
-pub fn parse_claim(frame: &[u8], vip: IpAddr) -> Option<MacAddress> {
-    Some(match (frame.get(12..14)?, vip) {
-        (ethertype, IpAddr::V4(vip)) if ethertype == ARP_ETHERTYPE => {
-            let arp = frame.get(14..ARP_FRAME_LEN)?;
-            (arp[..6] == ARP_FOR_IPV4 && arp[14..18] == vip.octets()).then_some(())?;
-            arp[8..14].try_into().ok()?
-        }
-        (ethertype, IpAddr::V6(vip)) if ethertype == IPV6_ETHERTYPE => {
-            let ip = frame.get(14..78)?; // 40 bytes of IPv6 header, 24 of neighbour advertisement
-            (ip[6..8] == [ICMPV6_PROTOCOL, NEIGHBOR_HOP_LIMIT]
+/// Returns the address that an ARP packet or a neighbour advertisement claims, and the MAC address of
+/// its host. Returns `None` for any other frame, including truncated ones.
+pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, MacAddress)> {
+    let (address, mac) = if frame.get(12..14)? == ARP_ETHERTYPE {
+        let arp = frame.get(14..ARP_FRAME_LEN).filter(|arp| arp[..6] == ARP_FOR_IPV4)?;
+        (&arp[14..18], &arp[8..14])
+    } else {
+        // 40 bytes of IPv6 header, and 24 of the advertisement.
+        let ip = frame.get(14..78).filter(|ip| {
+            frame[12..14] == IPV6_ETHERTYPE
+                && ip[6..8] == [ICMPV6_PROTOCOL, NEIGHBOR_HOP_LIMIT]
                 && ip[40] == NEIGHBOR_ADVERTISEMENT
-                && ip[48..64] == vip.octets())
-            .then_some(())?;
-            match frame.get(78..NEIGHBOUR_FRAME_LEN) {
-                Some([2, 1, target_mac @ ..]) => target_mac.try_into().ok()?,
-                _ => frame.get(6..12)?.try_into().ok()?,
-            }
-        }
-        _ => return None,
-    })
+        })?;
+        let option =
+            frame.get(78..NEIGHBOUR_FRAME_LEN).and_then(|it| it.strip_prefix(&TARGET_MAC_OPTION));
+        (&ip[48..64], option.unwrap_or(&frame[6..12]))
+    };
+    Some((parse_octets(address)?, mac.try_into().ok()?))
 }
 
 #[cfg(test)]
@@ -334,9 +346,7 @@ mod tests {
         let heard = nodes.iter().map(|node| (node, true));
         let sent_at = Instant::from_nanos(u64::MAX);
         let hello = LanHello::new(&nodes[0], RunId([1, 2]), sent_at, heard);
-        let frame = build_hello(MAC, &hello, &mut Vec::new())
-            .map(|f| f.as_bytes().to_vec())
-            .unwrap_or_default();
+        let frame = build_hello(MAC, &hello).map(|f| f.as_bytes().to_vec()).unwrap_or_default();
         assert_eq!(parse_hello(&frame), Some(hello), "the longest one fits");
         for len in 0..frame.len() {
             assert_eq!(parse_hello(&frame[..len]), None);
@@ -352,13 +362,17 @@ mod tests {
     fn icmpv6_checksums_are_valid() {
         for kind in [FrameKind::Announce, FrameKind::Probe] {
             let f = build_frame(kind, MAC, V6).map(|f| f.as_bytes().to_vec()).unwrap_or_default();
-            assert_eq!(internet_checksum(&f[22..38], &f[38..54], ICMPV6_PROTOCOL, &f[54..]), 0);
+            assert_eq!(checksum(&[&f[22..54], &[0, ICMPV6_PROTOCOL, 0, f[19]], &f[54..]]), 0);
         }
     }
 
     #[test]
     fn only_claims_of_other_hosts_are_decoded() {
-        let claimant = |frame: &[u8], vip, own| parse_claim(frame, vip).filter(|mac| *mac != own);
+        let claimant = |frame: &[u8], vip, own| {
+            parse_claim(frame)
+                .filter(|(address, mac)| *address == vip && *mac != own)
+                .map(|(_, mac)| mac)
+        };
         assert_eq!(claimant(&GARP, V4, OTHER), Some(MAC));
         assert_eq!(claimant(&NA, V6, OTHER), Some(MAC));
         assert_eq!(claimant(&GARP, V4, MAC), None, "our own");

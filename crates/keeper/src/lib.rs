@@ -1,70 +1,56 @@
-//! The keeper: a small privileged process that adds, renews, announces and removes addresses, each
-//! only until the deadline of its [source](HoldSource).
+//! The keeper: the only part that needs privileges for the network. It adds, renews, announces and
+//! removes addresses, each only until the deadline of its [source](HoldSource).
 //!
 //! ```text
-//! daemon ── KeeperOrder ──▶ link ─▶ process ─▶ decisions (pure, one for each address)
-//!   │    ◀─ KeeperReport ──     ▲     │ ▲          │
-//!   │                           │     │ └──────────┘ KeeperAction
-//!   └─ deadlines ─▶ deadline_thread   ├─▶ kernel: address, fence, frames
-//!                     └─▶ fence timer └─▶ peers: exit notice (UDP)
+//!         ┌─ orders, reports ──▶ process ◀─▶ decisions (pure)
+//!         │                      │  │  └───▶ addresses and frames
+//! daemon ─┤                      │  └─ jobs ─▶ worker ─▶ rules (pure) ─▶ tables; connections
+//!         └─ deadlines ──▶ deadline_thread ─▶ the fence's timers
 //! ```
 //!
 //! Three mechanisms remove an address, the fastest first:
 //! 1. The keeper removes it at the deadline, or when the daemon ends. This takes milliseconds.
 //!    In the second case, the peers are notified.
-//! 2. The kernel fence, an nf_tables element with a timeout, blocks it even if all processes are
-//!    dead or frozen. It is exact to one tick of the kernel.
+//! 2. The [kernel fence](rules::fence) blocks it even if all processes are dead or frozen. It is exact
+//!    to one tick of the kernel.
 //! 3. The lifetime of the address itself ends ([`MAX_ADDRESS_LIFETIME`]).
 //!
-//! Every hold that was ordered ends with a [`KeeperReport::Removed`], and never begins
-//! again. The keeper reads the configuration file itself, so the daemon can't add other addresses.
-//! Both processes use CLOCK_BOOTTIME.
+//! Every hold that was ordered ends with a [`KeeperReport::Removed`], and never begins again. Both
+//! processes use CLOCK_BOOTTIME.
 
 mod cleanup; // removes what earlier runs left
-mod connection_resets; // resets connections if the kernel can't close them
-pub mod connections; // closes the connections to an address before it moves
-mod conntrack; // finds the address that a client used
-mod deadline_thread; // follows the deadlines and renews the fence
+mod config; // what it needs from the configuration
+mod deadline_thread; // follows the deadlines
 pub mod decisions; // what to do about deadlines and addresses (pure)
 mod error;
-pub mod fence; // nf_tables rules that block an address after its deadline
-pub mod frames; // ARP and neighbour discovery
+pub mod frames; // ARP, neighbour discovery and other packets (pure)
 mod hello; // the message by which nodes find each other in a network
-mod host_addresses; // lists and changes this host's addresses
-pub mod keeper_view; // what the daemon knows about the keeper
-pub mod link; // connects daemon and keeper
+mod host; // this host's interfaces and addresses (pure)
+pub mod kernel; // requests over netlink
+mod link; // connects daemon and keeper
 mod locks; // one keeper for each address
-mod messages; // orders and reports
-pub mod netlink; // requests to the kernel
-mod ownership; // which addresses are ours (pure)
-mod probe; // finds other hosts with an address
-pub mod process; // the keeper's process and its loop
-pub mod route_messages; // netlink messages about addresses
+pub mod messages; // orders and reports
+mod ownership; // which addresses are ours
+mod process; // the loop
+mod renewer; // renews the fence's timers
+pub mod rules; // the tables that the kernel should have (pure)
+mod sandbox; // the system calls that it may use
 pub mod shared_deadlines; // the deadlines in shared memory
-mod spread_check; // whether all nodes could serve an address
-mod spread_thread; // rules and probes for addresses that all nodes serve
+pub mod worker; // the thread for what can take long
 
-pub use cleanup::{FenceCleanup, FoundAddress, remove_leftovers};
+pub use cleanup::{CleanupReport, remove_leftovers};
+pub use config::{InterfaceAddress, KeeperConfig, Peers, ReadConfig, Reader};
 pub use decisions::{MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};
 pub use hello::LanHello;
-pub use host_addresses::is_address_present;
-pub use link::{KeeperClient, KeeperLink, KeeperLinkEnd};
+pub use link::{KeeperLinkEnd, create_link};
 pub use locks::lock_address;
 pub use messages::{
     FromKeeper, HoldId, HoldSource, KeeperOrder, KeeperReloadError, KeeperReport, KernelTask,
-    RefusalReason, RemovalReason, ToKeeper,
+    RefusalReason, RemovalReason, SpreadOrders, SpreadReport, ToKeeper,
 };
-pub use ownership::InterfaceAddress;
-pub use probe::{OwnerProbe, describe_conflict};
-pub use process::{
-    DaemonProcess, ExitNoticeConfig, Keeper, KeeperConfig, KeeperConfigReader, ReloadedKeeperConfig,
-};
-pub use spread_check::check_spread;
-pub use spread_thread::{
-    SpreadOrders, SpreadReport, describe_spread_refusal, receive_spread_message,
-    send_spread_message,
-};
+pub use process::{DaemonProcess, Keeper, KeeperExit};
+pub use sandbox::enter_sandbox;
 
 /// Maximum number of addresses that one node bids for.
 pub const MAX_NODE_ADDRESSES: usize = 4096;

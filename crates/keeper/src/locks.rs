@@ -5,12 +5,14 @@
 //! valid in the whole network namespace, like the address itself, even if the keepers run in
 //! different containers. The socket doesn't listen: for clients the port is closed.
 
-use super::error::{KeeperOpenError, KeeperOpenErrorKind};
+use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
+use crate::kernel::nft::syntax::LO;
 use kube_vip_sys::tcp;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Not assigned to any service (IANA), and below the ports that NFS picks at random.
@@ -28,7 +30,25 @@ pub(super) struct AddressLocks {
     first: Option<IpAddr>,
 }
 
+/// For the loop and the worker.
+#[derive(Clone, Debug)]
+pub(super) struct SharedLocks(Arc<Mutex<AddressLocks>>);
+
+impl SharedLocks {
+    pub(super) fn new(locks: AddressLocks) -> Self {
+        Self(Arc::new(Mutex::new(locks)))
+    }
+
+    pub(super) fn get(&self) -> MutexGuard<'_, AddressLocks> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl AddressLocks {
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.sockets.contains_key(&address)
+    }
+
     /// Locks another address. If another keeper has it, waits for a moment: the kernel may still be
     /// cleaning up one that was just killed.
     pub(super) fn wait_for_lock(&mut self, address: IpAddr) -> Result<(), KeeperOpenError> {
@@ -43,7 +63,7 @@ impl AddressLocks {
 
     /// Locks another address. Doesn't wait.
     pub(super) fn lock(&mut self, address: IpAddr) -> Result<(), KeeperOpenError> {
-        if self.sockets.contains_key(&address) {
+        if self.has(address) {
             return Ok(());
         }
         match lock_address(address) {
@@ -68,7 +88,7 @@ impl AddressLocks {
 
     /// Returns true if no other keeper has the address.
     pub(super) fn is_ours_or_free(&self, address: IpAddr) -> bool {
-        self.sockets.contains_key(&address) || lock_address(address).is_ok()
+        self.has(address) || lock_address(address).is_ok()
     }
 
     /// Returns true if a second keeper for one of the addresses would be detected.
@@ -89,5 +109,9 @@ impl AddressLocks {
 /// # Errors
 /// `AddrInUse` if another keeper has it, `PermissionDenied` if this process isn't allowed to try.
 pub fn lock_address(address: IpAddr) -> io::Result<OwnedFd> {
-    tcp::reserve_port((address, LOCK_PORT).into())
+    let mut port = SocketAddr::new(address, LOCK_PORT);
+    if let SocketAddr::V6(port) = &mut port {
+        port.set_scope_id(LO); // a link-local address needs some interface
+    }
+    tcp::reserve_port(port)
 }

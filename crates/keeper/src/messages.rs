@@ -3,8 +3,11 @@
 
 use crate::hello::LanHello;
 use kube_vip_common::encoding;
+use kube_vip_common::spread::{BusySlots, Contact, SpreadState};
+use kube_vip_holds::NodeId;
+use kube_vip_sys::ipc;
 use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, recv, send};
+use nix::sys::socket::{MsgFlags, recv};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -58,7 +61,7 @@ pub enum ToKeeper {
 /// An order for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeeperOrder {
-    /// Have the address until the [deadline](super::KeeperClient::set_deadline) of the source. Sent
+    /// Have the address until the [deadline](crate::shared_deadlines) of the source. Sent
     /// once for each hold, which always ends with a [`KeeperReport::Removed`].
     Hold { hold: HoldId, source: HoldSource },
     /// Remove the address now. The reply is [`KeeperReport::Removed`], unless that has been sent.
@@ -108,6 +111,8 @@ pub enum FromKeeper {
         lan: u32,
         hello: LanHello,
     },
+    /// Some machine sends so many hellos that others may have been lost.
+    HellosLost,
 }
 
 /// A change of one address.
@@ -279,23 +284,57 @@ impl fmt::Display for KernelTask {
     }
 }
 
-/// Maximum length of a message. A test verifies it.
-pub(super) const MAX_KEEPER_MESSAGE_BYTES: usize = 256;
+/// What the daemon says about the addresses that all nodes serve. It has a socket of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpreadOrders {
+    pub me: NodeId,
+    pub state: SpreadState,
+    /// Those of its addresses that this node has.
+    pub held: Vec<IpAddr>,
+    /// Those whose service works on this node.
+    pub with_service: Vec<IpAddr>,
+}
 
-/// Sends a message without waiting. Allocates no memory if `buffer` has room for the longest one.
-pub(super) fn send_message(
-    fd: &impl AsFd,
-    message: &impl Serialize,
-    buffer: &mut Vec<u8>,
-) -> io::Result<()> {
-    let bytes = encoding::encode_into(message, buffer).map_err(|_| io::ErrorKind::InvalidData)?;
-    let sent = send(fd.as_fd().as_raw_fd(), bytes, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL);
-    sent.map(drop).map_err(io::Error::from)
+/// What the keeper says about them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpreadReport {
+    /// The [`SpreadState::version`] of the kernel's rules.
+    pub version: u64,
+    pub addresses: Vec<SpreadResult>,
+    /// By the servers' own addresses.
+    pub contacts: Vec<(IpAddr, Contact)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpreadResult {
+    pub address: IpAddr,
+    /// This node's own address in that network, if the rules work.
+    pub own_address: Option<IpAddr>,
+    /// The OS error number if the kernel has refused them, otherwise 0.
+    pub errno: u32,
+    pub busy: Option<BusySlots>,
+}
+
+/// Maximum length of a [`ToKeeper`] or [`FromKeeper`]. A test verifies it.
+const MAX_KEEPER_MESSAGE_BYTES: usize = 256;
+/// Enough for the slots of all addresses.
+const MAX_SPREAD_MESSAGE_BYTES: usize = 96 * 1024;
+
+/// Sends a message without waiting.
+pub fn send_message(fd: impl AsFd, message: &impl Serialize) -> io::Result<()> {
+    ipc::send(fd, &encoding::encode(message).map_err(|_| io::ErrorKind::InvalidData)?, None)
+}
+
+/// Receives [`SpreadOrders`] or a [`SpreadReport`] without waiting.
+pub fn receive_spread_message<T: DeserializeOwned>(fd: impl AsFd) -> io::Result<T> {
+    let mut buffer = vec![0; MAX_SPREAD_MESSAGE_BYTES];
+    let (len, _) = ipc::receive(fd, &mut buffer)?;
+    encoding::decode(&buffer[..len]).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
 /// Receives a message without waiting. Returns `None` if the other process has ended or sent an
 /// invalid message.
-pub(super) fn receive_message<T: DeserializeOwned>(fd: &impl AsFd) -> io::Result<Option<T>> {
+pub fn receive_message<T: DeserializeOwned>(fd: &impl AsFd) -> io::Result<Option<T>> {
     let mut buffer = [0; MAX_KEEPER_MESSAGE_BYTES];
     loop {
         return match recv(fd.as_fd().as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
@@ -344,7 +383,7 @@ mod tests {
 
     fn assert_sent_unchanged<T: Serialize + DeserializeOwned + PartialEq + Debug>(message: T) {
         let (a, b) = std::os::unix::net::UnixDatagram::pair().expect("a socket pair");
-        send_message(&a, &message, &mut Vec::new()).expect("the longest message fits");
+        send_message(&a, &message).expect("the longest message fits");
         assert_eq!(receive_message(&b).expect("a message"), Some(message));
     }
 

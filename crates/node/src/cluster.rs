@@ -12,6 +12,7 @@ use kube_vip_cluster::consensus::{
     ConsensusTransport, LOST_VOTER_TIMEOUT, NodeReport, StorageError,
 };
 use kube_vip_cluster::peers::{PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport};
+use kube_vip_common::gather::Gather;
 use kube_vip_config::Config;
 use kube_vip_holds::{Instant, Members, NodeId, RunId, Voter, fingerprint};
 use kube_vip_status::PeerConfigStatus;
@@ -158,7 +159,7 @@ impl Cluster {
         config: &Config,
         last_found: &BTreeMap<NodeId, PeerConfigStatus>,
     ) -> BTreeMap<NodeId, PeerConfigStatus> {
-        let own: BTreeSet<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
+        let own: BTreeSet<IpAddr> = config.vips.iter().map(|vip| vip.address).gather();
         let mut found = BTreeMap::new();
         for (id, (report, _)) in &*self.reports.borrow() {
             if !report.addresses.keys().eq(&own) || report.config_problem.is_some() {

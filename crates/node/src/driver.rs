@@ -16,11 +16,11 @@ use crate::{settings, stored};
 use event_listener::{Event, EventListener};
 use kube_vip_balancer::{FailingService, ForwarderHandle};
 use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
+use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
 use kube_vip_holds::{Limits, Members, NodeId, RunId};
-use kube_vip_keeper::{
-    FromKeeper, KeeperClient, KeeperReloadError, KeeperReport, MAX_NODE_ADDRESSES, ToKeeper,
-};
+use kube_vip_keeper::{FromKeeper, KeeperReloadError, KeeperReport, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_keeper_client::KeeperClient;
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
@@ -230,7 +230,7 @@ impl Node {
             }
             (wish != Wish::default()).then_some((vip.address, wish))
         };
-        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).collect();
+        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).gather();
         self.handle(Input::Wishes(wishes));
     }
 
@@ -390,6 +390,7 @@ impl Node {
                     self.handle(Input::Fence(errno));
                 }
                 Ok(FromKeeper::Hello { lan, hello }) => lan::on_hello(&self, lan, hello),
+                Ok(FromKeeper::HellosLost) => lan::on_hellos_lost(&self),
                 Ok(FromKeeper::Stopping) => self.finish(Ok(())),
                 Ok(FromKeeper::Reloaded(result)) => {
                     self.keeper_reloaded.set(Some(result));

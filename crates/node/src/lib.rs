@@ -44,5 +44,5 @@ mod systemd_notifier; // reports the state to systemd
 pub use daemon::{DaemonParts, run_daemon};
 pub use driver::{Node, NodeParts, ProgramRunner};
 pub use kubernetes::services::{allowed_service_vips, saved_service_vips};
-pub use settings::{exit_notice_settings, max_hold_time};
+pub use settings::{keeper_peers, max_hold_time};
 pub use unit::kill_units;

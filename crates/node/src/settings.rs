@@ -3,10 +3,11 @@
 use crate::address::{AddressSettings, Hook};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
-use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_common::gather::Gather;
+
 use kube_vip_config::{ClusterNode, Config, HolderChoice, LeaseTiming, VipConfig};
 use kube_vip_holds::{NodeId, RunId, Timing};
-use kube_vip_keeper::{ExitNoticeConfig, HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
+use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub fn node_id(name: &str) -> NodeId {
 
 /// Returns the nodes that should belong to the cluster.
 pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
-    let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).collect();
+    let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).gather();
     let voter_choice = config.voter_names().map(|names| VoterChoice {
         founders: to_ids(&names.founders),
         preferred: to_ids(&names.preferred),
@@ -111,11 +112,10 @@ pub fn hold_margin(config: &Config) -> Duration {
     max_hold_time(config).saturating_sub(lease_timing(config).heartbeat)
 }
 
-/// Returns where the keeper reports that the daemon has ended. `None` without peers.
-pub fn exit_notice_settings(config: &Config, secret: &ExitSecret) -> Option<ExitNoticeConfig> {
-    config.has_cluster().then(|| ExitNoticeConfig {
-        from: config.local.address.ip(),
-        peers: config.remotes.iter().map(|node| node.address).collect(),
-        secret: secret.clone(),
+/// Returns the nodes that get the keeper's exit notice.
+pub fn keeper_peers(config: &Config) -> Option<Peers> {
+    config.has_cluster().then(|| Peers {
+        own_address: config.local.address.ip(),
+        addresses: config.remotes.iter().map(|node| node.address).collect(),
     })
 }

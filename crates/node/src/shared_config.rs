@@ -17,6 +17,7 @@ use kube_vip_cluster::consensus::{
     ConsensusTransport,
 };
 use kube_vip_cluster::peers::{PeerNetwork, authentication};
+use kube_vip_common::gather::Gather;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret;
 use kube_vip_common::text::join_all;
@@ -292,7 +293,7 @@ fn read_text(path: &Path) -> Result<String, OsError> {
 /// Returns the ids of the nodes that are in both configurations.
 fn common_node_names(old: &Config, new: &Config) -> BTreeSet<String> {
     let ids = |config| -> BTreeSet<String> {
-        settings::all_nodes(config).map(|node| node.id.clone()).collect()
+        settings::all_nodes(config).map(|node| node.id.clone()).gather()
     };
     &ids(old) & &ids(new)
 }

@@ -11,10 +11,9 @@ use kube_vip_common::spread::{
     AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
 };
 use kube_vip_holds::{Fitness, NodeId};
-use kube_vip_keeper::{
-    SpreadOrders, SpreadReport, describe_spread_refusal, receive_spread_message,
-    send_spread_message,
-};
+use kube_vip_keeper::messages::{receive_spread_message, send_message};
+use kube_vip_keeper::{SpreadOrders, SpreadReport};
+use kube_vip_keeper_client::describe_spread_refusal;
 use kube_vip_status::{ServerStatus, explanation};
 use kube_vip_sys::reactor::AsyncFd;
 use kube_vip_sys::runtime::{self, now};
@@ -39,7 +38,7 @@ const DRAIN_START_TIMEOUT: Duration = Duration::from_secs(4);
 /// This node's part in serving addresses together.
 #[derive(Default)]
 pub struct SpreadWork {
-    /// The connection to the keeper's thread.
+    /// The connection to the keeper's worker.
     link: OnceCell<AsyncFd<OwnedFd>>,
     report: RefCell<SpreadReport>,
     /// The machine is shutting down.
@@ -68,13 +67,15 @@ impl Spread {
         self.node.notify_change();
     }
 
-    /// Receives the reports of the keeper's thread, until that has ended.
+    /// Receives the reports of the keeper's worker, until that has ended.
     pub async fn follow_reports(self, socket: OwnedFd) {
         let (cluster, Ok(socket)) = (&self.cluster, AsyncFd::new(socket)) else { return };
         let link = cluster.spread.link.get_or_init(|| socket);
         loop {
             self.node.notify_change();
-            let Ok(report) = link.read_with(receive_spread_message::<SpreadReport>).await else {
+            let Ok(report) =
+                link.read_with(|link| receive_spread_message::<SpreadReport>(link)).await
+            else {
                 return;
             };
             let before = cluster.spread.report.replace(report.clone());
@@ -108,7 +109,7 @@ impl Spread {
             let state = &cluster.consensus.state().spread;
             let (mut changes, orders) = self.plan_own_changes(work, state, &mut losses);
             if sent.as_ref() != Some(&orders)
-                && work.link.get().is_some_and(|link| send_spread_message(link.get_ref(), &orders))
+                && work.link.get().is_some_and(|link| send_message(link.get_ref(), &orders).is_ok())
             {
                 sent = Some(orders);
             }

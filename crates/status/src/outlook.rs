@@ -3,6 +3,7 @@
 //! interface. Pure.
 
 use super::{AddressStatus, NodeStatus, PeerConfigStatus, PeerStatus};
+use kube_vip_common::gather::Gather;
 use kube_vip_common::text::{join_first, join_with};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -81,7 +82,7 @@ struct Weakness<'a> {
 /// Returns a sentence for each pair of running nodes that can't reach each other. Nodes without a
 /// vote need no connection between them.
 pub fn broken_links(s: &NodeStatus) -> Vec<String> {
-    let all: BTreeSet<&str> = s.peers.iter().map(|p| &p.id[..]).chain([&s.id[..]]).collect();
+    let all: BTreeSet<&str> = s.peers.iter().map(|p| &p.id[..]).chain([&s.id[..]]).gather();
     let alive: Vec<&str> = all.into_iter().filter(|id| is_alive(s, id)).collect();
     let pairs =
         alive.iter().enumerate().flat_map(|(n, a)| alive[..n].iter().map(move |b| (*b, *a)));

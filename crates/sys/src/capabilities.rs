@@ -119,6 +119,15 @@ pub fn become_keeper_user(user: &str) -> io::Result<()> {
     change_user(Some(user), &[network, PRIORITY_CAPABILITIES].concat())
 }
 
+/// Drops the capabilities that only the keeper needs. Root keeps them: it has to start programs and to
+/// change its user, and only reads a file that nobody else can change.
+pub fn leave_network_to_keeper() -> io::Result<()> {
+    if geteuid().is_root() {
+        return Ok(());
+    }
+    keep_only_capabilities(&[&[CAP_NET_BIND_SERVICE][..], &PRIORITY_CAPABILITIES].concat())
+}
+
 /// Changes to `user` (name or number) and its primary group if there is one, leaves all other
 /// groups then, and drops all capabilities except NET_BIND_SERVICE.
 pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {

@@ -1,6 +1,6 @@
 //! This machine: its network interfaces, its name and its directories.
 
-use super::netlink::NetlinkSocket;
+use super::netlink::{self, Netlink, Protocol, Request};
 use kube_vip_common::ip_network::IpNetwork;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
@@ -70,6 +70,11 @@ pub fn read_number(path: &str) -> Option<u32> {
 pub fn promotes_secondaries(index: u32) -> bool {
     let read = |name| read_number(&format!("sys/net/ipv4/conf/{name}/promote_secondaries"));
     interface_name(index).and_then(read) > Some(0)
+}
+
+/// Returns true if this host is an IPv6 router on an interface.
+pub fn forwards_ipv6(interface: &str) -> bool {
+    read_number(&format!("sys/net/ipv6/conf/{interface}/forwarding")) > Some(0)
 }
 
 /// Returns all interfaces, without their settings, or `None` if the kernel doesn't list them.
@@ -208,16 +213,6 @@ impl InterfaceQuery {
         })
     }
 
-    /// Returns the MAC addresses of this machine's Ethernet interfaces.
-    pub fn list_macs(&self) -> Vec<[u8; 6]> {
-        let interfaces = nix::net::if_::if_nameindex();
-        let names = interfaces
-            .iter()
-            .flat_map(|interfaces| interfaces.iter())
-            .filter_map(|interface| interface.name().to_str().ok());
-        names.filter_map(|name| self.get(name).ok()?.mac).collect()
-    }
-
     /// Returns the first eight bytes of the result's union, which is enough for all requests above.
     fn call_ioctl(&self, name: &str, request_code: libc::Ioctl) -> io::Result<[u8; 8]> {
         // SAFETY: ifreq consists of integers, arrays and a union of these, for which zero is valid.
@@ -245,24 +240,12 @@ pub fn interface_name(index: u32) -> Option<String> {
     nix::net::if_::if_indextoname(index).ok()?.into_string().ok()
 }
 
-/// Returns the index of the interface with this alternative name (rtnetlink(7), RTM_GETLINK).
+/// Returns the index of the interface with this alternative name (rtnetlink(7)).
 fn find_by_alternative_name(name: &str) -> Option<u32> {
-    const IFLA_ALT_IFNAME: u16 = 53;
-    const HEADERS_LEN: usize = 32; // struct nlmsghdr and struct ifinfomsg
-    let attribute_len = 4 + name.len() + 1;
-    let mut request = ((HEADERS_LEN + attribute_len) as u32).to_ne_bytes().to_vec();
-    request.extend(libc::RTM_GETLINK.to_ne_bytes());
-    request.extend((libc::NLM_F_REQUEST as u16).to_ne_bytes());
-    request.resize(HEADERS_LEN, 0);
-    request.extend((attribute_len as u16).to_ne_bytes());
-    request.extend(IFLA_ALT_IFNAME.to_ne_bytes());
-    request.extend(name.bytes().chain([0]));
-    let (socket, mut reply) = (NetlinkSocket::open(0).ok()?, vec![0; 32 * 1024]);
-    socket.send(&request).ok()?;
-    let length = socket.receive(&mut reply).ok()?;
-    let is_link = reply[4..6] == libc::RTM_NEWLINK.to_ne_bytes() && length > HEADERS_LEN;
-    let index = reply[20..24].try_into().ok()?;
-    is_link.then_some(u32::from_ne_bytes(index))
+    let body = [vec![0; 16], netlink::text(libc::IFLA_ALT_IFNAME, name)].concat(); // struct ifinfomsg
+    let request = Request { kind: libc::RTM_GETLINK, flags: 0, body };
+    let mut netlink = Netlink::open(Protocol::NetlinkRoute, 0).ok()?;
+    netlink.list(request, |link| netlink::read_u32(link.body, 4)).ok()?.pop()
 }
 
 /// Returns true if this process runs in a Kubernetes Pod.

@@ -1,6 +1,7 @@
-//! Messages, descriptors and numbers that the program's processes share with each other.
+//! Messages, descriptors and numbers that the program's processes and threads share with each other.
 
 use nix::cmsg_space;
+use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 use nix::sys::socket::{
     AddressFamily, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockType, recvmsg,
@@ -10,9 +11,10 @@ use std::ffi::c_void;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::num::NonZeroUsize;
 use std::ops::Deref;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Returns two connected sockets that preserve message boundaries.
 pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
@@ -50,6 +52,42 @@ pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Optio
     match received.bytes {
         0 => Err(ErrorKind::UnexpectedEof.into()),
         len => Ok((len, descriptor)),
+    }
+}
+
+/// Passes values to a thread that waits with poll(2). It is readable while it has any.
+#[derive(Debug)]
+pub struct Queue<T>(Arc<(Mutex<Vec<T>>, EventFd)>);
+
+impl<T> Queue<T> {
+    pub fn new() -> io::Result<Self> {
+        let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+        Ok(Self(Arc::new((Mutex::default(), event))))
+    }
+
+    pub fn push(&self, value: T) {
+        let (values, event) = &*self.0;
+        values.lock().unwrap_or_else(PoisonError::into_inner).push(value);
+        let _ = event.write(1); // only fails after 2^64 values that nobody has taken
+    }
+
+    /// Returns the values in the order in which they were pushed.
+    pub fn take_all(&self) -> Vec<T> {
+        let (values, event) = &*self.0;
+        let _ = event.read(); // fails if there are none
+        std::mem::take(&mut values.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl<T> Clone for Queue<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<T> AsFd for Queue<T> {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.1.as_fd()
     }
 }
 

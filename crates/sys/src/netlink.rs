@@ -1,112 +1,282 @@
-//! Netlink sockets. The keeper encodes and decodes their messages.
+//! A client for netlink(7), in which the kernel answers requests and reports changes.
+//!
+//! Headers are in host byte order (linux/netlink.h). Every length in a message is checked.
 
+use nix::errno::Errno;
 use nix::sys::socket::{
-    self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, setsockopt,
-    sockopt,
+    self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockType, setsockopt, sockopt,
 };
 use socket2::{SockFilter, SockRef};
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-/// Event groups for changes of links, IPv4 addresses and IPv6 addresses.
-pub const ADDRESS_EVENT_GROUPS: u32 =
-    (libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR) as u32;
+pub use nix::sys::socket::SockProtocol as Protocol;
 
-/// A netlink socket that never waits when receiving.
+/// Size of struct nlmsghdr, and where it has the port of the sender.
+const HEADER_LEN: usize = 16;
+const PORT_OFFSET: u32 = 12;
+/// The kernel splits its lists into datagrams that fit into the reader's buffer.
+const DATAGRAM_BYTES: usize = 16 * 1024;
+/// A socket may send about this much at once, unless it asks for more.
+const USUAL_SEND_BYTES: usize = 200 * 1024;
+/// How often a list is requested if it changes while it is read.
+const MAX_LIST_ATTEMPTS: usize = 8;
+
+/// A message for the kernel.
+#[derive(Clone, Debug)]
+pub struct Request {
+    pub kind: u16,
+    /// NLM_F_*. With `NLM_F_ACK`, the kernel also answers if all is well.
+    pub flags: i32,
+    /// A struct that depends on `kind`, and then [`attribute`]s.
+    pub body: Vec<u8>,
+}
+
+/// A message from the kernel.
+#[derive(Clone, Copy, Debug)]
+pub struct Message<'a> {
+    pub kind: u16,
+    flags: i32,
+    sequence: u32,
+    pub body: &'a [u8],
+}
+
 #[derive(Debug)]
-pub struct NetlinkSocket(OwnedFd);
+pub struct Netlink {
+    fd: OwnedFd,
+    /// The last datagram that was sent. Its memory is used again.
+    sent: Vec<u8>,
+    /// All requests of a datagram have the same number, and so have their answers.
+    sequence: u32,
+}
 
-impl NetlinkSocket {
-    /// Opens a socket for links and addresses (NETLINK_ROUTE). `groups` is [`ADDRESS_EVENT_GROUPS`]
-    /// to receive events, or 0.
-    pub fn open(groups: u32) -> io::Result<Self> {
-        Self::open_protocol(SockProtocol::NetlinkRoute, groups)
-    }
-
-    /// Opens a socket for nf_tables (NETLINK_NETFILTER), without events. Fails with EPROTONOSUPPORT
-    /// if the kernel doesn't support it.
-    pub fn open_netfilter() -> io::Result<Self> {
-        Self::open_protocol(SockProtocol::NetlinkNetFilter, 0)
-    }
-
-    /// Opens a socket that receives an event for each change of nf_tables, except for changes that
-    /// were made with the sockets with these [`NetlinkSocket::port`]s.
-    pub fn open_netfilter_events(own_ports: impl Iterator<Item = u32>) -> io::Result<Self> {
-        let groups = 1 << (libc::NFNLGRP_NFTABLES - 1);
-        let socket = Self::open_protocol(SockProtocol::NetlinkNetFilter, groups)?;
-        // Classic BPF: load nlmsg_pid, the socket that made the change. BPF reads numbers in
-        // network byte order.
-        let mut filter = vec![SockFilter::new(0x20, 0, 0, 12)];
-        for port in own_ports {
-            let port = u32::from_be_bytes(port.to_ne_bytes());
-            // Skip the next instruction unless it is equal, and drop the event.
-            filter.extend([SockFilter::new(0x15, 0, 1, port), SockFilter::new(0x06, 0, 0, 0)]);
-        }
-        filter.push(SockFilter::new(0x06, 0, 0, u32::MAX));
-        SockRef::from(&socket.0).attach_filter(&filter)?;
-        Ok(socket)
-    }
-
-    /// Allows requests of this length. By default, about 200 KiB are allowed.
-    pub fn allow_long_requests(&self, max_bytes: usize) {
-        // In a container with its own users, net.core.wmem_max is the limit.
-        if setsockopt(&self.0, sockopt::SndBufForce, &max_bytes).is_err() {
-            let _ = SockRef::from(&self.0).set_send_buffer_size(max_bytes);
-        }
-    }
-
-    /// Returns the number that identifies this socket in events.
-    pub fn port(&self) -> io::Result<u32> {
-        Ok(socket::getsockname::<NetlinkAddr>(self.0.as_raw_fd())?.pid())
-    }
-
-    /// Opens a socket that lists and closes the connections of this host (NETLINK_SOCK_DIAG).
-    pub fn open_sock_diag() -> io::Result<Self> {
-        Self::open_protocol(SockProtocol::NetlinkSockDiag, 0)
-    }
-
-    fn open_protocol(protocol: SockProtocol, groups: u32) -> io::Result<Self> {
-        let fd = socket::socket(
-            AddressFamily::Netlink,
-            SockType::Raw,
-            SockFlag::SOCK_CLOEXEC,
-            protocol,
-        )?;
+impl Netlink {
+    /// Opens a socket. `groups` has a bit for each kind of events that it receives.
+    ///
+    /// # Errors
+    /// EPROTONOSUPPORT if the kernel lacks the protocol.
+    pub fn open(protocol: Protocol, groups: u32) -> nix::Result<Self> {
+        let flags = SockFlag::SOCK_CLOEXEC;
+        let fd = socket::socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
         socket::bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-        Ok(Self(fd))
+        Ok(Self { fd, sent: Vec::with_capacity(256), sequence: 0 })
     }
 
-    /// Sends a request to the kernel, which handles it before this returns.
-    pub fn send(&self, message: &[u8]) -> io::Result<()> {
-        let kernel = NetlinkAddr::new(0, 0);
-        socket::sendto(self.0.as_raw_fd(), message, &kernel, MsgFlags::MSG_NOSIGNAL)?;
+    /// Drops the events about changes that are made with the `other` socket.
+    pub fn ignore_changes_by(&self, other: &Self) -> io::Result<()> {
+        use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
+        let port = socket::getsockname::<NetlinkAddr>(other.fd.as_raw_fd())?.pid();
+        SockRef::from(&self.fd).attach_filter(&[
+            SockFilter::new((BPF_LD | BPF_W | BPF_ABS) as u16, 0, 0, PORT_OFFSET),
+            SockFilter::new((BPF_JMP | BPF_JEQ) as u16, 0, 1, port.to_be()),
+            SockFilter::new(BPF_RET as u16, 0, 0, 0),
+            SockFilter::new(BPF_RET as u16, 0, 0, u32::MAX),
+        ])
+    }
+
+    /// Sends requests in one datagram, and passes the answer to `each`. Allocates no memory unless
+    /// they are longer than earlier ones.
+    ///
+    /// # Errors
+    /// The first that the kernel reports. EAGAIN if a list has changed while it was read.
+    pub fn ask(
+        &mut self,
+        requests: &[Request],
+        each: &mut dyn FnMut(Message<'_>),
+    ) -> nix::Result<()> {
+        self.send(requests)?;
+        while !self.receive_part(each)? {}
         Ok(())
     }
 
-    /// Receives the next datagram from the kernel and returns its length.
+    /// Returns what `parse` finds in a complete answer. Asks again if a list changes meanwhile.
+    pub fn list<T>(
+        &mut self,
+        request: Request,
+        parse: fn(Message<'_>) -> Option<T>,
+    ) -> nix::Result<Vec<T>> {
+        let request = [request];
+        for _ in 0..MAX_LIST_ATTEMPTS {
+            let mut found = Vec::new();
+            match self.ask(&request, &mut |message| found.extend(parse(message))) {
+                Err(Errno::EAGAIN) => {}
+                result => return result.map(|()| found),
+            }
+        }
+        Err(Errno::EAGAIN)
+    }
+
+    /// Sends requests. The kernel handles them before this returns.
+    pub fn send(&mut self, requests: &[Request]) -> nix::Result<()> {
+        self.sequence = self.sequence.wrapping_add(1);
+        self.sent.clear();
+        for Request { kind, flags, body } in requests {
+            self.sent.extend(((HEADER_LEN + body.len()) as u32).to_ne_bytes());
+            self.sent.extend(kind.to_ne_bytes());
+            self.sent.extend(((flags | libc::NLM_F_REQUEST) as u16).to_ne_bytes());
+            self.sent.extend(self.sequence.to_ne_bytes());
+            self.sent.extend([0; 4]);
+            self.sent.extend(body);
+        }
+        let len = self.sent.len();
+        // In a container with its own users, net.core.wmem_max is the limit.
+        if len > USUAL_SEND_BYTES && setsockopt(&self.fd, sockopt::SndBufForce, &len).is_err() {
+            setsockopt(&self.fd, sockopt::SndBuf, &len)?;
+        }
+        let kernel = NetlinkAddr::new(0, 0);
+        socket::sendto(self.fd.as_raw_fd(), &self.sent, &kernel, MsgFlags::MSG_NOSIGNAL).map(drop)
+    }
+
+    /// Passes the next part of the answer to `each`. Returns true if it was the last one.
+    pub fn receive_part(&self, each: &mut dyn FnMut(Message<'_>)) -> nix::Result<bool> {
+        let mut result = Ok(false);
+        let received = self.receive(&mut |message| {
+            if message.sequence == self.sequence && result == Ok(false) {
+                result = message.ends_answer();
+                if i32::from(message.kind) >= libc::NLMSG_MIN_TYPE {
+                    each(message);
+                }
+            }
+        });
+        let result = received.and(result);
+        // More errors or the rest of a list may follow. They would disturb the next answer.
+        while result.is_err() && self.receive(&mut |_| {}).is_ok() {}
+        result
+    }
+
+    /// Passes the messages of the next datagram to `each`. Never waits.
     ///
-    /// Fails with `WouldBlock` if there is none, with ENOBUFS if events were lost, and with
-    /// EMSGSIZE if it is longer than `buffer`.
-    pub fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut buffers = [IoSliceMut::new(buffer)];
-        let message = socket::recvmsg::<NetlinkAddr>(
-            self.0.as_raw_fd(),
-            &mut buffers,
-            None,
-            MsgFlags::MSG_DONTWAIT,
-        )?;
-        if message.address.is_none_or(|from| from.pid() != 0) {
-            Ok(0) // from another process, so ignore its content
-        } else if message.flags.contains(MsgFlags::MSG_TRUNC) {
-            Err(io::Error::from_raw_os_error(libc::EMSGSIZE))
-        } else {
-            Ok(message.bytes)
+    /// # Errors
+    /// EAGAIN if there is none, and ENOBUFS if some were lost.
+    pub fn receive(&self, each: &mut dyn FnMut(Message<'_>)) -> nix::Result<()> {
+        let mut buffer = [0; DATAGRAM_BYTES];
+        let (fd, mut buffers) = (self.fd.as_raw_fd(), [IoSliceMut::new(&mut buffer)]);
+        let got = socket::recvmsg::<NetlinkAddr>(fd, &mut buffers, None, MsgFlags::MSG_DONTWAIT)?;
+        let is_from_kernel = got.address.is_some_and(|from| from.pid() == 0);
+        let (len, is_cut) = (got.bytes, got.flags.contains(MsgFlags::MSG_TRUNC));
+        // An error repeats the request, so only its beginning matters.
+        if is_cut && read_u16(&buffer, 4) != Some(libc::NLMSG_ERROR as u16) {
+            return Err(Errno::ENOBUFS);
+        }
+        parse_messages(&buffer[..len]).filter(|_| is_from_kernel).for_each(each);
+        Ok(())
+    }
+}
+
+impl AsFd for Netlink {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+impl Message<'_> {
+    fn ends_answer(&self) -> nix::Result<bool> {
+        if self.flags & libc::NLM_F_DUMP_INTR != 0 {
+            return Err(Errno::EAGAIN);
+        }
+        if ![libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&self.kind.into()) {
+            return Ok(self.flags & libc::NLM_F_MULTI == 0);
+        }
+        match read_u32(self.body, 0).unwrap_or(0) as i32 {
+            0.. => Ok(true),
+            negative => Err(Errno::from_raw(negative.saturating_neg())),
         }
     }
 }
 
-impl AsFd for NetlinkSocket {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
+    std::iter::from_fn(move || {
+        let len = (read_u32(bytes, 0)? as usize).min(bytes.len());
+        let message = Message {
+            kind: read_u16(bytes, 4)?,
+            flags: read_u16(bytes, 6)?.into(),
+            sequence: read_u32(bytes, 8)?,
+            body: bytes.get(HEADER_LEN..len)?,
+        };
+        bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+/// Encodes a struct nlattr with its value, which must be shorter than 64 KiB.
+pub fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let len = 4 + value.len();
+    let padding = &[0; 3][..len.next_multiple_of(4) - len];
+    [&(len as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value, padding].concat()
+}
+
+/// Encodes an attribute that contains others.
+pub fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    attribute(kind | libc::NLA_F_NESTED as u16, &attributes.concat())
+}
+
+/// Encodes an attribute with a text.
+pub fn text(kind: u16, text: &str) -> Vec<u8> {
+    attribute(kind, &[text.as_bytes(), &[0]].concat())
+}
+
+/// Returns the kinds and values of attributes. Stops at an invalid length.
+pub fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let len = usize::from(read_u16(bytes, 0)?);
+        let found = (read_u16(bytes, 2)? & libc::NLA_TYPE_MASK as u16, bytes.get(4..len)?);
+        bytes = bytes.get(len.next_multiple_of(4)..).unwrap_or_default();
+        Some(found)
+    })
+}
+
+/// Returns the value of an attribute. `path` has the kinds of those around it, and then its own.
+pub fn find<'a>(attributes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+    path.iter().try_fold(attributes, |bytes, wanted| {
+        parse_attributes(bytes).find(|(kind, _)| kind == wanted).map(|(_, value)| value)
+    })
+}
+
+/// Returns the value of an attribute with a text.
+pub fn read_text(value: &[u8]) -> Option<String> {
+    Some(String::from_utf8_lossy(value.strip_suffix(&[0])?).into_owned())
+}
+
+/// Reads a number in host byte order.
+pub fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+/// Reads a number in host byte order.
+pub fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_messages_cause_no_panic() {
+        let body = nested(1, &[text(2, "eth0"), attribute(3, &[7])]);
+        assert_eq!(find(&body, &[1, 3]), Some(&[7][..]));
+        let len = (HEADER_LEN + body.len()) as u32;
+        let message = [&len.to_ne_bytes()[..], &[0; 12], &body].concat();
+        for len in 0..=message.len() {
+            for (at, value) in (0..len).flat_map(|at| [0, 1, 3, 5, 0x80, 0xff].map(|v| (at, v))) {
+                let mut bytes = message[..len].to_vec();
+                bytes[at] = value;
+                let found = parse_messages(&bytes).filter_map(|it| find(it.body, &[1, 3]));
+                assert!(found.count() <= 1);
+            }
+        }
+    }
+
+    #[test]
+    fn an_error_does_not_disturb_the_next_answer() {
+        let mut netlink = Netlink::open(Protocol::NetlinkRoute, 0).expect("a socket");
+        let link = |index: u32| Request {
+            kind: libc::RTM_GETLINK,
+            flags: 0,
+            body: [0, index, 0, 0].map(u32::to_ne_bytes).concat(),
+        };
+        let missing = [link(1 << 30), link(1 << 30)];
+        assert_eq!(netlink.ask(&missing, &mut |_| {}), Err(Errno::ENODEV));
+        assert_eq!(netlink.list(link(1), |message| read_u32(message.body, 4)), Ok(vec![1]));
     }
 }

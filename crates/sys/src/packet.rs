@@ -8,6 +8,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 const ARP_PROTOCOL: u16 = 0x0806;
 const IPV6_PROTOCOL: u16 = 0x86dd;
+/// A few long frames would fill a socket.
+const MAX_SHORT_FRAME_BYTES: u32 = 256;
 
 /// Sends Ethernet frames. Receives nothing, so traffic never wakes it.
 #[derive(Debug)]
@@ -54,10 +56,12 @@ impl FrameListener {
         Self::open(if ipv6 { IPV6_PROTOCOL } else { ARP_PROTOCOL }, &[DROP_FRAME])
     }
 
-    /// Opens a socket for frames with this Ethernet type that have `magic` at an offset. Needs
+    /// Opens a socket for short frames with this Ethernet type that have `magic` at an offset. Needs
     /// CAP_NET_RAW.
     pub fn open_for_protocol(ethertype: u16, offset: u32, magic: [u8; 4]) -> io::Result<Self> {
         let filter = [
+            SockFilter::new(LOAD_LENGTH, 0, 0, 0),
+            SockFilter::new(JGT, 2, 0, MAX_SHORT_FRAME_BYTES),
             SockFilter::new(LDW, 0, 0, offset),
             SockFilter::new(JEQ, 1, 0, u32::from_be_bytes(magic)),
             DROP_FRAME,
@@ -125,6 +129,7 @@ fn link_address(interface_index: u32, protocol: u16) -> SockAddr {
 
 // Classic BPF: load a half word, byte or word from an absolute offset, jump if equal, greater or
 // equal, or greater, return.
+const LOAD_LENGTH: u16 = 0x80;
 const LDH: u16 = 0x28;
 const LDB: u16 = 0x30;
 const LDW: u16 = 0x20;

@@ -47,10 +47,10 @@ pub fn fork(initial_threads: usize) -> io::Result<ForkSide> {
 /// Runs `task` in a new process, which ends with its parent at the latest. Of this process's
 /// descriptors, it keeps only `keep`, standard input, output and error.
 ///
-/// The caller must have only one thread. That isn't checked.
+/// Other threads must hold no lock that `task` needs, such as that of the log. libc takes care of
+/// those for allocating memory.
 pub fn fork_task(keep: &impl AsRawFd, task: impl FnOnce()) -> io::Result<()> {
-    // SAFETY: the caller has one thread, so the child's memory is consistent and its locks can be
-    // unlocked.
+    // SAFETY: the child only runs `task`, and never returns to code that relies on other threads.
     if let ForkResult::Parent { .. } = unsafe { nix::unistd::fork() }? {
         return Ok(());
     }
@@ -84,7 +84,16 @@ fn close_other_fds(keep: RawFd) {
 /// Returns a child that has ended with its exit code, or 128 + the number of the signal that killed
 /// it, as in a shell. Returns `None` if no other child has ended.
 pub fn reap_child() -> Option<(Pid, u8)> {
-    match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+    wait(Some(WaitPidFlag::WNOHANG))
+}
+
+/// Like [`reap_child`], but waits until one ends.
+pub fn wait_for_child() -> Option<(Pid, u8)> {
+    wait(None)
+}
+
+fn wait(flags: Option<WaitPidFlag>) -> Option<(Pid, u8)> {
+    match waitpid(None, flags) {
         Ok(WaitStatus::Exited(child, code)) => Some((child, code as u8)),
         Ok(WaitStatus::Signaled(child, signal, _)) => Some((child, 128 + signal as u8)),
         _ => None,
@@ -237,8 +246,9 @@ fn set_scheduler(policy: libc::c_int, priority: u8) -> io::Result<()> {
 }
 
 /// Values for [`set_realtime_priority`]. The keeper, which removes addresses in time, has priority
-/// over the daemon.
+/// over the daemon. Its worker can be busy for longer than a heartbeat may wait.
 pub mod priority {
+    pub const WORKER_PRIORITY: u8 = 5;
     pub const DAEMON_PRIORITY: u8 = 10;
     pub const KEEPER_PRIORITY: u8 = 20;
 }

@@ -183,10 +183,6 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
             entry.impossible("This isn't an IP address. Write the shared address under `vip`.");
             continue;
         };
-        if matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
-            entry.impossible("A link-local address can't be shared. Clients that use it as their router need another address.");
-            continue;
-        }
         entry.done();
         let mut vip = Vip::new(address);
         let device = entry.words.iter().position(|word| word == "dev").map(|at| entry.word(at + 1));
@@ -199,7 +195,7 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
             && (device.is_some() && device != interface
                 || own.is_some_and(|own| !is_same_network(own, address, length)))
         {
-            entry.changed(format!("{address} no longer adds a route to its network. If the interface has no other address there, give it one."));
+            vip.prefix_len = length.parse().ok().filter(|len| can_be_in_network(address, *len));
         }
         vips.push(vip);
     }
@@ -207,6 +203,18 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
         vips.push(Vip { interface: interface.map(str::to_owned), ..Vip::new(UNKNOWN_ADDRESS) });
     }
     vips
+}
+
+/// Returns true if a network with this prefix length has more addresses, and a machine can have this one.
+fn can_be_in_network(address: IpAddr, prefix_len: u8) -> bool {
+    match address {
+        IpAddr::V4(v4) => {
+            let host_bits = u32::MAX.checked_shr(prefix_len.into()).unwrap_or(0);
+            (1..32).contains(&prefix_len)
+                && (prefix_len == 31 || ![0, host_bits].contains(&(v4.to_bits() & host_bits)))
+        }
+        IpAddr::V6(_) => (1..128).contains(&prefix_len),
+    }
 }
 
 fn is_same_network(a: IpAddr, b: IpAddr, length: &str) -> bool {

@@ -48,7 +48,7 @@ pub const ROWS: &[Row] = &[
     not_needed("", "SSL", "Checks use no certificates."),
     not_needed("", "net_namespace, net_namespace_ipvs, namespace_with_ipsets, instance, use_pid_dir, child_wait_time", PROCESS),
 
-    translated("vrrp_instance", "virtual_ipaddress, virtual_ipaddress_excluded", "`vip`, with its `dev` as `interface`. Prefix lengths, labels and scopes aren't needed: a shared address never changes the routes."),
+    translated("vrrp_instance", "virtual_ipaddress, virtual_ipaddress_excluded", "`vip`, with its `dev` as `interface`. An address in another network than the instance's keeps its prefix length, and so its route. Labels and scopes aren't needed."),
     translated("vrrp_instance", "interface", "`interface`"),
     translated("vrrp_instance", "state, priority", "`prefer`: the machine to which the address returns. If you convert the files of all machines together, their priorities count. In a single file, `state MASTER` does."),
     translated("vrrp_instance", "nopreempt", "No `prefer`: the address stays where it is until its node fails."),

@@ -189,7 +189,8 @@ fn has_address(text: &str, address: IpAddr) -> bool {
 }
 
 fn can_be_shared(address: IpAddr) -> bool {
-    limits::is_usable(address) && !address.is_loopback()
+    let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    is_link_local || limits::is_usable(address) && !address.is_loopback()
 }
 
 impl Balancer {

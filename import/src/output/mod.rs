@@ -42,6 +42,8 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Vip {
     pub address: IpAddr,
+    /// That of its network, if the interface may have no other address there.
+    pub prefix_len: Option<u8>,
     pub notes: Notes,
     pub interface: Option<String>,
     /// Addresses of nodes, the best one first.
@@ -60,9 +62,19 @@ pub struct Vip {
 pub const UNKNOWN_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
 
 impl Vip {
+    /// Returns the address as the file has it.
+    pub fn written(&self) -> String {
+        format!(
+            "{}{}",
+            self.address,
+            self.prefix_len.map(|len| format!("/{len}")).unwrap_or_default()
+        )
+    }
+
     pub fn new(address: IpAddr) -> Self {
         Self {
             address,
+            prefix_len: None,
             notes: Notes::default(),
             interface: None,
             prefer: Vec::new(),

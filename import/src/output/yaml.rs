@@ -332,13 +332,13 @@ impl Config {
                 page.line("", "# FILL IN the shared address:");
                 page.line("", "#vip: 192.168.0.100");
             } else {
-                page.line("", &format!("vip: {}", quote(&vip.address.to_string())));
+                page.line("", &format!("vip: {}", quote(&vip.written())));
             }
         } else {
             page.line("", "vip:");
             for vip in &self.vips {
                 page.comments("", &vip.notes);
-                let mut keys = map(&[("address", &vip.address.to_string()), ("group", &vip.group)]);
+                let mut keys = map(&[("address", &vip.written()), ("group", &vip.group)]);
                 keys.extend(set(settings(vip)
                     .into_iter()
                     .filter(|key| !usual.contains(key))

@@ -5,6 +5,7 @@ use super::raft_supervisor::{RaftSupervisor, run_to_completion};
 use super::recovery::RecoveryAction;
 use super::store::Raft;
 use super::types::{ConsensusRequest, ConsensusResponse, MemberInfo, NodeId, StoredMembership};
+use kube_vip_common::gather::Gather;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, now, sleep};
 use log::{debug, info};
@@ -58,7 +59,7 @@ impl MembershipHistory {
     /// Returns the nodes that have been silent for `timeout`.
     fn silent_nodes(&self, ids: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
         let last_answer = |id| *self.last_answers.get(id).unwrap_or(&self.term_start);
-        ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().collect()
+        ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().gather()
     }
 }
 

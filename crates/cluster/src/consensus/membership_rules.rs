@@ -5,6 +5,7 @@
 //! 5 of them vote, and the others only have the log.
 
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
+use kube_vip_common::gather::Gather;
 use kube_vip_holds::{MAX_LEASE, fingerprint};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,7 +68,7 @@ pub fn next_change(
         None => next_listed_voter(list, voters, &configured.ids, answers),
         Some(choice) => {
             let is_new = |id: &&NodeId| list.get_node(id).is_none();
-            let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().collect();
+            let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().gather();
             let facts = VoterFacts { me, list, voters, ids: &configured.ids, answers, lost };
             (!new.is_empty())
                 .then_some(MembershipChange::AddLearners(new))
@@ -83,7 +84,7 @@ pub fn next_change(
 
 /// Returns true if the list is what the configuration asks for, as long as no node fails.
 pub fn is_complete(list: &Membership, configured: &ConfiguredNodes) -> bool {
-    let voters: BTreeSet<NodeId> = list.voter_ids().collect();
+    let voters: BTreeSet<NodeId> = list.voter_ids().gather();
     match configured.voter_choice.as_ref() {
         None => voters == configured.ids,
         Some(_) => {
@@ -185,7 +186,7 @@ impl VoterFacts<'_> {
                 *id,
             )
         });
-        candidates.into_iter().take(count).cloned().collect()
+        candidates.into_iter().take(count).cloned().gather()
     }
 }
 
@@ -222,7 +223,7 @@ pub fn voters_fingerprint_for(list: &Membership, id: &NodeId) -> Option<u64> {
 
 /// Returns a fingerprint that differs for different sets of nodes.
 pub fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
-    let ids: BTreeSet<NodeId> = ids.into_iter().collect();
+    let ids: BTreeSet<NodeId> = ids.into_iter().gather();
     fingerprint(ids.iter().flat_map(|id| id.as_str().bytes().chain([0])))
 }
 

@@ -1,7 +1,7 @@
 //! Which node serves which clients, if all nodes serve an address together. Pure.
 //!
-//! A hash of the client's address and port chooses a slot, and each slot has an owner. The holder of
-//! the address passes the client's packets on to that node, which replies directly.
+//! A hash of the client's address chooses a slot, and each slot has an owner. The holder of the shared
+//! address passes the client's packets on to that node, which replies directly.
 //!
 //! A slot changes hands without breaking a TCP connection, because several nodes can receive it for a
 //! while. Only the owner accepts new connections. The others get copies of all packets, and ignore
@@ -20,7 +20,7 @@ pub use table::{MAX_SERVERS, Server, SlotChange, SlotTable, SpreadChange, Spread
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// Up to six nodes get equal shares.
@@ -71,25 +71,22 @@ pub struct SpreadPorts {
 }
 
 /// Returns the slot of a client as the kernel computes it: `jhash` in linux/jhash.h (Bob Jenkins'
-/// lookup3), of the address and the port with two zeros.
-pub fn slot_of(client: SocketAddr) -> Slots {
-    let [high, low] = client.port().to_be_bytes();
-    let port = u32::from_le_bytes([high, low, 0, 0]);
+/// lookup3).
+pub fn slot_of(client: IpAddr) -> Slots {
     let start = |len: u32| 0xdead_beef + len + HASH_SEED;
-    let mut h = match client.ip() {
+    let mut h = match client {
         IpAddr::V4(address) => {
-            let h = start(8);
-            [h.wrapping_add(address.to_bits().swap_bytes()), h.wrapping_add(port), h]
+            [start(4).wrapping_add(address.to_bits().swap_bytes()), start(4), start(4)]
         }
         IpAddr::V6(address) => {
             let word = |n: usize| (address.to_bits().swap_bytes() >> (32 * n)) as u32;
-            let mut h = [0, 1, 2].map(|n| start(20).wrapping_add(word(n)));
+            let mut h = [0, 1, 2].map(|n| start(16).wrapping_add(word(n)));
             for (n, bits) in [4, 6, 8, 16, 19, 4].into_iter().enumerate() {
                 let (a, b, c) = (n % 3, (n + 1) % 3, (n + 2) % 3);
                 h[a] = h[a].wrapping_sub(h[c]) ^ h[c].rotate_left(bits);
                 h[c] = h[c].wrapping_add(h[b]);
             }
-            [h[0].wrapping_add(word(3)), h[1].wrapping_add(port), h[2]]
+            [h[0].wrapping_add(word(3)), h[1], h[2]]
         }
     };
     for (n, bits) in [14, 11, 25, 16, 4, 14, 24].into_iter().enumerate() {

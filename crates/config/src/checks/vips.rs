@@ -7,6 +7,7 @@ use crate::schema::file::{AddressKeys, FileKeys, NodeKeys};
 use crate::schema::section::ConfigEntry;
 use crate::schema::values::BalancerProtocol;
 use crate::types::{FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig};
+use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use std::net::IpAddr;
@@ -118,12 +119,18 @@ fn check_vip(
 ) -> Option<VipConfig> {
     let (earlier, vip) = (&file_keys.vip[..index], &file_keys.vip[index]);
     diagnostics.add_missing_if(
-        vip.address.is_none(),
+        vip.network.is_none(),
         &vip.location,
         "address",
         "write the address to share",
     );
-    let address = vip.address?;
+    let network @ IpNetwork { address, .. } = vip.network?;
+    let has_interface = !(vip.interface.is_empty() && file_keys.interface.is_empty())
+        || nodes.iter().any(|node| !node.interface.is_empty());
+    if network.is_ipv6_link_local() && !has_interface {
+        let text = format!("{address} is link-local, so it fits every interface. Set `interface`");
+        diagnostics.add_problem(&vip.location, "address", text);
+    }
     if let Some(node) = nodes.iter().find(|node| node.address == Some(address)) {
         let text = format!(
             "{address} is the own address of {} (line {}). Choose an address that no machine uses",
@@ -131,7 +138,7 @@ fn check_vip(
         );
         diagnostics.add_problem(&vip.location, "address", text);
     }
-    if let Some(other) = earlier.iter().find(|other| other.address == Some(address)) {
+    if let Some(other) = earlier.iter().find(|other| other.address() == Some(address)) {
         diagnostics.add_problem(
             &vip.location,
             "address",
@@ -151,7 +158,7 @@ fn check_vip(
         std::ptr::eq(*other, vip) || !vip.group.is_empty() && other.group == vip.group
     };
     let mut group = file_keys.vip.iter().filter(is_together);
-    let first = group.clone().find_map(|other| other.address);
+    let first = group.clone().find_map(|other| other.address());
     // What one address of a group prefers counts for all.
     let chooser = group.find(|other| !other.prefer.0.is_empty());
     if let Some(chooser) = chooser.filter(|chooser| vip.prefer != chooser.prefer)
@@ -166,6 +173,7 @@ fn check_vip(
     }
     Some(VipConfig {
         address,
+        prefix_len: (!network.is_single_address()).then_some(network.prefix_len),
         interface: vip.interface.clone(),
         prefer: chooser.map_or(&file_keys.prefer, |chooser| &chooser.prefer).clone(),
         group: first.filter(|_| !vip.group.is_empty()),

@@ -4,6 +4,7 @@
 
 use super::rights::{self, FileWriter};
 use crate::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
+use kube_vip_common::gather::Gather;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place};
 use nix::errno::Errno;
@@ -21,7 +22,7 @@ const UNIT_DIR: &str = "/etc/systemd/system";
 /// when they fail.
 pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
     let problems: BTreeSet<_> =
-        resolved.config.programs().filter_map(|program| find_program_problem(&program)).collect();
+        resolved.config.programs().filter_map(|program| find_program_problem(&program)).gather();
     for (key, text) in problems {
         diagnostics.add_warning(&resolved.location, key, text);
     }
@@ -113,7 +114,7 @@ pub(super) fn check_program_users(
 ) {
     let config = &resolved.config;
     let users_by_key = config.programs().filter_map(|program| Some((program.key, program.user?)));
-    let users: BTreeSet<(&'static str, &str)> = users_by_key.collect();
+    let users: BTreeSet<(&'static str, &str)> = users_by_key.gather();
     let Some((first_key, user)) = users.first() else { return };
     for (key, reason) in
         users.iter().filter_map(|(key, user)| Some((key, capabilities::find_login(user).err()?)))
@@ -134,7 +135,7 @@ pub(super) fn check_program_users(
             ),
         )
     };
-    for (key, text) in programs.chain(file).map(describe).collect::<BTreeSet<_>>() {
+    for (key, text) in programs.chain(file).map(describe).gather::<BTreeSet<_>>() {
         diagnostics.add_problem(&resolved.location, key, text);
     }
     if daemon.is_root() {

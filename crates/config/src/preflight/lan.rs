@@ -3,6 +3,7 @@
 //! prevent the latter.
 
 use crate::{Diagnostics, ResolvedConfig, VipConfig};
+use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::text::join_first;
 use kube_vip_sys::host::HostInterface;
 use std::net::IpAddr;
@@ -24,7 +25,17 @@ pub(super) fn warn_unreachable_vips(
             own.is_ipv4() == vip.address.is_ipv4()
                 && !vips.iter().any(|vip| vip.address == own.address)
         });
-        if !interface.networks.is_empty() && !interface.is_in_network_of(vip.address) {
+        if vip.prefix_len.is_some() || IpNetwork::single(vip.address).is_ipv6_link_local() {
+            continue;
+        }
+
+        if vip.address.is_ipv4() && interface.networks.is_empty() {
+            let text = format!(
+                "{0} has no other address, so its holder has no route to the network of {1}. Add the prefix length of that network, like {1}/24",
+                vip.interface, vip.address
+            );
+            diagnostics.add_warning(&resolved.location, "vip", text);
+        } else if !interface.networks.is_empty() && !interface.is_in_network_of(vip.address) {
             let own_addresses: Vec<&IpAddr> =
                 interface.networks.iter().map(|own| &own.address).collect();
             let text = format!(

@@ -1,6 +1,7 @@
 //! Finds services of this machine that need a setting to answer at a shared address.
 
 use crate::{Config, VipConfig};
+use kube_vip_common::gather::Gather;
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_sys::host;
 use std::collections::BTreeSet;
@@ -86,7 +87,7 @@ pub fn name_server_redirects(vip: IpAddr) -> Vec<SpreadPort> {
 /// meant for the shared addresses.
 pub fn advise_on_listeners(config: &Config) -> Vec<String> {
     let listeners = Listeners::read();
-    let ports: BTreeSet<SpreadPort> = listeners.0.iter().map(|(port, _)| *port).collect();
+    let ports: BTreeSet<SpreadPort> = listeners.0.iter().map(|(port, _)| *port).gather();
     let mut lines = Vec::new();
     for vip in &config.vips {
         let own = host::own_addresses_near(vip.address);

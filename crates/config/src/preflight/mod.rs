@@ -76,6 +76,11 @@ struct StartRights {
     can_change_user: bool,
 }
 
+/// Makes later checks use the rights that this process has now.
+pub fn remember_rights() {
+    StartRights::get();
+}
+
 impl StartRights {
     /// The first call is that of the `start` command. Processes that it forks inherit the result.
     fn get() -> Self {

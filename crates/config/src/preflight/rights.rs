@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 /// The user as whom root has to act, because that user can change a file.
 pub struct FileWriter {
-    pub(super) uid: Uid,
+    pub uid: Uid,
     /// What this user can change: the file, or a directory on the way to it.
     place: PathBuf,
 }
@@ -62,13 +62,13 @@ impl FileWriter {
         capabilities::become_keeper_user(&self.uid.to_string()).map_err(WriterError::CantBecome)
     }
 
-    /// Creates the default directories for this user. `config` isn't trusted, so nothing that it
-    /// names is created elsewhere, or taken from its owner.
-    pub fn make_directories(&self, config: Option<&Config>) {
+    /// Creates the default directories for this user. The file isn't trusted, so the `state`
+    /// directory that it names isn't created elsewhere, or taken from its owner.
+    pub fn make_directories(&self, state: Option<&Path>) {
         let Ok((_, gid)) = capabilities::find_user(&self.uid.to_string()) else {
             return;
         };
-        let state = config.map(|config| config.state_dir.as_path());
+
         let new_state = state.filter(|path| is_default_directory(path) && !path.exists());
         for directory in new_state.into_iter().chain([Path::new(RUNTIME_DIR)]) {
             give_directory(directory, self.uid, gid);

@@ -8,6 +8,7 @@ use super::key::{ConfigSection, KeyValues, SchemaKey, define_key, key_info};
 use super::section::ConfigEntry;
 use super::{hosts, validators};
 use crate::types::{Config, Hooks, LeaseTiming, PreferredNodes};
+use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::find_nearest;
 use std::net::IpAddr;
@@ -140,7 +141,7 @@ impl ConfigSection for NodeKeys {
 /// One shared address.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressKeys {
-    pub(crate) address: Option<IpAddr>,
+    pub(crate) network: Option<IpNetwork>,
     pub(crate) interface: String,
     pub(crate) prefer: PreferredNodes,
     pub(crate) group: String,
@@ -151,10 +152,16 @@ pub(crate) struct AddressKeys {
     pub(crate) redirect: Vec<SpreadPort>,
 }
 
+impl AddressKeys {
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        self.network.map(|network| network.address)
+    }
+}
+
 impl ConfigSection for AddressKeys {
     #[rustfmt::skip]
     const KEYS: &'static [SchemaKey<Self>] = &[
-        define_key(|a| &mut a.address, key_info("address: # An unused address from the nodes' network, IPv4 or IPv6").checked_by(|text| hosts::parse_vip(text).map(drop))),
+        define_key(|a| &mut a.network, key_info("address: # An unused address from the nodes' network, IPv4 or IPv6. If the interface has no other address in its network, add the prefix length, like 203.0.113.10/29: the holder then gets a route to it")),
         define_key(|a| &mut a.interface, key_info("interface: # The network interface that gets this address. Default: interface of the node, or of the file").checked_by(validators::check_interface)),
         define_key(|a| &mut a.prefer, key_info("prefer: # The node that should have this address, or several, the best one first. Default: prefer of the file")),
         define_key(|a| &mut a.group, key_info("group: # Any name. Addresses with the same one stay on the same node, e.g. the two addresses of a router. If a node can't have one of them, all move")),

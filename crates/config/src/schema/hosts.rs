@@ -1,6 +1,7 @@
 //! Parses IP addresses and host names. Each error message continues a sentence that starts with the
 //! value.
 
+use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::url::HttpUrl;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -127,22 +128,28 @@ fn looks_like_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
 }
 
-/// Parses a shared address: an IP address, alone or with `/32` (IPv4) or `/128` (IPv6).
-pub(crate) fn parse_vip(text: &str) -> Result<IpAddr, String> {
+/// Parses a shared address, with or without the prefix length of its network.
+pub(crate) fn parse_vip(text: &str) -> Result<IpNetwork, String> {
     let (host, prefix) =
         text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
-    let address = parse_host_address(host)?;
-    if address.is_loopback() {
+    let single = IpNetwork::single(parse_address(host)?);
+    if !single.is_ipv6_link_local() {
+        check_unicast(single.address)?;
+    }
+    if single.address.is_loopback() {
         return Err("is a loopback address, which no other machine can reach. Choose an unused address of your network".to_owned());
     }
-    let full_length = if address.is_ipv4() { "32" } else { "128" };
-    match prefix {
-        None => Ok(address),
-        Some(prefix) if prefix == full_length => Ok(address),
-        Some(_) => Err(format!(
-            "has a prefix length. The shared address is always added as /{full_length}, so that it doesn't change any routes. Write {address}"
-        )),
+    let Some(prefix) = prefix else { return Ok(single) };
+    let prefix_len = prefix.parse().ok().filter(|len| (1..=single.prefix_len).contains(len));
+    let prefix_len = prefix_len.ok_or(format!(
+        "has an invalid prefix length. Write a number from 1 to {}, or only the address",
+        single.prefix_len
+    ))?;
+    let network = IpNetwork { prefix_len, ..single };
+    if network.is_ipv4() && prefix_len < 31 && network.ends().contains(&network.address) {
+        return Err("is the first or last address of its network, which no machine can have. Choose another one".to_owned());
     }
+    Ok(network)
 }
 
 fn parse_address(text: &str) -> Result<IpAddr, String> {
@@ -173,8 +180,7 @@ fn explain_bad_address(text: &str) -> String {
         return "has a prefix length. Write only the address".to_owned();
     }
     if text.contains('%') {
-        return "has a zone (the part after %), which isn't supported. Use an address that isn't link-local"
-            .to_owned();
+        return "has a zone (the part after %), which isn't supported. Use an address that isn't link-local, or set `interface` for a shared one".to_owned();
     }
     let digits_only = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if digits_only || text.contains(':') {
@@ -299,13 +305,15 @@ mod tests {
 
     #[test]
     fn vips() {
-        for good in ["10.0.0.9", "10.0.0.9/32", "2001:db8::9", "2001:db8::9/128"] {
+        for good in
+            ["10.0.0.9", "10.0.0.9/32", "2001:db8::9", "2001:db8::9/64", "10.0.0.9/24", "fe80::1"]
+        {
             assert!(parse_vip(good).is_ok(), "{good}");
         }
         for bad in [
-            "10.0.0.9/24",
+            "10.0.0.0/24",
+            "10.0.0.9/0",
             "10.0.0.9/128",
-            "2001:db8::9/64",
             "127.0.0.1",
             "::1",
             "10.0.0.9/",

@@ -6,7 +6,7 @@
 use super::section::read_items;
 use crate::diagnostics::Diagnostics;
 use kube_vip_common::text::printable_value;
-use kube_vip_common::yaml::{YamlNode, YamlValue};
+use kube_vip_yaml::{YamlNode, YamlValue};
 
 /// Returns an error if the value is invalid. The message continues a sentence that starts with the
 /// value.

@@ -3,7 +3,7 @@
 use super::key::{ConfigSection, ConfigValue, KeyContext, KeyInfo, KeyValues, SchemaKey, key_info};
 use crate::diagnostics::{Diagnostics, SectionLocation};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
-use kube_vip_common::yaml::{YamlNode, YamlValue};
+use kube_vip_yaml::{YamlNode, YamlValue};
 use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
 

@@ -7,9 +7,10 @@ use super::section::read_items;
 use super::validators::{self, parse_duration, parse_status_range};
 use crate::diagnostics::Diagnostics;
 use crate::types::{BalancePolicy, PreferredNodes, ProxyVersion};
+use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::{find_nearest, join_all};
-use kube_vip_common::yaml::{YamlNode, YamlValue};
+use kube_vip_yaml::{YamlNode, YamlValue};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -86,6 +87,14 @@ impl<T: ConfigValue + Default> ConfigValue for Option<T> {
 impl ConfigValue for Option<IpAddr> {
     fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
         *self = Some(hosts::parse_host_address(text.split('/').next().unwrap_or(text))?);
+        Ok(())
+    }
+}
+
+/// A shared address.
+impl ConfigValue for Option<IpNetwork> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+        *self = Some(hosts::parse_vip(text)?);
         Ok(())
     }
 }

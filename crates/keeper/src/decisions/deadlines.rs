@@ -150,9 +150,9 @@ impl Deadlines {
         Self { max_hold, ..Self::default() }
     }
 
-    /// Raises the maximum duration of a hold.
-    pub fn raise_max_hold(&mut self, max_hold: Duration) {
-        self.max_hold = self.max_hold.max(max_hold);
+    /// A longer deadline of the daemon is still followed to its end, but has to be read more often.
+    pub const fn set_max_hold(&mut self, max_hold: Duration) {
+        self.max_hold = max_hold;
     }
 
     /// Handles an order to hold an address. The deadline is due now, because it may be earlier.
@@ -286,8 +286,10 @@ impl Deadlines {
         is_possible && self.sources.iter().any(|s| s.needs_start && s.followed.is_some())
     }
 
-    /// Returns the next transaction, if one is due. The addresses must know the newest
-    /// [`Self::terms`]. `has_changes` returns true if a kind of transaction would change one of them.
+    /// Returns the next transaction, if one is due and the last has ended. The addresses must know the
+    /// newest [`Self::terms`] before they choose their entries.
+    ///
+    /// `has_changes` returns true if a kind of transaction would change one of them.
     pub fn start_transaction(
         &mut self,
         has_tables: bool,
@@ -296,6 +298,7 @@ impl Deadlines {
     ) -> Option<Transaction> {
         use TransactionKind::{Clear, Recreate, Update};
         let kind = match self.health {
+            _ if self.pending.is_some() => return None,
             FenceHealth::Working if has_tables => {
                 (self.needs_transaction() || has_changes(Update)).then_some(Update)?
             }

@@ -90,6 +90,11 @@ impl AddressKeeper {
         }
     }
 
+    /// Returns true if the address may still be on its interface, even if its hold has been released.
+    pub(super) const fn is_within_deadline(&self) -> bool {
+        matches!(self.fence.guard, Guard::Held(..))
+    }
+
     fn is_held_without_fence(&self) -> bool {
         let Guard::Held(source, _) = self.fence.guard else { return false };
         self.terms[source as usize].protection == Protection::Lifetime
@@ -133,7 +138,7 @@ impl AddressKeeper {
     pub(super) fn has_open_copy(&self) -> bool {
         self.last_seen.has_copy
             && self.ending.is_some()
-            && matches!(self.fence.guard, Guard::Held(..))
+            && self.is_within_deadline()
             && !self.is_held_without_fence()
             && [self.fence.current, self.fence.next].iter().flatten().any(|e| e.source.is_some())
     }

@@ -1,7 +1,7 @@
 //! How a hold begins and ends. Each hold begins at most once, and its end is always reported.
 
 use super::deadlines::{PerSource, SourceTerms};
-use super::{ADDRESS_LIFETIME, AddressKeeper, DAEMON_STOP_TIMEOUT};
+use super::{ADDRESS_LIFETIME, AddressKeeper, Closing, DAEMON_STOP_TIMEOUT};
 use crate::messages::{HoldId, HoldSource, KeeperReport, RefusalReason, RemovalReason};
 use kube_vip_sys::clock::Instant;
 
@@ -82,7 +82,9 @@ impl AddressKeeper {
         let id = current.id;
         // Without a cable, clients wouldn't notice it, and this node may get the address back.
         let is_final = self.stop_at.is_some() || self.not_configured || self.has_link();
-        self.must_close_connections |= current.is_held && why.ends_connections() && is_final;
+        if current.is_held && why.ends_connections() && is_final {
+            self.closing = Closing::Needed;
+        }
         self.last_ended = Some(id);
         self.ending =
             Some(EndingHold { id, why, since: self.ending.map_or(now, |ending| ending.since) });

@@ -88,6 +88,19 @@ fn a_hold_that_has_ended_never_begins_again() {
     }
 }
 
+#[test]
+fn an_address_waits_for_the_end_of_its_connections_but_not_beyond_the_deadline() {
+    for (deadline, removal) in [(190, 100), (60, 60)] {
+        let mut w = World::new(false);
+        w.is_worker_stuck = true;
+        w.order(A, deadline);
+        w.take_changes();
+        w.input(KeeperInput::Order(RELEASE));
+        w.run_until(1000);
+        assert_eq!(w.changes.first(), Some(&(AddressChange::Remove, at(removal))));
+    }
+}
+
 /// Clients only notice the end of their connections while the address is there. If this node gets
 /// the address back, their connections continue.
 #[test]

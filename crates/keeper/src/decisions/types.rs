@@ -2,8 +2,8 @@
 
 use super::deadlines::{PerSource, SourceTerms};
 use crate::frames::{FrameKind, MacAddress};
+use crate::kernel::route::AddressChange;
 use crate::messages::{FromKeeper, KeeperOrder};
-use crate::route_messages::AddressChange;
 use kube_vip_sys::clock::Instant;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -11,6 +11,9 @@ use std::time::Duration;
 /// How long the daemon may take to hand over its addresses after the keeper was told to stop. Then
 /// the keeper removes them.
 pub const DAEMON_STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long an address that was given up stays at most, so that its connections can be closed.
+pub const MAX_CLOSING_TIME: Duration = Duration::from_millis(100);
 
 /// Lifetime that the kernel gives an address while its fence works.
 ///
@@ -31,7 +34,6 @@ pub const MAX_ADDRESS_LIFETIME: Duration = ADDRESS_LIFETIME.saturating_add(MAX_R
 pub const MAX_UNFENCED_ADDRESS_LIFETIME: Duration =
     UNFENCED_ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
 
-/// Settings that don't change while the keeper runs.
 #[derive(Clone, Copy, Debug)]
 pub struct AddressKeeperConfig {
     /// Maximum duration of a hold.
@@ -77,6 +79,8 @@ pub enum KeeperInput {
     KernelAnswer(i32),
     /// Result of a successful [`KeeperAction::DumpAddresses`].
     AddressesDumped(AddressPresence),
+    /// Result of a [`KeeperAction::CloseConnections`].
+    ConnectionsClosed,
     /// Another program had deleted the fence's table.
     FenceLost,
     /// The kernel refused to translate the ports of `redirect`. Contains the errno.
@@ -90,6 +94,8 @@ pub enum KeeperInput {
         /// The interface is up and has a carrier.
         up: bool,
     },
+    /// The interface has another MAC address now.
+    NewMac,
     /// Index of the interface, if the nodes talk to each other over another one.
     Lan(Option<u32>),
     /// Another host claims the address. For [`super::KeeperLifecycle`], this node's own address.
@@ -111,7 +117,7 @@ pub enum KeeperInput {
 pub enum KeeperAction {
     /// Change the address. The result is a [`KeeperInput::KernelAnswer`].
     ChangeAddress(AddressChange),
-    /// Close all TCP connections to the address. There is no result.
+    /// Close all TCP connections to the address. The result is [`KeeperInput::ConnectionsClosed`].
     CloseConnections,
     /// Tell all peers that the daemon has ended and that its addresses are gone. There is no result.
     SendExitNotice,

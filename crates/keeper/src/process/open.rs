@@ -1,56 +1,63 @@
-//! Opens everything that the keeper needs, and removes what an earlier run left.
+//! Opens everything that the keeper needs, starts its threads, and drops all other privileges.
 
-use super::spread::SpreadControl;
-use super::{ExitNoticeSender, Keeper, KeeperConfig};
-use crate::MAX_KEEPER_ADDRESSES;
-use crate::cleanup::{self, OwnershipRecord};
-use crate::connections::ConnectionCloser;
+use super::network::{ExitSender, FrameSockets};
+use super::{DaemonLink, DaemonProcess, HostWatch, Keeper, KeeperExit, Reloads, WorkerLink};
+use crate::config::{KeeperConfig, ReadConfig};
 use crate::deadline_thread::DeadlineKeeper;
-use crate::decisions::KeeperLifecycle;
 use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
-use crate::fence::{
-    KernelFence, LocalRedirect, SPREAD_SUFFIX, TableEvents, spread_table_name, table_address,
-    table_name,
+use crate::host::Host;
+use crate::kernel::route::{Route, RouteEvent};
+use crate::link::KeeperLinkEnd;
+use crate::locks::{AddressLocks, SharedLocks};
+use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRecord, is_kernel_at_least};
+use crate::rules::{SPREAD_SUFFIX, table_name};
+use crate::shared_deadlines::SharedDeadlines;
+use crate::worker::{Job, Worker};
+use crate::{MAX_KEEPER_ADDRESSES, cleanup, sandbox};
+use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_common::gather::Gather;
+use kube_vip_sys::capabilities::{
+    self, CAP_KILL, CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, CAP_NET_RAW,
 };
-use crate::frames;
-use crate::host_addresses::HostAddressTable;
-use crate::locks::AddressLocks;
-use crate::messages::MAX_KEEPER_MESSAGE_BYTES;
-use crate::ownership::InterfaceAddress;
-use kube_vip_sys::clock::{Instant, Timer};
-use kube_vip_sys::host::InterfaceQuery;
-use kube_vip_sys::netlink::{ADDRESS_EVENT_GROUPS, NetlinkSocket};
-use kube_vip_sys::packet::{FrameListener, FrameSender};
-use kube_vip_sys::process::{CONTROL_SIGNALS, SignalReader};
+use kube_vip_sys::clock::{self, Timer};
+use kube_vip_sys::ipc::Queue;
+use kube_vip_sys::process::priority::{KEEPER_PRIORITY, WORKER_PRIORITY};
+use kube_vip_sys::process::{self, CONTROL_SIGNALS, SignalReader};
 use nix::sys::signal::Signal;
 use std::io;
-use std::net::IpAddr;
-use std::path::Path;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Barrier};
+use std::thread::{self, JoinHandle};
+
+const DEADLINE_STACK_BYTES: usize = 64 * 1024;
+const WORKER_STACK_BYTES: usize = 96 * 1024;
 
 impl Keeper {
-    /// Locks the addresses, opens all sockets, and removes addresses that an earlier run left.
+    /// Locks the addresses, opens sockets, and removes addresses that an earlier run left.
     ///
     /// An address that another keeper on this host has stays off. [`Keeper::run`] reports it as
-    /// [`KeeperReport::Foreign`](crate::KeeperReport), and tries again.
+    /// [`KeeperReport::Foreign`](crate::KeeperReport), and tries again. `secret` proves to the peers
+    /// that the exit notice is from this keeper.
     ///
-    /// Call it while the process has only one thread. It blocks SIGTERM, SIGINT, SIGHUP and
-    /// SIGCHLD, also in processes that are forked later. They need a [`SignalReader`] of their own.
-    pub fn open(config: &KeeperConfig) -> Result<Self, KeeperOpenError> {
-        let failed_to =
-            |task: &'static str| move |e: io::Error| KeeperOpenError::from_io_error(task, None, &e);
-        check_count(&config.addresses)?;
-        let interfaces = InterfaceQuery::open().map_err(failed_to("open a socket"))?;
-        let mut locks = AddressLocks::default();
-        let mut places = config.addresses.clone();
-        if !config.old_services.is_empty() {
-            let _ = kube_vip_sys::process::raise_fd_limit(); // each address has a lock
-            places.extend(config.old_services.iter().cloned());
+    /// Call it while the process has only one thread. It blocks SIGTERM, SIGINT, SIGHUP and SIGCHLD.
+    pub fn open(
+        config: KeeperConfig,
+        secret: &ExitSecret,
+        read_config: ReadConfig,
+    ) -> Result<Self, KeeperOpenError> {
+        let count = config.addresses.len();
+        if count > MAX_KEEPER_ADDRESSES {
+            let text =
+                format!("there are {count} addresses; one node can have {MAX_KEEPER_ADDRESSES}");
+            return Err(KeeperOpenError::new(KeeperOpenErrorKind::Interface, text));
         }
+        let _ = process::raise_fd_limit(); // each address has a lock
+        let mut locks = AddressLocks::default();
+        let mut places = [&config.addresses[..], &config.old_services].concat();
         places.retain(|place| locks.wait_for_lock(place.address).is_ok());
-        let mut host = HostAddressTable::open().map_err(failed_to("open a netlink socket"))?;
-        let events = NetlinkSocket::open(ADDRESS_EVENT_GROUPS)
-            .map_err(failed_to("open a netlink socket"))?;
-        if !host.can_change() {
+        let mut host =
+            HostWatch::open(&config).map_err(failed_to("read this host's interfaces"))?;
+        if !host.route.can_change() {
             let text = "can't change addresses: Operation not permitted (needs CAP_NET_ADMIN)";
             return Err(KeeperOpenError::new(KeeperOpenErrorKind::Privileges, text));
         }
@@ -59,227 +66,210 @@ impl Keeper {
                 "can't lock the addresses (needs CAP_NET_BIND_SERVICE): a second kube-vip on this host would not be detected"
             );
         }
-        let (frame_sender, listeners) = open_packet_sockets(config, &interfaces)?;
-        let mut spread = SpreadControl::default();
-        let record =
-            remove_old_addresses(&mut host, &places, config, &interfaces, &mut spread.old_tables)?;
+        let frames = open_frame_sockets(&config, &host.known)?;
+        // The worker replaces these tables without a gap. They may silence copies, or serve clients.
+        let own_name = locks.first().map(table_name);
+        let is_kept =
+            |name: &str| name.ends_with(SPREAD_SUFFIX) || Some(name) == own_name.as_deref();
+        for address in cleanup::clean_up(&places, &config.state_file, &is_kept)?.removed {
+            log::info!("removed {address}, which an earlier run left");
+        }
         let [term, int, hup] = CONTROL_SIGNALS;
-        let signals = SignalReader::open(&[term, int, hup, Signal::SIGCHLD])
-            .map_err(failed_to("open a signalfd"))?;
-        let timer = Timer::open().map_err(failed_to("open a timerfd"))?;
-        let deadlines =
-            DeadlineKeeper::open(config.max_hold).map_err(failed_to("open a timerfd"))?;
-        let mut keeper = Self {
-            config: config.clone(),
-            locks,
-            host,
-            has_tables: false,
-            table_events: None,
-            redirect: None,
-            spread,
-            connections: None,
-            fence: KernelFence::disabled(),
-            lifecycle: KeeperLifecycle::default(),
-            deadlines,
-            terms: Default::default(),
-            terms_valid_until: Instant::default(),
-            has_new_terms: false,
-            record,
-            exit_sender: open_exit_sender(config),
-            events,
-            interfaces,
-            row_interfaces: Vec::new(),
-            own_macs: Vec::new(),
-            own_interface: None,
-            rows: Vec::new(),
-            frame_sender,
-            listeners,
-            signals,
-            timer,
-            buffer: vec![0; 32 * 1024].into(),
-            encoded: Vec::with_capacity(MAX_KEEPER_MESSAGE_BYTES),
-            config_reader: None,
+        let lock_retry_at =
+            config.addresses.iter().any(|it| !locks.has(it.address)).then(clock::now);
+        let open = || {
+            Ok(Self {
+                reloads: Reloads {
+                    read_config,
+                    reader: None,
+                    must_read_again: false,
+                    has_reloaded: false,
+                    lock_retry_at,
+                },
+                locks: SharedLocks::new(locks),
+                record: create_record(&config),
+                rows: Vec::new(),
+                lifecycle: Default::default(),
+                deadlines: DeadlineKeeper::open(config.max_hold)?,
+                terms: Default::default(),
+                fence: None,
+                host,
+                worker: WorkerLink {
+                    jobs: Queue::new()?,
+                    outcomes: Queue::new()?,
+                    services: Default::default(),
+                },
+                daemon: DaemonLink::default(),
+                frames,
+                frame_budget: Default::default(),
+                exit_sender: open_exit_sender(&config, secret),
+                signals: SignalReader::open(&[term, int, hup, Signal::SIGCHLD])?,
+                timer: Timer::open()?,
+                exit: KeeperExit::default(),
+                config,
+            })
         };
-        // The addresses of an earlier run need its fence, so they must have been removed before. The
-        // new tables have the same name.
-        keeper.open_tables();
+        let mut keeper = open().map_err(failed_to("open the keeper's descriptors"))?;
         keeper.add_rows(&places);
-        keeper.cover_addresses();
-        while keeper.write_fence() {}
         Ok(keeper)
     }
 
-    /// Opens the kernel's tables. They are named after an address that no other keeper can have.
-    pub(super) fn open_tables(&mut self) {
-        let Some(name) = self.locks.first().map(table_name) else { return };
-        self.has_tables = true;
-        self.connections = open_connection_closer(&name);
-        self.fence = KernelFence::open(name);
-        self.deadlines.set_renewer(self.fence.open_renewer().ok());
-        self.redirect = LocalRedirect::open(&self.fence).ok();
-        self.open_table_events();
+    /// Follows the daemon's orders until the daemon has ended and all addresses are gone.
+    ///
+    /// If the daemon isn't a `child`, it counts as ended when it closes its end of the `link`.
+    pub fn run(mut self, link: KeeperLinkEnd, child: Option<DaemonProcess>) -> KeeperExit {
+        self.daemon = DaemonLink { socket: Some(link.fd), process: child, ..Default::default() };
+        let worker = self.start_threads(link.deadlines, link.spread_socket).map_err(|e| {
+            self.exit.error = Some(e);
+            self.on_daemon_closed();
+        });
+        restrict_loop(child);
+        if self.config.peers.is_some() {
+            self.lifecycle.defend_own_address(clock::now());
+        }
+        let addresses_removed = self.run_until_exit();
+        // Copies of the addresses must not answer until the next start, which replaces the tables.
+        let deletes_tables =
+            addresses_removed && !self.rows.iter().any(|row| row.situation.has_copy);
+        self.worker.jobs.push(Job::Stop { deletes_tables });
+        let _ = worker.map(JoinHandle::join);
+        KeeperExit { addresses_removed, ..self.exit }
     }
 
-    pub(super) fn open_table_events(&mut self) {
-        let spread_port = self.spread.thread.as_ref().map(|(_, port)| *port);
-        self.table_events =
-            TableEvents::open(&self.fence, self.redirect.as_ref(), spread_port).ok();
-    }
-
-    /// Lets threads send the transactions for these tables. Without them, another program that loads
-    /// many rules delays everything.
-    pub(super) fn start_threads(&mut self) {
-        let redirect = self.redirect.as_mut().map_or(Ok(()), LocalRedirect::start_thread);
-        if let Err(e) = self.fence.start_thread().and(redirect) {
-            log::warn!(
-                "can't start a thread: {e}; loading many firewall rules may move the addresses"
-            );
-        }
-    }
-
-    /// Returns this node's own address, which the other nodes use to reach it.
-    pub(super) fn own_address(&self) -> Option<IpAddr> {
-        self.exit_sender.as_ref().map(|sender| sender.config.from)
-    }
-
-    /// Updates the fence, the listeners and the ownership record after the rows have changed.
-    pub(super) fn cover_addresses(&mut self) {
-        let addresses: Vec<_> = self.rows.iter().map(|row| row.place.address).collect();
-        let rows = self.rows.iter();
-        let ports =
-            rows.flat_map(|row| row.lasting_ports().iter().map(|p| (row.place.address, *p)));
-        self.fence.set_open_ports(ports.collect());
-        self.fence.reserve(addresses.len());
-        if let Some(redirect) = &mut self.redirect {
-            redirect.reserve(self.rows.iter().map(|row| row.place.redirect.len()).sum());
-        }
-        for (listener, ipv6) in self.listeners.iter().flatten().zip([false, true]) {
-            let watched: Vec<_> = addresses
-                .iter()
-                .copied()
-                .chain(self.own_address())
-                .filter(|address| address.is_ipv6() == ipv6)
-                .collect();
-            // After an error, claims go unnoticed until the next change. Nothing depends on them.
-            let _ = listener.listen_for(&watched);
-        }
-        if let Some(record) = &mut self.record {
-            let _ = record.write(self.rows.iter().map(|row| &row.place));
-        }
+    /// Starts the other threads, and waits until they have dropped their privileges. Returns the worker.
+    fn start_threads(
+        &self,
+        words: Arc<SharedDeadlines>,
+        daemon: OwnedFd,
+    ) -> io::Result<JoinHandle<()>> {
+        let (jobs, outcomes) = (self.worker.jobs.clone(), self.worker.outcomes.clone());
+        let (locks, timer) = (self.locks.clone(), Timer::open()?);
+        let work = || Worker::open(jobs, outcomes, daemon, locks, timer).run();
+        let deadlines = self.deadlines.clone();
+        deadlines.follow(words);
+        spawn(
+            DEADLINE_STACK_BYTES,
+            KEEPER_PRIORITY,
+            &[CAP_NET_ADMIN],
+            Box::new(move || deadlines.run()),
+        )?;
+        spawn(WORKER_STACK_BYTES, WORKER_PRIORITY, &NETWORK_CAPABILITIES, Box::new(work))
     }
 }
 
-fn open_connection_closer(table_name: &str) -> Option<ConnectionCloser> {
-    let log_error = |e| {
-        log::info!(
-            "this kernel can't close connections ({e}): after an address has moved, a client that only receives waits until its own timeout"
+const NETWORK_CAPABILITIES: [u32; 3] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_NET_BIND_SERVICE];
+
+/// Priorities and capabilities belong to threads. The loop logs the same errors.
+fn spawn(
+    stack_bytes: usize,
+    priority: u8,
+    needed: &'static [u32],
+    run: Box<dyn FnOnce() + Send>,
+) -> io::Result<JoinHandle<()>> {
+    let is_ready = Arc::new(Barrier::new(2));
+    let own_end = is_ready.clone();
+    let thread = thread::Builder::new().stack_size(stack_bytes).spawn(move || {
+        let _ = process::set_realtime_priority(priority);
+        let _ = capabilities::keep_only_capabilities(needed);
+        own_end.wait();
+        run();
+    })?;
+    is_ready.wait();
+    Ok(thread)
+}
+
+/// Locks memory and sets a real-time priority, so that the keeper is never late. Then drops the
+/// privileges that it no longer needs.
+fn restrict_loop(daemon: Option<DaemonProcess>) {
+    if let Err(e) = process::lock_memory() {
+        log::warn!(
+            "can't lock the keeper's memory: {e}; it may react late when memory is scarce (set LimitMEMLOCK to at least 16M)"
         );
-    };
-    ConnectionCloser::open(table_name).map_err(log_error).ok()
-}
-
-fn check_count(places: &[InterfaceAddress]) -> Result<(), KeeperOpenError> {
-    let error = |text: String| KeeperOpenError::new(KeeperOpenErrorKind::Interface, text);
-    if places.len() > MAX_KEEPER_ADDRESSES {
-        return Err(error(format!(
-            "there are {} addresses; one node can have {MAX_KEEPER_ADDRESSES}",
-            places.len()
-        )));
     }
-    Ok(())
+    if let Err(e) = process::set_realtime_priority(KEEPER_PRIORITY) {
+        log::info!(
+            "the keeper runs without real-time priority: {e}; it may react late on a busy machine (needs CAP_SYS_NICE or LimitRTPRIO={KEEPER_PRIORITY}, and RestrictRealtime=no with systemd)"
+        );
+    }
+    let kill = daemon.filter(|daemon| daemon.other_user).map(|_| CAP_KILL);
+    if let Err(e) =
+        capabilities::keep_only_capabilities(&[&NETWORK_CAPABILITIES, kill.as_slice()].concat())
+    {
+        log::warn!("can't drop capabilities that the keeper doesn't need: {e}");
+    }
+    if let Err(e) = sandbox::enter_sandbox(daemon.map(|daemon| daemon.pid)) {
+        log::info!("the keeper runs without its seccomp filter: {e}");
+    }
 }
 
-/// The listeners are for claims to IPv4 and IPv6 addresses, and for hellos.
-type PacketSockets = (Option<FrameSender>, Option<[FrameListener; 3]>);
+impl HostWatch {
+    fn open(config: &KeeperConfig) -> io::Result<Self> {
+        let (events, mut route, mut known) =
+            (RouteEvent::subscribe()?, Route::open()?, Host::default());
+        // While interfaces keep changing, the loop has to try again.
+        let links = route.links();
+        let needs_links = links.is_err();
+        known.links = links.into_iter().flatten().map(|link| (link.index, link)).gather();
+        let own_family = config.peers.as_ref().map(|peers| peers.own_address.is_ipv6());
+        let needs_addresses = [false, true].map(|is_ipv6| own_family == Some(is_ipv6));
+        Ok(Self {
+            route,
+            events,
+            known,
+            row_interfaces: Default::default(),
+            needs_links,
+            needs_addresses,
+        })
+    }
+}
 
-/// Opens the sockets for announcements and claims.
-///
+fn failed_to(task: &str) -> impl Fn(io::Error) -> KeeperOpenError {
+    move |e| KeeperOpenError::from_io_error(task, None, &e)
+}
+
 /// If no interface needs announcements, the sockets are only for probes, and an error is ignored.
-fn open_packet_sockets(
+fn open_frame_sockets(
     config: &KeeperConfig,
-    interfaces: &InterfaceQuery,
-) -> Result<PacketSockets, KeeperOpenError> {
+    host: &Host,
+) -> Result<Option<FrameSockets>, KeeperOpenError> {
     let mut is_announced = config.has_services;
     for place in &config.addresses {
         // An interface that doesn't exist yet may be Ethernet.
-        let can_announce =
-            interfaces.get(&place.interface).map_or(true, |interface| interface.mac.is_some());
-        is_announced |= can_announce;
-        if !can_announce {
-            log::info!(
+        match host.link_named(&place.interface) {
+            Some(link) if link.mac.is_none() => log::info!(
                 "{} isn't an Ethernet interface: not announcing {}",
                 place.interface,
                 place.address
-            );
+            ),
+            _ => is_announced = true,
         }
     }
-    let open_listeners = || -> io::Result<[FrameListener; 3]> {
-        Ok([
-            FrameListener::open_for_claims(false)?,
-            FrameListener::open_for_claims(true)?,
-            FrameListener::open_for_protocol(frames::HELLO_ETHERTYPE, 14, frames::HELLO_MAGIC)?,
-        ])
-    };
-    match FrameSender::open().and_then(|sender| Ok((sender, open_listeners()?))) {
-        Ok((sender, listeners)) => Ok((Some(sender), Some(listeners))),
-        Err(_) if !is_announced => Ok((None, None)),
-        Err(e) => {
+    match FrameSockets::open() {
+        Err(e) if is_announced => {
             let task = "open a packet socket to announce addresses";
             Err(KeeperOpenError::from_io_error(task, Some("CAP_NET_RAW"), &e))
         }
+        sockets => Ok(sockets.ok()),
     }
 }
 
-fn open_exit_sender(config: &KeeperConfig) -> Option<ExitNoticeSender> {
-    let config = config.exit_notice.as_ref()?;
+fn open_exit_sender(config: &KeeperConfig, secret: &ExitSecret) -> Option<ExitSender> {
+    let from = config.peers.as_ref()?.own_address;
     let log_error = |e| {
         log::warn!(
-            "can't send from {}: {e}; if the daemon crashes, the other nodes have to wait until the lease expires",
-            config.from
+            "can't send from {from}: {e}; if the daemon crashes, the other nodes have to wait until the lease expires"
         )
     };
-    ExitNoticeSender::open(config).map_err(log_error).ok()
+    ExitSender::open(from, secret).map_err(log_error).ok()
 }
 
-/// Removes the addresses and fences that an earlier run left. Returns the ownership record if this
-/// kernel needs one. Adds the tables to `old_tables` that Services may still need.
-fn remove_old_addresses(
-    host: &mut HostAddressTable,
-    places: &[InterfaceAddress],
-    config: &KeeperConfig,
-    interfaces: &InterfaceQuery,
-    old_tables: &mut Vec<String>,
-) -> Result<Option<OwnershipRecord>, KeeperOpenError> {
-    let state_file = &config.state_file;
-    let index = |name: &str| interfaces.get(name).map_or(0, |i| i.index);
-    let ours = cleanup::ownership_rules(places, index, state_file);
-    let report = cleanup::remove_old_addresses(host, &ours).map_err(|e| {
-        let task = "remove addresses of an earlier run";
-        KeeperOpenError::from_io_error(task, Some("CAP_NET_ADMIN"), &e)
-    })?;
-    for address in report.removed {
-        log::info!("removed {address}, which an earlier run left");
-    }
-    // A table with the name of ours is replaced without a gap. It may silence copies, or serve
-    // clients.
-    let served = places.iter().filter(|place| !place.spread.ports.is_empty());
-    let mut kept: Vec<String> = served.map(|place| spread_table_name(place.address)).collect();
-    kept.extend(places.first().map(|place| table_name(place.address)));
-    cleanup::remove_dead_fences(host, &ours, &mut |name| {
-        let is_configured = places.iter().any(|place| table_address(name) == Some(place.address));
-        let is_for_service = config.has_services && name.ends_with(SPREAD_SUFFIX) && !is_configured;
-        old_tables.extend(is_for_service.then(|| name.to_owned()));
-        is_for_service || kept.iter().any(|kept| kept == name)
-    });
-    Ok(if cleanup::kernel_has_proto() { None } else { create_record(state_file) })
-}
-
-fn create_record(path: &Path) -> Option<OwnershipRecord> {
+fn create_record(KeeperConfig { state_file, .. }: &KeeperConfig) -> Option<OwnershipRecord> {
     let log_error = |e| {
         log::warn!(
             "can't write {}: {e}. Before Linux 5.18, kube-vip needs this file to recognize its own addresses after a crash",
-            path.display()
+            state_file.display()
         )
     };
-    OwnershipRecord::create(path).map_err(log_error).ok()
+    let is_needed = !is_kernel_at_least(KERNEL_WITH_OWNERS);
+    is_needed.then(|| OwnershipRecord::create(state_file).map_err(log_error).ok())?
 }

@@ -1,16 +1,16 @@
 //! One address: its hold, its interface and its announcements.
 
-use kube_vip_common::exit_notice::ExitSecret;
-use kube_vip_keeper::netlink::NetlinkBatch;
+use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_keeper::kernel::route::{AddressChange, HostAddress, Route};
 use kube_vip_keeper::{
-    self as keeper, ExitNoticeConfig, FromKeeper, HoldId, HoldSource, Keeper, KeeperClient,
-    KeeperConfig, KeeperOpenErrorKind, KeeperOrder, KeeperReport, RefusalReason, RemovalReason,
-    route_messages,
+    self as keeper, FromKeeper, HoldId, HoldSource, Keeper, KeeperConfig, KeeperOpenErrorKind,
+    KeeperOrder, KeeperReport, Peers, RefusalReason, RemovalReason,
 };
+use kube_vip_keeper_client::KeeperClient;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::clock;
 use kube_vip_sys::host::InterfaceQuery;
-use kube_vip_sys::netlink::NetlinkSocket;
+
 use kube_vip_sys::reactor;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
 use lab::{isolated, patient, sh};
@@ -66,7 +66,7 @@ pub fn effort(k: &KeeperProcess) -> (u64, Duration) {
 }
 
 pub fn present(vip: &str) -> bool {
-    keeper::is_address_present(vip.parse().expect("an address")).expect("a dump")
+    kube_vip_keeper_client::is_address_present(vip.parse().expect("an address")).expect("a dump")
 }
 
 #[test]
@@ -350,7 +350,9 @@ fn clear_errors_before_anything_is_touched() {
         network();
         capabilities::keep_only_capabilities(&[capabilities::CAP_NET_RAW])
             .expect("dropping is allowed");
-        let e = Keeper::open(&spec(VIP)).expect_err("no NET_ADMIN");
+        let e = Keeper::open(spec(VIP), keeper_process::exit_secret(), Box::new(|| None))
+            .err()
+            .expect("no NET_ADMIN");
         assert!(
             e.kind == KeeperOpenErrorKind::Privileges && e.to_string().contains("CAP_NET_ADMIN"),
             "{e}"
@@ -371,15 +373,8 @@ fn clear_errors_before_anything_is_touched() {
 fn add_leftover(address: &str, interface: &str) {
     let index = InterfaceQuery::open().and_then(|i| i.get(interface)).expect("an interface").index;
     let address = address.parse().expect("an address");
-    let mut request = NetlinkBatch::new(route_messages::MAX_ROUTE_REQUEST_BYTES);
-    route_messages::write_change(
-        &mut request,
-        route_messages::AddressChange::Add,
-        (address, route_messages::full_prefix_len(address)),
-        index,
-        route_messages::INFINITE_LIFETIME,
-    );
-    NetlinkSocket::open(0).and_then(|n| n.send(request.as_bytes()?)).expect("netlink");
+    let left = HostAddress::ours(index, IpNetwork::single(address), Duration::MAX);
+    Route::open().and_then(|mut route| route.change(AddressChange::Add, &left)).expect("netlink");
     wait_for("the left-over", || present(&address.to_string()));
 }
 
@@ -393,11 +388,8 @@ fn only_leftover_addresses_are_removed() {
         add_leftover("10.9.0.101", "v0");
         let report = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false)
             .expect("cleanup");
-        let text = |found: &[keeper::FoundAddress]| {
-            found.iter().map(ToString::to_string).collect::<Vec<_>>()
-        };
-        assert_eq!(text(&report.removed), ["10.9.0.100/32 on v0", "10.9.0.100/32 on d0"]);
-        assert_eq!(text(&report.foreign), ["10.9.0.100/24 on v0"]);
+        assert_eq!(report.removed, ["10.9.0.100/32 on v0", "10.9.0.100/32 on d0"]);
+        assert_eq!(report.foreign, ["10.9.0.100/24 on v0"]);
         let left = sh("ip -o -4 addr show | awk '{print $2, $4}' | sort");
         assert_eq!(left, "lo 127.0.0.1/8\nv0 10.9.0.1/24\nv0 10.9.0.100/24\nv0 10.9.0.101/32\n");
         sh("ip addr del 10.9.0.100/24 dev v0");
@@ -584,12 +576,11 @@ fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone()
     isolated("peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone", || {
         network();
         let peers = [0, 1].map(|_| UdpSocket::bind("10.9.0.1:0").expect("a port"));
-        let config = ExitNoticeConfig {
-            from: "10.9.0.1".parse().expect("an address"),
-            peers: peers.iter().map(|p| p.local_addr().expect("bound")).collect(),
-            secret: ExitSecret::random().expect("random numbers"),
+        let config = Peers {
+            own_address: "10.9.0.1".parse().expect("an address"),
+            addresses: peers.iter().map(|p| p.local_addr().expect("bound")).collect(),
         };
-        let spec = KeeperConfig { exit_notice: Some(config.clone()), ..spec(VIP) };
+        let spec = KeeperConfig { peers: Some(config.clone()), ..spec(VIP) };
         let mut k = KeeperProcess::up(&spec, || {});
         k.expect_held(A);
         k.release();
@@ -605,8 +596,11 @@ fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone()
             peer.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout");
             let (n, from) = peer.recv_from(&mut bytes).expect("a notice");
             assert!(!present(VIP), "it is still there");
-            assert_eq!(from.ip(), config.from);
-            assert_eq!(ExitSecret::parse_notice(&bytes[..n]), Some(config.secret.run()));
+            assert_eq!(from.ip(), config.own_address);
+            assert_eq!(
+                kube_vip_common::exit_notice::ExitSecret::parse_notice(&bytes[..n]),
+                Some(keeper_process::exit_secret().run())
+            );
         }
         assert_eq!(k.wait_exit(), 0);
     });

@@ -3,9 +3,8 @@
 
 use crate::address::{A, effort, id, network, present, start_keeper};
 use kube_vip_keeper::{
-    self as keeper, FromKeeper, HoldSource, InterfaceAddress, KeeperConfig, KeeperConfigReader,
-    KeeperOrder, KeeperReloadError, KeeperReport, RefusalReason, ReloadedKeeperConfig,
-    RemovalReason, ToKeeper,
+    self as keeper, FromKeeper, HoldSource, InterfaceAddress, KeeperConfig, KeeperOrder,
+    KeeperReloadError, KeeperReport, RefusalReason, RemovalReason, ToKeeper,
 };
 use kube_vip_sys::clock;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
@@ -190,24 +189,15 @@ fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
 /// Starts a keeper of the addresses `first`. Each reload reads a new list from `file`.
 fn reloading_keeper(first: &[InterfaceAddress], file: &'static str) -> KeeperProcess {
     let read = move || {
-        let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
+        let text = std::fs::read_to_string(file).ok()?;
         let place = |line: &str| {
             let (address, interface) = line.split_once(' ').expect("two words");
             keeper_process::interface_address(interface, address.parse().expect("an address"))
         };
-        Ok(ReloadedKeeperConfig {
-            addresses: text.lines().map(place).collect(),
-            peers: Vec::new(),
-            max_hold: HOLD,
-        })
+        Some(keeper_process::config_for(text.lines().map(place).collect()))
     };
     let spec = keeper_process::config_for(first.to_vec());
-    let mut k = KeeperProcess::start_with(
-        &spec,
-        false,
-        || {},
-        |keeper| keeper.set_config_reader(KeeperConfigReader::new(read)),
-    );
+    let mut k = KeeperProcess::start_with(&spec, false, || {}, Box::new(read));
     k.expect_at(first[first.len() - 1].address, "the last link", |r| {
         *r == KeeperReport::Link { up: true }
     });
@@ -261,7 +251,8 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
         k.expect_held_at(moves, id(6));
         assert!(sh("ip addr show dev x0").contains(&moves.to_string()));
         assert_eq!(
-            [stays, goes, moves, comes].map(|a| keeper::is_address_present(a).expect("a dump")),
+            [stays, goes, moves, comes]
+                .map(|a| kube_vip_keeper_client::is_address_present(a).expect("a dump")),
             [true, false, true, true]
         );
 
@@ -276,7 +267,8 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
             assert_eq!(read(&mut k, lines), Err(problem));
         }
         assert_eq!(
-            [stays, moves, comes].map(|a| keeper::is_address_present(a).expect("a dump")),
+            [stays, moves, comes]
+                .map(|a| kube_vip_keeper_client::is_address_present(a).expect("a dump")),
             [true; 3],
             "all as it was"
         );

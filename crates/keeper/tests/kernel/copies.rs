@@ -18,7 +18,7 @@ fn is_asked_directly(from: &Host, to: &Host) -> bool {
         socket.send(&question);
         let (end, mut buffer) = (Instant::now() + lab::ms(300), [0; 2048]);
         while let Some(n) = socket.receive(&mut buffer, end) {
-            if frames::parse_claim(&buffer[..n], VIP4.into()).is_some_and(|mac| mac == to.mac()) {
+            if frames::parse_claim(&buffer[..n]) == Some((VIP4.into(), to.mac())) {
                 return true;
             }
         }

@@ -2,13 +2,14 @@
 //! nothing else is affected.
 #![allow(unsafe_code)] // seccomp simulates a kernel without nf_tables
 
-use kube_vip_keeper::fence::{KernelFence, table_name};
+use kube_vip_keeper::kernel::nft::{Nft, TableId};
+use kube_vip_keeper::rules::table_name;
 use kube_vip_keeper::{
     self as keeper, FromKeeper, HoldId, KeeperConfig, KeeperOrder, KeeperReport, KernelTask,
     RemovalReason, frames,
 };
 use kube_vip_sys::clock;
-use kube_vip_sys::netlink::NetlinkSocket;
+
 use lab::fence::{lifetime, refuses_netfilter};
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms};
 use lab::net::{VIP4, VIP6};
@@ -71,26 +72,15 @@ pub fn sleep_until(at: clock::Instant) {
     }
 }
 
-/// Returns the kernel's reply with the names of all nf_tables tables on a host.
-fn tables(host: &Host) -> String {
-    host.enter(|| {
-        let netlink = NetlinkSocket::open_netfilter().expect("nf_tables");
-        // NFT_MSG_GETTABLE as a dump (REQUEST|DUMP) for all families.
-        let mut ask = [0; 20];
-        ask[0] = 20;
-        ask[4..6].copy_from_slice(&0x0a01u16.to_ne_bytes());
-        ask[6..8].copy_from_slice(&0x0301u16.to_ne_bytes());
-        netlink.send(&ask).expect("the kernel takes it");
-        let (mut all, mut buffer) = (Vec::new(), vec![0; 32 * 1024]);
-        while let Ok(n) = netlink.receive(&mut buffer) {
-            all.extend_from_slice(&buffer[..n]);
-        }
-        String::from_utf8_lossy(&all).into_owned()
-    })
+/// Returns the nf_tables tables on a host that are named after an address.
+fn tables(host: &Host, vip: IpAddr) -> Vec<TableId> {
+    let mut all = host.enter(|| Nft::open().tables()).expect("nf_tables");
+    all.retain(|table| table.name == table_name(vip));
+    all
 }
 
 pub fn has_table(host: &Host, vip: IpAddr) -> bool {
-    tables(host).contains(&format!("{}\0", table_name(vip)))
+    !tables(host, vip).is_empty()
 }
 
 /// Sends neighbour solicitations for the IPv6 VIP every 10 ms during `span`. Returns true if any
@@ -107,8 +97,8 @@ pub fn is_solicited(from: &Host, span: Duration) -> bool {
             let next = Instant::now() + ms(10);
             while let Some(n) = socket.receive(&mut buffer, next) {
                 if icmp6_type(&buffer[..n]) == Some(136)
-                    && frames::parse_claim(&buffer[..n], VIP6.into())
-                        .is_some_and(|mac| mac != socket.mac)
+                    && frames::parse_claim(&buffer[..n])
+                        .is_some_and(|(address, mac)| address == VIP6 && mac != socket.mac)
                 {
                     return true;
                 }
@@ -278,9 +268,9 @@ fn stop_and_cleanup_remove_only_our_table() {
                     )
                 })
                 .expect("cleanup")
-                .fence
+                .tables
             };
-            assert_eq!(clean(), keeper::FenceCleanup::Absent);
+            assert_eq!(clean(), Ok([].into()));
             let mut k = start_keeper(&host, vip);
             assert!(has_table(&host, vip), "made at start");
             k.expect_held(A);
@@ -294,7 +284,7 @@ fn stop_and_cleanup_remove_only_our_table() {
             k.signal(Signal::SIGKILL);
             k.wait_exit();
             assert!(host.has(vip) && has_table(&host, vip), "it guards what a killed keeper left");
-            assert_eq!(clean(), keeper::FenceCleanup::Removed(vec![table_name(vip)]));
+            assert_eq!(clean(), Ok([table_name(vip)].into()));
             assert!(!host.has(vip) && !has_table(&host, vip));
 
             let mut k = start_keeper(&host, vip);
@@ -338,7 +328,8 @@ fn a_deleted_table_is_restored_while_the_vip_is_held() {
 
 /// Deletes the tables, as the reload of a firewall does.
 fn delete_tables(host: &Host) -> Result<bool, i32> {
-    host.enter(|| KernelFence::open(table_name(VIP4.into())).delete_tables())
+    let tables = tables(host, VIP4.into());
+    host.enter(|| Nft::open().delete(&tables)).map(|()| !tables.is_empty()).map_err(|e| e as i32)
 }
 
 /// Two faults at the same time: the keeper can't act, and its fence is deleted.

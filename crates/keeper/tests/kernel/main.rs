@@ -6,3 +6,5 @@ mod copies; // the address on other interfaces
 mod deadlines; // what the addresses of one source have in common
 mod fence; // the kernel silences an address when its hold ends
 mod fence_table; // the same for several addresses and keepers
+mod rules; // the tables as nft(8) prints them
+mod sandbox; // what its processes may do

@@ -5,7 +5,7 @@
 
 use super::tls::{Certificate, PrivateKey, parse_certificates, parse_private_key};
 use kube_vip_common::url::HttpUrl;
-use kube_vip_common::yaml::{YamlNode, YamlValue, parse};
+use kube_vip_yaml::{YamlNode, YamlValue, parse};
 use std::fs::read_to_string;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};

@@ -7,6 +7,7 @@
 use crate::daemon::Daemon;
 use crate::error::{NodeError, ReloadError};
 use crate::settings;
+use kube_vip_common::gather::Gather;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
@@ -116,6 +117,7 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
         .filter(|(address, _)| !is_configured(**address))
         .take(max_service_addresses(config))
         .map(|(address, service)| VipConfig {
+            prefix_len: None,
             address: *address,
             interface: find_interface(*address).cloned().unwrap_or_default(),
             prefer: PreferredNodes::default(),
@@ -244,7 +246,7 @@ impl Daemon {
         let others = addresses.iter().filter(|(_, service)| {
             service.lacks_pod && self.config.holder_choice != HolderChoice::Lease
         });
-        others.map(|(address, _)| *address).collect()
+        others.map(|(address, _)| *address).gather()
     }
 
     /// Keeps the thread that watches Services informed whether this node assigns their addresses,
@@ -320,6 +322,6 @@ impl Daemon {
     fn claimed_addresses(&self) -> BTreeMap<IpAddr, MacAddress> {
         let (is_allocator, core) = (self.is_service_allocator(), self.node.core());
         let known = core.addresses().filter(|it| is_allocator || it.held_since().is_some());
-        known.filter_map(|it| Some((it.settings.address, it.tally.stranger?))).collect()
+        known.filter_map(|it| Some((it.settings.address, it.tally.stranger?))).gather()
     }
 }

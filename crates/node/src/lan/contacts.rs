@@ -85,6 +85,12 @@ impl LanContacts {
         mutual_since == Some(now)
     }
 
+    /// Silence proves nothing while hellos get lost in this host. So all that are heard now stay so.
+    pub fn on_hellos_lost(&mut self, now: Instant) {
+        let heard = self.0.values_mut().filter(|it| now < it.received_at + CONTACT_TIMEOUT);
+        heard.for_each(|contact| contact.received_at = now);
+    }
+
     /// Returns the contact with a node if both have heard each other.
     fn mutual(&self, now: Instant, lan: u32, id: &NodeId, timeout: Duration) -> Option<&Contact> {
         self.0

@@ -11,6 +11,7 @@ use crate::fitness::{Obstacle, Scope};
 use crate::{Node, settings};
 use contacts::{HELLO_INTERVAL, LanContacts, LanNode};
 use kube_vip_cluster::peers::PeerView;
+use kube_vip_common::gather::Gather;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::{LanHello, ToKeeper};
 use kube_vip_sys::runtime::{self, Notify, now};
@@ -36,11 +37,16 @@ pub fn on_hello(node: &Node, lan: u32, hello: LanHello) {
     }
 }
 
+/// Handles a flood of hellos, which any machine can cause.
+pub fn on_hellos_lost(node: &Node) {
+    node.lan.contacts.borrow_mut().on_hellos_lost(now());
+}
+
 /// Says hello in the networks of the addresses, and tells the core where this node is unheard.
 pub async fn watch(node: Rc<Node>) {
     loop {
         let with_link = |address: &Address| address.lan.filter(|_| address.has_link());
-        let lans: BTreeSet<u32> = node.core().addresses().filter_map(with_link).collect();
+        let lans: BTreeSet<u32> = node.core().addresses().filter_map(with_link).gather();
         node.lan.contacts.borrow_mut().keep_only(&lans);
         for &lan in &lans {
             let hello = node.lan.contacts.borrow().make_hello(now(), lan, &node.me, node.run);

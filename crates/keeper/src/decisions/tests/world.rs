@@ -90,6 +90,8 @@ pub(super) struct World {
     pub(super) notices: Vec<Instant>,
     /// For each time that connections were closed: true if the address was there.
     pub(super) closings: Vec<bool>,
+    /// It never closes the connections.
+    pub(super) is_worker_stuck: bool,
     pub(super) frames: Vec<frames::FrameKind>,
     pub(super) killed: bool,
     pub(super) exit: Option<bool>,
@@ -130,6 +132,7 @@ impl World {
             fence_reports: vec![],
             notices: vec![],
             closings: vec![],
+            is_worker_stuck: false,
             frames: vec![],
             killed: false,
             exit: None,
@@ -233,7 +236,12 @@ impl World {
             };
             self.check_action(next);
             match next {
-                KeeperAction::CloseConnections => self.closings.push(self.ours),
+                KeeperAction::CloseConnections => {
+                    self.closings.push(self.ours);
+                    if !self.is_worker_stuck {
+                        self.keeper.handle_input(KeeperInput::ConnectionsClosed, self.now);
+                    }
+                }
                 KeeperAction::SendExitNotice => {
                     assert!(!self.ours, "the exit notice is wrong: the address is there");
                     self.notices.push(self.now);

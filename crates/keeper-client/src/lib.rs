@@ -1,0 +1,10 @@
+//! What works with the keeper, but doesn't run in its process.
+
+pub mod keeper_view; // what the daemon knows about the keeper
+mod link; // the daemon's end of the connection
+mod probe; // finds other hosts with an address
+mod spread_check; // whether all nodes could serve an address
+
+pub use link::{KeeperClient, KeeperLink};
+pub use probe::{OwnerProbe, describe_conflict, is_address_present};
+pub use spread_check::{check_spread, describe_spread_refusal};

@@ -1,0 +1,264 @@
+//! The daemon's end of the connection to the keeper.
+
+use crate::keeper_view::KeeperView;
+use kube_vip_common::gather::Gather;
+use kube_vip_holds::Deadline;
+use kube_vip_keeper::kernel::route::Route;
+use kube_vip_keeper::messages::{receive_message, send_message};
+use kube_vip_keeper::{
+    FromKeeper, HoldSource, KeeperLinkEnd, KeeperOrder, MAX_KEEPER_ADDRESSES, ToKeeper,
+};
+use kube_vip_sys::clock;
+use kube_vip_sys::reactor::{self, AsyncFd};
+use kube_vip_sys::runtime::Notify;
+use smol::future::or;
+use std::cell::{LazyCell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::future::{pending, poll_fn};
+use std::io;
+use std::mem::discriminant;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::pin::Pin;
+
+use std::task::{Context, Poll};
+
+/// The keeper as the daemon sees it: a process behind a socket, or a model of one in a simulator.
+///
+/// Every ordered hold ends with exactly one [`kube_vip_keeper::KeeperReport::Removed`], for it or a newer one. If the keeper is frozen or
+/// dead, the client creates that report itself once the kernel has blocked the address
+/// ([`kube_vip_keeper::RemovalReason::KeeperUnresponsive`]). So the daemon needs no timeouts of its own.
+pub trait KeeperClient {
+    /// Sends an order. Never waits.
+    ///
+    /// # Errors
+    /// If the keeper has ended. [`KeeperClient::receive`] then reports the end of each hold.
+    fn send(&self, message: ToKeeper) -> io::Result<()>;
+
+    /// Sets the time until which all addresses of a source may stay. Sends no message.
+    ///
+    /// Call it before the first [`KeeperOrder::Hold`], and whenever the deadline changes. It may be
+    /// earlier than the last one if such an order follows.
+    fn set_deadline(&self, source: HoldSource, deadline: Deadline);
+
+    /// Receives the next report.
+    ///
+    /// # Errors
+    /// If the keeper has ended and the end of every hold was reported.
+    fn receive(&self) -> Pin<Box<dyn Future<Output = io::Result<FromKeeper>> + '_>>;
+}
+
+/// Probes and orders to close connections are dropped while this many messages are unsent. Each
+/// address has at most one hold and one release among them.
+const MAX_UNSENT_MESSAGES: usize = 4 * MAX_KEEPER_ADDRESSES;
+
+/// The daemon's end of the connection.
+pub struct KeeperLink {
+    fd: AsyncFd<OwnedFd>,
+    /// For [`kube_vip_keeper::SpreadOrders`] and [`kube_vip_keeper::SpreadReport`].
+    pub spread_socket: Option<OwnedFd>,
+    view: RefCell<KeeperView>,
+    /// Messages that didn't fit into the socket.
+    unsent: RefCell<VecDeque<ToKeeper>>,
+    /// Reports about holds that the kernel has ended without the keeper.
+    kernel_removals: RefCell<VecDeque<FromKeeper>>,
+    /// Wakes `receive` when a hold may end without the keeper, or when it has to wait for space in
+    /// the socket.
+    receiver_news: Notify,
+}
+
+impl KeeperLink {
+    /// Uses the daemon's end of [`kube_vip_keeper::create_link`]. Call it in the daemon's process, after the fork.
+    pub fn new(KeeperLinkEnd { fd, deadlines, spread_socket }: KeeperLinkEnd) -> io::Result<Self> {
+        Ok(Self {
+            fd: AsyncFd::new(fd)?,
+            spread_socket: Some(spread_socket),
+            view: RefCell::new(KeeperView::new(deadlines)),
+            unsent: RefCell::default(),
+            kernel_removals: RefCell::default(),
+            receiver_news: Notify::default(),
+        })
+    }
+
+    /// Returns true if the keeper needs the order.
+    fn record_order(&self, address: IpAddr, order: KeeperOrder) -> bool {
+        let mut view = self.view.borrow_mut();
+        match order {
+            KeeperOrder::Hold { hold, source } => {
+                view.order_hold(address, hold, source, clock::now());
+                true
+            }
+            KeeperOrder::Release { .. } | KeeperOrder::Expire { .. } => {
+                view.order_release(address, clock::now())
+            }
+            KeeperOrder::Probe | KeeperOrder::CloseConnections => {
+                self.unsent.borrow().len() < MAX_UNSENT_MESSAGES
+            }
+        }
+    }
+
+    /// Receives the next report from the keeper. Returns `None` if that is outdated, and once when
+    /// the keeper ends. After that, it waits forever.
+    async fn receive_report(&self) -> Option<FromKeeper> {
+        if self.view.borrow().has_keeper_ended() {
+            pending::<()>().await;
+        }
+        let message = poll_fn(|cx| self.poll_report(cx)).await.ok().flatten();
+        let mut view = self.view.borrow_mut();
+        match message {
+            Some(FromKeeper::Address(address, report)) => {
+                return message.filter(|_| view.handle_report(address, report, clock::now()));
+            }
+            Some(_) => {}
+            None => view.on_keeper_ended(),
+        }
+        message
+    }
+
+    /// Waits until the kernel may have ended holds without the keeper, and queues the reports.
+    async fn watch_holds(&self) {
+        let Some(due) = self.view.borrow().next_check() else { return pending().await };
+        reactor::sleep_until(due).await;
+        let present = LazyCell::new(list_host_addresses);
+        // If the addresses can't be read, each counts as present.
+        let is_present = |address| present.as_ref().map_or(true, |all| all.contains(&address));
+        let removals = self.view.borrow_mut().take_kernel_removals(clock::now(), is_present);
+        let reports = removals.into_iter().map(|(at, report)| FromKeeper::Address(at, report));
+        self.kernel_removals.borrow_mut().extend(reports);
+    }
+
+    /// Reads the next report, and sends unsent messages as soon as they fit.
+    fn poll_report(&self, cx: &Context<'_>) -> Poll<io::Result<Option<FromKeeper>>> {
+        if !self.unsent.borrow().is_empty() {
+            // If the keeper has ended, reading says so after its last report.
+            let _ = self.fd.poll_write_with(cx, |fd| self.flush_unsent(fd));
+        }
+        self.fd.poll_read_with(cx, receive_message)
+    }
+
+    fn flush_unsent(&self, fd: &OwnedFd) -> io::Result<()> {
+        let mut unsent = self.unsent.borrow_mut();
+        while let Some(first) = unsent.front() {
+            send_message(fd, first)?;
+            unsent.pop_front();
+        }
+        Ok(())
+    }
+}
+
+impl KeeperClient for KeeperLink {
+    /// If the socket is full because the keeper doesn't read, the order is sent by the next call of
+    /// `send` or [`KeeperClient::receive`].
+    fn send(&self, message: ToKeeper) -> io::Result<()> {
+        if let ToKeeper::Address(address, order) = message {
+            if !self.record_order(address, order) {
+                return Ok(());
+            }
+            self.receiver_news.notify();
+        } else {
+            self.unsent.borrow_mut().retain(|older| discriminant(older) != discriminant(&message));
+        }
+        self.unsent.borrow_mut().push_back(message);
+        match self.flush_unsent(self.fd.get_ref()) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                self.receiver_news.notify();
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn set_deadline(&self, source: HoldSource, deadline: Deadline) {
+        if self.view.borrow_mut().set_deadline(source, deadline, clock::now()) {
+            self.receiver_news.notify();
+        }
+    }
+
+    fn receive(&self) -> Pin<Box<dyn Future<Output = io::Result<FromKeeper>> + '_>> {
+        Box::pin(async {
+            loop {
+                if let Some(report) = self.kernel_removals.borrow_mut().pop_front() {
+                    return Ok(report);
+                }
+                if self.view.borrow().has_keeper_ended()
+                    && self.view.borrow().next_check().is_none()
+                {
+                    let text = "the keeper process has ended";
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
+                }
+                let wake_up = async {
+                    or(self.watch_holds(), self.receiver_news.wait()).await;
+                    None
+                };
+                // Reports come first: it may be this process that was frozen, not the keeper.
+                if let Some(report) = or(self.receive_report(), wake_up).await {
+                    return Ok(report);
+                }
+            }
+        })
+    }
+}
+
+fn list_host_addresses() -> io::Result<BTreeSet<IpAddr>> {
+    let all = Route::open()?.all_addresses()?;
+    Ok(all.into_iter().map(|found| found.network.address).gather())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kube_vip_keeper::{HoldId, KeeperReport, create_link};
+    use kube_vip_sys::reactor::block_on;
+
+    fn order(number: u32, order: KeeperOrder) -> ToKeeper {
+        ToKeeper::Address(number.to_be_bytes().into(), order)
+    }
+
+    fn hold(number: u32) -> ToKeeper {
+        order(number, KeeperOrder::Hold { hold: HoldId(number.into()), source: HoldSource::Lease })
+    }
+
+    fn connect() -> (KeeperLinkEnd, KeeperLink) {
+        let (keeper, daemon) = create_link().expect("a socket pair");
+        (keeper, KeeperLink::new(daemon).expect("a link"))
+    }
+
+    #[test]
+    fn orders_wait_in_their_sequence_while_the_keeper_does_not_read() {
+        let (keeper, link) = connect();
+        let mut expected = Vec::new();
+        while link.unsent.borrow().is_empty() {
+            expected.push(hold(expected.len() as u32 + 1));
+            link.send(expected[expected.len() - 1]).expect("a full socket is no error");
+        }
+        let release = order(1, KeeperOrder::Release { hold: HoldId(1) });
+        for message in [ToKeeper::Reload, release, ToKeeper::Reload] {
+            link.send(message).expect("a full socket is no error");
+        }
+        expected.extend([release, ToKeeper::Reload]);
+        let read = || std::iter::from_fn(|| receive_message(&keeper.fd).ok().flatten());
+        let mut received: Vec<ToKeeper> = read().collect();
+        link.flush_unsent(link.fd.get_ref()).expect("the socket has space");
+        received.extend(read());
+        assert_eq!(received, expected);
+    }
+
+    #[test]
+    fn receiving_fails_if_the_keeper_ends_or_sends_garbage() {
+        for garbage in [false, true] {
+            let (keeper, link) = connect();
+            let report = FromKeeper::Address([10, 0, 0, 1].into(), KeeperReport::Probing);
+            send_message(&keeper.fd, &report).expect("the socket has space");
+            let alive = garbage.then_some(keeper);
+            if let Some(keeper) = &alive {
+                send_message(&keeper.fd, &[0xee_u8; 20]).expect("space");
+            }
+            assert_eq!(block_on(link.receive()).expect("epoll").ok(), Some(report));
+            assert_eq!(
+                block_on(link.receive()).expect("epoll").map_err(|e| e.kind()),
+                Err(io::ErrorKind::UnexpectedEof)
+            );
+            assert_eq!(link.send(hold(1)).is_ok(), alive.is_some());
+        }
+    }
+}

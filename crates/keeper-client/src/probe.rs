@@ -1,0 +1,111 @@
+//! Finds the hosts that answer for an address: before an administrator configures it, and while it
+//! moves.
+
+use kube_vip_keeper::frames::{self, ARP_FRAME_LEN, EthernetFrame, FrameKind, MacAddress};
+use kube_vip_keeper::kernel::route::Route;
+use kube_vip_sys::clock::now;
+use kube_vip_sys::host::InterfaceQuery;
+use kube_vip_sys::packet::{FrameListener, FrameSender};
+use std::io;
+use std::net::IpAddr;
+use std::thread::sleep;
+use std::time::Duration;
+
+/// Hosts answer within a few ms, or within this time if their Wi-Fi is in power-saving mode.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Interval between probes while an address is being watched.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns an error message if another host has the address, except for the cluster's own
+/// `members`. Blocks for up to `PROBE_TIMEOUT` for each address that it probes.
+pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -> Option<String> {
+    // If this process isn't allowed to probe, the address counts as free.
+    let mac = find_owner(interface, address)?;
+    let is_member = members.iter().any(|member| find_owner(interface, *member) == Some(mac));
+    (!is_member).then(|| {
+        format!(
+            "{address} is in use: the host with the MAC {} answers for it. Remove it from that host, or choose an unused address outside \
+             the router's DHCP range",
+            frames::format_mac(mac)
+        )
+    })
+}
+
+/// Returns true if any interface of this host has the address. Needs no privileges.
+pub fn is_address_present(address: IpAddr) -> io::Result<bool> {
+    Ok(Route::open()?.addresses(address.is_ipv6())?.iter().any(|it| it.network.address == address))
+}
+
+/// Returns the first other host that answers for an address within `PROBE_TIMEOUT`.
+pub(super) fn find_owner(interface: &str, address: IpAddr) -> Option<MacAddress> {
+    let probe = OwnerProbe::open(interface, address).ok()?;
+    probe.collect_answers(PROBE_TIMEOUT, |_| true, 1).first().copied()
+}
+
+/// Probes for one address on one interface.
+pub struct OwnerProbe {
+    sender: FrameSender,
+    listener: FrameListener,
+    interface_index: u32,
+    own_mac: MacAddress,
+    address: IpAddr,
+    probe_frame: EthernetFrame,
+}
+
+impl OwnerProbe {
+    /// Needs `CAP_NET_RAW`.
+    ///
+    /// # Errors
+    /// An OS error, or `Unsupported` if the interface isn't Ethernet.
+    pub fn open(interface: &str, address: IpAddr) -> io::Result<Self> {
+        let interface = InterfaceQuery::open()?.get(interface)?;
+        let own_mac = interface.mac.ok_or(io::ErrorKind::Unsupported)?;
+        let probe_frame = frames::build_frame(FrameKind::Probe, own_mac, address)
+            .ok_or(io::ErrorKind::Unsupported)?;
+        let (sender, listener) =
+            (FrameSender::open()?, FrameListener::open_for_claims(address.is_ipv6())?);
+        listener.listen_for(&[address])?;
+        let interface_index = interface.index;
+        Ok(Self { sender, listener, interface_index, own_mac, address, probe_frame })
+    }
+
+    /// Returns how many hosts have the IPv4 address at the same time, including this one.
+    pub fn count_owners(&self) -> usize {
+        let is_here = || is_address_present(self.address).unwrap_or(false);
+        let was_here = is_here();
+        // During a move, several hosts announce the address one after the other. Only a reply to
+        // this host's probe proves that they have it now.
+        let is_answer = |frame: &[u8]| {
+            frame
+                .get(20..ARP_FRAME_LEN)
+                .is_some_and(|arp| arp[..2] == frames::ARP_REPLY && arp[12..18] == self.own_mac)
+        };
+        self.collect_answers(PROBE_INTERVAL, is_answer, usize::MAX).len()
+            + usize::from(was_here && is_here())
+    }
+
+    /// Sends one probe. Returns the MAC addresses of the hosts that answer, at most `max_hosts`.
+    fn collect_answers(
+        &self,
+        timeout: Duration,
+        is_answer: impl Fn(&[u8]) -> bool,
+        max_hosts: usize,
+    ) -> Vec<MacAddress> {
+        let (end, mut buffer, mut macs) = (now() + timeout, [0; 128], Vec::new());
+        // A frame that can't be sent is like one that gets lost.
+        let _ = self.sender.send(self.interface_index, self.probe_frame.as_bytes());
+        while now() < end && macs.len() < max_hosts {
+            let Ok((length, index)) = self.listener.receive(&mut buffer) else {
+                sleep(Duration::from_millis(1));
+                continue;
+            };
+            let frame = buffer
+                .get(..length)
+                .filter(|frame| index == self.interface_index && is_answer(frame));
+            let claim = frame.and_then(frames::parse_claim).filter(|(at, _)| *at == self.address);
+            let mac = claim.map(|(_, mac)| mac).filter(|mac| *mac != self.own_mac);
+            macs.extend(mac.filter(|mac| !macs.contains(mac)));
+        }
+        macs
+    }
+}

@@ -1,0 +1,116 @@
+//! What the keeper needs from the configuration, and the process that reads it.
+//!
+//! The file may be writable for the daemon, so its parser never runs with the keeper's privileges.
+//! And once the daemon talks to the network, the keeper takes no configuration from it.
+
+use kube_vip_common::encoding;
+use kube_vip_common::spread::{SpreadPort, SpreadPorts};
+use kube_vip_sys::{capabilities, process};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, Shutdown, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Enough for the most addresses that a keeper can have.
+const MAX_RESULT_BYTES: u64 = 4 << 20;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct KeeperConfig {
+    /// At most [`super::MAX_KEEPER_ADDRESSES`].
+    pub addresses: Vec<InterfaceAddress>,
+    /// Maximum duration of a hold.
+    pub max_hold: Duration,
+    /// File for the ownership record, which only kernels before 5.18 need.
+    pub state_file: PathBuf,
+    /// `None` with `singleNode`.
+    pub peers: Option<Peers>,
+    /// The first reload will add the addresses of Kubernetes Services.
+    pub has_services: bool,
+    /// Those of the last run. Until then, their copies on other interfaces must stay silent.
+    pub old_services: Vec<InterfaceAddress>,
+}
+
+/// A shared address and its interface.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InterfaceAddress {
+    pub address: IpAddr,
+    /// The prefix length of its network, in case the interface has no other address there.
+    pub prefix_len: Option<u8>,
+    /// Name of the interface, e.g. `eth0`. If it is empty, the keeper waits for an interface in the
+    /// address's network.
+    pub interface: String,
+    /// The ports that all nodes serve, whichever has the address.
+    pub spread: SpreadPorts,
+    /// The ports that are translated to this node's own address.
+    pub redirect: Vec<SpreadPort>,
+}
+
+/// The other nodes. They get a notice over UDP when the daemon has ended and its addresses are gone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Peers {
+    /// The address at which they reach this node.
+    pub own_address: IpAddr,
+    pub addresses: Vec<SocketAddr>,
+}
+
+/// Reads the configuration file for a reload, and logs the reason if that fails. It is called in a
+/// [`Reader`].
+pub type ReadConfig = Box<dyn Fn() -> Option<KeeperConfig>>;
+
+/// A process without capabilities that computes one result. It may take long, fail or crash.
+#[derive(Debug)]
+pub struct Reader {
+    socket: UnixStream,
+    /// The part of the result that has arrived.
+    received: Vec<u8>,
+}
+
+impl Reader {
+    /// Forks the process, which becomes `user` if there is one, and calls `read`.
+    pub fn start<T: Serialize>(user: Option<&str>, read: impl FnOnce() -> T) -> io::Result<Self> {
+        let (socket, sender) = UnixStream::pair()?;
+        process::fork_task(&sender, || {
+            let is_user = user.is_none() || capabilities::drop_privileges(user).is_ok();
+            if is_user && capabilities::keep_only_capabilities(&[]).is_ok() {
+                Self::send_result(&sender, &read());
+            }
+        })?;
+        Ok(Self::from(socket))
+    }
+
+    /// Sends the result from the other end of the socket. The receiver notices if that fails.
+    pub fn send_result(mut socket: &UnixStream, result: &impl Serialize) {
+        let _ = socket.write_all(&encoding::encode(result).unwrap_or_default());
+        let _ = socket.shutdown(Shutdown::Write);
+    }
+
+    /// Makes [`Self::result`] fail with `WouldBlock` instead of waiting.
+    pub fn without_waiting(self) -> io::Result<Self> {
+        self.socket.set_nonblocking(true).map(|()| self)
+    }
+
+    /// # Errors
+    /// `InvalidData` if the process has ended without a result.
+    pub fn result<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let left = MAX_RESULT_BYTES - self.received.len() as u64;
+        (&self.socket).take(left).read_to_end(&mut self.received)?;
+        encoding::decode(&self.received).map_err(|_| io::ErrorKind::InvalidData.into())
+    }
+}
+
+/// For a process that has been started in another way.
+impl From<UnixStream> for Reader {
+    fn from(socket: UnixStream) -> Self {
+        Self { socket, received: Vec::new() }
+    }
+}
+
+impl AsFd for Reader {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}

@@ -1,0 +1,333 @@
+//! Tables of nf_tables as data, and the transactions that make the kernel's equal to them.
+
+mod attributes;
+pub mod syntax;
+
+use super::{netfilter_attributes, netfilter_request};
+use attributes::*;
+use kube_vip_common::gather::Gather;
+use kube_vip_sys::netlink::{
+    Message, Netlink, Protocol, Request, attribute, find, nested, read_text, text,
+};
+use libc::{NFNL_SUBSYS_NFTABLES, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
+use nix::errno::Errno;
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+use syntax::{DataType, IFNAME, INTEGER, Statement};
+
+/// The list of elements in a message can be 64 KiB long. One element has up to 60 bytes.
+const MAX_ELEMENTS_PER_MESSAGE: usize = 1000;
+/// The kernel gives each set with this name a number, and deletes it together with its rule.
+const ANONYMOUS_SET: &str = "__set%d";
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TableId {
+    /// NFPROTO_*
+    pub family: u8,
+    pub name: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Table {
+    pub id: TableId,
+    pub sets: Vec<Set>,
+    pub chains: Vec<Chain>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Set {
+    pub name: String,
+    pub key: DataType,
+    /// The type of the values, if it is a map.
+    pub value: Option<DataType>,
+    /// NFT_SET_*
+    pub flags: i32,
+    /// The maximum number of elements that rules may add.
+    pub size: Option<i32>,
+    /// Keys with their values. Those that rules add aren't here.
+    pub elements: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chain {
+    name: &'static str,
+    /// The type of the chain, NF_INET_* or NF_ARP_*, and the priority.
+    hook: Option<(&'static str, i32, i32)>,
+    rules: Vec<Vec<Statement>>,
+}
+
+impl Set {
+    pub fn new(name: &str, key: DataType, keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
+        let elements = keys.into_iter().map(|key| (key, None)).gather();
+        Self { name: name.to_owned(), key, value: None, flags: 0, size: None, elements }
+    }
+}
+
+impl Chain {
+    /// A chain for `goto`.
+    pub const fn new(name: &'static str) -> Self {
+        Self { name, hook: None, rules: Vec::new() }
+    }
+
+    /// `type kind hook hook priority priority; policy accept`
+    pub const fn hooked(name: &'static str, kind: &'static str, hook: i32, priority: i32) -> Self {
+        Self { name, hook: Some((kind, hook, priority)), rules: Vec::new() }
+    }
+
+    /// Adds a rule, unless it can never apply.
+    pub fn rule(&mut self, statements: &[Statement]) {
+        if !statements.iter().any(|it| it.one_of.as_ref().is_some_and(Vec::is_empty)) {
+            self.rules.push(statements.to_vec());
+        }
+    }
+}
+
+impl TableId {
+    fn request(&self, kind: i32, flags: i32, attributes: &[Vec<u8>]) -> Request {
+        let attributes = [text(NFTA_TABLE_NAME, &self.name), attributes.concat()];
+        netfilter_request((NFNL_SUBSYS_NFTABLES, kind), flags, self.family, &attributes)
+    }
+
+    /// Returns the table that a message from the kernel is about.
+    fn parse(message: Message<'_>) -> Option<Self> {
+        let name = read_text(find(netfilter_attributes(message)?, &[NFTA_TABLE_NAME])?)?;
+        Some(Self { family: message.body[0], name })
+    }
+}
+
+/// Changes that take effect together or not at all.
+#[derive(Debug, Default)]
+pub struct Transaction(Vec<Request>);
+
+impl Transaction {
+    /// Turns a table into `new`. No packet misses both the old rules and the new ones.
+    ///
+    /// `old` is what the kernel has, if that is known. Only what differs is written, because the
+    /// kernel sends an event for each change. Sets and chains that `new` lacks stay, without effect.
+    pub fn write(&mut self, old: Option<&Table>, new: &Table) {
+        let (id, has_new_rules) = (&new.id, old.is_none_or(|old| old.chains != new.chains));
+        if old.is_none() {
+            self.0.push(id.request(
+                libc::NFT_MSG_NEWTABLE,
+                0,
+                &[numbers(&[(NFTA_TABLE_FLAGS, 0)])],
+            ));
+        }
+        if has_new_rules {
+            self.0.push(id.request(libc::NFT_MSG_DELRULE, 0, &[])); // all of them
+            new.chains.iter().for_each(|chain| self.add_chain(id, chain));
+        }
+        for set in &new.sets {
+            let old = old.and_then(|old| old.sets.iter().find(|old| old.name == set.name));
+            if old.is_none() {
+                self.add_set(id, set);
+                self.flush_set(id, &set.name);
+            }
+            self.change_elements(id, old, set, None);
+        }
+        for chain in new.chains.iter().filter(|_| has_new_rules) {
+            chain.rules.iter().for_each(|rule| self.add_rule(id, chain.name, rule));
+        }
+    }
+
+    /// Deletes a table, whether or not it exists.
+    pub fn delete(&mut self, id: &TableId) {
+        let requests = [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE];
+        self.0.extend(requests.map(|kind| id.request(kind, 0, &[])));
+    }
+
+    pub fn flush_set(&mut self, id: &TableId, set: &str) {
+        self.0.push(id.request(libc::NFT_MSG_DELSETELEM, 0, &[text(NFTA_SET_ELEM_LIST_SET, set)]));
+    }
+
+    /// `add element id set { key timeout timeout expires left }`
+    pub fn add_expiring(&mut self, id: &TableId, set: &str, key: &[u8], times: [Duration; 2]) {
+        let [timeout, left] = times;
+        let element = [
+            data(NFTA_SET_ELEM_KEY, key),
+            milliseconds(NFTA_SET_ELEM_TIMEOUT, timeout),
+            milliseconds(NFTA_SET_ELEM_EXPIRATION, left),
+        ];
+        let list = element_list(set, &[nested(NFTA_LIST_ELEM, &element)]);
+        self.0.push(id.request(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, &[list]));
+    }
+
+    fn add_chain(&mut self, id: &TableId, chain: &Chain) {
+        let mut attributes = vec![text(NFTA_CHAIN_NAME, chain.name)];
+        if let Some((kind, hook, priority)) = chain.hook {
+            let hook = numbers(&[(NFTA_HOOK_HOOKNUM, hook), (NFTA_HOOK_PRIORITY, priority)]);
+            attributes.push(nested(NFTA_CHAIN_HOOK, &[hook]));
+            attributes.push(numbers(&[(NFTA_CHAIN_POLICY, libc::NF_ACCEPT)]));
+            attributes.push(text(NFTA_CHAIN_TYPE, kind));
+        }
+        self.0.push(id.request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, &attributes));
+    }
+
+    /// Returns the number that identifies the set within this transaction.
+    fn add_set(&mut self, id: &TableId, set: &Set) -> i32 {
+        let number = self.0.len() as i32;
+        let flags = set.flags | set.value.map_or(0, |_| libc::NFT_SET_MAP);
+        let mut attributes = vec![
+            text(NFTA_SET_NAME, &set.name),
+            numbers(&[(NFTA_SET_ID, number), (NFTA_SET_FLAGS, flags)]),
+            numbers(&[(NFTA_SET_KEY_TYPE, set.key.id), (NFTA_SET_KEY_LEN, set.key.len)]),
+        ];
+        if let Some(DataType { id, len }) = set.value {
+            attributes.push(numbers(&[(NFTA_SET_DATA_TYPE, id), (NFTA_SET_DATA_LEN, len)]));
+        }
+        if let Some(size) = set.size {
+            attributes.push(nested(NFTA_SET_DESC, &[numbers(&[(NFTA_SET_DESC_SIZE, size)])]));
+        }
+        if [INTEGER, IFNAME].contains(&set.key) {
+            // For nft(8): NFTNL_UDATA_SET_KEYBYTEORDER, four bytes, BYTEORDER_HOST_ENDIAN.
+            let byte_order = [&[0, 4][..], &1u32.to_ne_bytes()].concat();
+            attributes.push(attribute(NFTA_SET_USERDATA, &byte_order));
+        }
+        self.0.push(id.request(libc::NFT_MSG_NEWSET, NLM_F_CREATE, &attributes));
+        number
+    }
+
+    /// `number` identifies a set without a name.
+    fn change_elements(&mut self, id: &TableId, old: Option<&Set>, new: &Set, number: Option<i32>) {
+        let (old_elements, empty) = (old.map(|old| &old.elements), BTreeMap::new());
+        let (old, name, new) = (old_elements.unwrap_or(&empty), &new.name, &new.elements);
+        let number = number.map(|number| numbers(&[(NFTA_SET_ELEM_LIST_SET_ID, number)]));
+        for (kind, flags, those, except) in [
+            (libc::NFT_MSG_DELSETELEM, 0, old, new),
+            (libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE | NLM_F_EXCL, new, old),
+        ] {
+            let changed = those.iter().filter(|(key, value)| except.get(*key) != Some(value));
+            let encode = |(key, value): (&Vec<u8>, &Option<Vec<u8>>)| {
+                let value = value.as_ref().filter(|_| kind == libc::NFT_MSG_NEWSETELEM);
+                let value = value.map(|value| data(NFTA_SET_ELEM_DATA, value));
+                nested(NFTA_LIST_ELEM, &[data(NFTA_SET_ELEM_KEY, key), value.unwrap_or_default()])
+            };
+            for part in changed.map(encode).collect::<Vec<_>>().chunks(MAX_ELEMENTS_PER_MESSAGE) {
+                let attributes = [element_list(name, part), number.clone().unwrap_or_default()];
+                self.0.push(id.request(kind, flags, &attributes));
+            }
+        }
+    }
+
+    fn add_rule(&mut self, id: &TableId, chain: &str, statements: &[Statement]) {
+        let mut expressions = Vec::new();
+        for statement in statements {
+            expressions.push(statement.expressions.clone());
+            let Some(numbers) = &statement.one_of else { continue };
+            let keys = numbers.iter().map(|number| number.to_ne_bytes().into());
+            let flags = libc::NFT_SET_ANONYMOUS | libc::NFT_SET_CONSTANT;
+            let set = Set { flags, ..Set::new(ANONYMOUS_SET, INTEGER, keys) };
+            let number = self.add_set(id, &set);
+            self.change_elements(id, None, &set, Some(number));
+            let lookup = syntax::lookup(ANONYMOUS_SET, &[(NFTA_LOOKUP_SET_ID, number)]);
+            expressions.push(lookup.expressions);
+        }
+        let rule = [text(NFTA_RULE_CHAIN, chain), nested(NFTA_RULE_EXPRESSIONS, &expressions)];
+        self.0.push(id.request(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &rule));
+    }
+}
+
+fn element_list(set: &str, elements: &[Vec<u8>]) -> Vec<u8> {
+    [text(NFTA_SET_ELEM_LIST_SET, set), nested(NFTA_SET_ELEM_LIST_ELEMENTS, elements)].concat()
+}
+
+/// A question for how long an element of a set still exists.
+#[derive(Debug)]
+pub struct ExpiryQuestion([Request; 1]);
+
+impl ExpiryQuestion {
+    pub fn new(id: &TableId, set: &str, key: &[u8]) -> Self {
+        let list = element_list(set, &[nested(NFTA_LIST_ELEM, &[data(NFTA_SET_ELEM_KEY, key)])]);
+        Self([id.request(libc::NFT_MSG_GETSETELEM, 0, &[list])])
+    }
+}
+
+/// A change of a table.
+#[derive(Debug)]
+pub struct TableEvent {
+    pub id: TableId,
+    pub was_created: bool,
+}
+
+impl TableEvent {
+    pub fn parse(message: Message<'_>) -> Option<Self> {
+        let was_created =
+            i32::from(message.kind) == NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_NEWTABLE;
+        Some(Self { id: TableId::parse(message)?, was_created })
+    }
+}
+
+/// On a kernel without nf_tables, it has the error that all requests return.
+#[derive(Debug)]
+pub struct Nft(nix::Result<Netlink>);
+
+impl Nft {
+    pub fn open() -> Self {
+        Self(Netlink::open(Protocol::NetlinkNetFilter, 0))
+    }
+
+    /// Opens a socket that receives a [`TableEvent`] for each change that others make.
+    pub fn subscribe(&mut self) -> io::Result<Netlink> {
+        let events = Netlink::open(Protocol::NetlinkNetFilter, 1 << (libc::NFNLGRP_NFTABLES - 1))?;
+        events.ignore_changes_by(self.netlink()?)?;
+        Ok(events)
+    }
+
+    /// The kernel handles one transaction at a time. While another program loads thousands of rules,
+    /// this waits for a second.
+    pub fn commit(&mut self, transaction: Transaction) -> nix::Result<()> {
+        self.send(transaction, Some(libc::NFNL_MSG_BATCH_END))
+    }
+
+    /// Lets the kernel check a table and load its modules. Changes nothing.
+    pub fn check(&mut self, table: &Table) -> nix::Result<()> {
+        let mut transaction = Transaction::default();
+        transaction.delete(&table.id);
+        transaction.write(None, table);
+        self.send(transaction, None)
+    }
+
+    pub fn delete(&mut self, tables: &[TableId]) -> nix::Result<()> {
+        let mut transaction = Transaction::default();
+        tables.iter().for_each(|id| transaction.delete(id));
+        self.commit(transaction)
+    }
+
+    /// Returns the tables of all programs.
+    pub fn tables(&mut self) -> nix::Result<Vec<TableId>> {
+        let kind = (NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_GETTABLE);
+        self.netlink()?.list(netfilter_request(kind, libc::NLM_F_DUMP, 0, &[]), TableId::parse)
+    }
+
+    /// Returns `None` if the element doesn't exist. Waits for no transaction, and allocates no memory.
+    pub fn time_left(&mut self, question: &ExpiryQuestion) -> Option<Duration> {
+        let parse = |message: Message<'_>| {
+            let path = [NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM, NFTA_SET_ELEM_EXPIRATION];
+            let time = find(netfilter_attributes(message)?, &path)?.first_chunk()?;
+            Some(Duration::from_millis(u64::from_be_bytes(*time)))
+        };
+        let mut left = None;
+        self.netlink().ok()?.ask(&question.0, &mut |message| left = parse(message)).ok()?;
+        left
+    }
+
+    fn send(
+        &mut self,
+        Transaction(mut requests): Transaction,
+        end: Option<i32>,
+    ) -> nix::Result<()> {
+        // Only the last one is confirmed. An earlier success would hide a later error.
+        let Some(last) = requests.last_mut() else { return Ok(()) };
+        last.flags |= libc::NLM_F_ACK;
+        let body = vec![0, 0, 0, NFNL_SUBSYS_NFTABLES as u8]; // struct nfgenmsg
+        let mark = |kind: i32| Request { kind: kind as u16, flags: 0, body: body.clone() };
+        requests.insert(0, mark(libc::NFNL_MSG_BATCH_BEGIN));
+        requests.extend(end.map(mark));
+        self.netlink()?.ask(&requests, &mut |_| {})
+    }
+
+    fn netlink(&mut self) -> Result<&mut Netlink, Errno> {
+        self.0.as_mut().map_err(|errno| *errno)
+    }
+}

@@ -1,0 +1,180 @@
+//! Frames to and from other hosts, and the exit notice.
+
+use super::Keeper;
+use crate::decisions::KeeperInput;
+use crate::frames::{self, FrameKind, MacAddress};
+use crate::hello::LanHello;
+use crate::messages::{FromKeeper, send_message};
+use kube_vip_common::exit_notice::ExitSecret;
+use kube_vip_sys::clock::{self, Instant};
+use kube_vip_sys::packet::{FrameListener, FrameSender};
+use kube_vip_sys::{host, tcp};
+use socket2::Type;
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+
+/// Minimum time between reading frames of other hosts. Any machine on the network can send as many as
+/// it likes, and the keeper has a higher priority than all other programs.
+const FRAME_READ_INTERVAL: Duration = Duration::from_millis(100);
+/// More than fit into a socket, so that no old frame is left there.
+const MAX_FRAMES_PER_READ: usize = 1024;
+/// The nodes don't send this many hellos within [`FRAME_READ_INTERVAL`], and more fit into a socket.
+const MAX_HELLOS_PER_READ: usize = 32;
+/// If the keeper wakes up this late, it was frozen, and claims may be from an earlier holder.
+const MAX_CLAIM_AGE: Duration = Duration::from_millis(500);
+
+pub(super) struct FrameSockets {
+    sender: FrameSender,
+    /// For claims to IPv4 and IPv6 addresses, and for hellos.
+    pub listeners: [FrameListener; 3],
+    /// They aren't read before this time.
+    pub paused_until: Option<Instant>,
+}
+
+impl FrameSockets {
+    pub fn open() -> io::Result<Self> {
+        let listeners = [
+            FrameListener::open_for_claims(false)?,
+            FrameListener::open_for_claims(true)?,
+            FrameListener::open_for_protocol(frames::HELLO_ETHERTYPE, 14, frames::HELLO_MAGIC)?,
+        ];
+        Ok(Self { sender: FrameSender::open()?, listeners, paused_until: None })
+    }
+
+    /// Replaces the addresses whose claims arrive.
+    pub fn listen_for(&self, addresses: impl Iterator<Item = IpAddr>) {
+        let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
+        for (listener, addresses) in self.listeners.iter().zip([ipv4, ipv6]) {
+            // After an error, claims go unnoticed until the next change. Nothing depends on them.
+            let _ = listener.listen_for(&addresses);
+        }
+    }
+}
+
+pub(super) struct ExitSender {
+    socket: UdpSocket,
+    secret: ExitSecret,
+}
+
+impl ExitSender {
+    pub fn open(from: IpAddr, secret: &ExitSecret) -> io::Result<Self> {
+        // At boot, an IPv6 address may not be usable yet.
+        let socket = tcp::bind_socket(Type::DGRAM, (from, 0).into(), true)?;
+        Ok(Self { socket: socket.into(), secret: secret.clone() })
+    }
+}
+
+impl Keeper {
+    /// Errors are ignored: the notice is repeated, and without it the peers wait for the lease.
+    pub(super) fn send_exit_notice(&self) {
+        let Some((sender, peers)) = self.exit_sender.as_ref().zip(self.config.peers.as_ref())
+        else {
+            return;
+        };
+        for peer in &peers.addresses {
+            let _ = sender.socket.send_to(&sender.secret.notice(), peer);
+        }
+    }
+
+    /// Sends a frame about a shared address. A router that ignores announcements still learns from
+    /// a question for its own address.
+    pub(super) fn send_row_frame(&mut self, row: usize, kind: FrameKind) {
+        let (index, address) =
+            (self.rows[row].ownership.interface_index, self.rows[row].place.address);
+        self.send_frame(index, kind, address);
+        if kind == FrameKind::Announce
+            && let Some(router) = self.host.route.router(index, address)
+        {
+            self.send_frame(index, FrameKind::Ask(router), address);
+        }
+    }
+
+    /// Sends a frame about this node's own address, on the interface that has it.
+    pub(super) fn send_own_address_frame(&self, kind: FrameKind) {
+        let Some(address) = self.own_address() else { return };
+        if let Some(link) = self.host.known.link_with(address) {
+            self.send_frame(link.index, kind, address);
+        }
+    }
+
+    fn send_frame(&self, index: u32, mut kind: FrameKind, address: IpAddr) {
+        let Some(link) = self.host.known.links.get(&index) else { return };
+        let Some((frames, mac)) = self.frames.as_ref().zip(link.mac) else { return };
+        if kind == FrameKind::Announce && address.is_ipv6() && host::forwards_ipv6(&link.name) {
+            kind = FrameKind::AnnounceRouter;
+        }
+        // A frame that can't be sent is like one that gets lost. The schedule contains repetitions.
+        let _ = frames::build_frame(kind, mac, address)
+            .map(|it| frames.sender.send(index, it.as_bytes()));
+    }
+
+    /// Broadcasts a hello on an interface that has shared addresses, and on no other.
+    pub(super) fn say_hello(&self, lan: u32, hello: &LanHello) {
+        let row = self.rows.iter().find(|row| row.ownership.interface_index == lan);
+        if let Some(frame) = row.and_then(|row| frames::build_hello(row.mac?, hello))
+            && let Some(frames) = &self.frames
+        {
+            let _ = frames.sender.send(lan, frame.as_bytes()); // the next one follows in a second
+        }
+    }
+
+    /// Reads the frames that have arrived, if there are any. The loop wanted to wake up at `due`.
+    pub(super) fn read_frames(&mut self, are_there: bool, due: Instant) {
+        let (Some(frames), now) = (&mut self.frames, clock::now()) else { return };
+        let has_paused = frames.paused_until.take_if(|until| now >= *until).is_some();
+        if !are_there && !has_paused {
+            return;
+        }
+        let [ipv4, ipv6, hellos] = &frames.listeners;
+        let claims =
+            [ipv4, ipv6].map(|listener| receive_all(listener, frames::parse_claim)).concat();
+        let hellos = receive_all(hellos, |frame| Some(frames::parse_hello(frame)));
+        if are_there || !claims.is_empty() || !hellos.is_empty() {
+            frames.paused_until = Some(now + FRAME_READ_INTERVAL);
+        }
+        if now - due < MAX_CLAIM_AGE {
+            claims.into_iter().for_each(|(index, claim)| self.on_claim(index, claim));
+        }
+        let Some(daemon) = &self.daemon.socket else { return };
+        // If the daemon doesn't read, this is like a lost frame.
+        if hellos.len() > MAX_HELLOS_PER_READ {
+            let _ = send_message(daemon, &FromKeeper::HellosLost);
+        }
+        for (lan, hello) in hellos.into_iter().take(MAX_HELLOS_PER_READ) {
+            let is_ours = self.rows.iter().any(|row| row.ownership.interface_index == lan);
+            if let Some(hello) = hello.filter(|_| is_ours) {
+                let _ = send_message(daemon, &FromKeeper::Hello { lan, hello });
+            }
+        }
+    }
+
+    /// On another network, another machine may use the same address. And a second interface of this
+    /// host may answer for it.
+    fn on_claim(&mut self, index: u32, (address, mac): (IpAddr, MacAddress)) {
+        let host = &self.host.known;
+        if let Some(row) = self.find_row(address) {
+            if self.rows[row].ownership.interface_index == index && !host.has_mac(mac) {
+                self.rows[row].tell(KeeperInput::Claim(mac));
+            }
+        } else if Some(address) == self.own_address()
+            && host.link_with(address).is_some_and(|link| link.index == index)
+            && !host.has_mac(mac)
+        {
+            self.lifecycle.handle_input(KeeperInput::Claim(mac), clock::now());
+        }
+    }
+}
+
+/// Returns what `parse` finds in the waiting frames, each with the index of its interface.
+fn receive_all<T>(listener: &FrameListener, parse: fn(&[u8]) -> Option<T>) -> Vec<(u32, T)> {
+    let (mut found, mut buffer) = (Vec::new(), [0; frames::MAX_FRAME_LEN]);
+    for _ in 0..MAX_FRAMES_PER_READ {
+        match listener.receive(&mut buffer) {
+            Ok((len, index)) => found.extend(parse(&buffer[..len]).map(|it| (index, it))),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
+            Err(_) => {} // ENETDOWN once; there is a link event too
+        }
+    }
+    found
+}

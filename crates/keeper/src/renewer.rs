@@ -1,0 +1,51 @@
+//! Renews the timers of the fence without a transaction, and without allocating memory.
+
+use crate::decisions::{PerSource, Renewal, TimerEnd};
+use crate::frames::build_renewals;
+use crate::kernel::nft::syntax::LO;
+use crate::kernel::nft::{ExpiryQuestion, Nft};
+use crate::messages::HoldSource;
+use crate::rules::fence::{FenceRules, TIMER_ELEMENTS, timer_set};
+use kube_vip_sys::clock::{self, Instant};
+use kube_vip_sys::packet::FrameSender;
+use std::io;
+
+#[derive(Debug)]
+pub struct FenceRenewer {
+    rules: FenceRules,
+    sender: FrameSender,
+    nft: Nft,
+    /// For each of the [`TIMER_ELEMENTS`].
+    questions: PerSource<[ExpiryQuestion; 3]>,
+}
+
+impl FenceRenewer {
+    pub fn open(rules: &FenceRules) -> io::Result<Self> {
+        let questions = HoldSource::ALL.map(|source| {
+            TIMER_ELEMENTS.map(|(family, key)| {
+                ExpiryQuestion::new(&rules.id(family), &timer_set(source), &key.to_be_bytes())
+            })
+        });
+        Ok(Self { rules: rules.clone(), sender: FrameSender::open()?, nft: Nft::open(), questions })
+    }
+
+    /// Sends the frames, and returns when the timer ends according to the kernel. `None` if it
+    /// doesn't run.
+    pub fn renew(&mut self, Renewal { source, step, families }: Renewal) -> Option<TimerEnd> {
+        let [ipv4, ipv6] = families;
+        let is_used = [ipv4, ipv4, ipv6]; // ARP belongs to IPv4
+        let used = || (0..is_used.len()).filter(|n| is_used[*n]);
+        let frames = build_renewals(self.rules.renewal_token(source, step));
+        for n in used() {
+            let _ = self.sender.send(LO, frames[n].as_bytes()); // `lo` may be down
+        }
+        let mut end = TimerEnd { earliest: Instant::NEVER, latest: Instant::default() };
+        for n in used() {
+            let asked_at = clock::now();
+            let left = self.nft.time_left(&self.questions[source as usize][n])?;
+            end.earliest = end.earliest.min(asked_at + left);
+            end.latest = end.latest.max(clock::now() + left);
+        }
+        Some(end)
+    }
+}

@@ -1,0 +1,62 @@
+//! The tables that the kernel should have. Pure: each is a function of the configuration, the holds
+//! and this host's addresses. `tests/rules` has what `nft list ruleset` prints for them.
+//!
+//! They look like those of any other program: the rule set can be saved and loaded again, even before
+//! the interfaces exist, and a firewall may delete them (`flush ruleset`). The worker then writes them
+//! again.
+
+pub mod fence; // blocks an address after its deadline
+pub mod redirect; // translates the ports that `redirect` names
+pub mod resets; // resets connections if the kernel can't close them
+pub mod spread; // lets all nodes serve the ports that `spread` names
+
+use crate::kernel::nft::Table;
+use crate::kernel::nft::syntax::{TCP, UDP};
+use crate::messages::SpreadOrders;
+use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::spread::{SpreadPort, SpreadPorts};
+use std::net::IpAddr;
+
+const TABLE_NAME_PREFIX: &str = "kube-vip_";
+pub const RESETS_SUFFIX: &str = "_resets";
+pub const SPREAD_SUFFIX: &str = "_spread";
+
+/// An address with `spread` or `redirect`, and where this host serves it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServedAddress {
+    pub address: IpAddr,
+    pub spread: SpreadPorts,
+    pub redirect: Vec<SpreadPort>,
+    /// This node's own address on the same interface, at which its services answer.
+    pub own: Option<IpNetwork>,
+    /// The kernel's names for the interfaces in that network. A Raspberry Pi often has two, and both
+    /// answer ARP requests for all its addresses.
+    pub interfaces: Vec<String>,
+}
+
+/// Returns the tables for `redirect`, which have the keeper's `name`, and those for `spread`. Until
+/// the daemon has sent `orders`, there are none of these.
+pub fn service_tables(
+    name: &str,
+    addresses: &[ServedAddress],
+    orders: Option<&SpreadOrders>,
+) -> Vec<Table> {
+    let spread = addresses.iter().filter_map(|address| spread::table(address, orders?));
+    redirect::tables(name, addresses).into_iter().chain(spread).collect()
+}
+
+/// Returns a unique name that nft(8) accepts, e.g. `kube-vip_10.0.0.9` or `kube-vip_fd00__9`.
+pub fn table_name(address: IpAddr) -> String {
+    format!("{TABLE_NAME_PREFIX}{address}").replace(':', "_")
+}
+
+/// Returns the address that a table is named after. `None` for those of other programs.
+pub fn table_address(name: &str) -> Option<IpAddr> {
+    let name = name.strip_prefix(TABLE_NAME_PREFIX)?;
+    let base = [RESETS_SUFFIX, SPREAD_SUFFIX].into_iter().find_map(|end| name.strip_suffix(end));
+    base.unwrap_or(name).replace('_', ":").parse().ok()
+}
+
+const fn protocol_of(port: SpreadPort) -> u8 {
+    if port.is_udp { UDP } else { TCP }
+}

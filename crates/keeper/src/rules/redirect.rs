@@ -1,0 +1,77 @@
+//! Translates the ports that `redirect` names from a shared address to this node's own.
+//!
+//! A table only exists if it has such ports, because it makes the kernel track all connections of
+//! its family. The rules have no effect while this node doesn't have the address, so the map `own`
+//! also contains addresses that are on other nodes, and a dead process does no harm.
+
+use super::{ServedAddress, protocol_of};
+use crate::kernel::nft::syntax::*;
+use crate::kernel::nft::{Chain, Set, Table, TableId};
+use crate::kernel::octets;
+
+use libc::{NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// Before connection tracking.
+const RAW_PRIORITY: i32 = -300;
+/// After the rules that publish ports of containers.
+const DNAT_PRIORITY: i32 = -90;
+const SNAT_PRIORITY: i32 = 110;
+/// An arbitrary number that other programs are unlikely to use.
+const CONNTRACK_ZONE: u16 = 107;
+
+/// Returns a table for each IP version that has such ports.
+pub fn tables(name: &str, addresses: &[ServedAddress]) -> Vec<Table> {
+    [&IP, &IP6].into_iter().filter_map(|ip| table(name, ip, addresses)).collect()
+}
+
+fn table(name: &str, ip: &Ip, addresses: &[ServedAddress]) -> Option<Table> {
+    let (mut elements, mut own_addresses) = (BTreeMap::new(), BTreeSet::new());
+    for served in addresses.iter().filter(|served| Ip::of(served.address).family == ip.family) {
+        let Some(own) = served.own else { continue };
+        for port in &served.redirect {
+            let key = concat(&[&served.address, &protocol_of(*port), &port.port]);
+            elements.insert(key, Some(octets(own.address)));
+            own_addresses.insert(own.address);
+        }
+    }
+    if elements.is_empty() {
+        return None;
+    }
+    let zone = udp_zone(own_addresses).to_ne_bytes();
+    let key_type = ip.addr_type.and(INET_PROTO).and(INET_SERVICE);
+    let own = Set { value: Some(ip.addr_type), elements, ..Set::new("own", key_type, []) };
+    let [to, from] = [ip.daddr, ip.saddr].map(|address| [address, META_L4PROTO, TH_DPORT]);
+    // A frozen keeper leaves an address in the map after the kernel has removed it.
+    let is_here = || FIB_DADDR_TYPE.is(LOCAL);
+
+    // This node may have seen packets of a client before it redirected them. In another zone, their
+    // old conntrack entries don't apply.
+    let mut apart = Chain::hooked("apart", "filter", NF_INET_PRE_ROUTING, RAW_PRIORITY);
+    let use_zone = CT_ORIGINAL_ZONE.set(constant(&zone[..]));
+    apart.rule(&[META_L4PROTO.is(UDP), in_set(&to, "own"), is_here(), use_zone]);
+
+    // A service that is bound to the shared address needs no translation, nor does TCP on all.
+    let mut arriving = Chain::hooked("arriving", "nat", NF_INET_PRE_ROUTING, DNAT_PRIORITY);
+    arriving.rule(&[SOCKET_WILDCARD.is(0u8), accept()]);
+    arriving.rule(&[META_L4PROTO.is(TCP), SOCKET_WILDCARD.is(1u8), accept()]);
+    arriving.rule(&[is_here(), dnat_to(ip, map(&to, "own"))]);
+
+    // Programs on this node have the shared address as their source. A UDP server on all addresses
+    // would answer from there, which NAT doesn't expect.
+    let mut leaving = Chain::hooked("leaving", "nat", NF_INET_LOCAL_OUT, DNAT_PRIORITY);
+    leaving.rule(&[is_here(), dnat_to(ip, map(&to, "own"))]);
+    let mut looping = Chain::hooked("looping", "nat", NF_INET_POST_ROUTING, SNAT_PRIORITY);
+    looping.rule(&[is_here(), snat_to(ip, map(&from, "own"))]);
+
+    let id = TableId { family: ip.family, name: name.to_owned() };
+    Some(Table { id, sets: vec![own], chains: vec![apart, arriving, leaving, looping] })
+}
+
+/// Returns another zone after this node's own address has changed, because the kernel would
+/// redirect the packets of known clients to the old one.
+fn udp_zone(own_addresses: BTreeSet<IpAddr>) -> u16 {
+    let add = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
+    own_addresses.into_iter().flat_map(octets).fold(CONNTRACK_ZONE, add).max(1)
+}

@@ -1,0 +1,62 @@
+//! Resets connections on kernels that can't close them, such as Raspberry Pi OS.
+//!
+//! Only the local socket knows the sequence numbers that a valid reset needs. It answers a segment
+//! that doesn't belong into its connection with an acknowledgement that contains them (RFC 9293
+//! §3.10.7.4). So each socket gets two such segments, and these rules turn its first answer into a
+//! reset for the client, and the second into one for the socket itself. All this happens within this
+//! host, while it still has the address. The table only exists for that moment.
+
+use super::{RESETS_SUFFIX, table_name};
+use crate::frames::STRAY_SEGMENT_ACK;
+use crate::kernel::nft::syntax::*;
+use crate::kernel::nft::{Chain, Set, Table, TableId};
+use libc::NF_INET_LOCAL_OUT;
+use std::net::IpAddr;
+
+/// Maximum number of connections that are reset at once.
+const MAX_CONNECTIONS: i32 = 65536;
+/// Before connection tracking, and after the host's firewall.
+const FIRST_PRIORITY: i32 = -400;
+const LAST_PRIORITY: i32 = 400;
+
+/// The TCP connections that end with a hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndingConnections {
+    pub address: IpAddr,
+    /// This host still has the address.
+    pub is_present: bool,
+    /// The address of this host that they may have been redirected to. Its others stay open.
+    pub redirected_to: Option<IpAddr>,
+    /// Connections to these ports stay open, because all nodes serve them.
+    pub lasting_ports: Vec<u16>,
+}
+
+pub fn table(ending: &EndingConnections) -> Table {
+    let (address, ip) = (ending.address, Ip::of(ending.address));
+    let tcp = || META_L4PROTO.is(TCP);
+
+    // A firewall could drop the segments as invalid.
+    let mut untracked = Chain::hooked("untracked", "filter", NF_INET_LOCAL_OUT, FIRST_PRIORITY);
+    untracked.rule(&[tcp(), TCP_ACKSEQ.is(&STRAY_SEGMENT_ACK[..]), notrack()]);
+
+    let mut leaving = Chain::hooked("leaving", "filter", NF_INET_LOCAL_OUT, LAST_PRIORITY);
+    for &port in &ending.lasting_ports {
+        leaving.rule(&[tcp(), TH_SPORT.is(port), accept()]);
+        leaving.rule(&[tcp(), TH_DPORT.is(port), accept()]); // from a program on this host
+    }
+    let redirected = |own| ip.saddr.is(own).and(ip.ct_original_daddr.is(address));
+    let connection = [ip.daddr, TH_DPORT, TH_SPORT];
+    for from in [ip.saddr.is(address)].into_iter().chain(ending.redirected_to.map(redirected)) {
+        let has_answered = in_set(&connection, "answered");
+        leaving.rule(&[tcp(), from.clone(), has_answered, reject_with_tcp_reset()]);
+        let reset = TCP_FLAGS.set(constant(RST | ACK)); // the checksum is added later
+        leaving.rule(&[tcp(), from, add("answered", &connection), reset, accept()]);
+    }
+
+    let answered = Set::new("answered", ip.addr_type.and(INET_SERVICE).and(INET_SERVICE), []);
+    Table {
+        id: TableId { family: ip.family, name: table_name(address) + RESETS_SUFFIX },
+        sets: vec![Set { flags: libc::NFT_SET_EVAL, size: Some(MAX_CONNECTIONS), ..answered }],
+        chains: vec![untracked, leaving],
+    }
+}

@@ -1,0 +1,123 @@
+//! Limits the system calls of the keeper and its [readers](crate::Reader) with seccomp(2).
+//!
+//! They can use the network and read files. They can't write files, run programs, connect to Unix
+//! stream sockets such as D-Bus, or signal another process than the daemon. A forbidden call fails with
+//! ENOSYS, so that libc tries an older one.
+
+use libc::*;
+use nix::unistd::Pid;
+use seccompiler::SeccompCmpArgLen::Dword;
+use seccompiler::SeccompCmpOp::MaskedEq;
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCondition, SeccompFilter, SeccompRule, TargetArch,
+};
+use std::collections::BTreeMap;
+
+/// Calls that are allowed with any arguments.
+#[rustfmt::skip]
+const ALLOWED: &[c_long] = &[
+    // Sockets, and descriptors that are open
+    SYS_bind, SYS_connect, SYS_getsockname, SYS_getsockopt, SYS_setsockopt,
+    SYS_sendto, SYS_sendmsg, SYS_sendmmsg, SYS_recvfrom, SYS_recvmsg, SYS_socketpair, SYS_shutdown,
+    SYS_read, SYS_readv, SYS_write, SYS_writev, SYS_pwrite64, SYS_close, SYS_ftruncate,
+    // Looking at files
+    SYS_faccessat, SYS_fstat, SYS_getcwd, SYS_getdents64, SYS_lseek, SYS_readlinkat, SYS_statx,
+    // Waiting, and time
+    SYS_clock_gettime, SYS_clock_nanosleep, SYS_futex, SYS_nanosleep, SYS_ppoll,
+    SYS_restart_syscall, SYS_sched_yield, SYS_timerfd_settime,
+    // Memory
+    SYS_brk, SYS_madvise, SYS_mlockall, SYS_mprotect, SYS_mremap, SYS_munmap,
+    // Threads and readers
+    SYS_capget, SYS_capset, SYS_exit, SYS_exit_group, SYS_getpid, SYS_getrandom, SYS_gettid,
+    SYS_prctl, SYS_rt_sigaction, SYS_rt_sigprocmask, SYS_rt_sigreturn, SYS_set_robust_list,
+    SYS_set_tid_address, SYS_sigaltstack, SYS_uname, SYS_wait4,
+];
+
+#[cfg(target_arch = "x86_64")]
+#[rustfmt::skip]
+const ALLOWED_HERE: &[c_long] = &[
+    SYS_access, SYS_fork, SYS_geteuid, SYS_getuid, SYS_lstat, SYS_mmap, SYS_newfstatat, SYS_poll,
+    SYS_readlink, SYS_stat,
+];
+#[cfg(target_arch = "arm")]
+#[rustfmt::skip]
+const ALLOWED_HERE: &[c_long] = &[
+    SYS__llseek, SYS_access, SYS_fork, SYS_fstat64, SYS_fstatat64, SYS_ftruncate64,
+    SYS_geteuid32, SYS_getuid32, SYS_lstat64, SYS_mmap2, SYS_poll, SYS_readlink, SYS_recv, SYS_send,
+    SYS_stat64,
+    // clock_gettime, clock_nanosleep, timerfd_settime, ppoll and futex with 64-bit times
+    403, 407, 411, 414, 422,
+];
+#[cfg(not(any(target_arch = "x86_64", target_arch = "arm")))]
+const ALLOWED_HERE: &[c_long] = &[SYS_geteuid, SYS_getuid, SYS_mmap, SYS_newfstatat];
+
+#[cfg(target_arch = "arm")]
+const FCNTL: c_long = SYS_fcntl64;
+#[cfg(not(target_arch = "arm"))]
+const FCNTL: c_long = SYS_fcntl;
+
+/// linux/audit.h
+const AUDIT_ARCH_ARM: u32 = 0x4000_0028;
+const ALL_BITS: c_int = -1;
+/// The bits of a socket's type, without its flags.
+const SOCK_TYPE_MASK: c_int = 0xf;
+
+/// Requires that these bits of an argument have this value: its position, the bits, and the value.
+type Condition = (u8, c_int, c_int);
+
+/// Restricts all threads of this process, and the processes that it starts from now on.
+///
+/// # Errors
+/// If the kernel has no seccomp filters, or another filter forbids new ones.
+pub fn enter_sandbox(daemon: Option<Pid>) -> Result<(), seccompiler::Error> {
+    let only_reads = |position| (position, O_ACCMODE | O_CREAT | O_TRUNC, O_RDONLY);
+    let namespaces = CLONE_NEWUSER | CLONE_NEWNS | CLONE_NEWNET | CLONE_NEWPID;
+    let mut limited: Vec<(c_long, Vec<Condition>)> = vec![
+        (SYS_openat, vec![only_reads(2)]),
+        #[cfg(any(target_arch = "x86_64", target_arch = "arm"))]
+        (SYS_open, vec![only_reads(1)]),
+        (SYS_clone, vec![(0, namespaces, 0)]),
+        // libc asks about interfaces with such a socket.
+        (SYS_socket, vec![(0, ALL_BITS, AF_UNIX), (1, SOCK_TYPE_MASK, SOCK_DGRAM)]),
+    ];
+    let families = [AF_INET, AF_INET6, AF_NETLINK, AF_PACKET];
+    limited.extend(families.map(|family| (SYS_socket, vec![(0, ALL_BITS, family)])));
+    let requests = [SIOCGIFINDEX, SIOCGIFNAME, SIOCGIFFLAGS, SIOCGIFHWADDR].map(|it| it as c_int);
+    let requests = requests.into_iter().chain([FIONBIO as c_int]);
+    limited.extend(requests.map(|request| (SYS_ioctl, vec![(1, ALL_BITS, request)])));
+    // Not F_SETOWN, with which a socket would send signals.
+    let commands = [F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD_CLOEXEC];
+    limited.extend(commands.map(|command| (FCNTL, vec![(1, ALL_BITS, command)])));
+    limited.extend(daemon.map(|pid| (SYS_kill, vec![(0, ALL_BITS, pid.as_raw())])));
+    seccompiler::apply_filter_all_threads(&compile(limited)?)
+}
+
+#[allow(clippy::useless_conversion)] // c_long has 32 bits on ARM
+fn compile(
+    limited: Vec<(c_long, Vec<Condition>)>,
+) -> Result<BpfProgram, seccompiler::BackendError> {
+    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
+    for call in ALLOWED.iter().chain(ALLOWED_HERE) {
+        rules.insert((*call).into(), Vec::new());
+    }
+    for (call, conditions) in limited {
+        let conditions = conditions.into_iter().map(|(position, bits, value)| {
+            let [bits, value] = [bits, value].map(|number| u64::from(number as u32));
+            SeccompCondition::new(position, Dword, MaskedEq(bits), value)
+        });
+        let rule = SeccompRule::new(conditions.collect::<Result<_, _>>()?)?;
+        rules.entry(call.into()).or_default().push(rule);
+    }
+    let is_arm = cfg!(target_arch = "arm");
+    let arch = if is_arm { TargetArch::aarch64 } else { std::env::consts::ARCH.try_into()? };
+    let refusal = SeccompAction::Errno(ENOSYS as u32);
+    let filter = SeccompFilter::new(rules, refusal.clone(), SeccompAction::Allow, arch)?;
+    // The program begins: load the architecture, skip one if it is ours, kill. The crate doesn't know
+    // 32-bit ARM, but nothing else in the program depends on the architecture.
+    let mut program = BpfProgram::try_from(filter)?;
+    if is_arm {
+        program[1].k = AUDIT_ARCH_ARM;
+    }
+    program[2].k = refusal.into();
+    Ok(program)
+}
