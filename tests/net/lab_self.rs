@@ -103,9 +103,8 @@ fn measure_outage(a: &lab::Host, client: &lab::Host, vip: std::net::IpAddr) {
     a.sh(&format!("ip addr add {vip}/{prefix} dev eth0"));
     let prober = Prober::start(client, vip);
     prober.wait_answer(secs(5));
-    let gone = std::time::Instant::now();
     a.detach();
-    let until = gone + ms(150);
+    let until = std::time::Instant::now() + ms(150);
     wait_until("150 ms have passed", secs(5), || std::time::Instant::now() > until);
     a.attach();
     prober.wait_answer(secs(5));
