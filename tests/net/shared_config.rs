@@ -337,7 +337,8 @@ fn nodes_without_a_majority_return_to_the_previous_file() {
         wait_until("both use the new file", secs(5), || net.file(1) == new);
         net.hosts[0].unplug();
         reload.wait_for_log("couldn't reach a majority", secs(50));
-        assert_eq!((net.file(0), net.file(1)), (old.clone(), old.clone()));
+        assert_eq!(net.file(0), old);
+        wait_until("the other node's own trial has ended", secs(20), || net.file(1) == old);
         net.hosts[0].plug();
         net.nodes[2].restart();
         net.wait_all(&[0, 1, 2]);

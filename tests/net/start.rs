@@ -240,6 +240,7 @@ fn a_second_start_is_refused_and_changes_nothing() {
         let node = Node::start(&host, &NodeConfig::single(&host));
         wait_until("the address is held", secs(20), || node.has_vip() && node.held());
         let list = || host.sh("ls -ln /run/kube-vip /var/lib/kube-vip/n1");
+        wait_until("it has saved its first move", secs(20), || list().contains(" history\n"));
         let before = list();
         let (is_started, _, error) = node.run_command(&["start"]);
         assert!(!is_started && error.contains("kube-vip is already running"), "{error}");
