@@ -141,12 +141,6 @@ impl AsFd for SignalReader {
     }
 }
 
-/// Blocks signals in this thread, and in all threads and processes that it starts later.
-pub fn block_signals(signals: &[Signal]) -> io::Result<()> {
-    let set: SigSet = signals.iter().copied().collect();
-    Ok(set.thread_block()?)
-}
-
 /// Blocks all signals in this thread. Only SIGKILL and SIGSTOP still work.
 pub fn block_all_signals() {
     let _ = SigSet::all().thread_set_mask();

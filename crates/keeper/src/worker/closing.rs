@@ -17,7 +17,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-/// So many connections are closed in a few milliseconds.
+/// Connections to close in one step, which then takes a few milliseconds.
 const CONNECTIONS_PER_STEP: usize = 100;
 /// Pause before connections are listed again if none of them has ended. On a busy machine, another
 /// thread may still have to deliver the packets.
