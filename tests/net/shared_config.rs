@@ -136,8 +136,8 @@ fn the_first_file_is_an_agreed_one() {
 
 /// Changes from one preset to another and back while clients use the address.
 #[test]
-fn another_timing_needs_no_restart() {
-    isolated("another_timing_needs_no_restart", || {
+fn timed_another_timing_needs_no_restart() {
+    isolated("timed_another_timing_needs_no_restart", || {
         let lab = Lab::new();
         let net = Net::start(&lab, &format!("vip: {VIP}\n"));
         let before = net.holders(VIP);
@@ -161,10 +161,11 @@ fn another_timing_needs_no_restart() {
                 pings.outages()
             );
         }
-        // The take-over is as fast as the newest timing allows.
+        // Once the voters' last long lease is over, a takeover is as fast as the newest timing allows.
+        std::thread::sleep(secs(4));
         net.nodes[before[0]].kill_both();
-        let pings = Prober::start(&net.client, VIP);
-        pings.wait_answer(secs(2));
+        let has_moved = || net.holders(VIP).iter().any(|node| !before.contains(node));
+        wait_until("another node has the address", secs(2), has_moved);
     });
 }
 
