@@ -5,6 +5,7 @@
 fn main() {
     let variable = |name| std::env::var(name).unwrap_or_default();
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed=.cargo/no-unwind-tables.ld");
     println!("cargo::rustc-env=KUBE_VIP_TARGET={}", variable("TARGET"));
     // GNU ld has other options.
     if variable("PROFILE") == "release" && variable("RUSTC_LINKER").ends_with("rust-lld") {
