@@ -56,6 +56,11 @@ vip: 192.168.0.100
 # networks), wifi (500ms and 3s), or your own {heartbeat: …, lease: …}
 #timing: lan
 
+# With two nodes, who has the third vote: the address of a host in their network, true (the default router), or false
+# (the node that has the address; the other one then never takes over by itself). Default: true, but false for an
+# address with a unit
+#router:
+
 # Path of a kubeconfig file. Without peers, the nodes find each other through that Kubernetes cluster. Not needed in a
 # Pod
 #kubeconfig:

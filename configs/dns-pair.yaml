@@ -1,10 +1,9 @@
 # Two name servers, e.g. Pi-hole, with two addresses for clients. Each address has its own machine. If
-# the name server there fails, the address moves to the other machine, so both always answer. The third
-# machine only votes, so that either of the two may fail.
+# the name server there fails, the address moves to the other machine, so both always answer.
+# Either machine may fail: their router is the third vote.
 peers:
   - {id: pi1, address: 192.168.0.1}
   - {id: pi2, address: 192.168.0.2}
-  - {id: small, address: 192.168.0.3, witness: true}
 follow: {dns: example.com}   # a name that both can resolve, if possible from your own network
 # For name servers that answer from the machine's own address. With firewalld, it opens the port for
 # everybody. Pi-hole and dnsmasq work without it.

@@ -194,10 +194,10 @@ fn all_machines_get_the_same_nodes() {
     ];
     assert_eq!((lines(&one, "- {id"), lines(&two, "- {id")), (nodes.to_vec(), nodes.to_vec()));
     assert!(one.contains("\nprefer: node1\n") && !two.contains("\nprefer"), "{two}");
-    // Two machines need a third vote, and the backup prefers the other one.
+    // Two machines are enough, and the backup prefers the other one.
     let (pair, summary) = import(&machine(2, &[1], "state BACKUP\npriority 100"));
-    assert_has(&pair, &["\nprefer: node1\n", "#- {id: witness"]);
-    assert_has(&summary, &["priority 100", "Fill in, before you use the file:\n  a third machine"]);
+    assert_has(&pair, &["\nprefer: node1\n", "default router is the third vote"]);
+    assert!(summary.contains("priority 100") && !summary.contains("Fill in"), "{summary}");
     // Without an own address, the file says which line is missing.
     let (config, _) = import(
         "vrrp_instance A {\nunicast_peer {\n10.0.0.2\n}\nvirtual_ipaddress {\n10.0.0.100\n}\n}",

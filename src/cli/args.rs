@@ -127,6 +127,9 @@ pub struct CheckArgs {
     /// also check this machine: its interfaces, addresses, ports and privileges
     #[argh(switch)]
     pub here: bool,
+    /// only test whether the router could be the third vote of two machines. Uses a free address for a few seconds
+    #[argh(switch)]
+    pub router: bool,
 }
 
 /// run this node until it gets SIGTERM or SIGINT. It then moves its addresses to other nodes first
@@ -286,7 +289,7 @@ control_command! {
 }
 
 control_command! {
-    /// repair the cluster if `status` says that the nodes can't agree. They then use this node's log, or that of the others if those agree
+    /// with two machines: go on alone. You promise that the other one is off, not only cut off. Otherwise: repair the cluster if `status` says that the nodes can't agree
     #[argh(subcommand, name = "recover")]
     RecoverArgs {}
 }

@@ -1,16 +1,24 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::CheckArgs;
-use super::{ProgramExit, print, print_problems};
+use super::{ProgramExit, print, print_problems, print_result};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_config::preflight;
 use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
-use kube_vip_keeper_client::{check_spread, describe_conflict};
+use kube_vip_keeper_client::{check_router, check_spread, describe_conflict};
+use kube_vip_sys::host;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// That of `timing: lan`.
+const DEFAULT_LEASE: Duration = Duration::from_millis(250);
 
 /// Checks the file, and with `--here` also whether this machine can run it.
 pub fn run(args: &CheckArgs) -> ProgramExit {
+    if args.router {
+        return print_result(check_routers(args));
+    }
     match check_config(args) {
         Err(problems) => {
             let exit = print_problems(&problems);
@@ -23,6 +31,33 @@ pub fn run(args: &CheckArgs) -> ProgramExit {
         }
         Ok(summary) => print(&format!("{}: no problems. {summary}", args.config.display())),
     }
+}
+
+/// Tests the routers in the networks of the configured addresses. Without a file, tests the default one.
+fn check_routers(args: &CheckArgs) -> Result<String, String> {
+    let config = args.config.exists().then(|| super::load_config(&args.config));
+    let config = config.transpose().map_err(|e| e.to_string())?.map(|resolved| resolved.config);
+    let mut places = Vec::new();
+    for vip in config.iter().flat_map(|config| &config.vips) {
+        let place =
+            host::own_addresses_near(vip.address).first().map(|own| (*own, vip.router.named()));
+        places.extend(place.filter(|place| !places.contains(place)));
+    }
+    if places.is_empty() {
+        places.push((
+            host::default_route_address().ok_or("this machine has no default router")?,
+            None,
+        ));
+    }
+    let lease = config.map_or(DEFAULT_LEASE, |config| config.timing.lease);
+    let (mut lines, mut can_vote) = (Vec::new(), true);
+    for (own, named) in places {
+        let (line, is_good) = check_router(own, named, lease)
+            .map_err(|e| format!("can't test the router near {own}: {e}. It needs sudo, Ethernet or Wi-Fi, and a free address"))?;
+        lines.push(format!("kube-vip {}: {line}", env!("CARGO_PKG_VERSION")));
+        can_vote &= is_good;
+    }
+    if can_vote { Ok(lines.join("\n")) } else { Err(lines.join("\n")) }
 }
 
 fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {

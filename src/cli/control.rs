@@ -74,7 +74,7 @@ fn list_running_sockets() -> Vec<PathBuf> {
         .chain(second_paths)
         .filter(is_running)
         .collect();
-    sockets.sort();
+    sockets.sort_unstable();
     sockets
 }
 

@@ -54,7 +54,7 @@ Commands:
   drain             let this node's clients finish, as before a shutdown
   reload            apply the changed configuration on all nodes
   node              list, add, remove or replace nodes
-  recover           repair the cluster if `status` says that nodes can't agree
+  recover           go on without the other machine, or repair the cluster
   start             run this node
   check             find problems in a configuration
   cleanup           remove addresses that an earlier run left on this machine

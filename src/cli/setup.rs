@@ -10,8 +10,8 @@ use kube_vip_config::preflight;
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride};
 use kube_vip_holds::NodeId;
 use kube_vip_keeper_client::describe_conflict;
-use kube_vip_status::control_socket::query_status;
-use kube_vip_status::protocol::{OutputFormat, StatusQuery};
+use kube_vip_status::control_socket::{self, query_status};
+use kube_vip_status::protocol::{ControlCommand, OutputFormat, StatusQuery};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::{epoll, host, tcp};
 use std::collections::BTreeMap;
@@ -29,6 +29,8 @@ const DEFAULT_PEER_PORT: u16 = 10000;
 const RUNNING_NODE_ATTEMPTS: u32 = 5;
 /// How long to wait until all nodes are connected and the address has a holder.
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same until two nodes have also tested their router.
+const ROUTER_TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Exists if firewalld has run since the machine was started.
 const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
 const SYSTEMD_UNIT_DIRS: [&str; 3] =
@@ -417,6 +419,7 @@ fn check_config_writable() -> Result<(), String> {
 /// A machine that was set up.
 struct InstalledNode {
     address: IpAddr,
+    is_pair: bool,
     /// `None` if kube-vip has to be started by hand.
     control_socket: Option<PathBuf>,
 }
@@ -429,7 +432,8 @@ impl InstalledNode {
                 "This machine is configured. Start kube-vip with: sudo kube-vip start -c {DEFAULT_CONFIG_PATH}"
             ));
         };
-        let deadline = now() + FIRST_ELECTION_TIMEOUT;
+        let timeout = if self.is_pair { prove_router(socket) } else { FIRST_ELECTION_TIMEOUT };
+        let deadline = now() + timeout;
         loop {
             let result = query_status(socket, StatusQuery::Summary, OutputFormat::Table);
             match result {
@@ -440,6 +444,25 @@ impl InstalledNode {
             }
         }
     }
+}
+
+/// Waits for the test of a pair's router, and moves an address once if the router has passed it.
+/// Returns how long the pair may then need until it survives the loss of a machine.
+fn prove_router(socket: &Path) -> Duration {
+    print("Testing whether the router can be the third vote of these two machines.");
+    let deadline = now() + ROUTER_TEST_TIMEOUT;
+    while now() < deadline {
+        if let Ok((unproved, _)) = query_status(socket, StatusQuery::Unproved, OutputFormat::Table)
+        {
+            let Ok(address) = unproved.parse() else { break };
+            // The other machine may do the same. The summary shows if neither has succeeded.
+            let command = ControlCommand::HandOver { address: Some(address), to: None };
+            let _ = control_socket::send_command(socket, command);
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Duration::from_secs(2)
 }
 
 /// Renames this machine's configuration if it differs from the one that the nodes use. That is so
@@ -483,16 +506,10 @@ fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode
             format!("kube-vip wasn't started. Fix these problems, then run `sudo kube-vip start -c {DEFAULT_CONFIG_PATH}`")
         })?;
     let own_address = config.local.address.ip();
-    if config.remotes.len() == 1 {
-        print(&format!(
-            "Two machines are too few: if one fails, nobody has the address. Add a third one that only votes, e.g. a NAS:\n  \
-             sudo kube-vip node add nas:ADDRESS:witness    # here, with its name and address\n  \
-             sudo kube-vip witness {own_address}    # there"
-        ));
-    }
     let is_started = start_service()?;
     Ok(InstalledNode {
         address: own_address,
+        is_pair: config.remotes.len() == 1,
         control_socket: is_started.then_some(config.control_socket),
     })
 }

@@ -100,13 +100,14 @@ fn state_is_stored_where_systemd_says() {
 
 #[test]
 fn probable_mistakes_are_warnings() {
-    let two =
-        OLD.concat().replace("- id: server3\n  port: \"10000\"\n  address: 192.168.0.3\n", "");
-    let draft = check_text(Path::new("f"), &two, &ConfigOverrides::default()).expect("sound");
+    let fourth = "- id: server4\n  port: 10000\n  address: 192.168.0.4\n";
+    let four = OLD.concat().replace("- id: server3\n", &format!("{fourth}- id: server3\n"));
+    let draft = check_text(Path::new("f"), &four, &ConfigOverrides::default()).expect("sound");
     let warnings: Vec<String> = draft.warnings.iter().map(ToString::to_string).collect();
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(
-        warnings[0].starts_with("f:2: warning: remotePeers: the cluster has 2 nodes: if one fails"),
+        warnings[0]
+            .starts_with("f:2: warning: remotePeers: the cluster has 4 nodes. 1 of them may fail"),
         "{warnings:?}"
     );
 }

@@ -120,16 +120,12 @@ fn a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it() {
         let lab = Lab::new();
         let cluster = Cluster::start(&lab, 2);
         let stranger = lab.host("stranger");
-        for offset in [0, 1] {
-            let frozen = (cluster.wait_settled() + offset) % 2; // the holder, then the other one
-            cluster.nodes[frozen].signal_daemon(Signal::SIGSTOP);
-            wait_until("nobody has the address", secs(20), || {
-                !cluster.nodes.iter().any(Node::has_vip)
-            });
-            wait_unconfirmed(&cluster.nodes[1 - frozen]);
-            let resume = || cluster.nodes[frozen].signal_daemon(Signal::SIGCONT);
-            assert_left_alone(&stranger, &cluster.nodes, resume);
-        }
+        let frozen = cluster.wait_settled();
+        cluster.nodes[frozen].signal_daemon(Signal::SIGSTOP);
+        wait_until("nobody has the address", secs(20), || !cluster.nodes.iter().any(Node::has_vip));
+        wait_unconfirmed(&cluster.nodes[1 - frozen]);
+        let resume = || cluster.nodes[frozen].signal_daemon(Signal::SIGCONT);
+        assert_left_alone(&stranger, &cluster.nodes, resume);
     });
 }
 

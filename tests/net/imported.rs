@@ -30,6 +30,12 @@ fn start(lab: &Lab, machines: &[Host], files: &[&str]) -> Cluster {
     // The suggested addresses end like those of the machines in this network.
     let text = made.config.replace("#peers:", "peers:").replace("#- {id: ", "- {id: ");
     let text = text.replace("#vip: ", "vip: ").replace("192.168.0.", "10.99.0.");
+    let third =
+        machines.get(2).map(Host::ip4).filter(|ip| !text.contains(&format!("address: {ip}}}")));
+    let third = third.map(|ip| {
+        format!("- {{id: third, address: {ip}, witness: {}}}\n", machines[2].name() == "witness")
+    });
+    let text = text.replace("peers:\n", &format!("peers:\n{}", third.unwrap_or_default()));
     println!("{text}\n{}", made.summary);
     let file = write_config("converted", &format!("{text}timing: {STEADY}\n"));
     let start = |host: &Host| Node::start_file(host, &NodeConfig::single(host), &file);
@@ -62,12 +68,16 @@ fn output(host: &Host, program: &str, arguments: &str) -> Option<String> {
 #[test]
 fn pi_holes_of_keepalived_answer_after_each_failure() {
     isolated_with_users("pi_holes_of_keepalived_answer_after_each_failure", || {
-        if are_missing(&[("dnsmasq", "dnsmasq-base"), ("dig", "bind9-dnsutils")]) {
+        if are_missing(&[("dnsmasq", "dnsmasq-base"), ("dig", "bind9-dnsutils")])
+            || lab::emulator_has_no_nftables()
+        {
             return;
         }
         install_script("pihole/check-dns.sh");
         let lab = Lab::new();
-        let machines = ["pi1", "pi2", "witness"].map(|name| lab.host(name));
+        let machines = ["pi1", "pi2"].map(|name| lab.host(name));
+        let router = lab.host("router").ip4();
+        machines.iter().for_each(|it| drop(it.sh(&format!("ip route add default via {router}"))));
         let first = follow::dnsmasq(&machines[0]);
         let _second = follow::dnsmasq(&machines[1]);
         let cluster = start(&lab, &machines, &["pihole/pi1.conf", "pihole/pi2.conf"]);
@@ -80,6 +90,9 @@ fn pi_holes_of_keepalived_answer_after_each_failure() {
         drop(first);
         wait_answer_of(&machines[1]);
         let _first = follow::dnsmasq(&machines[0]);
+        let has_router =
+            |node: &Node| node.run_command(&["status"]).1.contains("is with the router");
+        wait_until("the router votes", MOVE, || cluster.nodes.iter().all(has_router));
         machines[1].unplug();
         wait_answer_of(&machines[0]);
     });

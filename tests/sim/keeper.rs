@@ -380,6 +380,7 @@ impl Keeper {
                     self.rows.tell(vip_of(address), KeeperInput::Order(order), local);
                 }
                 ToKeeper::SayHello { lan, hello } => return Some(KeeperRequest::Hello(lan, hello)),
+                ToKeeper::Router(..) => {}
                 ToKeeper::DelayStop(delay) => self.process.delay_exit(delay),
                 ToKeeper::Reload => self.process.queue_report(FromKeeper::Reloaded(Ok(()))),
             }

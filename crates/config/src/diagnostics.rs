@@ -60,11 +60,15 @@ pub struct ConfigError {
     problems: Vec<ConfigProblem>,
 }
 
+/// Sorts by line, with those that have no line at the end.
+pub(crate) fn sort_by_place(problems: &mut [ConfigProblem]) {
+    problems.sort_by_key(|p| (p.line.unwrap_or(u32::MAX), p.column));
+}
+
 impl ConfigError {
-    /// Sorts the problems by line, with those that have no line at the end. There must be at least
-    /// one.
+    /// There must be at least one problem.
     pub(crate) fn new(file: &Path, mut problems: Vec<ConfigProblem>) -> Self {
-        problems.sort_by_key(|p| (p.line.unwrap_or(u32::MAX), p.column));
+        sort_by_place(&mut problems);
         Self { file: file.to_owned(), problems }
     }
 

@@ -37,7 +37,8 @@ pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, FollowConfig, HealthCheck,
     HealthCheckKind, HolderChoice, Hooks, KeyOverride, LeaseTiming, ListenKey, MAX_LEASE,
-    PreferredNodes, ProxyVersion, RUNTIME_DIR, STATE_FILES, STATE_ROOT, VipConfig, VoterNames,
+    PreferredNodes, ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT, VipConfig,
+    VoterNames,
 };
 
 use std::path::Path;

@@ -181,7 +181,7 @@ pub(crate) fn render_diagnostics(
     if !diagnostics.problems.is_empty() {
         return Err(ConfigError::new(file, diagnostics.problems));
     }
-    diagnostics.warnings.sort_by_key(|warning| warning.line);
+    crate::diagnostics::sort_by_place(&mut diagnostics.warnings);
     Ok(diagnostics
         .warnings
         .into_iter()

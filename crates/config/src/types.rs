@@ -15,7 +15,8 @@ pub const RUNTIME_DIR: &str = "/run/kube-vip";
 pub const STATE_ROOT: &str = "/var/lib/kube-vip";
 /// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
 /// its owner says who has written it.
-pub const STATE_FILES: [&str; 6] = ["agreed", "limits", "history", "nodes", "cluster", "services"];
+pub const STATE_FILES: [&str; 7] =
+    ["agreed", "limits", "pair", "history", "nodes", "cluster", "services"];
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,6 +127,26 @@ pub struct VipConfig {
     pub spread: SpreadPorts,
     /// The ports whose packets are translated to the holder's own address.
     pub redirect: Vec<SpreadPort>,
+    pub router: RouterChoice,
+}
+
+/// Which host may have the third vote if there are two nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RouterChoice {
+    /// The default router, unless the address has a unit.
+    #[default]
+    Unset,
+    Off,
+    /// The default router.
+    On,
+    /// For addresses in other networks, this is like `On`.
+    Named(IpAddr),
+}
+
+impl RouterChoice {
+    pub fn named(self) -> Option<IpAddr> {
+        if let Self::Named(host) = self { Some(host) } else { None }
+    }
 }
 
 /// Ids of nodes, the best one first.

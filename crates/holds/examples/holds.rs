@@ -3,6 +3,7 @@
 use kube_vip_holds::Offer;
 use kube_vip_holds_simulator::chaos::{Chaos, FAULTS, Plan};
 use kube_vip_holds_simulator::explore::explore;
+use kube_vip_holds_simulator::pair::run_pair;
 use kube_vip_holds_simulator::trials::{MOVES, Outcome, Size, TAKEOVERS, cluster};
 use kube_vip_holds_simulator::{FIT, MS, SECOND, Time};
 use std::collections::BTreeMap;
@@ -39,6 +40,7 @@ fn main() -> ExitCode {
     let options = Options::parse(options);
     let result = match command.as_str() {
         "chaos" => run_chaos(&options),
+        "pair" => run_pairs(&options),
         "explore" => {
             explore(options.get("--ticks").unwrap_or(1), options.get("--faults").unwrap_or(2))
                 .map(|it| println!("{} states, {} after a move", it.states, it.after_a_move))
@@ -88,6 +90,24 @@ fn run_chaos(options: &Options) -> Result<(), String> {
         "ms from the last fault until all are held (least, median, most): {}",
         spread(recoveries)
     );
+    Ok(())
+}
+
+fn run_pairs(options: &Options) -> Result<(), String> {
+    let wanted: String = options.get("--find").unwrap_or_default();
+    let end = (options.get("--hours").unwrap_or(1.0) * 3600e6_f64) as Time;
+    let (mut time, mut holds) = (0, 0);
+    for seed in options.get("--seed").unwrap_or(0u64).. {
+        let world = run_pair(seed);
+        if let Some(failure) = world.failure.filter(|it| it.contains(&wanted)) {
+            return Err(format!("seed {seed} {failure}"));
+        }
+        (time, holds) = (time + world.now, holds + world.tally.acquired);
+        if time >= end || world.is_tracing {
+            break;
+        }
+    }
+    println!("{} hours, {holds} holds", time / (3600 * SECOND));
     Ok(())
 }
 

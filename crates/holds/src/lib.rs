@@ -28,6 +28,8 @@
 //! 5. A voter renews no session of a candidate that counts its majority by an older list of
 //!    members.
 //!
+//! Two nodes have a third vote, which `tie_breaker.rs` explains.
+//!
 //! Which node *should* hold an address is a separate question, and `choice.rs` answers it. A wrong
 //! answer there can cause an outage, but never two holders.
 //!
@@ -42,6 +44,7 @@
 //! - Nothing from a connection is delivered after a newer one to the same node has begun.
 //! - [`VoterInput::Exited`] is only reported when all addresses of that process are gone.
 //! - The [`Members`] change as described there.
+//! - Frames for a router leave in order with all others that claim the address.
 #![forbid(unsafe_code)]
 
 mod candidate;
@@ -50,14 +53,18 @@ mod hold;
 mod ids;
 mod members;
 mod message;
+mod tie_breaker;
 mod time;
 mod voter;
 
-pub use candidate::{Candidate, CandidateInput, CandidateOutput, OwnVote};
+pub use candidate::{
+    Candidate, CandidateInput, CandidateOutput, Echo, EchoKind, OwnVote, RouterFrame,
+};
 pub use choice::{Bid, Bidder, Fitness, Reason, Stance};
 pub use hold::{Deadline, Departure, HoldEvent, HoldInput, Offer, Release};
 pub use ids::{NodeId, NodeIdError, RunId, SessionId, fingerprint};
 pub use members::{EntryId, Members};
 pub use message::{Ack, CandidateMessage, Grant, Heartbeat, Recall, VoterMessage};
+pub use tie_breaker::{Agreement, Agreements, Router, Statement, Terms, TieBreaker};
 pub use time::{Instant, MAX_LEASE, Timing};
 pub use voter::{Limits, Voter, VoterInput, VoterOutput};

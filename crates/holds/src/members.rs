@@ -16,7 +16,8 @@ pub struct EntryId {
 /// The nodes of a cluster. The default is an empty list, with which nothing is granted or held.
 ///
 /// Only one voter may join or leave at a time. The next change has to wait until a majority of the
-/// new list has stored it, and then for the longest lease.
+/// new list has stored it, and then for the longest lease. A third voter is first listed under
+/// `others`, which is such a change too: it takes the tie-breaker away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Members {
     /// The entry that contains the list. `None` for the first list of a cluster.
@@ -38,8 +39,15 @@ impl Members {
         self.voter_sets.iter().any(|set| set.contains(node))
     }
 
+    /// Returns true if there are two voters and no other nodes. Only they can have a tie-breaker.
+    pub fn is_pair(&self) -> bool {
+        matches!(&self.voter_sets[..], [voters] if voters.len() == 2) && self.others.is_empty()
+    }
+
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        self.voter_sets.iter().flatten().cloned().collect()
+        let mut voters = BTreeSet::new();
+        voters.extend(self.voter_sets.iter().flatten().cloned());
+        voters
     }
 
     /// Returns true if `agrees` is true for a majority of the voters.
@@ -71,7 +79,9 @@ impl Members {
     pub(crate) fn doubting(&self, node: &NodeId) -> Self {
         let mut members = self.clone();
         for set in self.voter_sets.iter().filter(|set| set.len() > 1) {
-            members.voter_sets.push(set.iter().filter(|voter| *voter != node).cloned().collect());
+            let mut others = set.clone();
+            others.remove(node);
+            members.voter_sets.push(others);
         }
         members
     }

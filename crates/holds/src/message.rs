@@ -68,6 +68,8 @@ pub struct Heartbeat {
     pub members_version: Option<EntryId>,
     /// The candidate reaches a majority of the voters, and could use their grants now.
     pub can_acquire: bool,
+    /// The candidate has no address.
+    pub is_spare: bool,
     /// The greatest fencing token that the candidate knows.
     pub token: u64,
 }

@@ -2,6 +2,10 @@
 //! discovery), and decodes the claims of other hosts. Also builds the other packets that the
 //! keeper sends.
 
+mod router; // for the third vote of a pair
+
+pub use router::{RouterReply, build_for_router, listen_for_router, parse_router_reply};
+
 use crate::hello::LanHello;
 use crate::kernel::{octets, parse_octets};
 use kube_vip_common::encoding;
@@ -20,16 +24,18 @@ pub const ARP_FRAME_LEN: usize = 42;
 pub const NEIGHBOUR_FRAME_LEN: usize = 86;
 
 /// Maximum length of the frames that this program sends.
-pub const MAX_FRAME_LEN: usize = 160;
+pub const MAX_FRAME_LEN: usize = 192;
 
 const ARP_ETHERTYPE: [u8; 2] = [0x08, 0x06];
+const IPV4_ETHERTYPE: [u8; 2] = [0x08, 0x00];
 const IPV6_ETHERTYPE: [u8; 2] = [0x86, 0xdd];
 const ARP_REQUEST: [u8; 2] = [0, 1];
 pub const ARP_REPLY: [u8; 2] = [0, 2];
 const TCP_PROTOCOL: u8 = libc::IPPROTO_TCP as u8;
 const ICMP_PROTOCOL: u8 = libc::IPPROTO_ICMP as u8;
 const ICMPV6_PROTOCOL: u8 = libc::IPPROTO_ICMPV6 as u8;
-const NEIGHBOR_SOLICITATION: u8 = 135;
+/// The ICMPv6 header of a neighbour solicitation.
+const SOLICITATION_HEAD: [u8; 8] = [135, 0, 0, 0, 0, 0, 0, 0];
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
 /// Flags of an advertisement, and the options with a MAC address (RFC 4861 §4.4, §4.6.1).
 const ROUTER_FLAG: u8 = 0x80;
@@ -139,7 +145,7 @@ pub(super) fn build_renewals(token: RenewalToken) -> [EthernetFrame; 3] {
     let ipv6 = [0x60, 0, 0, 0, 0, 6, protocol, 1];
     [
         build(ARP_ETHERTYPE, &[&ARP_FOR_IPV4, &[0, operation], &token, &host, &[0; 6], &host]),
-        build([8, 0], &[&ipv4, &host, &host, &token]),
+        build(IPV4_ETHERTYPE, &[&ipv4, &host, &host, &token]),
         build(IPV6_ETHERTYPE, &[&ipv6, &host6, &host6, &token]),
     ]
 }
@@ -187,7 +193,7 @@ fn build_solicitation(mac: MacAddress, source: Ipv6Addr, target: Ipv6Addr) -> Et
     let [.., x, y, z] = target.octets();
     // The solicited-node multicast address: ff02::1:ffxx:yyzz.
     let group = Ipv6Addr::from([0xff, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, x, y, z]);
-    let mut body = [&[NEIGHBOR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &target.octets()].concat();
+    let mut body = [&SOLICITATION_HEAD[..], &target.octets()].concat();
     if !source.is_unspecified() {
         body.extend([&SOURCE_MAC_OPTION[..], &mac].concat());
     }

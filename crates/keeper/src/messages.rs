@@ -1,10 +1,11 @@
 //! Messages between daemon and keeper, and how they are sent: over a socket pair (SOCK_SEQPACKET),
 //! each in a datagram of its own. Both processes run the same program.
 
+use crate::frames::RouterReply;
 use crate::hello::LanHello;
 use kube_vip_common::encoding;
 use kube_vip_common::spread::{BusySlots, Contact, SpreadState};
-use kube_vip_holds::NodeId;
+use kube_vip_holds::{NodeId, Router, RouterFrame};
 use kube_vip_sys::ipc;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
@@ -56,6 +57,8 @@ pub enum ToKeeper {
     },
     /// The daemon needs this much longer to stop, because it waits for its clients.
     DelayStop(Duration),
+    /// Send a frame about a shared address to the router of a pair.
+    Router(IpAddr, Router, RouterFrame),
 }
 
 /// An order for one address.
@@ -113,6 +116,8 @@ pub enum FromKeeper {
     },
     /// Some machine sends so many hellos that others may have been lost.
     HellosLost,
+    /// It has arrived on the interface of its address, for this node's MAC address.
+    Router(RouterReply),
 }
 
 /// A change of one address.

@@ -9,6 +9,7 @@ mod fencing; // connects the addresses with their deadlines and the fence
 mod network; // frames to and from other hosts
 mod open; // the start and the end
 mod reload; // changes of the configuration
+mod router; // frames to and from the router of a pair
 mod row; // one shared address
 
 use crate::config::{KeeperConfig, ReadConfig, Reader};
@@ -27,6 +28,7 @@ use kube_vip_sys::netlink::Netlink;
 use kube_vip_sys::process::SignalReader;
 use network::{ExitSender, FrameSockets};
 use nix::unistd::Pid;
+use router::RouterReplies;
 use row::AddressRow;
 use std::collections::BTreeSet;
 use std::io;
@@ -84,6 +86,7 @@ pub struct Keeper {
     daemon: DaemonLink,
     /// `None` without CAP_NET_RAW.
     frames: Option<FrameSockets>,
+    router_replies: RouterReplies,
     frame_budget: FrameBudget,
     exit_sender: Option<ExitSender>,
     signals: SignalReader,

@@ -97,7 +97,8 @@ pub enum Hook {
 pub enum AddressInput {
     /// With the longest lease: a holder that is lost may have had the address that much longer.
     Acquire(HoldId, Option<Departure>, Duration),
-    Token(u64),
+    /// `None`: this hold gets none.
+    Token(Option<u64>),
     Release(Release),
     /// Which other node has the address, as far as this one knows.
     Holder(Option<NodeId>),
@@ -136,7 +137,8 @@ pub struct Hold {
     /// The last holder, why it left, and when.
     pub previous: Option<(NodeId, Reason, Instant)>,
     pub added_at: Option<Instant>,
-    pub token: Option<u64>,
+    /// `None` until it is known whether there is one.
+    pub token: Option<Option<u64>>,
     pub release: Option<Release>,
 }
 

@@ -4,6 +4,7 @@
 use crate::address::AddressInput;
 use crate::core::Input;
 use crate::fitness::Obstacle;
+use crate::pair::{self, router_test};
 use crate::spread::{Spread, SpreadWork};
 use crate::{Node, journal, settings, snapshot};
 use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
@@ -163,7 +164,7 @@ impl Cluster {
         let mut found = BTreeMap::new();
         for (id, (report, _)) in &*self.reports.borrow() {
             if !report.addresses.keys().eq(&own) || report.config_problem.is_some() {
-                let theirs = report.addresses.keys().copied().collect();
+                let theirs = report.addresses.keys().copied().gather();
                 let difference = PeerConfigStatus {
                     lacks: own.difference(&theirs).copied().collect(),
                     more: theirs.difference(&own).copied().collect(),
@@ -228,6 +229,7 @@ impl PeerHandler for Handler {
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
                 node.handle(Input::Peer(peer.clone(), event));
+                node.pair.on_connection_changed();
                 journal::share(&node, peer);
                 node.notify_change();
             }
@@ -251,6 +253,17 @@ impl PeerHandler for Handler {
             let Spread { node, cluster } = &spread;
             match (request, cluster.config_handler.get()) {
                 (ConsensusRequest::AwaitSlots(version), _) => spread.confirm_slots(version).await,
+                (ConsensusRequest::Pair(theirs), _) => {
+                    if pair::partner(node).as_ref() == Some(&from) {
+                        node.pair.on_report(node, theirs);
+                    }
+                    ConsensusResponse::Pair(node.pair.report(node))
+                }
+                (ConsensusRequest::ReadRouter(reads), _)
+                    if pair::partner(node).as_ref() == Some(&from) =>
+                {
+                    ConsensusResponse::RouterRead(router_test::send_reads(node, reads).await)
+                }
                 (ConsensusRequest::GetReport, _) => {
                     ConsensusResponse::Report(snapshot::own_report(node, cluster))
                 }

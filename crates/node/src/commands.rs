@@ -183,7 +183,7 @@ impl Daemon {
 }
 
 /// Returns the cluster if commands can be written to its log now.
-fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
+pub(crate) fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
     if !snapshot::has_majority(node) {
         let why = explanation::explain_no_majority(&snapshot::node_status(node, None));
@@ -192,9 +192,12 @@ fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
     Ok(cluster)
 }
 
-/// Repairs a log in which the members can't agree on anything any more. Returns what was done.
+/// Repairs a log in which the members can't agree on anything any more, or lets one node of a pair
+/// go on alone. Returns what was done.
 pub async fn recover(node: &Rc<Node>) -> Result<String, CommandError> {
-    Ok(cluster_with_majority(node)?.consensus.recover().await?)
+    let pair = node.cluster().filter(|it| it.consensus.members().voters().len() <= 2);
+    let cluster = pair.map_or_else(|| cluster_with_majority(node), |it| Ok(it))?;
+    Ok(cluster.consensus.recover().await?)
 }
 
 /// Moves an address and its group to the given node, or to the best other one. Returns the new

@@ -15,8 +15,8 @@ use crate::log_lines::LogEvent;
 use crate::sessions::{SessionOutput, Sessions};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Bidder, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Limits, Members,
-    NodeId, Offer, OwnVote, RunId, Timing, Voter, VoterInput,
+    Bidder, CandidateInput, Deadline, Echo, Fitness, HoldEvent, HoldInput, Instant, Limits,
+    Members, NodeId, Offer, OwnVote, Router, RouterFrame, RunId, Terms, Timing, Voter, VoterInput,
 };
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
@@ -56,6 +56,10 @@ pub enum Input {
     /// Sets or removes an obstacle for all addresses, including those that are added later.
     Obstacle(Obstacle, bool),
     Address(IpAddr, AddressInput),
+    /// The tie-breaker of an address, in a pair.
+    Terms(IpAddr, Option<Terms>),
+    /// See [`CandidateInput::Echo`].
+    Echo(IpAddr, Echo, IpAddr),
     Lease(HoldSource, HoldEvent),
     Timeout,
 }
@@ -65,6 +69,8 @@ pub enum Output {
     Deadline(HoldSource, Deadline),
     /// Write this to disk, and report [`Input::Saved`].
     Save(Limits),
+    ToRouter(IpAddr, Router, RouterFrame),
+    RouterFollows(IpAddr, Router),
     Address(IpAddr, Action),
 }
 
@@ -222,6 +228,16 @@ impl Core {
         self.sessions.as_ref().map(|sessions| &sessions.voter)
     }
 
+    /// Returns true if a majority of the voters has answered within the last lease.
+    pub fn can_acquire(&self) -> bool {
+        self.sessions.as_ref().is_some_and(|sessions| sessions.candidate.can_acquire())
+    }
+
+    /// Returns true if this obstacle concerns all addresses.
+    pub fn has_obstacle(&self, obstacle: Obstacle) -> bool {
+        self.obstacles.contains_key(&obstacle)
+    }
+
     pub fn is_quiet(&self) -> bool {
         self.voter().is_some_and(Voter::is_quiet)
     }
@@ -316,6 +332,12 @@ impl Core {
                     self.on_keeper_report(address, report, now);
                 }
                 self.tell_address(address, input, now);
+            }
+            (Input::Terms(address, terms), _) => {
+                self.tell_candidate(CandidateInput::Terms(address, terms), now)
+            }
+            (Input::Echo(address, echo, asker), _) => {
+                self.tell_candidate(CandidateInput::Echo(address, echo, asker), now)
             }
             (Input::Lease(source, event), _) => self.on_hold_event(source, event, now),
             (Input::Timeout, _) => self.on_timeout(now),
@@ -413,6 +435,12 @@ impl Core {
                 self.outputs.push_back(Output::Send(to, message, route))
             }
             SessionOutput::Hold(event) => self.on_hold_event(HoldSource::Sessions, event, now),
+            SessionOutput::ToRouter(address, router, frame) => {
+                self.urgent_outputs.push_back(Output::ToRouter(address, router, frame))
+            }
+            SessionOutput::RouterFollows(address, router) => {
+                self.outputs.push_back(Output::RouterFollows(address, router))
+            }
             SessionOutput::Save(limits) => self.outputs.push_back(Output::Save(limits)),
             SessionOutput::Holder(address, it) => {
                 self.tell_address(address, AddressInput::Holder(it), now)

@@ -6,9 +6,10 @@ use crate::core::Input;
 use crate::error::NodeError;
 use crate::fitness::Obstacle;
 use crate::off_parts::OffParts;
+use crate::pair::{self, router_test};
 use crate::spread::Spread;
 use crate::systemd_notifier::SystemdNotifier;
-use crate::{Node, NodeParts, snapshot, unit};
+use crate::{Node, NodeParts, settings, snapshot, unit};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::peers::PeerSockets;
@@ -86,6 +87,7 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
             runtime::spawn(daemon.clone().follow_found_nodes());
             runtime::spawn(daemon.clone().follow_kubernetes_services());
         }
+        runtime::spawn(router_test::keep_testing(daemon.node.clone()));
         runtime::spawn(daemon.clone().reload_on_sighup());
         daemon.share_config();
         runtime::spawn(daemon.clone().keep_last_config());
@@ -314,6 +316,9 @@ impl Daemon {
         if kube_vip_kubernetes::ENABLED && result.is_ok() {
             self.pass_on_only_vote().await;
         }
+        if result.is_ok() && pair::partner(&self.node).is_some() {
+            self.pass_on_third_votes().await;
+        }
         match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
             Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
             Err(_) => {
@@ -321,6 +326,18 @@ impl Daemon {
             }
         }
         result
+    }
+
+    /// Lets the other node of a pair go on without this one, if no router does that.
+    async fn pass_on_third_votes(&self) {
+        let limit = settings::longest_lease(&self.node.config()) * 2;
+        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
+        self.systemd_notifier.extend_timeout(limit + STOP_TIMEOUT);
+        if runtime::timeout(limit, pair::wait_until_settled(&self.node)).await.is_err() {
+            warn!(
+                "the other node hasn't got the third vote. It may need this one, or `kube-vip recover`"
+            );
+        }
     }
 
     /// Waits for the connections that this node serves together with others, or for another signal.

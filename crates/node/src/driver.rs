@@ -11,6 +11,7 @@ use crate::journal::{self, Journal};
 use crate::kubernetes::leases::Leases;
 use crate::lan::{self, Lan};
 use crate::log_lines::{self, AddressLog, LoopDelay};
+use crate::pair::{self, Pair};
 use crate::unit::{self, Units};
 use crate::{settings, stored};
 use event_listener::{Event, EventListener};
@@ -71,6 +72,7 @@ pub struct Node {
     pub(crate) leases: Leases,
     pub(crate) journal: Journal,
     pub(crate) lan: Lan,
+    pub(crate) pair: Pair,
     pub(crate) hooks: HookQueues,
     pub(crate) units: Units,
     pub(crate) loop_delay: RefCell<LoopDelay>,
@@ -115,6 +117,7 @@ impl Node {
             leases: Leases::new(config, run),
             journal: Journal::read(&config.state_dir),
             lan: Lan::default(),
+            pair: Pair::default(),
             hooks: HookQueues::default(),
             units: Units::default(),
             loop_delay: RefCell::default(),
@@ -128,6 +131,9 @@ impl Node {
         if let Some(transport) = transport {
             cluster::join(&node, transport).await?;
             runtime::spawn(lan::watch(node.clone()));
+            if config.holder_choice == HolderChoice::ListedNodes {
+                runtime::spawn(pair::keep_agreeing(node.clone()));
+            }
         } else if config.holder_choice == HolderChoice::SingleNode {
             // Its tokens grow even if the state directory was lost.
             let first_token = wall_time().as_secs() << 21;
@@ -325,6 +331,12 @@ impl Node {
             Output::Deadline(source, deadline) => {
                 self.parts.keeper.iter().for_each(|keeper| keeper.set_deadline(source, deadline));
             }
+            Output::ToRouter(address, router, frame) => {
+                self.send_to_keeper(ToKeeper::Router(address, router, frame))
+            }
+            Output::RouterFollows(address, router) => {
+                self.pair.on_router_follows(self, address, router)
+            }
             Output::Save(limits) => drop(runtime::spawn(self.clone().save_limits(limits))),
             Output::Address(address, action) => match action {
                 Action::Keeper(order) => self.send_to_keeper(ToKeeper::Address(address, order)),
@@ -391,6 +403,7 @@ impl Node {
                 }
                 Ok(FromKeeper::Hello { lan, hello }) => lan::on_hello(&self, lan, hello),
                 Ok(FromKeeper::HellosLost) => lan::on_hellos_lost(&self),
+                Ok(FromKeeper::Router(reply)) => self.pair.on_reply(&self, reply),
                 Ok(FromKeeper::Stopping) => self.finish(Ok(())),
                 Ok(FromKeeper::Reloaded(result)) => {
                     self.keeper_reloaded.set(Some(result));

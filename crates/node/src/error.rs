@@ -12,6 +12,7 @@ use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
 use kube_vip_kubernetes::api::NoApiAccess;
 use kube_vip_status::control_socket::BindError;
+use kube_vip_status::pair::RECOVER_ADVICE;
 use kube_vip_sys::programs::launcher::LauncherEnded;
 use kube_vip_sys::runtime::NoResult;
 use nix::unistd::{getegid, geteuid};
@@ -217,6 +218,8 @@ pub enum NodeChangeError {
         join_all(voters)
     )]
     NoMajority { remaining: BTreeSet<String>, voters: BTreeSet<String> },
+    #[error("that needs both machines, and {0} doesn't answer. {RECOVER_ADVICE}")]
+    NoPartner(String),
     #[error(
         "the change of {} isn't complete yet: wait until `kube-vip node list` shows that it is",
         join_all(.0)

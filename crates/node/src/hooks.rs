@@ -97,7 +97,7 @@ async fn run(
         .await;
     let token = match hook {
         Hook::Gained => wait_for_token(&node, address, hold.id).await,
-        Hook::Losing | Hook::Lost => hold.token,
+        Hook::Losing | Hook::Lost => hold.token.flatten(),
         Hook::Gaining | Hook::Unable => None,
     };
     program.variables.extend(token.map(|token| ("fencing_token".to_owned(), token.to_string())));
@@ -126,7 +126,7 @@ async fn run(
 pub async fn wait_for_token(node: &Node, address: IpAddr, hold: HoldId) -> Option<u64> {
     let find_token = || match node.core().address(address).filter(|it| it.hold.id == hold) {
         Some(it) if it.hold.token.is_none() && it.stage == Stage::Held => None,
-        ended => Some(ended.and_then(|it| it.hold.token)),
+        ended => Some(ended.and_then(|it| it.hold.token?)),
     };
     runtime::timeout(TOKEN_TIMEOUT, node.wait_for(find_token)).await.unwrap_or_else(|_| {
         warn!("{address}: no fencing token within {} s", TOKEN_TIMEOUT.as_secs());

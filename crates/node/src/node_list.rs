@@ -5,6 +5,7 @@ use super::daemon::Daemon;
 use super::error::{CommandError, NodeChangeError};
 use super::settings;
 use kube_vip_cluster::consensus::Consensus;
+use kube_vip_common::gather::Gather;
 
 use kube_vip_config::{ClusterNode, NodeChange};
 use std::collections::BTreeSet;
@@ -65,10 +66,10 @@ impl Daemon {
         consensus: &Consensus,
         change: &NodeChange,
     ) -> Result<(), NodeChangeError> {
-        let reachable = consensus.query_members().await.keys().map(ToString::to_string).collect();
+        let reachable = consensus.query_members().await.keys().map(ToString::to_string).gather();
         let running = self.running.borrow();
         let mut nodes: Vec<ClusterNode> = settings::all_nodes(&running).cloned().collect();
-        let ids = |nodes: &[ClusterNode]| nodes.iter().map(|node| node.id.clone()).collect();
+        let ids = |nodes: &[ClusterNode]| nodes.iter().map(|node| node.id.clone()).gather();
         let before = ids(&nodes);
         change.apply(&mut nodes);
         let mut used = Vec::new();
@@ -91,7 +92,7 @@ impl Daemon {
 }
 
 fn voter_names(consensus: &Consensus) -> NodeNames {
-    consensus.members().voters().iter().map(ToString::to_string).collect()
+    consensus.members().voters().iter().map(ToString::to_string).gather()
 }
 
 /// The state of the cluster when the list of nodes is about to change.
@@ -126,6 +127,10 @@ impl NodeListState {
             if let Some((_, address)) = self.used.iter().find(|(node, _)| node == id) {
                 return Err(NodeChangeError::Serving { id: id.into(), address: address.clone() });
             }
+        }
+        if let Some(other) = voters.difference(&self.reachable).next().filter(|_| voters.len() == 2)
+        {
+            return Err(NodeChangeError::NoPartner(other.clone()));
         }
         let mut remaining = voters & &self.reachable;
         if removes_node {

@@ -2,8 +2,8 @@
 
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Candidate, CandidateInput, CandidateOutput, HoldEvent, Instant, Limits, Members, NodeId, RunId,
-    Timing, Voter, VoterInput, VoterOutput,
+    Candidate, CandidateInput, CandidateOutput, HoldEvent, Instant, Limits, Members, NodeId,
+    Router, RouterFrame, RunId, Timing, Voter, VoterInput, VoterOutput,
 };
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -13,6 +13,8 @@ pub enum SessionOutput {
     Send(NodeId, PeerMessage, Route),
     Hold(HoldEvent),
     Save(Limits),
+    ToRouter(IpAddr, Router, RouterFrame),
+    RouterFollows(IpAddr, Router),
     /// The other node that has the address.
     Holder(IpAddr, Option<NodeId>),
 }
@@ -20,7 +22,7 @@ pub enum SessionOutput {
 pub struct Sessions {
     me: NodeId,
     pub voter: Voter,
-    candidate: Candidate,
+    pub candidate: Candidate,
     outputs: VecDeque<SessionOutput>,
 }
 
@@ -116,6 +118,12 @@ impl Sessions {
                 self.send(to, PeerMessage::Heartbeat(heartbeat), Route::Datagram, now);
             }
             CandidateOutput::Hold(event) => self.outputs.push_back(SessionOutput::Hold(event)),
+            CandidateOutput::ToRouter(address, router, frame) => {
+                self.outputs.push_back(SessionOutput::ToRouter(address, router, frame))
+            }
+            CandidateOutput::RouterFollows(address, router) => {
+                self.outputs.push_back(SessionOutput::RouterFollows(address, router))
+            }
         }
     }
 

@@ -35,7 +35,7 @@ pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
         founders: to_ids(&names.founders),
         preferred: to_ids(&names.preferred),
     });
-    ConfiguredNodes { ids: all_nodes(config).map(|node| node_id(&node.id)).collect(), voter_choice }
+    ConfiguredNodes { ids: all_nodes(config).map(|node| node_id(&node.id)).gather(), voter_choice }
 }
 
 pub fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings {

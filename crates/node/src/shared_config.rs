@@ -72,6 +72,7 @@ impl Daemon {
         {
             self.check_node_change(consensus, &change).await.map_err(ReloadError::from)?;
         }
+        crate::commands::cluster_with_majority(&self.node)?;
         let (absent, with_own_file) = self.check_on_all_nodes(network, &new).await?;
         let is_edited = *previous_text != *new.text;
         let change = ConfigChange { text: new.text.to_string(), previous_text };

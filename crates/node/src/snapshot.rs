@@ -10,6 +10,7 @@ use kube_vip_cluster::consensus::NodeReport;
 use kube_vip_cluster::history::{Arrival, Change, Event};
 use kube_vip_cluster::peers::PeerView;
 use kube_vip_cluster::peers::frame::to_printable;
+use kube_vip_common::gather::Gather;
 use kube_vip_config::VipConfig;
 use kube_vip_holds::{Bidder, Fitness, Instant, NodeId, fingerprint};
 use kube_vip_keeper::frames::format_mac;
@@ -101,9 +102,9 @@ pub(crate) fn own_report(node: &Node, cluster: &Cluster) -> NodeReport {
         |vip: &VipConfig| Some((vip.address, describe_obstacle(node, vip.address, Fitness::Poor)?));
     let present = node.peers().into_iter().filter(|peer| peer.present_since.is_some());
     NodeReport {
-        addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).collect(),
-        obstacles: config.vips.iter().filter_map(obstacle).collect(),
-        connected: present.map(|peer| peer.id).collect(),
+        addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).gather(),
+        obstacles: config.vips.iter().filter_map(obstacle).gather(),
+        connected: present.map(|peer| peer.id).gather(),
         is_quiet: core.is_quiet(),
         has_log: !cluster.consensus.raft_status().has_no_log,
         config_fingerprint: fingerprint(config.text.bytes()),
@@ -174,6 +175,7 @@ fn address_status(
         wanted_on: Bidder::choose(&core.bidders(vip.address)).map(|best| best.node.to_string()),
         held: local.held_since().is_some(),
         hold_left_ms: local.held_since().map(|_| to_millis(core.deadline(local) - now)),
+        third_vote: node.pair.status(node, vip),
         gains: local.tally.gains,
         fit: obstacle.is_none(),
         obstacle,
@@ -269,8 +271,8 @@ fn peer_status(peer: &PeerView, report: Option<&NodeReport>) -> PeerStatus {
         problem: peer.problem.clone(),
         fit: report.map(|report| report.obstacles.len() < report.addresses.len().max(1)),
         quiet: report.is_some_and(|report| report.is_quiet),
-        connected: report.map(|report| report.connected.iter().map(NodeId::to_string).collect()),
-        obstacles: report.iter().flat_map(|report| &report.obstacles).map(to_obstacle).collect(),
+        connected: report.map(|report| report.connected.iter().map(NodeId::to_string).gather()),
+        obstacles: report.iter().flat_map(|report| &report.obstacles).map(to_obstacle).gather(),
         file: None,
     }
 }

@@ -23,11 +23,14 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A status with thousands of addresses is checked less often, because it takes a while.
 const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
 
-/// Returns true if this node votes, so that the next one may be restarted, or if it has no cluster.
+/// Returns true if this node votes, so that the next one may be restarted, or if it needs no other.
 fn is_settled(node: &NodeStatus) -> bool {
     let is_held = node.addresses.iter().any(|address| address.held);
     let can_hold = node.addresses.iter().any(|address| address.fit);
-    node.leader.is_some() && node.role != "quiet" || node.role == "single" && (is_held || !can_hold)
+    let goes_on_alone = is_held && !node.majority;
+    node.leader.is_some() && node.role != "quiet"
+        || goes_on_alone
+        || node.role == "single" && (is_held || !can_hold)
 }
 
 /// What was reported so far.

@@ -219,6 +219,9 @@ fn render_query(mut status: NodeStatus, query: &StatusQuery, format: OutputForma
             let text = text + &outlook.collect::<String>();
             Ok((text, if exit_code == 0 && is_safe { 0 } else { EXIT_NO_HOLDER }))
         }
+        (StatusQuery::Unproved, _) => {
+            crate::pair::find_unproved(&status).map(|it| (it, 0)).ok_or_else(String::new)
+        }
         (StatusQuery::DrillPlan(address), _) => {
             explanation::plan_drill(&status, find_address(&status, *address)?).map(|plan| (plan, 0))
         }

@@ -2,7 +2,7 @@
 //! the log and the service manager all show the same text.
 
 use super::outlook::Outlook;
-use super::{AddressStatus, NodeStatus, PeerStatus};
+use super::{AddressStatus, NodeStatus, PeerStatus, pair};
 use kube_vip_common::text::{join_all, join_first, join_with};
 use log::Level;
 use std::collections::BTreeMap;
@@ -120,7 +120,7 @@ fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
         return format!("{}. Another node may have the address", explain_no_link(a));
     }
     if !s.majority {
-        return explain_no_majority(s);
+        return pair::explain_no_holder(s, a).unwrap_or_else(|| explain_no_majority(s));
     }
     if let Some(mac) = &a.last_claim {
         return format!(
@@ -203,6 +203,13 @@ pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<String, String> {
 pub fn explain_no_majority(s: &NodeStatus) -> String {
     if let Some(reason) = explain_isolation(s) {
         return reason;
+    }
+    if let Some(partner) = pair::partner(s).filter(|it| !it.is_reachable()) {
+        return format!(
+            "that needs both machines, and {} doesn't answer. {}",
+            partner.id,
+            pair::RECOVER_ADVICE
+        );
     }
     // Until the nodes have agreed on the members, the configured ones count.
     let configured: Vec<&str> =

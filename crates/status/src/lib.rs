@@ -5,6 +5,7 @@ pub mod explanation; // describes in one sentence where an address is, or why no
 pub mod metrics; // for Prometheus
 pub mod outlook; // what happens to the addresses if a machine fails now
 pub mod page; // the web page
+pub mod pair; // what is different with two nodes
 pub mod protocol; // messages on the control socket
 pub mod table; // the output of `kube-vip status`
 pub mod timeline; // which node had an address at what time, for `kube-vip top`
@@ -93,6 +94,8 @@ pub struct AddressStatus {
     pub moves_with: Option<String>,
     /// The node that should have it, according to the members.
     pub wanted_on: Option<String>,
+    /// `None` unless there are two nodes.
+    pub third_vote: Option<ThirdVoteStatus>,
     /// True if this node has it, according to the keeper.
     pub held: bool,
     /// How long this node may keep it without another acknowledged heartbeat, in ms.
@@ -131,6 +134,22 @@ pub struct AddressStatus {
     pub servers: Vec<ServerStatus>,
     /// Why this node can't serve clients while another node has the address. `None` without `spread`.
     pub spread_problem: Option<String>,
+}
+
+/// Who has the third vote for an address of two nodes. While they agree on that, nobody has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ThirdVoteStatus {
+    /// The router's address, if it has the vote.
+    pub router: Option<String>,
+    /// A move has shown that the router follows the address.
+    pub is_proved: bool,
+    /// The node that has the vote instead.
+    pub node: Option<String>,
+    /// The age of the last test of the router.
+    pub tested_secs_ago: Option<u64>,
+    /// Why the router can't vote, according to that test.
+    pub problem: Option<String>,
 }
 
 /// A node that serves an address together with others.

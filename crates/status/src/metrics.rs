@@ -7,7 +7,7 @@ use std::fmt::Write;
 /// One metric per line: name and description. [`render_metrics`] lists the values in the same
 /// order. Durations are in ms there, and in seconds in the output.
 const NODE_METRICS: &str = "\
-majority: More than half of the nodes are connected. Without a majority, nobody can have an address
+majority: More than half of the nodes are connected. Without a majority, only a node of a pair can have an address
 cordoned: This node gets no address until kube-vip uncordon
 disk_writable: The state directory can be written
 delay_seconds: How late this node reacted to a deadline at most in the last minute

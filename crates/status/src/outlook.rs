@@ -2,7 +2,7 @@
 //! notices while all machines run: a firewall between two of them, or a spare without its
 //! interface. Pure.
 
-use super::{AddressStatus, NodeStatus, PeerConfigStatus, PeerStatus};
+use super::{AddressStatus, NodeStatus, PeerConfigStatus, PeerStatus, pair};
 use kube_vip_common::gather::Gather;
 use kube_vip_common::text::{join_first, join_with};
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,9 @@ impl Outlook {
 
 /// Returns the outlook. `None` for a node without a cluster, and for one that is cut off from it.
 pub fn predict(s: &NodeStatus) -> Option<Outlook> {
+    if pair::partner(s).is_some() {
+        return pair::predict(s);
+    }
     if s.voters.is_empty() || !s.majority {
         return None;
     }
@@ -125,7 +128,11 @@ fn is_linked(s: &NodeStatus, a: &str, b: &str) -> bool {
 }
 
 /// Returns why the node can't have the address.
-fn find_obstacle<'a>(s: &'a NodeStatus, a: &'a AddressStatus, id: &str) -> Option<&'a str> {
+pub(crate) fn find_obstacle<'a>(
+    s: &'a NodeStatus,
+    a: &'a AddressStatus,
+    id: &str,
+) -> Option<&'a str> {
     if id == s.id {
         return a.obstacle.as_deref();
     }
@@ -155,6 +162,12 @@ fn find_successors<'a>(s: &'a NodeStatus, failing: &str) -> Result<Vec<Successor
         let waiting = s.peers.iter().map(|peer| &peer.id[..]).filter(|id| !has_vote(s, id));
         let waiting: Vec<&str> = waiting.collect();
         return Err(match (&missing[..], &waiting[..]) {
+            ([], [other]) if s.voters.len() == 1 && !is_alive(s, other) => {
+                format!("{other} is already missing")
+            }
+            ([], [other]) if s.voters.len() == 1 => format!(
+                "{other} has no vote. A node in `peers` gets one within seconds; otherwise, add a third node"
+            ),
             ([], waiting) if s.voters.len() + waiting.len() < 3 => {
                 "only a cluster of three or more nodes survives that. Add another one".to_owned()
             }
@@ -187,7 +200,7 @@ fn explain_loss(s: &NodeStatus, a: &AddressStatus, successors: &[Successor]) -> 
     Some(join_first(&successors.iter().filter_map(explain).collect::<Vec<_>>(), ", "))
 }
 
-fn is_quiet(s: &NodeStatus, id: &str) -> bool {
+pub(crate) fn is_quiet(s: &NodeStatus, id: &str) -> bool {
     if id == s.id { s.role == "quiet" } else { find_peer(s, id).is_some_and(|peer| peer.quiet) }
 }
 
@@ -260,7 +273,7 @@ mod tests {
         );
         // In a Kubernetes cluster, the second node never gets a vote.
         let pair = NodeStatus { voters: vec!["a".into()], ..healthy(&["a", "b"]) };
-        assert!(text(&pair).ends_with("Add another one"), "{}", text(&pair));
+        assert!(text(&pair).ends_with("add a third node"), "{}", text(&pair));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::{
     AddressStatus, BackendStatus, BalancerStatus, NodeStatus, PeerStatus, explanation, outlook,
+    pair,
 };
 use explanation::format_elapsed;
 use kube_vip_common::text::{join_first, wrap_line};
@@ -28,6 +29,7 @@ pub fn render_table(s: &NodeStatus) -> String {
     out.add_hold_problems(s);
     let has_link_down = s.addresses.iter().any(|a| a.link_down);
     s.peers.iter().for_each(|peer| out.add_peer(peer, has_link_down));
+    pair::describe_votes(s).iter().for_each(|votes| out.add_line("votes", votes));
     let is_explained =
         |link: &String| s.outlook.iter().any(|outlook| outlook.text.ends_with(link.as_str()));
     for link in outlook::broken_links(s).iter().filter(|link| !is_explained(link)) {

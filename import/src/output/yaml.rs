@@ -275,10 +275,9 @@ impl Config {
         let known = self.nodes.len();
         match (known, self.own_address_unknown) {
             (0, _) => {
-                page.line("", "# FILL IN the own address of each machine, and a third one that only votes if there are two:");
+                page.line("", "# FILL IN the own address of each machine:");
                 page.line("", "#- {id: node1, address: 192.168.0.1}");
                 page.line("", "#- {id: node2, address: 192.168.0.2}");
-                page.line("", "#- {id: node3, address: 192.168.0.3, witness: true}");
             }
             (_, true) => {
                 page.line("", "# FILL IN this machine's own address, which isn't in the converted file, with its last number in the name:");
@@ -291,8 +290,11 @@ impl Config {
             _ => {}
         }
         if known + usize::from(self.own_address_unknown) == 2 {
-            page.line("", "# FILL IN a third machine that only votes, because if one of two fails, the other is no majority. Any machine that is always on can do it:");
-            page.line("", "#- {id: witness, address: 192.168.0.3, witness: true}");
+            page.line("", "# Their default router is the third vote. If they are routers themselves, name any other host: `router: ADDRESS`");
+            if self.vips.iter().any(|vip| vip.unit.is_some()) {
+                page.line("", "# FILL IN whether the router may vote although a `unit` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
+                page.line("", "#router: true");
+            }
         }
     }
 

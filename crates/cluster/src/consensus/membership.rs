@@ -2,13 +2,13 @@
 
 use super::membership_rules::{self, MembershipChange};
 use super::raft_supervisor::{RaftSupervisor, run_to_completion};
-use super::recovery::RecoveryAction;
+use super::recovery::{RecoveryAction, must_yield};
 use super::store::Raft;
 use super::types::{ConsensusRequest, ConsensusResponse, MemberInfo, NodeId, StoredMembership};
 use kube_vip_common::gather::Gather;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, now, sleep};
-use log::{debug, info};
+use log::{debug, info, warn};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use smol::future::FutureExt;
@@ -109,7 +109,7 @@ impl RaftSupervisor {
                 answers.insert(id, info);
             }
         }
-        self.last_answered.replace(answers.keys().cloned().collect());
+        self.last_answered.replace(answers.keys().cloned().gather());
         answers
     }
 
@@ -142,11 +142,20 @@ impl RaftSupervisor {
             Some(history) if history.term == leading_term => history,
             _ => history.insert(MembershipHistory::new(leading_term, stored.clone())),
         };
-        if history.list != stored {
+        // The pause after a change begins when a majority has it.
+        let is_committed = self.client.store.decisions().members.log_id() >= stored.log_id();
+        if history.list != stored || !is_committed {
             (history.list, history.since) = (stored.clone(), now());
         }
         let (list, configured) = (stored.membership(), self.configured_members.borrow().clone());
         let answers = self.query_members().await;
+        if configured.voter_choice.is_none() && must_yield(&self.client.me, &answers) {
+            warn!(
+                "both nodes have gone on alone. This one copies the other's decisions, and forgets its own"
+            );
+            self.restart(RecoveryAction::CopyFromOthers);
+            return BUSY_MEMBERSHIP_INTERVAL;
+        }
         let mut lost = BTreeSet::new();
         if configured.voter_choice.is_some() {
             history.record_answers(&answers);
@@ -232,7 +241,7 @@ impl MembershipChange {
         match self {
             MembershipChange::FinishChange(voters) => ChangeMembers::ReplaceAllVoters(voters),
             MembershipChange::AddLearners(ids) => {
-                ChangeMembers::SetNodes(ids.into_iter().map(|id| (id, ())).collect())
+                ChangeMembers::SetNodes(ids.into_iter().map(|id| (id, ())).gather())
             }
             MembershipChange::AddVoter(id) => ChangeMembers::AddVoterIds([id].into()),
             MembershipChange::RemoveVoter(id) => ChangeMembers::RemoveVoters([id].into()),

@@ -176,7 +176,7 @@ impl VoterFacts<'_> {
 
         let count =
             voter_count.clamp(odd_voter_count(ready_count), odd_voter_count(self.ids.len()));
-        candidates.sort_by_key(|id| {
+        candidates.sort_unstable_by_key(|id| {
             (
                 self.lost.contains(*id),
                 !choice.preferred.contains(*id),
@@ -256,6 +256,7 @@ mod tests {
     /// state.
     fn answers(all: &[(&str, &str)]) -> BTreeMap<NodeId, MemberInfo> {
         let info = |id, configured| MemberInfo {
+            is_sole_voter: false,
             longest_lease: Duration::ZERO,
             caught_up: id != "x",
             has_leader: true,
@@ -464,6 +465,7 @@ mod tests {
             };
             let last = |empty: bool| (!empty).then(|| entry.clone());
             let info = |empty, configured| MemberInfo {
+                is_sole_voter: false,
                 longest_lease: Duration::ZERO,
                 caught_up: true,
                 has_leader: false,

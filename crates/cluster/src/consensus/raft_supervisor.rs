@@ -153,6 +153,9 @@ impl RaftSupervisor {
             {
                 store.continue_log(&voters).await
             }
+            (Some(RecoveryAction::GoOnAlone), Some(_)) => {
+                store.continue_log(&[self.client.me.clone()].into()).await
+            }
             _ => {}
         }
         let was_writable = self.client.store.is_writable();
@@ -171,8 +174,8 @@ impl RaftSupervisor {
                 return;
             }
         }
-        if let (Some(RecoveryAction::StartLog | RecoveryAction::ContinueLog), Some(raft)) =
-            (action, self.raft())
+        if action.is_some_and(|action| action != RecoveryAction::CopyFromOthers)
+            && let Some(raft) = self.raft()
         {
             // the others wait for this election. It only fails if raft has ended again
             let _ = raft.trigger().elect(true).await;
@@ -276,6 +279,7 @@ impl RaftSupervisor {
         let (store, configured) = (&self.client.store, self.configured_members.borrow());
         let founders = configured.voter_choice.as_ref().map(|choice| choice.founders.clone());
         MemberInfo {
+            is_sole_voter: self.client.store.members().has_majority(|id| *id == self.client.me),
             caught_up: store.has_caught_up(),
             has_leader: self.has_leader(),
             last_entry: store.saved().log.last().cloned(),

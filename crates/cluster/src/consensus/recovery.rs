@@ -7,6 +7,9 @@
 //! - it has a node in common with every majority of the last list,
 //! - no majority has agreed on a newer list, and
 //! - no node holds an address according to an older list any more.
+//!
+//! One node of a pair can't know any of that. It relies on the administrator's promise that the
+//! other one is off.
 
 use super::RecoveryError;
 use super::membership_rules::time_to_outlast_holds;
@@ -26,6 +29,9 @@ pub enum RecoveryAction {
     /// No node can become leader: continue this node's log so that it is newer than all others,
     /// with the members in its configuration.
     ContinueLog,
+    /// The other node of a pair is off: the same, with this node as the only member. The other one
+    /// is added again when it answers, like any configured node.
+    GoOnAlone,
 }
 
 /// Decides how to recover. `configured`: the nodes in this node's configuration. `answers`: what
@@ -50,11 +56,12 @@ fn find_recovery_action(
     if same_config.iter().filter(|(_, info)| info.has_leader).count() * 2 > configured.len() {
         return Ok(RecoveryAction::CopyFromOthers);
     }
+    let list = list.ok_or(RecoveryError::NoLog)?;
     if same_config.len() * 2 <= configured.len() {
         let (answering, all) = (same_config.len(), configured.len());
         return Err(RecoveryError::NoMajority { answering, all });
     }
-    let list = list.ok_or(RecoveryError::NoLog)?;
+
     if let Some((id, _)) = answers
         .iter()
         .filter(|(_, info)| info.last_entry > own.last_entry)
@@ -66,6 +73,15 @@ fn find_recovery_action(
         return Err(RecoveryError::OtherMembers(list.voter_ids().collect()));
     }
     Ok(RecoveryAction::ContinueLog)
+}
+
+/// Returns true if both nodes of a pair have gone on alone, and this one did so first. Raft can't
+/// join their logs, so this one has to copy the other's.
+pub fn must_yield(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
+    let writer = |info: &MemberInfo| info.last_entry.as_ref().map(|entry| entry.leader_id.clone());
+    answers.get(me).filter(|own| own.is_sole_voter).is_some_and(|own| {
+        answers.values().any(|other| other.is_sole_voter && writer(other) > writer(own))
+    })
 }
 
 /// Returns true if every majority of `configured` has a node in common with every majority of the
@@ -94,6 +110,14 @@ impl RaftSupervisor {
         let (mut answers, list) =
             (self.query_members().await, self.client.store.newest_membership());
         let voters = self.voters_after_recovery();
+        let is_listed = self.configured_members.borrow().voter_choice.is_none();
+        let needs_partner = list.as_ref().is_some_and(|list| {
+            let nodes = list.nodes().filter(|(id, ())| **id != self.client.me);
+            nodes.count() == 1 && list.voter_ids().any(|id| id != self.client.me)
+        });
+        if is_listed && needs_partner && answers.len() == 1 {
+            return Ok(RecoveryAction::GoOnAlone);
+        }
         if self.configured_members.borrow().voter_choice.is_some() {
             answers.retain(|id, _| voters.contains(id) || *id == self.client.me);
         }
@@ -111,6 +135,9 @@ impl RaftSupervisor {
             (self.find_recovery_action().await?, self.client.store.newest_membership());
         let description = if action == RecoveryAction::CopyFromOthers {
             "this node's log conflicts with the cluster's: discarding it and copying theirs"
+        } else if action == RecoveryAction::GoOnAlone {
+            "this node goes on alone. You have promised that the other machine is off, and will reach this one when it starts: \
+             otherwise both may have an address. They then become a pair again by themselves"
         } else {
             // after this, no node holds an address according to an older list
             sleep(time_to_outlast_holds(&self.query_members().await)).await;
@@ -152,6 +179,7 @@ mod tests {
         };
         let info = |has_leader, at, configured| MemberInfo {
             longest_lease: Duration::ZERO,
+            is_sole_voter: false,
             caught_up: true,
             has_leader,
             last_entry: last(at),

@@ -6,6 +6,7 @@ use super::store::AppliedState;
 use kube_vip_common::spread::SpreadChange;
 use kube_vip_holds::RunId;
 pub use kube_vip_holds::{EntryId, NodeId};
+use kube_vip_holds::{Router, Statement, TieBreaker};
 pub use openraft::ServerState;
 use openraft::alias;
 use openraft::impls::leader_id_adv;
@@ -151,6 +152,10 @@ pub enum ConsensusRequest {
     GetReport,
     /// Waits until the member's kernel has this version of the slots for `spread`.
     AwaitSlots(u64),
+    /// Tells the other node of a pair, and asks for the same.
+    Pair(PairReport),
+    /// Asks the other node of a pair to help with a test of their router.
+    ReadRouter(RouterReads),
     /// A request that only newer versions know. Refused.
     #[serde(other)]
     Unknown,
@@ -190,9 +195,53 @@ pub enum ConsensusResponse {
     /// Answers `GetDecisions`, and names the leader that the member follows.
     Decisions(Option<AppliedState>, Option<NodeId>),
     Report(NodeReport),
+    Pair(PairReport),
+    /// Answers `ReadRouter`: what has arrived at the sender. `None`: it has no kernel fence.
+    RouterRead(Option<ReplyCount>),
     /// A response that only newer versions know.
     #[serde(other)]
     Unknown,
+}
+
+/// What a node of a pair knows about the tie-breakers of their addresses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PairReport {
+    /// The version of its list of members.
+    pub members: Option<EntryId>,
+    pub statements: Vec<Statement>,
+    /// What it proposes for the addresses that it has.
+    pub wishes: Vec<(IpAddr, TieBreaker)>,
+    /// With their ages.
+    pub tests: Vec<(RouterTest, Duration)>,
+    /// The routers that have followed an address in a move.
+    pub proved: Vec<Router>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouterTest {
+    pub address: IpAddr,
+    pub holder: NodeId,
+    /// The router that may vote for it, or why none may.
+    pub result: Result<Router, String>,
+}
+
+/// Pings from a shared address, whose replies should arrive at its holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouterReads {
+    pub address: IpAddr,
+    pub router: Router,
+    /// A random number for all of them.
+    pub number: u64,
+    pub count: u32,
+    pub interval: Duration,
+}
+
+/// The replies of a router that have arrived at one node.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct ReplyCount {
+    pub reads: u32,
+    /// To pings from the node's own address.
+    pub pings: u32,
 }
 
 /// What only the node itself knows, for `status` on the other nodes. No hold depends on it.
@@ -217,6 +266,8 @@ pub struct NodeReport {
 /// What a node reports about itself while the list of members is created or changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
+    /// It is the only voter in its list.
+    pub is_sole_voter: bool,
     /// Its log has contained all committed entries at least once.
     pub caught_up: bool,
     /// It follows a leader, or is one that a majority follows.

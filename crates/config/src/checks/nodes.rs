@@ -252,7 +252,8 @@ fn check_witnesses(
     }
 }
 
-/// Warns if the number of nodes is even: one node less would survive as many failures.
+/// Warns if the number of nodes is even: one node less would survive as many failures. A pair has
+/// a tie-breaker.
 fn warn_even_count(
     nodes: &[ConfigEntry<NodeKeys>],
     location: &SectionLocation,
@@ -260,9 +261,7 @@ fn warn_even_count(
     diagnostics: &mut Diagnostics,
 ) {
     let text = match nodes.len() {
-        n if n % 2 == 1 => return,
-        2 => "the cluster has 2 nodes: if one fails, the other is no majority and gives up the address. Add a third node; it can be a small machine that only votes (`witness: true`)"
-            .to_owned(),
+        n if n % 2 == 1 || n == 2 => return,
         n => format!(
             "the cluster has {n} nodes. {} of them may fail, the same as with {} nodes: an odd number is better",
             n / 2 - 1,

@@ -182,6 +182,7 @@ fn check_vip(
         unit,
         spread: SpreadPorts { ports: spread.clone(), is_service: false },
         redirect: redirect.clone(),
+        router: file_keys.router,
     })
 }
 

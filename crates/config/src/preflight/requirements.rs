@@ -4,6 +4,7 @@
 use super::MachineFacts;
 use super::lan;
 use crate::{Config, Diagnostics, ResolvedConfig, VipConfig};
+use kube_vip_common::gather::Gather;
 use kube_vip_common::secret::{self, ClusterSecrets};
 use kube_vip_common::text::join_first;
 use kube_vip_sys::capabilities;
@@ -60,7 +61,7 @@ fn check_interfaces(
             let key = if vip.interface.is_empty() { "vip" } else { "interface" };
             Some((key, find_interface_problem(vip, interfaces)?, is_new))
         })
-        .collect();
+        .gather();
     for (key, text, is_new) in problems {
         match is_new {
             true => diagnostics.add_problem(&resolved.location, key, text),

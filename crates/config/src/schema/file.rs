@@ -7,7 +7,7 @@ use super::balancer::{
 use super::key::{ConfigSection, KeyValues, SchemaKey, define_key, key_info};
 use super::section::ConfigEntry;
 use super::{hosts, validators};
-use crate::types::{Config, Hooks, LeaseTiming, PreferredNodes};
+use crate::types::{Config, Hooks, LeaseTiming, PreferredNodes, RouterChoice};
 use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::find_nearest;
@@ -29,6 +29,7 @@ pub(crate) struct FileKeys {
     pub(crate) unit: Option<String>,
     pub(crate) spread: Vec<SpreadPort>,
     pub(crate) redirect: Vec<SpreadPort>,
+    pub(crate) router: RouterChoice,
     pub(crate) timing: ConfigEntry<LeaseTiming>,
     pub(crate) election: Election,
     pub(crate) single_node: bool,
@@ -66,6 +67,7 @@ impl ConfigSection for FileKeys {
         define_key(|t| &mut t.add_peers, key_info("addPeersAsBackends: false # true: every node is also a backend of every load balancer, on its backendPort")
             .legacy_name("vip_addpeerstolb").legacy()),
         define_key(|t| &mut t.timing, key_info("timing: lan # How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms and 60ms, only for quiet wired networks), wifi (500ms and 3s), or your own {heartbeat: …, lease: …}")),
+        define_key(|t| &mut t.router, key_info("router: # With two nodes, who has the third vote: the address of a host in their network, true (the default router), or false (the node that has the address; the other one then never takes over by itself). Default: true, but false for an address with a unit")),
         define_key(|t| &mut t.config.kubeconfig, key_info("kubeconfig: # Path of a kubeconfig file. Without peers, the nodes find each other through that Kubernetes cluster. Not needed in a Pod")
             .checked_by(validators::check_path)),
         define_key(|t| &mut t.election, key_info("election: nodes # Who decides which node has the address: nodes (the nodes themselves, even while no API server answers), or lease (a Lease of the Kubernetes cluster, as in the Go program kube-vip; not together with peers or singleNode)").one_of("nodes lease")),

@@ -6,7 +6,7 @@ use super::key::{ConfigValue, KeyContext, KeyInfo};
 use super::section::read_items;
 use super::validators::{self, parse_duration, parse_status_range};
 use crate::diagnostics::Diagnostics;
-use crate::types::{BalancePolicy, PreferredNodes, ProxyVersion};
+use crate::types::{BalancePolicy, PreferredNodes, ProxyVersion, RouterChoice};
 use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::{find_nearest, join_all};
@@ -87,6 +87,19 @@ impl<T: ConfigValue + Default> ConfigValue for Option<T> {
 impl ConfigValue for Option<IpAddr> {
     fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
         *self = Some(hosts::parse_host_address(text.split('/').next().unwrap_or(text))?);
+        Ok(())
+    }
+}
+
+impl ConfigValue for RouterChoice {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+        let mut is_on = false;
+        *self = match (is_on.set_from_text(text, info), text.parse()) {
+            (Ok(()), _) if is_on => Self::On,
+            (Ok(()), _) => Self::Off,
+            (_, Ok(host)) => Self::Named(host),
+            _ => return Err("is neither true, false nor the IP address of a host".to_owned()),
+        };
         Ok(())
     }
 }

@@ -239,7 +239,9 @@ impl State {
                 CandidateOutput::Hold(HoldEvent::Deadline(it)) => side.fence = it.until,
                 CandidateOutput::Hold(HoldEvent::Acquire(..)) => side.is_present = true,
                 CandidateOutput::Hold(HoldEvent::Release(..)) => side.is_releasing = true,
-                CandidateOutput::Hold(HoldEvent::Token(..)) => {}
+                CandidateOutput::Hold(HoldEvent::Token(..))
+                | CandidateOutput::ToRouter(..)
+                | CandidateOutput::RouterFollows(..) => {}
             }
         }
     }

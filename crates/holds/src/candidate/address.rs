@@ -7,6 +7,14 @@ use crate::{
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+/// Whose grants are enough for an address.
+#[derive(Clone, Copy)]
+pub(super) struct Quorum<'a> {
+    pub members: &'a Members,
+    /// This node, if it has the tie-breaker. Its own grant is then enough.
+    pub tie_broken_by: Option<&'a NodeId>,
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum AddressState {
     /// It is not on this machine.
@@ -53,37 +61,40 @@ impl Address {
         self.offer?.anchor
     }
 
-    fn fitness(&self) -> Fitness {
+    pub fn fitness(&self) -> Fitness {
         self.offer.unwrap_or_default().fitness
     }
 
     /// Returns true if a majority grants the address now, without a recall that `counts`.
-    fn is_granted(
+    pub fn is_granted(
         &self,
-        members: &Members,
+        quorum: Quorum,
         outlook: &Outlook,
         counts: fn(&Recall) -> bool,
     ) -> bool {
-        members.has_majority(|voter| {
+        let agrees = |voter: &NodeId| {
             let grant = self.grants.get(voter).filter(|_| outlook.fresh.contains(voter));
             grant.is_some_and(|grant| !grant.recall.as_ref().is_some_and(counts))
-        })
+        };
+        quorum.members.has_majority(agrees) || quorum.tie_broken_by.is_some_and(agrees)
     }
 
-    pub fn should_acquire(&self, members: &Members, outlook: &Outlook) -> bool {
+    pub fn should_acquire(&self, quorum: Quorum, outlook: &Outlook) -> bool {
         self.state == AddressState::Idle
             && self.fitness() >= Fitness::Poor
             && outlook.urgency == Urgency::Calm
-            && self.is_granted(members, outlook, |_| true)
+            && self.is_granted(quorum, outlook, |_| true)
     }
 
     /// Returns a new reason to release the address.
-    pub fn find_release(&self, members: &Members, outlook: &Outlook) -> Option<Release> {
-        let is_granted = self.is_granted(members, outlook, |_| false);
+    pub fn find_release(&self, quorum: Quorum, outlook: &Outlook) -> Option<Release> {
+        let is_granted = self.is_granted(quorum, outlook, |_| false);
         let is_lost = match outlook.urgency {
             Urgency::Calm => false,
             // This address holds back the deadline of the others.
             Urgency::Near => outlook.has_majority && !is_granted,
+            // Each address has its own read, so it gets time for that.
+            Urgency::Critical => (outlook.has_majority || !outlook.ties.is_empty()) && !is_granted,
             Urgency::Expired => true,
         };
         let reason = match self.state {
@@ -93,15 +104,15 @@ impl Address {
             _ if self.offer.is_none() => Reason::Removed,
             _ if self.fitness() == Fitness::Stopping => Reason::Stopped,
             _ if self.fitness() == Fitness::Unable => Reason::Unable,
-            _ if is_granted => return self.find_successor(members, outlook),
+            _ if is_granted => return self.find_successor(quorum, outlook),
             _ => return None,
         };
         Some(Release { reason, to: None })
     }
 
     /// Returns a move if the voters that don't ask for one are no majority.
-    fn find_successor(&self, members: &Members, outlook: &Outlook) -> Option<Release> {
-        if self.is_granted(members, outlook, |recall| *recall != Recall::Unused) {
+    fn find_successor(&self, quorum: Quorum, outlook: &Outlook) -> Option<Release> {
+        if self.is_granted(quorum, outlook, |recall| *recall != Recall::Unused) {
             return None;
         }
         outlook.fresh.iter().find_map(|voter| match &self.grants.get(voter)?.recall {

@@ -3,18 +3,23 @@
 mod address;
 mod fence;
 mod link;
+mod router;
+mod ties;
 mod tokens;
 
 use crate::{
     Ack, CandidateMessage, Deadline, Grant, Heartbeat, HoldEvent, HoldInput, Instant, Members,
-    NodeId, Offer, Reason, Recall, RunId, Timing, VoterMessage,
+    NodeId, Offer, Reason, Recall, Router, RunId, Terms, Timing, VoterMessage,
 };
-use address::{Address, AddressState, Granted};
-use fence::Fence;
+use address::{Address, AddressState, Granted, Quorum};
+use fence::{Cohort, Fence};
 use link::{Link, LinkState};
+use router::WriteBudget;
+pub use router::{Echo, EchoKind, RouterFrame};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
+use ties::Tie;
 use tokens::Tokens;
 
 /// While heartbeats aren't answered, this many are sent in the time of one.
@@ -36,6 +41,10 @@ pub enum CandidateInput {
     Members(Members),
     OwnVote(OwnVote),
     Timing(Timing),
+    /// The terms that are in force for an address.
+    Terms(IpAddr, Option<Terms>),
+    /// The router's reply to a ping about the first address. The last one is its asker's own.
+    Echo(IpAddr, Echo, IpAddr),
     Timeout,
 }
 
@@ -50,6 +59,10 @@ pub enum CandidateOutput {
         is_repeat: bool,
     },
     Hold(HoldEvent),
+    /// It has to leave before the address is announced.
+    ToRouter(IpAddr, Router, RouterFrame),
+    /// The address has come from the other node, and after a write the router names this one.
+    RouterFollows(IpAddr, Router),
 }
 
 /// Whether the vote of the candidate's own node counts.
@@ -81,6 +94,10 @@ pub struct Candidate {
     addresses: BTreeMap<IpAddr, Address>,
     /// The other addresses of each anchor's group.
     groups: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+    ties: BTreeMap<IpAddr, Tie>,
+    write_budget: WriteBudget,
+    /// When the next frame for a router is due.
+    next_frame: Instant,
     fence: Fence,
     tokens: Tokens,
     outlook: Outlook,
@@ -97,6 +114,9 @@ pub struct Candidate {
 struct Outlook {
     /// The voters whose grants last for at least one more heartbeat.
     fresh: BTreeSet<NodeId>,
+    /// The addresses whose tie-breaker this node has for at least one more read.
+    ties: Vec<IpAddr>,
+    disputed: Vec<IpAddr>,
     has_majority: bool,
     urgency: Urgency,
 }
@@ -108,6 +128,8 @@ enum Urgency {
     Calm,
     /// Less than one heartbeat is left, or the kernel fence has come or gone since it was set.
     Near,
+    /// Less than a quarter of one is left, and there are tie-breakers.
+    Critical,
     Expired,
 }
 
@@ -135,6 +157,9 @@ impl Candidate {
             links: BTreeMap::new(),
             addresses: BTreeMap::new(),
             groups: BTreeMap::new(),
+            ties: BTreeMap::new(),
+            write_budget: WriteBudget::default(),
+            next_frame: Instant::NEVER,
             fence: Fence::default(),
             tokens: Tokens::default(),
             outlook: Outlook::default(),
@@ -147,20 +172,21 @@ impl Candidate {
     }
 
     pub fn handle(&mut self, input: CandidateInput, now: Instant) {
-        let (is_ack, could_acquire) =
-            (matches!(input, CandidateInput::Ack(..)), self.can_acquire());
+        let is_ack = matches!(input, CandidateInput::Ack(..));
+        let could_acquire = (self.can_acquire(), self.could_break_a_tie());
         self.record_input(input, now);
         self.update_outlook(now);
         while let Some(address) = self.changed.pop_first() {
             self.review_address(address, now);
         }
         self.greet_voters();
+        self.next_frame = self.use_routers(now);
         self.extend_deadline();
         // Only an acknowledgement advances tokens, and thousands may be pending.
         if is_ack {
             self.issue_tokens();
         }
-        if self.can_acquire() != could_acquire {
+        if (self.can_acquire(), self.could_break_a_tie()) != could_acquire {
             self.pace = Pace::AtOnce;
         }
         if now >= self.next_heartbeat() {
@@ -176,12 +202,15 @@ impl Candidate {
         let interval = self.heartbeat_interval();
         let fence = self.fence.deadline().and_then(|deadline| match self.outlook.urgency {
             Urgency::Calm => Some(deadline.until - interval),
-            Urgency::Near => Some(deadline.until),
+            Urgency::Near if !self.ties.is_empty() => Some(deadline.until - interval / 4),
+            Urgency::Near | Urgency::Critical => Some(deadline.until),
             Urgency::Expired => None,
         });
         let voters = self.outlook.fresh.iter().map(|voter| self.grant_limit(voter) - interval);
         let timer = self.timers.first().map(|(at, _)| *at);
-        voters.chain(fence).chain(timer).fold(self.next_heartbeat(), Instant::min)
+        let ties = self.outlook.ties.iter().map(|id| self.tie_freshness(*id));
+        let next = self.next_heartbeat().min(self.next_frame);
+        voters.chain(ties).chain(fence).chain(timer).fold(next, Instant::min)
     }
 
     /// Returns true if this node reaches a majority of the voters, and could use their grants now.
@@ -218,6 +247,8 @@ impl Candidate {
             CandidateInput::Members(members) => self.count_by(members, self.own_vote),
             CandidateInput::OwnVote(own_vote) => self.count_by(self.members.clone(), own_vote),
             CandidateInput::Timing(timing) => (self.timing, self.pace) = (timing, Pace::AtOnce),
+            CandidateInput::Terms(id, terms) => self.record_terms(id, terms),
+            CandidateInput::Echo(id, echo, from) => self.record_echo(id, echo, from, now),
             CandidateInput::Timeout => {
                 while self.timers.first().is_some_and(|(at, _)| *at <= now) {
                     self.changed.extend(self.timers.pop_first().map(|(_, address)| address));
@@ -356,25 +387,31 @@ impl Candidate {
         valid_until.unwrap_or_default() - self.timing.removal_time
     }
 
-    /// Returns until when this node may hold an address that these voters grant.
-    fn hold_limit(&self, voters: &[NodeId]) -> Deadline {
+    /// Returns until when this node may hold the addresses of a cohort.
+    fn hold_limit(&self, Cohort { voters, tie }: &Cohort) -> Deadline {
         let limit = |voter: &NodeId| voters.contains(voter).then(|| self.grant_limit(voter));
-        let until = self.keeping.quorum_value(limit).unwrap_or_default();
+        let with_tie = tie.map(|id| self.tie_limit(id)).min(limit(&self.node));
+        let until = self.keeping.quorum_value(limit).max(with_tie).unwrap_or_default();
         Deadline { until, is_fenced: self.timing.is_fenced }
     }
 
     fn update_outlook(&mut self, now: Instant) {
-        let soon = now + self.heartbeat_interval();
+        let interval = self.heartbeat_interval();
+        let soon = now + interval;
         let mut fresh = self.members.voters();
         fresh.retain(|voter| self.grant_limit(voter) > soon);
         let has_majority = self.keeping.has_majority(|voter| fresh.contains(voter));
         let urgency = match self.fence.deadline() {
             Some(deadline) if deadline.until <= now => Urgency::Expired,
+            Some(deadline) if deadline.until <= now + interval / 4 && !self.ties.is_empty() => {
+                Urgency::Critical
+            }
             Some(deadline) if deadline.until <= soon => Urgency::Near,
             Some(deadline) if deadline.is_fenced != self.timing.is_fenced => Urgency::Near,
             _ => Urgency::Calm,
         };
-        let outlook = Outlook { fresh, has_majority, urgency };
+        let (ties, disputed) = (self.fresh_ties(now), self.disputed_ties(now));
+        let outlook = Outlook { fresh, ties, disputed, has_majority, urgency };
         if outlook != self.outlook {
             self.outlook = outlook;
             self.changed.extend(self.addresses.keys());
@@ -385,21 +422,39 @@ impl Candidate {
     fn review_address(&mut self, id: IpAddr, now: Instant) {
         let Some(mut address) = self.addresses.remove(&id) else { return };
         let was_held = address.is_held();
-        let voters: Vec<NodeId> = address.grants.keys().cloned().collect();
-        if let Some(release) = address.find_release(&self.keeping, &self.outlook) {
+        let voters = address.grants.keys().cloned().collect();
+        let cohort = Cohort { voters, tie: self.ties.contains_key(&id).then_some(id) };
+        let tie_broken_by = self.outlook.ties.contains(&id).then_some(&self.node);
+        let keeping = Quorum { members: &self.keeping, tie_broken_by };
+        // A copy of this machine would have the tie-breaker, too.
+        let tie_broken_by = tie_broken_by.filter(|_| self.own_vote == OwnVote::Counts);
+        let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
+        let by_voters = Quorum { tie_broken_by: None, ..keeping };
+        let needs_tie =
+            cohort.tie.is_some() && !address.is_granted(by_voters, &self.outlook, |_| false);
+        if let Some(release) = address.find_release(keeping, &self.outlook) {
             address.start_release(release.reason);
             self.tokens.cancel(id);
             self.emit(HoldEvent::Release(id, release));
-        } else if address.should_acquire(&self.acquiring, &self.outlook) {
+        } else if address.should_acquire(acquiring, &self.outlook)
+            && !self.outlook.disputed.contains(&id)
+        {
             address.state = AddressState::Acquired;
             // Hooks and units wait for the token. Addresses that come later share the heartbeats.
             if self.tokens.is_idle() {
                 self.pace = Pace::AtOnce;
             }
             self.tokens.request(id, now);
-            let deadline = self.fence.tighten_to(self.hold_limit(&voters));
+            let deadline = self.fence.tighten_to(self.hold_limit(&cohort));
             self.emit_deadline(deadline);
-            self.emit(HoldEvent::Acquire(id, address.previous(&self.outlook, now)));
+            let previous = address.previous(&self.outlook, now);
+            if previous.as_ref().is_some_and(|it| it.node != self.node) {
+                self.prove_router(id, now);
+            }
+            self.emit(HoldEvent::Acquire(id, previous));
+        }
+        if needs_tie && self.tokens.cancel(id) {
+            self.emit(HoldEvent::Token(id, None));
         }
         if was_held != address.is_held() {
             self.changed.extend(self.groups.get(&id).into_iter().flatten());
@@ -409,7 +464,7 @@ impl Candidate {
         if address.state == AddressState::Idle {
             self.return_grants(id, &mut address);
         }
-        self.fence.track_address(id, (address.state != AddressState::Idle).then_some(voters));
+        self.fence.track_address(id, (address.state != AddressState::Idle).then_some(cohort));
         if let Some(at) = address.timer {
             self.timers.remove(&(at, id));
         }
@@ -450,7 +505,7 @@ impl Candidate {
     /// A deadline that has passed stays as it is, until all addresses are removed.
     fn extend_deadline(&mut self) {
         if self.outlook.urgency != Urgency::Expired {
-            let limits = self.fence.cohorts().map(|voters| self.hold_limit(voters));
+            let limits = self.fence.cohorts().map(|cohort| self.hold_limit(cohort));
             let limit = limits.min_by_key(|limit| limit.until);
             let deadline = limit.and_then(|limit| self.fence.extend_to(limit));
             self.emit_deadline(deadline);
@@ -472,7 +527,7 @@ impl Candidate {
         let written = self.keeping.quorum_value(|voter| Some(self.links.get(voter)?.token));
         let highest = self.tokens.highest();
         for (id, token) in self.tokens.advance(read_at.unwrap_or_default(), written.unwrap_or(0)) {
-            self.emit(HoldEvent::Token(id, token));
+            self.emit(HoldEvent::Token(id, Some(token)));
         }
         if self.tokens.highest() != highest {
             self.pace = Pace::AtOnce;
@@ -493,8 +548,8 @@ impl Candidate {
             let is_asked = |other: &NodeId| {
                 other != voter && self.outlook.fresh.contains(other) && !resting.contains(other)
             };
-            let is_renewed = |cohort: &[NodeId]| {
-                self.keeping.has_majority(|other| cohort.contains(other) && is_asked(other))
+            let is_renewed = |cohort: &Cohort| {
+                self.keeping.has_majority(|other| cohort.voters.contains(other) && is_asked(other))
             };
             if stays_fresh && self.fence.cohorts().all(is_renewed) {
                 resting.insert(voter.clone());
@@ -506,7 +561,10 @@ impl Candidate {
     /// Only open links get heartbeats. Otherwise, a grant that can't be returned would never end.
     fn send_heartbeats(&mut self, now: Instant) {
         let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
-        let lease = if self.is_spare() { self.timing.spare_lease() } else { self.timing.lease };
+        // With a tie-breaker, this node's own grant is enough.
+        let own_is_enough = self.outlook.urgency != Urgency::Expired && self.could_break_a_tie();
+        let is_spare = self.is_spare();
+        let lease = if is_spare { self.timing.spare_lease() } else { self.timing.lease };
         let resting = self.resting_voters(now);
         let is_asked = |node: &NodeId| self.members.has_vote(node) && !resting.contains(node);
         for (voter, link) in self.links.iter_mut().filter(|(node, _)| is_asked(node)) {
@@ -516,7 +574,8 @@ impl Candidate {
                 sent_at: now,
                 lease,
                 members_version: self.members.version.clone(),
-                can_acquire,
+                can_acquire: can_acquire || own_is_enough && *voter == self.node,
+                is_spare,
                 token: self.tokens.highest(),
             };
             let is_repeat = link.acked_at < link.sent_at && link.acked_at <= overdue;

@@ -188,7 +188,9 @@ impl Voter {
                     return;
                 }
                 self.newcomers.extend((is_newcomer && self.is_quiet()).then(|| from.clone()));
-                self.open_session(from, run, bids.into_iter().take(MAX_ADDRESSES).collect(), now);
+                let mut by_address = BTreeMap::new();
+                by_address.extend(bids.into_iter().take(MAX_ADDRESSES));
+                self.open_session(from, run, by_address, now);
             }
             CandidateMessage::Bid { address, bid } => {
                 let Some((run, session)) = self.connected_session(&from) else { return };
@@ -222,8 +224,15 @@ impl Voter {
             return self.end_session(run, now, now);
         }
         let Limits { lease, token } = self.ledger.admit(heartbeat.lease, heartbeat.token);
-        if session.renew(heartbeat, lease, now) {
+        // Such a node may not hear anything, and would then never return its grants.
+        let is_blocking = heartbeat.is_spare
+            && !heartbeat.can_acquire
+            && self.grants.values().any(|granted| granted.to == run);
+        if session.renew(heartbeat, if is_blocking { Duration::ZERO } else { lease }, now) {
             self.changed.extend(session.bids.keys());
+        }
+        if is_blocking {
+            return;
         }
         let ack = Ack { session: session.id, sent_at: heartbeat.sent_at, lease, token };
         self.outputs.push_back(VoterOutput::Ack(from, ack));

@@ -147,6 +147,7 @@ impl Forger {
             lease: self.duration(),
             members_version: self.members().version,
             can_acquire: self.random.percent(80),
+            is_spare: self.random.percent(50),
             token: self.number(),
         }
     }
@@ -290,8 +291,15 @@ impl Target {
 
     fn renew(&mut self, token: u64) {
         let (session, sent_at, lease) = (self.session, self.now, LIMITS.lease);
-        let heartbeat =
-            Heartbeat { session, sent_at, lease, members_version: None, can_acquire: true, token };
+        let heartbeat = Heartbeat {
+            session,
+            sent_at,
+            lease,
+            members_version: None,
+            can_acquire: true,
+            is_spare: true,
+            token,
+        };
         self.handle(VoterInput::Heartbeat(name(0), heartbeat));
     }
 

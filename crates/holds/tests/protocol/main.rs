@@ -4,6 +4,7 @@ mod calm;
 mod departures;
 mod hostile;
 mod names;
+mod pair;
 mod races;
 mod speed;
 

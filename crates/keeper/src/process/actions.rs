@@ -117,7 +117,9 @@ impl Keeper {
                     let fence_at =
                         self.deadlines.update(|it| it.next_transaction_time(clock::now()));
                     let frames_at = self.frames.as_ref().and_then(|frames| frames.paused_until);
-                    let times = [rows_at, at, fence_at, frames_at, self.reloads.lock_retry_at];
+                    let replies_at = self.router_replies.paused_until();
+                    let times =
+                        [rows_at, at, fence_at, frames_at, replies_at, self.reloads.lock_retry_at];
                     return ControlFlow::Continue(
                         times.into_iter().flatten().min().unwrap_or(Instant::NEVER),
                     );

@@ -34,19 +34,35 @@ impl Keeper {
         };
         let frames = self.frames.as_ref().filter(|frames| frames.paused_until.is_none());
         let listener = |n: usize| frames.and_then(|frames| readable(&frames.listeners[n]));
-        let [host, deadlines, worker, daemon, signals, config, timer, frames @ ..] =
-            epoll::wait_ready([
-                readable(&self.host.events),
-                readable(&self.deadlines),
-                readable(&self.worker.outcomes),
-                self.daemon.socket.as_ref().map(|socket| (socket.as_fd(), daemon_interest)),
-                readable(&self.signals),
-                self.reloads.reader.as_ref().and_then(readable),
-                readable(&self.timer),
-                listener(0),
-                listener(1),
-                listener(2),
-            ])?;
+        let is_paused = self.router_replies.paused_until().is_some();
+        let replies = |n: usize| {
+            self.router_replies.listeners[n].as_ref().filter(|_| !is_paused).and_then(readable)
+        };
+        let [
+            host,
+            deadlines,
+            worker,
+            daemon,
+            signals,
+            config,
+            timer,
+            ipv4_replies,
+            ipv6_replies,
+            frames @ ..,
+        ] = epoll::wait_ready([
+            readable(&self.host.events),
+            readable(&self.deadlines),
+            readable(&self.worker.outcomes),
+            self.daemon.socket.as_ref().map(|socket| (socket.as_fd(), daemon_interest)),
+            readable(&self.signals),
+            self.reloads.reader.as_ref().and_then(readable),
+            readable(&self.timer),
+            replies(0),
+            replies(1),
+            listener(0),
+            listener(1),
+            listener(2),
+        ])?;
         // The decisions about everything else depend on these two.
         self.check_deadlines();
         if host {
@@ -57,6 +73,9 @@ impl Keeper {
         }
         if worker {
             self.worker.outcomes.take_all().into_iter().for_each(|it| self.handle_outcome(it));
+        }
+        if ipv4_replies || ipv6_replies {
+            self.read_router_replies();
         }
         // Before the orders, because frames that have waited are no answers to a new probe.
         self.read_frames(frames.contains(&true), until);
@@ -211,6 +230,9 @@ impl Keeper {
             ToKeeper::Address(address, order) => (address, order),
             ToKeeper::Reload => return self.start_reload(),
             ToKeeper::SayHello { lan, hello } => return self.say_hello(lan, &hello),
+            ToKeeper::Router(address, router, frame) => {
+                return self.send_to_router(address, router, frame);
+            }
             ToKeeper::DelayStop(delay) => return self.lifecycle.delay_exit(delay),
         };
         let report = match (self.find_row(address), order) {

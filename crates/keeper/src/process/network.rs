@@ -25,7 +25,7 @@ const MAX_HELLOS_PER_READ: usize = 32;
 const MAX_CLAIM_AGE: Duration = Duration::from_millis(500);
 
 pub(super) struct FrameSockets {
-    sender: FrameSender,
+    pub sender: FrameSender,
     /// For claims to IPv4 and IPv6 addresses, and for hellos.
     pub listeners: [FrameListener; 3],
     /// They aren't read before this time.

@@ -101,6 +101,7 @@ impl Keeper {
                 },
                 daemon: DaemonLink::default(),
                 frames,
+                router_replies: Default::default(),
                 frame_budget: Default::default(),
                 exit_sender: open_exit_sender(&config, secret),
                 signals: SignalReader::open(&[term, int, hup, Signal::SIGCHLD])?,

@@ -172,7 +172,7 @@ impl LeaseHolds {
                 address.hold = Hold::Acquired;
                 let departure = address.departure(now, &self.me, self.claim.last_holder());
                 self.events.push_back(HoldEvent::Acquire(*ip, departure));
-                self.events.push_back(HoldEvent::Token(*ip, token));
+                self.events.push_back(HoldEvent::Token(*ip, Some(token)));
             }
         }
     }

@@ -131,6 +131,7 @@ impl Scene {
                 let event = PeerEvent::Message(message, route);
                 self.tell(to.as_str().parse().unwrap(), Input::Peer(id(node), event));
             }
+            Output::ToRouter(..) | Output::RouterFollows(..) => {}
             Output::Save(_) => _ = self.tell(node, Input::Saved(true)),
             Output::Address(address, Action::Keeper(order)) => self.obey(node, address, order),
             Output::Address(address, Action::Serve(false)) => {

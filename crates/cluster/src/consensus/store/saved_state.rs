@@ -7,6 +7,7 @@ use crate::consensus::types::{
 };
 use crate::consensus::validate::{are_consecutive, is_valid_membership, is_valid_snapshot};
 use kube_vip_common::encoding;
+use kube_vip_common::gather::Gather;
 use kube_vip_sys::runtime;
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
@@ -268,7 +269,7 @@ impl SavedRaftState {
 }
 
 fn membership_of(members: &BTreeSet<NodeId>) -> Membership {
-    Membership::from(members.iter().map(|id| (id.clone(), ())).collect::<BTreeMap<_, _>>())
+    Membership::from(members.iter().map(|id| (id.clone(), ())).gather::<BTreeMap<_, _>>())
 }
 
 #[cfg(test)]

@@ -54,6 +54,10 @@ impl World {
         self.machines.iter().position(|it| it.kernel.answers(address, self.now))
     }
 
+    pub(super) fn answers(&self, node: usize, address: IpAddr) -> bool {
+        self.machines[node].kernel.answers(address, self.now)
+    }
+
     /// The keeper removes all addresses unasked, as if a renewal had reached it too late.
     pub fn expire(&mut self, node: usize) {
         let addresses = &self.machines[node].kernel.addresses;
@@ -82,7 +86,8 @@ impl World {
         match event {
             HoldEvent::Deadline(deadline) => self.set_fence(node, deadline),
             HoldEvent::Acquire(address, previous) => self.acquire(node, address, previous),
-            HoldEvent::Token(address, token) => self.check_token(node, address, token),
+            HoldEvent::Token(address, Some(token)) => self.check_token(node, address, token),
+            HoldEvent::Token(_, None) => {}
             HoldEvent::Release(address, release) => self.release(node, address, release),
         }
     }
@@ -94,6 +99,7 @@ impl World {
             return self.finish_removal(node, address, serial);
         }
         slot.is_added = true;
+        self.send_arp(node, address);
         self.tell_candidate(node, CandidateInput::Hold(HoldInput::Added(address)));
     }
 

@@ -4,16 +4,19 @@
 
 mod keeper;
 mod network;
+mod router;
 
 use crate::Random;
 use keeper::Kernel;
 pub use keeper::{Acquired, Released};
 use kube_vip_holds::{
-    Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput, Instant, Limits,
-    Members, NodeId, Offer, OwnVote, RunId, Timing, Voter, VoterInput, VoterMessage, VoterOutput,
+    Agreement, Agreements, Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput,
+    Instant, Limits, Members, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement, TieBreaker,
+    Timing, Voter, VoterInput, VoterMessage, VoterOutput,
 };
 use network::Connection;
 pub use network::{CUT, Path};
+pub use router::{Cable, RouterHost};
 use std::collections::BTreeMap;
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -79,6 +82,7 @@ pub struct World {
     pub machines: Vec<Machine>,
     /// By sender and receiver.
     pub paths: Vec<Vec<Path>>,
+    pub router: RouterHost,
     pub delay: Time,
     pub jitter: Time,
     /// Percent of datagrams that are lost, and that are repeated much later.
@@ -126,6 +130,9 @@ pub struct Machine {
     pub limits: Limits,
     pub saving: Option<Limits>,
     pub is_disk_full: bool,
+    /// Only in a pair: what is on its disk, and what it proposes for each address.
+    agreements: Vec<(IpAddr, Agreement)>,
+    wishes: BTreeMap<IpAddr, Option<TieBreaker>>,
     own_vote: OwnVote,
     booted: Time,
     kernel: Kernel,
@@ -136,6 +143,9 @@ pub struct Process {
     pub candidate: Candidate,
     /// What the voter has reported with [`VoterOutput::Holder`].
     pub holders: BTreeMap<IpAddr, NodeId>,
+    agreements: Agreements,
+    /// Those of the other node of a pair.
+    statements: Vec<Statement>,
     run: RunId,
     /// The current connection to each voter, and from each candidate.
     dialed: BTreeMap<usize, usize>,
@@ -160,6 +170,9 @@ enum Event {
     /// Datagrams reach whichever process runs on the machine.
     ToVoter(VoterInput),
     ToCandidate(CandidateInput),
+
+    /// A frame that this machine has sent.
+    AtRouter(IpAddr, RouterFrame),
     Offer(IpAddr),
     PumpUp(usize),
     PumpDown(usize),
@@ -173,6 +186,8 @@ enum Event {
 enum OwnEvent {
     Timer,
     Members,
+    Agree,
+    Statements(Vec<Statement>),
     Dial(usize),
     Write,
     /// The address, and the number of its acquisition.
@@ -207,6 +222,8 @@ impl World {
             limits: Limits { lease: timing.spare_lease(), token: 0 },
             saving: None,
             is_disk_full: false,
+            agreements: Vec::new(),
+            wishes: BTreeMap::new(),
             own_vote: OwnVote::Counts,
             booted: 0,
             kernel: Kernel::default(),
@@ -216,6 +233,7 @@ impl World {
             random: Random(seed),
             machines: (0..nodes).map(machine).collect(),
             paths: vec![vec![Path::default(); nodes]; nodes],
+            router: RouterHost::default(),
             delay: MS / 4,
             jitter: 0,
             loss: 0,
@@ -260,9 +278,10 @@ impl World {
         {
             self.now = entry.key().0;
             let (node, event) = entry.remove();
-            match self.machines[node].frozen_until.saturating_sub(self.now) {
-                0 => self.dispatch(node, event),
-                rest => self.schedule(rest, node, event),
+            match (self.machines[node].frozen_until.saturating_sub(self.now), event) {
+                (_, Event::AtRouter(address, frame)) => self.arrive_at_router(node, address, frame),
+                (0, event) => self.dispatch(node, event),
+                (rest, event) => self.schedule(rest, node, event),
             }
         }
         self.now = if self.failure.is_none() { end } else { self.now };
@@ -289,6 +308,8 @@ impl World {
             voter: Voter::new(run, machine.limits, machine.clock(self.now)),
             candidate: Candidate::new(name(machine.node), run, machine.timing),
             holders: BTreeMap::new(),
+            agreements: Agreements::default(),
+            statements: Vec::new(),
             run,
             dialed: BTreeMap::new(),
             accepted: BTreeMap::new(),
@@ -301,6 +322,7 @@ impl World {
             self.tell_candidate(node, CandidateInput::Hold(HoldInput::Offer(address, Some(offer))));
         }
         self.schedule_own(list_delay, node, OwnEvent::Members);
+        self.agree(node);
         (0..self.machines.len()).for_each(|to| self.schedule_own(0, node, OwnEvent::Dial(to)));
     }
 
@@ -331,6 +353,7 @@ impl World {
         self.cut_power(node);
         let lease = Duration::from_micros(self.longest_lease);
         self.machines[node].limits = Limits { lease, token: 0 };
+        self.machines[node].agreements.clear();
         self.tokens = None;
     }
 
@@ -411,7 +434,8 @@ impl World {
             Event::Closed(connection) => self.notice_end(node, connection),
             Event::KeepAlive(connection, stalled) => self.keep_alive(connection, stalled),
             Event::Own(run, event) if run == process.run => self.dispatch_own(node, event),
-            Event::Own(..) => {}
+
+            Event::Own(..) | Event::AtRouter(..) => {}
         }
     }
 
@@ -419,6 +443,8 @@ impl World {
         match event {
             OwnEvent::Timer => self.fire_timer(node),
             OwnEvent::Members => self.set_members(node, self.machines[node].members.clone()),
+            OwnEvent::Agree => self.agree(node),
+            OwnEvent::Statements(all) => self.process(node).statements = all,
             OwnEvent::Dial(to) => self.dial(node, to),
             OwnEvent::Write => self.finish_write(node),
             OwnEvent::Added(address, serial) => self.finish_adding(node, address, serial),
@@ -485,6 +511,10 @@ impl World {
                     self.send_heartbeat(node, &to, heartbeat, is_repeat);
                 }
                 CandidateOutput::Hold(event) => self.order_keeper(node, event),
+                CandidateOutput::ToRouter(address, _, frame) => {
+                    self.send_to_router(node, address, frame)
+                }
+                CandidateOutput::RouterFollows(..) => {}
             }
         }
         self.set_timer(node);

@@ -1,0 +1,145 @@
+//! Two machines and a router under random faults. Then the faults end, one machine loses power, and
+//! the other one must get all addresses.
+
+use crate::{FIT, MS, Path, Random, SECOND, Time, World, address, name, timing};
+use kube_vip_holds::{Fitness, Offer, OwnVote, Router, TieBreaker};
+use std::net::IpAddr;
+use std::time::Duration;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill,
+    PowerCut,
+    LostDisk,
+    FullDisk,
+    Freeze,
+    Split,
+    OneWay,
+    /// Between a machine and the router.
+    Loss,
+    Delay,
+    Forget,
+    /// A holder's kernel sends ARP.
+    Arp,
+    Health,
+    Expire,
+    Doubt,
+    /// A node proposes another tie-breaker.
+    Wish,
+    Lease,
+}
+
+use Fault::*;
+const FAULTS: [Fault; 16] = [
+    Kill, PowerCut, LostDisk, FullDisk, Freeze, Split, OneWay, Loss, Delay, Forget, Arp, Health,
+    Expire, Doubt, Wish, Lease,
+];
+
+pub fn router(lease_ms: u64) -> TieBreaker {
+    let (address, lease) = (address(0xfffe), Duration::from_millis(lease_ms));
+    TieBreaker::Router(Router { address, mac: [2; 6], lease })
+}
+
+/// Returns a calm pair that has agreed on this tie-breaker for all addresses.
+pub fn calm_pair(seed: u64, addresses: u32, tie_breaker: TieBreaker) -> World {
+    let mut world = World::new(seed, 2, 2);
+    for (node, address) in (0..addresses).flat_map(|it| [(0, address(it)), (1, address(it))]) {
+        world.set_offer(node, address, Some(FIT));
+        world.wish(node, address, (node == 0).then(|| tie_breaker.clone()));
+    }
+    (0..2).for_each(|node| world.start(node));
+    world.advance(4 * SECOND);
+    world
+}
+
+/// Simulates one world. What has gone wrong is in [`World::failure`].
+pub fn run_pair(seed: u64) -> World {
+    let mut random = Random(seed ^ 0x5eed);
+    let count = random.pick(&[1, 1, 2, 3]);
+    let addresses: Vec<IpAddr> = (0..count).map(address).collect();
+    let mut world = calm_pair(seed, count, router(250));
+    for node in 0..2 {
+        world.cut_power(node);
+        world.machines[node].rate = random.pick(&[900, 1000, 1100]);
+        addresses.iter().for_each(|address| world.wish(node, *address, None));
+    }
+    (world.jitter, world.echoes) = (random.pick(&[0, MS, 8 * MS]), random.pick(&[0, 20]));
+    world.removal = random.pick(&[MS, 10 * MS, 300 * MS]);
+    world.router.drops_objections = random.percent(70);
+    let mut faults = Vec::from_iter(FAULTS.into_iter().filter(|_| random.percent(40)));
+    faults.extend([Split, Split, Arp]);
+    let pace = random.pick(&[20 * MS, 100 * MS, 300 * MS, SECOND]);
+    while world.now < 30 * SECOND && world.failure.is_none() {
+        (0..2).filter(|_| random.percent(50)).for_each(|node| world.start(node));
+        inject(&mut world, random.pick(&faults), random.pick(&addresses));
+        if random.percent(10) {
+            world.heal_network();
+        } else if random.percent(20) {
+            world.router.cables[random.index(2)].repair();
+        }
+        world.advance(random.below(pace));
+    }
+    check_liveness(&mut world, &addresses);
+    world
+}
+
+fn inject(world: &mut World, fault: Fault, address: IpAddr) {
+    let mut random = Random(world.random.number());
+    let (node, way) = (random.index(2), random.index(2));
+    world.trace(|| format!("=== {fault:?} {node} {address}"));
+    match fault {
+        Kill | Expire | Doubt | Lease if world.machines[node].frozen_until > world.now => {}
+        Kill if random.percent(50) => world.kill_daemon(node),
+        Kill => world.kill_both(node),
+        PowerCut => world.cut_power(node),
+        LostDisk => world.lose_disk(node),
+        FullDisk => world.machines[node].is_disk_full = random.percent(30),
+        Freeze => world.freeze(node, random.below(SECOND)),
+        Split => world.cut_between(0, 1),
+        OneWay => world.paths[node][1 - node] = Path { drops_datagrams: true, ..Path::default() },
+        Loss => world.router.cables[node].loss[way] = random.pick(&[10, 30, 100]),
+        Delay => world.router.cables[node].delay[way] = random.pick(&[20, 100, 400]) * MS,
+        Forget => world.router.entries.clear(),
+        Arp => (0..2).for_each(|node| world.send_arp(node, address)),
+        Health => {
+            let fitness =
+                random.pick(&[Fitness::Unable, Fitness::Poor, Fitness::Fit, Fitness::Fit]);
+            world.set_offer(node, address, Some(Offer { fitness, ..FIT }));
+        }
+        Expire => world.expire(node),
+        Doubt => world.set_own_vote(node, random.pick(&[OwnVote::Counts, OwnVote::OnlyKeeps])),
+        Wish => {
+            let wish = match random.below(3) {
+                0 => router(random.pick(&[100, 250, 600])),
+                _ => TieBreaker::Node(name(way)),
+            };
+            world.wish(node, address, Some(wish));
+            world.wish(1 - node, address, None);
+        }
+        Lease => world.set_timing(node, timing(random.pick(&[100, 250, 600]), true)),
+    }
+}
+
+fn check_liveness(world: &mut World, addresses: &[IpAddr]) {
+    const TAKEOVER_TIME: Time = 2 * SECOND;
+    world.heal_network();
+    world.router.cables.iter_mut().for_each(|cable| cable.repair());
+    world.advance(SECOND);
+    for node in 0..2 {
+        world.machines[node].is_disk_full = false;
+        world.set_timing(node, timing(250, true));
+        world.set_own_vote(node, OwnVote::Counts);
+        for &address in addresses {
+            world.set_offer(node, address, Some(FIT));
+            world.wish(node, address, (node == 0).then(|| router(250)));
+        }
+        world.start(node);
+    }
+    world.advance(8 * SECOND);
+    let lost = world.random.index(2);
+    world.cut_power(lost);
+    world.advance(TAKEOVER_TIME);
+    if let Some(address) = addresses.iter().find(|it| world.holder(**it) != Some(1 - lost)) {
+        world.fail(format!("no holder: {address}, after {lost} has lost power"));
+    }
+}

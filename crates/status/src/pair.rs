@@ -1,0 +1,124 @@
+//! Says who has the third vote of two nodes, and what follows from that. Pure.
+
+use crate::explanation::format_elapsed;
+use crate::outlook::{Outlook, find_obstacle, is_quiet};
+use crate::{AddressStatus, NodeStatus, PeerStatus, ThirdVoteStatus};
+use kube_vip_common::text::join_first;
+
+pub const RECOVER_ADVICE: &str =
+    "Start it; or if you are sure that it is off, run `sudo kube-vip recover` here to go on alone";
+
+/// Returns the other node of a pair.
+pub fn partner(s: &NodeStatus) -> Option<&PeerStatus> {
+    let is_pair = s.addresses.iter().any(|a| a.third_vote.is_some());
+    s.peers.iter().find(|peer| is_pair && s.voters.contains(&peer.id))
+}
+
+/// Returns one line for each group of addresses that have the same third vote.
+pub fn describe_votes(s: &NodeStatus) -> Vec<String> {
+    let mut groups: Vec<(String, Vec<&str>, u64)> = Vec::new();
+    for (a, vote) in s.addresses.iter().filter_map(|a| Some((a, a.third_vote.as_ref()?))) {
+        let text = match (&vote.router, &vote.node, &vote.problem) {
+            (Some(router), ..) => format!("the router {router}"),
+            (_, Some(node), Some(problem)) => format!("{node}, because {problem}"),
+            (_, Some(node), None) => node.clone(),
+            _ => "nobody, until both nodes have agreed on that".to_owned(),
+        };
+        let age = vote.tested_secs_ago.filter(|_| vote.router.is_some()).map_or(0, |secs| secs + 1);
+        match groups.iter_mut().find(|(known, ..)| *known == text) {
+            Some((_, addresses, oldest)) => {
+                addresses.push(&a.address);
+                *oldest = age.max(*oldest);
+            }
+            None => groups.push((text, vec![&a.address], age)),
+        }
+    }
+    let describe = |(text, addresses, age): &(String, Vec<&str>, u64)| {
+        let tested = match age {
+            0 => String::new(),
+            age => format!(" (tested {} ago)", format_elapsed(age * 1000)),
+        };
+        format!("the third one for {} is with {text}{tested}", join_first(addresses, ", "))
+    };
+    groups.iter().map(describe).collect()
+}
+
+/// Returns why a node that is alone doesn't have the address.
+pub fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> Option<String> {
+    let (other, vote) = (&partner(s)?.id, a.third_vote.as_ref()?);
+    let could_take = vote.router.is_some() || vote.node.as_ref() == Some(&s.id);
+    Some(match (&a.obstacle, &vote.router) {
+        (Some(obstacle), _) if could_take => {
+            format!("{other} doesn't answer, and this node can't have it: {obstacle}")
+        }
+        _ if could_take && s.role == "quiet" => {
+            "This node has just started, and takes it in a moment".to_owned()
+        }
+        (_, Some(router)) => format!(
+            "{other} doesn't answer, and this node hasn't got the vote of the router {router}. Either that is down, \
+             or {other} has the address, and the two can't reach each other. {RECOVER_ADVICE}"
+        ),
+        _ if could_take => "This node is about to take it".to_owned(),
+        _ => format!("{other} doesn't answer, and may still have it. {RECOVER_ADVICE}"),
+    })
+}
+
+/// Returns what happens if one of the two machines fails now. `None` while no address has a holder.
+pub fn predict(s: &NodeStatus) -> Option<Outlook> {
+    let mut held = s.addresses.iter().filter_map(|a| Some((a, a.holder.as_deref()?))).peekable();
+    held.peek()?;
+    let unproved = || {
+        let mut votes =
+            s.addresses.iter().filter_map(|a| Some((&a.address, a.third_vote.as_ref()?)));
+        votes.find_map(|(address, vote)| {
+            let router = vote.router.as_ref().filter(|_| !vote.is_proved)?;
+            Some(format!("no move has shown yet that the router {router} follows {address}. Run `sudo kube-vip drill`"))
+        })
+    };
+    let weakness = held.find_map(|(a, holder)| find_weakness(s, a, holder)).or_else(unproved);
+    let is_safe = weakness.is_none();
+    Some(Outlook {
+        is_safe,
+        text: weakness.unwrap_or("survives the loss of any one machine".into()),
+    })
+}
+
+fn find_weakness(s: &NodeStatus, a: &AddressStatus, holder: &str) -> Option<String> {
+    let (peer, address) = (partner(s)?, &a.address);
+    let spare = if holder == s.id { &peer.id } else { &s.id };
+    let ThirdVoteStatus { router, node, .. } = a.third_vote.clone().unwrap_or_default();
+    let loss =
+        |failing: &str, reason: &str| format!("if {failing} fails, nobody has {address}: {reason}");
+    let missing = format!("{} is already missing", peer.id);
+    Some(match (router, node, find_obstacle(s, a, spare)) {
+        (Some(_), ..) if !s.majority => loss(&format!("{} or the router", s.id), &missing),
+        _ if !s.majority => loss(&s.id, &missing),
+        (None, None, _) => loss("either machine", "they haven't agreed on the third vote yet"),
+        (None, Some(node), _) => {
+            let other = if node == s.id { &peer.id } else { &s.id };
+            loss(
+                &node,
+                &format!("no router votes, so {other} would wait for `sudo kube-vip recover`"),
+            )
+        }
+        (.., Some(obstacle)) => loss(holder, &format!("{spare} can't have it ({obstacle})")),
+        _ if is_quiet(s, spare) => {
+            loss(holder, &format!("{spare} has just started. Wait a few seconds"))
+        }
+        _ => return None,
+    })
+}
+
+/// Returns an address that has to move once to prove its router, or an empty text if there is none.
+/// `None` until the tests have ended and the nodes have agreed.
+pub fn find_unproved(s: &NodeStatus) -> Option<String> {
+    let mut unproved = String::new();
+    for a in &s.addresses {
+        let vote =
+            a.third_vote.as_ref().filter(|vote| vote.router.is_some() || vote.problem.is_some())?;
+        if vote.router.is_some() && !vote.is_proved {
+            unproved.clone_from(&a.address);
+        }
+    }
+    Some(unproved)
+}
