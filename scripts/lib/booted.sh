@@ -172,6 +172,7 @@ whole_day() {
     removed
     by_ssh
     by_hand
+    as_pair
     all_typed
 }
 
@@ -778,6 +779,55 @@ by_hand() {
     for name in "${nodes[@]}"; do typed "$name" 'kube-vip start -c config.yaml' & done
     wait_for 'one has the address' 30 one_holds
     ok "two machines and a witness, without the unit: $(holders) has the address"
+}
+
+# Two new machines, set up as the README says. This namespace is their router.
+as_pair() {
+    local name
+    for name in "${!box_outer[@]}"; do box_is_off "$name" || unplug "$name"; done
+    nodes=(a b)
+    for name in a b; do pair_boots "$name" && install_package "$name"; done
+    typed a 'kube-vip check --router'
+    up_and_join
+    grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "up ends with: $(tail -n3 "$box_home/typed.a")"
+    ok 'up and join on two machines: they survive the loss of either'
+    for name in a b; do
+        wait_for "$name takes the address" 30 pair_has_it_on "$name"
+        on "$name" reboot 2>/dev/null || true
+        pair_survives "$name" 'a reboot'
+        wait_for "$name takes the address" 30 pair_has_it_on "$name"
+        unplug "$name"
+        pair_survives "$name" 'a pulled plug'
+    done
+    unplug a && unplug b
+    ip neigh flush all
+    pair_boots b
+    wait_for 'one machine has the address after a power cut' 30 answers
+    ok 'after a power cut, one machine of the pair starts alone'
+    nodes=(b c)
+    pair_boots c && install_package c
+    typed b 'kube-vip recover'
+    typed b 'kube-vip node replace a:192.168.0.3'
+    on b cat /etc/kube-vip/secret | typed c 'kube-vip join 192.168.0.2'
+    wait_for 'the new pair is safe' 60 pair_is_safe c
+    unplug b
+    pair_survives b 'a replacement'
+}
+
+pair_boots() {
+    box "$1" "$(tr abc 123 <<<"$1")" "$debian12"
+    wait_for "$1 has booted" 60 box_is_up "$1"
+}
+pair_is_safe() { [[ $(on "$1" kube-vip status 2>&1) == *'survives the loss'* ]]; }
+pair_has_it_on() { has_vip "$1" || takes "$1"; }
+
+# pair_survives NAME EVENT: the address answers without that machine, and then it returns.
+pair_survives() {
+    wait_for "$1 is off" 30 box_is_off "$1"
+    wait_for "the address answers without $1" 10 answers
+    pair_boots "$1"
+    wait_for 'the pair is safe again' 60 pair_is_safe "$1"
+    ok "the pair has survived $2, without $1"
 }
 
 #---------------------------------------------------------------- commands of the pages

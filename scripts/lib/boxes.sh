@@ -116,7 +116,7 @@ box_inside() {
         (umask 077 && printf '[connection]\nid=lan\ntype=ethernet\ninterface-name=eth0\n[ipv4]\nmethod=manual\naddress=%s\n' "$4" \
             >"$r/etc/NetworkManager/system-connections/lan.nmconnection")
         ;;
-    *) printf '[Match]\nName=eth0\n[Network]\nAddress=%s\n' "$4" >"$r/etc/systemd/network/lan.network" ;;
+    *) printf '[Match]\nName=eth0\n[Network]\nAddress=%s\nGateway=192.168.0.200\n' "$4" >"$r/etc/systemd/network/lan.network" ;;
     esac
     chroot "$r" systemctl --quiet enable "$5"
     mkdir -p "$r/mnt/host"

@@ -2,7 +2,7 @@
 
 use crate::judge::{Check, Scope, Trouble};
 use crate::machine::{Machine, send};
-use crate::plan::{Disk, Edit, Fault, Length, Step, Way};
+use crate::plan::{Disk, Edit, Fault, Length, RouterFault, Step, Way};
 use crate::rng::Rng;
 use crate::setup::{self, ADDRESSES};
 use crate::world::World;
@@ -64,7 +64,8 @@ fn take_step(world: &World, step: &Step) {
         }
     });
     world.say(&format!("{id}: end of {fault}"));
-    let until = (!fault.is_grave()).then(|| world.now());
+    let is_lasting = fault.is_grave() || world.router.is_some() && fault.suspends_router();
+    let until = (!is_lasting).then(|| world.now());
     let trouble = scope(world, fault, &id).map(|scope| Trouble { scope, from, until });
     let mut state = world.state();
     state.troubles.extend(trouble);
@@ -99,6 +100,7 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         FlushAddresses | InterfaceDown => vec![part("interface")],
         FullDisk => vec![part("disk")],
         Cordon => vec![part("cordon")],
+        Router(_) => vec![Claim::Part("router".to_owned(), "all")],
         Reload(_) | Grow => vec![Claim::File],
         Replace => vec![Claim::File, part("program")],
         Silent | Isolate(_) | Cut(_) | Loss(_) | DeleteState | Handover(_) | Shell(_) => vec![],
@@ -118,6 +120,9 @@ fn take_claims(world: &World, claims: &[Claim]) -> bool {
 fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
     use Fault::*;
     match fault {
+        _ if world.router.is_some() && fault.suspends_router() => {
+            Some(Scope::Nodes(vec!["router".to_owned()]))
+        }
         FlushFirewall | FullDisk | Reload(_) | Shell(_) => None,
         Grow | Replace => Some(Scope::Everything),
         Handover(n) => {
@@ -198,6 +203,7 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
         }
         Fault::Grow => grow(world, last),
         Fault::Replace => replace(world, machine),
+        Fault::Router(fault) => upset_router(world, *fault, last),
         Fault::Shell(line) => {
             machine.sh(line);
             last();
@@ -232,6 +238,7 @@ fn cut_power(machine: &Machine, disk: Disk, last: &dyn Fn()) {
     sh(&format!("find {}/lib -mindepth 1 {action}", machine.disk));
     last();
     machine.power_on();
+    machine.add_routes();
     machine.start();
 }
 
@@ -267,6 +274,29 @@ fn upset_interface(machine: &Machine, words: &str, last: &dyn Fn()) {
     machine.sh(&format!(
         "ip link set eth0 up; ip addr replace {four}/24 dev eth0; ip addr replace {six}/64 dev eth0"
     ));
+    machine.add_routes();
+}
+
+fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
+    let (Some(router), nft) = (&world.router, world.nft.display()) else { return };
+    match fault {
+        RouterFault::Down => {
+            drop_frames(world, &router.port(), &["p*".to_owned()], Way::Both, 100, last);
+            router.sh("ip neigh flush all");
+        }
+        RouterFault::Forgets => {
+            let mut flush = std::process::Command::new("sh");
+            flush.args(["-c", "while sleep 0.4; do ip neigh flush all; done"]);
+            let _flushing = router.spawn("router", &flush);
+            last();
+        }
+        RouterFault::LimitsPings => {
+            let rule = "meta l4proto { icmp, icmpv6 } limit rate over 5/second drop";
+            router.sh(&format!("{nft} 'table inet t {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}'"));
+            last();
+            router.sh(&format!("{nft} delete table inet t"));
+        }
+    }
 }
 
 /// Edits the file on this machine and reloads it. That may be refused while something is wrong.
@@ -337,6 +367,9 @@ fn replace(world: &World, old: &Machine) {
     if world.plan.witness.as_ref() != Some(&old.id) {
         old.power_off();
         world.state().edited.remove(&old.id);
+        if world.router.is_some() {
+            insist(world, &["recover"], |_| false);
+        }
         let new = world.add_machine(Some(&old.id));
         join(world, "replace", &new);
         world.state().members.insert(new.id.clone(), new);

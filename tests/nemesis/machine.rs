@@ -3,7 +3,7 @@
 //! which files the program writes.
 
 use crate::plan::Whom;
-use crate::setup::SERVICE_PORTS;
+use crate::setup::{ROUTERS, SERVICE_PORTS};
 use lab::node::kube_vip;
 use lab::process::{alive, children};
 use lab::{Backend, Host, Kind, LAB_DIR, Process, ms, patient, secs, sh, wait_until};
@@ -52,7 +52,15 @@ impl Machine {
         let machine =
             Machine { id: id.to_owned(), host, disk, is_witness, state: Mutex::default() };
         machine.set_service(true);
+        machine.add_routes();
         machine
+    }
+
+    /// That fails while its interface is down. The end of that fault calls this again.
+    pub fn add_routes(&self) {
+        ROUTERS
+            .iter()
+            .for_each(|router| self.sh(&format!("ip route replace default via {router} || true")));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -50,6 +50,12 @@ fn five_nodes_survive_random_faults() {
     assert_survives(10, 5, None);
 }
 
+#[test]
+fn a_pair_survives_random_faults() {
+    let Some(outcome) = run::run("suite-pair", &Plan::for_pair(1, 1)) else { return };
+    assert!(outcome.findings.is_empty(), "{}", outcome.report());
+}
+
 /// Plays a plan that does harm behind the judge's back. Each check must fail with these words.
 fn assert_finds(name: &str, plan: &str, expected: &[(Check, &str)]) {
     let Some(outcome) = run::run(name, &plan.parse().expect("a plan")) else { return };

@@ -2,7 +2,8 @@
 //! text like this:
 //!
 //! ```text
-//! nodes 3
+//! nodes 3                             two nodes get a router
+
 //! witness n3
 //! spread no                           `spread` needs root
 //! lease 1600                          milliseconds
@@ -86,8 +87,18 @@ pub enum Fault {
     Grow,
     /// The machine dies for good, and a new one gets its name.
     Replace,
+    /// The router of a pair, whichever node is named.
+    Router(RouterFault),
     /// Any command, of which the judge knows nothing. It shows that the checks can fail.
     Shell(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum RouterFault {
+    Down,
+    /// It loses its neighbour entries again and again.
+    Forgets,
+    LimitsPings,
 }
 
 /// The keeper is the process that was started. The daemon is its child.
@@ -163,6 +174,9 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("cordon", 6, Fault::Cordon),
     ("grow", 3, Fault::Grow),
     ("replace", 3, Fault::Replace),
+    ("router down", 9, Fault::Router(RouterFault::Down)),
+    ("router forgets", 9, Fault::Router(RouterFault::Forgets)),
+    ("router limits pings", 9, Fault::Router(RouterFault::LimitsPings)),
 ];
 
 impl Fault {
@@ -178,6 +192,11 @@ impl Fault {
         use Fault::*;
         matches!(self, Kill(_) | Freeze(_) | Restart | Power(Disk::Kept))
             || matches!(self, Cable | Silent | Isolate(_))
+    }
+
+    /// Returns true if a pair may be without its router's vote for a while afterwards.
+    pub fn suspends_router(&self) -> bool {
+        matches!(self, Fault::Router(_) | Fault::Reload(Edit::Timing))
     }
 
     fn is_instant(&self) -> bool {
@@ -214,6 +233,13 @@ impl Plan {
         let mut rng = Rng::new(seed);
         let (nodes, witness) = *rng.pick(&[(3, None), (3, None), (3, Some("n3")), (5, None)]);
         let mut plan = Plan { nodes, witness: witness.map(str::to_owned), ..Plan::default() };
+        plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
+        plan
+    }
+
+    /// The same for two nodes and their router.
+    pub fn for_pair(seed: u64, rounds: usize) -> Plan {
+        let (mut rng, mut plan) = (Rng::new(seed), Plan { nodes: 2, ..Plan::default() });
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
         plan
     }
@@ -259,7 +285,7 @@ impl Plan {
             value.ok_or(format!("expected a number from {low} to {high}"))
         };
         match line.split_once(' ').unwrap_or((line, "")) {
-            ("nodes", count) => self.nodes = number(count, 3, 9)? as usize,
+            ("nodes", count) => self.nodes = number(count, 2, 9)? as usize,
             ("witness", name) if self.names()[2..].contains(&name.to_owned()) => {
                 self.witness = Some(name.to_owned());
             }
@@ -289,14 +315,22 @@ fn targets(names: &[String]) -> Vec<String> {
 
 fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
     let hundredths = |n: u64| ms(10 * n);
-    let (mut steps, mut at) = (Vec::new(), 0);
+    let (mut steps, mut at, is_pair) = (Vec::new(), 0, names.len() == 2);
     let mut may_be_grave = rng.chance(0.5);
     if !may_be_grave {
         at = rng.below(STORM);
         let target = rng.pick(&targets(names)).clone();
-        let fault = Fault::random(rng, Fault::disables);
+        // One of a pair goes on with the router.
+        let fault =
+            Fault::random(rng, |it| it.disables() && !(is_pair && matches!(it, Fault::Isolate(_))));
         steps.push(Step { at: hundredths(at), length: Length::UntilTakeover, target, fault });
     }
+    // The end of a cordon needs both machines of a pair.
+    let awaits_takeover = !may_be_grave;
+    let fits = |fault: &Fault| match is_pair {
+        true => !(awaits_takeover && (fault.suspends_router() || *fault == Fault::Cordon)),
+        false => !matches!(fault, Fault::Router(_)),
+    };
     for _ in 0..rng.within(4, 4 * names.len() as u64) {
         // Often just while the fault before takes effect.
         at = if rng.chance(0.4) { at + rng.below(200) } else { rng.below(STORM) } % STORM;
@@ -304,7 +338,8 @@ fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
             let all = [Fault::Power(Disk::Kept), Fault::Restart, Fault::Kill(Whom::Both)];
             (rng.pick(&all).clone(), names.to_vec())
         } else {
-            let fault = Fault::random(rng, |fault| may_be_grave || !fault.is_grave());
+            let fault =
+                Fault::random(rng, |fault| fits(fault) && (may_be_grave || !fault.is_grave()));
             (fault, vec![rng.pick(&targets(names)).clone()])
         };
         may_be_grave &= !fault.is_grave();
@@ -413,7 +448,7 @@ fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
 
 #[test]
 fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
-    let rounds = Plan::from_seed(1, 300).rounds;
+    let rounds = [Plan::from_seed(1, 300).rounds, Plan::for_pair(1, 30).rounds].concat();
     for (words, _, fault) in FAULTS {
         assert!(rounds.iter().flatten().any(|step| step.fault == *fault), "no {words}");
     }

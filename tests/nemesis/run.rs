@@ -18,6 +18,7 @@ const DIRECTORY: &str = "KUBE_VIP_NEMESIS_DIRECTORY";
 const USAGE: &str = "\
 usage: scripts/test nemesis [OPTION…]
   --seed N      the seed of the first plan. Default: a new one
+  --pair        two nodes, and a router that fails too
   --rounds N    rounds of faults in each plan. Default: 3
   --hours H     go on with the next seeds for so long, or until a check fails
   --lease MS    the lease of the nodes. Default: 1600, which suits a busy machine
@@ -32,6 +33,7 @@ struct Options {
     hours: f64,
     lease: Option<u64>,
     plan: Option<Plan>,
+    pair: bool,
     shrink: bool,
     print: bool,
 }
@@ -132,6 +134,7 @@ impl Options {
                 "--hours" => options.hours = value(word, words.next())?,
                 "--lease" => options.lease = Some(value(word, words.next())?),
                 "--plan" => options.plan = Some(read_plan(&value::<PathBuf>(word, words.next())?)?),
+                "--pair" => options.pair = true,
                 "--shrink" => options.shrink = true,
                 "--print" => options.print = true,
                 _ => return Err(format!("there is no option {word}")),
@@ -142,7 +145,8 @@ impl Options {
     }
 
     fn plan(&self, seed: u64) -> Plan {
-        let plan = self.plan.clone().unwrap_or_else(|| Plan::from_seed(seed, self.rounds));
+        let random = if self.pair { Plan::for_pair } else { Plan::from_seed };
+        let plan = self.plan.clone().unwrap_or_else(|| random(seed, self.rounds));
         Plan { lease: self.lease.map_or(plan.lease, ms), ..plan }
     }
 }

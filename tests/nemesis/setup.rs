@@ -26,6 +26,9 @@ pub const ADDRESSES: [Address; 6] = [
 /// The addresses that `reload` adds and removes.
 pub const EXTRA: [IpAddr; 2] = [v4(110), v6(0x110)];
 
+/// The default routers of all machines. They only exist for a pair.
+pub const ROUTERS: [IpAddr; 2] = [v4(254), v6(0x254)];
+
 /// The ports of the service on each node.
 pub const SERVICE_PORTS: [u16; 2] = [80, 81];
 

@@ -5,7 +5,7 @@ use crate::faults;
 use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::machine::Machine;
 use crate::plan::{Plan, Step};
-use crate::setup::{self, ADDRESSES, SECRET, TOKENS, v4, v6};
+use crate::setup::{self, ADDRESSES, ROUTERS, SECRET, TOKENS, v4, v6};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
 use serde_json::Value;
@@ -28,6 +28,8 @@ pub struct World {
     pub nft: PathBuf,
     /// The machine of the balancer's backend.
     pub server: Host,
+    /// Only for a pair.
+    pub router: Option<Host>,
     client: Host,
     lab: Mutex<Lab>,
     backend: Backend,
@@ -86,6 +88,11 @@ impl World {
             let (four, six) = (v4(n), v6(n.into()));
             client.sh(&format!("ip addr add {four}/24 dev eth0; ip addr add {six}/64 dev eth0"));
         }
+        let router = (plan.nodes == 2).then(|| lab.host("router"));
+        let [four, six] = ROUTERS;
+        router.iter().for_each(|it| {
+            drop(it.sh(&format!("ip addr add {four}/24 dev eth0; ip addr add {six}/64 dev eth0")))
+        });
         let start = Instant::now();
         let watch = |ip| (ip, ArpWatch::start_every(&client, ip, QUESTIONS));
         World {
@@ -96,6 +103,7 @@ impl World {
             lab: Mutex::new(lab),
             state: Mutex::new(state),
             server,
+            router,
             client,
             start,
         }
@@ -114,7 +122,25 @@ impl World {
         }
         // A plan may be impatient with its faults, but never with the start.
         let patience = self.plan.patience.max(Plan::default().patience);
+        if self.router.is_some() {
+            self.prove_router(patience);
+        }
         self.heal(patience);
+    }
+
+    /// Moves an address of each family, as the setup of a pair does.
+    fn prove_router(&self, patience: Duration) {
+        let machine = &self.members()[0];
+        self.wait(patience, || {
+            let status = machine.command(&["status"]).unwrap_or_else(|text| text);
+            let has_moved =
+                |n: usize| self.command(machine, &["handover", &ADDRESSES[n].ip.to_string()]);
+            let is_done = status.contains("no move has shown")
+                && !status.contains("nobody")
+                && !status.contains("until the router")
+                && [3, 4].into_iter().all(has_moved);
+            Vec::from_iter((!is_done).then(|| Check::Status.fails("the router doesn't vote")))
+        });
     }
 
     fn play_round(&self, steps: &[Step]) {
@@ -320,7 +346,12 @@ impl World {
             // While the cluster forms, addresses may move.
             if let Some(address) = ADDRESSES.iter().find(|a| a.ip == ip && !begin.is_zero()) {
                 let troubles = [self.stalls(watch), self.state().troubles.clone()].concat();
-                self.report(judge::needless_loss(address, &periods, &troubles, self.plan.nodes));
+                self.report(judge::needless_loss(
+                    address,
+                    &periods,
+                    &troubles,
+                    self.plan.nodes.max(3),
+                ));
             }
         }
         self.look_for_crashes();

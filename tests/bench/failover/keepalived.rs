@@ -66,7 +66,7 @@ impl Keepalived {
         text
     }
 
-    fn launch(&self, index: usize, host: &Host) -> Result<Process, String> {
+    pub fn launch(&self, index: usize, host: &Host) -> Result<Process, String> {
         let file =
             |suffix: &str| PathBuf::from(format!("{LAB_DIR}/keepalived-{}.{suffix}", host.name()));
         let [config, parent, child] = ["conf", "pid", "vrrp.pid"].map(file);

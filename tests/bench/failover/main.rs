@@ -15,6 +15,7 @@ mod fault;
 mod keepalived;
 mod options;
 mod ours;
+mod pair;
 mod picture;
 mod plan;
 mod scene;
@@ -52,6 +53,9 @@ fn main() {
 
 /// Runs the requested measurements and returns the exit code.
 fn measure(options: &Options) -> i32 {
+    if options.pair {
+        return i32::from(!pair::measure(options.trials));
+    }
     let started = Instant::now();
     let plan = match Plan::new(options) {
         Ok(plan) => plan,

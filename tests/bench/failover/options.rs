@@ -15,6 +15,8 @@ pub struct Options {
     pub quick: bool,
     /// Only measure how long clients of two DNS servers wait.
     pub dns: bool,
+    /// Only measure two machines with their router.
+    pub pair: bool,
 }
 
 impl Options {
@@ -32,6 +34,7 @@ impl Options {
                     options.dns = true;
                     options.trials = number(&value()?)?;
                 }
+                "--pair" => options.pair = true,
                 "--trials" => options.trials = number(&value()?)?,
                 "--only" => options.only.extend(value()?.split(',').map(str::to_owned)),
                 "--svg" => options.svg = Some(value()?.into()),

@@ -14,6 +14,8 @@ pub const DOUBLE_CAP: Duration = secs(5);
 const MOVE_TIMEOUT: Duration = secs(20);
 /// How long to watch for a second answering node after a move.
 const WATCH_AFTER_MOVE: Duration = ms(300);
+/// In its first second, a holder's sessions still have the longer lease of a spare.
+const REST: Duration = ms(700);
 
 /// The observers of a trial, and when the fault happened.
 struct Observed<'a> {
@@ -57,7 +59,7 @@ pub fn run(
     }
     let fenced = who.fenced(old);
     // Vary the moment of the fault between two heartbeats.
-    std::thread::sleep(who.setting().period.mul_f64(phase));
+    std::thread::sleep(REST + who.setting().period.mul_f64(phase));
     let mut seen = Observed { scene, watch, prober, caller, old, fault: Instant::now() };
     seen.fault = Instant::now();
     who.inject(scene, fault, old)?;
