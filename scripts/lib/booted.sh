@@ -779,6 +779,7 @@ by_hand() {
     for name in "${nodes[@]}"; do typed "$name" 'kube-vip start -c config.yaml' & done
     wait_for 'one has the address' 30 one_holds
     ok "two machines and a witness, without the unit: $(holders) has the address"
+    for name in "${nodes[@]}"; do on "$name" sh -c 'kill $(pidof kube-vip); while pidof -q kube-vip; do sleep 0.1; done'; done
 }
 
 # Two new machines, set up as the README says. This namespace is their router.

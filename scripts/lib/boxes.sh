@@ -31,7 +31,7 @@ boxes_begin() {
     mkdir "$box_home/cgroup"
     mount -t cgroup2 cgroup2 "$box_home/cgroup"
     ip link set lo up
-    ip link add br0 type bridge stp_state 0 forward_delay 0 mcast_snooping 0
+    ip link add br0 address 02:00:00:00:00:c8 type bridge stp_state 0 forward_delay 0 mcast_snooping 0 # or it follows its ports
     ip addr add 192.168.0.200/24 dev br0
     ip link set br0 up
 }
