@@ -324,7 +324,15 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
         never_within("the spare takes over unasked", A_WHILE, || new.has_vip().then_some(()));
         let (_, status, _) = new.run_command(&["status"]);
         assert!(status.contains("kube-vip recover"), "{status}");
-        assert!(run(new, &["recover"]).contains("You have promised"));
+        let state = new.state_dir().display().to_string();
+        new.host.sh(&format!("mv {state} {state}.away; touch {state}"));
+        let (has_worked, _, why) = new.run_command(&["recover"]);
+        assert!(!has_worked && why.contains("couldn't write"), "{why}");
+        new.host.sh(&format!("rm {state}; mv {state}.away {state}"));
+        let recover = || Some(new.run_command(&["recover"])).filter(|(has_worked, ..)| *has_worked);
+        assert!(
+            wait_for("the disk works again", PATIENCE, recover).1.contains("You have promised")
+        );
         watch.wait_answer_by(&new.host, PATIENCE);
         old.host.power_on();
         old.restart();

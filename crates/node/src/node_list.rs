@@ -113,6 +113,10 @@ impl NodeListState {
     /// in progress.
     fn check_change(&self, change: &NodeChange) -> Result<(), NodeChangeError> {
         let (id, voters) = (change.node_id(), &self.voters);
+        if let Some(other) = voters.difference(&self.reachable).next().filter(|_| voters.len() == 2)
+        {
+            return Err(NodeChangeError::NoPartner(other.clone()));
+        }
         let removes_node = !matches!(change, NodeChange::Add(_));
         if removes_node {
             if id == self.me {
@@ -127,10 +131,6 @@ impl NodeListState {
             if let Some((_, address)) = self.used.iter().find(|(node, _)| node == id) {
                 return Err(NodeChangeError::Serving { id: id.into(), address: address.clone() });
             }
-        }
-        if let Some(other) = voters.difference(&self.reachable).next().filter(|_| voters.len() == 2)
-        {
-            return Err(NodeChangeError::NoPartner(other.clone()));
         }
         let mut remaining = voters & &self.reachable;
         if removes_node {

@@ -88,7 +88,7 @@ pub enum WriteError {
     NoRoom,
 }
 
-/// `kube-vip recover` has changed nothing.
+/// `kube-vip recover` has changed nothing on the disk.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum RecoveryError {
     #[error("this node can't report its own state")]
@@ -115,4 +115,8 @@ pub enum RecoveryError {
         "the nodes have agreed on something in the meantime: check `kube-vip status` and try again"
     )]
     Overtaken,
+    #[error(
+        "this node couldn't write the decision to its disk: see `kube-vip status`, and try again"
+    )]
+    NotSaved,
 }

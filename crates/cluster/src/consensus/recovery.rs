@@ -11,11 +11,11 @@
 //! One node of a pair can't know any of that. It relies on the administrator's promise that the
 //! other one is off.
 
-use super::RecoveryError;
 use super::membership_rules::time_to_outlast_holds;
 use super::raft_supervisor::RaftSupervisor;
 use super::types::{MemberInfo, Membership, NodeId};
-use kube_vip_sys::runtime::sleep;
+use super::{LOG_WRITE_TIMEOUT, RecoveryError};
+use kube_vip_sys::runtime::{now, sleep};
 use log::warn;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,6 +151,16 @@ impl RaftSupervisor {
         };
         warn!("recover: {description}");
         self.restart(action);
+        // The new list is only used once it is on the disk.
+        let end = now() + LOG_WRITE_TIMEOUT;
+        while action == RecoveryAction::GoOnAlone
+            && !(self.member_info().is_sole_voter && self.has_leader())
+        {
+            if now() >= end {
+                return Err(RecoveryError::NotSaved);
+            }
+            sleep(LOG_WRITE_TIMEOUT / 100).await;
+        }
         Ok(description.to_string())
     }
 }
