@@ -12,7 +12,7 @@ use std::path::PathBuf;
 /// Configuration of the systemd unit and of the Debian package.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/kube-vip/config.yaml";
 
-fn default_config_path() -> PathBuf {
+pub fn default_config_path() -> PathBuf {
     PathBuf::from(DEFAULT_CONFIG_PATH)
 }
 

@@ -1,6 +1,6 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
-use super::args::CheckArgs;
+use super::args::{CheckArgs, default_config_path};
 use super::{ProgramExit, print, print_problems, print_result};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
@@ -11,7 +11,7 @@ use kube_vip_sys::host;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// That of `timing: lan`.
+/// The lease of `timing: lan`, for a test without a configuration.
 const DEFAULT_LEASE: Duration = Duration::from_millis(250);
 
 /// Checks the file, and with `--here` also whether this machine can run it.
@@ -33,9 +33,11 @@ pub fn run(args: &CheckArgs) -> ProgramExit {
     }
 }
 
-/// Tests the routers in the networks of the configured addresses. Without a file, tests the default one.
+/// Tests the routers in the networks of the configured addresses. A machine that isn't set up yet
+/// tests its default router.
 fn check_routers(args: &CheckArgs) -> Result<String, String> {
-    let config = args.config.exists().then(|| super::load_config(&args.config));
+    let has_file = args.config.exists() || args.config != default_config_path();
+    let config = has_file.then(|| super::load_config(&args.config));
     let config = config.transpose().map_err(|e| e.to_string())?.map(|resolved| resolved.config);
     let mut places = Vec::new();
     for vip in config.iter().flat_map(|config| &config.vips) {
