@@ -294,6 +294,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(feature = "enabled")]
     fn errors_say_what_is_missing_in_a_kubeconfig() {
         let file = |user: &str, cluster: &str| {
             format!(
