@@ -31,6 +31,8 @@ const RUNNING_NODE_ATTEMPTS: u32 = 5;
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same until two nodes have also tested their router.
 const ROUTER_TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a pair may need after that until it survives the loss of a machine.
+const PAIR_READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Exists if firewalld has run since the machine was started.
 const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
 const SYSTEMD_UNIT_DIRS: [&str; 3] =
@@ -432,7 +434,12 @@ impl InstalledNode {
                 "This machine is configured. Start kube-vip with: sudo kube-vip start -c {DEFAULT_CONFIG_PATH}"
             ));
         };
-        let timeout = if self.is_pair { prove_router(socket) } else { FIRST_ELECTION_TIMEOUT };
+        let timeout = if self.is_pair {
+            prove_router(socket);
+            PAIR_READY_TIMEOUT
+        } else {
+            FIRST_ELECTION_TIMEOUT
+        };
         let deadline = now() + timeout;
         loop {
             let result = query_status(socket, StatusQuery::Summary, OutputFormat::Table);
@@ -447,8 +454,7 @@ impl InstalledNode {
 }
 
 /// Waits for the test of a pair's router, and moves an address once if the router has passed it.
-/// Returns how long the pair may then need until it survives the loss of a machine.
-fn prove_router(socket: &Path) -> Duration {
+fn prove_router(socket: &Path) {
     print("Testing whether the router can be the third vote of these two machines.");
     let deadline = now() + ROUTER_TEST_TIMEOUT;
     while now() < deadline {
@@ -462,7 +468,6 @@ fn prove_router(socket: &Path) -> Duration {
         }
         std::thread::sleep(Duration::from_millis(200));
     }
-    Duration::from_secs(2)
 }
 
 /// Renames this machine's configuration if it differs from the one that the nodes use. That is so

@@ -358,8 +358,9 @@ fn two_machines_that_have_both_gone_on_alone_become_a_pair_again() {
             }
             wait_until("the promise was broken", PATIENCE, || pair.cluster.holders().len() == 2);
             pair.split(false);
-            (0..2)
-                .for_each(|node| pair.wait_status(node, "the third one for 10.99.0.100 is with n"));
+            (0..2).for_each(|node| {
+                pair.wait_status(node, "the third vote for 10.99.0.100 belongs to n")
+            });
             assert_eq!(pair.cluster.holders().len(), 1);
         },
     );
@@ -450,12 +451,15 @@ fn check_tests_a_router() {
             vips: vec![VIP4.to_string(), format!("'{VIP6}'")],
             ..NodeConfig::single(&host)
         };
-        let (can_vote, text) = check(&write_config("n1", &config.yaml()).to_string_lossy());
+        let file = write_config("n1", &config.yaml());
+        let (can_vote, text) = check(&file.to_string_lossy());
         assert!(can_vote && text.matches("can vote: it follows writes").count() == 2, "{text}");
+        let (can_vote, text) = check("/no/file");
+        assert!(!can_vote && text.contains("/no/file"), "{text}");
         // The free address that it uses gets a static entry.
         let mac = lab::net::mac_text(host.mac());
         router.sh(&format!("ip neigh replace 10.99.0.129 lladdr {mac} dev eth0 nud permanent"));
-        let (can_vote, text) = check("/no/file");
+        let (can_vote, text) = check(&file.to_string_lossy());
         assert!(!can_vote && text.contains("doesn't send its replies"), "{text}");
     });
 }

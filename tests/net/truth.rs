@@ -83,7 +83,8 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
 
         lost[0].restart();
         left.wait_for_log("this node didn't know who had it", LONG);
-        assert!(output_of(left, &["status", "--holder"]).0 < 2);
+        let (code, text) = output_of(left, &["status", "--holder"]);
+        assert!(code < 2, "{text}\n{}", left.log());
         assert_eq!(left.log().matches("NOBODY HOLDS IT").count(), 1, "{}", left.log());
     });
 }

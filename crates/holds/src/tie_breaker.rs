@@ -9,11 +9,10 @@
 
 use crate::{EntryId, Instant, MAX_LEASE, NodeId};
 use serde::{Deserialize, Serialize};
-
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Routers that limit pings allow a burst first.
+/// How long a router gets pings at the full rate. Routers that limit pings allow a burst first.
 const TRIAL_TIME: Duration = Duration::from_secs(5);
 /// No router gets more than 500 reads a second for an address.
 const MIN_LEASE: Duration = Duration::from_millis(10);
@@ -114,26 +113,26 @@ impl Agreements {
 
     /// Returns what should be on the disk for an address, after the other node's newest statement.
     ///
-    /// `wish` is a proposal for the list of `members`. Only one node at a time should have one, or
-    /// the terms never stop changing.
+    /// The `proposal` is for this list of `members`. Only one node at a time should make one, or the
+    /// terms never stop changing.
     pub fn revise(
         &self,
         address: IpAddr,
         theirs: Option<&Statement>,
         members: &Option<EntryId>,
-        wish: Option<TieBreaker>,
+        proposal: Option<TieBreaker>,
     ) -> Option<Agreement> {
         let theirs = theirs.filter(|it| it.agreement.terms.is_valid());
         let own = self.saved(address).map(|it| &it.terms);
         let newest = own.max(theirs.map(|it| &it.agreement.terms));
-        let is_new = |wish: &TieBreaker| {
-            newest.is_none_or(|it| (&it.members, &it.tie_breaker) != (members, wish))
+        let is_new = |proposal: &TieBreaker| {
+            newest.is_none_or(|it| (&it.members, &it.tie_breaker) != (members, proposal))
         };
-        let proposal = wish.filter(is_new).and_then(|tie_breaker| {
+        let proposed = proposal.filter(is_new).and_then(|tie_breaker| {
             let number = newest.map_or(0, |it| it.number).checked_add(1)?;
             Some(Terms { number, members: members.clone(), tie_breaker })
         });
-        let terms = proposal.filter(Terms::is_valid).or(newest.cloned())?;
+        let terms = proposed.filter(Terms::is_valid).or(newest.cloned())?;
         let is_in_force = self.in_force(address) == Some(&terms)
             || theirs.is_some_and(|it| it.confirms && it.agreement.terms == terms);
         Some(Agreement { terms, is_in_force })

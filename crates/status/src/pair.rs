@@ -1,4 +1,4 @@
-//! Says who has the third vote of two nodes, and what follows from that. Pure.
+//! Describes the third vote of a pair, and which failures the pair would survive. Pure.
 
 use crate::explanation::format_elapsed;
 use crate::outlook::{Outlook, find_obstacle, is_quiet};
@@ -16,7 +16,7 @@ pub fn partner(s: &NodeStatus) -> Option<&PeerStatus> {
 
 /// Returns one line for each group of addresses that have the same third vote.
 pub fn describe_votes(s: &NodeStatus) -> Vec<String> {
-    let mut groups: Vec<(String, Vec<&str>, u64)> = Vec::new();
+    let mut groups: Vec<(String, Vec<&str>, Option<u64>)> = Vec::new();
     for (a, vote) in s.addresses.iter().filter_map(|a| Some((a, a.third_vote.as_ref()?))) {
         let text = match (&vote.router, &vote.node, &vote.problem) {
             (Some(router), ..) => format!("the router {router}"),
@@ -24,7 +24,7 @@ pub fn describe_votes(s: &NodeStatus) -> Vec<String> {
             (_, Some(node), None) => node.clone(),
             _ => "nobody, until both nodes have agreed on that".to_owned(),
         };
-        let age = vote.tested_secs_ago.filter(|_| vote.router.is_some()).map_or(0, |secs| secs + 1);
+        let age = vote.tested_secs_ago.filter(|_| vote.router.is_some());
         match groups.iter_mut().find(|(known, ..)| *known == text) {
             Some((_, addresses, oldest)) => {
                 addresses.push(&a.address);
@@ -33,12 +33,12 @@ pub fn describe_votes(s: &NodeStatus) -> Vec<String> {
             None => groups.push((text, vec![&a.address], age)),
         }
     }
-    let describe = |(text, addresses, age): &(String, Vec<&str>, u64)| {
+    let describe = |(text, addresses, age): &(String, Vec<&str>, Option<u64>)| {
         let tested = match age {
-            0 => String::new(),
-            age => format!(" (tested {} ago)", format_elapsed(age * 1000)),
+            None => String::new(),
+            Some(secs) => format!(" (tested {} ago)", format_elapsed((secs + 1) * 1000)),
         };
-        format!("the third one for {} is with {text}{tested}", join_first(addresses, ", "))
+        format!("the third vote for {} belongs to {text}{tested}", join_first(addresses, ", "))
     };
     groups.iter().map(describe).collect()
 }

@@ -210,7 +210,7 @@ pub struct PairReport {
     pub members: Option<EntryId>,
     pub statements: Vec<Statement>,
     /// What it proposes for the addresses that it has.
-    pub wishes: Vec<(IpAddr, TieBreaker)>,
+    pub proposals: Vec<(IpAddr, TieBreaker)>,
     /// With their ages.
     pub tests: Vec<(RouterTest, Duration)>,
     /// The routers that have followed an address in a move.

@@ -25,14 +25,14 @@ enum Fault {
     Expire,
     Doubt,
     /// A node proposes another tie-breaker.
-    Wish,
+    Proposal,
     Lease,
 }
 
 use Fault::*;
 const FAULTS: [Fault; 16] = [
     Kill, PowerCut, LostDisk, FullDisk, Freeze, Split, OneWay, Loss, Delay, Forget, Arp, Health,
-    Expire, Doubt, Wish, Lease,
+    Expire, Doubt, Proposal, Lease,
 ];
 
 pub fn router(lease_ms: u64) -> TieBreaker {
@@ -45,7 +45,7 @@ pub fn calm_pair(seed: u64, addresses: u32, tie_breaker: TieBreaker) -> World {
     let mut world = World::new(seed, 2, 2);
     for (node, address) in (0..addresses).flat_map(|it| [(0, address(it)), (1, address(it))]) {
         world.set_offer(node, address, Some(FIT));
-        world.wish(node, address, (node == 0).then(|| tie_breaker.clone()));
+        world.propose(node, address, (node == 0).then(|| tie_breaker.clone()));
     }
     (0..2).for_each(|node| world.start(node));
     world.advance(4 * SECOND);
@@ -61,7 +61,7 @@ pub fn run_pair(seed: u64) -> World {
     for node in 0..2 {
         world.cut_power(node);
         world.machines[node].rate = random.pick(&[900, 1000, 1100]);
-        addresses.iter().for_each(|address| world.wish(node, *address, None));
+        addresses.iter().for_each(|address| world.propose(node, *address, None));
     }
     (world.jitter, world.echoes) = (random.pick(&[0, MS, 8 * MS]), random.pick(&[0, 20]));
     world.removal = random.pick(&[MS, 10 * MS, 300 * MS]);
@@ -108,13 +108,13 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
         }
         Expire => world.expire(node),
         Doubt => world.set_own_vote(node, random.pick(&[OwnVote::Counts, OwnVote::OnlyKeeps])),
-        Wish => {
-            let wish = match random.below(3) {
+        Proposal => {
+            let proposal = match random.below(3) {
                 0 => router(random.pick(&[100, 250, 600])),
                 _ => TieBreaker::Node(name(way)),
             };
-            world.wish(node, address, Some(wish));
-            world.wish(1 - node, address, None);
+            world.propose(node, address, Some(proposal));
+            world.propose(1 - node, address, None);
         }
         Lease => world.set_timing(node, timing(random.pick(&[100, 250, 600]), true)),
     }
@@ -131,7 +131,7 @@ fn check_liveness(world: &mut World, addresses: &[IpAddr]) {
         world.set_own_vote(node, OwnVote::Counts);
         for &address in addresses {
             world.set_offer(node, address, Some(FIT));
-            world.wish(node, address, (node == 0).then(|| router(250)));
+            world.propose(node, address, (node == 0).then(|| router(250)));
         }
         world.start(node);
     }

@@ -4,7 +4,6 @@ use super::address::AddressState;
 use super::router::{Echo, Role, RouterLock};
 use super::{Candidate, CandidateOutput, OwnVote};
 use crate::{Fitness, Instant, Reason, Terms, TieBreaker, fingerprint};
-
 use std::net::IpAddr;
 
 /// Terms in force, and the lock if they name a router.

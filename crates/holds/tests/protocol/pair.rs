@@ -123,7 +123,7 @@ fn eight_addresses_need_fewer_than_ten_writes_a_second() {
 #[test]
 fn an_address_without_the_tie_breaker_does_not_take_the_others_with_it() {
     let mut world = calm_pair(1, 2, TieBreaker::Node(name(0)));
-    world.wish(0, address(1), Some(TieBreaker::Node(name(1))));
+    world.propose(0, address(1), Some(TieBreaker::Node(name(1))));
     world.set_offer(1, FIRST, None);
     world.set_offer(1, address(1), None);
     world.run_for(4 * SECOND);
@@ -164,7 +164,7 @@ fn the_router_has_no_vote_under_another_list_or_without_a_fence_or_beside_a_copy
 fn a_node_that_goes_on_alone_keeps_its_old_partner_from_the_router() {
     let (mut world, holder, spare) = pair(0);
     world.cut_power(spare);
-    world.wish(0, FIRST, None);
+    world.propose(0, FIRST, None);
     world.set_members(holder, members(1, 0, &[&[holder]]));
     world.run_for(2 * SECOND);
     world.cut_between(0, 1);

@@ -43,8 +43,8 @@ pub struct Pair {
     /// The newest test for each address, by whichever node, and its time.
     tests: RefCell<Vec<(RouterTest, Instant)>>,
     theirs: RefCell<Option<PairReport>>,
-    /// The other node hasn't got something yet that it can't ask for.
-    has_news: Cell<bool>,
+    /// This node's report has changed since it was last sent.
+    is_report_due: Cell<bool>,
     replies: router_test::ReplyCounts,
 }
 
@@ -86,18 +86,17 @@ pub async fn keep_agreeing(node: Rc<Node>) {
         };
         pair.exchange_reports(&node, &partner).await;
         let revised = pair.revise(&node);
-        let is_saved = match pair.is_behind(&node) {
-            // That works on a full disk, too.
-            true => {
-                let _ = std::fs::remove_file(&path);
-                true
-            }
-            false => revised != saved && stored::write(&path, &revised).await.is_ok(),
+        let is_saved = if pair.is_behind(&node) {
+            // Removing the file works even on a full disk.
+            let _ = std::fs::remove_file(&path);
+            true
+        } else {
+            revised != saved && stored::write(&path, &revised).await.is_ok()
         };
         if is_saved && revised != saved {
             (saved, calm_since) = (revised, now());
             pair.use_saved(&node, &saved);
-            pair.has_news.set(true);
+            pair.is_report_due.set(true);
             continue;
         }
         let [shortest, longest] = REPORT_INTERVAL;
@@ -130,7 +129,8 @@ impl Pair {
         node.notify_change();
     }
 
-    /// Tells the core the terms, unless they are the `known` ones.
+    /// Passes the terms that differ from the `known` ones to the core, and ends those of addresses
+    /// that have left the configuration.
     fn put_in_force(&self, node: &Node, known: &mut Vec<(IpAddr, Option<Terms>)>) {
         let find_terms = |vip: &VipConfig| (vip.address, self.terms_in_force(vip));
         let all: Vec<_> = addresses(node).iter().map(find_terms).collect();
@@ -151,14 +151,14 @@ impl Pair {
 
     fn is_settled(&self, node: &Node, saved: &Saved) -> bool {
         let (agreements, version) = (self.agreements.borrow(), members_version(node));
-        let is_granted = |(address, wish): &(IpAddr, TieBreaker)| {
+        let is_granted = |(address, proposal): &(IpAddr, TieBreaker)| {
             agreements
                 .in_force(*address)
-                .is_some_and(|it| (&it.members, &it.tie_breaker) == (&version, wish))
+                .is_some_and(|it| (&it.members, &it.tie_breaker) == (&version, proposal))
         };
-        !self.has_news.get()
+        !self.is_report_due.get()
             && self.revise(node) == *saved
-            && self.wishes(node).iter().all(is_granted)
+            && self.proposals(node).iter().all(is_granted)
             && agreements.statements(now()).iter().all(|own| self.is_agreed(own))
     }
 
@@ -188,19 +188,19 @@ impl Pair {
         let revise = |vip: &VipConfig| {
             let statement =
                 theirs.and_then(|it| it.statements.iter().find(|it| it.address == vip.address));
-            let wish =
-                theirs.and_then(|it| it.wishes.iter().find(|(address, _)| *address == vip.address));
-            let wish = wish.map(|(_, wish)| wish.clone());
-            Some((vip.address, agreements.revise(vip.address, statement, &version, wish)?))
+            let proposal = theirs
+                .and_then(|it| it.proposals.iter().find(|(address, _)| *address == vip.address));
+            let proposal = proposal.map(|(_, proposal)| proposal.clone());
+            Some((vip.address, agreements.revise(vip.address, statement, &version, proposal)?))
         };
         let all = if self.is_behind(node) { Vec::new() } else { addresses(node) };
         (all.iter().filter_map(revise).collect(), self.proved.borrow().clone())
     }
 
     /// Returns the tie-breakers that this node proposes for the addresses that it has and keeps.
-    fn wishes(&self, node: &Node) -> Vec<(IpAddr, TieBreaker)> {
+    fn proposals(&self, node: &Node) -> Vec<(IpAddr, TieBreaker)> {
         let agreements = self.agreements.borrow();
-        let wish = |address: IpAddr| {
+        let propose = |address: IpAddr| {
             let current = agreements.saved(address).map(|it| &it.terms.tie_breaker);
             match (self.test(address).map(|(test, _)| test.result), current) {
                 (Some(Ok(router)), _) | (None, Some(&TieBreaker::Router(router))) => {
@@ -214,11 +214,11 @@ impl Pair {
             .into_iter()
             .map(|vip| vip.address)
             .filter(|it| stays && is_held(node, *it));
-        own.map(wish).collect()
+        own.map(propose).collect()
     }
 
     async fn exchange_reports(&self, node: &Node, partner: &NodeId) {
-        self.has_news.set(false);
+        self.is_report_due.set(false);
         let request = ConsensusRequest::Pair(self.report(node));
         if let Some(ConsensusResponse::Pair(theirs)) =
             ask(node, partner, request, REPORT_TIMEOUT).await
@@ -232,7 +232,7 @@ impl Pair {
         PairReport {
             members: members_version(node),
             statements: self.agreements.borrow().statements(now()),
-            wishes: self.wishes(node),
+            proposals: self.proposals(node),
             tests: self.tests.borrow().iter().map(with_age).collect(),
             proved: self.proved.borrow().clone(),
         }
@@ -255,19 +255,20 @@ impl Pair {
         }
     }
 
-    /// What an earlier connection has reported may be from a process that has lost its disk since.
+    /// Forgets the other node's report, because that node may have lost its disk since.
     pub fn on_connection_changed(&self) {
         self.theirs.take();
     }
 
-    /// That only proves something if the router has named the other node before.
+    /// Records that a router has followed an address to this node. That only counts as proof if its
+    /// entry named the other node before.
     pub fn on_router_follows(&self, node: &Node, address: IpAddr, router: Router) {
         if self
             .test(address)
             .is_some_and(|(test, _)| test.holder != node.me && test.result == Ok(router))
         {
             self.add_proved(router);
-            self.has_news.set(true);
+            self.is_report_due.set(true);
             node.notify_change();
         }
     }

@@ -17,22 +17,23 @@ use kube_vip_keeper_client::{RouterProblem, find_router};
 use kube_vip_sys::runtime::{self, now};
 use smol::future::FutureExt;
 use std::cell::RefCell;
-
 use std::rc::Rc;
 use std::time::Duration;
 
 /// Each address costs a router 20 pings a second while a node is alone.
 const MAX_ADDRESSES: usize = 8;
 const TEST_INTERVAL: Duration = Duration::from_secs(10);
-/// How often to look whether a test is due.
-const TICK: Duration = Duration::from_secs(1);
-/// A router that has voted is silent if it misses this many tests in a row.
+/// Time between two checks whether a test is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of unanswered reads in a row after which a router counts as silent.
 const ATTEMPTS: usize = 4;
-/// So many of the first reads of a test come with a ping from the sender's own address.
-const PINGS: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Number of pings that a node sends from its own address during a test.
+const OWN_PINGS: u32 = 3;
 /// How long the last reply may take.
 const REPLY_TIME: Duration = Duration::from_millis(300);
-/// No test takes longer.
+/// How long the other node may take to start a test and to report its result.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_TEST_TIME: Duration = Duration::from_secs(20);
 
 /// Why the router doesn't vote for an address.
@@ -107,12 +108,12 @@ pub async fn keep_testing(node: Rc<Node>) {
                     RouterTest { address: vip.address, holder: node.me.clone(), result },
                     now(),
                 );
-                node.pair.has_news.set(true);
+                node.pair.is_report_due.set(true);
                 node.notify_change();
             }
         }
-        runtime::sleep(TICK / 10).await;
-        changed.or(runtime::sleep_between(now() + TICK, now() + TICK * 2)).await;
+        runtime::sleep(POLL_INTERVAL / 10).await;
+        changed.or(runtime::sleep_between(now() + POLL_INTERVAL, now() + POLL_INTERVAL * 2)).await;
     }
 }
 
@@ -145,7 +146,7 @@ async fn test(
         if matches!(result, Ok(1..)) {
             break;
         }
-        runtime::sleep(TICK / 2).await;
+        runtime::sleep(RETRY_PAUSE).await;
     }
     let wanted = addresses(node).iter().filter(|vip| may_use_router(vip).is_ok()).count();
     let share = wanted.clamp(1, MAX_ADDRESSES) as u32;
@@ -201,7 +202,7 @@ async fn count_replies(
     };
     write()?;
     node.pair.replies.begin(reads);
-    let limit = reads.interval * reads.count + REPLY_TIME + TICK;
+    let limit = reads.interval * reads.count + REPLY_TIME + REQUEST_TIMEOUT;
     let response = ask(node, partner, ConsensusRequest::ReadRouter(reads), limit).await;
     let arrived = node.pair.replies.end(reads);
     Some(match response? {
@@ -232,7 +233,7 @@ pub async fn send_reads(node: &Node, reads: RouterReads) -> Option<ReplyCount> {
         node.send_to_keeper(ToKeeper::Router(reads.address, reads.router, frame));
     };
     for number in (0..reads.count).take_while(|_| now() < end) {
-        if number < PINGS {
+        if number < OWN_PINGS {
             send(EchoKind::Ping);
         }
         send(EchoKind::Test);

@@ -132,7 +132,7 @@ pub struct Machine {
     pub is_disk_full: bool,
     /// Only in a pair: what is on its disk, and what it proposes for each address.
     agreements: Vec<(IpAddr, Agreement)>,
-    wishes: BTreeMap<IpAddr, Option<TieBreaker>>,
+    proposals: BTreeMap<IpAddr, Option<TieBreaker>>,
     own_vote: OwnVote,
     booted: Time,
     kernel: Kernel,
@@ -223,7 +223,7 @@ impl World {
             saving: None,
             is_disk_full: false,
             agreements: Vec::new(),
-            wishes: BTreeMap::new(),
+            proposals: BTreeMap::new(),
             own_vote: OwnVote::Counts,
             booted: 0,
             kernel: Kernel::default(),

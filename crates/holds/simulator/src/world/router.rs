@@ -83,27 +83,30 @@ impl World {
     }
 
     /// Lets a node propose a tie-breaker for an address, until it proposes another or none.
-    pub fn wish(&mut self, node: usize, address: IpAddr, wish: Option<TieBreaker>) {
-        self.machines[node].wishes.insert(address, wish);
+    pub fn propose(&mut self, node: usize, address: IpAddr, proposal: Option<TieBreaker>) {
+        self.machines[node].proposals.insert(address, proposal);
     }
 
     /// Saves new terms, uses those in force, and tells the other node.
     pub(super) fn agree(&mut self, node: usize) {
         let machine = &mut self.machines[node];
-        if machine.wishes.is_empty() {
+        if machine.proposals.is_empty() {
             return;
         }
         let now = machine.clock(self.now);
         let process = machine.process.as_mut().expect("only running machines get events");
-        let revise = |(address, wish): (&IpAddr, &Option<TieBreaker>)| {
+        let revise = |(address, proposal): (&IpAddr, &Option<TieBreaker>)| {
             let theirs = process.statements.iter().find(|it| it.address == *address);
             let version = &machine.members.version;
-            Some((*address, process.agreements.revise(*address, theirs, version, wish.clone())?))
+            Some((
+                *address,
+                process.agreements.revise(*address, theirs, version, proposal.clone())?,
+            ))
         };
         let is_starting =
             process.agreements.statements(now).is_empty() && !machine.agreements.is_empty();
         if !machine.is_disk_full && !is_starting {
-            machine.agreements = machine.wishes.iter().filter_map(revise).collect();
+            machine.agreements = machine.proposals.iter().filter_map(revise).collect();
         }
         process.agreements.use_saved(machine.agreements.clone(), machine.limits.lease, now);
         let statements: Vec<Statement> = process.agreements.statements(now);
