@@ -279,7 +279,8 @@ fn many_strangers_do_not_hide_the_errors_of_a_peer() {
     let mut other_program = dial(b, a);
     other_program.write_all(b"SSH-2.0-").expect("sent");
     read_all(other_program);
-    assert_eq!(logged(&format!("from {b} (the address of b): it is not kube-vip")), 1);
+    let line = format!("from {b} (the address of b): it is not kube-vip");
+    lab::wait_until("the log names it", LONG, || logged(&line) == 1);
 }
 
 #[test]
