@@ -5,6 +5,7 @@ use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
 use super::{ProgramExit, load_config, print, print_problems, print_result};
 use kube_vip_balancer::health::ServiceProbe;
 use kube_vip_config::Config;
+use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper_client::OwnerProbe;
 use kube_vip_status::control_socket;
 use kube_vip_status::protocol::{ControlCommand, OutputFormat, StatusQuery};
@@ -54,12 +55,12 @@ struct AddressDrill {
     answers: AtomicU64,
 }
 
-/// What the client and the ARP check have measured.
+/// What the client and the probes have measured.
 #[derive(Default)]
 struct DrillResults {
     requests: u64,
     longest_wait: Duration,
-    /// How often two machines answered ARP for the address at the same time.
+    /// How often two machines had the address at the same time.
     double_owners: u64,
     /// How often that was checked.
     owner_checks: u64,
@@ -86,8 +87,13 @@ impl AddressDrill {
                 "{address} has no known service, so this only tests whether the machine answers. To test a service, add its port, e.g. `--port 443`"
             ));
         }
-        let owners =
-            address.is_ipv4().then(|| OwnerProbe::open(&vip.interface, address).ok()).flatten();
+        let owners = OwnerProbe::open(&vip.interface, address)
+            .inspect_err(|e| {
+                _ = print(&format!(
+                    "This doesn't test whether two machines answer at once: can't send probes ({e})"
+                ))
+            })
+            .ok();
         Ok(Self {
             socket,
             address,
@@ -197,12 +203,14 @@ impl AddressDrill {
         results
     }
 
-    /// Returns how often two machines answered ARP, and how often that was checked.
+    /// Returns how often two machines had the address, and how often that was checked.
     fn count_owners(&self, is_finished: &AtomicBool) -> (u64, u64) {
-        let (mut doubles, mut checks) = (0, 0);
-        while let (Some(owners), false) = (&self.owners, is_finished.load(Ordering::Relaxed)) {
+        let (mut doubles, mut checks, mut earlier) = (0, 0, Vec::new());
+        while let (Some(probe), false) = (&self.owners, is_finished.load(Ordering::Relaxed)) {
+            let owners = probe.find_owners();
             checks += 1;
-            doubles += u64::from(owners.count_owners() > 1);
+            doubles += u64::from(is_double(&earlier, &owners));
+            earlier = owners;
         }
         (doubles, checks)
     }
@@ -227,6 +235,12 @@ impl AddressDrill {
     }
 }
 
+/// Returns true if two machines have answered both probes. One probe proves nothing: the address may
+/// move between two of its answers.
+fn is_double(first: &[MacAddress], second: &[MacAddress]) -> bool {
+    first.iter().filter(|owner| second.contains(owner)).count() > 1
+}
+
 /// Repeats a failed step for up to [`RETRY_TIMEOUT`].
 fn retry_step<T>(step: impl Fn() -> Result<T, String>) -> Result<T, String> {
     let end = now() + RETRY_TIMEOUT;
@@ -241,4 +255,17 @@ fn retry_step<T>(step: impl Fn() -> Result<T, String>) -> Result<T, String> {
 fn fetch_plan(socket: &Path, address: Option<IpAddr>) -> Result<String, String> {
     control_socket::query_status(socket, StatusQuery::DrillPlan(address), OutputFormat::Table)
         .map(|(plan, _)| plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_between_two_answers_is_no_second_holder() {
+        let (old, new) = ([1; 6], [2; 6]);
+        assert!(!is_double(&[old], &[old, new]));
+        assert!(!is_double(&[old, new], &[new]));
+        assert!(is_double(&[old, new], &[new, old]));
+    }
 }

@@ -149,6 +149,20 @@ fn a_drill_fails_if_a_node_does_not_serve_or_two_machines_answer() {
 }
 
 #[test]
+fn a_drill_finds_a_second_machine_with_an_ipv6_address() {
+    isolated("a_drill_finds_a_second_machine_with_an_ipv6_address", || {
+        let lab = Lab::new();
+        let cluster = Cluster::start_with(&lab, 3, true, |_| {});
+        let node = &cluster.nodes[cluster.wait_settled()];
+        let out = run_ok(node, &["drill"]);
+        assert!(out.contains("never on two machines at once"), "{out}");
+        lab.host("printer").sh(&format!("ip address add {} dev eth0 nodad", cluster.vip));
+        let (done, out, why) = node.run_command(&["drill"]);
+        assert!(!done && why.contains("ON TWO MACHINES AT ONCE"), "{out}{why}");
+    });
+}
+
+#[test]
 fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
     isolated_for(
         secs(180),

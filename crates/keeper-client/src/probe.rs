@@ -1,7 +1,7 @@
 //! Finds the hosts that answer for an address: before an administrator configures it, and while it
 //! moves.
 
-use kube_vip_keeper::frames::{self, ARP_FRAME_LEN, EthernetFrame, FrameKind, MacAddress};
+use kube_vip_keeper::frames::{self, EthernetFrame, FrameKind, MacAddress};
 use kube_vip_keeper::kernel::route::Route;
 use kube_vip_sys::clock::now;
 use kube_vip_sys::host::InterfaceQuery;
@@ -39,7 +39,7 @@ pub fn is_address_present(address: IpAddr) -> io::Result<bool> {
 /// Returns the first other host that answers for an address within `PROBE_TIMEOUT`.
 pub(super) fn find_owner(interface: &str, address: IpAddr) -> Option<MacAddress> {
     let probe = OwnerProbe::open(interface, address).ok()?;
-    probe.collect_answers(PROBE_TIMEOUT, |_| true, 1).first().copied()
+    probe.collect_answers(PROBE_TIMEOUT, 1).first().copied()
 }
 
 /// Probes for one address on one interface.
@@ -69,28 +69,18 @@ impl OwnerProbe {
         Ok(Self { sender, listener, interface_index, own_mac, address, probe_frame })
     }
 
-    /// Returns how many hosts have the IPv4 address at the same time, including this one.
-    pub fn count_owners(&self) -> usize {
+    /// Sends one probe. Returns the hosts that have claimed the address since the last call, and this
+    /// one if it has had the address all along. During a move, these may be the old and the new holder.
+    pub fn find_owners(&self) -> Vec<MacAddress> {
         let is_here = || is_address_present(self.address).unwrap_or(false);
         let was_here = is_here();
-        // During a move, several hosts announce the address one after the other. Only a reply to
-        // this host's probe proves that they have it now.
-        let is_answer = |frame: &[u8]| {
-            frame
-                .get(20..ARP_FRAME_LEN)
-                .is_some_and(|arp| arp[..2] == frames::ARP_REPLY && arp[12..18] == self.own_mac)
-        };
-        self.collect_answers(PROBE_INTERVAL, is_answer, usize::MAX).len()
-            + usize::from(was_here && is_here())
+        let mut owners = self.collect_answers(PROBE_INTERVAL, usize::MAX);
+        owners.extend((was_here && is_here()).then_some(self.own_mac));
+        owners
     }
 
     /// Sends one probe. Returns the MAC addresses of the hosts that answer, at most `max_hosts`.
-    fn collect_answers(
-        &self,
-        timeout: Duration,
-        is_answer: impl Fn(&[u8]) -> bool,
-        max_hosts: usize,
-    ) -> Vec<MacAddress> {
+    fn collect_answers(&self, timeout: Duration, max_hosts: usize) -> Vec<MacAddress> {
         let (end, mut buffer, mut macs) = (now() + timeout, [0; 128], Vec::new());
         // A frame that can't be sent is like one that gets lost.
         let _ = self.sender.send(self.interface_index, self.probe_frame.as_bytes());
@@ -99,9 +89,7 @@ impl OwnerProbe {
                 sleep(Duration::from_millis(1));
                 continue;
             };
-            let frame = buffer
-                .get(..length)
-                .filter(|frame| index == self.interface_index && is_answer(frame));
+            let frame = buffer.get(..length).filter(|_| index == self.interface_index);
             let claim = frame.and_then(frames::parse_claim).filter(|(at, _)| *at == self.address);
             let mac = claim.map(|(_, mac)| mac).filter(|mac| *mac != self.own_mac);
             macs.extend(mac.filter(|mac| !macs.contains(mac)));
