@@ -43,6 +43,9 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
         }
 
         let left = &cluster.nodes[(holder + 1) % 3];
+        // A slow start is in the log too.
+        let start_log = left.log().len();
+        let count_lines = |text| left.log()[start_log..].matches(text).count();
         let lost: Vec<&Node> = cluster.nodes.iter().filter(|node| node.id() != left.id()).collect();
         lost.iter().for_each(|node| node.kill_both());
         wait_until("it knows that nobody holds", LONG, || {
@@ -64,7 +67,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
             (address.holder, address.held_since, s.leader, s.majority),
             (None, None, None, false)
         );
-        left.wait_for_log("NOBODY HOLDS IT", LONG);
+        wait_until("the log says so", LONG, || count_lines("NOBODY HOLDS IT") > 0);
         let (done, _, why) = left.run_command(&["handover"]);
         assert!(
             !done
@@ -82,10 +85,10 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
         );
 
         lost[0].restart();
-        left.wait_for_log("this node didn't know who had it", LONG);
+        wait_until("the log names a holder", LONG, || count_lines("didn't know who had it") > 0);
         let (code, text) = output_of(left, &["status", "--holder"]);
         assert!(code < 2, "{text}\n{}", left.log());
-        assert_eq!(left.log().matches("NOBODY HOLDS IT").count(), 1, "{}", left.log());
+        assert_eq!(count_lines("NOBODY HOLDS IT"), 1, "{}", left.log());
     });
 }
 
