@@ -45,6 +45,7 @@ pub(crate) fn check_vips(
         return Vec::new();
     }
     check_preferred_nodes(&file_keys.prefer, location, file_keys, nodes, diagnostics);
+    check_router(file_keys, nodes, diagnostics);
     check_spread(location, file_keys, &file_keys.spread, diagnostics);
     check_redirect(location, file_keys, None, &file_keys.redirect, diagnostics);
     let follow = file_keys.follow.as_ref().map(|entry| build_follow(entry, diagnostics));
@@ -71,6 +72,28 @@ pub(crate) fn check_vips(
         diagnostics.add_problem(location, "vip", text);
     }
     checked
+}
+
+/// Checks that a host which is named as the third vote is a third machine.
+fn check_router(
+    file_keys: &ConfigEntry<FileKeys>,
+    nodes: &[ConfigEntry<NodeKeys>],
+    diagnostics: &mut Diagnostics,
+) {
+    let Some(host) = file_keys.router.named() else { return };
+    let what = if nodes.iter().any(|node| node.address == Some(host)) {
+        "one of the nodes"
+    } else if file_keys.vip.iter().any(|vip| vip.address() == Some(host)) {
+        "a shared address"
+    } else if host.is_unspecified() || host.is_loopback() || host.is_multicast() {
+        "no other machine"
+    } else {
+        return;
+    };
+    let text = format!(
+        "{host} is {what}, so it can't be the third vote. Name another host that is always on, or remove the key to use the default router"
+    );
+    diagnostics.add_problem(&file_keys.location, "router", text);
 }
 
 /// Checks that the unit belongs to one address, and that nodes without it can get the address.
