@@ -460,7 +460,7 @@ fn prove_router(socket: &Path) {
     while now() < deadline {
         if let Ok((unproved, _)) = query_status(socket, StatusQuery::Unproved, OutputFormat::Table)
         {
-            let Ok(address) = unproved.parse() else { break };
+            let Some(address) = unproved.lines().find_map(|line| line.parse().ok()) else { break };
             // The other machine may do the same. The summary shows if neither has succeeded.
             let command = ControlCommand::HandOver { address: Some(address), to: None };
             let _ = control_socket::send_command(socket, command);

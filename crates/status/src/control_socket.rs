@@ -220,7 +220,8 @@ fn render_query(mut status: NodeStatus, query: &StatusQuery, format: OutputForma
             Ok((text, if exit_code == 0 && is_safe { 0 } else { EXIT_NO_HOLDER }))
         }
         (StatusQuery::Unproved, _) => {
-            crate::pair::find_unproved(&status).map(|it| (it, 0)).ok_or_else(String::new)
+            let unproved = crate::pair::find_unproved(&status);
+            Ok((unproved.ok_or("the test of the router hasn't ended yet")?.join("\n"), 0))
         }
         (StatusQuery::DrillPlan(address), _) => {
             explanation::plan_drill(&status, find_address(&status, *address)?).map(|plan| (plan, 0))

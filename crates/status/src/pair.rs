@@ -109,15 +109,15 @@ fn find_weakness(s: &NodeStatus, a: &AddressStatus, holder: &str) -> Option<Stri
     })
 }
 
-/// Returns an address that has to move once to prove its router, or an empty text if there is none.
-/// `None` until the tests have ended and the nodes have agreed.
-pub fn find_unproved(s: &NodeStatus) -> Option<String> {
-    let mut unproved = String::new();
+/// Returns the addresses whose routers no move has proved yet. `None` until the tests have ended and
+/// the nodes have agreed.
+pub fn find_unproved(s: &NodeStatus) -> Option<Vec<&str>> {
+    let mut unproved = Vec::new();
     for a in &s.addresses {
         let vote =
             a.third_vote.as_ref().filter(|vote| vote.router.is_some() || vote.problem.is_some())?;
         if vote.router.is_some() && !vote.is_proved {
-            unproved.clone_from(&a.address);
+            unproved.push(a.address.as_str());
         }
     }
     Some(unproved)

@@ -29,8 +29,8 @@ pub enum StatusQuery {
     /// Where the addresses are, and what happens if a machine fails, in one line. The exit code is
     /// 0 if each address has a holder and survives the loss of any one machine.
     Summary,
-    /// An address of a pair that has to move once, to prove its router; or nothing. An error while
-    /// that isn't known yet.
+    /// The addresses of a pair whose routers no move has proved yet, one in each line. An error while
+    /// that isn't known.
     Unproved,
 }
 
