@@ -47,7 +47,7 @@ impl Single {
     }
 }
 
-fn connect(from: &Host, to: impl Into<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
+pub fn connect(from: &Host, to: impl Into<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
     let to = SocketAddr::new(to.into(), port);
     let stream = from.enter(|| TcpStream::connect_timeout(&to, secs(5)))?;
     stream.set_read_timeout(Some(secs(60)))?;
@@ -55,7 +55,7 @@ fn connect(from: &Host, to: impl Into<IpAddr>, port: u16) -> std::io::Result<Tcp
     Ok(stream)
 }
 
-fn read_text(mut stream: impl Read) -> std::io::Result<String> {
+pub fn read_text(mut stream: impl Read) -> std::io::Result<String> {
     let mut text = String::new();
     stream.read_to_string(&mut text).map(|_| text)
 }

@@ -1,7 +1,9 @@
 //! Two machines, with their router as the third vote or without one.
 
+use crate::forward::{connect, read_text};
 use crate::keys::keygen;
 use kube_vip_status::{NodeStatus, ThirdVoteStatus};
+use lab::backend::{Backend, Kind};
 use lab::net::{VIP4, VIP6};
 use lab::node::{kube_vip, write_config};
 use lab::process::find_program;
@@ -219,6 +221,31 @@ fn with_one_machine_hooks_run_at_once_and_spread_serves() {
         assert!(!pair.node(spare).log().contains("no fencing token"), "it has waited for one");
         let open = || Session::open(&pair.cluster.client, (IpAddr::from(VIP4), 80)).is_some();
         wait_until("all clients are served", PATIENCE, || (0..16).all(|_| open()));
+    });
+}
+
+#[test]
+fn with_one_machine_a_balancer_serves_even_after_a_restart() {
+    isolated("with_one_machine_a_balancer_serves_even_after_a_restart", || {
+        let lab = Lab::new();
+        let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
+        let extra = format!(
+            "loadBalancers: [{{port: 80, bindToVip: true, backends: [{}]}}]",
+            backend.yaml()
+        );
+        let Some((pair, holder, spare)) = Pair::with_router(&lab, false, &extra) else { return };
+        let is_served = || {
+            connect(&pair.cluster.client, VIP4, 80)
+                .and_then(read_text)
+                .is_ok_and(|it| it == "web\n")
+        };
+        pair.power_off(holder);
+        wait_until("the other machine serves", PATIENCE, is_served);
+        assert!(pair.node(spare).stop(Signal::SIGTERM).success());
+        assert!(!is_served());
+        pair.node(spare).restart();
+        wait_until("it serves again", PATIENCE, is_served);
+        pair.watch.assert_one_holder();
     });
 }
 
