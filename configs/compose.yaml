@@ -3,6 +3,8 @@
 # addresses, and copy /etc/kube-vip to the others:
 #   docker run --rm localhost/kube-vip:0.1.0 sample config >/etc/kube-vip/config.yaml
 #   docker run --rm localhost/kube-vip:0.1.0 keygen >/etc/kube-vip/secret
+# Then give it to the container's user on each machine:
+#   chown -R 65534 /etc/kube-vip && chmod 600 /etc/kube-vip/secret
 # `docker compose exec kube-vip /kube-vip status` shows where the address is. To change the
 # configuration later, edit it on any machine, then type there:
 #   docker compose exec kube-vip /kube-vip reload
@@ -11,12 +13,14 @@ services:
     image: localhost/kube-vip:0.1.0 # not in a registry yet: build and load it first (docs/operations.md#install)
     # kube-vip adds the address to the machine's own network interface.
     network_mode: host
+    command: [start, -c, /etc/kube-vip/config.yaml, --user, "65534"]
     restart: always
     read_only: true
     cap_drop: [ALL]
     # NET_ADMIN and NET_RAW: add and announce addresses. NET_BIND_SERVICE: balancers below port 1024.
     # SYS_NICE and IPC_LOCK: real-time priority and locked memory, for heartbeats on a busy machine.
-    cap_add: [NET_ADMIN, NET_RAW, NET_BIND_SERVICE, SYS_NICE, IPC_LOCK]
+    # The last four are dropped at the start, when root has prepared the volumes and become that user.
+    cap_add: [NET_ADMIN, NET_RAW, NET_BIND_SERVICE, SYS_NICE, IPC_LOCK, SETUID, SETGID, CHOWN, DAC_OVERRIDE]
     # Enough time to hand the address over.
     stop_grace_period: 15s
     # Mount the whole configuration directory, because `reload` replaces the file in it. The other two

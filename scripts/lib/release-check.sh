@@ -93,8 +93,15 @@ by_compose() {
         typed "$name" "curl -fsSL $from/kube-vip-image.tar | podman load"
         typed "$name" "mkdir -p /etc/kube-vip; podman run --rm $image sample config --vip $vip --timing wifi \
             --peers pi1:192.168.0.1,pi2:192.168.0.2,pi3:192.168.0.3 >/etc/kube-vip/config.yaml; echo $secret >/etc/kube-vip/secret"
+        typed "$name" 'chown -R 65534 /etc/kube-vip && chmod 600 /etc/kube-vip/secret'
         typed "$name" "cd /root && curl -fsSLO $from/compose.yaml && podman-compose up -d"
     done
+    wait_for 'all three are there' 60 all_listen
+    [[ $(on pi1 sh -c 'for name in $(grep -lx kube-vip /proc/[0-9]*/comm); do grep ^Uid "${name%comm}status"; done' | cut -f2 | sort -u) == 65534 ]] ||
+        fail 'a process of the container is root'
+    wait_for 'status works in the container' 60 on pi1 sh -c 'cd /root && podman-compose exec -T kube-vip /kube-vip status'
+    on pi1 sh -c 'echo "# changed" >>/etc/kube-vip/config.yaml'
+    wait_for 'a reload reaches all nodes' 60 on pi1 sh -c 'cd /root && podman-compose exec -T kube-vip /kube-vip reload'
 }
 stop_compose() { on "$1" sh -c 'cd /root && podman-compose down'; }
 remove_compose() { stop_compose "$1" && on "$1" rm -r /etc/kube-vip; }
