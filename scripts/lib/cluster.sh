@@ -41,6 +41,7 @@ inside() {
     umount /sys/fs/cgroup/unified 2>/dev/null || true # runc needs a single version of cgroups
     mount -t tmpfs tmpfs /run
     mkdir -p /run/netns images
+    [[ ! -e /etc/resolv.conf ]] || mount --bind /dev/null /etc/resolv.conf # each lookup would wait for a timeout
     ip link set lo up
     ip link add br0 type bridge
     ip link set br0 up
@@ -165,6 +166,8 @@ kind: KubeletConfiguration
 cgroupDriver: cgroupfs
 cgroupsPerQOS: false
 enforceNodeAllocatable: [none]
+evictionHard: {nodefs.available: 0%, imagefs.available: 0%} # the disk may be nearly full
+imageGCHighThresholdPercent: 100
 failCgroupV1: false
 failSwapOn: false
 resolvConf: ""
