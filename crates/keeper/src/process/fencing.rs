@@ -35,7 +35,8 @@ impl Keeper {
     pub(super) fn open_fence(&mut self, locked: IpAddr) {
         let [token @ .., _, _, _] = RandomState::new().hash_one(locked).to_ne_bytes(); // the kernel seeds it
         let (name, sources) = (table_name(locked), vec![HoldSource::Sessions]);
-        let rules = FenceRules { name, token, sources, open_ports: Vec::new() };
+        let rules =
+            FenceRules { name, token, sources, open_ports: Vec::new(), services_except: None };
         // Without it, each renewal needs a transaction.
         self.deadlines.set_renewer(FenceRenewer::open(&rules).ok());
         self.fence = Some(Fence { rules, sent_rules: None, has_tables: false });

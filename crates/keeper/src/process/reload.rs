@@ -160,6 +160,9 @@ impl Keeper {
             let spread = self.rows.iter().filter(|row| !row.lasting_ports().is_empty());
             fence.rules.open_ports =
                 spread.map(|row| (row.place.address, row.lasting_ports().into())).collect();
+            let others = places.clone().filter(|place| !place.spread.is_service);
+            fence.rules.services_except =
+                self.config.has_services.then(|| others.map(|place| place.address).collect());
         }
         if let Some(frames) = &self.frames {
             frames.listen_for(places.clone().map(|place| place.address).chain(self.own_address()));

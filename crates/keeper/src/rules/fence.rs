@@ -29,7 +29,7 @@ use crate::kernel::nft::{Chain, Set, Table, TableId};
 use crate::kernel::octets;
 use crate::messages::HoldSource;
 use kube_vip_common::spread::SpreadPort;
-use libc::{NF_ARP_IN, NF_ARP_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
+use libc::{NF_ARP_IN, NF_ARP_OUT, NF_INET_LOCAL_IN, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
 use std::net::IpAddr;
 
 /// Before all other chains of the hook, so that no other program sees dropped packets.
@@ -55,6 +55,8 @@ pub struct FenceRules {
     pub sources: Vec<HoldSource>,
     /// Ports that are never blocked, because all nodes serve them.
     pub open_ports: Vec<(IpAddr, Vec<SpreadPort>)>,
+    /// All addresses but these belong to Kubernetes Services. `None` if there are no Services.
+    pub services_except: Option<Vec<IpAddr>>,
 }
 
 /// Returns the name of the set with the timer of a source.
@@ -70,6 +72,24 @@ fn set_name(base: &str, source: HoldSource) -> String {
 /// Returns what follows `guarded` and `held` in the names of the sets in the table `inet`.
 fn version(ip: &Ip) -> &'static str {
     if ip.family == IP.family { "4" } else { "6" }
+}
+
+/// Keeps SSH, the API server and the kubelet from answering at the addresses of Services. By this hook,
+/// kube-proxy has translated or taken the packets for their own ports.
+fn close_host_ports(other_addresses: &[IpAddr]) -> Chain {
+    let mut chain = Chain::hooked("services", "filter", NF_INET_LOCAL_IN, LAST_PRIORITY);
+    let tcp = || META_L4PROTO.is(TCP);
+    chain.rule(&[tcp(), TCP_FLAGS.has(ACK), accept()]); // also replies to clients on this host
+    chain.rule(&[META_MARK.is_not(0u32), accept()]); // for a transparent proxy, as in Cilium
+    for address in other_addresses {
+        let ip = Ip::of(*address);
+        chain.rule(&[META_NFPROTO.is(ip.family), ip.daddr.is(*address), accept()]);
+    }
+    for ip in [&IP, &IP6] {
+        let is_guarded = in_set(&[ip.daddr], &format!("guarded{}", version(ip)));
+        chain.rule(&[META_NFPROTO.is(ip.family), is_guarded, tcp(), discard()]);
+    }
+    chain
 }
 
 impl FenceRules {
@@ -138,11 +158,9 @@ impl FenceRules {
 
         let entries = || entries.iter().filter(|(_, entry)| !entry.only_arp);
         let [ipv4, ipv6] = both.map(|ip| self.address_sets(version(ip), ip, entries()));
-        Table {
-            id: self.id(INET),
-            sets: [self.timer_sets(), ipv4, ipv6].concat(),
-            chains: vec![arriving, self.renewals(th(5, 1)), leaving],
-        }
+        let mut chains = vec![arriving, self.renewals(th(5, 1)), leaving];
+        chains.extend(self.services_except.as_deref().map(close_host_ports));
+        Table { id: self.id(INET), sets: [self.timer_sets(), ipv4, ipv6].concat(), chains }
     }
 
     /// Accepts the packets whose address needs no fence, or is held while its timer runs. Each kind

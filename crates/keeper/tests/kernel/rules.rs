@@ -43,7 +43,10 @@ fn fence(open_ports: Vec<(IpAddr, Vec<SpreadPort>)>, held: &[IpAddr]) -> Vec<Tab
     let (name, sources) = (table_name(ip(false, 9)), vec![HoldSource::Sessions]);
     let entry = FenceEntry { source: Some(HoldSource::Sessions), only_arp: false };
     let entries: Vec<_> = held.iter().map(|address| (*address, entry)).collect();
-    FenceRules { name, token: *b"token", sources, open_ports }.tables(&entries, true).into()
+    let services_except = (!open_ports.is_empty()).then(|| vec![ip(false, 8)]);
+    FenceRules { name, token: *b"token", sources, open_ports, services_except }
+        .tables(&entries, true)
+        .into()
 }
 
 fn spread_table(is_ipv6: bool) -> Table {
@@ -83,7 +86,7 @@ fn the_kernel_has_the_rules_in_the_checked_files() {
             EndingConnections { address, is_present: true, redirected_to, lasting_ports: vec![80] };
         for (name, tables) in [
             ("fence", fence(Vec::new(), &[address])),
-            ("fence-with-spread", fence(vec![(address, vec![HTTP])], &[ip(true, 9)])),
+            ("fence-with-spread-and-services", fence(vec![(address, vec![HTTP])], &[ip(true, 9)])),
             ("redirect", redirect::tables(&table_name(address), &[served(false), served(true)])),
             ("resets", vec![resets::table(&ending)]),
             ("spread", vec![spread_table(false)]),
