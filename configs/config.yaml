@@ -53,7 +53,8 @@ vip: 192.168.0.100
 #drainTimeout: 30s
 
 # How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms and 60ms, only for quiet wired
-# networks), wifi (500ms and 3s), or your own {heartbeat: …, lease: …}
+# networks), pod (150ms and 900ms, without real-time priority; the default for Kubernetes Services), wifi (500ms and
+# 3s), or your own {heartbeat: …, lease: …}
 #timing: lan
 
 # With two nodes, who has the third vote: the address of a host in their network, true (the default router), or false
@@ -61,16 +62,24 @@ vip: 192.168.0.100
 # address with a unit
 #router:
 
-# Path of a kubeconfig file. Without peers, the nodes find each other through that Kubernetes cluster. Not needed in a
-# Pod
+# Path of a kubeconfig file. Without peers, a Lease in that Kubernetes cluster decides who has the address. Not needed
+# in a Pod
 #kubeconfig:
 
-# Who decides which node has the address: nodes (the nodes themselves, even while no API server answers), or lease (a
-# Lease of the Kubernetes cluster, as in the Go program kube-vip; not together with peers or singleNode)
+# Who decides which node has the address of a Kubernetes Service: nodes (the nodes themselves, even while no API server
+# answers), or lease (one Lease for all, as in the Go program kube-vip; not together with peers or singleNode)
 #election: nodes
 
-# Addresses for Kubernetes Services of type LoadBalancer, e.g. 10.0.0.200-10.0.0.250, or `requested` if Services get
-# only addresses that they request
+# How long a Lease lasts. If its holder fails, nobody has the address for this time. The API server may be slow for
+# half of it
+#kubernetesLease: 15s
+
+# The TCP and UDP port of nodes that find each other through Kubernetes
+#peerPort: 10000
+
+# Addresses for Kubernetes Services of type LoadBalancer, e.g. 10.0.0.200-10.0.0.250. Separate several ranges by
+# commas. `public=203.0.113.8/29` gives one a name, and `requested` after it keeps it for Services that request it.
+# `requested` alone allows any address of the nodes' networks
 #services:
 
 # true: this is the only node. It needs no other node to take the address

@@ -18,6 +18,14 @@ spec:
       env:
         - name: NODE_NAME
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+      # Without a request for CPU, other Pods can delay its heartbeats. A limit would do the same.
+      resources:
+        requests: {cpu: 100m, memory: 32Mi}
+      # A rolling update waits for this. A liveness probe would only restart a node that is busy.
+      readinessProbe:
+        exec: {command: [/kube-vip, status, --ready]}
+        periodSeconds: 5
+        timeoutSeconds: 5
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

@@ -1,4 +1,4 @@
-# The nodes find each other. If there will never be more than one, add `singleNode: true`.
+# The control plane's address. A Lease decides who has it. With only one machine, add `singleNode: true`.
 vip: 192.168.0.100
 # The address is on a node whose API server works.
 follow: kube-apiserver

@@ -18,7 +18,7 @@ spec:
       # Enough time to hand the addresses over.
       terminationGracePeriodSeconds: 45
       # All nodes can have addresses of Services. `follow` in config.yaml keeps the control plane's address
-      # on nodes with an API server. The nodes need TCP and UDP port 10000 for each other.
+      # on nodes with an API server. For Services, the nodes need TCP and UDP port 10000 (`peerPort`) for each other.
       tolerations: [{operator: Exists}]
       containers:
         - name: kube-vip
@@ -27,6 +27,14 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          # Without a request for CPU, other Pods can delay its heartbeats. A limit would do the same.
+          resources:
+            requests: {cpu: 100m, memory: 32Mi}
+          # A rolling update waits for this. A liveness probe would only restart a node that is busy.
+          readinessProbe:
+            exec: {command: [/kube-vip, status, --ready]}
+            periodSeconds: 5
+            timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -42,8 +50,9 @@ spec:
       volumes:
         - name: config
           configMap: {name: kube-vip}
+        # A static Pod or a systemd unit of kube-vip has the usual directories.
         - name: state
-          hostPath: {path: /var/lib/kube-vip, type: DirectoryOrCreate}
+          hostPath: {path: /var/lib/kube-vip-daemonset, type: DirectoryOrCreate}
         # State that a new container needs, until the next boot.
         - name: run
-          hostPath: {path: /run/kube-vip, type: DirectoryOrCreate}
+          hostPath: {path: /run/kube-vip-daemonset, type: DirectoryOrCreate}

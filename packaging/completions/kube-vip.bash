@@ -2,12 +2,12 @@
 _kube_vip() {
     local words='sample check start status top handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version'
     case "${COMP_WORDS[*]:1:COMP_CWORD-1} " in
-    'sample config '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
-    'sample manifest '*) words='--image --config --daemonset --rbac --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'sample config '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'sample manifest '*) words='--image --config --daemonset --rbac --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
     'sample '*) words='config manifest' ;;
     'check '*) words='--config --here --router --help' ;;
-    'start '*) words='--config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
-    'status '*) words='--config --json --holder --help' ;;
+    'start '*) words='--config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'status '*) words='--config --json --holder --ready --help' ;;
     'top '*) words='--config --help' ;;
     'handover '*) words='--config --to --help' ;;
     'drill '*) words='--config --port --help' ;;
@@ -18,7 +18,7 @@ _kube_vip() {
     'node '*) words='--config --help' ;;
     'recover '*) words='--config --help' ;;
     'cleanup '*) words='--config --help' ;;
-    'up '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'up '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
     'join '*) words='--help' ;;
     'witness '*) words='--help' ;;
     'keygen '*) words='--help' ;;

@@ -4,17 +4,17 @@ function __kube_vip
     set -l words sample check start status top handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version
     switch "$before[2..-1] "
         case 'sample config *'
-            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
+            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'sample manifest *'
-            set words --image --config --daemonset --rbac --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
+            set words --image --config --daemonset --rbac --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'sample *'
             set words config manifest
         case 'check *'
             set words --config --here --router --help
         case 'start *'
-            set words --config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
+            set words --config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'status *'
-            set words --config --json --holder --help
+            set words --config --json --holder --ready --help
         case 'top *'
             set words --config --help
         case 'handover *'
@@ -36,7 +36,7 @@ function __kube_vip
         case 'cleanup *'
             set words --config --help
         case 'up *'
-            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
+            set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'join *'
             set words --help
         case 'witness *'

@@ -208,6 +208,9 @@ control_command! {
         /// only print which node has the address, for scripts. Exit code: 0 this node, 1 another node, 2 nobody
         #[argh(switch)]
         pub holder: bool,
+        /// only succeed if this node does its part, so that another one may stop. For a readiness probe
+        #[argh(switch)]
+        pub ready: bool,
         /// the address. Not needed if there is only one
         #[argh(positional, from_str_fn(parse_address))]
         pub address: Option<IpAddr>,

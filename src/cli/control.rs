@@ -93,8 +93,11 @@ pub fn show_status(args: &StatusArgs) -> ProgramExit {
         Err(exit) => return exit,
     };
     let only_holder = args.holder || args.address.is_some();
-    let query =
-        if only_holder { StatusQuery::Holder(args.address) } else { StatusQuery::Everything };
+    let query = match (args.ready, only_holder) {
+        (true, _) => StatusQuery::Ready,
+        (false, true) => StatusQuery::Holder(args.address),
+        (false, false) => StatusQuery::Everything,
+    };
     let format = if args.json { OutputFormat::Json } else { OutputFormat::Table };
     match control_socket::query_status(&socket, query, format) {
         Ok((reason, EXIT_NO_HOLDER)) if only_holder => {

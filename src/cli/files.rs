@@ -95,6 +95,10 @@ fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) 
             .any(|flag| flag.split_once('=').is_some_and(|(key, _)| key.eq_ignore_ascii_case(name)))
     };
     let mut flags = flags.to_vec();
+
+    if is_set("peers") && !is_set("timing") {
+        flags.push("timing=pod".to_owned());
+    }
     if !is_daemonset && !["peers", "localPeer", "singleNode", "kubeconfig"].into_iter().any(is_set)
     {
         flags.push(format!("kubeconfig={ADMIN_KUBECONFIG}"));

@@ -10,11 +10,11 @@ use kube_vip_config as config;
 use kube_vip_kubernetes::api::{
     ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace,
 };
-use kube_vip_kubernetes::nodes::{CLOSED_BY, GoProgramLeases, LEASE_NAMES};
+use kube_vip_kubernetes::nodes::{GoProgramLeases, LEASE_NAMES};
 use kube_vip_sys::{reactor, runtime};
 use smol::LocalExecutor;
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
+
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -23,8 +23,6 @@ use std::time::Duration;
 
 /// Where `kubeadm` and the Go program's static Pods have the cluster's credentials.
 pub(super) const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
-/// The Secret through which the nodes find each other.
-const NODES_PATH: &str = "/api/v1/namespaces/kube-system/secrets/kube-vip";
 const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
 /// How long to wait for an API server, and then before the next attempt.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,7 +77,8 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("prometheus_server=prometheusHTTPServer", Translated, "`page`, with the path `/metrics`. The metrics have other names"),
     ("vip_arp=arp vip_ndp vip_arpRate", NotNeeded, "always on"),
     ("vip_subnet=vipSubnet vip_cidr=cidr vip_skipdad vip_interfaceloglobal=loInterfaceGlobalScope lb_fwdmethod=lbForwardingMethod", NotNeeded, "not needed"),
-    ("vip_leaderelection=leaderElection vip_leaseduration=leaseDuration vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the nodes agree among themselves, in a fraction of a second"),
+    ("vip_leaseduration=leaseDuration", Translated, "`kubernetesLease`"),
+    ("vip_leaderelection=leaderElection vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the holder renews its Lease after a quarter of that time"),
     ("svc_election=servicesElection svc_leasename=servicesLeaseName per_service_election_on_demand=perServiceElectionOnDemand", NotNeeded, "not needed with this program's manifest: each address can be on a different node"),
     ("cp_detect=autodetectcp kubernetes_addr", NotNeeded, "not needed: a node asks its own API server first"),
     ("vip_allow_interface_not_up=allowInterfaceNotUp vip_loseleadership=loseLeadership vip_loseleadership_timeout_seconds=loseLeadershiptTimeoutSeconds", NotNeeded, "not needed: a node that the others can't reach loses its addresses"),
@@ -181,6 +180,9 @@ fn translate(values: &GoValues) -> Result<Vec<String>, String> {
         add("lbBindToVip", "true");
         add("lbBackends", &format!("127.0.0.1:{api_port}"));
     }
+    if let Some(seconds) = get("vip_leaseduration").filter(|text| *text != "0") {
+        add("kubernetesLease", &format!("{seconds}s"));
+    }
     if let Some(address) = get("prometheus_server") {
         add("page", address.trim_start_matches(':'));
     }
@@ -199,7 +201,7 @@ pub(super) fn translate_manifest_args(args: &[String]) -> Result<Vec<String>, St
     Ok(translate(&values)?.into_iter().chain(kubeconfig).chain(other_args).collect())
 }
 
-/// `manager`: starts a node with the settings of the Go program.
+/// `manager`: starts a node with the settings of the Go program. As there, Leases choose all holders.
 ///
 /// The process replaces itself by `kube-vip start`, so the rest of the program doesn't know about
 /// these settings, and a list of processes shows what they mean.
@@ -234,20 +236,7 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     if let Some(file) = kubeconfig {
         flags.push(format!("--kubeconfig={}", file.display()));
     }
-    let lease = LEASE_NAMES[usize::from(!has_vip)];
-    let lease = format!("{LEASE_API}/namespaces/kube-system/leases/{lease}");
-    let is_closed =
-        |response: &ApiResponse| String::from_utf8_lossy(&response.body).contains(CLOSED_BY);
-    // Nodes that already decide have closed the Lease.
-    if !(has_state_volume() || check_object(kubeconfig, &lease, is_closed))
-        || kubeconfig.is_none() && check_object(None, NODES_PATH, |response| response.status == 403)
-    {
-        flags.push("--election=lease".to_owned());
-        eprintln!(
-            "kube-vip: with the Go program's manifest, a Lease chooses the holder, which takes up to 15 s after a failure. \
-             To let the nodes decide in a fraction of a second, replace it: `kube-vip manifest pod` or `kube-vip manifest daemonset` writes one"
-        );
-    }
+    flags.push("--election=lease".to_owned());
     flags.extend(other_args);
     for (variable, _, treatment, text) in settings() {
         let value = values.get(variable).filter(|value| !DEFAULT_VALUES.contains(&value.as_str()));
@@ -274,31 +263,6 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     }
     command.envs(values.get("vip_nodename").map(|name| ("NODE_NAME", name)));
     print_failure(&format!("can't start itself: {}", command.exec()))
-}
-
-/// Returns true if the state directory outlives this container. Otherwise the nodes would forget their
-/// votes in a power cut, and never agree again.
-fn has_state_volume() -> bool {
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    Path::new(config::STATE_ROOT).ancestors().find_map(device) != device(Path::new("/"))
-}
-
-/// Returns true if the response for an object fulfils a condition. Waits until an API server answers.
-fn check_object(
-    kubeconfig: Option<&Path>,
-    path: &str,
-    condition: fn(&ApiResponse) -> bool,
-) -> bool {
-    let mut result = false;
-    ask_api_server(kubeconfig, path, &mut |response| {
-        // A server that has just started doesn't know the roles yet.
-        if response.status >= 500 || response.error_message().contains(": RBAC: ") {
-            return Err(response.error_message());
-        }
-        result = condition(response);
-        Ok(())
-    });
-    result
 }
 
 /// Reads `path` until `check` accepts the response, and logs why it doesn't. Does nothing if there is no

@@ -12,8 +12,8 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::preflight::{self, FileWriter};
 use kube_vip_config::{
-    self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
-    VipConfig,
+    self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, LeaseTiming,
+    ResolvedConfig, VipConfig,
 };
 use kube_vip_keeper::{
     self as keeper, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig, KeeperLinkEnd,
@@ -164,9 +164,15 @@ fn log_summary(config: &Config) {
         })
         .chain(config.services.as_ref().map(|_| "addresses of Services".to_owned()))
         .collect();
-    let timing = config.timing;
+    let LeaseTiming { heartbeat, lease } = config.timing;
+    let timings = [
+        config.has_lease().then(|| format!("Lease {} s", config.kubernetes_lease.as_secs())),
+        (config.holder_choice != HolderChoice::Lease).then(|| {
+            format!("heartbeat {} ms, lease {} ms", heartbeat.as_millis(), lease.as_millis())
+        }),
+    ];
     info!(
-        "starting kube-vip {} on {}: {}{}, {peers}, heartbeat {} ms, lease {} ms, {} load balancer(s)",
+        "starting kube-vip {} on {}: {}{}, {peers}, {}, {} load balancer(s)",
         env!("CARGO_PKG_VERSION"),
         config.local.id,
         vips.join(", "),
@@ -175,8 +181,7 @@ fn log_summary(config: &Config) {
             (false, true) => " (never on this node: it is a witness)",
             (false, false) => "",
         },
-        timing.heartbeat.as_millis(),
-        timing.lease.as_millis(),
+        join_all(timings.into_iter().flatten()),
         config.balancers.len()
     );
 }

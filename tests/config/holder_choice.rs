@@ -59,7 +59,8 @@ fn only_single_node_takes_the_address_without_asking() {
         (&format!("{PEERS}{KUBECONFIG}"), "nodes", "false", Some(HolderChoice::ListedNodes)),
         ("", "nodes", "true", Some(HolderChoice::SingleNode)),
         (KUBECONFIG, "nodes", "true", Some(HolderChoice::SingleNode)),
-        (KUBECONFIG, "nodes", "false", with_kubernetes(found)),
+        (KUBECONFIG, "nodes", "false", with_kubernetes(HolderChoice::Lease)),
+        (&format!("{KUBECONFIG}services: 10.0.0.200\n"), "nodes", "false", with_kubernetes(found)),
         (KUBECONFIG, "lease", "false", with_kubernetes(HolderChoice::Lease)),
     ] {
         let settings = [("election", election), ("singleNode", single_node)];

@@ -69,11 +69,15 @@ fn pods_of_the_go_program_work() {
             pods.iter().any(|pod| pod.output().contains("has a ready Pod of it"))
         });
 
-        // With all permissions and a volume for their votes, the nodes decide once nobody has a Lease.
+        // With all permissions, too. `vip_leaseduration` says how long a Lease lasts.
         stop(&pods);
-        let pods = start_pods(&format!("{variables}k8s_config_file=/run/lab/super-admin.conf\n"));
+        let more = "k8s_config_file=/run/lab/super-admin.conf\nvip_leaseduration=7\n";
+        let pods = start_pods(&format!("{variables}{more}"));
         wait_until("they take over", secs(60), || holders(VIP4) == 1 && holders(WEB) == 1);
-        assert!(!pods.iter().any(uses_lease));
+        assert!(pods.iter().all(uses_lease));
+        let duration =
+            "-n kube-system get lease plndr-cp-lock -o jsonpath={.spec.leaseDurationSeconds}";
+        assert_eq!(cluster.kubectl_ok(duration), "7");
     });
 }
 

@@ -7,7 +7,7 @@ use lab::node::write_config;
 use lab::sessions::{NameService, Session, add_crowd, crowd_address};
 use lab::{
     ArpWatch, Backend, Host, Kind, Lab, Node, NodeConfig, Prober, Process, STEADY, isolated_for,
-    isolated_with_users_for, secs, wait_for, wait_until,
+    isolated_with_users_for, never_within, secs, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -43,15 +43,17 @@ fn nodes_find_each_other_and_keep_their_addresses_whatever_fails() {
             let watches = [VIP4, WEB, LAST].map(|address| ArpWatch::start(&client, address));
 
             let begun = Instant::now();
-            let nodes = cluster.pods(SERVICES, &format!("timing: {STEADY}\n"));
+            let nodes = cluster.pods(SERVICES, &format!("timing: {STEADY}\nkubernetesLease: 6s\n"));
             wait_holder(&nodes);
             println!("first start: held after {} ms", begun.elapsed().as_millis());
             wait_voters(&nodes, &["n1", "n2", "n3"]);
             an_address_stays_with_the_machine_that_has_it(&cluster, &lab.host("printer"), &web);
             services_get_addresses(&cluster, &client, &web);
             an_address_is_where_its_pod_is(&cluster, &client);
+            only_the_ports_of_a_service_answer(&cluster, &client);
+            a_node_that_is_not_ready_gives_services_away(&cluster, &nodes);
             others_take_over(&nodes, &client);
-            addresses_need_no_api_server(&cluster, &nodes, &client);
+            services_need_no_api_server(&cluster, &nodes, &client);
             the_address_leaves_a_dead_api_server(&mut cluster, &nodes);
             watches.iter().for_each(ArpWatch::assert_one_holder);
         },
@@ -142,6 +144,31 @@ fn an_address_is_where_its_pod_is(cluster: &Kubernetes, client: &Host) {
     cluster.kubectl_ok("delete service here");
 }
 
+fn only_the_ports_of_a_service_answer(cluster: &Kubernetes, client: &Host) {
+    let connects = |address: Ipv4Addr| {
+        client.enter(|| TcpStream::connect_timeout(&(address, 6443).into(), secs(2)).is_ok())
+    };
+    assert!(connects(VIP4) && cluster.hosts.iter().all(|host| connects(host.ip4())));
+    assert!(!connects(WEB));
+    let holder = cluster.hosts.iter().find(|host| host.has(WEB)).expect("it has answered");
+    wait_until("its holder is a client too", MOVE, || answer(holder, WEB, 80).is_some());
+}
+
+fn a_node_that_is_not_ready_gives_services_away(cluster: &Kubernetes, nodes: &[Node]) {
+    let old = nodes.iter().position(|node| node.host.has(WEB)).expect("it has answered");
+    let set_ready = |value: &str| {
+        let status =
+            format!(r#"{{"status":{{"conditions":[{{"type":"Ready","status":"{value}"}}]}}}}"#);
+        cluster.kubectl_ok(&format!(
+            "patch node {} --subresource=status -p {status}",
+            nodes[old].id()
+        ));
+    };
+    set_ready("False");
+    wait_taken_over(nodes, old, WEB);
+    set_ready("True");
+}
+
 fn others_take_over(nodes: &[Node], client: &Host) {
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         wait_safe(nodes);
@@ -168,25 +195,24 @@ fn wait_taken_over(nodes: &[Node], old: usize, address: Ipv4Addr) {
     });
 }
 
-/// Nothing moves while no API server answers. If a node fails even then, another one takes over, and
+/// No Service moves while no API server answers. If a node fails even then, another one takes over, and
 /// the node can start again.
-fn addresses_need_no_api_server(cluster: &Kubernetes, nodes: &[Node], client: &Host) {
+fn services_need_no_api_server(cluster: &Kubernetes, nodes: &[Node], client: &Host) {
     wait_safe(nodes);
-    let probers = [VIP4, WEB].map(|address| Prober::start(client, address));
-    probers.iter().for_each(|prober| prober.wait_answer(MOVE));
+    let prober = Prober::start(client, WEB);
+    prober.wait_answer(MOVE);
     cluster.etcd.signal(Signal::SIGSTOP);
-    std::thread::sleep(secs(5)); // longer than a hold, a lease and a request
-    let outages = probers.map(|prober| prober.longest_outage());
-    assert!(outages.iter().all(|outage| *outage < secs(1)), "{outages:?}");
+    wait_until("the control plane's Lease expires", MOVE, || !nodes.iter().any(Node::has_vip));
+    assert!(prober.longest_outage() < secs(1), "{:?}", prober.outages());
 
     let old = nodes.iter().position(|node| node.host.has(WEB)).expect("it answered");
     nodes[old].kill_both();
     wait_taken_over(nodes, old, WEB);
     nodes[old].restart();
     wait_safe(nodes);
-    let old = wait_holder(nodes);
+    let old = nodes.iter().position(|node| node.host.has(WEB)).expect("it was taken over");
     nodes[old].kill_both(); // the others have a majority only with the node that was restarted
-    wait_taken_over(nodes, old, VIP4);
+    wait_taken_over(nodes, old, WEB);
     nodes[old].restart();
     cluster.etcd.signal(Signal::SIGCONT);
 }
@@ -195,6 +221,42 @@ fn the_address_leaves_a_dead_api_server(cluster: &mut Kubernetes, nodes: &[Node]
     let old = wait_holder(nodes);
     cluster.servers[old].signal(Signal::SIGKILL);
     wait_taken_over(nodes, old, VIP4);
+}
+
+/// The nodes can't use their port, so they never find a majority.
+#[test]
+fn the_control_plane_needs_nothing_but_its_api() {
+    isolated_for(secs(240), "the_control_plane_needs_nothing_but_its_api", || {
+        let lab = Lab::new();
+        let Some(mut cluster) = Kubernetes::start(&lab, 2) else { return };
+        cluster.join(lab.host("n3"));
+        let watch = ArpWatch::start(&lab.host("client"), VIP4);
+        let _webmin = Backend::start(&cluster.hosts[0], 10001, Kind::Name);
+        cluster.hosts[1].sh("nft 'table inet wall { chain c { type filter hook input priority 0; th dport 10001 drop; }; chain o { type filter hook output priority 0; th dport 10001 drop; }; }'");
+        let nodes = cluster.pods(SERVICES, "peerPort: 10001\nkubernetesLease: 6s\n");
+        let old = wait_holder(&nodes);
+        for text in ["can't use port 10001", "open TCP and UDP port 10001"] {
+            wait_until(text, MOVE, || cluster.kubectl_ok("get events").contains(text));
+        }
+        assert!(!nodes[0].run_command(&["status", "--ready"]).0);
+
+        wait_until("it moves", MOVE, || {
+            nodes[1 - old].has_vip() || nodes[old].run_command(&["handover"]).0
+        });
+        nodes[1 - old].kill_both();
+        wait_until("the other server has it", MOVE, || nodes[old].has_vip());
+        assert!(nodes[old].stop(Signal::SIGTERM).success());
+        wait_until("the worker says why it doesn't take it", MOVE, || {
+            let status = nodes[2].run_command(&["status"]).1;
+            status
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
+                .contains("No node has its Lease, and this one can't have it")
+        });
+        never_within("a worker has it", secs(14), || nodes[2].has_vip().then_some(()));
+        watch.assert_one_holder();
+    });
 }
 
 /// At most five nodes vote. The others hold addresses, too.
@@ -219,6 +281,16 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
         cluster.create(&service("here", "externalTrafficPolicy: Local,", last, Some(last)));
         watch.wait_answer_by(last, MOVE);
         watch.assert_one_holder();
+
+        // Only n1 has an API server.
+        wait_until("its cordon is refused", MOVE, || {
+            let knows_holder = nodes[5].wait_status().addresses[0].holder.is_some();
+            knows_holder
+                && nodes[5]
+                    .run_command(&["cordon", "--force", "n1"])
+                    .2
+                    .contains("give up its Lease")
+        });
     });
 }
 
@@ -306,6 +378,7 @@ fn services_need_no_address_for_the_control_plane() {
             wait_until("it moves", MOVE, || node.host.has(WEB) || node.run_command(&words).0);
             assert!(node.stop(Signal::SIGTERM).success());
             node.restart();
+            wait_until("its Pod is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
         }
         wait_until("it moves to a node that has restarted", MOVE, || {
             nodes[2].run_command(&["handover", "--to", "n3"]).0
@@ -375,6 +448,16 @@ fn connections_to_pods_survive_a_move(cluster: &Kubernetes, nodes: &[Node], clie
             assert_eq!(session.ask().map_err(|e| e.kind()), Ok(session.node));
         }
     }
+
+    // A Pod that terminates gets no new clients, but keeps those that it has.
+    let yaml = service("web", "externalTrafficPolicy: Local,", &with_pod[0], Some(&with_pod[0]));
+    let ending = "nodeName: n2, conditions: {ready: false, serving: true, terminating: true}";
+    cluster.create(&yaml.replace("web, labels", "n2, labels").replace("nodeName: n2", ending));
+    wait_servers(nodes, WEB, &["n3"]);
+    wait_until("the address follows", MOVE, || nodes[2].host.has(WEB));
+    for session in &mut sessions {
+        assert_eq!(session.ask().map_err(|e| e.kind()), Ok(session.node));
+    }
 }
 
 fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node], client: &Host) {
@@ -424,7 +507,6 @@ fn two_programs_never_share_the_address_during_a_migration() {
             assert!(node.stop(Signal::SIGTERM).success());
             others.push(start_go_program(&node.host));
         }
-        cluster.kubectl_ok("-n kube-system delete lease plndr-cp-lock");
         watch.wait_answer(MOVE);
         watch.assert_one_holder();
     });
@@ -436,6 +518,22 @@ fn start_go_program(host: &Host) -> Process {
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/go-program.sh"));
     command.args([host.name(), &VIP4.to_string()]);
     host.spawn(&format!("go-{}", host.name()), &command)
+}
+
+/// A rolling update only goes on when a new Pod is ready, and that waits for the old ones.
+#[test]
+fn a_pod_that_waits_for_the_lease_of_old_ones_is_ready() {
+    isolated_for(secs(240), "a_pod_that_waits_for_the_lease_of_old_ones_is_ready", || {
+        let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
+        cluster.create(
+            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-svcs-lock, namespace: kube-system},
+              spec: {holderIdentity: n2, leaseDurationSeconds: 600}}",
+        );
+        let node = &cluster.pods(SERVICES, "")[0];
+        wait_until("it has the control plane's address", MOVE, || node.has_vip());
+        wait_until("it is ready", MOVE, || node.run_command(&["status", "--ready"]).0);
+        assert!(node.wait_status().voters.is_empty());
+    });
 }
 
 /// The API server is away at the first start, and then refuses nearly everything.
@@ -468,7 +566,7 @@ fn problems_of_an_api_server_are_logged_once_with_the_command_that_solves_them()
 fn logged_problems(node: &Node) -> Vec<String> {
     node.log()
         .lines()
-        .filter(|line| line.contains("can't") && !line.contains("memory"))
+        .filter(|line| line.contains("WARN  can't") && !line.contains("memory"))
         .map(ToOwned::to_owned)
         .collect()
 }

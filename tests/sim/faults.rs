@@ -14,7 +14,7 @@ use kube_vip_balancer::FailingService;
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::decisions::KeeperInput;
 use kube_vip_node::{Node, commands};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// A fault that lasts for a while.
@@ -468,7 +468,7 @@ impl World {
             strict: false,
             reason: Some("refused".to_owned()),
         }];
-        self.command(node, async move |node| node.set_failing_services(&failing, BTreeSet::new()));
+        self.command(node, async move |node| node.set_failing_services(&failing, Vec::new()));
         self.begin(ActiveFault::Service { node }, lasts);
     }
 
@@ -531,7 +531,7 @@ impl World {
             }
             ActiveFault::Disk { node } => self.hosts[node].disk.disk_state = DiskState::Good,
             ActiveFault::Service { node } => {
-                self.command(node, async |node| node.set_failing_services(&[], BTreeSet::new()))
+                self.command(node, async |node| node.set_failing_services(&[], Vec::new()))
             }
         }
     }

@@ -104,11 +104,7 @@ fn check_keys(mut file_keys: ConfigEntry<FileKeys>, diagnostics: &mut Diagnostic
     let balancers =
         BalancerChecker { file_keys: &file_keys, nodes: &nodes, vips: &vips, diagnostics }
             .check_all();
-    if file_keys.config.holder_choice == HolderChoice::Lease {
-        nodes::check_lease_timing(&mut file_keys.timing, diagnostics);
-    } else {
-        nodes::check_timing(&file_keys.timing, diagnostics);
-    }
+    nodes::check_timing(&file_keys.timing, diagnostics);
     warn_ignored_keys(diagnostics);
     let common = Config { timing: *file_keys.timing, vips, balancers, ..file_keys.config.clone() };
     let balancer_locations =

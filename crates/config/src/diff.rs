@@ -25,6 +25,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
         ("this node's own entry", old.local != new.local),
         ("interface", old.vips.iter().any(has_new_interface)),
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
+        ("kubernetesLease", old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
         (
             "who chooses the holder (singleNode, election, or whether nodes are listed)",

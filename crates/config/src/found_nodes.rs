@@ -5,10 +5,7 @@ use kube_vip_kubernetes::nodes::FoundNodes;
 use kube_vip_kubernetes::services::parse_ranges;
 use kube_vip_sys::host;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
-
-/// The TCP and UDP port that the nodes use for each other.
-const PEER_PORT: u16 = 10000;
+use std::net::IpAddr;
 
 impl Config {
     /// Replaces the nodes, except this one, and their secret.
@@ -35,7 +32,7 @@ impl Config {
         let pool = parse_ranges(self.services.as_deref()).into_iter().find(|r| !r.requested_only);
         let vip = self.vips.first().map(|vip| vip.address).or(pool.map(|range| range.first));
         if let Some(address) = find_own_address(vip, last) {
-            self.local.address = SocketAddr::new(address, PEER_PORT);
+            self.local.address.set_ip(address);
         }
     }
 }

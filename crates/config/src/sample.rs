@@ -107,7 +107,7 @@ fn format_value(name: &str, value: &str, source: &str) -> Result<String, String>
         "peers" | "remotePeers" => {
             parts().map(|part| Ok(format!("\n- {}", format_node(part)?))).collect()
         }
-        _ if name == "redirect" || name != "name" && value.contains(',') => {
+        _ if name == "redirect" || !matches!(name, "name" | "services") && value.contains(',') => {
             Ok(format!("[{}]", parts().map(quote_yaml).collect::<Vec<_>>().join(", ")))
         }
         _ => Ok(quote_yaml(value)),

@@ -66,6 +66,8 @@ pub struct Config {
     /// The load balancers.
     pub balancers: Vec<BalancerConfig>,
     pub timing: LeaseTiming,
+    /// The duration of a Lease in Kubernetes, in whole seconds.
+    pub kubernetes_lease: Duration,
     /// This node votes, but never holds an address.
     pub witness: bool,
     /// This node's share of the clients of `spread`, compared with the other nodes.
@@ -95,9 +97,10 @@ pub enum HolderChoice {
     /// A majority of the nodes that the file lists.
     #[default]
     ListedNodes,
-    /// A majority of the voters among nodes that find each other through a Kubernetes cluster.
+    /// For Services, a majority of the voters among nodes that find each other through a Kubernetes
+    /// cluster. For the addresses of the file, a Lease there.
     FoundNodes(VoterNames),
-    /// A Lease in a Kubernetes cluster.
+    /// Leases in a Kubernetes cluster: one for the addresses of the file, and one for Services.
     Lease,
     /// Nobody: the file says that this is the only node, so it takes the addresses immediately.
     SingleNode,
@@ -228,6 +231,14 @@ impl Config {
         match self.holder_choice {
             HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => true,
             HolderChoice::Lease | HolderChoice::SingleNode => false,
+        }
+    }
+
+    /// Returns true if a Lease in Kubernetes decides who has the addresses of the file.
+    pub fn has_lease(&self) -> bool {
+        match self.holder_choice {
+            HolderChoice::FoundNodes(_) | HolderChoice::Lease => true,
+            HolderChoice::ListedNodes | HolderChoice::SingleNode => false,
         }
     }
 

@@ -269,6 +269,11 @@ impl Address {
         self.hold.added_at.filter(|_| self.stage != Stage::Idle)
     }
 
+    /// Returns true if a Lease in Kubernetes chooses its holder.
+    pub fn is_leased(&self) -> bool {
+        self.settings.source != HoldSource::Sessions
+    }
+
     pub fn has_link(&self) -> bool {
         !self.obstacles.contains_key(&Obstacle::NoLink)
     }

@@ -1,7 +1,7 @@
 //! What a node of a cluster has besides a single node: the log that all members share, and what its
 //! peers report about themselves.
 
-use crate::address::AddressInput;
+use crate::address::{Address, AddressInput};
 use crate::core::Input;
 use crate::fitness::Obstacle;
 use crate::pair::{self, router_test};
@@ -72,6 +72,7 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
     let cluster = node.cluster.get_or_init(|| cluster);
     runtime::spawn(cluster.clone().follow_log(node.clone()));
     runtime::spawn(cluster.clone().follow_reports(node.clone()));
+    runtime::spawn(crate::lan::watch(node.clone()));
     runtime::spawn(Spread { node: node.clone(), cluster: cluster.clone() }.maintain_slots());
     Ok(())
 }
@@ -144,7 +145,8 @@ impl Cluster {
         // A node without a vote gets no bids, so it only knows the holders from the voters.
         for vip in node.config().vips.iter().filter(|_| members.others.contains(&node.me)) {
             let holder = holders.remove(&vip.address);
-            if node.core().address(vip.address).is_some_and(|known| known.holder.0 != holder) {
+            let is_news = |known: &Address| !known.is_leased() && known.holder.0 != holder;
+            if node.core().address(vip.address).is_some_and(is_news) {
                 node.handle_address(vip.address, AddressInput::Holder(holder));
             }
         }

@@ -1,6 +1,7 @@
 //! Commands that users send to the running node over the control socket: hand over an address,
 //! cordon a node, apply a configuration and others.
 
+use crate::address::Address;
 use crate::cluster::Cluster;
 use crate::daemon::Daemon;
 use crate::error::{CommandError, HandoverError};
@@ -10,7 +11,7 @@ use crate::{Node, journal, settings, snapshot};
 use kube_vip_cluster::consensus::ClusterCommand;
 use kube_vip_cluster::history::Event;
 use kube_vip_common::text::join_all;
-use kube_vip_config::HolderChoice;
+
 use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
 use kube_vip_status::control_socket::{self, ControlHandler};
 use kube_vip_status::protocol::{CommandResult, ControlCommand};
@@ -117,16 +118,18 @@ impl Daemon {
         to: Option<&str>,
     ) -> Result<String, CommandError> {
         let started = now();
-        let (holder, address) = if self.config.holder_choice != HolderChoice::Lease {
-            let to = to.map(|id| self.find_node_id(id)).transpose()?;
-            let address = self.choose_address(address)?;
-            (hand_over(&self.node, address, to.as_ref()).await?, address)
-        } else if to.is_none() {
-            let address =
-                self.choose_address(address.or(self.config.vips.first().map(|vip| vip.address)))?;
-            (self.node.leases.hand_over(&self.node, address).await?, address)
-        } else {
-            return Err(HandoverError::LeaseHasNoChoice.into());
+        let to = to.map(|id| self.find_node_id(id));
+        // All addresses of a Lease move together.
+        let first = self
+            .config
+            .vips
+            .first()
+            .filter(|_| !self.config.has_cluster() && self.config.has_lease());
+        let address = self.choose_address(address.or(first.map(|vip| vip.address)))?;
+        let holder = match (is_leased(&self.node, address), to) {
+            (false, to) => hand_over(&self.node, address, to.transpose()?.as_ref()).await?,
+            (true, None) => self.node.leases.hand_over(&self.node, address).await?,
+            (true, Some(_)) => return Err(HandoverError::LeaseHasNoChoice.into()),
         };
         Ok(format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis()))
     }
@@ -296,12 +299,18 @@ pub async fn cordon(
     let consensus = &cluster_with_majority(node)?.consensus;
     // A node without a vote gets no bids, so it can't know.
     let find_unmovable = |must_serve| {
-        let held =
-            addresses_held_by(node, id).into_iter().filter(|_| !consensus.is_permanent_learner());
-        held.into_iter().find(|address| !can_leave(node, *address, id, must_serve))
+        let is_known = |it: &IpAddr| is_leased(node, *it) || !consensus.is_permanent_learner();
+        addresses_held_by(node, id)
+            .into_iter()
+            .filter(is_known)
+            .find(|address| !can_leave(node, *address, id, must_serve))
     };
-    if let Some(address) = find_unmovable(true).filter(|_| is_cordoned && !force) {
-        return Err(CommandError::LastServer(address, id.clone()));
+    match find_unmovable(true).filter(|_| is_cordoned) {
+        Some(address) if is_leased(node, address) => {
+            return Err(CommandError::LastForLease(address));
+        }
+        Some(address) if !force => return Err(CommandError::LastServer(address, id.clone())),
+        _ => {}
     }
     let is_change = consensus.state().cordoned.contains(id) != is_cordoned;
     consensus.write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned }).await?;
@@ -316,11 +325,26 @@ pub async fn cordon(
 /// Returns true if another node than `holder` bids for the address. With `must_serve`, it must be
 /// as fit.
 fn can_leave(node: &Node, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
+    // Nobody bids for a Lease.
+    if let Some(cluster) = node.cluster().filter(|_| is_leased(node, address)) {
+        let own = (node.me.clone(), snapshot::own_report(node, cluster));
+        let is_present =
+            |id: &NodeId| node.peers().iter().any(|it| it.id == *id && it.present_since.is_some());
+        let reports = cluster.reports.borrow();
+        let peers =
+            reports.iter().filter(|(id, _)| is_present(id)).map(|(id, (report, _))| (id, report));
+        let mut all = peers.chain([(&own.0, &own.1)]);
+        return all.any(|(id, report)| id != holder && !report.obstacles.contains_key(&address));
+    }
     let core = node.core();
     let (own, others): (Vec<_>, Vec<_>) =
         core.bidders(address).into_iter().partition(|it| it.node == holder);
     let needed = own.first().filter(|_| must_serve).map_or(Fitness::Poor, |it| it.bid.fitness);
     others.iter().any(|other| other.bid.fitness >= needed)
+}
+
+fn is_leased(node: &Node, address: IpAddr) -> bool {
+    kube_vip_kubernetes::ENABLED && node.core().address(address).is_some_and(Address::is_leased)
 }
 
 fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {

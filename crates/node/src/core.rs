@@ -259,7 +259,7 @@ impl Core {
         address: &'a Address,
         scope: Scope,
     ) -> impl Iterator<Item = Obstacle> {
-        let AddressSettings { address: ip, is_service, .. } = address.settings;
+        let AddressSettings { address: ip, is_service, source, .. } = address.settings;
         let all = self
             .obstacles
             .iter()
@@ -270,6 +270,10 @@ impl Core {
         all.filter(move |(_, own)| **own >= scope)
             .map(|(obstacle, _)| *obstacle)
             .filter(move |obstacle| *obstacle != Obstacle::LastHolder || was_elsewhere)
+            // That program respects a Lease of this one.
+            .filter(move |obstacle| {
+                *obstacle != Obstacle::GoProgram || source == HoldSource::Sessions
+            })
             .chain(is_full.then_some(Obstacle::Full))
     }
 

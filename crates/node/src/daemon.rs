@@ -14,7 +14,7 @@ use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
-use kube_vip_config::Config;
+use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
@@ -155,8 +155,10 @@ impl Daemon {
         run: RunId,
         systemd_notifier: Rc<SystemdNotifier>,
     ) -> Result<Self, NodeError> {
+        // Nodes that find each other join later: a Lease doesn't need their port.
+        let is_listed = config.holder_choice == HolderChoice::ListedNodes;
         let peer_sockets =
-            config.has_cluster().then(|| PeerSockets::open(config.local.address)).transpose()?;
+            is_listed.then(|| PeerSockets::open(config.local.address)).transpose()?;
         let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
         let parts = NodeParts {
             keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
@@ -171,8 +173,11 @@ impl Daemon {
             run,
         };
         let node = Node::start(&config, parts, peer_sockets).await?;
-        if let Some((spread, socket)) = Spread::of(&node).zip(spread_socket) {
-            runtime::spawn(spread.follow_reports(socket));
+        if let Some(socket) = spread_socket.filter(|_| config.has_cluster()) {
+            let node = node.clone();
+            runtime::spawn(async move {
+                node.wait_for(|| Spread::of(&node)).await.follow_reports(socket).await
+            });
         }
         Ok(Self {
             running: RefCell::new(Rc::new(config.clone())),
@@ -238,8 +243,7 @@ impl Daemon {
 
     /// Tells the node which services fail here.
     pub fn report_service_fitness(&self) {
-        let without_pod = self.addresses_without_local_pod();
-        self.node.set_failing_services(&self.failing_services.borrow(), without_pod);
+        self.node.set_failing_services(&self.failing_services.borrow(), self.service_obstacles());
     }
 
     /// Returns the complete status.
@@ -251,11 +255,11 @@ impl Daemon {
         }
         let mut status = self.node_snapshot();
         snapshot::add_moves(&self.node, &mut status);
-        let without_pod = self.addresses_without_local_pod();
+
         for (status, vip) in status.addresses.iter_mut().zip(&self.node.config().vips) {
             let failing = self.failing_services.borrow();
             let failing = failing.iter().filter(|failing| failing.address == vip.address);
-            let lacks_pod = status.held && without_pod.contains(&vip.address);
+            let lacks_pod = status.held && self.lacks_pod(vip.address);
             let problems: Vec<String> = (failing.filter_map(|failing| failing.reason.clone()))
                 .chain(unit::find_problem(&self.node, vip.address))
                 .chain(lacks_pod.then(|| "this node has no ready Pod of it".to_owned()))

@@ -28,7 +28,7 @@ use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
 use log::{debug, warn};
 use smol::future::{FutureExt, yield_now};
 use std::cell::{Cell, OnceCell, Ref, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -130,7 +130,7 @@ impl Node {
         node.use_config(config);
         if let Some(transport) = transport {
             cluster::join(&node, transport).await?;
-            runtime::spawn(lan::watch(node.clone()));
+
             if config.holder_choice == HolderChoice::ListedNodes {
                 runtime::spawn(pair::keep_agreeing(node.clone()));
             }
@@ -205,9 +205,13 @@ impl Node {
         unit::manage_new_units(self, &old.vips);
     }
 
-    /// Replaces the services that fail on this node, and the addresses of Kubernetes Services that
-    /// lack a Pod here. A service without a reason is only in doubt.
-    pub fn set_failing_services(&self, failing: &[FailingService], without_pod: BTreeSet<IpAddr>) {
+    /// Replaces the services that fail on this node, and the obstacles for addresses of Kubernetes
+    /// Services. A service without a reason is only in doubt.
+    pub fn set_failing_services(
+        &self,
+        failing: &[FailingService],
+        in_kubernetes: Vec<(IpAddr, Obstacle)>,
+    ) {
         let mut found = BTreeMap::<IpAddr, Obstacles>::new();
         for FailingService { address, strict, reason } in failing {
             let obstacle = if *strict { Obstacle::RequiredService } else { Obstacle::Service };
@@ -215,8 +219,8 @@ impl Node {
             let known = found.entry(*address).or_default().entry(obstacle).or_insert(scope);
             *known = scope.max(*known);
         }
-        for address in without_pod {
-            found.entry(address).or_default().insert(Obstacle::NoPod, Scope::Always);
+        for (address, obstacle) in in_kubernetes {
+            found.entry(address).or_default().insert(obstacle, Scope::Always);
         }
         self.handle(Input::Services(found));
     }

@@ -71,6 +71,8 @@ pub enum CommandError {
     WhichAddress(Vec<IpAddr>),
     #[error("no other node could take {0} and serve it now. Use `--force` to cordon {1} anyway")]
     LastServer(IpAddr, NodeId),
+    #[error("no other node could take {0} now, and a cordoned node would give up its Lease")]
+    LastForLease(IpAddr),
     #[error(transparent)]
     Handover(#[from] HandoverError),
     #[error(transparent)]

@@ -32,6 +32,12 @@ pub enum Obstacle {
     Service,
     /// The Kubernetes Service only uses Pods on the holder, and this node has none.
     NoPod,
+    /// Those on this node terminate. They still serve the clients that they have.
+    EndingPod,
+    /// This node's Node in Kubernetes isn't ready, or has no network.
+    NodeNotReady,
+    /// It has the label `exclude-from-external-load-balancers`.
+    NodeExcluded,
     Unit,
     /// This node doesn't hear most others in the network of the address.
     Unheard,
@@ -90,7 +96,9 @@ impl fmt::Display for Obstacle {
             Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",
             Self::Witness => "it only votes",
             Self::Cordoned => "it is cordoned",
-            Self::NoPod => "it has no ready Pod of the Service",
+            Self::NoPod | Self::EndingPod => "it has no ready Pod of the Service",
+            Self::NodeNotReady => "its Node isn't ready",
+            Self::NodeExcluded => "its Node is excluded from load balancers",
             Self::Unit => "the unit of the address has failed there",
             Self::Unheard => "it doesn't hear the other nodes in the network of the address",
             Self::Copy => "another machine claims its own address",

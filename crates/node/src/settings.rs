@@ -59,7 +59,7 @@ pub fn address_settings(config: &Config) -> Vec<AddressSettings> {
             address: vip.address,
             source: match config.holder_choice {
                 HolderChoice::Lease if is_service => HoldSource::ServicesLease,
-                HolderChoice::Lease => HoldSource::Lease,
+                _ if config.has_lease() && !is_service => HoldSource::Lease,
                 _ => HoldSource::Sessions,
             },
             hooks: Hook::ALL.map(|hook| !hook.command(&vip.hooks).is_empty()),
@@ -72,12 +72,17 @@ pub fn address_settings(config: &Config) -> Vec<AddressSettings> {
     config.vips.iter().map(settings).collect()
 }
 
+/// Returns the timing of the holds that end first.
 fn lease_timing(config: &Config) -> LeaseTiming {
-    if config.holder_choice == HolderChoice::SingleNode {
-        SINGLE_NODE_TIMING
-    } else {
-        config.timing
+    match config.holder_choice {
+        HolderChoice::SingleNode => SINGLE_NODE_TIMING,
+        HolderChoice::Lease => kubernetes_timing(config),
+        HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => config.timing,
     }
+}
+
+fn kubernetes_timing(config: &Config) -> LeaseTiming {
+    LeaseTiming { heartbeat: config.kubernetes_lease / 4, lease: config.kubernetes_lease }
 }
 
 /// Returns the timing with and without a kernel fence.
@@ -104,12 +109,14 @@ pub fn longest_lease(config: &Config) -> Duration {
 
 /// Returns how far ahead the keeper follows a deadline of this node.
 pub fn max_hold_time(config: &Config) -> Duration {
-    lease_timing(config).hold_time()
+    let by_lease = config.has_lease().then(|| kubernetes_timing(config).hold_time());
+    lease_timing(config).hold_time().max(by_lease.unwrap_or_default())
 }
 
 /// Returns how late this node can react without losing what it holds.
 pub fn hold_margin(config: &Config) -> Duration {
-    max_hold_time(config).saturating_sub(lease_timing(config).heartbeat)
+    let timing = lease_timing(config);
+    timing.hold_time().saturating_sub(timing.heartbeat)
 }
 
 /// Returns the nodes that get the keeper's exit notice.

@@ -71,7 +71,7 @@ pub fn add_moves(node: &Node, status: &mut NodeStatus) {
 }
 
 /// Returns true if this node can reach a majority of the members. Until they have agreed on a list
-/// of members, half of the configured peers are enough.
+/// of members, half of the listed peers are enough.
 pub(crate) fn has_majority(node: &Node) -> bool {
     let peers = node.peers();
     let present = || peers.iter().filter(|peer| peer.present_since.is_some());
@@ -79,6 +79,7 @@ pub(crate) fn has_majority(node: &Node) -> bool {
         Some(members) => {
             members.has_majority(|id| *id == node.me || present().any(|peer| peer.id == *id))
         }
+        None if node.config().voter_names().is_some() => false,
         None => present().count() * 2 >= peers.len(),
     }
 }
@@ -160,7 +161,8 @@ fn address_status(
         Some(to_unix_secs(*at).saturating_sub(*secs))
     };
     // An isolated node can't know whether another node holds the address.
-    let is_nobodys = holder.is_none() && explanation::explain_isolation(of).is_none();
+    let is_nobodys =
+        holder.is_none() && (local.is_leased() || explanation::explain_isolation(of).is_none());
     let obstacle = describe_obstacle(node, vip.address, Fitness::Poor);
     let mut status = AddressStatus {
         address: vip.address.to_string(),
@@ -176,6 +178,7 @@ fn address_status(
         held: local.held_since().is_some(),
         hold_left_ms: local.held_since().map(|_| to_millis(core.deadline(local) - now)),
         third_vote: node.pair.status(node, vip),
+        lease: node.leases.status(local.settings.source),
         gains: local.tally.gains,
         fit: obstacle.is_none(),
         obstacle,

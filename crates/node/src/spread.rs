@@ -186,7 +186,9 @@ impl Spread {
             let has_service = !lacks(&Obstacle::is_service);
             let can_serve = has_service
                 && !lacks(&|it| {
-                    it.fitness() == Fitness::Cordoned || !is_serving && it.fitness() < Fitness::Poor
+                    it == Obstacle::EndingPod
+                        || it.fitness() == Fitness::Cordoned
+                        || !is_serving && it.fitness() < Fitness::Poor
                 });
             let facts = AddressFacts {
                 address,

@@ -219,6 +219,10 @@ fn render_query(mut status: NodeStatus, query: &StatusQuery, format: OutputForma
             let text = text + &outlook.collect::<String>();
             Ok((text, if exit_code == 0 && is_safe { 0 } else { EXIT_NO_HOLDER }))
         }
+        (StatusQuery::Ready, _) => match explanation::explain_not_ready(&status) {
+            Some(why) => Err(format!("this node isn't ready: {why}")),
+            None => Ok(("ready".to_owned(), 0)),
+        },
         (StatusQuery::Unproved, _) => {
             let unproved = crate::pair::find_unproved(&status);
             Ok((unproved.ok_or("the test of the router hasn't ended yet")?.join("\n"), 0))

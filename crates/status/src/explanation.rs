@@ -2,7 +2,7 @@
 //! the log and the service manager all show the same text.
 
 use super::outlook::Outlook;
-use super::{AddressStatus, NodeStatus, PeerStatus, pair};
+use super::{AddressStatus, LeaseStatus, NodeStatus, PeerStatus, pair};
 use kube_vip_common::text::{join_all, join_first, join_with};
 use log::Level;
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ pub fn describe_address(s: &NodeStatus, a: &AddressStatus) -> String {
             Some(duration) => format!("{} has been on {holder}{duration}{group}", a.address),
             None => format!("{} is on {holder}{group}", a.address),
         },
-        None if explain_isolation(s).is_some() => {
+        None if a.lease.is_none() && explain_isolation(s).is_some() => {
             format!("{}: {}", a.address, explain_no_holder(s, a))
         }
         None => {
@@ -59,10 +59,11 @@ pub fn describe_address(s: &NodeStatus, a: &AddressStatus) -> String {
 /// Describes all addresses without times, so that the text only changes if something happens.
 pub fn summarize_addresses(s: &NodeStatus) -> String {
     let (held, lost): (Vec<_>, Vec<_>) = s.addresses.iter().partition(|a| a.holder.is_some());
-    let describe_lost = |a: &&AddressStatus| match explain_isolation(s) {
-        Some(reason) => format!("{}: {reason}", join_addresses(&lost)),
-        None => format!("NOBODY HOLDS {}. {}", join_addresses(&lost), explain_no_holder(s, a)),
-    };
+    let describe_lost =
+        |a: &&AddressStatus| match explain_isolation(s).filter(|_| a.lease.is_none()) {
+            Some(reason) => format!("{}: {reason}", join_addresses(&lost)),
+            None => format!("NOBODY HOLDS {}. {}", join_addresses(&lost), explain_no_holder(s, a)),
+        };
     let mut parts: Vec<String> = lost.iter().take(1).map(describe_lost).collect();
     parts.extend(
         held.iter()
@@ -108,10 +109,24 @@ pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
     })
 }
 
+/// Returns why another node shouldn't stop yet, as far as that depends on this one. `None`: it is ready.
+pub fn explain_not_ready(s: &NodeStatus) -> Option<String> {
+    if s.addresses.iter().any(|a| a.lease == Some(LeaseStatus::NoApiServer)) {
+        return Some("it can't read the Lease".to_owned());
+    }
+    match &s.role[..] {
+        "quiet" | "joining" => Some("it has just started".to_owned()),
+        "single" if !s.majority => Some("it has no port for other nodes".to_owned()),
+        // A cluster that replaces a Lease is only founded when the last old Pod has ended.
+        _ if !s.majority && !s.voters.is_empty() => Some(explain_no_majority(s)),
+        _ => None,
+    }
+}
+
 /// Returns why no holder of the address is known, and what to do.
 fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
     let can_hold = |fit: Option<bool>| fit != Some(false);
-    if let Some(reason) = explain_isolation(s) {
+    if let Some(reason) = explain_isolation(s).filter(|_| a.lease.is_none()) {
         return reason;
     }
     // The other nodes still count as connected for a moment after the cable was pulled, so check
@@ -119,13 +134,26 @@ fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
     if a.link_down {
         return format!("{}. Another node may have the address", explain_no_link(a));
     }
-    if !s.majority {
+    if a.lease == Some(LeaseStatus::NoApiServer) {
+        return "This node can't read its Lease. Check the API servers; the log has their last error".to_owned();
+    }
+    if a.lease.is_none() && !s.majority {
         return pair::explain_no_holder(s, a).unwrap_or_else(|| explain_no_majority(s));
     }
     if let Some(mac) = &a.last_claim {
         return format!(
             "Another machine ({mac}) uses it, so no node takes it. Give that machine another address, or choose one for kube-vip that your router doesn't assign to anybody"
         );
+    }
+    if a.lease.is_some() {
+        return match &a.obstacle {
+            Some(obstacle) => {
+                format!("No node has its Lease, and this one can't have it: {obstacle}")
+            }
+            None => {
+                "A node takes it as soon as no earlier holder of its Lease can have it".to_owned()
+            }
+        };
     }
     match &a.wanted_on {
         _ if s.role == "quiet" => {
@@ -183,6 +211,12 @@ pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<String, String> {
         ));
     }
     let Some(holder) = &a.holder else { return Err(describe_address(s, a)) };
+    if a.lease.is_some() {
+        return Err(format!(
+            "a Lease chooses who gets {}. Try `kube-vip handover` on {holder}",
+            a.address
+        ));
+    }
     if let Some(lost) = s.peers.iter().find(|peer| !peer.is_reachable()) {
         return Err(format!("{} doesn't answer. Wait until all nodes are connected", lost.id));
     }
@@ -221,6 +255,7 @@ pub fn explain_no_majority(s: &NodeStatus) -> String {
     let silent: Vec<&str> = members.iter().copied().filter(|id| !is_available(id)).collect();
     let (available, needed) = (members.len() - silent.len(), members.len() / 2 + 1);
     let advice = match &silent[..] {
+        [] if s.peers.is_empty() => return "This node hasn't found its cluster yet".to_owned(),
         [] => return "The nodes have just connected to each other".to_owned(),
         [id] => format!("{id} doesn't answer: start it"),
         silent => {

@@ -134,6 +134,17 @@ pub struct AddressStatus {
     pub servers: Vec<ServerStatus>,
     /// Why this node can't serve clients while another node has the address. `None` without `spread`.
     pub spread_problem: Option<String>,
+    /// `None` unless a Lease in Kubernetes chooses its holder.
+    pub lease: Option<LeaseStatus>,
+}
+
+/// What a node knows about the Lease of an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum LeaseStatus {
+    /// It sees each change.
+    Watched,
+    NoApiServer,
 }
 
 /// Who has the third vote for an address of two nodes. While they agree on that, nobody has.

@@ -46,10 +46,12 @@ pub fn predict(s: &NodeStatus) -> Option<Outlook> {
     for failing in holders.into_iter().chain(others) {
         let successors = find_successors(s, failing);
         for a in &held {
-            let reason = successors.as_ref().map(|successors| explain_loss(s, a, successors));
-            let Some(reason) = reason.unwrap_or_else(|reason| Some(reason.clone())) else {
-                continue;
+            let reason = match &successors {
+                _ if a.lease.is_some() => explain_loss_of_lease(s, a, failing),
+                Ok(successors) => explain_loss(s, a, successors),
+                Err(reason) => Some(reason.clone()),
             };
+            let Some(reason) = reason else { continue };
             match weaknesses.iter_mut().find(|weakness| weakness.reason == reason) {
                 Some(weakness) => {
                     weakness.machines.insert(failing);
@@ -184,6 +186,13 @@ fn find_successors<'a>(s: &'a NodeStatus, failing: &str) -> Result<Vec<Successor
         (*id, broken().next().filter(|_| left.len() - broken().count() < needed))
     };
     Ok(left.iter().map(successor).collect())
+}
+
+/// Returns why no other node takes the Lease of the address. `None`: one does. It needs no votes.
+fn explain_loss_of_lease(s: &NodeStatus, a: &AddressStatus, failing: &str) -> Option<String> {
+    let mut all = s.peers.iter().map(|peer| &peer.id[..]).chain([&s.id[..]]);
+    let is_able = |id| id != failing && is_alive(s, id) && find_obstacle(s, a, id).is_none();
+    (!all.any(is_able)).then(|| "no other node can have it".to_owned())
 }
 
 /// Returns why none of these voters takes the address. `None`: one of them does.

@@ -32,6 +32,8 @@ pub enum StatusQuery {
     /// The addresses of a pair whose routers no move has proved yet, one in each line. An error while
     /// that isn't known.
     Unproved,
+    /// If this node does its part, so that another one may stop. An error says why not.
+    Ready,
 }
 
 /// Format of the response.

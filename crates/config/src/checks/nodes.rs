@@ -10,8 +10,9 @@ use kube_vip_sys::host;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// The default of other programs in Kubernetes. An API server may be unavailable for half of it.
-const DEFAULT_KUBERNETES_LEASE: Duration = Duration::from_secs(15);
+/// The preset `pod`.
+const POD_TIMING: LeaseTiming =
+    LeaseTiming { heartbeat: Duration::from_millis(150), lease: Duration::from_millis(900) };
 
 /// How to find out which node of the file this machine is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,12 +35,15 @@ pub(crate) fn check_holder_choice(
     let has_key = |key: &&str| location.key_line(key).is_some();
     let node_list = ["peers", "remotePeers", "localPeer"].into_iter().find(has_key);
     let is_kubernetes = has_key(&"kubeconfig") || host::is_pod();
+    let has_spread = file_keys.vip.iter().any(|vip| !vip.spread.is_empty());
+    let needs_nodes = has_key(&"services") || has_spread || !file_keys.spread.is_empty();
     let mut refuse_lease = |why: &str| diagnostics.add_problem(location, "election", why);
     match (file_keys.election, file_keys.single_node, node_list) {
         (Election::Nodes, true, _) => HolderChoice::SingleNode,
-        (Election::Nodes, false, None) if is_kubernetes => {
+        (Election::Nodes, false, None) if is_kubernetes && needs_nodes => {
             HolderChoice::FoundNodes(VoterNames::default())
         }
+        (Election::Nodes, false, None) if is_kubernetes => HolderChoice::Lease,
         (Election::Nodes, false, _) => HolderChoice::ListedNodes,
         (Election::Lease, true, _) => {
             refuse_lease(
@@ -324,7 +328,7 @@ pub(crate) fn check_timing(timing: &ConfigEntry<LeaseTiming>, diagnostics: &mut 
     }
 }
 
-/// Checks a file without a list of nodes, and fills in this node's name.
+/// Checks a file without a list of nodes, and fills in this node's name, port and timing.
 pub(crate) fn check_kubernetes(
     file_keys: &mut ConfigEntry<FileKeys>,
     diagnostics: &mut Diagnostics,
@@ -338,23 +342,26 @@ pub(crate) fn check_kubernetes(
             format!("{BUILT_WITHOUT_KUBERNETES}. Or list the nodes in `peers`"),
         );
     }
-    file_keys.config.local.id = host::node_name();
-}
-
-/// Checks the duration of a Kubernetes Lease, and fills in the rest of the timing.
-pub(crate) fn check_lease_timing(
-    timing: &mut ConfigEntry<LeaseTiming>,
-    diagnostics: &mut Diagnostics,
-) {
-    let lease = if timing.location.line == 0 { DEFAULT_KUBERNETES_LEASE } else { timing.lease };
-    if timing.location.valid_key_line("lease").is_some()
-        && (lease.subsec_nanos() > 0 || lease.is_zero())
-    {
-        diagnostics.add_problem(
-            &timing.location,
-            "lease",
-            "must be whole seconds for a Kubernetes Lease. Write e.g. `timing: {lease: 3s}`, or remove it for 15s",
-        );
+    let location = &file_keys.location;
+    if file_keys.config.kubernetes_lease.subsec_nanos() > 0 {
+        diagnostics.add_problem(location, "kubernetesLease", "must be whole seconds, e.g. 5s");
     }
-    **timing = LeaseTiming { heartbeat: lease / 4, lease };
+    if file_keys.config.holder_choice == HolderChoice::Lease
+        && location.key_line("timing").is_some()
+    {
+        let text = "has no effect on a Lease. Set kubernetesLease, or list the nodes in `peers`";
+        diagnostics.add_warning(location, "timing", text);
+    }
+    let sections = file_keys.vip.iter().map(|vip| &vip.location).chain([location]);
+    for location in sections.filter(|it| it.key_line("prefer").is_some()) {
+        let text =
+            "has no effect on a Lease: the first node that asks gets it. List the nodes in `peers`";
+        diagnostics.add_warning(location, "prefer", text);
+    }
+    let (has_timing, port) = (location.key_line("timing").is_some(), file_keys.peer_port);
+    if !has_timing {
+        *file_keys.timing = POD_TIMING;
+    }
+    file_keys.config.local.address.set_port(port);
+    file_keys.config.local.id = host::node_name();
 }

@@ -55,6 +55,8 @@ pub(crate) fn check_vips(
         config.follow = config.follow.or_else(|| follow.clone());
         // A node without the service must not get clients.
         config.follow = config.follow.or_else(|| follow_ports(&config.spread.ports));
+        // With a Lease, no node knows whether the service works on another one.
+        config.follow.iter_mut().for_each(|follow| follow.strict |= file_keys.config.has_lease());
         // The unit of a group runs with its first address.
         let has_same_unit = |other: &VipConfig| {
             config.group.is_some() && (other.group, &other.unit) == (config.group, &config.unit)

@@ -1,5 +1,6 @@
 //! Checks whether the daemon can use its ports, by opening each for a moment.
 
+use crate::HolderChoice;
 use crate::{BindAddress, Diagnostics, ResolvedConfig, SectionLocation, socket_path};
 use kube_vip_sys::{tcp, udp};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -53,10 +54,16 @@ fn list_ports(resolved: &ResolvedConfig) -> Vec<PortCheck<'_>> {
         is_essential: false,
     };
     let mut all = Vec::new();
-    all.extend(config.has_cluster().then(|| PortCheck {
-        is_essential: true,
-        ..new_check(config.local.address, &resolved.local_location, "port")
-    }));
+    all.extend(match config.holder_choice {
+        HolderChoice::ListedNodes => Some(PortCheck {
+            is_essential: true,
+            ..new_check(config.local.address, &resolved.local_location, "port")
+        }),
+        HolderChoice::FoundNodes(_) => {
+            Some(new_check(config.local.address, &resolved.location, "peerPort"))
+        }
+        HolderChoice::Lease | HolderChoice::SingleNode => None,
+    });
     all.extend(config.page.map(|address| PortCheck {
         is_shared: true,
         ..new_check(address, &resolved.location, "page")

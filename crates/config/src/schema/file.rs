@@ -32,6 +32,7 @@ pub(crate) struct FileKeys {
     pub(crate) router: RouterChoice,
     pub(crate) timing: ConfigEntry<LeaseTiming>,
     pub(crate) election: Election,
+    pub(crate) peer_port: u16,
     pub(crate) single_node: bool,
     pub(crate) add_peers: bool,
     pub(crate) balancers: Vec<ConfigEntry<BalancerKeys>>,
@@ -66,12 +67,15 @@ impl ConfigSection for FileKeys {
         define_key(|t| &mut t.balancers, key_info("loadBalancers: # Load balancers for TCP and UDP")),
         define_key(|t| &mut t.add_peers, key_info("addPeersAsBackends: false # true: every node is also a backend of every load balancer, on its backendPort")
             .legacy_name("vip_addpeerstolb").legacy()),
-        define_key(|t| &mut t.timing, key_info("timing: lan # How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms and 60ms, only for quiet wired networks), wifi (500ms and 3s), or your own {heartbeat: …, lease: …}")),
+        define_key(|t| &mut t.timing, key_info("timing: lan # How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms and 60ms, only for quiet wired networks), pod (150ms and 900ms, without real-time priority; the default for Kubernetes Services), wifi (500ms and 3s), or your own {heartbeat: …, lease: …}")),
         define_key(|t| &mut t.router, key_info("router: # With two nodes, who has the third vote: the address of a host in their network, true (the default router), or false (the node that has the address; the other one then never takes over by itself). Default: true, but false for an address with a unit")),
-        define_key(|t| &mut t.config.kubeconfig, key_info("kubeconfig: # Path of a kubeconfig file. Without peers, the nodes find each other through that Kubernetes cluster. Not needed in a Pod")
+        define_key(|t| &mut t.config.kubeconfig, key_info("kubeconfig: # Path of a kubeconfig file. Without peers, a Lease in that Kubernetes cluster decides who has the address. Not needed in a Pod")
             .checked_by(validators::check_path)),
-        define_key(|t| &mut t.election, key_info("election: nodes # Who decides which node has the address: nodes (the nodes themselves, even while no API server answers), or lease (a Lease of the Kubernetes cluster, as in the Go program kube-vip; not together with peers or singleNode)").one_of("nodes lease")),
-        define_key(|t| &mut t.config.services, key_info("services: # Addresses for Kubernetes Services of type LoadBalancer, e.g. 10.0.0.200-10.0.0.250, or `requested` if Services get only addresses that they request")
+        define_key(|t| &mut t.election, key_info("election: nodes # Who decides which node has the address of a Kubernetes Service: nodes (the nodes themselves, even while no API server answers), or lease (one Lease for all, as in the Go program kube-vip; not together with peers or singleNode)").one_of("nodes lease")),
+        define_key(|t| &mut t.config.kubernetes_lease, key_info("kubernetesLease: 15s # How long a Lease lasts. If its holder fails, nobody has the address for this time. The API server may be slow for half of it")
+            .within(&["1s", "3600s"])),
+        define_key(|t| &mut t.peer_port, key_info("peerPort: 10000 # The TCP and UDP port of nodes that find each other through Kubernetes").within(&PORT_BOUNDS)),
+        define_key(|t| &mut t.config.services, key_info("services: # Addresses for Kubernetes Services of type LoadBalancer, e.g. 10.0.0.200-10.0.0.250. Separate several ranges by commas. `public=203.0.113.8/29` gives one a name, and `requested` after it keeps it for Services that request it. `requested` alone allows any address of the nodes' networks")
             .checked_by(validators::check_ranges)),
         define_key(|t| &mut t.single_node, key_info("singleNode: false # true: this is the only node. It needs no other node to take the address")
             .legacy_name("vip_singlenode")),
@@ -189,15 +193,19 @@ impl ConfigSection for LeaseTiming {
     ];
 
     fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
-        const TIMING_PRESETS: [(&str, &str, &str); 3] =
-            [("fast", "15ms", "60ms"), ("lan", "50ms", "250ms"), ("wifi", "500ms", "3s")];
+        const TIMING_PRESETS: [(&str, &str, &str); 4] = [
+            ("fast", "15ms", "60ms"),
+            ("lan", "50ms", "250ms"),
+            ("pod", "150ms", "900ms"),
+            ("wifi", "500ms", "3s"),
+        ];
         match TIMING_PRESETS.iter().find(|(name, ..)| name.eq_ignore_ascii_case(text)) {
             Some((_, heartbeat, lease)) => {
                 Ok(vec![("heartbeat", (*heartbeat).to_owned()), ("lease", (*lease).to_owned())])
             }
             None => Err(match find_nearest(text, TIMING_PRESETS.map(|(name, ..)| name)) {
                 Some(name) => format!("is unknown; did you mean {name}?"),
-                None => "is unknown. Write fast, lan, wifi or {heartbeat: 50ms, lease: 250ms}"
+                None => "is unknown. Write fast, lan, pod, wifi or {heartbeat: 50ms, lease: 250ms}"
                     .to_owned(),
             }),
         }
@@ -232,17 +240,22 @@ impl ConfigSection for FollowKeys {
         define_key(|f| &mut f.common.timeout, key_info("timeout: # How long a check may take. Default: 500ms for tcp, 800ms for dns (its server may have to ask others), 1s for the others").within(&[MIN_CHECK_TIMEOUT, MAX_CHECK_INTERVAL])),
         define_key(|f| &mut f.common.rise, key_info("rise: 2 # After this many successful checks in a row, the service works again").within(&CHECK_COUNT_BOUNDS)),
         define_key(|f| &mut f.common.fall, key_info("fall: 2 # After this many failed checks in a row, the service has failed").within(&CHECK_COUNT_BOUNDS)),
-        define_key(|f| &mut f.strict, key_info("strict: false # What happens if the service works on no node. false: the address stays where it is. true: no node has it")),
+        define_key(|f| &mut f.strict, key_info("strict: false # What happens if the service works on no node. false: the address stays where it is. true: no node has it. With a Kubernetes Lease, it is always true")),
     ];
 
     /// Parses `kube-apiserver` or `kube-apiserver:PORT`.
     fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
         let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
-        if kube_vip_kubernetes::ENABLED && name == "kube-apiserver" {
+        if name == "kube-apiserver" {
             // A server without its database can't do anything about it. Other errors than 5xx are
             // fine: k3s refuses this request, and a busy server answers 429.
             let url = format!("https://localhost:{port}/livez?exclude=etcd");
-            return Ok(vec![("http", url), ("status", "200-499".to_owned())]);
+            let check = match kube_vip_kubernetes::ENABLED {
+                true => [("http", url), ("status", "200-499".to_owned())],
+                false => [("tcp", port.to_owned()), ("tls", "true".to_owned())],
+            };
+            // A server that has ended refuses connections at once. A busy one gets time.
+            return Ok(check.into_iter().chain([("timeout", "3s".to_owned())]).collect());
         }
         Err("doesn't say what to check. Write e.g. {dns: example.com}, {tcp: 443} or {unit: nginx}"
             .to_owned())

@@ -11,6 +11,9 @@ const MAX_PENDING_WRITES: usize = 4;
 /// Other programs write this on releasing, some before their address is gone.
 const FOREIGN_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
+/// If there is no Lease at the start, a holder has this long to write it again.
+const CREATION_DELAY: Duration = Duration::from_secs(1);
+
 /// How this node takes part.
 #[derive(Clone, Debug)]
 pub struct LeaseSettings {
@@ -201,8 +204,12 @@ impl LeaseClaim {
 
     /// From now on each change is told; this is what there is.
     pub fn on_watch_started(&mut self, now: Instant, found: FoundLease) {
+        let is_new_cluster = self.seen.is_none() && found.is_none();
         self.watching_since = Some(now);
         self.on_lease_read(now, found);
+        if let Some(seen) = self.seen.as_mut().filter(|_| is_new_cluster) {
+            seen.wait = CREATION_DELAY;
+        }
     }
 
     /// The Lease was changed, or deleted.

@@ -231,8 +231,8 @@ impl LeaseHolds {
     }
 
     /// Returns true if this node is in contact with an API server.
-    pub fn has_api_server(&self) -> bool {
-        self.claim.is_watching() || self.claim.is_mine()
+    pub fn has_api_server(&self, now: Instant) -> bool {
+        self.claim.is_watching() || self.claim.is_mine() && now < self.deadline.until
     }
 
     /// Returns the `holderIdentity` of the Lease, even if it has expired.

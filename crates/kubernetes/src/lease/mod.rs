@@ -10,7 +10,8 @@
 //!    they *saw* it change, without a break in seeing. After a break everything is new. Times in
 //!    the record are for people.
 //! 3. The first look waits that long too, also for a free record. Free at once is only a release
-//!    that was seen to happen.
+//!    that was seen to happen. Only if there is no Lease at all, one second is enough: no last
+//!    holder is known then, so the node asks the network before it adds an address.
 //! 4. A release is written after the addresses were seen gone.
 //! 5. A record with this run's name counts only while its hold is unbroken, or where it is, word
 //!    for word, the write whose answer was lost: then by that write's sending.

@@ -14,8 +14,8 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The Leases of the Go program: for the control plane's address, and for those of Services. With
-/// `election: lease`, this program uses them too.
+/// The Leases of the Go program: for the control plane's address, and for those of Services. This
+/// program uses the first too, and with `election: lease` the second.
 pub const LEASE_NAMES: [&str; 2] = ["plndr-cp-lock", "plndr-svcs-lock"];
 /// The holder of a Lease that no program needs any more.
 pub const CLOSED_BY: &str = "nodes-decide";

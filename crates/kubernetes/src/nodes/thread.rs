@@ -37,8 +37,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node that restarts waits for an API server before it may hold addresses.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to check if the Go program kube-vip has a Lease, before and after the nodes have closed
-/// them.
+/// How often to check if the Go program kube-vip has its Lease, before and after the nodes have closed it.
 const LEASE_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// How often to look if a node was deleted in Kubernetes.
@@ -54,9 +53,8 @@ pub struct NodesThreadSettings {
     pub me: String,
     /// Where this node listens for the others.
     pub address: SocketAddr,
-    /// For each of [`LEASE_NAMES`]: true if this node serves that kind of address. The Go program may
-    /// keep the other kind.
-    pub needs_lease: [bool; LEASE_NAMES.len()],
+    /// This node serves Services. Otherwise the Go program may keep them.
+    pub has_services: bool,
     /// Contains what this node found before it was restarted.
     pub state_dir: PathBuf,
     /// True as soon as this node has the cluster's log.
@@ -163,7 +161,7 @@ async fn write_secret(
 ) {
     let last = FoundNodes::read(&settings.state_dir);
     let owner = StateOwner { state_dir: settings.state_dir, source: settings.source.clone() };
-    // The node holds nothing before the first check of the Leases.
+    // The node holds nothing before the first check of the Lease.
     if last.is_complete() {
         let _ = runtime::timeout(FIRST_CHECK_TIMEOUT, seen.changed.wait()).await;
         while seen.content.borrow().is_none() && owner.has_other_authority() {
@@ -190,10 +188,8 @@ async fn write_secret(
         return out.push(event);
     }
     let mut client = ApiClient::new(settings.source, &settings.floating);
-    let needed =
-        LEASE_NAMES.into_iter().zip(settings.needs_lease).filter(|(_, is_needed)| *is_needed);
-    let observers = needed.map(|(name, _)| (name, LeaseObserver::default())).collect();
-    let mut leases = LeaseChecks { observers, ..LeaseChecks::default() };
+    let observer = settings.has_services.then(LeaseObserver::default);
+    let mut leases = LeaseChecks { observer, ..LeaseChecks::default() };
     // Without an API server, nobody can have a Lease for long.
     leases.check(&mut client, &out, FIRST_CHECK_TIMEOUT).await;
     let is_preferred = is_preferred_voter(&mut client, &settings.me).await;
@@ -229,7 +225,7 @@ async fn write_secret(
             suspect = remove_deleted_node(&mut client, found, &writer.me, suspect).await;
         }
         let waited = now() - *seen_since.get_or_insert_with(now);
-        let waited = if leases.are_closed { waited } else { Duration::ZERO };
+        let waited = if leases.is_closed { waited } else { Duration::ZERO };
         let pause = match writer.next_change(found.as_ref(), waited) {
             Err(pause) => pause,
             Ok(change) => {
@@ -287,23 +283,23 @@ async fn is_missing(client: &mut ApiClient, id: &str) -> bool {
     nodes.is_some_and(|nodes| nodes.items.unwrap_or_default().is_empty())
 }
 
-/// Regular checks of the Leases of the Go program kube-vip.
+/// Regular checks of the Lease with which the Go program kube-vip has the addresses of Services.
 #[derive(Default)]
 struct LeaseChecks {
-    observers: Vec<(&'static str, LeaseObserver)>,
+    observer: Option<LeaseObserver>,
     last_check: Option<Instant>,
     /// The last result that was reported.
     reported: Option<bool>,
-    /// That program can't take them any more.
-    are_closed: bool,
+    /// That program can't take it any more.
+    is_closed: bool,
 }
 
 impl LeaseChecks {
     fn interval(&self) -> Duration {
-        LEASE_CHECK_INTERVALS[usize::from(self.are_closed)]
+        LEASE_CHECK_INTERVALS[usize::from(self.is_closed)]
     }
 
-    /// Reads the Leases if that is due, and closes abandoned ones. Reports if the result is new.
+    /// Reads the Lease if that is due, and closes an abandoned one. Reports if the result is new.
     async fn check(
         &mut self,
         client: &mut ApiClient,
@@ -314,21 +310,17 @@ impl LeaseChecks {
             return;
         }
         self.last_check = Some(now());
-        let mut states = Vec::new();
-        for (name, observer) in &mut self.observers {
-            match check_lease(client, name, observer, limit).await {
-                Ok(state) => states.push(state),
-                Err(error) => {
-                    error.log_error(&format!("check the Lease {name}"));
-                    break;
-                }
-            }
-        }
-        if states.len() < self.observers.len() && self.reported.is_some() {
+        let [_, name] = LEASE_NAMES;
+        let state = match &mut self.observer {
+            Some(observer) => check_lease(client, name, observer, limit).await,
+            None => Ok(LeaseState::Closed),
+        };
+        let state = state.inspect_err(|e| e.log_error(&format!("check the Lease {name}"))).ok();
+        if state.is_none() && self.reported.is_some() {
             return; // no answer is no news
         }
-        self.are_closed = states == vec![LeaseState::Closed; self.observers.len()];
-        let is_taken = states.contains(&LeaseState::Taken);
+        self.is_closed = state == Some(LeaseState::Closed);
+        let is_taken = state == Some(LeaseState::Taken);
         if self.reported.replace(is_taken) != Some(is_taken) {
             out.push(NodesEvent::GoProgram(is_taken));
         }

@@ -3,7 +3,7 @@
 use kube_vip_sys::host;
 use std::net::IpAddr;
 
-/// The value of `services` if Services get only addresses that they request.
+/// In `services`, for addresses that Services only get if they request them.
 const REQUESTED_ONLY: &str = "requested";
 
 /// All addresses from `first` to `last`, including both. They are of the same family.
@@ -59,17 +59,12 @@ impl AddressRange {
         })
     }
 
-    /// Parses a list of ranges, separated by commas. `requested` stands for all networks of this
-    /// machine.
+    /// Like [`parse_pools`], without the names.
     ///
     /// # Errors
-    /// The same as [`AddressRange::parse`], with the invalid part.
+    /// The same.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
-        if text.trim() == REQUESTED_ONLY {
-            return Ok(local_networks());
-        }
-        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-        parts.map(|part| Self::parse(part).map_err(|why| format!("{part} {why}"))).collect()
+        Ok(parse_pools(text)?.into_iter().map(|(_, range)| range).collect())
     }
 
     fn address_at(&self, number: u128) -> IpAddr {
@@ -122,6 +117,26 @@ pub fn reserved_addresses() -> Vec<IpAddr> {
         .filter(is_large)
         .flat_map(|range| [range.first, range.last])
         .collect()
+}
+
+/// Parses a list of ranges, separated by commas. Returns each with the name of its pool, which may be
+/// empty: `10.0.0.200-10.0.0.250, public=203.0.113.8/29 requested`. `requested` alone stands for all
+/// networks of this machine.
+///
+/// # Errors
+/// The same as [`AddressRange::parse`], with the invalid part.
+pub fn parse_pools(text: &str) -> Result<Vec<(String, AddressRange)>, String> {
+    if text.trim() == REQUESTED_ONLY {
+        return Ok(local_networks().into_iter().map(|range| (String::new(), range)).collect());
+    }
+    let parse = |part: &str| {
+        let (name, text) = part.split_once('=').unwrap_or(("", part));
+        let requested = text.strip_suffix(REQUESTED_ONLY);
+        let range = AddressRange::parse(requested.unwrap_or(text).trim());
+        let range = range.map_err(|why| format!("{part} {why}"))?;
+        Ok((name.trim().to_owned(), AddressRange { requested_only: requested.is_some(), ..range }))
+    };
+    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(parse).collect()
 }
 
 /// Parses the ranges in a configuration that has already been checked.

@@ -31,10 +31,14 @@ pub struct ServiceInventory {
     pub services: BTreeMap<String, KubernetesService>,
     /// Addresses of machines, and those that kube-vip uses for something else.
     pub taken: BTreeSet<IpAddr>,
+    /// Further addresses that Nodes report. A Service that has one keeps it, but no other gets it.
+    pub reported: BTreeSet<IpAddr>,
+    /// Why other machines are a better choice for Services than this one.
+    pub own_obstacle: Option<ServiceObstacle>,
     /// Addresses that are given only if no others are left.
     pub last_choices: BTreeMap<IpAddr, LastChoice>,
-    /// The configured ranges. No address outside of them is ever held.
-    pub allowed: Vec<AddressRange>,
+    /// The configured ranges, with the names of their pools. No address outside of them is ever held.
+    pub allowed: Vec<(String, AddressRange)>,
     pub pools: AddressPools,
     /// Services get no new addresses beyond this number, because the nodes couldn't hold them.
     pub capacity: usize,
@@ -78,6 +82,8 @@ pub enum ServiceUpdate {
     ReportPod(String, bool),
     /// Report that the Service can't be deleted because a cloud provider doesn't respond.
     ReportDeletion(String),
+    /// Report that these annotations have no effect.
+    ReportIgnored(String, Vec<String>),
 }
 
 impl ServiceUpdate {
@@ -87,6 +93,7 @@ impl ServiceUpdate {
             Self::SetStatus(key, _)
             | Self::ReportRefusal(key, _)
             | Self::ReportPod(key, _)
+            | Self::ReportIgnored(key, _)
             | Self::ReportDeletion(key) => key,
         }
     }
@@ -97,10 +104,22 @@ pub type ServiceAddresses = BTreeMap<IpAddr, ServiceAddress>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceAddress {
-    /// This node lacks a Pod that the address needs, so others should have it.
-    pub lacks_pod: bool,
+    /// Why other nodes should have it.
+    pub obstacle: Option<ServiceObstacle>,
     /// The ports that all nodes with a Pod serve.
     pub spread: Vec<SpreadPort>,
+}
+
+/// Why this node is a worse choice for an address of a Service. From least bad to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ServiceObstacle {
+    /// Its Node has the label `exclude-from-external-load-balancers`.
+    NodeExcluded,
+    /// Its Node isn't ready, or has no network.
+    NodeNotReady,
+    /// The Service needs a Pod on the node, and those here terminate. They still serve their clients.
+    EndingPod,
+    NoPod,
 }
 
 /// Decides which addresses to hold and what to write.
@@ -132,7 +151,11 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
             for address in service.status_addresses().into_iter().chain(assigned) {
                 let is_allowed =
                     is_first_round || allocations.find_refusal(service, address).is_none();
-                if !kept.contains(&address) && is_allowed && allocations.keep(service, address) {
+                if !kept.contains(&address)
+                    && is_allowed
+                    && inventory.may_keep(address, previous)
+                    && allocations.keep(service, address)
+                {
                     kept.push(address);
                 }
             }
@@ -152,10 +175,14 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
         };
         let is_written = assigned == in_status;
         let needs_pod = service.needs_local_pod();
-        let has_pod = inventory.local_pods.as_ref().is_none_or(|pods| pods.contains(key));
+        let obstacle = match &inventory.local_pods {
+            // Being where the Pods are counts more than a label.
+            Some(pods) if needs_pod => pods.find_obstacle(key),
+            _ => inventory.own_obstacle,
+        };
         for address in if is_written { assigned.clone() } else { held() } {
             let entry = plan.addresses.entry(address).or_default();
-            entry.lacks_pod |= needs_pod && !has_pod;
+            entry.obstacle = entry.obstacle.max(obstacle);
             // A node that doesn't know its Pods would drop its share of the clients.
             if needs_pod && inventory.local_pods.is_some() {
                 spread.insert((&service.metadata.creation_timestamp, key, address));
@@ -171,6 +198,9 @@ pub fn plan_allocation(inventory: &ServiceInventory, previous: &AllocationPlan) 
             && let Some(has_pod) = assigned.iter().find_map(|ip| inventory.has_pod.get(ip))
         {
             plan.updates.push(ServiceUpdate::ReportPod(key.clone(), *has_pod));
+        } else if let Some(names) = Some(service.ignored_annotations()).filter(|it| !it.is_empty())
+        {
+            plan.updates.push(ServiceUpdate::ReportIgnored(key.clone(), names));
         }
         plan.assigned.insert(key.clone(), assigned);
     }
@@ -198,24 +228,55 @@ impl ServiceInventory {
     fn is_ours_to_clear(&self, service: &KubernetesService) -> bool {
         let in_status = service.status_addresses();
         !in_status.is_empty()
-            && in_status.iter().all(|address| self.check_allowed(*address).is_ok())
+            && in_status
+                .iter()
+                .all(|address| self.is_in_ranges(*address) && !self.taken.contains(address))
     }
 
+    fn is_in_ranges(&self, address: IpAddr) -> bool {
+        self.allowed.iter().any(|(_, range)| range.contains(address))
+    }
+
+    /// A kubelet may even take an address that its node holds for the node's own.
+    fn may_keep(&self, address: IpAddr, previous: &AllocationPlan) -> bool {
+        self.is_in_ranges(address)
+            && (!self.taken.contains(&address) || previous.addresses.contains_key(&address))
+    }
+
+    fn is_used_otherwise(&self, address: IpAddr) -> bool {
+        self.taken.contains(&address) || self.reported.contains(&address)
+    }
+
+    /// Checks that a Service can get an address that it doesn't have yet.
     fn check_allowed(&self, address: IpAddr) -> Result<(), String> {
-        if self.taken.contains(&address) {
+        if self.is_used_otherwise(address) {
             return Err(format!(
                 "{address} belongs to a machine, to the control plane or to the whole network"
             ));
         }
-        if !self.allowed.iter().any(|range| range.contains(address)) {
+        if !self.is_in_ranges(address) {
             return Err(format!("{address} is outside of `services` in kube-vip's configuration"));
         }
         Ok(())
     }
 
+    /// Returns the ranges of the pool that a Service names. `None` if it names none.
+    fn find_pool(&self, service: &KubernetesService) -> Result<Option<Vec<AddressRange>>, String> {
+        let Some(pool) = service.pool() else { return Ok(None) };
+        let ranges = self.allowed.iter().filter(|(name, _)| name == pool);
+        let ranges = ranges.map(|(_, range)| AddressRange { requested_only: false, ..*range });
+        match ranges.collect::<Vec<_>>() {
+            ranges if ranges.is_empty() => Err(format!(
+                "there is no pool {pool}: add `{pool}=RANGE` to `services` in kube-vip's configuration"
+            )),
+            ranges => Ok(Some(ranges)),
+        }
+    }
+
     /// Returns the ranges for Services of a namespace.
     fn ranges(&self, namespace: &str, is_ipv6: bool) -> Vec<AddressRange> {
-        let allowed = || self.allowed.iter().filter(|range| range.first.is_ipv6() == is_ipv6);
+        let all = || self.allowed.iter().map(|(_, range)| range);
+        let allowed = || all().filter(|range| range.first.is_ipv6() == is_ipv6);
         let pool = self.pools.ranges(namespace);
         let both: Vec<_> = pool
             .iter()
@@ -251,8 +312,7 @@ impl<'a> Allocations<'a> {
     /// It needs no permission to share the address any more. So nothing breaks if this can't be
     /// read for a while, or in a cluster that used another program before.
     fn keep(&mut self, service: &'a KubernetesService, address: IpAddr) -> bool {
-        let can_keep = self.inventory.check_allowed(address).is_ok()
-            && self.find_conflict(service, address).is_none();
+        let can_keep = self.find_conflict(service, address).is_none();
         if can_keep {
             self.services.entry(address).or_default().push(service);
         }
@@ -280,9 +340,15 @@ impl<'a> Allocations<'a> {
         kept: &[IpAddr],
     ) -> Result<Vec<IpAddr>, String> {
         let families = service.ip_families();
-        let mut chosen = service.requested_addresses()?;
+        let (mut chosen, pool) =
+            (service.requested_addresses()?, self.inventory.find_pool(service)?);
+        let is_in_pool =
+            |ip: IpAddr| pool.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(ip)));
+        if let Some(address) = chosen.iter().find(|address| !is_in_pool(**address)) {
+            return Err(format!("it requests {address}, and a pool that doesn't contain it"));
+        }
         let has_range = |ip: &IpAddr| {
-            self.inventory.allowed.iter().any(|range| range.first.is_ipv6() == ip.is_ipv6())
+            self.inventory.allowed.iter().any(|(_, range)| range.first.is_ipv6() == ip.is_ipv6())
         };
         if !service.requires_dual_stack() && chosen.iter().any(has_range) {
             chosen.retain(has_range);
@@ -294,7 +360,10 @@ impl<'a> Allocations<'a> {
                     family_name(address.is_ipv6())
                 ));
             }
-            self.inventory.check_allowed(*address)?;
+            // Services that share an address have it on a node already.
+            if !self.services.contains_key(address) {
+                self.inventory.check_allowed(*address)?;
+            }
             if let Some(why) = self.find_refusal(service, *address) {
                 return Err(format!("{address} is taken: {why}"));
             }
@@ -305,9 +374,9 @@ impl<'a> Allocations<'a> {
             if chosen.iter().any(|address| is_in_family(&address)) {
                 continue;
             }
-            match kept.iter().find(is_in_family) {
+            match kept.iter().filter(is_in_family).find(|address| is_in_pool(**address)) {
                 Some(address) => chosen.push(*address),
-                None => match self.find_free(service, is_ipv6) {
+                None => match self.find_free(service, is_ipv6, pool.as_deref()) {
                     Ok(address) => chosen.push(address),
                     Err(why) => missing = Some(why),
                 },
@@ -326,13 +395,23 @@ impl<'a> Allocations<'a> {
     }
 
     /// Returns an address for a new Service. If it can share the address of another one, it does.
-    fn find_free(&mut self, service: &KubernetesService, is_ipv6: bool) -> Result<IpAddr, String> {
+    fn find_free(
+        &mut self,
+        service: &KubernetesService,
+        is_ipv6: bool,
+        pool: Option<&[AddressRange]>,
+    ) -> Result<IpAddr, String> {
         let (inventory, services) = (self.inventory, &self.services);
-        let ranges = inventory.ranges(&service.metadata.namespace, is_ipv6);
+        let mut ranges =
+            pool.map_or_else(|| inventory.ranges(&service.metadata.namespace, is_ipv6), Vec::from);
+        ranges.retain(|range| range.first.is_ipv6() == is_ipv6);
         let wants_to_share = service.sharing_key().is_some()
             || inventory.pools.allows_sharing(&service.metadata.namespace);
+        let has_automatic = ranges.iter().any(|range| !range.requested_only);
         let can_join = |(address, others): &(&IpAddr, &Vec<&KubernetesService>)| {
-            ranges.iter().any(|range| range.contains(**address))
+            ranges
+                .iter()
+                .any(|range| range.contains(**address) && (!range.requested_only || !has_automatic))
                 && others.iter().all(|other| inventory.can_share(service, other))
                 && self.find_conflict(service, **address).is_none()
         };
@@ -345,9 +424,9 @@ impl<'a> Allocations<'a> {
                 "`services` in kube-vip's configuration has no {family} addresses: add some"
             ));
         }
-        if ranges.iter().all(|range| range.requested_only) {
+        if !has_automatic {
             return Err("`services` in kube-vip's configuration is `requested`. Request an address with the \
-                 annotation `kube-vip.io/loadbalancerIPs`, or write a range into `services`"
+                 annotation `kube-vip.io/loadbalancerIPs` or a pool with `kube-vip.io/address-pool`, or write a range into `services`"
                 .to_owned());
         }
         let free = self.free.entry(ranges).or_insert_with_key(|ranges| {
@@ -360,8 +439,10 @@ impl<'a> Allocations<'a> {
                 .into_iter()
                 .flat_map(AddressRange::addresses)
                 .filter(|address| !inventory.last_choices.contains_key(address));
-            let last = last.filter(move |ip| in_ranges.iter().any(|range| range.contains(*ip)));
-            let all = first.chain(last).filter(|address| !inventory.taken.contains(address));
+            let last = last.filter(move |ip| {
+                in_ranges.iter().any(|range| range.contains(*ip) && !range.requested_only)
+            });
+            let all = first.chain(last).filter(|address| !inventory.is_used_otherwise(*address));
             let all: AddressIterator<'a> = Box::new(all);
             all.peekable()
         });

@@ -8,6 +8,7 @@ use crate::api::http::ApiRequest;
 use crate::api::objects::ObjectMeta;
 use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
 use crate::api::watch::{CollectionWatch, ObjectEvent};
+use crate::services::machines::{KubernetesNode, Machines};
 use crate::services::updates::{
     STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
 };
@@ -19,7 +20,7 @@ use kube_vip_sys::clock::Instant;
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, Notify, now};
 use log::{Level, warn};
-use serde::Deserialize;
+
 use serde::de::DeserializeOwned;
 use smol::future::FutureExt;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -54,20 +55,24 @@ pub struct ServiceControllerSettings {
     pub source: ApiAccessSource,
     /// Addresses that kube-vip uses for something else.
     pub floating: Vec<IpAddr>,
-    /// The addresses that Services can get.
-    pub allowed: Vec<AddressRange>,
+    /// The addresses that Services can get, with the names of their pools.
+    pub allowed: Vec<(String, AddressRange)>,
+    /// Those that they had before this process started.
+    pub saved: ServiceAddresses,
 }
 
 /// A message to the thread.
 pub enum ServiceControllerInput {
     /// True if this node is the one that gives addresses to Services.
     IsAllocator(bool),
-    /// The nodes can hold this many addresses.
-    Capacity(usize),
+    /// How many addresses the nodes can hold, and the names of the other ones.
+    Nodes(usize, Vec<String>),
     /// Another machine, described by the text, uses an address that belongs to this node.
     Claimed(IpAddr, String),
     /// If any node has a ready Pod for these addresses. Contains all for which none had one.
     HasPod(BTreeMap<IpAddr, bool>),
+    /// The port for other nodes doesn't work. The text is for an event of this machine's Node.
+    PortProblem(String),
 }
 
 /// A message from the thread.
@@ -102,8 +107,10 @@ fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutb
         outbox,
         inventory: RefCell::new(inventory),
         machines: RefCell::default(),
+        peers: RefCell::default(),
         reserved: super::address_range::reserved_addresses(),
         own_name: OnceCell::new(),
+        follows_pods: Cell::new(false),
         unlisted_collections: Cell::new(3),
         is_allocator: Cell::new(false),
         plan: RefCell::default(),
@@ -128,8 +135,9 @@ fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutb
                     ServiceControllerInput::IsAllocator(is_allocator) => {
                         controller.is_allocator.set(is_allocator)
                     }
-                    ServiceControllerInput::Capacity(count) => {
-                        controller.inventory.borrow_mut().capacity = count
+                    ServiceControllerInput::Nodes(capacity, peers) => {
+                        controller.inventory.borrow_mut().capacity = capacity;
+                        controller.peers.replace(peers);
                     }
                     ServiceControllerInput::Claimed(address, machine) => {
                         let mut inventory = controller.inventory.borrow_mut();
@@ -137,6 +145,7 @@ fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutb
                         drop(inventory);
                         controller.report_claim(address, &machine);
                     }
+                    ServiceControllerInput::PortProblem(text) => controller.report_port(&text),
                     ServiceControllerInput::HasPod(addresses) => {
                         controller.inventory.borrow_mut().has_pod = addresses
                     }
@@ -152,12 +161,14 @@ struct ServiceController {
     settings: ServiceControllerSettings,
     outbox: Rc<ThreadOutbox<ServiceEvent>>,
     inventory: RefCell<ServiceInventory>,
-    /// Addresses of the cluster's machines.
-    machines: RefCell<BTreeMap<String, Vec<IpAddr>>>,
+    machines: RefCell<Machines>,
+    /// The names of the other nodes.
+    peers: RefCell<Vec<String>>,
     /// Addresses that no machine can have.
     reserved: Vec<IpAddr>,
-    /// This machine's name in the cluster. Known only if a Service needs it.
+    /// This machine's name in the cluster. Empty until it has a Node.
     own_name: OnceCell<String>,
+    follows_pods: Cell<bool>,
     /// Number of collections that haven't been listed yet. Nothing is decided before this is 0.
     unlisted_collections: Cell<u32>,
     is_allocator: Cell<bool>,
@@ -181,25 +192,6 @@ struct WrittenUpdate {
 }
 
 type WrittenUpdates = BTreeMap<String, WrittenUpdate>;
-
-#[derive(Deserialize)]
-struct KubernetesNode {
-    metadata: ObjectMeta,
-    #[serde(default)]
-    status: KubernetesNodeStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct KubernetesNodeStatus {
-    addresses: Vec<KubernetesNodeAddress>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct KubernetesNodeAddress {
-    address: String,
-}
 
 impl ServiceController {
     async fn watch_collection<T: DeserializeOwned>(
@@ -252,21 +244,10 @@ impl ServiceController {
     fn follow_pods(self: Rc<Self>) {
         let needs_pods =
             |service: &KubernetesService| service.is_ours() && service.needs_local_pod();
-        if self.unlisted_collections.get() > 0
-            || self.own_name.get().is_some()
-            || !self.inventory.borrow().services.values().any(needs_pods)
-        {
-            return;
-        }
-        let local = host::list_addresses();
-        let is_local =
-            |address: &IpAddr| local.contains(address) && !self.settings.floating.contains(address);
-        let machines = self.machines.borrow();
-        let named = std::env::var("NODE_NAME").ok().and_then(|name| machines.get_key_value(&name));
-        let own =
-            named.or_else(|| machines.iter().find(|(_, addresses)| addresses.iter().any(is_local)));
-        if let Some((name, _)) = own
-            && self.own_name.set(name.clone()).is_ok()
+        if self.unlisted_collections.get() == 0
+            && self.own_name.get().is_some()
+            && self.inventory.borrow().services.values().any(needs_pods)
+            && !self.follows_pods.replace(true)
         {
             self.unlisted_collections.set(1);
             runtime::spawn(self.clone().watch_collection(ENDPOINTS_PATH, Self::on_endpoints_event));
@@ -283,7 +264,14 @@ impl ServiceController {
         let mut inventory = self.inventory.borrow_mut();
         let mut current = self.plan.borrow_mut();
         let is_first = current.is_none();
-        let previous = current.take().unwrap_or_default();
+        let saved = || AllocationPlan {
+            addresses: self.settings.saved.clone(),
+            ..AllocationPlan::default()
+        };
+        let previous = current.take().unwrap_or_else(saved);
+        let find_obstacle =
+            |name: &String| self.machines.borrow().find_obstacle(name, &self.peers.borrow());
+        inventory.own_obstacle = self.own_name.get().and_then(find_obstacle);
         let plan = plan_allocation(&inventory, &previous);
         if is_first || plan.addresses != previous.addresses {
             self.outbox.push(ServiceEvent::AddressesChanged(plan.addresses.clone()));
@@ -323,22 +311,17 @@ impl ServiceController {
     }
 
     fn on_node_event(&self, event: ObjectEvent<KubernetesNode>) {
-        let addresses = |machine: &KubernetesNode| {
-            machine.status.addresses.iter().filter_map(|a| a.address.parse().ok()).collect()
-        };
-        let mut machines = self.machines.borrow_mut();
-        match event {
-            ObjectEvent::Listed(list) => {
-                *machines = list.iter().map(|m| (m.metadata.name.clone(), addresses(m))).collect()
-            }
-            ObjectEvent::Changed(machine) => {
-                drop(machines.insert(machine.metadata.name.clone(), addresses(&machine)))
-            }
-            ObjectEvent::Deleted(machine) => drop(machines.remove(&machine.metadata.name)),
+        let (mut machines, mut inventory) =
+            (self.machines.borrow_mut(), self.inventory.borrow_mut());
+        machines.handle_event(event);
+        if self.own_name.get().is_none() {
+            let mut local = host::list_addresses();
+            local.retain(|address| !self.settings.floating.contains(address));
+            let name = machines.find_name(&host::node_name(), &local);
+            let _ = name.map(|name| self.own_name.set(name.clone()));
         }
-        let others = self.settings.floating.iter().chain(&self.reserved);
-        self.inventory.borrow_mut().taken =
-            machines.values().flatten().chain(others).copied().collect();
+        [inventory.taken, inventory.reported] = machines.addresses();
+        inventory.taken.extend(self.settings.floating.iter().chain(&self.reserved));
     }
 
     fn on_pools_event(&self, event: ObjectEvent<AddressPools>) {
@@ -347,7 +330,8 @@ impl ServiceController {
             ObjectEvent::Changed(pools) => pools,
             ObjectEvent::Deleted(_) => AddressPools::default(),
         };
-        let unused = pools.ranges_outside(&self.settings.allowed);
+        let allowed: Vec<_> = self.settings.allowed.iter().map(|(_, range)| *range).collect();
+        let unused = pools.ranges_outside(&allowed);
         if !unused.is_empty() {
             warn!(
                 "Services only get addresses from `services` in kube-vip's configuration. To use these \
@@ -477,8 +461,22 @@ impl ServiceController {
     /// Logs something about a Service, and creates an event for its owner.
     fn report(&self, service: &KubernetesService, level: Level, reason: &str, text: &str) {
         log::log!(level, "Service {}: {text}", service.key());
-        let event = event_request(&service.metadata, level, reason, text);
+        let event = event_request("Service", &service.metadata, level, reason, text);
         self.events.borrow_mut().push_back(event);
+    }
+
+    fn report_port(&self, text: &str) {
+        // Like kubelets, `kubectl describe` takes the name of a Node for its uid.
+        let name = self.own_name.get().cloned().unwrap_or_else(host::node_name);
+        let node = ObjectMeta { uid: name.clone(), name, ..ObjectMeta::default() };
+        self.events.borrow_mut().push_back(event_request(
+            "Node",
+            &node,
+            Level::Warn,
+            "PeerPort",
+            text,
+        ));
+        self.is_idle.notify();
     }
 
     /// Writes events, one after the other.

@@ -1,8 +1,9 @@
-//! Which Services have a ready Pod on this machine, according to their EndpointSlices.
+//! Which Services have a Pod on this machine, according to their EndpointSlices.
 
+use super::ServiceObstacle;
 use crate::api::ObjectEvent;
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Some addresses of a Service's Pods, as the API server describes them.
 #[derive(Debug, Deserialize)]
@@ -32,11 +33,14 @@ struct Endpoint {
 struct EndpointConditions {
     /// `None` counts as ready.
     ready: Option<bool>,
+    /// Like `ready`, but also true while the Pod terminates. `None`: the same as `ready`.
+    serving: Option<bool>,
 }
 
-/// The keys of Services with a ready Pod on this machine, each with the names of EndpointSlices.
+/// The keys of Services with a serving Pod on this machine, each with the names of EndpointSlices. The
+/// value is true if one of these Pods is ready.
 #[derive(Clone, Debug, Default)]
-pub struct LocalPods(BTreeSet<(String, String)>);
+pub struct LocalPods(BTreeMap<(String, String), bool>);
 
 impl LocalPods {
     /// `node`: the name of this machine in Kubernetes.
@@ -52,21 +56,28 @@ impl LocalPods {
         for EndpointSlice { metadata, endpoints } in slices {
             let Some(service) = metadata.labels.get("kubernetes.io/service-name") else { continue };
             let entry = (format!("{}/{service}", metadata.namespace), metadata.name);
-            let is_ready_here = |pod: &Endpoint| {
-                pod.node_name.as_deref() == Some(node) && pod.conditions.ready != Some(false)
+            let here =
+                endpoints.iter().flatten().filter(|pod| pod.node_name.as_deref() == Some(node));
+            let is_ready = here.filter_map(|pod| {
+                let is_ready = pod.conditions.ready != Some(false);
+                (is_ready || pod.conditions.serving == Some(true)).then_some(is_ready)
+            });
+            match is_ready.max().filter(|_| !is_deleted) {
+                Some(is_ready) => self.0.insert(entry, is_ready),
+                None => self.0.remove(&entry),
             };
-            if !is_deleted && endpoints.iter().flatten().any(is_ready_here) {
-                self.0.insert(entry);
-            } else {
-                self.0.remove(&entry);
-            }
         }
     }
 
-    /// Returns true if the Service has a ready Pod here.
-    pub fn contains(&self, service: &str) -> bool {
+    /// Returns `None` if the Service has a ready Pod here.
+    pub fn find_obstacle(&self, service: &str) -> Option<ServiceObstacle> {
         let first = (service.to_owned(), String::new());
-        self.0.range(first..).next().is_some_and(|(key, _)| key == service)
+        let slices = self.0.range(first..).take_while(|((key, _), _)| key == service);
+        match slices.map(|(_, is_ready)| *is_ready).max() {
+            Some(true) => None,
+            Some(false) => Some(ServiceObstacle::EndingPod),
+            None => Some(ServiceObstacle::NoPod),
+        }
     }
 }
 
@@ -85,17 +96,19 @@ mod tests {
         };
         let here = r#"[{"nodeName": "n2"}, {"nodeName": "n1", "conditions": {"ready": true}}]"#;
         let not_ready = r#"[{"nodeName": "n1", "conditions": {"ready": false}}]"#;
-        let mut pods = LocalPods::default();
+        let ending = r#"[{"nodeName": "n1", "conditions": {"ready": false, "serving": true}}]"#;
+        let (no_pod, mut pods) = (Some(ServiceObstacle::NoPod), LocalPods::default());
         for (event, expected) in [
-            (ObjectEvent::Listed(vec![slice("a", here), slice("b", "null")]), true),
-            (ObjectEvent::Changed(slice("a", not_ready)), false),
-            (ObjectEvent::Changed(slice("b", here)), true),
-            (ObjectEvent::Deleted(slice("a", here)), true),
-            (ObjectEvent::Deleted(slice("b", here)), false),
+            (ObjectEvent::Listed(vec![slice("a", here), slice("b", "null")]), None),
+            (ObjectEvent::Changed(slice("a", not_ready)), no_pod),
+            (ObjectEvent::Changed(slice("a", ending)), Some(ServiceObstacle::EndingPod)),
+            (ObjectEvent::Changed(slice("b", here)), None),
+            (ObjectEvent::Deleted(slice("a", here)), None),
+            (ObjectEvent::Deleted(slice("b", here)), no_pod),
         ] {
             pods.handle_event(event, "n1");
-            assert_eq!(pods.contains("x/web"), expected);
-            assert!(!pods.contains("x/we") && !pods.contains("x/web2"));
+            assert_eq!(pods.find_obstacle("x/web"), expected);
+            assert_eq!(["x/we", "x/web2"].map(|other| pods.find_obstacle(other)), [no_pod; 2]);
         }
     }
 }

@@ -7,14 +7,15 @@ mod address_range; // from one address to another
 mod allocation; // decides which Service gets which address (pure)
 pub mod controller; // watches Services and writes their addresses, on its own thread
 mod local_pods; // which Services have a ready Pod here
+mod machines; // the fields of Nodes that kube-vip uses
 mod service; // the fields of a Service that kube-vip uses
 mod updates; // writes to Services, and texts for their owners
 
 pub use address_pools::AddressPools;
-pub use address_range::{AddressRange, parse_ranges};
+pub use address_range::{AddressRange, parse_pools, parse_ranges};
 pub use allocation::{
     AllocationPlan, LastChoice, MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses,
-    ServiceInventory, ServiceUpdate, plan_allocation,
+    ServiceInventory, ServiceObstacle, ServiceUpdate, plan_allocation,
 };
 pub use local_pods::{EndpointSlice, LocalPods};
 pub use service::KubernetesService;

@@ -13,6 +13,19 @@ const CLEANUP_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// Prefixes of the annotations that kube-vip reads. Charts are often written for MetalLB.
 const ANNOTATION_PREFIXES: [&str; 3] = ["kube-vip.io", "metallb.io", "metallb.universe.tf"];
 
+/// The annotations that kube-vip reads, and those in which other programs only note what they did.
+const KNOWN_ANNOTATIONS: [&str; 9] = [
+    "loadBalancerIPs",
+    "allow-shared-ip",
+    "address-pool",
+    "ignore",
+    "spread",
+    "ip-allocated-from-pool",
+    "vipHost",
+    "active-endpoint",
+    "active-endpoint-ipv6",
+];
+
 /// A Service, as the API server describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -146,6 +159,22 @@ impl KubernetesService {
     /// Returns true if the Service is useless without an address of each family.
     pub fn requires_dual_stack(&self) -> bool {
         self.spec.ip_family_policy == "RequireDualStack"
+    }
+
+    /// Returns the name of the pool that its addresses have to be from.
+    pub fn pool(&self) -> Option<&str> {
+        self.annotation("address-pool")
+    }
+
+    /// Returns the annotations for the Go program kube-vip or MetalLB that have no effect.
+    pub fn ignored_annotations(&self) -> Vec<String> {
+        let is_ignored = |key: &&String| {
+            key.split_once('/').is_some_and(|(prefix, name)| {
+                ANNOTATION_PREFIXES.contains(&prefix)
+                    && !KNOWN_ANNOTATIONS.iter().any(|known| known.eq_ignore_ascii_case(name))
+            })
+        };
+        self.metadata.annotations.keys().filter(is_ignored).cloned().collect()
     }
 
     /// Returns the key that Services of different owners need to share an address.

@@ -63,6 +63,11 @@ pub fn describe_update(
             );
             (Level::Warn, "NoReadyPod", text)
         }
+        ServiceUpdate::ReportIgnored(_, names) => (
+            Level::Warn,
+            "Ignored",
+            format!("these annotations have no effect: {}", join_all(names)),
+        ),
         ServiceUpdate::ReportPod(_, true) => {
             (Level::Info, "ReadyPod", format!("{current} answers now: a node has a ready Pod"))
         }
@@ -137,19 +142,26 @@ async fn check_response(
     Err(error)
 }
 
-/// Creates the request for an event, which `kubectl describe` shows.
-pub fn event_request(object: &ObjectMeta, level: Level, reason: &str, text: &str) -> ApiRequest {
+/// Creates the request for an event, which `kubectl describe` shows. `kind`: that of the object.
+pub fn event_request(
+    kind: &str,
+    object: &ObjectMeta,
+    level: Level,
+    reason: &str,
+    text: &str,
+) -> ApiRequest {
     let event_type = if level == Level::Warn { "Warning" } else { "Normal" };
+    let namespace = if object.namespace.is_empty() { "default" } else { &object.namespace };
     let time = format_utc(wall_time());
     let event = serde_json::json!({
-        "metadata": { "generateName": format!("{}.", object.name), "namespace": object.namespace },
-        "involvedObject": { "apiVersion": "v1", "kind": "Service", "name": object.name, "namespace": object.namespace, "uid": object.uid },
+        "metadata": { "generateName": format!("{}.", object.name), "namespace": namespace },
+        "involvedObject": { "apiVersion": "v1", "kind": kind, "name": object.name, "namespace": object.namespace, "uid": object.uid },
         "type": event_type, "reason": reason, "message": text, "count": 1, "firstTimestamp": time, "lastTimestamp": time,
         "source": { "component": "kube-vip" },
     });
     ApiRequest::with_body(
         "POST",
-        format!("/api/v1/namespaces/{}/events", object.namespace),
+        format!("/api/v1/namespaces/{namespace}/events"),
         event.to_string(),
     )
 }

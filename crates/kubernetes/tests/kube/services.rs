@@ -7,7 +7,7 @@ use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, ServiceEvent, start_service_thread,
 };
-use kube_vip_kubernetes::services::parse_ranges;
+use kube_vip_kubernetes::services::parse_pools;
 use kube_vip_sys::runtime;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -73,7 +73,8 @@ fn allocate(server: &Server) -> usize {
     let settings = ServiceControllerSettings {
         source: ApiAccessSource::Kubeconfig(server.kubeconfig()),
         floating: Vec::new(),
-        allowed: parse_ranges(Some("10.0.0.0/16")),
+        allowed: parse_pools("10.0.0.0/16").expect("a range"),
+        saved: Default::default(),
     };
     run(async move {
         let mut events = start_service_thread(settings).expect("a thread");
@@ -83,7 +84,7 @@ fn allocate(server: &Server) -> usize {
                 match event {
                     ServiceEvent::Ready(permit) => {
                         let outbox = Rc::new(ThreadOutbox::new(permit));
-                        outbox.push(ServiceControllerInput::Capacity(usize::MAX));
+                        outbox.push(ServiceControllerInput::Nodes(usize::MAX, Vec::new()));
                         outbox.push(ServiceControllerInput::IsAllocator(true));
                         runtime::spawn(async move { outbox.run().await });
                     }

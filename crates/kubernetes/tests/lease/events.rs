@@ -161,6 +161,18 @@ fn a_silent_holder_has_had_the_addresses_until_its_lease_ends() {
     assert_eq!(departures(pair.next_events(B)), [lost.clone(), lost]);
 }
 
+#[test]
+fn only_a_lease_that_was_never_seen_is_created_soon() {
+    let (mut pair, _) = Pair::start();
+    assert!(pair.now - Instant::default() < LEASE / 2);
+    pair.nodes[B].handle_event(pair.now, WatchEvent::Lost);
+    pair.store = Store::default();
+    let watching_since = pair.now;
+    pair.nodes[B].handle_event(pair.now, WatchEvent::Started(None));
+    pair.next_events(B);
+    assert!(pair.now - watching_since >= LEASE);
+}
+
 /// The record looks the same, but the database may have lost newer writes of its holder.
 #[test]
 fn a_node_waits_again_after_a_break_in_its_watch() {

@@ -48,6 +48,7 @@ pub struct Node {
     pub run: u64,
     /// The watch that delivers changes to this node.
     pub watch: Option<u64>,
+    pub has_watched: bool,
     pub wake: u64,
 }
 
@@ -75,6 +76,7 @@ impl Node {
             frozen,
             run,
             watch,
+            has_watched: false,
             wake: now,
         };
         node.offer(now, Fitness::Fit);
@@ -95,8 +97,8 @@ impl Node {
     }
 
     /// Does what is due. Returns requests for the API server, and addresses that were added or
-    /// renewed.
-    pub fn turn(&mut self, now: u64) -> (Vec<LeaseRequest>, Vec<IpAddr>) {
+    /// renewed. A node probes for an address without a last holder.
+    pub fn turn(&mut self, now: u64, is_probe_answered: bool) -> (Vec<LeaseRequest>, Vec<IpAddr>) {
         self.keep(now);
         if now < self.frozen {
             self.wake = self.frozen;
@@ -111,7 +113,15 @@ impl Node {
             if out.is_empty() {
                 break;
             }
-            gained.extend(out.into_iter().flat_map(|event| self.obey(now, event)));
+            for event in out {
+                match event {
+                    HoldEvent::Acquire(address, None) if is_probe_answered => {
+                        self.offer(now, Fitness::Unable);
+                        self.rules.handle(HoldInput::Removed(address), self.local(now));
+                    }
+                    event => gained.extend(self.obey(now, event)),
+                }
+            }
         }
         let due = self.present.values().map(PresentAddress::ends).min();
         self.wake = due.unwrap_or(u64::MAX).min(self.world(next) + MS);

@@ -73,6 +73,8 @@ struct World {
     /// The API server doesn't reply until then.
     stalls: u64,
     held_until: u64,
+    /// A node has found no Lease at its start. Until this time, that may only be safe because of probes.
+    probes_until: u64,
     outcome: Outcome,
     traced: bool,
 }
@@ -92,6 +94,7 @@ pub fn run(seed: u64, scene: Scene) -> Outcome {
         waking: [0; 3],
         stalls: 0,
         held_until: 0,
+        probes_until: 0,
         outcome: Outcome::default(),
         traced: std::env::var_os("LEASE_TRACE").is_some(),
     };
@@ -190,6 +193,9 @@ impl World {
                 self.nodes[index].watch = Some(self.count);
                 self.hangs[index] = false;
                 let found = self.store.found();
+                if !std::mem::replace(&mut self.nodes[index].has_watched, true) && found.is_none() {
+                    self.probes_until = self.now + 10 * SEC;
+                }
                 self.nodes[index].on_watch_event(self.now, WatchEvent::Started(found));
             }
         }
@@ -198,7 +204,10 @@ impl World {
 
     fn turn(&mut self, index: usize) {
         let before = self.nodes[index].present.contains_key(&VIP);
-        let (asks, gained) = self.nodes[index].turn(self.now);
+        // At other times, the rules have to be safe without probes.
+        let is_answered =
+            self.now < self.probes_until && self.holder().is_some_and(|it| it != index);
+        let (asks, gained) = self.nodes[index].turn(self.now, is_answered);
         if !gained.is_empty() {
             self.outcome.gains += u64::from(!before);
             self.trace(|| format!("n{index} holds: {:?}", self.nodes[index].present));

@@ -5,7 +5,8 @@ use crate::core::Input;
 use crate::daemon::Daemon;
 use crate::error::NodeError;
 use crate::fitness::Obstacle;
-use crate::settings;
+use crate::{cluster, settings};
+use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_kubernetes::api::ApiAccessSource;
@@ -25,6 +26,13 @@ impl Daemon {
         if self.config.voter_names().is_none() {
             return;
         }
+        let open = || PeerSockets::open(self.config.local.address);
+        let sockets = self.off_parts.start("the port for other nodes (`peerPort`)", open).await;
+        let lock = self.command_lock.lock().await; // the configuration must not change meanwhile
+        if let Err(e) = cluster::join(&self.node, sockets).await {
+            return self.node.finish(Err(e.into()));
+        }
+        drop(lock);
         let has_log = Arc::new(AtomicBool::new(false));
         let start = || {
             start_nodes_thread(NodesThreadSettings {
@@ -32,7 +40,7 @@ impl Daemon {
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
                 me: self.node.me.to_string(),
                 address: self.config.local.address,
-                needs_lease: [!self.config.vips.is_empty(), self.config.services.is_some()],
+                has_services: self.config.services.is_some(),
                 state_dir: self.config.state_dir.clone(),
                 has_log: has_log.clone(),
             })

@@ -14,6 +14,7 @@ use kube_vip_kubernetes::api::thread_channel::{ThreadInbox, ThreadOutbox};
 use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
 use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings};
 use kube_vip_kubernetes::nodes::{CLOSED_BY, LEASE_NAMES};
+use kube_vip_status::LeaseStatus;
 use kube_vip_sys::clock;
 use kube_vip_sys::runtime::{self, Notify, now};
 use log::error;
@@ -26,9 +27,9 @@ use std::time::Duration;
 const LEASE_NAMESPACE: &str = "kube-system";
 
 /// For a node that returns to Leases.
-const CLOSED_LEASE_ADVICE: &str = "this node takes no address, because the nodes agreed to decide \
-    without Leases. Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl -n \
-    kube-system delete lease plndr-cp-lock plndr-svcs-lock`, and start it again";
+const CLOSED_LEASE_ADVICE: &str = "this node takes no address of a Service, because the nodes agreed \
+    to decide without a Lease. Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl \
+    -n kube-system delete lease plndr-svcs-lock`, and start it again";
 
 /// How long a node that stops waits until its Leases are released. If it doesn't, the other nodes
 /// wait until they expire.
@@ -37,8 +38,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the other nodes may take to acquire a Lease that this node hands over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The Lease for the addresses of the configuration, and the one for those of Services. Empty if
-/// the holders are chosen in another way.
+/// The Lease for the addresses of the configuration, and the one for those of Services. Each is
+/// missing if these holders are chosen in another way.
 pub struct Leases(Vec<Rc<Lease>>);
 
 struct Lease {
@@ -51,13 +52,13 @@ struct Lease {
 
 impl Leases {
     pub fn new(config: &Config, run: RunId) -> Self {
-        if !ENABLED || config.holder_choice != HolderChoice::Lease {
+        if !ENABLED || !config.has_lease() {
             return Self(Vec::new());
         }
         let settings = LeaseSettings {
             holder_identity: format!("{}_{:x}", config.local.id, run.0[1]),
-            lease: config.timing.lease,
-            takeover_delay: runtime::random_jitter(config.timing.lease / 100),
+            lease: config.kubernetes_lease,
+            takeover_delay: runtime::random_jitter(config.kubernetes_lease / 100),
             kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
             wall_clock: clock::wall_time,
         };
@@ -72,7 +73,8 @@ impl Leases {
                 changed: Notify::default(),
             })
         };
-        let services = config.services.as_ref().map(|_| HoldSource::ServicesLease);
+        let has_services = config.holder_choice == HolderChoice::Lease && config.services.is_some();
+        let services = has_services.then_some(HoldSource::ServicesLease);
         Self([HoldSource::Lease].into_iter().chain(services).map(lease).collect())
     }
 
@@ -87,7 +89,7 @@ impl Leases {
                 namespace: LEASE_NAMESPACE.into(),
                 name: name.into(),
                 floating: config.vips.iter().map(|vip| vip.address).collect(),
-                answer_timeout: config.timing.lease / 4,
+                answer_timeout: config.kubernetes_lease / 4,
             })
             .map_err(NodeError::ApiThread)?;
             runtime::spawn(lease.clone().receive_events(inbox));
@@ -113,6 +115,12 @@ impl Leases {
     /// Returns the node that has the Lease of the first address.
     pub fn first_holder(&self) -> Option<NodeId> {
         self.all().find_map(|lease| lease.holder())
+    }
+
+    /// Returns `None` unless a Lease is this source.
+    pub fn status(&self, source: HoldSource) -> Option<LeaseStatus> {
+        let has_api_server = self.find(source)?.holds.borrow().has_api_server(now());
+        Some(if has_api_server { LeaseStatus::Watched } else { LeaseStatus::NoApiServer })
     }
 
     /// Returns true if this node has the Lease of Services.

@@ -6,12 +6,14 @@
 
 use crate::daemon::Daemon;
 use crate::error::{NodeError, ReloadError};
+use crate::fitness::Obstacle;
 use crate::settings;
 use kube_vip_common::gather::Gather;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
+use kube_vip_common::text::join_first;
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
-use kube_vip_holds::Fitness;
+use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::MAX_NODE_ADDRESSES;
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_kubernetes::ENABLED;
@@ -20,13 +22,13 @@ use kube_vip_kubernetes::api::thread_channel::{SendPermit, ThreadInbox, ThreadOu
 use kube_vip_kubernetes::services::controller::{
     ServiceControllerInput, ServiceControllerSettings, ServiceEvent, start_service_thread,
 };
-use kube_vip_kubernetes::services::parse_ranges;
 use kube_vip_kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
+use kube_vip_kubernetes::services::{ServiceObstacle, parse_pools, parse_ranges};
 use kube_vip_sys::host;
-use kube_vip_sys::runtime;
+use kube_vip_sys::runtime::{self, now};
 use log::{error, info};
 use smol::future::{FutureExt, pending};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -36,6 +38,16 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait after an error before the addresses are applied again.
 const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a node that Kubernetes lists may be unreachable before an event says so.
+const FIRST_CONTACT_TIME: Duration = Duration::from_secs(10);
+/// Each obstacle of a Service, the same for the core, and its word in the files below.
+const OBSTACLES: [(ServiceObstacle, Obstacle, &str); 4] = [
+    (ServiceObstacle::NodeExcluded, Obstacle::NodeExcluded, "excluded"),
+    (ServiceObstacle::NodeNotReady, Obstacle::NodeNotReady, "not-ready"),
+    (ServiceObstacle::EndingPod, Obstacle::EndingPod, "ending-pod"),
+    (ServiceObstacle::NoPod, Obstacle::NoPod, "no-pod"),
+];
+
 /// Returns the file with the addresses of Services, one on each line, for the keeper.
 fn service_list_path(config: &Config) -> PathBuf {
     config.control_socket.with_extension("services")
@@ -46,12 +58,13 @@ fn saved_list_path(config: &Config) -> PathBuf {
     config.state_dir.join("services")
 }
 
-/// Returns the content of these files. A line has the address, false if this node lacks its Pod, and the
-/// ports that all nodes serve: `10.0.0.9 true 80 53/udp`.
+/// Returns the content of these files. A line has the address, this node's obstacle or `fit`, and the
+/// ports that all nodes serve: `10.0.0.9 fit 80 53/udp`.
 fn format_service_list(addresses: &ServiceAddresses) -> String {
     let mut text = String::new();
-    for (address, ServiceAddress { lacks_pod, spread }) in addresses {
-        text += &format!("{address} {}", !lacks_pod);
+    for (address, ServiceAddress { obstacle, spread }) in addresses {
+        let known = OBSTACLES.iter().find(|(it, ..)| Some(*it) == *obstacle);
+        text += &format!("{address} {}", known.map_or("fit", |(.., word)| word));
         for port in spread {
             text += &format!(" {port}");
         }
@@ -69,9 +82,10 @@ fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let parse_line = |line: &str| {
         let mut words = line.split(' ');
-        let (address, lacks_pod) = (words.next()?.parse().ok()?, words.next()? == "false");
+        let (address, word) = (words.next()?.parse().ok()?, words.next()?);
+        let obstacle = OBSTACLES.iter().find(|(.., it)| *it == word).map(|(it, ..)| *it);
         let spread = words.filter_map(SpreadPort::parse).collect();
-        Some((address, ServiceAddress { lacks_pod, spread }))
+        Some((address, ServiceAddress { obstacle, spread }))
     };
     let is_allowed = |address: IpAddr| allowed.iter().any(|range| range.contains(address));
     text.lines().filter_map(parse_line).filter(|(address, _)| is_allowed(*address)).collect()
@@ -156,7 +170,9 @@ impl Daemon {
             start_service_thread(ServiceControllerSettings {
                 source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
-                allowed: parse_ranges(self.config.services.as_deref()),
+                allowed: parse_pools(self.config.services.as_deref().unwrap_or_default())
+                    .unwrap_or_default(),
+                saved: self.service_addresses.borrow().clone(),
             })
             .map_err(NodeError::ApiThread)
         };
@@ -240,14 +256,47 @@ impl Daemon {
         self.node.configure(&self.with_service_addresses(&running)).await
     }
 
-    /// Returns the addresses that other nodes should have, because this one lacks a ready Pod.
-    pub fn addresses_without_local_pod(&self) -> BTreeSet<IpAddr> {
-        let addresses = self.service_addresses.borrow();
+    /// Returns the addresses that other nodes should have, each with the reason.
+    pub fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
         // With a Lease, one node holds all addresses.
-        let others = addresses.iter().filter(|(_, service)| {
-            service.lacks_pod && self.config.holder_choice != HolderChoice::Lease
-        });
-        others.map(|(address, _)| *address).gather()
+        if !ENABLED || self.config.holder_choice == HolderChoice::Lease {
+            return Vec::new();
+        }
+        let find = |(address, service): (&IpAddr, &ServiceAddress)| {
+            let (_, obstacle, _) =
+                OBSTACLES.iter().find(|(it, ..)| Some(*it) == service.obstacle)?;
+            Some((*address, *obstacle))
+        };
+        self.service_addresses.borrow().iter().filter_map(find).collect()
+    }
+
+    /// Returns true if the address needs a Pod on its holder, and this node has none that serves.
+    pub fn lacks_pod(&self, address: IpAddr) -> bool {
+        let addresses = self.service_addresses.borrow();
+        addresses.get(&address).is_some_and(|it| it.obstacle == Some(ServiceObstacle::NoPod))
+    }
+
+    /// Returns what is wrong with the port for other nodes. `silent_since` remembers the nodes that
+    /// have never answered.
+    fn find_port_problem(&self, silent_since: &mut BTreeMap<NodeId, Instant>) -> Option<String> {
+        let port = self.config.local.address.port();
+        if self.config.has_cluster() && self.node.cluster().is_none() {
+            return (now() >= self.started + FIRST_CONTACT_TIME).then(|| {
+                format!("kube-vip can't use port {port}, so this node has no addresses of Services. Choose another `peerPort`")
+            });
+        }
+        let silent = self.node.peers().into_iter().filter(|peer| peer.last_contact.is_none());
+        *silent_since = silent
+            .map(|peer| (peer.id.clone(), *silent_since.get(&peer.id).unwrap_or(&now())))
+            .collect();
+        let late = silent_since.iter().filter(|(_, since)| now() >= **since + FIRST_CONTACT_TIME);
+        let late: Vec<&NodeId> = late.map(|(id, _)| id).collect();
+        (!late.is_empty()).then(|| {
+            format!(
+                "kube-vip can't reach {}. If it runs there, open TCP and UDP port {port} between the nodes. Otherwise Services may lose their addresses when a node fails",
+                join_first(&late, ", ")
+            )
+        })
     }
 
     /// Keeps the thread that watches Services informed whether this node assigns their addresses,
@@ -257,19 +306,27 @@ impl Daemon {
         let sender = outbox.clone();
         runtime::spawn(async move { sender.run().await });
         let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
-        let mut capacity = 0;
+        let (mut nodes, mut silent_since, mut port_problem) = (None, BTreeMap::new(), None);
         loop {
             let role_change =
                 self.node.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
-            let new_capacity = self.service_capacity();
-            if std::mem::replace(&mut capacity, new_capacity) != new_capacity {
-                outbox.push(ServiceControllerInput::Capacity(capacity));
+            let peers: Vec<String> =
+                self.running.borrow().remotes.iter().map(|it| it.id.clone()).collect();
+            let now_known = (self.service_capacity(), peers);
+            if nodes.as_ref() != Some(&now_known) {
+                let (capacity, peers) = nodes.insert(now_known).clone();
+                outbox.push(ServiceControllerInput::Nodes(capacity, peers));
             }
             if self.is_service_allocator() != is_allocator {
                 is_allocator = !is_allocator;
                 outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
             }
+            let problem = self.find_port_problem(&mut silent_since);
+            if let Some(text) = problem.clone().filter(|_| problem != port_problem) {
+                outbox.push(ServiceControllerInput::PortProblem(text));
+            }
+            port_problem = problem;
             let new_claims = self.claimed_addresses();
             for (address, mac) in &new_claims {
                 if claims.get(address) != Some(mac) {
@@ -311,8 +368,7 @@ impl Daemon {
     /// Returns the addresses whose Pod is neither on this node nor on another that bids for them.
     fn addresses_without_pod(&self) -> Vec<IpAddr> {
         let (core, services) = (self.node.core(), self.service_addresses.borrow());
-        let without =
-            services.iter().filter(|(_, service)| service.lacks_pod).map(|(address, _)| *address);
+        let without = services.keys().copied().filter(|address| self.lacks_pod(*address));
         without
             .filter(|it| core.bidders(*it).iter().all(|other| other.bid.fitness < Fitness::Fit))
             .collect()

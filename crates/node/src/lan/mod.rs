@@ -54,6 +54,7 @@ pub async fn watch(node: Rc<Node>) {
         }
         let voters = list_voters(&node);
         let changes: Vec<_> = (node.core().addresses())
+            .filter(|address| !address.is_leased())
             .map(|address| (address, judge(&node, &voters, address)))
             .filter(|(address, scope)| address.obstacles.get(&Obstacle::Unheard) != scope.as_ref())
             .map(|(address, scope)| {

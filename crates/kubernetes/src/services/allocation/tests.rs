@@ -40,7 +40,7 @@ impl TestCluster {
         let mut cluster = Self {
             inventory: ServiceInventory {
                 taken: ["10.0.0.1", "10.0.0.100"].map(ip).into(),
-                allowed: AddressRange::parse_list(allowed).expect("ranges"),
+                allowed: crate::services::parse_pools(allowed).expect("ranges"),
                 capacity: usize::MAX,
                 ..ServiceInventory::default()
             },
@@ -82,6 +82,9 @@ impl TestCluster {
             let report = self.plan.updates.iter().find(|update| update.service() == key);
             let report = match report {
                 Some(ServiceUpdate::ReportRefusal(_, why)) => format!(" ({why})"),
+                Some(ServiceUpdate::ReportIgnored(_, names)) => {
+                    format!(" (ignored: {})", names.join(" "))
+                }
                 Some(ServiceUpdate::ReportPod(_, has_pod)) => format!(" (Pod: {has_pod})"),
                 _ => String::new(),
             };
@@ -142,7 +145,10 @@ fn ip_family_policies() {
     let shown = cluster.settle();
     assert_eq!(shown, format!("x/prefer: 10.0.0.200\nx/require:  {no_ipv6}\nx/single:  {no_ipv6}"));
     // The second family is added without a change of the first.
-    cluster.inventory.allowed.push(AddressRange::parse("fd00::8/125").expect("a range"));
+    cluster
+        .inventory
+        .allowed
+        .push((String::new(), AddressRange::parse("fd00::8/125").expect("a range")));
     cluster.step();
     assert!(cluster.plan.addresses.contains_key(&ip("10.0.0.200")));
     assert_eq!(
@@ -257,7 +263,7 @@ fn a_namespace_can_have_a_range_of_its_own() {
     cluster.inventory.pools = serde_json::from_str(pools).expect("a ConfigMap");
     assert_eq!(cluster.settle(), "x/a: 10.0.0.200\ny/a: 10.0.0.64\nz/a: 10.0.0.0");
     assert_eq!(
-        cluster.inventory.pools.ranges_outside(&cluster.inventory.allowed),
+        cluster.inventory.pools.ranges_outside(&[cluster.inventory.allowed[0].1]),
         ["range-global: 10.0.0.200-10.0.1.9", "range-z: 10.9.0.0/24"]
     );
 }
@@ -293,10 +299,10 @@ fn a_local_service_is_held_where_its_pods_are() {
     let why = "(10.0.0.7 is taken: x/a has other Pods, and both have externalTrafficPolicy: Local)";
     let expected = format!("x/0: 10.0.0.7\nx/a: 10.0.0.7\nx/b: 10.0.0.7\nx/c:  {why}");
     assert_eq!(cluster.settle(), expected);
-    assert!(!cluster.plan.addresses[&ip("10.0.0.7")].lacks_pod);
+    assert_eq!(cluster.plan.addresses[&ip("10.0.0.7")].obstacle, None);
     cluster.inventory.local_pods = Some(LocalPods::default());
     cluster.settle();
-    assert!(cluster.plan.addresses[&ip("10.0.0.7")].lacks_pod);
+    assert_eq!(cluster.plan.addresses[&ip("10.0.0.7")].obstacle, Some(ServiceObstacle::NoPod));
     cluster.inventory.services.remove("x/c");
     cluster.inventory.has_pod = BTreeMap::from([(ip("10.0.0.7"), false)]);
     assert_eq!(
@@ -408,4 +414,52 @@ fn requests_come_first_and_then_the_older_service() {
     let edited = cluster.inventory.services.get_mut("x/new").expect("it exists");
     edited.metadata.creation_timestamp = "2026".into();
     assert!(cluster.settle().ends_with("uses port 443/TCP there)\nx/old: 10.0.0.200"));
+}
+
+#[test]
+fn a_service_can_name_a_pool() {
+    let pool = |name: &str| format!(r#""metallb.io/address-pool": "{name}""#);
+    let (public, lan, typo) = (pool("public"), pool("lan"), pool("pubic"));
+    let mut cluster = TestCluster::new(
+        "public=10.0.1.8-10.0.1.9 requested, lan=10.0.0.200",
+        &[("x/a", "", ""), ("x/b", "", &public), ("x/c", "", ""), ("x/d", "", &typo)],
+    );
+    let shown = cluster.settle();
+    assert!(
+        shown.starts_with("x/a: 10.0.0.200\nx/b: 10.0.1.8\nx/c:  (no IPv4 address is free"),
+        "{shown}"
+    );
+    assert!(shown.contains("x/d:  (there is no pool pubic"), "{shown}");
+    // Another pool means another address. An unknown one takes nothing away.
+    cluster.edit("x/a", "", &public);
+    cluster.edit("x/b", "", &typo);
+    cluster.edit("x/d", r#""loadBalancerIP": "10.0.1.9""#, &lan);
+    let shown = cluster.settle();
+    assert!(shown.starts_with("x/a: 10.0.1.9\nx/b: 10.0.1.8 (there is no pool"), "{shown}");
+    assert!(
+        shown.ends_with("x/d:  (it requests 10.0.1.9, and a pool that doesn't contain it)"),
+        "{shown}"
+    );
+}
+
+#[test]
+fn a_service_keeps_an_address_that_a_node_reports() {
+    let mut cluster = TestCluster::new("10.0.0.200-10.0.0.202", &[("x/a", "", "")]);
+    cluster.settle();
+    cluster.step();
+    cluster.inventory.taken.insert(ip("10.0.0.200"));
+    assert_eq!(cluster.settle(), "x/a: 10.0.0.200");
+    // After a restart, only the order in the Node tells them from the machine's own.
+    cluster.plan = AllocationPlan::default();
+    cluster.inventory.taken.clear();
+    cluster.inventory.reported = ["10.0.0.200", "10.0.0.201"].map(ip).into();
+    cluster.set("x/b", "", "", &[]);
+    assert_eq!(cluster.settle(), "x/a: 10.0.0.200\nx/b: 10.0.0.202");
+}
+
+#[test]
+fn annotations_without_an_effect_are_reported() {
+    let notes =
+        r#""kube-vip.io/egress": "true", "kube-vip.io/vipHost": "n1", "example.com/x": "y""#;
+    check("10.0.0.200", &[("x/a", "", notes)], &["x/a: 10.0.0.200 (ignored: kube-vip.io/egress)"]);
 }
