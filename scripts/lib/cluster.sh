@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `scripts/test cluster`: creates a real cluster and a Service, with the commands in docs/kubernetes.md. Two
-# machines in private networks run kubeadm, kubelet, containerd and kube-proxy, and kube-vip as a static Pod.
+# servers and a worker in private networks run kubeadm, kubelet, containerd and kube-proxy, and kube-vip in Pods.
 # Needs root, its own cgroups, and the packages containerd, runc and containernetworking-plugins. Builds the
 # container images from the programs on this machine.
 set -euo pipefail
@@ -30,7 +30,7 @@ main() {
 tidy() {
     find /sys/fs/cgroup -depth -type d -path '*/k8s.io*' -newer "$work/begun" -exec rmdir {} + 2>/dev/null || true
     rm -rf "$work"
-    rmdir /etc/kubernetes /etc/cni /var/lib/{kubelet,cni,kube-vip} 2>/dev/null || true # mount points of the machines
+    rmdir /etc/kubernetes /etc/cni /var/lib/{kubelet,cni,kube-vip{,-daemonset}} 2>/dev/null || true # mount points of the machines
 }
 
 inside() {
@@ -49,27 +49,49 @@ inside() {
     plug db 8
     plug client 9
     on_net db etcd --data-dir etcd --unsafe-no-fsync --listen-client-urls http://192.168.0.8:2379 --advertise-client-urls http://192.168.0.8:2379 &>etcd.log &
-    for name in n1:1 n2:2; do machine "${name%:*}" "${name#*:}"; done
+    for name in n1:1 n2:2 n3:3; do machine "${name%:*}" "${name#*:}"; done
     story
 }
 
 story() {
     local begun=$SECONDS
     settings >kubeadm.yaml
-    for name in n1 n2; do on "$name" mkdir -p /etc/kubernetes/manifests; done
+    for name in n1 n2 n3; do on "$name" mkdir -p /etc/kubernetes/manifests; done
     typed n1 'kube-vip kubeadm'
     typed n2 'kube-vip kubeadm'
     on n1 kubeadm init --config "$work/kubeadm.yaml" --upload-certs --ignore-preflight-errors=all --skip-phases=addon/coredns >init.log 2>&1 || die "kubeadm init: $(tail -n 20 init.log; on n1 sh -c 'tail -n 20 /var/log/pods/*kube-vip*/*/*')"
     printf 'kubeadm init took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
-    within 'the address is there' on_net client curl -sk -m 1 https://192.168.0.100:6443/readyz
+    within 'the address is there' api_answers
     on n2 kubeadm join 192.168.0.100:6443 --token $token --discovery-token-unsafe-skip-ca-verification --control-plane --certificate-key "$key" \
         --apiserver-advertise-address 192.168.0.2 --ignore-preflight-errors=all >join.log 2>&1 || die "kubeadm join: $(tail -n 20 join.log)"
     printf 'kubeadm join by the address took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
-    on n1 kubectl taint node --all node-role.kubernetes.io/control-plane- >/dev/null
+    on n3 kubeadm join 192.168.0.100:6443 --token $token --discovery-token-unsafe-skip-ca-verification --ignore-preflight-errors=all >join.log 2>&1 ||
+        die "kubeadm join of a worker: $(tail -n 20 join.log)"
+    typed n1 'kube-vip manifest'
     typed n1 'kubectl'
-    within 'the Service answers' on_net client curl -sf -m 1 http://192.168.0.200
+    within 'the Service answers' service_answers
     printf 'the Service answers after %d s\n' $((SECONDS - begun))
+
+    on n1 kubectl patch service web -p '{"spec": {"externalTrafficPolicy": "Local"}}'
+    within 'the worker has the address' sh -c 'ip -n n3 address | grep -F 192.168.0.200'
+    within 'the Local Service answers' service_answers
+    on n1 kubectl -n kube-system rollout status daemonset/kube-vip --timeout=5m
+    on n1 kubectl -n kube-system wait --for=condition=Ready pod/kube-vip-n1 pod/kube-vip-n2 --timeout=1m
+
+    for name in n1 n2; do on "$name" mv /etc/kubernetes/{manifests/,}kube-apiserver.yaml; done
+    begun=$SECONDS
+    while ((SECONDS < begun + 60)); do
+        service_answers || die "the Service didn't answer $((SECONDS - begun)) s after the API servers were stopped"
+        sleep 0.2
+    done
+    ! api_answers || die 'an API server still runs'
+    for name in n1 n2; do on "$name" mv /etc/kubernetes/{,manifests/}kube-apiserver.yaml; done
+    within 'the API is back' api_answers
+    echo 'the Service has answered for a minute without API servers'
 }
+
+service_answers() { on_net client curl -sf -o /dev/null -m 2 http://192.168.0.200; }
+api_answers() { on_net client curl -sk -o /dev/null -m 2 https://192.168.0.100:6443/readyz; }
 
 # typed NAME WORD: runs the commands of the page that begin with WORD.
 typed() {
@@ -104,10 +126,10 @@ on_net() { nsenter --net="/run/netns/$1" "${@:2}"; }
 
 # machine NAME NUMBER: its own network, name, directories, containerd and, once kubeadm has configured it, kubelet.
 machine() {
-    local other=$((3 - $2))
+    local other
     plug "$1" "$2"
     ip -n "$1" route add default via 192.168.0.9 # kubelets use the default route to find their own address
-    ip -n "$1" route add "10.244.$other.0/24" via "192.168.0.$other"
+    for other in 1 2 3; do ((other == $2)) || ip -n "$1" route add "10.244.$other.0/24" via "192.168.0.$other"; done
     mkdir -p "$1/containerd"
     on_net "$1" unshare --mount --uts "$here/scripts/lib/cluster.sh" --machine "$work" "$1" "$2" &>"$1/log" &
     within "$1 has its images" test -e "$1/ready"
@@ -119,7 +141,7 @@ run_machine() {
     work=$1 name=$2
     echo $$ >"$work/$name/pid"
     hostname "$name"
-    for place in /etc/kubernetes /etc/cni /var/lib/{kubelet,cni,kube-vip} /var/log /run/{containerd,kube-vip} /usr/local/bin; do
+    for place in /etc/kubernetes /etc/cni /var/lib/{kubelet,cni,kube-vip{,-daemonset}} /var/log /run/{containerd,kube-vip{,-daemonset}} /usr/local/bin; do
         mkdir -p $place
         mount -t tmpfs -o mode=755 tmpfs $place
     done
@@ -186,7 +208,8 @@ images() {
     for name in apiserver controller-manager scheduler; do image "registry.k8s.io/kube-$name:$version" '[]' "kube-$name"; done
     image "registry.k8s.io/kube-proxy:$version" '[]' kube-proxy nft
     image lab/pause:1 '["sleep", "infinity"]' sleep
-    image localhost/kube-vip:0.1.0 '["kube-vip"]' "$KUBE_VIP_BIN"
+    install -D "$KUBE_VIP_BIN" images/more/kube-vip
+    image localhost/kube-vip:0.1.0 '["/kube-vip"]' "$KUBE_VIP_BIN"
     mkdir -p images/more/{etc,run,var/log/nginx,var/lib/nginx,html}
     cp -r /usr/share/nginx/html images/more/
     grep -h ^root: /etc/passwd >images/more/etc/passwd
