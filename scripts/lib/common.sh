@@ -55,8 +55,8 @@ need_rust() {
 # micromamba is installed. Without them, these tests are skipped.
 find_kubernetes() {
     PATH=$PATH:$PWD/target/kubernetes/bin
-    have kube-apiserver || ! have micromamba ||
-        micromamba create -q -y -p target/kubernetes -c conda-forge kubernetes-server kubernetes-node kubernetes-client etcd
+    { have kube-apiserver && have helm; } || ! have micromamba ||
+        micromamba create -q -y -p target/kubernetes -c conda-forge kubernetes-{server,node,client,helm} etcd
 }
 
 # Options of unshare(1) for a private network. They work for every user.

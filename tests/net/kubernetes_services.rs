@@ -1,9 +1,10 @@
 //! Which addresses the Services of a real Kubernetes cluster get, and what their owners are told.
 
-use lab::kubernetes::Kubernetes;
+use lab::kubernetes::{Kubernetes, MANIFESTS};
 use lab::{Cluster, Lab, Node, isolated_for, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
+use std::process::Command;
 
 const MOVE: std::time::Duration = secs(60);
 const FIRST: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
@@ -74,6 +75,43 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
     });
 }
 
+#[test]
+fn helm_installs_and_upgrades_the_chart() {
+    isolated_for(secs(300), "helm_installs_and_upgrades_the_chart", || {
+        if Command::new("helm").arg("version").output().is_err() {
+            return lab::skip("there is no helm on PATH; `scripts/test` gets it by micromamba");
+        }
+        let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
+        cluster.kubectl_ok(&format!("delete -f {MANIFESTS}/rights.yaml"));
+        let (host, server) = (&cluster.hosts[0], cluster.hosts[0].ip4());
+        let helm = |values: &str| {
+            host.sh(&format!(
+                "HOME=/run/lab helm upgrade --install kube-vip {MANIFESTS} --namespace kube-system {values} \
+                 --kubeconfig /run/lab/super-admin.conf --kube-apiserver https://{server}:6443 2>&1 || true"
+            ))
+        };
+        let get = |what: &str, path: &str| {
+            cluster
+                .kubectl_ok(&format!("-n kube-system get {what} kube-vip -o jsonpath={{{path}}}"))
+        };
+        assert!(helm("").contains("set config.services"));
+        let said = helm(
+            "--set config.services=10.99.0.200,config.peerPort=10001,image=mine:1,nodeSelector.edge=a",
+        );
+        assert!(said.contains("deployed"), "{said}");
+        assert_eq!(
+            get("configmap", r".data.config\.yaml"),
+            "peerPort: 10001\nservices: 10.99.0.200"
+        );
+        assert_eq!(get("daemonset", "..containers[0].image"), "mine:1");
+        assert_eq!(get("daemonset", "..nodeSelector.edge"), "a");
+        assert_eq!(get("daemonset", "..requests.cpu"), "100m");
+        helm("--reuse-values --set config.vip=10.99.0.100");
+        assert!(get("configmap", r".data.config\.yaml").starts_with("follow: kube-apiserver"));
+        assert_eq!(get("daemonset", ".metadata.generation"), "2", "the Pods are replaced");
+    });
+}
+
 /// The nodes start with the addresses that they have saved, so this needs no API server.
 #[test]
 fn timed_a_thousand_addresses_are_held_and_taken_over() {
@@ -81,7 +119,7 @@ fn timed_a_thousand_addresses_are_held_and_taken_over() {
     isolated_for(secs(120), "timed_a_thousand_addresses_are_held_and_taken_over", || {
         lab::node::use_program_with_kubernetes();
         let lab = Lab::new();
-        let line = |n| format!("10.99.{}.{} true\n", 4 + n / 250, 1 + n % 250);
+        let line = |n| format!("10.99.{}.{} fit\n", 4 + n / 250, 1 + n % 250);
         let Cluster { nodes, .. } = Cluster::start_with(&lab, 3, false, |config| {
             let state_dir = format!("/var/lib/kube-vip/{}", config.id);
             std::fs::create_dir_all(&state_dir).expect("it is the test's own");
