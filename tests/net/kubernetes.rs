@@ -399,7 +399,9 @@ fn all_api_servers_and_all_nodes_with_a_pod_serve() {
         let Some(mut cluster) = Kubernetes::start(&lab, 2) else { return };
         cluster.join(lab.host("n3"));
         let client = lab.host("client");
-        let nodes = cluster.pods(SERVICES, &format!("timing: {STEADY}\nspread: [6443]\n"));
+        // A long Lease must not slow down the search for servers.
+        let more = format!("timing: {STEADY}\nspread: [6443]\nkubernetesLease: 600s\n");
+        let nodes = cluster.pods(SERVICES, &more);
         connections_to_pods_survive_a_move(&cluster, &nodes, &client);
         only_the_watches_of_a_dead_api_server_end(&cluster, &nodes, &client);
     });

@@ -55,6 +55,15 @@ pub struct Peers {
     /// The address at which they reach this node.
     pub own_address: IpAddr,
     pub addresses: Vec<SocketAddr>,
+    /// Maximum duration of a hold by their votes. One by a Kubernetes Lease can be much longer.
+    pub max_hold: Duration,
+}
+
+impl KeeperConfig {
+    /// Returns the duration of the holds that end first. It sets the pace of the keeper.
+    pub(crate) fn shortest_hold(&self) -> Duration {
+        self.peers.as_ref().map_or(self.max_hold, |peers| peers.max_hold)
+    }
 }
 
 /// Reads the configuration file for a reload, and logs the reason if that fails. It is called in a

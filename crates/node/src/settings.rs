@@ -123,6 +123,7 @@ pub fn hold_margin(config: &Config) -> Duration {
 pub fn keeper_peers(config: &Config) -> Option<Peers> {
     config.has_cluster().then(|| Peers {
         own_address: config.local.address.ip(),
+        max_hold: config.timing.hold_time(),
         addresses: config.remotes.iter().map(|node| node.address).collect(),
     })
 }

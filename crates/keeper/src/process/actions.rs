@@ -70,7 +70,7 @@ impl Keeper {
     pub(super) fn run_until_exit(&mut self) -> bool {
         loop {
             let (started, is_quick) = (clock::now(), self.rows.len() <= MAX_QUICK_ADDRESSES);
-            let change_time = self.config.max_hold / CHANGE_TIME_FRACTION;
+            let change_time = self.config.shortest_hold() / CHANGE_TIME_FRACTION;
             let wake_at = match self.run_actions(if is_quick { Duration::MAX } else { change_time })
             {
                 ControlFlow::Break(are_gone) => return are_gone,
@@ -232,7 +232,7 @@ impl Keeper {
             name: fence.rules.name.clone(),
             addresses,
             are_all_known: !self.config.has_services || self.reloads.has_reloaded,
-            probe_interval: self.config.max_hold / 2, // a server is lost after one and a half holds
+            probe_interval: self.config.shortest_hold() / 2, // a server is lost after one and a half holds
         };
         if services != self.worker.services {
             self.worker.jobs.push(Job::Serve(services.clone()));

@@ -53,8 +53,8 @@ impl Keeper {
         (self.config.addresses, self.config.max_hold) = (config.addresses, config.max_hold);
         self.deadlines.update(|deadlines| deadlines.set_max_hold(config.max_hold));
         self.rows.iter_mut().for_each(|row| row.decisions.set_max_hold(config.max_hold));
-        if let Some(peers) = &mut self.config.peers {
-            peers.addresses = config.peers.map(|new| new.addresses).unwrap_or_default();
+        if let Some((peers, new)) = self.config.peers.as_mut().zip(config.peers) {
+            (peers.addresses, peers.max_hold) = (new.addresses, new.max_hold);
         }
         // The daemon didn't know these addresses yet, so it needs all reports about them again.
         for place in std::mem::take(&mut self.config.old_services) {
