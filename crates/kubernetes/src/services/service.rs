@@ -46,6 +46,7 @@ struct ServiceSpec {
     ip_family_policy: String,
     ports: Vec<ServicePort>,
     external_traffic_policy: String,
+    session_affinity: String,
     selector: BTreeMap<String, String>,
 }
 
@@ -193,7 +194,10 @@ impl KubernetesService {
 
     /// Returns the ports that all nodes with a ready Pod serve.
     pub fn spread_ports(&self) -> impl Iterator<Item = SpreadPort> {
-        let is_spread = self.needs_local_pod() && self.annotation("spread") != Some("false");
+        // Whenever a node gets its first Pod, some clients would be given to that one.
+        let is_sticky = self.spec.session_affinity == "ClientIP";
+        let is_spread =
+            self.needs_local_pod() && !is_sticky && self.annotation("spread") != Some("false");
         let ports = self.spec.ports.iter().filter(move |port| is_spread && port.protocol != "SCTP");
         ports.map(|port| SpreadPort { port: port.port, is_udp: port.protocol == "UDP" })
     }

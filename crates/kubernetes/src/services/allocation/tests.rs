@@ -463,3 +463,11 @@ fn annotations_without_an_effect_are_reported() {
         r#""kube-vip.io/egress": "true", "kube-vip.io/vipHost": "n1", "example.com/x": "y""#;
     check("10.0.0.200", &[("x/a", "", notes)], &["x/a: 10.0.0.200 (ignored: kube-vip.io/egress)"]);
 }
+
+#[test]
+fn a_service_with_sticky_clients_is_served_by_one_node() {
+    let local = r#""externalTrafficPolicy": "Local""#;
+    let sticky = format!(r#"{local}, "sessionAffinity": "ClientIP""#);
+    let count_ports = |spec| service("x/a", spec, "", &[]).spread_ports().count();
+    assert_eq!([local, &sticky].map(count_ports), [1, 0]);
+}
