@@ -6,10 +6,12 @@ use super::{
     ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, setup,
 };
+use kube_vip_common::gather::Gather;
 use kube_vip_config::preflight;
 use kube_vip_config::{self as config, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use kube_vip_status::protocol::{ControlCommand, EXIT_NO_HOLDER, OutputFormat, StatusQuery};
 use kube_vip_status::{control_socket, table};
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -31,11 +33,11 @@ pub fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
             [socket] => Ok(socket.clone()),
             [] => Err(print_failure(&explain_not_running())),
             sockets => {
-                let options: Vec<String> =
-                    sockets.iter().map(|socket| format!("-c {}", socket.display())).collect();
+                let options: BTreeSet<String> =
+                    sockets.iter().map(|socket| format!("-c {}", socket.display())).gather();
                 Err(print_failure(&format!(
                     "several nodes run on this machine. Choose one with {}",
-                    options.join(" or ")
+                    Vec::from_iter(options).join(" or ")
                 )))
             }
         },
@@ -69,13 +71,11 @@ fn list_running_sockets() -> Vec<PathBuf> {
     };
     let second_paths =
         list(STATE_ROOT).map(|state| state.join("control.sock")).filter(|path| path.exists());
-    let mut sockets: Vec<PathBuf> = list(RUNTIME_DIR)
+    list(RUNTIME_DIR)
         .filter(|path| is_socket(path))
         .chain(second_paths)
         .filter(is_running)
-        .collect();
-    sockets.sort_unstable();
-    sockets
+        .collect()
 }
 
 /// Sends a command to the running node, and prints the result.

@@ -237,7 +237,7 @@ impl Config {
     /// Returns true if a Lease in Kubernetes decides who has the addresses of the file.
     pub fn has_lease(&self) -> bool {
         match self.holder_choice {
-            HolderChoice::FoundNodes(_) | HolderChoice::Lease => true,
+            HolderChoice::FoundNodes(_) | HolderChoice::Lease => kube_vip_kubernetes::ENABLED,
             HolderChoice::ListedNodes | HolderChoice::SingleNode => false,
         }
     }

@@ -256,7 +256,8 @@ impl Daemon {
             return BTreeMap::new();
         };
         let me = self.config.local.id.clone();
-        let mut results = BTreeMap::from([(me.clone(), self.has_adopted(id))]);
+        let mut results = BTreeMap::new();
+        results.insert(me.clone(), self.has_adopted(id));
         let running = self.running.borrow().clone();
         let is_configured = |id: &str| settings::all_nodes(&running).any(|node| node.id == id);
         let answers: Vec<_> = consensus

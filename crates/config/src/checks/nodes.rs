@@ -336,7 +336,7 @@ pub(crate) fn check_kubernetes(
     if !kube_vip_kubernetes::ENABLED {
         let has_kubeconfig = file_keys.location.key_line("kubeconfig").is_some();
         let key = if has_kubeconfig { "kubeconfig" } else { "peers" };
-        diagnostics.add_problem_on_line(
+        return diagnostics.add_problem_on_line(
             file_keys.location.key_line(key).unwrap_or_default(),
             key,
             format!("{BUILT_WITHOUT_KUBERNETES}. Or list the nodes in `peers`"),
