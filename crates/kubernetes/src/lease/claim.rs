@@ -11,6 +11,9 @@ const MAX_PENDING_WRITES: usize = 4;
 /// Other programs write this on releasing, some before their address is gone.
 const FOREIGN_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
+/// After an error, another API server may answer at once. So even a long Lease waits no longer.
+pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// If there is no Lease at the start, a holder has this long to write it again.
 const CREATION_DELAY: Duration = Duration::from_secs(1);
 
@@ -392,6 +395,10 @@ impl LeaseClaim {
             renewed_at: renewed,
             addresses: wants.addresses,
         };
+        // Another node may have the Lease before the answer is here.
+        if kind == LeaseWriteKind::Release {
+            self.newest_hold = None;
+        }
         if self.pending_writes.len() == MAX_PENDING_WRITES {
             self.pending_writes.remove(0);
         }
@@ -424,8 +431,8 @@ impl LeaseClaim {
                 // It may come after another node's Lease was there and deleted: that node goes on
                 // for a while.
                 self.pending_writes.retain(|write| !write.creates_lease);
-                self.retry_after =
-                    now + rest.clamp(self.settings.lease / 20, self.settings.lease / 4);
+                let shortest = (self.settings.lease / 20).min(MAX_RETRY_DELAY);
+                self.retry_after = now + rest.clamp(shortest, self.settings.lease / 4);
             }
         }
     }

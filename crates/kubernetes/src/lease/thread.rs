@@ -7,6 +7,7 @@ use crate::api::http::{ApiRequest, ApiResponse as Response};
 use crate::api::objects::ObjectMeta;
 use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
 use crate::api::watch::{CollectionWatch, ObjectEvent};
+use crate::lease::claim::MAX_RETRY_DELAY;
 use crate::lease::{
     AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, ResourceVersion, WatchEvent,
 };
@@ -85,8 +86,9 @@ async fn watch_lease(spec: LeaseThreadSettings, out: Rc<ThreadOutbox<LeaseEvent>
         out.push(LeaseEvent::Watched(WatchEvent::Lost));
         if let Err(problem) = ended {
             problem.log_error(&format!("see who has the Lease {}", spec.name));
-            let rest = problem.retry_after.clamp(spec.answer_timeout / 4, spec.answer_timeout);
-            runtime::sleep(rest + runtime::random_jitter(spec.answer_timeout / 4)).await;
+            let shortest = (spec.answer_timeout / 4).min(MAX_RETRY_DELAY);
+            let rest = problem.retry_after.clamp(shortest, spec.answer_timeout);
+            runtime::sleep(rest + runtime::random_jitter(shortest)).await;
         }
     }
 }

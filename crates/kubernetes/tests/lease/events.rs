@@ -152,6 +152,18 @@ fn the_lease_is_released_after_the_last_address_and_says_why() {
 }
 
 #[test]
+fn nothing_is_acquired_while_a_release_is_under_way() {
+    let (mut pair, _) = Pair::start();
+    pair.tell(A, &[FIRST, SECOND].map(|address| offer(address, Fitness::Unable)));
+    pair.turn(A);
+    pair.tell(A, &[FIRST, SECOND].map(HoldInput::Removed));
+    pair.nodes[A].tick(pair.now);
+    assert_eq!(pair.nodes[A].take_requests().len(), 1, "the release, whose answer is late");
+    pair.tell(A, &[offer(FIRST, Fitness::Fit)]);
+    assert_eq!(pair.turn(A), []);
+}
+
+#[test]
 fn a_silent_holder_has_had_the_addresses_until_its_lease_ends() {
     let (mut pair, _) = Pair::start();
     pair.tell(A, &[FIRST, SECOND].map(HoldInput::Added));
