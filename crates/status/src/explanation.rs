@@ -116,7 +116,10 @@ pub fn explain_not_ready(s: &NodeStatus) -> Option<String> {
     }
     match &s.role[..] {
         "quiet" | "joining" => Some("it has just started".to_owned()),
-        "single" if !s.majority => Some("it has no port for other nodes".to_owned()),
+        // Without that port, the role only says who has the Lease.
+        "single" | "leader" | "follower" if !s.majority && s.voters.is_empty() => {
+            Some("it has no port for other nodes".to_owned())
+        }
         // A cluster that replaces a Lease is only founded when the last old Pod has ended.
         _ if !s.majority && !s.voters.is_empty() => Some(explain_no_majority(s)),
         _ => None,
