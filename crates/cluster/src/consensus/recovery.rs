@@ -62,12 +62,17 @@ fn find_recovery_action(
         return Err(RecoveryError::NoMajority { answering, all });
     }
 
-    if let Some((id, _)) = answers
+    if let Some((id, newest)) = answers
         .iter()
         .filter(|(_, info)| info.last_entry > own.last_entry)
         .max_by_key(|(_, info)| &info.last_entry)
     {
-        return Err(RecoveryError::NewerLog(id.clone()));
+        // A leader that only needs this node's answers sees nothing to recover.
+        let is_followed = newest.has_leader && same_config.iter().any(|(other, _)| *other == id);
+        return match is_followed {
+            true => Ok(RecoveryAction::CopyFromOthers),
+            false => Err(RecoveryError::NewerLog(id.clone())),
+        };
     }
     if !majorities_overlap(list, configured) {
         return Err(RecoveryError::OtherMembers(list.voter_ids().collect()));
@@ -207,7 +212,7 @@ mod tests {
     fn the_newest_log_continues_or_one_node_copies_the_others() {
         let (yes, no) = (true, false);
         type Case<'a> = (&'a str, &'a [&'a str], Answering<'a>, Result<RecoveryAction, &'a str>);
-        let table: [Case; 11] = [
+        let table: [Case; 12] = [
             (
                 "abc",
                 &["abc"],
@@ -217,6 +222,12 @@ mod tests {
             ("abc", &["abc"], &[("a", no, 9, 1), ("b", no, 8, 1)], Ok(RecoveryAction::ContinueLog)),
             ("abc", &["abc"], &[("a", no, 9, 1), ("b", no, 9, 1)], Ok(RecoveryAction::ContinueLog)),
             ("abc", &["abc"], &[("a", no, 9, 1), ("b", no, 10, 1)], Err("b has a newer log")),
+            (
+                "abc",
+                &["abc"],
+                &[("a", no, 9, 1), ("b", yes, 10, 1)],
+                Ok(RecoveryAction::CopyFromOthers),
+            ),
             (
                 "abc",
                 &["abc"],
