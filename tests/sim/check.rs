@@ -29,6 +29,8 @@ pub struct TrackedAddress {
     pub answering: Vec<usize>,
     /// The last node that answered and when it stopped. `None` before the first one.
     lost: Option<(usize, Time)>,
+    /// When a node last began to answer.
+    pub arrived: Time,
     /// Nothing concerns this address at the moment, so it must neither move nor disappear.
     pub rests: bool,
     /// The event that affects it.
@@ -188,6 +190,7 @@ impl Check {
             (Some(last), None) => track.lost = Some((*last, now)),
             (None, Some(next)) => {
                 let lost = track.lost.take();
+                track.arrived = now;
                 if let (Some((_, since)), Some(event)) = (lost, track.event) {
                     self.outages.entry(event).or_default().push(now - since);
                 }

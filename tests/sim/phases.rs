@@ -465,7 +465,10 @@ impl World {
         let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
         let fenced =
             status.is_some_and(|status| status.addresses.iter().all(|address| address.fenced));
-        self.setup.session(fenced) + self.setup.lease() + 200 * MS
+        let held = self.check.tracks.iter().filter(|track| track.answering == [node]);
+        let spare_until = held.map(|track| track.arrived + self.setup.spare_extra()).max();
+        let rest = spare_until.unwrap_or(0).saturating_sub(self.hub.now());
+        self.setup.session(fenced) + rest + self.setup.lease() + 200 * MS
     }
 
     fn begin_faults(&mut self) {

@@ -167,6 +167,12 @@ impl Setup {
         (self.lease() + if fenced { 0 } else { 3500 * MS * 5 / 4 }) * 10 / 9
     }
 
+    /// Returns how much longer the session of a spare lasts. A new holder still has the rest of it.
+    pub fn spare_extra(&self) -> Time {
+        let spare_heartbeat = (self.heartbeat_ms * 5).min(250).max(self.heartbeat_ms);
+        (spare_heartbeat - self.heartbeat_ms) * 4 * MS * 10 / 9
+    }
+
     /// Returns the time within which a connected majority without faults must have a holder for
     /// each address: a quiet start, the end of earlier sessions, restarts, back-offs, and a few
     /// leases.
