@@ -1,4 +1,4 @@
-# The permissions of kube-vip. It only writes one Secret, two Leases, Events and the status of Services.
+# The permissions of kube-vip. It only writes one Secret, three Leases, Events and the status of Services.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: kube-vip, namespace: kube-system}
@@ -12,6 +12,8 @@ rules:
   # The Go program kube-vip has addresses as long as it has one of these.
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [plndr-cp-lock, plndr-svcs-lock], verbs: [get, list, watch, update]}
+  # The third vote of two nodes.
+  - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [kube-vip-tie-breaker], verbs: [get, list, watch, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [kubevip], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -81,18 +81,6 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
     {
         return Err(print_failure(&reason));
     }
-    if kube_vip_kubernetes::ENABLED
-        && let Ok(ResolvedConfig { config, .. }) = &resolved
-    {
-        match kube_vip_kubernetes::nodes::discard_foreign_state(&config.state_dir) {
-            Ok(false) => {}
-            Ok(true) => {
-                eprintln!("kube-vip: deleted the votes of an earlier Kubernetes cluster");
-                return choose_config(args, file);
-            }
-            Err(reason) => return Err(print_failure(&reason)),
-        }
-    }
     let usable = resolved
         .and_then(|resolved| preflight::check_machine(resolved, None))
         .or_else(|problems| find_last_config(file, &overrides, &problems).ok_or(problems));

@@ -294,7 +294,7 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
     });
 }
 
-/// Of two nodes, only one votes. So it could hold the address alone, also with a log from long ago.
+/// A node that is the only voter could hold the address alone, also with a log from long ago.
 #[test]
 fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
     isolated_for(secs(240), "a_pair_passes_on_its_vote_and_forgets_earlier_clusters", || {
@@ -313,41 +313,139 @@ fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
         };
         let nodes: Vec<Node> = cluster.hosts.iter().map(start).collect();
         let watch = ArpWatch::start(&lab.host("client"), WEB);
-        wait_voters(&nodes, &["n1"]);
+        wait_voters(&nodes, &["n1", "n2"]);
         watch.wait_answer(MOVE);
-        wait_until("n2 has the log", MOVE, || {
-            nodes[1].status().is_some_and(|s| s.leader.is_some())
-        });
         nodes[0].signal(Signal::SIGTERM);
         assert!(nodes[0].wait_exit(MOVE).success());
         wait_voters(&nodes, &["n2"]);
         watch.wait_answer_by(&nodes[1].host, MOVE);
 
         // The administrator starts anew, but forgets the disk of n2.
-        assert!(nodes[1].stop(Signal::SIGTERM).success());
+        nodes[1].kill_both();
         cluster.kubectl_ok("-n kube-system delete secret kube-vip");
         std::fs::remove_dir_all(nodes[0].state_dir()).expect("it has a state");
         nodes[0].restart();
         watch.wait_answer_by(&nodes[0].host, MOVE);
         nodes[1].restart();
-        assert!(!nodes[1].wait_exit(MOVE).success());
-        nodes[1].restart();
-        wait_voters(&nodes, &["n1"]);
+        wait_voters(&nodes, &["n1", "n2"]);
         watch.assert_one_holder();
 
         // After `kubeadm reset`, the next cluster has another authority, and no Secret.
-        nodes.iter().rev().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
-        let replace_authority = || std::fs::write(nodes[0].state_dir().join("cluster"), "old\n");
-        replace_authority().expect("the directory is writable");
-        nodes[0].restart();
-        wait_until("only the authority was replaced", MOVE, || nodes[0].host.has(WEB));
-        assert!(nodes[0].stop(Signal::SIGTERM).success());
-        replace_authority().expect("the directory is writable");
+        nodes.iter().for_each(Node::kill_both);
+        std::fs::write(nodes[0].state_dir().join("cluster"), "old\n").expect("it is writable");
         cluster.kubectl_ok("-n kube-system delete secret kube-vip");
         nodes[0].restart();
-        assert!(!nodes[0].wait_exit(MOVE).success());
-        nodes[0].restart();
-        wait_until("it founds a new cluster", MOVE, || nodes[0].host.has(WEB));
+        wait_voters(&nodes, &["n1"]);
+        watch.wait_answer_by(&nodes[0].host, MOVE);
+    });
+}
+
+/// Starts Pods that only serve one Service, on these many nodes. The API server is on another machine.
+fn start_with_service(lab: &Lab, count: usize) -> Option<(Kubernetes, Vec<Node>, ArpWatch)> {
+    let mut cluster = Kubernetes::start(lab, 1)?;
+    (0..count).for_each(|n| cluster.join(lab.host(&format!("n{}", n + 2))));
+    cluster.create(&service("a", "", &cluster.hosts[0], None));
+    let yaml = format!("services: {SERVICES}\ninterface: eth0\ntiming: {STEADY}\n");
+    let start = |host: &Host| {
+        Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
+    };
+    let nodes = cluster.hosts[1..].iter().map(start).collect();
+    Some((cluster, nodes, ArpWatch::start(&lab.host("client"), WEB)))
+}
+
+fn wait_service_holder(nodes: &[Node]) -> usize {
+    wait_for("a node has the Service", secs(60), || {
+        nodes.iter().position(|node| !node.ended() && node.host.has(WEB))
+    })
+}
+
+#[test]
+fn a_lease_is_the_third_vote_of_two_nodes() {
+    isolated_for(secs(240), "a_lease_is_the_third_vote_of_two_nodes", || {
+        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 2) else { return };
+        wait_voters(&nodes, &["n2", "n3"]);
+        wait_safe(&nodes);
+
+        // Both run and reach the API server, but not each other.
+        let wall = "table inet wall { chain i { type filter hook input priority 0; th dport 10000 drop; th sport 10000 drop; }; }";
+        nodes[0].host.sh(&format!("nft '{wall}'"));
+        wait_until("an event says so", MOVE, || {
+            cluster.kubectl_ok("get events").contains("Services depend on the API server")
+        });
+        watch.wait_answer(MOVE);
+        nodes[0].host.sh("nft delete table inet wall");
+        wait_safe(&nodes);
+
+        let old = wait_service_holder(&nodes);
+        nodes[old].kill_both();
+        watch.wait_answer_by(&nodes[1 - old].host, MOVE);
+
+        // The survivor keeps the address while it becomes the only voter.
+        cluster.kubectl_ok(&format!("delete node {}", nodes[old].id()));
+        wait_voters(&nodes, &[nodes[1 - old].id()]);
+        let log = nodes[1 - old].log();
+        let (_, after) = log.rsplit_once("now holding").expect("it holds");
+        assert!(after.contains("founded anew") && !after.contains("releasing"), "{after}");
+        watch.assert_one_holder();
+    });
+}
+
+#[test]
+fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
+    isolated_for(
+        secs(240),
+        "services_come_back_when_kubernetes_says_that_the_voters_are_gone",
+        || {
+            let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 3) else { return };
+            wait_voters(&nodes, &["n2", "n3", "n4"]);
+
+            // A machine that runs obeys by itself, and returns when the taint is gone.
+            let old = wait_service_holder(&nodes);
+            let taint = format!(
+                "taint node {} node.kubernetes.io/out-of-service:NoExecute",
+                nodes[old].id()
+            );
+            cluster.kubectl_ok(&taint);
+            wait_taken_over(&nodes, old, WEB);
+            wait_until("the others drop it", MOVE, || {
+                nodes[(old + 1) % 3].status().is_some_and(|status| status.voters.len() == 2)
+            });
+            cluster.kubectl_ok(&format!("{taint}-"));
+            wait_voters(&nodes, &["n2", "n3", "n4"]);
+
+            // Silence proves nothing.
+            nodes[..2].iter().for_each(Node::kill_both);
+            wait_until("an event names the cure", MOVE, || {
+                cluster.kubectl_ok("get events").contains("kubectl delete node n2 n3")
+            });
+            assert!(!nodes[2].host.has(WEB));
+            cluster.kubectl_ok("delete node n2 n3");
+            watch.wait_answer_by(&nodes[2].host, MOVE);
+
+            // The only machine gets a new disk.
+            nodes[2].kill_both();
+            std::fs::remove_dir_all(nodes[2].state_dir()).expect("it has a state");
+            nodes[2].restart();
+            nodes[2].wait_for_log("writes the first list", MOVE);
+            watch.wait_answer_by(&nodes[2].host, MOVE);
+            watch.assert_one_holder();
+        },
+    );
+}
+
+/// A narrower `nodeSelector`.
+#[test]
+fn a_pod_that_ends_in_order_is_not_waited_for() {
+    isolated_for(secs(240), "a_pod_that_ends_in_order_is_not_waited_for", || {
+        let Some((_cluster, nodes, watch)) = start_with_service(&Lab::new(), 3) else { return };
+        wait_voters(&nodes, &["n2", "n3", "n4"]);
+        nodes.iter().for_each(|node| assert!(node.stop(Signal::SIGTERM).success()));
+        nodes[2].restart();
+        wait_voters(&nodes, &["n4"]);
+        watch.wait_answer_by(&nodes[2].host, MOVE);
+        nodes[..2].iter().for_each(Node::restart);
+        wait_voters(&nodes, &["n2", "n3", "n4"]);
+        watch.assert_one_holder();
     });
 }
 

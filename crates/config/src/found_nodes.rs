@@ -4,22 +4,25 @@ use super::types::{ClusterNode, Config, HolderChoice, VoterNames};
 use kube_vip_kubernetes::nodes::FoundNodes;
 use kube_vip_kubernetes::services::parse_ranges;
 use kube_vip_sys::host;
-use std::collections::BTreeSet;
+
 use std::net::IpAddr;
 
 impl Config {
-    /// Replaces the nodes, except this one, and their secret.
+    /// Replaces the nodes, except this one, and their secret. A node that takes no part has neither.
     pub fn set_found_nodes(&mut self, found: &FoundNodes) {
+        let nothing = FoundNodes::default();
+        let found = if found.takes_part(&self.local.id) { found } else { &nothing };
         let others = found.nodes.iter().filter(|(id, _)| **id != self.local.id);
         self.remotes = others
             .map(|(id, node)| ClusterNode { id: id.clone(), address: node.address, witness: false })
             .collect();
         self.secrets.clone_from(&found.secrets);
         let is_preferred = |id: &&String| found.nodes[*id].is_preferred;
-        // A member that lost its disk must not found a second cluster.
-        let is_member = found.nodes.get(&self.local.id).is_some_and(|own| own.is_member);
         self.holder_choice = HolderChoice::FoundNodes(VoterNames {
-            founders: if is_member { BTreeSet::new() } else { found.founders.clone() },
+            founding: found.founding,
+            published: found.voters.names.clone(),
+            absent: found.nodes.keys().filter(|id| !found.can_vote(id)).cloned().collect(),
+            founders: found.founders_for(&self.local.id),
             preferred: found.nodes.keys().filter(is_preferred).cloned().collect(),
         });
     }

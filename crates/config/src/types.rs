@@ -279,6 +279,12 @@ impl Config {
 /// The ids of nodes that should vote. The others only hold addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VoterNames {
+    /// Identifies the log that the nodes share. `None` while this node takes no part.
+    pub founding: Option<u64>,
+    /// The voters according to Kubernetes.
+    pub published: BTreeSet<String>,
+    /// Nodes that say that they have left, or have lost the log.
+    pub absent: BTreeSet<String>,
     /// The voters of a new cluster. Empty as long as they aren't known.
     pub founders: BTreeSet<String>,
     /// The nodes of the control plane.

@@ -6,6 +6,7 @@
 //! Two different tie-breakers would be two majorities. So a node only uses one whose [`Terms`] the
 //! other node has on its disk. Terms have numbers, and each node saves the greatest that it hears
 //! of. It confirms them a lease later, when none of its holds rests on older ones any more.
+//! A lease from outside needs no terms, because it is the same one for ever.
 
 use crate::{EntryId, Instant, MAX_LEASE, NodeId};
 use serde::{Deserialize, Serialize};

@@ -199,6 +199,8 @@ pub struct Address {
     pub lan: Option<u32>,
     pub tally: Tally,
     probe: Probe,
+    /// The last holder that the voters know may not have stopped.
+    must_probe: bool,
     clients: Clients,
     timers: BTreeMap<Timer, Instant>,
     claim_log: LogOnce<MacAddress>,
@@ -217,6 +219,7 @@ impl Address {
             lan: None,
             tally: Tally::default(),
             probe: Probe::Ordered,
+            must_probe: false,
             clients: Clients::None,
             timers: BTreeMap::new(),
             claim_log: LogOnce::new(CLAIM_LOG_INTERVAL, 16),
@@ -260,6 +263,11 @@ impl Address {
         }
     }
 
+    /// Makes this node ask the network before it takes the address, until that has had a new holder.
+    pub fn doubt_last_holder(&mut self) {
+        self.must_probe = self.stage == Stage::Idle && !self.is_leased();
+    }
+
     pub fn next_deadline(&self) -> Option<Instant> {
         self.timers.values().copied().min()
     }
@@ -301,7 +309,7 @@ impl Address {
         let was_held = previous.as_ref().is_some_and(|(.., at)| now < *at + lease + FREE_TIME);
         self.hold = Hold { id, previous, ..Hold::default() };
         match self.probe {
-            _ if was_held => self.begin(),
+            _ if was_held && !self.must_probe => self.begin(),
             Probe::Unanswered(end) if now < end => self.enter(Stage::Probing, Some(end)),
             Probe::Unanswered(end) if now < end + FREE_TIME => self.begin(),
             _ => {
@@ -313,6 +321,7 @@ impl Address {
     }
 
     fn begin(&mut self) {
+        self.must_probe = false;
         self.tally.stranger = None;
         self.actions.push(Action::Log(LogEvent::Taking(self.hold.clone().into())));
         if self.run_hook(Hook::Gaining) { self.enter(Stage::Gaining, None) } else { self.add() }
@@ -440,6 +449,7 @@ impl Address {
             self.obstacles.remove(&Obstacle::LastHolder);
         }
         if holder != self.holder.0 {
+            self.must_probe &= holder.is_none();
             self.holder = (holder, now);
         }
     }

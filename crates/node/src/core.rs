@@ -60,6 +60,10 @@ pub enum Input {
     Terms(IpAddr, Option<Terms>),
     /// See [`CandidateInput::Echo`].
     Echo(IpAddr, Echo, IpAddr),
+    /// See [`CandidateInput::Lease`].
+    TieLease(Instant),
+    /// The cluster was founded anew. A holder of the old one may still answer.
+    Founded,
     Lease(HoldSource, HoldEvent),
     Timeout,
 }
@@ -179,7 +183,7 @@ impl Core {
     }
 
     pub fn handle(&mut self, input: Input, now: Instant) {
-        let was_quiet = self.is_quiet();
+        let before = (self.is_quiet(), self.can_acquire());
         self.record_input(input, now);
         loop {
             if let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
@@ -192,7 +196,7 @@ impl Core {
                 break;
             }
         }
-        self.version += u64::from(was_quiet != self.is_quiet());
+        self.version += u64::from(before != (self.is_quiet(), self.can_acquire()));
     }
 
     pub fn poll_output(&mut self) -> Option<Output> {
@@ -342,6 +346,10 @@ impl Core {
             }
             (Input::Echo(address, echo, asker), _) => {
                 self.tell_candidate(CandidateInput::Echo(address, echo, asker), now)
+            }
+            (Input::TieLease(until), _) => self.tell_candidate(CandidateInput::Lease(until), now),
+            (Input::Founded, _) => {
+                self.entries.values_mut().for_each(|it| it.address.doubt_last_holder())
             }
             (Input::Lease(source, event), _) => self.on_hold_event(source, event, now),
             (Input::Timeout, _) => self.on_timeout(now),

@@ -5,6 +5,7 @@ use crate::config_trial::AdoptedConfig;
 use crate::core::Input;
 use crate::error::NodeError;
 use crate::fitness::Obstacle;
+use crate::kubernetes::found_nodes::Registration;
 use crate::off_parts::OffParts;
 use crate::pair::{self, router_test};
 use crate::spread::Spread;
@@ -145,6 +146,7 @@ pub struct Daemon {
     pub command_lock: Mutex<()>,
     pub stopping: Cell<bool>,
     pub service_addresses: RefCell<ServiceAddresses>,
+    pub registration: Registration,
 }
 
 impl Daemon {
@@ -197,6 +199,7 @@ impl Daemon {
             command_lock: Mutex::new(()),
             stopping: Cell::new(false),
             service_addresses: RefCell::default(),
+            registration: Registration::default(),
         })
     }
 
@@ -328,6 +331,9 @@ impl Daemon {
             Err(_) => {
                 warn!("stopping takes longer than {} s: exiting anyway", STOP_TIMEOUT.as_secs())
             }
+        }
+        if kube_vip_kubernetes::ENABLED && result.is_ok() {
+            self.leave_found_nodes().await;
         }
         result
     }

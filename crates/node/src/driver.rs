@@ -16,7 +16,9 @@ use crate::unit::{self, Units};
 use crate::{settings, stored};
 use event_listener::{Event, EventListener};
 use kube_vip_balancer::{FailingService, ForwarderHandle};
-use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
+use kube_vip_cluster::peers::{
+    PeerMessage, PeerNetwork, PeerNetworkSettings, PeerTransport, PeerView, Route,
+};
 use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
 use kube_vip_holds::{Limits, Members, NodeId, RunId};
@@ -190,7 +192,16 @@ impl Node {
         }
         self.use_config(new);
         if let Some(cluster) = self.cluster() {
-            cluster.network.configure(settings::peer_network_settings(new, self.run));
+            let peers = settings::peer_network_settings(new, self.run);
+            let founding = |config: &Config| config.voter_names()?.founding;
+            if kube_vip_kubernetes::ENABLED && founding(&old) != founding(new) {
+                // Connections would outlast the old secret for a while.
+                cluster
+                    .network
+                    .configure(PeerNetworkSettings { members: Vec::new(), ..peers.clone() });
+                self.handle(Input::Founded);
+            }
+            cluster.network.configure(peers);
             cluster.consensus.set_configured_members(settings::configured_nodes(new));
         }
         Ok(())

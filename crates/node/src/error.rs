@@ -38,9 +38,6 @@ pub enum NodeError {
     NoApiAccess(#[from] NoApiAccess),
     #[error("can't start a thread for the Kubernetes API: {0}")]
     ApiThread(io::Error),
-    /// Its state belongs to an earlier Kubernetes cluster.
-    #[error("{0}")]
-    OtherCluster(String),
     #[error(transparent)]
     KeeperEnded(io::Error),
     #[error(transparent)]

@@ -39,6 +39,8 @@ pub struct NodeStatus {
     pub stuck: bool,
     /// The nodes that have a vote. Empty until the nodes have agreed on them.
     pub voters: Vec<String>,
+    /// A Lease in Kubernetes is the third vote of the two voters.
+    pub lease_votes: bool,
     /// What happens to the addresses if a machine fails now. `None` if this node can't know that.
     pub outlook: Option<Outlook>,
     pub addresses: Vec<AddressStatus>,

@@ -153,7 +153,7 @@ type Successor<'a> = (&'a str, Option<&'a str>);
 
 /// Returns the voters that are left after the loss of this machine, or why they are too few.
 fn find_successors<'a>(s: &'a NodeStatus, failing: &str) -> Result<Vec<Successor<'a>>, String> {
-    let needed = s.voters.len() / 2 + 1;
+    let needed = s.voters.len() / 2 + usize::from(!s.lease_votes);
     let (left, missing): (Vec<&str>, Vec<&str>) = s
         .voters
         .iter()

@@ -31,7 +31,7 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 struct MembershipHistory {
     term: u64,
     list: StoredMembership,
-    /// Since when the list has been the same.
+    /// Since when the list has had the same majorities.
     since: Instant,
     /// When each node last answered. Before the first answer, this is the start of the term.
     last_answers: BTreeMap<NodeId, Instant>,
@@ -115,8 +115,8 @@ impl RaftSupervisor {
 
     /// Writes the first list of members if that is up to this node. The others get it from raft.
     async fn bootstrap_cluster(&self) {
-        let configured = self.configured_members.borrow().clone();
-        if !configured.founders().contains(&self.client.me) {
+        let configured = self.client.configured.borrow().clone();
+        if !configured.founders().contains(&self.client.me) || !self.client.has_current_log() {
             return;
         }
         let answers = self.query_members().await;
@@ -144,10 +144,10 @@ impl RaftSupervisor {
         };
         // The pause after a change begins when a majority has it.
         let is_committed = self.client.store.decisions().members.log_id() >= stored.log_id();
-        if history.list != stored || !is_committed {
+        if !have_same_majorities(&history.list, &stored) || !is_committed {
             (history.list, history.since) = (stored.clone(), now());
         }
-        let (list, configured) = (stored.membership(), self.configured_members.borrow().clone());
+        let (list, configured) = (stored.membership(), self.client.configured.borrow().clone());
         let answers = self.query_members().await;
         if configured.voter_choice.is_none() && must_yield(&self.client.me, &answers) {
             warn!(
@@ -160,7 +160,7 @@ impl RaftSupervisor {
         if configured.voter_choice.is_some() {
             history.record_answers(&answers);
             lost = history.silent_nodes(&configured.ids, self.lost_voter_timeout);
-            lost.extend(self.is_leaving.get().then(|| self.client.me.clone()));
+            lost.extend(answers.iter().filter(|(_, it)| it.is_leaving).map(|(id, _)| id.clone()));
         }
         let Some(change) =
             membership_rules::next_change(&self.client.me, list, &configured, &answers, &lost)
@@ -223,6 +223,13 @@ impl RaftSupervisor {
         }
         BUSY_MEMBERSHIP_INTERVAL
     }
+}
+
+/// Nodes without a vote only matter to two voters, whose tie-breaker they take away.
+fn have_same_majorities(old: &StoredMembership, new: &StoredMembership) -> bool {
+    let has_same_voters =
+        old.membership().get_joint_config() == new.membership().get_joint_config();
+    old == new || has_same_voters && new.voter_ids().count() != 2
 }
 
 /// Returns true if this learner has received the log entry that added it.

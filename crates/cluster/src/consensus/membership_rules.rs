@@ -2,7 +2,7 @@
 //! the configuration, one voter at a time. Pure.
 //!
 //! If the nodes are listed in the configuration, all of them vote. If they find each other, 1, 3 or
-//! 5 of them vote, and the others only have the log.
+//! 5 of them vote, and the others only have the log. Of two nodes both vote, and a Lease breaks ties.
 
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
 use kube_vip_common::gather::Gather;
@@ -51,10 +51,10 @@ pub enum MembershipChange {
 
 /// Returns the leader's next change, if one is needed. `answers`: what the nodes reported just now,
 /// including this one. `lost`: the nodes that have been silent for a long time.
-pub fn next_change(
+pub fn next_change<'a>(
     me: &NodeId,
     list: &Membership,
-    configured: &ConfiguredNodes,
+    configured: &'a ConfiguredNodes,
     answers: &BTreeMap<NodeId, MemberInfo>,
     lost: &BTreeSet<NodeId>,
 ) -> Option<MembershipChange> {
@@ -67,12 +67,14 @@ pub fn next_change(
     let change = match configured.voter_choice.as_ref() {
         None => next_listed_voter(list, voters, &configured.ids, answers),
         Some(choice) => {
-            let is_new = |id: &&NodeId| list.get_node(id).is_none();
+            // A third node takes the tie-breaker away, so it should get a vote soon.
+            let is_welcome = |id| voters.len() != 2 || answers.contains_key(id);
+            let is_new = |id: &&'a NodeId| list.get_node(id).is_none() && is_welcome(*id);
             let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().gather();
             let facts = VoterFacts { me, list, voters, ids: &configured.ids, answers, lost };
             (!new.is_empty())
                 .then_some(MembershipChange::AddLearners(new))
-                .or_else(|| facts.next_chosen_voter(choice))
+                .or_else(|| facts.next_chosen_voter(choice).filter(|_| choice.published == *voters))
         }
     };
     let learner_removal = || {
@@ -89,7 +91,7 @@ pub fn is_complete(list: &Membership, configured: &ConfiguredNodes) -> bool {
         None => voters == configured.ids,
         Some(_) => {
             list.nodes().map(|(id, ())| id).eq(&configured.ids)
-                && voters.len() == odd_voter_count(configured.ids.len())
+                && voters.len() == voter_count_for(configured.ids.len())
         }
     }
 }
@@ -168,14 +170,18 @@ impl VoterFacts<'_> {
     fn choose_voters(&self, choice: &VoterChoice) -> BTreeSet<NodeId> {
         let is_learner = |id: &NodeId| self.list.get_node(id).is_some();
         let has_log = |id: &NodeId| self.answers.get(id).is_some_and(|info| info.caught_up);
-        let is_candidate =
-            |id: &&NodeId| self.voters.contains(*id) || is_learner(id) && has_log(id);
+        let is_candidate = |id: &&NodeId| {
+            self.voters.contains(*id)
+                || is_learner(id) && has_log(id) && !choice.absent.contains(*id)
+        };
         let mut candidates: Vec<&NodeId> = self.ids.iter().filter(is_candidate).collect();
         let ready_count = candidates.iter().filter(|id| !self.lost.contains(**id)).count();
         let voter_count = candidates.iter().filter(|id| self.voters.contains(**id)).count();
 
-        let count =
-            voter_count.clamp(odd_voter_count(ready_count), odd_voter_count(self.ids.len()));
+        let count = match self.ids.len() {
+            2 => ready_count.max(1),
+            all => voter_count.clamp(odd_voter_count(ready_count), odd_voter_count(all)),
+        };
         candidates.sort_unstable_by_key(|id| {
             (
                 self.lost.contains(*id),
@@ -190,8 +196,12 @@ impl VoterFacts<'_> {
     }
 }
 
-/// Returns how many of `count` nodes should vote. An even number tolerates no more failures than
-/// the odd one below it.
+/// Returns how many of `count` nodes should vote.
+fn voter_count_for(count: usize) -> usize {
+    if count == 2 { count } else { odd_voter_count(count) }
+}
+
+/// The same without a tie-breaker. An even number tolerates no more failures than the odd one below it.
 fn odd_voter_count(count: usize) -> usize {
     let count = count.min(MAX_CHOSEN_VOTERS);
     count - usize::from(count > 0 && count.is_multiple_of(2))
@@ -257,6 +267,7 @@ mod tests {
     fn answers(all: &[(&str, &str)]) -> BTreeMap<NodeId, MemberInfo> {
         let info = |id, configured| MemberInfo {
             is_sole_voter: false,
+            is_leaving: false,
             longest_lease: Duration::ZERO,
             caught_up: id != "x",
             has_leader: true,
@@ -373,8 +384,7 @@ mod tests {
     ) -> String {
         let ids = voters.union(&set(learners)).cloned().collect::<BTreeSet<_>>();
         let all: String = ids.iter().map(NodeId::as_str).collect();
-        let choice = VoterChoice { founders: BTreeSet::new(), preferred: set(preferred) };
-        let configured = ConfiguredNodes { ids: ids.clone(), voter_choice: Some(choice) };
+
         let mut answers: BTreeMap<_, _> = ids
             .iter()
             .filter(|id| !silent.contains(id.as_str()) && !lost.contains(id.as_str()))
@@ -385,6 +395,9 @@ mod tests {
         let mut steps = Vec::new();
         for _ in 0..20 {
             let list = Membership::new(vec![voters.clone()], nodes.clone()).unwrap();
+            let (published, preferred) = (voters.clone(), set(preferred));
+            let choice = VoterChoice { published, preferred, ..VoterChoice::default() };
+            let configured = ConfiguredNodes { ids: ids.clone(), voter_choice: Some(choice) };
             let me = NodeId::new("a").unwrap();
             match next_change(&me, &list, &configured, &answers, &set(lost)) {
                 Some(MembershipChange::AddVoter(id)) => {
@@ -408,7 +421,8 @@ mod tests {
     fn chosen_voters_are_an_odd_number_of_living_nodes() {
         let table = [
             ("nothing to do", ("abc", ""), "abc", ("", ""), ""),
-            ("one vote is as good as two", ("a", "b"), "ab", ("", ""), ""),
+            ("a pair", ("a", "b"), "ab", ("", ""), "+b"),
+            ("two of three would have no tie-breaker", ("a", "bc"), "abc", ("c", ""), ""),
             ("three votes", ("a", "bc"), "abc", ("", ""), "+b +c"),
             ("a fourth vote doesn't help", ("abc", "d"), "abcd", ("", ""), ""),
             ("up to five", ("abc", "defgh"), "abc", ("", ""), "+d +e"),
@@ -466,6 +480,7 @@ mod tests {
             let last = |empty: bool| (!empty).then(|| entry.clone());
             let info = |empty, configured| MemberInfo {
                 is_sole_voter: false,
+                is_leaving: false,
                 longest_lease: Duration::ZERO,
                 caught_up: true,
                 has_leader: false,

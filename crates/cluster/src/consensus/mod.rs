@@ -33,7 +33,7 @@ pub use types::{
 use kube_vip_holds::{EntryId, Members, NodeId};
 use kube_vip_sys::runtime::{LocalFuture, now, sleep, spawn};
 use raft_supervisor::RaftSupervisor;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -123,7 +123,23 @@ impl Consensus {
 
     /// Returns the newest list of members, committed or not. It is empty until this node has the log.
     pub fn members(&self) -> Members {
-        self.0.client.store.members()
+        let client = &self.0.client;
+        // The only founder keeps its addresses until it has continued its log.
+        let may_use = client.has_current_log() || client.is_sole_founder();
+        if may_use { client.store.members() } else { Members::default() }
+    }
+
+    /// Returns the founding that the log belongs to. If the log has caught up, also the last committed
+    /// voters with the index of their entry: none while they change.
+    pub fn log_summary(&self) -> (Option<u64>, Option<(u64, BTreeSet<NodeId>)>) {
+        let store = &self.0.client.store;
+        let list = store.decisions().members;
+        let voters = match list.membership().get_joint_config().as_slice() {
+            [voters] => voters.clone(),
+            _ => BTreeSet::new(),
+        };
+        let index = list.log_id().as_ref().map_or(0, |id| id.index);
+        (store.saved().founding, store.has_caught_up().then_some((index, voters)))
     }
 
     /// Asks all nodes for their state. Returns what those that answer report, including this one.
@@ -150,7 +166,7 @@ impl Consensus {
 
     /// Returns true if this node has the log and needs no vote. See [`VoterChoice`].
     pub fn is_permanent_learner(&self) -> bool {
-        self.0.configured_members.borrow().voter_choice.is_some()
+        self.0.client.configured.borrow().voter_choice.is_some()
             && self.members().others.contains(&self.0.client.me)
     }
 
@@ -198,12 +214,14 @@ impl Consensus {
     /// The leader adapts the list of members, one node at a time, as soon as a majority has the
     /// same nodes configured.
     pub fn set_configured_members(&self, members: impl Into<ConfiguredNodes>) {
-        self.0.configured_members.replace(members.into());
+        self.0.client.configured.replace(members.into());
+        self.0.reconfigured.notify();
+        self.0.client.store.notify_change();
         self.0.client.membership_wakeup.notify();
     }
 
-    /// If the leader chooses the voters and is this node, it chooses others from now on. Returns how
-    /// long that takes at most.
+    /// If the leader chooses the voters, it chooses others as soon as it has asked this node. Returns
+    /// how long that takes at most.
     pub fn give_up_vote(&self) -> Duration {
         self.0.is_leaving.set(true);
         self.0.client.membership_wakeup.notify();

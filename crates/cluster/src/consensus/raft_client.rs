@@ -5,7 +5,7 @@ use super::cluster_state::{ClusterState, MAX_CONFIG_BYTES};
 use super::membership_rules::voters_fingerprint_for;
 use super::store::RaftStore;
 use super::types::{
-    AppendEntriesRequest, AppendEntriesResponse, ClusterCommand, ConsensusRequest,
+    AppendEntriesRequest, AppendEntriesResponse, ClusterCommand, ConfiguredNodes, ConsensusRequest,
     ConsensusResponse, LogEntry, NodeId, RPCError, RaftRequest, RaftSnapshot, SnapshotResponse,
     StreamingError, TypeConfig, Unreachable, Vote, VoteRequest, VoteResponse,
 };
@@ -16,6 +16,7 @@ use log::warn;
 use openraft::errors::ReplicationClosed;
 use openraft::network::RPCOption;
 use openraft::{EntryPayload, RaftNetworkFactory, RaftNetworkV2};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -26,9 +27,26 @@ pub struct RaftClient {
     pub me: NodeId,
     pub transport: Rc<dyn ConsensusTransport>,
     pub store: RaftStore,
+    /// The nodes that should belong to the cluster.
+    pub configured: RefCell<ConfiguredNodes>,
     pub refusals: RefusalLog,
     /// Wakes the task that maintains the list of members.
     pub membership_wakeup: Notify,
+}
+
+impl RaftClient {
+    /// Returns false if the log belongs to another founding than the configured one. Nobody may see
+    /// it then.
+    pub fn has_current_log(&self) -> bool {
+        self.configured.borrow().voter_choice.as_ref().is_none_or(|choice| {
+            choice.founding.is_some() && choice.founding == self.store.saved().founding
+        })
+    }
+
+    /// Returns true if this node is the only voter of a new cluster.
+    pub fn is_sole_founder(&self) -> bool {
+        self.configured.borrow().founders().iter().eq([&self.me])
+    }
 }
 
 /// Logs refused data once per member and reason.
@@ -93,6 +111,10 @@ impl RaftPeer {
         limit: Duration,
         parse_response: impl FnOnce(ConsensusResponse) -> Result<T, Option<RaftRefusal>>,
     ) -> Result<T, Unreachable> {
+        if !self.client.has_current_log() {
+            sleep(RPC_FAILURE_DELAY).await;
+            return Err(Unreachable::from_string("the log is outdated"));
+        }
         let list = self.client.store.newest_membership();
         let voters = list.and_then(|list| voters_fingerprint_for(list.membership(), &self.target));
         let result = self

@@ -7,9 +7,9 @@ use super::recovery::{RecoveryAction, majorities_overlap};
 use super::runtime::AsyncMutex;
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
-    AppendEntriesResponse, ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse,
-    EntryId, MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot, ServerState,
-    SnapshotResponse, StoredMembership, Vote,
+    AppendEntriesResponse, ClusterCommand, ConsensusRequest, ConsensusResponse, EntryId,
+    MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse,
+    StoredMembership, Vote,
 };
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
@@ -21,6 +21,7 @@ use log::{error, info, warn};
 use openraft::async_runtime::Mutex as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
+use smol::future::FutureExt;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -43,7 +44,8 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// This node's member, whether or not raft is running.
 pub struct RaftSupervisor {
     pub client: Rc<RaftClient>,
-    pub configured_members: RefCell<ConfiguredNodes>,
+    /// Notified when other nodes are configured.
+    pub reconfigured: Notify,
     pub longest_lease: Cell<Duration>,
     pub lost_voter_timeout: Duration,
     /// This node is about to stop, and wants no vote.
@@ -71,12 +73,13 @@ impl RaftSupervisor {
             me: settings.me,
             transport,
             store,
+            configured: RefCell::new(settings.members),
             refusals: RefusalLog::default(),
             membership_wakeup: Notify::default(),
         });
         let supervisor = Rc::new(Self {
             client,
-            configured_members: RefCell::new(settings.members),
+            reconfigured: Notify::default(),
             longest_lease: Cell::new(settings.longest_lease),
             lost_voter_timeout: settings.lost_voter_timeout,
             is_leaving: Cell::new(false),
@@ -90,7 +93,7 @@ impl RaftSupervisor {
         });
         // With an existing log, this node can work before raft runs. So `keep_running` starts raft
         // later, and it may wait for the disk.
-        if supervisor.client.store.is_empty() {
+        if supervisor.client.store.is_empty() && supervisor.client.has_current_log() {
             supervisor.start_raft().await?;
         }
         Ok(supervisor)
@@ -129,7 +132,7 @@ impl RaftSupervisor {
     /// Starts raft whenever it isn't running, until this node stops.
     pub async fn keep_running(self: Rc<Self>) {
         while !self.stopping.get() {
-            let Some(raft) = self.raft() else {
+            let Some(raft) = self.raft.borrow().clone() else {
                 self.start_raft_or_wait().await;
                 continue;
             };
@@ -139,13 +142,27 @@ impl RaftSupervisor {
         }
     }
 
+    /// Returns false if there is no founding to take part in, or the disk can't be written.
+    async fn enter_founding(&self) -> bool {
+        let founding =
+            self.client.configured.borrow().voter_choice.as_ref().and_then(|it| it.founding);
+        if founding.is_some() && !self.client.has_current_log() {
+            self.recovery.take();
+            self.client.store.enter_founding(founding, self.client.is_sole_founder()).await;
+        }
+        self.client.has_current_log()
+    }
+
     async fn start_raft_or_wait(&self) {
+        if !self.enter_founding().await {
+            return self.reconfigured.wait().or(runtime::sleep(DISK_RETRY_INTERVAL)).await;
+        }
         let (store, voters) = (&self.client.store, self.voters_after_recovery());
         let action = self.recovery.take();
         // The log or the configuration may have changed since this was ordered.
         match (action, store.newest_membership()) {
             (Some(RecoveryAction::StartLog), None) => {
-                store.create_log(&self.configured_members.borrow())
+                store.create_log(&self.client.configured.borrow())
             }
             (Some(RecoveryAction::CopyFromOthers), _) => store.reset(),
             (Some(RecoveryAction::ContinueLog), Some(list))
@@ -208,7 +225,7 @@ impl RaftSupervisor {
     async fn watch_raft(&self, raft: &Raft) {
         let mut metrics = raft.metrics();
         let mut last_view = None;
-        loop {
+        while self.client.has_current_log() {
             let (view, has_all) = {
                 let m = metrics.borrow_watched();
                 if m.running_state.is_err() {
@@ -225,10 +242,16 @@ impl RaftSupervisor {
                 self.client.store.notify_change();
                 self.client.membership_wakeup.notify();
             }
-            if metrics.changed().await.is_err() {
+            let is_reconfigured = async {
+                self.reconfigured.wait().await;
+                Ok(())
+            };
+            if metrics.changed().or(is_reconfigured).await.is_err() {
                 return;
             }
         }
+        let raft = raft.clone();
+        let _ = run_to_completion(async move { raft.shutdown().await }).await;
     }
 
     /// Restarts raft after changing the log in this way.
@@ -254,11 +277,11 @@ impl RaftSupervisor {
     }
 
     pub fn raft(&self) -> Option<Raft> {
-        self.raft.borrow().clone()
+        self.raft.borrow().clone().filter(|_| self.client.has_current_log())
     }
 
     fn metrics(&self) -> Option<RaftMetrics> {
-        self.raft.borrow().as_ref().map(|raft| raft.metrics().borrow_watched().clone())
+        self.raft().map(|raft| raft.metrics().borrow_watched().clone())
     }
 
     pub fn raft_status(&self) -> RaftStatus {
@@ -276,10 +299,11 @@ impl RaftSupervisor {
 
     /// Returns what this node reports about itself to the others.
     pub fn member_info(&self) -> MemberInfo {
-        let (store, configured) = (&self.client.store, self.configured_members.borrow());
+        let (store, configured) = (&self.client.store, self.client.configured.borrow());
         let founders = configured.voter_choice.as_ref().map(|choice| choice.founders.clone());
         MemberInfo {
             is_sole_voter: self.client.store.members().has_majority(|id| *id == self.client.me),
+            is_leaving: self.is_leaving.get(),
             caught_up: store.has_caught_up(),
             has_leader: self.has_leader(),
             last_entry: store.saved().log.last().cloned(),
@@ -313,7 +337,7 @@ impl RaftSupervisor {
     }
 
     pub fn configured_ids(&self) -> BTreeSet<NodeId> {
-        self.configured_members.borrow().ids.clone()
+        self.client.configured.borrow().ids.clone()
     }
 
     /// Returns true if this node accepts a leader or candidate with these voters. See
@@ -366,13 +390,18 @@ impl RaftSupervisor {
             _ if *from == self.client.me => {
                 ConsensusResponse::Refused("this request comes from the node itself".to_string())
             }
+            _ if !self.client.has_current_log() => {
+                ConsensusResponse::Refused("its log is outdated".to_string())
+            }
             // A node that can't write what was agreed on doesn't count as available.
             ConsensusRequest::GetMemberInfo if self.raft().is_none() => {
                 ConsensusResponse::Refused("it can't write to its disk".to_string())
             }
             ConsensusRequest::GetMemberInfo => {
-                if !self.last_answered.borrow().contains(from) {
-                    // it has just started, and may be the one that others wait for
+                // It may have just started and be the one that others wait for, or want to leave.
+                if !self.last_answered.borrow().contains(from)
+                    || self.raft_status().leading_term() > 0
+                {
                     self.client.membership_wakeup.notify();
                 }
                 ConsensusResponse::MemberInfo(self.member_info())

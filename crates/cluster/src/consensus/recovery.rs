@@ -102,7 +102,7 @@ impl RaftSupervisor {
     /// Returns the voters after a recovery: the listed nodes, or the same as before if the leader
     /// chooses them.
     pub fn voters_after_recovery(&self) -> BTreeSet<NodeId> {
-        let configured = self.configured_members.borrow();
+        let configured = self.client.configured.borrow();
         match self.client.store.newest_membership() {
             Some(list) if configured.voter_choice.is_some() => {
                 list.membership().get_joint_config().last().cloned().unwrap_or_default()
@@ -115,7 +115,7 @@ impl RaftSupervisor {
         let (mut answers, list) =
             (self.query_members().await, self.client.store.newest_membership());
         let voters = self.voters_after_recovery();
-        let is_listed = self.configured_members.borrow().voter_choice.is_none();
+        let is_listed = self.client.configured.borrow().voter_choice.is_none();
         let needs_partner = list.as_ref().is_some_and(|list| {
             let nodes = list.nodes().filter(|(id, ())| **id != self.client.me);
             nodes.count() == 1 && list.voter_ids().any(|id| id != self.client.me)
@@ -123,7 +123,7 @@ impl RaftSupervisor {
         if is_listed && needs_partner && answers.len() == 1 {
             return Ok(RecoveryAction::GoOnAlone);
         }
-        if self.configured_members.borrow().voter_choice.is_some() {
+        if self.client.configured.borrow().voter_choice.is_some() {
             answers.retain(|id, _| voters.contains(id) || *id == self.client.me);
         }
         find_recovery_action(
@@ -195,6 +195,7 @@ mod tests {
         let info = |has_leader, at, configured| MemberInfo {
             longest_lease: Duration::ZERO,
             is_sole_voter: false,
+            is_leaving: false,
             caught_up: true,
             has_leader,
             last_entry: last(at),

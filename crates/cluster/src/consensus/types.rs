@@ -65,6 +65,13 @@ pub struct ConfiguredNodes {
 /// How the leader chooses the voters. The other nodes hold addresses without a vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VoterChoice {
+    /// Identifies the log. A node discards the log of another founding, unless it is the only founder:
+    /// then it continues that log. With `None`, it takes no part, and keeps its log.
+    pub founding: Option<u64>,
+    /// The voters as the outside knows them. The list only changes while this is current.
+    pub published: BTreeSet<NodeId>,
+    /// Nodes that must not get a vote, because the outside counts them as gone.
+    pub absent: BTreeSet<NodeId>,
     /// The voters of a new cluster.
     ///
     /// Must be empty on a node that had the log of this cluster before, and lost it. Otherwise, it
@@ -268,6 +275,8 @@ pub struct NodeReport {
 pub struct MemberInfo {
     /// It is the only voter in its list.
     pub is_sole_voter: bool,
+    /// It is about to stop, and wants no vote.
+    pub is_leaving: bool,
     /// Its log has contained all committed entries at least once.
     pub caught_up: bool,
     /// It follows a leader, or is one that a majority follows.

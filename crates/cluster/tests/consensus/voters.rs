@@ -10,15 +10,25 @@ const LONG_SILENCE: Duration = LOST_VOTER_TIMEOUT.saturating_add(Duration::from_
 /// Returns a configuration in which the nodes of `preferred` should vote.
 fn found(names: &str, founders: &str, preferred: &str) -> ConfiguredNodes {
     let set = |names| ids(names).into_iter().collect();
-    let choice = VoterChoice { founders: set(founders), preferred: set(preferred) };
+    let (founders, preferred) = (set(founders), set(preferred));
+    let choice = VoterChoice { founding: Some(1), founders, preferred, ..VoterChoice::default() };
     ConfiguredNodes { ids: set(names), voter_choice: Some(choice) }
+}
+
+fn with_choice(
+    mut nodes: ConfiguredNodes,
+    change: impl FnOnce(&mut VoterChoice),
+) -> ConfiguredNodes {
+    nodes.voter_choice.as_mut().map(change);
+    nodes
 }
 
 impl World {
     fn configure(&self, names: &str, members: &ConfiguredNodes) {
-        ids(names)
-            .iter()
-            .for_each(|id| self.agree(id.as_str()).set_configured_members(members.clone()));
+        for id in ids(names) {
+            self.agree(id.as_str()).set_configured_members(members.clone());
+            self.configured.borrow_mut().insert(id, members.clone());
+        }
     }
 
     fn learners(&self, name: &str) -> String {
@@ -104,7 +114,8 @@ fn silence_alone_never_reduces_the_number_of_votes() {
     world.run(LONG_SILENCE * 2);
     assert_eq!(world.members("a"), "abc", "c is only silent");
     world.configure("ab", &found("ab", "abc", "ab"));
-    world.until("only one node votes", |w| w.members("a").len() == 1);
+    world.until_members("ab", "ab");
+    world.until("they are a pair", |w| w.agree("a").members().is_pair());
 }
 
 /// The leader's API server is outdated or broken.
@@ -140,4 +151,65 @@ fn a_founder_that_lost_its_state_elects_no_outdated_leader() {
             world.until_members("abcd", "abd");
         }
     }
+}
+
+#[test]
+fn the_list_is_never_more_than_one_step_ahead_of_the_published_one() {
+    let mut world = World::new();
+    world.publishes_voters = false;
+    let published = ids("a").into_iter().collect();
+    world.start_with("abc", &with_choice(found("abc", "a", "abc"), |it| it.published = published));
+    world.run(LONG_SILENCE);
+    assert_eq!(world.members("a"), "ab", "a second step");
+    world.publishes_voters = true;
+    world.until_members("abc", "abc");
+}
+
+#[test]
+fn a_node_that_counts_as_gone_gets_no_vote() {
+    let (mut world, absent) = (World::new(), ids("b").into_iter().collect());
+    world.start_with("ab", &with_choice(found("ab", "a", "ab"), |it| it.absent = absent));
+    world.run(LONG_SILENCE);
+    assert_eq!(world.members("b"), "a", "an absent node votes");
+}
+
+#[test]
+fn either_node_of_a_pair_can_give_up_its_vote() {
+    for (leaving, staying) in [("a", "b"), ("b", "a")] {
+        let mut world = World::new();
+        world.start_with("ab", &found("ab", "a", "ab"));
+        world.until_members("ab", "ab");
+        world.run(Duration::from_secs(20));
+        let consensus = world.agree(leaving);
+        consensus.give_up_vote();
+        world.on(&ids(leaving)[0], async move { consensus.query_members().await });
+        let took = world.until("one node votes", |w| w.members(staying) == staying);
+        assert!(took < Duration::from_secs(1), "{took:?}");
+    }
+}
+
+#[test]
+fn the_founder_continues_its_log_and_the_others_discard_theirs() {
+    let mut world = cluster("abcd", "abc");
+    let (leader, _) = world.until_leader();
+    world.write(&leader, hand_over(ADDRESS, "d")).unwrap();
+    world.until_handed_to("abcd", "d");
+    world.kill("bc");
+    let anew = |founding| with_choice(found("ad", "a", "ad"), |it| it.founding = founding);
+
+    world.configure("d", &with_choice(found("d", "", ""), |it| it.founding = None));
+    assert_eq!(world.members("d"), "", "it takes no part");
+    world.run(Duration::from_secs(10));
+    world.configure("d", &found("abcd", "", "abc"));
+    assert_eq!(world.members("d"), "abc", "it has kept its log");
+
+    world.configure("d", &anew(Some(2)));
+    assert_eq!(world.members("d"), "", "it counts by the old list");
+    world.configure("a", &anew(Some(2)));
+    world.until("a goes on alone", |w| {
+        assert_ne!(w.members("a"), "", "it would lose its addresses");
+        w.members("a") == "a"
+    });
+    world.until_members("ad", "ad");
+    world.until_handed_to("ad", "d");
 }

@@ -212,6 +212,10 @@ pub struct World {
     clock: Rc<Clock>,
     net: Rc<Net>,
     runs: BTreeMap<NodeId, Rc<Run>>,
+    /// What each node was last told.
+    pub configured: RefCell<BTreeMap<NodeId, ConfiguredNodes>>,
+    /// Nodes that find each other are told their own voters, as Kubernetes would do.
+    pub publishes_voters: bool,
     pub dir: Temp,
     seed: u64,
 }
@@ -220,7 +224,15 @@ impl World {
     pub fn new() -> Self {
         let clock = Rc::new(Clock::default());
         clock.now.set(1 << 40);
-        Self { clock, net: Rc::default(), runs: BTreeMap::new(), dir: Temp::new(), seed: 1 }
+        Self {
+            clock,
+            net: Rc::default(),
+            runs: BTreeMap::new(),
+            configured: RefCell::default(),
+            publishes_voters: true,
+            dir: Temp::new(),
+            seed: 1,
+        }
     }
 
     /// Starts these members one after the other, with `members` in their configuration.
@@ -237,6 +249,7 @@ impl World {
                 random: Cell::new(self.seed << 32),
             });
             self.runs.insert(me.clone(), run);
+            self.configured.get_mut().insert(me.clone(), members.clone());
             let spec = ConsensusSettings {
                 me: me.clone(),
                 members: members.clone(),
@@ -327,6 +340,20 @@ impl World {
         self.now() - began
     }
 
+    fn publish_voters(&self) {
+        for (id, (consensus, _)) in &*self.net.members.borrow() {
+            let mut all = self.configured.borrow_mut();
+            let Some(configured) = all.get_mut(id) else { continue };
+            if let Some(choice) = &mut configured.voter_choice
+                && let (_, Some((_, voters))) = consensus.log_summary()
+                && choice.published != voters
+            {
+                choice.published = voters;
+                consensus.set_configured_members(configured.clone());
+            }
+        }
+    }
+
     /// Runs everything that can be done now, or advances to the next timer. Returns false if that
     /// is after `end`.
     fn step(&mut self, end: u64) -> bool {
@@ -336,6 +363,9 @@ impl World {
             while run.executor.try_tick() {
                 busy = true;
             }
+        }
+        if self.publishes_voters {
+            self.publish_voters();
         }
         if busy {
             return true;

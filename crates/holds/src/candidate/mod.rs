@@ -43,6 +43,9 @@ pub enum CandidateInput {
     Timing(Timing),
     /// The terms that are in force for an address.
     Terms(IpAddr, Option<Terms>),
+    /// Until then this node has the tie-breaker of all addresses, which is a lease from outside. Both
+    /// nodes of a pair must use the same one, and no [`Terms`].
+    Lease(Instant),
     /// The router's reply to a ping about the first address. The last one is its asker's own.
     Echo(IpAddr, Echo, IpAddr),
     Timeout,
@@ -95,6 +98,8 @@ pub struct Candidate {
     /// The other addresses of each anchor's group.
     groups: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     ties: BTreeMap<IpAddr, Tie>,
+    /// The last [`CandidateInput::Lease`].
+    lease_until: Instant,
     write_budget: WriteBudget,
     /// When the next frame for a router is due.
     next_frame: Instant,
@@ -116,6 +121,8 @@ struct Outlook {
     fresh: BTreeSet<NodeId>,
     /// The addresses whose tie-breaker this node has for at least one more read.
     ties: Vec<IpAddr>,
+    /// The lease that breaks all ties lasts for at least one more heartbeat.
+    has_lease: bool,
     disputed: Vec<IpAddr>,
     has_majority: bool,
     urgency: Urgency,
@@ -158,6 +165,7 @@ impl Candidate {
             addresses: BTreeMap::new(),
             groups: BTreeMap::new(),
             ties: BTreeMap::new(),
+            lease_until: Instant::default(),
             write_budget: WriteBudget::default(),
             next_frame: Instant::NEVER,
             fence: Fence::default(),
@@ -210,7 +218,8 @@ impl Candidate {
         let timer = self.timers.first().map(|(at, _)| *at);
         let ties = self.outlook.ties.iter().map(|id| self.tie_freshness(*id));
         let next = self.next_heartbeat().min(self.next_frame);
-        voters.chain(ties).chain(fence).chain(timer).fold(next, Instant::min)
+        let lease = self.outlook.has_lease.then(|| self.lease_until - interval);
+        voters.chain(ties).chain(lease).chain(fence).chain(timer).fold(next, Instant::min)
     }
 
     /// Returns true if this node reaches a majority of the voters, and could use their grants now.
@@ -248,6 +257,7 @@ impl Candidate {
             CandidateInput::OwnVote(own_vote) => self.count_by(self.members.clone(), own_vote),
             CandidateInput::Timing(timing) => (self.timing, self.pace) = (timing, Pace::AtOnce),
             CandidateInput::Terms(id, terms) => self.record_terms(id, terms),
+            CandidateInput::Lease(until) => self.lease_until = until,
             CandidateInput::Echo(id, echo, from) => self.record_echo(id, echo, from, now),
             CandidateInput::Timeout => {
                 while self.timers.first().is_some_and(|(at, _)| *at <= now) {
@@ -390,7 +400,8 @@ impl Candidate {
     /// Returns until when this node may hold the addresses of a cohort.
     fn hold_limit(&self, Cohort { voters, tie }: &Cohort) -> Deadline {
         let limit = |voter: &NodeId| voters.contains(voter).then(|| self.grant_limit(voter));
-        let with_tie = tie.map(|id| self.tie_limit(id)).min(limit(&self.node));
+        let tie_limit = tie.map_or(self.lease_limit(), |id| self.tie_limit(id));
+        let with_tie = Some(tie_limit).min(limit(&self.node));
         let until = self.keeping.quorum_value(limit).max(with_tie).unwrap_or_default();
         Deadline { until, is_fenced: self.timing.is_fenced }
     }
@@ -411,7 +422,8 @@ impl Candidate {
             _ => Urgency::Calm,
         };
         let (ties, disputed) = (self.fresh_ties(now), self.disputed_ties(now));
-        let outlook = Outlook { fresh, ties, disputed, has_majority, urgency };
+        let has_lease = self.lease_limit() > soon;
+        let outlook = Outlook { fresh, ties, has_lease, disputed, has_majority, urgency };
         if outlook != self.outlook {
             self.outlook = outlook;
             self.changed.extend(self.addresses.keys());
@@ -424,14 +436,15 @@ impl Candidate {
         let was_held = address.is_held();
         let voters = address.grants.keys().cloned().collect();
         let cohort = Cohort { voters, tie: self.ties.contains_key(&id).then_some(id) };
-        let tie_broken_by = self.outlook.ties.contains(&id).then_some(&self.node);
+        let has_tie = self.outlook.has_lease || self.outlook.ties.contains(&id);
+        let tie_broken_by = has_tie.then_some(&self.node);
         let keeping = Quorum { members: &self.keeping, tie_broken_by };
         // A copy of this machine would have the tie-breaker, too.
         let tie_broken_by = tie_broken_by.filter(|_| self.own_vote == OwnVote::Counts);
         let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
         let by_voters = Quorum { tie_broken_by: None, ..keeping };
-        let needs_tie =
-            cohort.tie.is_some() && !address.is_granted(by_voters, &self.outlook, |_| false);
+        let needs_tie = (has_tie || cohort.tie.is_some())
+            && !address.is_granted(by_voters, &self.outlook, |_| false);
         if let Some(release) = address.find_release(keeping, &self.outlook) {
             address.start_release(release.reason);
             self.tokens.cancel(id);

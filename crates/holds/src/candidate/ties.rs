@@ -49,7 +49,13 @@ impl Candidate {
 
     /// Returns true if this node has a tie-breaker for some address, or could get one.
     pub(super) fn could_break_a_tie(&self) -> bool {
-        self.ties.values().any(|tie| self.could_break(tie))
+        self.outlook.has_lease || self.ties.values().any(|tie| self.could_break(tie))
+    }
+
+    /// Returns until when this node may rely on the lease that breaks all ties.
+    pub(super) fn lease_limit(&self) -> Instant {
+        let counts = self.members.is_pair() && self.own_vote != OwnVote::Void;
+        if counts { self.lease_until } else { Instant::default() }
     }
 
     /// Without a kernel fence, an address that is given up may still write the router's entry.

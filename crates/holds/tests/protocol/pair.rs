@@ -2,7 +2,10 @@
 
 use kube_vip_holds::{OwnVote, TieBreaker};
 use kube_vip_holds_simulator::pair::{calm_pair, router, run_pair};
-use kube_vip_holds_simulator::{CUT, FIRST, MS, SECOND, World, address, members, name, timing};
+use kube_vip_holds_simulator::{
+    CUT, FIRST, FIT, MS, Random, SECOND, World, address, members, name, timing,
+};
+use std::time::Duration;
 
 /// Returns a pair with a router, its holder and its spare.
 fn pair(seed: u64) -> (World, usize, usize) {
@@ -185,4 +188,58 @@ fn a_node_that_goes_on_alone_keeps_its_old_partner_from_the_router() {
     world.router.cables[holder].loss = [100; 2];
     world.run_for(2 * SECOND);
     assert_eq!(world.holder(FIRST), Some(holder));
+}
+
+/// Returns a calm pair without terms.
+fn pair_without_terms(seed: u64) -> World {
+    let mut world = World::new(seed, 2, 2);
+    for node in 0..2 {
+        world.set_offer(node, FIRST, Some(FIT));
+        world.start(node);
+    }
+    world.run_for(4 * SECOND);
+    world
+}
+
+/// Renews the lease of a node for some time, and then lets it expire.
+fn lend_lease(world: &mut World, node: usize, renewals: u64) {
+    for _ in 0..renewals {
+        world.give_lease(node, Duration::from_millis(100));
+        world.run_for(20 * MS);
+    }
+    world.run_for(110 * MS);
+}
+
+#[test]
+fn a_lease_from_outside_is_one_vote_whatever_fails() {
+    let mut acquired = 0;
+    for seed in 0..40 {
+        let (mut world, mut random) = (pair_without_terms(seed), Random(seed));
+        for _ in 0..40 {
+            let node = random.index(2);
+            match random.below(8) {
+                0 => world.cut_power(node),
+                1 => world.freeze(node, random.below(SECOND)),
+                2 => world.heal_network(),
+                3 | 4 => world.cut_between(0, 1),
+                _ => world.start(node),
+            }
+            lend_lease(&mut world, random.index(2), random.below(60));
+        }
+        acquired += world.tally.acquired;
+    }
+    assert!(acquired > 100, "the address has only moved {acquired} times");
+}
+
+#[test]
+fn a_lease_from_outside_only_helps_a_pair() {
+    for (nodes, is_held) in [(2, true), (3, false)] {
+        let mut world = pair_without_terms(0);
+        let holder = world.holder(FIRST).expect("a calm pair has a holder");
+        world.set_members(1 - holder, members(1, nodes, &[&[0, 1]]));
+        world.cut_power(holder);
+        world.give_lease(1 - holder, Duration::from_secs(9));
+        world.run_for(2 * SECOND);
+        assert_eq!(world.holder(FIRST).is_some(), is_held, "the lease with {nodes} nodes");
+    }
 }

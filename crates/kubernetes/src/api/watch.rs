@@ -41,7 +41,6 @@ pub struct CollectionWatch {
 }
 
 #[derive(Deserialize)]
-
 struct ObjectList<T> {
     #[serde(default)]
     metadata: ListMeta,
@@ -133,7 +132,11 @@ impl CollectionWatch {
         }
     }
 
-    async fn list_objects<T: DeserializeOwned>(
+    /// Passes all objects to `on_event`, as they are now. Returns their version.
+    ///
+    /// # Errors
+    /// Why there is no list.
+    pub async fn list_objects<T: DeserializeOwned>(
         &mut self,
         on_event: &mut impl FnMut(ObjectEvent<T>),
     ) -> Result<String, ApiError> {

@@ -220,6 +220,11 @@ impl LeaseHolds {
         std::mem::take(&mut self.requests)
     }
 
+    /// Returns until when no other node can have the Lease.
+    pub fn hold_end(&mut self, now: Instant) -> Instant {
+        self.claim.current_hold(now).map(|(until, _)| until).unwrap_or_default()
+    }
+
     /// The Lease names this run.
     pub fn is_mine(&self) -> bool {
         self.claim.is_mine()

@@ -3,19 +3,22 @@
 //! ```text
 //! data:
 //!   secret: the nodes' secret, as in the file of `kube-vip keygen`
-//!   founders: n1,n2,n3                       the voters of a new cluster; written once
+//!   founding: 5be3a1c09f7d2e46               a random number for the log that the nodes share
+//!   voters: 12 n1,n2,n3                      a copy of its voters, with the index of their entry
 //!   node.n1: 10.0.0.1:10000 preferred member one for each node, which writes it itself
 //! ```
 //!
 //! The Secret only proposes members. The nodes that vote decide when to change the list that counts
 //! (`consensus`). Each node saves what it found, so that it can restart while no API server answers.
+//! If no majority of the voters can return, the others found the cluster anew (`writer`).
 
 mod go_program; // waits until the Go program kube-vip has given up the addresses (pure)
-mod node_list; // what the Secret contains, and who writes what (pure)
+mod node_list; // what the Secret contains (pure)
 mod saved; // the last list, for a restart
 mod thread; // reads and writes the Secret on a thread of its own
+mod writer; // what a node writes into the Secret, and when (pure)
 
 pub use go_program::{CLOSED_BY, GoProgramLeases, LEASE_NAMES, MayBeRunning};
-pub use node_list::{FoundNode, FoundNodes};
-pub use saved::discard_foreign_state;
-pub use thread::{NodesEvent, NodesThreadSettings, start_nodes_thread};
+pub use node_list::{FoundNode, FoundNodes, LogState, Voters};
+pub use thread::{NodesEvent, NodesInput, NodesThreadSettings, start_nodes_thread};
+pub use writer::{Fresh, OwnLog, SecretWriter};

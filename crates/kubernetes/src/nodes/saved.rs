@@ -5,19 +5,11 @@ use crate::api::access::{ApiAccess, ApiAccessSource};
 use kube_vip_common::os_error::OsError;
 use kube_vip_holds::fingerprint;
 use kube_vip_sys::file;
-use nix::errno::Errno;
-use nix::fcntl::{OFlag, openat};
-use nix::sys::stat::Mode;
-use nix::unistd::{UnlinkatFlags, unlinkat};
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "nodes";
-/// Contains fingerprints of the cluster's certificate authorities, or [`FOREIGN`].
+/// Contains fingerprints of the cluster's certificate authorities.
 const OWNER_FILE: &str = "cluster";
-const FOREIGN: &str = "another";
-/// The files that belong to one cluster. The last one says to which.
-const CLUSTER_FILES: [&str; 5] = ["agreed", FILE_NAME, "services", "history", OWNER_FILE];
 
 impl FoundNodes {
     /// Returns what was saved last. It is empty if there is no such file, or only an invalid one.
@@ -60,24 +52,11 @@ impl StateOwner {
 
     /// Saves that the state belongs to the current cluster.
     pub fn confirm(&self) {
-        if let Some(text) =
-            self.read_authorities().filter(|text| *text != read_owner(&self.state_dir))
-        {
-            let _ = self.write_owner(&text); // raft reports a bad disk
+        let is_new = |text: &String| *text != read_owner(&self.state_dir);
+        if let Some(text) = self.read_authorities().filter(is_new) {
+            // raft reports a bad disk
+            let _ = file::replace_private_file(&self.state_dir.join(OWNER_FILE), text.as_bytes());
         }
-    }
-
-    /// Saves that [`discard_foreign_state`] has to delete the state. Returns why the node has to stop.
-    pub fn reject(&self) -> String {
-        let advice = match self.write_owner(FOREIGN) {
-            Ok(()) => "It deletes them when it starts again".to_owned(),
-            Err(e) => format!("Delete {} (it can't be written: {e})", self.state_dir.display()),
-        };
-        format!("this node's votes are from an earlier cluster. {advice}")
-    }
-
-    fn write_owner(&self, text: &str) -> std::io::Result<()> {
-        file::replace_private_file(&self.state_dir.join(OWNER_FILE), text.as_bytes())
     }
 
     /// Returns a line with a fingerprint for each certificate.
@@ -91,30 +70,4 @@ impl StateOwner {
 
 fn read_owner(state_dir: &Path) -> String {
     std::fs::read_to_string(state_dir.join(OWNER_FILE)).unwrap_or_default()
-}
-
-/// Deletes the state if the last run has found that it belongs to another cluster. Returns true then.
-///
-/// # Errors
-/// It can't be deleted.
-pub fn discard_foreign_state(state_dir: &Path) -> Result<bool, OsError> {
-    // This may be root, and the daemon's user may replace the directory by a link meanwhile. So only
-    // files beside the mark are deleted.
-    let Ok(directory) = nix::fcntl::open(state_dir, OFlag::O_DIRECTORY, Mode::empty()) else {
-        return Ok(false);
-    };
-    let mark = openat(&directory, OWNER_FILE, OFlag::O_NONBLOCK, Mode::empty()).map(File::from);
-    if !mark.is_ok_and(|mark| std::io::read_to_string(mark).is_ok_and(|text| text == FOREIGN)) {
-        return Ok(false);
-    }
-    for name in CLUSTER_FILES {
-        if let Err(e) = unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir)
-            && e != Errno::ENOENT
-        {
-            let path = state_dir.join(name);
-            let action = format!("delete {}, which is from an earlier cluster", path.display());
-            return Err(OsError::new(action, e));
-        }
-    }
-    Ok(true)
 }

@@ -1,36 +1,35 @@
 //! A thread that keeps this node registered, and reports which nodes there are.
 
 use super::go_program::{LEASE_NAMES, LeaseObserver, LeaseState, closed_record};
-use super::node_list::{FoundNode, FoundNodes, NODE_PREFIX, SecretChange, SecretWriter};
+use super::node_list::{FoundNode, FoundNodes, LogState};
 use super::saved::StateOwner;
+use super::writer::{Fresh, OwnLog, SecretWriter};
 use crate::api::access::{ApiAccessSource, decode_base64};
 use crate::api::client::ApiClient;
 use crate::api::error::ApiError;
 use crate::api::http::ApiRequest;
 use crate::api::objects::ObjectMeta;
-use crate::api::thread_channel::{self, ThreadInbox, ThreadOutbox};
+use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
 use crate::api::watch::{CollectionWatch, ObjectEvent};
 use crate::lease::thread::{LeaseObject, lease_json};
+use crate::services::machines::Machines;
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, Notify, now};
+use log::warn;
 use serde::Deserialize;
 use smol::future::FutureExt;
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
 const SECRET_NAME: &str = "kube-vip";
-/// The nodes of the control plane.
-const CONTROL_PLANE_PATH: &str =
-    "/api/v1/nodes?labelSelector=node-role.kubernetes.io/control-plane";
+const NODES_PATH: &str = "/api/v1/nodes";
 /// How long to wait for the response to a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait after an error.
@@ -40,8 +39,6 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check if the Go program kube-vip has its Lease, before and after the nodes have closed it.
 const LEASE_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-/// How often to look if a node was deleted in Kubernetes.
-const DELETED_NODE_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// Nodes that start together write at different moments, so that fewer writes are in vain.
 const WRITE_JITTER: Duration = Duration::from_millis(100);
 
@@ -57,40 +54,55 @@ pub struct NodesThreadSettings {
     pub has_services: bool,
     /// Contains what this node found before it was restarted.
     pub state_dir: PathBuf,
-    /// True as soon as this node has the cluster's log.
-    pub has_log: Arc<AtomicBool>,
+}
+
+/// A message to the thread.
+#[derive(Debug)]
+pub enum NodesInput {
+    Log(OwnLog),
+    /// This node has stopped voting, and ends. The answer is [`NodesEvent::Left`].
+    Leave,
 }
 
 /// A message from the thread.
 #[derive(Debug)]
 pub enum NodesEvent {
-    /// All nodes, including this one.
+    /// The thread is ready for messages.
+    Ready(SendPermit<NodesInput>),
+    /// What the Secret says. It is in the state directory already.
     Found(FoundNodes),
-    /// This node's log belongs to an earlier cluster, so it has to stop. The text is for the user.
-    OtherCluster(String),
     /// True if the Go program kube-vip may hold the addresses.
     GoProgram(bool),
     /// Why this node can't register or find others now.
     Problem(Option<String>),
+    /// The Secret says that this node has left, or no API server answers.
+    Left,
 }
 
-/// The Secret, as this node sees it.
-#[derive(Default)]
-struct SeenSecret {
-    /// `None`: it hasn't been read yet. `Some(None)`: it doesn't exist.
-    content: RefCell<Option<Option<(FoundNodes, String)>>>,
+/// The state of the thread.
+struct Registry {
+    settings: NodesThreadSettings,
+    out: Rc<ThreadOutbox<NodesEvent>>,
+    /// `None` until it has been read.
+    secret: RefCell<Option<SeenSecret>>,
+    /// `None` until they have been read. There are none if that is forbidden.
+    machines: RefCell<Option<Machines>>,
+    /// Kubernetes has had a Node for this machine.
+    had_own_node: Cell<bool>,
+    log: RefCell<OwnLog>,
+    is_leaving: Cell<bool>,
     changed: Notify,
     /// What the daemon knows.
     problem: RefCell<Option<String>>,
 }
 
-impl SeenSecret {
-    fn report_problem(&self, out: &ThreadOutbox<NodesEvent>, problem: Option<String>) {
-        if *self.problem.borrow() != problem {
-            out.push(NodesEvent::Problem(problem.clone()));
-            self.problem.replace(problem);
-        }
-    }
+#[derive(Clone)]
+struct SeenSecret {
+    found: FoundNodes,
+    /// `None`: it doesn't exist.
+    version: Option<String>,
+    /// When this version was first seen.
+    since: Instant,
 }
 
 #[derive(Deserialize)]
@@ -101,186 +113,240 @@ struct SecretObject {
     data: Option<BTreeMap<String, String>>,
 }
 
-#[derive(Deserialize)]
-struct NodeObjects {
-    items: Option<Vec<NodeObject>>,
-}
-
-#[derive(Deserialize)]
-struct NodeObject {
-    metadata: ObjectMeta,
-}
-
 /// Starts the thread. It ends when the inbox is dropped.
 ///
 /// # Errors
 /// The thread can't be started.
 pub fn start_nodes_thread(settings: NodesThreadSettings) -> io::Result<ThreadInbox<NodesEvent>> {
-    let new_secret = ClusterSecret::new(secret::random_bytes()?);
     thread_channel::start_thread("nodes", async move |out| {
-        let seen = Rc::new(SeenSecret::default());
-        runtime::spawn(watch_secret(settings.clone(), seen.clone(), out.clone()));
-        runtime::spawn(write_secret(settings, new_secret, seen, out));
+        let Ok((permit, inbox)) = thread_channel::open_channel() else { return };
+        out.push(NodesEvent::Ready(permit));
+        let registry = Rc::new(Registry {
+            settings,
+            out,
+            secret: RefCell::default(),
+            machines: RefCell::default(),
+            had_own_node: Cell::new(false),
+            log: RefCell::default(),
+            is_leaving: Cell::new(false),
+            changed: Notify::default(),
+            problem: RefCell::default(),
+        });
+        runtime::spawn(registry.clone().watch_secret());
+        runtime::spawn(registry.clone().watch_machines());
+        runtime::spawn(registry.clone().receive_inputs(inbox));
+        runtime::spawn(registry.keep_registered());
     })
 }
 
-async fn watch_secret(
-    settings: NodesThreadSettings,
-    seen: Rc<SeenSecret>,
-    out: Rc<ThreadOutbox<NodesEvent>>,
-) {
-    let path = format!("{SECRETS_PATH}?fieldSelector=metadata.name%3D{SECRET_NAME}");
-    let client = ApiClient::new(settings.source, &settings.floating);
-    let mut watch = CollectionWatch::new(client, &path);
-    loop {
-        let ended = watch.read_events(|event: ObjectEvent<SecretObject>| {
-            let object = match event {
-                ObjectEvent::Listed(all) => all.into_iter().next(),
-                ObjectEvent::Changed(object) => Some(object),
-                ObjectEvent::Deleted(_) => None,
-            };
-            seen.content.replace(Some(object.map(SecretObject::into_nodes)));
-            seen.changed.notify();
-            seen.report_problem(&out, None);
-        });
-        if let Err(error) = ended.await {
-            error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
-            seen.report_problem(&out, Some(error.to_string()));
-            let pause = error.retry_after.max(RETRY_INTERVAL);
-            runtime::sleep(pause + runtime::random_jitter(RETRY_INTERVAL)).await;
-        }
+impl Registry {
+    fn new_client(&self) -> ApiClient {
+        ApiClient::new(self.settings.source.clone(), &self.settings.floating)
     }
-}
 
-/// Registers this node, and founds the cluster if necessary. Reports each new list of nodes.
-async fn write_secret(
-    settings: NodesThreadSettings,
-    new_secret: ClusterSecret,
-    seen: Rc<SeenSecret>,
-    out: Rc<ThreadOutbox<NodesEvent>>,
-) {
-    let last = FoundNodes::read(&settings.state_dir);
-    let owner = StateOwner { state_dir: settings.state_dir, source: settings.source.clone() };
-    // The node holds nothing before the first check of the Lease.
-    if last.is_complete() {
-        let _ = runtime::timeout(FIRST_CHECK_TIMEOUT, seen.changed.wait()).await;
-        while seen.content.borrow().is_none() && owner.has_other_authority() {
-            seen.changed.wait().await;
+    fn report_problem(&self, problem: Option<String>) {
+        if self.problem.replace(problem.clone()) != problem {
+            self.out.push(NodesEvent::Problem(problem));
         }
     }
-    let mut is_first = true;
-    let mut check_cluster = |last: &FoundNodes| {
-        let content = seen.content.borrow();
-        let Some(content) = content.as_ref() else { return Ok(()) };
-        let found = content.as_ref().map(|(found, _)| found).filter(|found| found.is_complete());
-        let is_first = found.is_some() && std::mem::take(&mut is_first);
-        if !found.is_some_and(|found| found.shares_secret(last))
-            && last.is_complete()
-            // While this node runs, an administrator may delete the Secret or replace the secret in it.
-            && (is_first || owner.has_other_authority())
-        {
-            return Err(NodesEvent::OtherCluster(owner.reject()));
-        }
-        owner.confirm();
-        Ok(())
-    };
-    if let Err(event) = check_cluster(&last) {
-        return out.push(event);
-    }
-    let mut client = ApiClient::new(settings.source, &settings.floating);
-    let observer = settings.has_services.then(LeaseObserver::default);
-    let mut leases = LeaseChecks { observer, ..LeaseChecks::default() };
-    // Without an API server, nobody can have a Lease for long.
-    leases.check(&mut client, &out, FIRST_CHECK_TIMEOUT).await;
-    let is_preferred = is_preferred_voter(&mut client, &settings.me).await;
-    let own = FoundNode { address: settings.address, is_preferred, is_member: false };
-    let mut writer = SecretWriter { me: settings.me, own, last, new_secret };
-    let mut seen_since = None;
-    let (mut last_search, mut suspect) = (now(), None);
-    loop {
-        leases.check(&mut client, &out, RESPONSE_TIMEOUT).await;
-        let content = seen.content.borrow().clone();
-        let Some(content) = content else {
-            seen.changed.wait().or(runtime::sleep(RETRY_INTERVAL)).await;
-            continue;
-        };
-        let (found, version) = content.unzip();
-        if let Err(event) = check_cluster(&writer.last) {
-            return out.push(event);
-        }
-        let entry = found.as_ref().and_then(|found| found.nodes.get(&writer.me));
-        writer.own.is_member |=
-            settings.has_log.load(Relaxed) || entry.is_some_and(|entry| entry.is_member);
-        if let Some(found) = found.as_ref().filter(|found| found.is_complete())
-            && writer.last != *found
-            && entry.is_some()
-        {
-            writer.last = found.clone();
-            out.push(NodesEvent::Found(found.clone()));
-        }
-        if now() >= last_search + DELETED_NODE_SEARCH_INTERVAL
-            && let Some(found) = &found
-        {
-            last_search = now();
-            suspect = remove_deleted_node(&mut client, found, &writer.me, suspect).await;
-        }
-        let waited = now() - *seen_since.get_or_insert_with(now);
-        let waited = if leases.is_closed { waited } else { Duration::ZERO };
-        let pause = match writer.next_change(found.as_ref(), waited) {
-            Err(pause) => pause,
-            Ok(change) => {
-                runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
-                match send_change(&mut client, &change, version.as_deref()).await {
-                    Ok(()) => RESPONSE_TIMEOUT, // the watch shows the result earlier
-                    Err(error) => {
-                        error.log_error(&format!("write to the Secret {SECRET_NAME}"));
-                        seen.report_problem(&out, Some(error.to_string()));
-                        error.retry_after.max(RETRY_INTERVAL)
-                    }
+
+    async fn receive_inputs(self: Rc<Self>, mut inbox: ThreadInbox<NodesInput>) {
+        while let Some(inputs) = inbox.receive().await {
+            for input in inputs {
+                match input {
+                    NodesInput::Log(log) => *self.log.borrow_mut() = log,
+                    NodesInput::Leave => self.is_leaving.set(true),
                 }
             }
+            self.changed.notify();
+        }
+    }
+
+    async fn watch_secret(self: Rc<Self>) {
+        let path = format!("{SECRETS_PATH}?fieldSelector=metadata.name%3D{SECRET_NAME}");
+        let mut watch = CollectionWatch::new(self.new_client(), &path);
+        loop {
+            let ended = watch.read_events(|event| {
+                self.record_secret(match event {
+                    ObjectEvent::Listed(all) => all.into_iter().next(),
+                    ObjectEvent::Changed(object) => Some(object),
+                    ObjectEvent::Deleted(_) => None,
+                });
+                self.report_problem(None);
+            });
+            if let Err(error) = ended.await {
+                error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
+                self.report_problem(Some(error.to_string()));
+                rest_after(&error).await;
+            }
+        }
+    }
+
+    fn record_secret(&self, object: Option<SecretObject>) {
+        let (found, version) = object.map(SecretObject::into_nodes).unzip();
+        let mut secret = self.secret.borrow_mut();
+        if secret.as_ref().is_none_or(|old| old.version != version) {
+            *secret = Some(SeenSecret { found: found.unwrap_or_default(), version, since: now() });
+        }
+        self.changed.notify();
+    }
+
+    async fn watch_machines(self: Rc<Self>) {
+        let mut watch = CollectionWatch::new(self.new_client(), NODES_PATH);
+        loop {
+            let ended = watch.read_events(|event| {
+                self.machines.borrow_mut().get_or_insert_default().handle_event(event);
+                self.changed.notify();
+            });
+            if let Err(error) = ended.await {
+                error.log_error("see which Nodes there are");
+                if error.is_refusal {
+                    self.machines.borrow_mut().get_or_insert_default();
+                }
+                rest_after(&error).await;
+            }
+        }
+    }
+
+    /// Returns the nodes that are out of service, or have no Node. The latter means nothing if none of
+    /// them has one: then their names and addresses differ there.
+    fn find_deleted(&self, machines: &Machines, found: &FoundNodes) -> BTreeSet<String> {
+        let NodesThreadSettings { me, address, .. } = &self.settings;
+        let own = machines.is_in_service(me, address.ip());
+        self.had_own_node.set(self.had_own_node.get() || own.is_some());
+        let others = found.nodes.iter().filter(|(id, _)| *id != me);
+        let others = others.map(|(id, node)| (id, machines.is_in_service(id, node.address.ip())));
+        let all: Vec<_> = others.chain([(me, own)]).collect();
+        let has_nodes = self.had_own_node.get() || all.iter().any(|(_, it)| it.is_some());
+        let deleted = all.into_iter().filter(|(_, in_service)| !in_service.unwrap_or(!has_nodes));
+        deleted.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Reports each new content of the Secret, and makes the changes that are up to this node.
+    async fn keep_registered(self: Rc<Self>) {
+        let NodesThreadSettings { me, address, state_dir, source, .. } = self.settings.clone();
+        let mut writer = SecretWriter {
+            me,
+            own: FoundNode { address, is_preferred: false, log: LogState::Never, has_left: false },
+            log: OwnLog::default(),
+            deleted: BTreeSet::new(),
+            last: FoundNodes::read(&state_dir),
         };
-        let interval = if writer.own.is_member { leases.interval() } else { RETRY_INTERVAL };
-        seen.changed.wait().or(runtime::sleep(pause.min(interval))).await;
+        let owner = StateOwner { state_dir, source };
+        // The node holds nothing before the first check of the Lease.
+        let patience = now() + FIRST_CHECK_TIMEOUT;
+        while writer.last.is_complete()
+            && self.secret.borrow().is_none()
+            && (now() < patience || owner.has_other_authority())
+        {
+            self.changed.wait().or(runtime::sleep(FIRST_CHECK_TIMEOUT)).await;
+        }
+        let observer = self.settings.has_services.then(LeaseObserver::default);
+        let mut leases = LeaseChecks { observer, ..LeaseChecks::default() };
+        let (mut client, mut limit) = (self.new_client(), FIRST_CHECK_TIMEOUT);
+        while !self.is_leaving.get() {
+            self.report_found(&mut writer, &owner);
+            // Without an API server, nobody can have a Lease for long.
+            leases.check(&mut client, &self.out, limit).await;
+            limit = RESPONSE_TIMEOUT;
+            let pause = self.write_next(&mut client, &mut writer, leases.is_closed).await;
+            self.changed.wait().or(runtime::sleep(pause.min(leases.interval()))).await;
+        }
+        if let Err(error) = self.leave(&mut client, writer).await {
+            error.log_error("tell the other nodes that this one leaves");
+        }
+        self.out.push(NodesEvent::Left);
+    }
+
+    /// The last content stays in use while the Secret is incomplete, unless it is another cluster's.
+    fn report_found(&self, writer: &mut SecretWriter, owner: &StateOwner) {
+        let Some(SeenSecret { found, .. }) = self.secret.borrow().clone() else { return };
+        let found = match found.is_complete() {
+            true => found,
+            false if owner.has_other_authority() => FoundNodes::default(),
+            false => writer.last.clone(),
+        };
+        if found != writer.last {
+            if let Err(why) = found.save(&owner.state_dir) {
+                warn!("{why}. This node can't restart while no API server answers");
+            }
+            writer.last = found.clone();
+            self.out.push(NodesEvent::Found(found));
+        }
+        owner.confirm();
+    }
+
+    /// Makes the change that is due. Returns how long to wait if nothing else happens.
+    async fn write_next(
+        &self,
+        client: &mut ApiClient,
+        writer: &mut SecretWriter,
+        may_found: bool,
+    ) -> Duration {
+        runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
+        let (Some(seen), Some(machines), Ok(secret)) =
+            (self.secret.borrow().clone(), self.machines.borrow().clone(), secret::random_bytes())
+        else {
+            return RETRY_INTERVAL;
+        };
+        writer.own.is_preferred = machines.should_vote(&writer.me, writer.own.address.ip());
+        writer.deleted = self.find_deleted(&machines, &seen.found);
+        writer.log = self.log.borrow().clone();
+        let unchanged = if may_found { now() - seen.since } else { Duration::ZERO };
+        let fresh = Fresh { founding: runtime::random_u64(), secret: ClusterSecret::new(secret) };
+        let written = async {
+            // The watch may be late, and may lack a Node that is new.
+            if writer.deleted.iter().any(|id| seen.found.nodes.contains_key(id)) {
+                let mut machines = Machines::default();
+                let mut nodes = CollectionWatch::new(self.new_client(), NODES_PATH);
+                nodes.list_objects(&mut |event| machines.handle_event(event)).await?;
+                writer.deleted = self.find_deleted(&machines, &seen.found);
+            }
+            match writer.next_content(&seen.found, unchanged, fresh) {
+                // The watch shows the result earlier.
+                Ok(new) => write_secret(client, &seen, &new).await.map(|_| RESPONSE_TIMEOUT),
+                Err(pause) => Ok(pause),
+            }
+        };
+        written.await.unwrap_or_else(|error| {
+            error.log_error(&format!("write to the Secret {SECRET_NAME}"));
+            self.report_problem(Some(error.to_string()));
+            error.retry_after.max(RETRY_INTERVAL)
+        })
+    }
+
+    /// The disk has to know first: the next process must not vote while the Secret says that it has
+    /// left. So nothing is written unless an API server answers, which that process needs then.
+    async fn leave(
+        &self,
+        client: &mut ApiClient,
+        mut writer: SecretWriter,
+    ) -> Result<(), ApiError> {
+        (writer.own.has_left, writer.log) = (true, self.log.borrow().clone());
+        writer.deleted.clear();
+        let request = ApiRequest::get(format!("{SECRETS_PATH}/{SECRET_NAME}"));
+        loop {
+            let response = client.send_request(&request, FIRST_CHECK_TIMEOUT).await?;
+            let object = serde_json::from_slice::<SecretObject>(&response.body).ok();
+            let object = object.filter(|_| response.is_success());
+            let (found, version) =
+                object.ok_or_else(|| ApiError::from_response(&response))?.into_nodes();
+            let seen = SeenSecret { found, version: Some(version), since: now() };
+            let unused = Fresh { founding: 0, secret: ClusterSecret::new([0; 32]) };
+            let Ok(new) = writer.next_content(&seen.found, Duration::ZERO, unused) else {
+                return Ok(());
+            };
+            new.save(&self.settings.state_dir).map_err(|error| error.to_string())?;
+            if write_secret(client, &seen, &new).await? {
+                return Ok(());
+            }
+        }
     }
 }
 
-/// Looks for one of the nodes in Kubernetes, a random one each time. If it was missing twice, removes
-/// its entry. Returns a node that was missing for the first time.
-///
-/// Does nothing if Kubernetes doesn't know this node either: then their names differ there.
-async fn remove_deleted_node(
-    client: &mut ApiClient,
-    found: &FoundNodes,
-    me: &str,
-    suspect: Option<String>,
-) -> Option<String> {
-    let others: Vec<&String> = found.nodes.keys().filter(|id| *id != me).collect();
-    let random = runtime::random_u64() as usize % others.len().max(1);
-    let id = suspect.clone().or_else(|| others.get(random).map(|id| id.to_string()))?;
-    if !is_missing(client, &id).await || is_missing(client, me).await {
-        return None;
-    }
-    if suspect.is_none() {
-        return Some(id);
-    }
-    let data = [(format!("{NODE_PREFIX}{id}"), None)].into();
-    let change = SecretChange::Write { data, is_exclusive: false };
-    if let Err(error) = send_change(client, &change, None).await {
-        error.log_error(&format!("remove {id}, which was deleted in Kubernetes"));
-    }
-    None
-}
-
-/// Returns true if Kubernetes certainly has no node of this name.
-async fn is_missing(client: &mut ApiClient, id: &str) -> bool {
-    let path = format!("/api/v1/nodes?fieldSelector=metadata.name%3D{id}");
-    let response = client.send_request(&ApiRequest::get(path), RESPONSE_TIMEOUT).await;
-    let nodes = response
-        .ok()
-        .filter(|response| response.is_success())
-        .and_then(|response| serde_json::from_slice::<NodeObjects>(&response.body).ok());
-    nodes.is_some_and(|nodes| nodes.items.unwrap_or_default().is_empty())
+async fn rest_after(error: &ApiError) {
+    let pause = error.retry_after.max(RETRY_INTERVAL);
+    runtime::sleep(pause + runtime::random_jitter(RETRY_INTERVAL)).await;
 }
 
 /// Regular checks of the Lease with which the Go program kube-vip has the addresses of Services.
@@ -358,46 +424,26 @@ async fn check_lease(
     }
 }
 
-/// Returns true if this node should vote: it belongs to the control plane, or Kubernetes shows no such
-/// nodes. The latter is the case while `kubeadm init` runs. Waits until an API server answers.
-async fn is_preferred_voter(client: &mut ApiClient, me: &str) -> bool {
-    let request = ApiRequest::get(CONTROL_PLANE_PATH);
-    loop {
-        let error = match client.send_request(&request, RESPONSE_TIMEOUT).await {
-            Ok(response) if response.is_success() => {
-                let nodes = serde_json::from_slice::<NodeObjects>(&response.body);
-                let nodes = nodes.ok().and_then(|nodes| nodes.items).unwrap_or_default();
-                return nodes.is_empty() || nodes.iter().any(|node| node.metadata.name == me);
-            }
-            Ok(response) => ApiError::from_response(&response),
-            Err(error) => error,
-        };
-        error.log_error("find out whether this node belongs to the control plane");
-        if error.is_refusal {
-            return false;
-        }
-        runtime::sleep(error.retry_after.max(RETRY_INTERVAL)).await;
-    }
-}
-
-async fn send_change(
+/// Replaces the content, or creates an empty Secret. Returns false if somebody else has written first.
+async fn write_secret(
     client: &mut ApiClient,
-    change: &SecretChange,
-    version: Option<&str>,
-) -> Result<(), ApiError> {
+    seen: &SeenSecret,
+    new: &FoundNodes,
+) -> Result<bool, ApiError> {
     let path = format!("{SECRETS_PATH}/{SECRET_NAME}");
-    let request = match change {
+    let request = match &seen.version {
         // This form of creating needs only the right to create an object of this name.
-        SecretChange::Create => {
+        None => {
             let body = format!(
                 r#"{{"apiVersion": "v1", "kind": "Secret", "metadata": {{"name": "{SECRET_NAME}"}}}}"#
             );
             ApiRequest::with_body("APPLY", format!("{path}?fieldManager=kube-vip"), body)
         }
-        SecretChange::Write { data, is_exclusive } => {
-            let (new, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                data.iter().partition(|(_, text)| text.is_some());
-            let version = version.filter(|_| *is_exclusive);
+        Some(version) => {
+            let (old, mut new) = (seen.found.to_data(), new.to_data());
+            let removed = old.keys().filter(|key| !new.contains_key(*key));
+            let removed: BTreeMap<&String, ()> = removed.map(|key| (key, ())).collect();
+            new.retain(|key, text| old.get(key) != Some(text));
             let body = serde_json::json!({
                 "metadata": {"resourceVersion": version},
                 "data": removed,
@@ -407,9 +453,11 @@ async fn send_change(
         }
     };
     let response = client.send_request(&request, RESPONSE_TIMEOUT).await?;
-    // After a conflict, the watch shows what somebody else has written.
-    let is_ok = response.is_success() || response.status == 409;
-    if is_ok { Ok(()) } else { Err(ApiError::from_response(&response)) }
+    match response.status {
+        409 => Ok(false),
+        _ if response.is_success() => Ok(true),
+        _ => Err(ApiError::from_response(&response)),
+    }
 }
 
 impl SecretObject {

@@ -71,8 +71,8 @@ pub enum ServiceControllerInput {
     Claimed(IpAddr, String),
     /// If any node has a ready Pod for these addresses. Contains all for which none had one.
     HasPod(BTreeMap<IpAddr, bool>),
-    /// The port for other nodes doesn't work. The text is for an event of this machine's Node.
-    PortProblem(String),
+    /// The nodes can't work together: the reason and the text for an event of this machine's Node.
+    NodeProblem(&'static str, String),
 }
 
 /// A message from the thread.
@@ -145,7 +145,9 @@ fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutb
                         drop(inventory);
                         controller.report_claim(address, &machine);
                     }
-                    ServiceControllerInput::PortProblem(text) => controller.report_port(&text),
+                    ServiceControllerInput::NodeProblem(reason, text) => {
+                        controller.report_on_node(reason, &text)
+                    }
                     ServiceControllerInput::HasPod(addresses) => {
                         controller.inventory.borrow_mut().has_pod = addresses
                     }
@@ -465,17 +467,11 @@ impl ServiceController {
         self.events.borrow_mut().push_back(event);
     }
 
-    fn report_port(&self, text: &str) {
+    fn report_on_node(&self, reason: &'static str, text: &str) {
         // Like kubelets, `kubectl describe` takes the name of a Node for its uid.
         let name = self.own_name.get().cloned().unwrap_or_else(host::node_name);
         let node = ObjectMeta { uid: name.clone(), name, ..ObjectMeta::default() };
-        self.events.borrow_mut().push_back(event_request(
-            "Node",
-            &node,
-            Level::Warn,
-            "PeerPort",
-            text,
-        ));
+        self.events.borrow_mut().push_back(event_request("Node", &node, Level::Warn, reason, text));
         self.is_idle.notify();
     }
 

@@ -8,13 +8,29 @@ use std::net::IpAddr;
 
 /// kubeadm gives it to the nodes of the control plane.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+/// The administrator's promise that the machine is off.
+const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
 
 /// A Node, as the API server describes it.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct KubernetesNode {
     metadata: NodeMeta,
+    spec: NodeSpec,
     status: NodeStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct NodeSpec {
+    taints: Vec<Taint>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Taint {
+    key: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -53,6 +69,8 @@ struct Machine {
     further: Vec<IpAddr>,
     is_ready: bool,
     is_excluded: bool,
+    is_control_plane: bool,
+    is_out_of_service: bool,
 }
 
 /// The machines of the cluster, by their names.
@@ -85,6 +103,18 @@ impl Machines {
         Some(name)
     }
 
+    /// Returns whether the machine with this name or address is in service. `None`: it has no Node.
+    pub fn is_in_service(&self, name: &str, address: IpAddr) -> Option<bool> {
+        Some(!self.0[self.find_name(name, &[address])?].is_out_of_service)
+    }
+
+    /// Returns true if the machine belongs to the control plane, or if there are no such Nodes. The
+    /// latter is the case while `kubeadm init` runs.
+    pub fn should_vote(&self, name: &str, address: IpAddr) -> bool {
+        self.find_name(name, &[address]).is_some_and(|name| self.0[name].is_control_plane)
+            || !self.0.values().any(|machine| machine.is_control_plane)
+    }
+
     /// Returns why other machines are a better choice for Services than this one. Only `candidates`
     /// run kube-vip.
     pub fn find_obstacle(&self, name: &str, candidates: &[String]) -> Option<ServiceObstacle> {
@@ -100,7 +130,7 @@ impl Machines {
 }
 
 impl From<KubernetesNode> for Machine {
-    fn from(KubernetesNode { metadata, status }: KubernetesNode) -> Self {
+    fn from(KubernetesNode { metadata, spec, status }: KubernetesNode) -> Self {
         let is_problem = |it: &NodeCondition| match &it.r#type[..] {
             "Ready" => it.status != "True",
             "NetworkUnavailable" => it.status == "True",
@@ -109,6 +139,8 @@ impl From<KubernetesNode> for Machine {
         let mut machine = Self {
             is_ready: !status.conditions.iter().any(is_problem),
             is_excluded: metadata.labels.contains_key(EXCLUDED_LABEL),
+            is_control_plane: metadata.labels.contains_key(CONTROL_PLANE_LABEL),
+            is_out_of_service: spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT),
             ..Self::default()
         };
         let mut kinds = BTreeSet::new();

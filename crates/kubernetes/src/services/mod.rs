@@ -7,7 +7,7 @@ mod address_range; // from one address to another
 mod allocation; // decides which Service gets which address (pure)
 pub mod controller; // watches Services and writes their addresses, on its own thread
 mod local_pods; // which Services have a ready Pod here
-mod machines; // the fields of Nodes that kube-vip uses
+pub(crate) mod machines; // the fields of Nodes that kube-vip uses
 mod service; // the fields of a Service that kube-vip uses
 mod updates; // writes to Services, and texts for their owners
 

@@ -5,20 +5,35 @@ use crate::core::Input;
 use crate::daemon::Daemon;
 use crate::error::NodeError;
 use crate::fitness::Obstacle;
+use crate::kubernetes::leases::Leases;
 use crate::{cluster, settings};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
+use kube_vip_config::Config;
+use kube_vip_holds::Voter;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_kubernetes::api::ApiAccessSource;
-use kube_vip_kubernetes::nodes::{FoundNodes, NodesEvent, NodesThreadSettings, start_nodes_thread};
-use kube_vip_sys::runtime;
+use kube_vip_kubernetes::api::thread_channel::{SendPermit, ThreadOutbox};
+use kube_vip_kubernetes::nodes::{
+    FoundNodes, NodesEvent, NodesInput, NodesThreadSettings, OwnLog, Voters, start_nodes_thread,
+};
+use kube_vip_sys::runtime::{self, Notify};
 use log::{error, info, warn};
-
+use std::cell::OnceCell;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 const PART_NAME: &str = "the search for other nodes";
+
+/// How long a node that stops tries to say that it has left.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The connection to the thread that keeps this node registered.
+#[derive(Default)]
+pub struct Registration {
+    outbox: OnceCell<ThreadOutbox<NodesInput>>,
+    has_left: Notify,
+}
 
 impl Daemon {
     /// Registers this node in the cluster, and connects to the others as they come and go.
@@ -33,7 +48,12 @@ impl Daemon {
             return self.node.finish(Err(e.into()));
         }
         drop(lock);
-        let has_log = Arc::new(AtomicBool::new(false));
+        let node = self.node.clone();
+        runtime::spawn(async move {
+            if let Err(why) = Leases::break_ties(node).await {
+                warn!("{why}. Two nodes need each other");
+            }
+        });
         let start = || {
             start_nodes_thread(NodesThreadSettings {
                 source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
@@ -42,26 +62,18 @@ impl Daemon {
                 address: self.config.local.address,
                 has_services: self.config.services.is_some(),
                 state_dir: self.config.state_dir.clone(),
-                has_log: has_log.clone(),
             })
             .map_err(NodeError::ApiThread)
         };
         let mut inbox = self.off_parts.start(PART_NAME, start).await;
-        let node = self.node.clone();
-        runtime::spawn(async move {
-            // Earlier, the founders may still need each other's votes.
-            let knows_members = || (!node.cluster()?.consensus.members().is_empty()).then_some(());
-            node.wait_for(knows_members).await;
-            has_log.store(true, Relaxed);
-        });
-
         while let Some(events) = inbox.receive().await {
             for event in events {
                 match event {
                     NodesEvent::Found(found) => self.use_found_nodes(found).await,
-                    NodesEvent::OtherCluster(reason) => {
-                        return self.node.finish(Err(NodeError::OtherCluster(reason)));
+                    NodesEvent::Ready(permit) => {
+                        _ = runtime::spawn(self.clone().report_log(permit))
                     }
+                    NodesEvent::Left => self.registration.has_left.notify(),
                     NodesEvent::GoProgram(may_hold) => {
                         self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold))
                     }
@@ -71,19 +83,58 @@ impl Daemon {
         }
     }
 
-    /// If no majority is possible without this node's vote, lets another one vote before it stops. Otherwise a
-    /// cluster of two would have no addresses until it is back.
+    /// Keeps the thread informed about this node's log.
+    async fn report_log(self: Rc<Self>, permit: SendPermit<NodesInput>) {
+        let outbox = self.registration.outbox.get_or_init(|| ThreadOutbox::new(permit));
+        let report = async {
+            let mut known = None;
+            loop {
+                let log = self
+                    .node
+                    .wait_for(|| self.own_log().filter(|log| known.as_ref() != Some(log)))
+                    .await;
+                outbox.push(NodesInput::Log(known.insert(log).clone()));
+            }
+        };
+        smol::future::or(outbox.run(), report).await
+    }
+
+    fn own_log(&self) -> Option<OwnLog> {
+        let (founding, voters) = self.node.cluster()?.consensus.log_summary();
+        let voters = voters.map(|(index, ids)| Voters {
+            index,
+            names: ids.iter().map(|id| id.to_string()).collect(),
+        });
+        let in_use = self.node.core().voter().map(Voter::longest_lease).unwrap_or_default();
+        let longest_lease = in_use.max(settings::longest_lease(&self.running.borrow()));
+        Some(OwnLog { founding, voters, longest_lease })
+    }
+
+    /// Tells the other nodes that they needn't wait for this one. It has stopped voting.
+    pub async fn leave_found_nodes(&self) {
+        if let Some(outbox) = self.registration.outbox.get() {
+            self.node.send_to_keeper(ToKeeper::DelayStop(LEAVE_TIMEOUT));
+            outbox.push(NodesInput::Leave);
+            let _ = runtime::timeout(LEAVE_TIMEOUT, self.registration.has_left.wait()).await;
+        }
+    }
+
+    /// If no majority is possible without this node's vote, gives it up before this node stops. The
+    /// Lease of a pair would only help while an API server runs, which may stop with this machine.
     pub async fn pass_on_only_vote(&self) {
         let Some(consensus) = self.node.cluster().map(|it| &it.consensus) else { return };
         let voters = || consensus.members().voters();
         if self.config.voter_names().is_none()
             || voters().len() > 2
             || !voters().contains(&self.node.me)
-            || consensus.query_members().await.values().filter(|info| info.caught_up).count() < 2
         {
             return;
         }
-        let limit = consensus.give_up_vote();
+        // The query also wakes the leader.
+        let (limit, answers) = (consensus.give_up_vote(), consensus.query_members().await);
+        if !answers.values().any(|info| info.caught_up && !info.is_leaving) {
+            return;
+        }
         self.node.send_to_keeper(ToKeeper::DelayStop(limit));
         self.systemd_notifier.extend_timeout(limit * 2);
         let has_no_vote = || {
@@ -92,9 +143,7 @@ impl Daemon {
             (has_other_leader && !voters().contains(&self.node.me)).then_some(())
         };
         if runtime::timeout(limit, self.node.wait_for(has_no_vote)).await.is_err() {
-            warn!(
-                "no other node has taken this node's vote. They have no addresses until it is back"
-            );
+            warn!("no other node has taken this node's vote. They need an API server to go on");
         }
     }
 
@@ -103,11 +152,15 @@ impl Daemon {
         let running = self.running.borrow().clone();
         let mut new = (*running).clone();
         new.set_found_nodes(&found);
-        let directory = self.config.state_dir.clone();
-        // First, because the keeper reads it too.
-        let saved = runtime::run_blocking(move || found.save(&directory)).await;
-        if let Ok(Err(why)) = saved {
-            warn!("{why}. This node can't restart while no API server answers");
+        let founding = |config: &Config| config.voter_names()?.founding;
+        match (founding(&running), founding(&new)) {
+            (Some(_), None) if !self.stopping.get() => warn!(
+                "this node's Node was deleted or is out of service: it has no vote and no addresses of Services until that changes"
+            ),
+            (Some(old), Some(new)) if old != new => {
+                warn!("no majority of the voters could return, so the cluster was founded anew")
+            }
+            _ => {}
         }
         if new == *running {
             return;

@@ -5,6 +5,7 @@ use crate::Node;
 use crate::address::AddressInput;
 use crate::core::Input;
 use crate::error::{HandoverError, NodeError};
+use crate::fitness::Obstacle;
 use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::{HoldInput, Instant, NodeId, RunId};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
@@ -38,9 +39,18 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the other nodes may take to acquire a Lease that this node hands over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The third vote of two nodes that have found each other.
+const TIE_BREAKER_NAME: &str = "kube-vip-tie-breaker";
+/// How long a node may rely on that Lease after it has last needed it.
+const TIE_BREAKER_SPAN: Duration = Duration::from_secs(3);
+
 /// The Lease for the addresses of the configuration, and the one for those of Services. Each is
 /// missing if these holders are chosen in another way.
-pub struct Leases(Vec<Rc<Lease>>);
+pub struct Leases {
+    sources: Vec<Rc<Lease>>,
+    /// Only after the nodes have been a pair.
+    tie_breaker: OnceCell<Rc<Lease>>,
+}
 
 struct Lease {
     source: HoldSource,
@@ -52,30 +62,23 @@ struct Lease {
 
 impl Leases {
     pub fn new(config: &Config, run: RunId) -> Self {
-        if !ENABLED || !config.has_lease() {
-            return Self(Vec::new());
-        }
-        let settings = LeaseSettings {
-            holder_identity: format!("{}_{:x}", config.local.id, run.0[1]),
-            lease: config.kubernetes_lease,
-            takeover_delay: runtime::random_jitter(config.kubernetes_lease / 100),
-            kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
-            wall_clock: clock::wall_time,
-        };
-        let lease = |source| {
-            let mut holds = LeaseHolds::new(settings.clone(), now());
-            // Its holder chooses the addresses.
-            holds.is_always_wanted = source == HoldSource::ServicesLease;
-            Rc::new(Lease {
-                source,
-                holds: holds.into(),
-                outbox: OnceCell::new(),
-                changed: Notify::default(),
-            })
-        };
         let has_services = config.holder_choice == HolderChoice::Lease && config.services.is_some();
-        let services = has_services.then_some(HoldSource::ServicesLease);
-        Self([HoldSource::Lease].into_iter().chain(services).map(lease).collect())
+        let sources =
+            [(HoldSource::Lease, config.has_lease()), (HoldSource::ServicesLease, has_services)];
+        let lease = |(source, _)| {
+            let lease = Lease::new(
+                source,
+                config,
+                run,
+                runtime::random_jitter(config.kubernetes_lease / 100),
+            );
+            // Its holder chooses the addresses.
+            lease.holds.borrow_mut().is_always_wanted = source == HoldSource::ServicesLease;
+            lease
+        };
+        let sources =
+            sources.into_iter().filter(|(_, is_used)| ENABLED && *is_used).map(lease).collect();
+        Self { sources, tie_breaker: OnceCell::new() }
     }
 
     /// Starts the threads that talk to the API server.
@@ -84,22 +87,52 @@ impl Leases {
             return Ok(()); // lets the linker leave out the client
         }
         for (lease, name) in node.leases.all().zip(LEASE_NAMES) {
-            let inbox = start_lease_thread(LeaseThreadSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?,
-                namespace: LEASE_NAMESPACE.into(),
-                name: name.into(),
-                floating: config.vips.iter().map(|vip| vip.address).collect(),
-                answer_timeout: config.kubernetes_lease / 4,
-            })
-            .map_err(NodeError::ApiThread)?;
-            runtime::spawn(lease.clone().receive_events(inbox));
+            lease.start_thread(name, config)?;
             runtime::spawn(lease.clone().drive(node.clone()));
         }
         Ok(())
     }
 
+    /// Takes the Lease that breaks ties whenever this node is one of two, and misses the other. It is
+    /// free otherwise, so that the loss of either node costs only one request.
+    ///
+    /// # Errors
+    /// Its thread can't be started.
+    pub async fn break_ties(node: Rc<Node>) -> Result<(), NodeError> {
+        let is_pair = || node.cluster().is_some_and(|it| it.consensus.members().is_pair());
+        node.wait_for(|| is_pair().then_some(())).await;
+        let lease = Lease::new(HoldSource::Sessions, &node.config(), node.run, Duration::ZERO);
+        lease.start_thread(TIE_BREAKER_NAME, &node.config())?;
+        let (lease, mut needed_until) =
+            (node.leases.tie_breaker.get_or_init(|| lease), Instant::default());
+        let mut was_mine = false;
+        loop {
+            let is_stopping = node.core().has_obstacle(Obstacle::Stopping);
+            if is_pair() && !node.core().can_acquire() && !is_stopping {
+                needed_until = now() + TIE_BREAKER_SPAN;
+            }
+            let is_unused = is_stopping && node.core().is_idle();
+            let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_ADDRESS_LIFETIME;
+            let (mut next, until) = lease.want(is_wanted);
+            node.handle(Input::TieLease(until.min(needed_until)));
+            let is_mine = lease.holds.borrow().is_mine();
+            if std::mem::replace(&mut was_mine, is_mine) != is_mine {
+                node.notify_change();
+            }
+            if is_wanted {
+                next = next.min(now() + TIE_BREAKER_SPAN / 3);
+            }
+            runtime::sleep_until(next).or(lease.changed.wait()).or(node.next_change()).await;
+        }
+    }
+
+    /// Returns true if a Lease would be the third vote if this node were one of two.
+    pub fn could_break_ties(&self) -> bool {
+        ENABLED && self.tie_breaker.get().is_some_and(|it| it.holds.borrow().has_api_server(now()))
+    }
+
     fn all(&self) -> impl Iterator<Item = &Rc<Lease>> {
-        if ENABLED { self.0.iter() } else { [].iter() }
+        if ENABLED { self.sources.iter() } else { [].iter() }
     }
 
     fn find(&self, source: HoldSource) -> Option<&Rc<Lease>> {
@@ -148,12 +181,54 @@ impl Leases {
     /// expire.
     pub async fn wait_for_release(&self, node: &Node) {
         self.all().for_each(|lease| lease.update(|holds| holds.is_always_wanted = false));
-        let is_released = || self.all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
+        let all = || self.all().chain(self.tie_breaker.get().filter(|_| ENABLED));
+        let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
         let _ = runtime::timeout(RELEASE_TIMEOUT, node.wait_for(is_released)).await;
     }
 }
 
 impl Lease {
+    fn new(source: HoldSource, config: &Config, run: RunId, takeover_delay: Duration) -> Rc<Self> {
+        let settings = LeaseSettings {
+            holder_identity: format!("{}_{:x}", config.local.id, run.0[1]),
+            lease: config.kubernetes_lease,
+            takeover_delay,
+            kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
+            wall_clock: clock::wall_time,
+        };
+        let holds = LeaseHolds::new(settings, now()).into();
+        Rc::new(Self { source, holds, outbox: OnceCell::new(), changed: Notify::default() })
+    }
+
+    fn start_thread(self: &Rc<Self>, name: &str, config: &Config) -> Result<(), NodeError> {
+        let inbox = start_lease_thread(LeaseThreadSettings {
+            source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?,
+            namespace: LEASE_NAMESPACE.into(),
+            name: name.into(),
+            floating: config.vips.iter().map(|vip| vip.address).collect(),
+            answer_timeout: config.kubernetes_lease / 4,
+        });
+        runtime::spawn(self.clone().receive_events(inbox.map_err(NodeError::ApiThread)?));
+        Ok(())
+    }
+
+    /// For a Lease without addresses: takes, keeps or releases it. Returns when that is due again, and
+    /// until when this node has it. It never counts on a kernel fence.
+    fn want(&self, is_wanted: bool) -> (Instant, Instant) {
+        let mut holds = self.holds.borrow_mut();
+        holds.is_always_wanted = is_wanted;
+        let next = holds.tick(now());
+        while holds.poll_event().is_some() {}
+        self.send_requests(&mut holds);
+        (next, holds.hold_end(now()))
+    }
+
+    fn send_requests(&self, holds: &mut LeaseHolds) {
+        for request in holds.take_requests() {
+            self.outbox.get().into_iter().for_each(|outbox| outbox.push(request.clone()));
+        }
+    }
+
     fn update(&self, change: impl FnOnce(&mut LeaseHolds)) {
         change(&mut self.holds.borrow_mut());
         self.changed.notify();
@@ -173,9 +248,7 @@ impl Lease {
         while let Some(event) = holds.poll_event() {
             node.handle(Input::Lease(self.source, event));
         }
-        for request in holds.take_requests() {
-            self.outbox.get().into_iter().for_each(|outbox| outbox.push(request.clone()));
-        }
+        self.send_requests(&mut holds);
         (deadline, holds.is_mine())
     }
 

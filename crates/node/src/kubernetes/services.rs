@@ -7,11 +7,11 @@
 use crate::daemon::Daemon;
 use crate::error::{NodeError, ReloadError};
 use crate::fitness::Obstacle;
-use crate::settings;
+use crate::{settings, snapshot};
 use kube_vip_common::gather::Gather;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
-use kube_vip_common::text::join_first;
+use kube_vip_common::text::{join_first, join_with};
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::MAX_NODE_ADDRESSES;
@@ -299,6 +299,28 @@ impl Daemon {
         })
     }
 
+    /// Returns what to do if most voters don't answer. `since` remembers when that began.
+    fn find_majority_problem(&self, since: &mut Option<Instant>) -> Option<String> {
+        let peers = self.node.peers();
+        let published = self.running.borrow().voter_names()?.published.clone();
+        let silent = peers.iter().filter(|peer| peer.present_since.is_none());
+        let silent: Vec<&str> =
+            silent.map(|peer| peer.id.as_str()).filter(|id| published.contains(*id)).collect();
+        let is_lost = !silent.is_empty() && !snapshot::has_majority(&self.node);
+        *since = is_lost.then(|| since.unwrap_or_else(now));
+        let consequence = match self.node.core().is_idle() || published.len() > 2 {
+            true => "so this node can have no addresses of Services",
+            false => "so Services depend on the API server",
+        };
+        (now() >= (*since)? + FIRST_CONTACT_TIME).then(|| {
+            format!(
+                "kube-vip has no majority, {consequence}. Start {}. Only for machines that are off and stay off: kubectl delete node {}",
+                join_with(&silent, "or"),
+                silent.join(" ")
+            )
+        })
+    }
+
     /// Keeps the thread that watches Services informed whether this node assigns their addresses,
     /// and which addresses other machines claim.
     async fn update_service_controller(self: Rc<Self>, permit: SendPermit<ServiceControllerInput>) {
@@ -306,7 +328,8 @@ impl Daemon {
         let sender = outbox.clone();
         runtime::spawn(async move { sender.run().await });
         let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
-        let (mut nodes, mut silent_since, mut port_problem) = (None, BTreeMap::new(), None);
+        let (mut nodes, mut silent_since, mut minority_since) = (None, BTreeMap::new(), None);
+        let mut known_problems = Vec::new();
         loop {
             let role_change =
                 self.node.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
@@ -322,11 +345,16 @@ impl Daemon {
                 is_allocator = !is_allocator;
                 outbox.push(ServiceControllerInput::IsAllocator(is_allocator));
             }
-            let problem = self.find_port_problem(&mut silent_since);
-            if let Some(text) = problem.clone().filter(|_| problem != port_problem) {
-                outbox.push(ServiceControllerInput::PortProblem(text));
+            let problems = vec![
+                ("PeerPort", self.find_port_problem(&mut silent_since)),
+                ("NoMajority", self.find_majority_problem(&mut minority_since)),
+            ];
+            for (reason, text) in problems.iter().filter(|it| !known_problems.contains(*it)) {
+                text.iter().for_each(|text| {
+                    outbox.push(ServiceControllerInput::NodeProblem(reason, text.clone()))
+                });
             }
-            port_problem = problem;
+            known_problems = problems;
             let new_claims = self.claimed_addresses();
             for (address, mac) in &new_claims {
                 if claims.get(address) != Some(mac) {

@@ -79,7 +79,7 @@ impl RaftStore {
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
     pub fn reset(&self) {
         self.0.borrowed.take();
-        drop(self.0.change(|saved| *saved = SavedRaftState::new(saved.node.clone())));
+        drop(self.0.change(SavedRaftState::forget));
     }
 
     /// Starts a log with these members. The founders vote.
@@ -97,6 +97,22 @@ impl RaftStore {
     pub async fn continue_log(&self, members: &BTreeSet<NodeId>) {
         // `save_all` reports an error
         let _ = self.0.change_durably(|saved| saved.continue_log(members)).await;
+    }
+
+    /// Makes the log one of this founding: by continuing it alone, or by deleting it.
+    ///
+    /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
+    pub async fn enter_founding(&self, founding: Option<u64>, continues: bool) {
+        self.0.borrowed.take();
+        let enter = |saved: &mut SavedRaftState| {
+            match continues && saved.caught_up {
+                true => saved.continue_log(&[saved.node.clone()].into()),
+                false => saved.forget(),
+            }
+            saved.founding = founding;
+        };
+        let result = self.0.change_durably(enter).await;
+        let _ = self.0.log_write_error(result);
     }
 
     /// Waits until everything so far is on the disk.

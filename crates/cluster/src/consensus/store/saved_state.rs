@@ -102,6 +102,8 @@ impl RaftLog {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedRaftState {
     pub node: NodeId,
+    /// The founding that the log belongs to, if the nodes find each other.
+    pub founding: Option<u64>,
     /// The log has contained all committed entries at least once. Before that, the lists of members
     /// in it are outdated.
     pub caught_up: bool,
@@ -150,7 +152,12 @@ impl SavedRaftState {
     /// Creates the state of a node that has never run.
     pub fn new(node: NodeId) -> Self {
         let (vote, log, applied) = Default::default();
-        Self { node, caught_up: false, vote, log, applied }
+        Self { node, founding: None, caught_up: false, vote, log, applied }
+    }
+
+    /// Deletes everything, as if the disk were new.
+    pub fn forget(&mut self) {
+        *self = Self { founding: self.founding, ..Self::new(self.node.clone()) };
     }
 
     /// Returns the entries that may not be committed yet.
@@ -300,6 +307,7 @@ mod tests {
         let first =
             LogEntry { log_id: id(0, 0), payload: EntryPayload::Membership(members(&["a", "b"])) };
         let mut saved = SavedRaftState {
+            founding: None,
             node: node("a"),
             caught_up: true,
             vote: Some(Vote::new(3, node("b"))),

@@ -393,6 +393,12 @@ impl World {
         self.tell_candidate(node, CandidateInput::OwnVote(own_vote));
     }
 
+    /// Gives a node the lease that breaks ties, for this long on its own clock.
+    pub fn give_lease(&mut self, node: usize, duration: Duration) {
+        let until = self.machines[node].clock(self.now) + duration;
+        self.schedule(0, node, Event::ToCandidate(CandidateInput::Lease(until)));
+    }
+
     /// A write in progress may or may not have reached the disk.
     fn end_process(&mut self, node: usize, noticed_within: Time) -> Option<RunId> {
         let run = self.machines[node].process.take()?.run;

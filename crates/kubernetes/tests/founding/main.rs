@@ -1,0 +1,269 @@
+//! Nodes that come and go, with the real [`SecretWriter`] and outdated views of the Secret. Two
+//! foundings must never have a holder at once, and one of them must have one in the end.
+//!
+//! Raft and the sessions are reduced to what they promise: a list changes by one voter while a majority
+//! takes part, and a voter grants to one founding at a time.
+
+use kube_vip_common::secret::ClusterSecret;
+use kube_vip_kubernetes::nodes::{
+    FoundNode, FoundNodes, Fresh, LogState, OwnLog, SecretWriter, Voters,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// All times are seconds.
+const LEASE: u64 = 8;
+const NODES: usize = 6;
+
+struct Node {
+    writer: SecretWriter,
+    runs: bool,
+    /// Its machine is off for ever.
+    is_dead: bool,
+    reaches_api: bool,
+    /// The version of the Secret that it sees, and since when.
+    view: (usize, u64),
+    /// Its watch brings nothing until then, while its writes still arrive.
+    stale_until: u64,
+    /// The founding that it has granted the address to, and until when. `None`: it doesn't know.
+    grant: (Option<u64>, u64),
+}
+
+/// What the nodes of one founding have agreed on.
+struct Log {
+    voters: Voters,
+    held_until: u64,
+}
+
+struct World {
+    now: u64,
+    random: u64,
+    /// All versions.
+    secret: Vec<FoundNodes>,
+    deleted: BTreeSet<String>,
+    nodes: Vec<Node>,
+    logs: BTreeMap<u64, Log>,
+}
+
+impl Node {
+    fn new(number: usize) -> Self {
+        let address = ([10, 0, 0, number as u8], 10000).into();
+        let writer = SecretWriter {
+            me: format!("n{number}"),
+            own: FoundNode { address, is_preferred: true, log: LogState::Never, has_left: false },
+            log: OwnLog { longest_lease: Duration::from_secs(LEASE), ..OwnLog::default() },
+            deleted: BTreeSet::new(),
+            last: FoundNodes::default(),
+        };
+        let (view, grant) = ((0, 0), (None, 0));
+        Self { writer, runs: false, is_dead: false, reaches_api: true, view, stale_until: 0, grant }
+    }
+
+    /// Returns the founding in which it takes part.
+    fn founding(&self) -> Option<u64> {
+        self.writer
+            .last
+            .founding
+            .filter(|_| self.runs && self.writer.last.takes_part(&self.writer.me))
+    }
+
+    fn has_log_of(&self, founding: u64) -> bool {
+        self.founding() == Some(founding) && self.writer.log.voters.is_some()
+    }
+
+    fn may_grant(&self, founding: u64, now: u64) -> bool {
+        self.has_log_of(founding) && (self.grant.0 == Some(founding) || self.grant.1 <= now)
+    }
+}
+
+fn is_majority<'a>(nodes: impl Iterator<Item = &'a Node>, voters: &BTreeSet<String>) -> bool {
+    nodes.filter(|node| voters.contains(&node.writer.me)).count() * 2 > voters.len()
+}
+
+impl World {
+    /// SplitMix64.
+    fn below(&mut self, limit: u64) -> u64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.random ^ self.random >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb).rotate_right(31) % limit
+    }
+
+    fn start(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        if !node.runs && !node.is_dead {
+            (node.runs, node.writer.own.has_left) = (true, false);
+            (node.grant, node.view.1) = ((None, self.now + LEASE), self.now);
+        }
+    }
+
+    fn inject_fault(&mut self) {
+        let index = self.below(NODES as u64) as usize;
+        let (kind, length) = (self.below(16), self.below(60));
+        let node = &mut self.nodes[index];
+        match kind {
+            0..=4 => self.start(index),
+            5..=7 if node.runs && node.reaches_api => self.leave(index),
+            8 => node.runs = false,
+            9 => {
+                (node.runs, node.writer.last) = (false, FoundNodes::default());
+                (node.writer.log.founding, node.writer.log.voters) = (None, None);
+            }
+            10 if index > 0 && length < 15 => {
+                (node.runs, node.is_dead) = (false, true);
+                self.deleted.insert(node.writer.me.clone());
+            }
+            11 | 12 => node.reaches_api = false,
+            13 => node.reaches_api = true,
+            _ => node.stale_until = self.now + length,
+        }
+    }
+
+    fn leave(&mut self, index: usize) {
+        let (fresh, newest) = (self.fresh(), self.secret[self.secret.len() - 1].clone());
+        let node = &mut self.nodes[index];
+        (node.runs, node.writer.own.has_left) = (false, true);
+        if let Ok(new) = node.writer.next_content(&newest, Duration::ZERO, fresh) {
+            node.writer.last = new.clone();
+            node.view.0 = self.secret.len();
+            self.secret.push(new);
+        }
+    }
+
+    fn fresh(&mut self) -> Fresh {
+        Fresh { founding: self.below(u64::MAX), secret: ClusterSecret::new([1; 32]) }
+    }
+
+    fn use_secret(&mut self, index: usize) {
+        let (fresh, newest) = (self.fresh(), self.secret.len() - 1);
+        let node = &mut self.nodes[index];
+        if !node.runs || !node.reaches_api {
+            return;
+        }
+        if node.stale_until <= self.now && node.view.0 != newest {
+            node.view = (newest, self.now);
+        }
+        let (seen, writer) = (&self.secret[node.view.0], &mut node.writer);
+        if seen.is_complete() {
+            writer.last = seen.clone();
+        }
+        writer.deleted.clone_from(&self.deleted);
+        let unchanged = Duration::from_secs(self.now - node.view.1);
+        if let Ok(new) = writer.next_content(seen, unchanged, fresh)
+            && node.view.0 == newest
+        {
+            self.secret.push(new);
+        }
+    }
+
+    /// A node discards the log of another founding, and starts the new one with the other founders.
+    fn enter_founding(&mut self, index: usize) {
+        let Some(founding) = self.nodes[index].founding() else { return };
+        let writer = &mut self.nodes[index].writer;
+        if writer.log.founding.replace(founding) != Some(founding) {
+            writer.log.voters = None;
+        }
+        let founders = writer.last.founders_for(&writer.me);
+        let agrees = |node: &&Node| {
+            node.founding() == Some(founding)
+                && node.writer.last.founders_for(&node.writer.me) == founders
+        };
+        if is_majority(self.nodes.iter().filter(agrees), &founders) {
+            let voters = Voters { index: 0, names: founders.clone() };
+            let log = self.logs.entry(founding).or_insert(Log { voters, held_until: 0 });
+            if !self.nodes.iter().any(|node| node.has_log_of(founding)) {
+                log.voters = Voters { index: 0, names: founders.clone() };
+            }
+            if log.voters.names == founders && agrees(&&self.nodes[index]) {
+                self.nodes[index].writer.log.voters = Some(log.voters.clone());
+            }
+        }
+    }
+
+    /// Replicates the log, and changes the list like a leader that wants this node to vote or not.
+    fn run_raft(&mut self, founding: u64) {
+        let [leader, other] = [(); 2].map(|()| self.below(NODES as u64) as usize);
+        let wants_change = self.below(3) == 0;
+        let Some(Log { voters, .. }) = self.logs.get_mut(&founding) else { return };
+        let has_log = |node: &&Node| node.has_log_of(founding);
+        if !is_majority(self.nodes.iter().filter(has_log), &voters.names) {
+            return;
+        }
+        let (view, id) = (&self.nodes[leader].writer.last, &self.nodes[other].writer.me);
+        let mut names = voters.names.clone();
+        if !names.remove(id) && self.nodes[other].has_log_of(founding) && view.can_vote(id) {
+            names.insert(id.clone());
+        }
+        if wants_change
+            && self.nodes[leader].has_log_of(founding)
+            && view.voters.names == voters.names
+            && is_majority(self.nodes.iter().filter(has_log), &names)
+        {
+            *voters = Voters { index: voters.index + 1, names };
+        }
+        for node in self.nodes.iter_mut().filter(|node| node.founding() == Some(founding)) {
+            let SecretWriter { me, log, last, .. } = &mut node.writer;
+            let accepts = !voters.names.contains(me) || last.founders_for(me) == voters.names;
+            if log.founding == Some(founding) && (accepts || log.voters.is_some()) {
+                log.voters = Some(voters.clone());
+            }
+        }
+    }
+
+    fn renew_hold(&mut self, founding: u64) {
+        let Some(log) = self.logs.get_mut(&founding) else { return };
+        let now = self.now;
+        let may_grant = |node: &Node| node.may_grant(founding, now);
+        if is_majority(self.nodes.iter().filter(|node| may_grant(node)), &log.voters.names) {
+            log.held_until = now + LEASE;
+            let is_asked =
+                |node: &Node| may_grant(node) && log.voters.names.contains(&node.writer.me);
+            let asked = self.nodes.iter_mut().filter(|node| is_asked(node));
+            asked.for_each(|node| node.grant = (Some(founding), now + LEASE));
+        }
+    }
+
+    /// Lets a second pass. Returns how many foundings have a holder.
+    fn step(&mut self) -> usize {
+        self.now += 1;
+        let first = self.below(NODES as u64) as usize;
+        for index in (0..NODES).map(|offset| (first + offset) % NODES) {
+            self.use_secret(index);
+            self.enter_founding(index);
+        }
+        let foundings: BTreeSet<u64> = self.nodes.iter().filter_map(Node::founding).collect();
+        for founding in foundings {
+            self.run_raft(founding);
+            self.renew_hold(founding);
+        }
+        self.logs.values().filter(|log| log.held_until > self.now).count()
+    }
+}
+
+/// Returns how often the cluster was founded.
+fn simulate(seed: u64) -> usize {
+    let nodes = (1..=NODES).map(Node::new).collect();
+    let (secret, deleted, logs) = (vec![FoundNodes::default()], BTreeSet::new(), BTreeMap::new());
+    let mut world = World { now: 0, random: seed, secret, deleted, nodes, logs };
+    let pace = 1 + world.below(8);
+    for _ in 0..600 {
+        if world.below(pace) == 0 {
+            world.inject_fault();
+        }
+        assert!(world.step() < 2, "seed {seed}: two holders at {} s", world.now);
+    }
+    for index in 0..NODES {
+        world.start(index);
+        (world.nodes[index].reaches_api, world.nodes[index].stale_until) = (true, 0);
+    }
+    let counts: Vec<usize> = (0..90).map(|_| world.step()).collect();
+    assert!(!counts.contains(&2), "seed {seed}: two holders after the faults");
+    assert!(counts[60..].contains(&1), "seed {seed}: no holder with {:?}", world.secret.last());
+    world.logs.len()
+}
+
+#[test]
+fn no_fault_makes_two_holders_or_none() {
+    let worlds = std::env::var("WORLDS").map_or(300, |count| count.parse().expect("a number"));
+    let foundings: usize = (0..worlds).map(simulate).sum();
+    assert!(foundings as u64 > worlds * 2, "only {foundings} foundings");
+}
