@@ -184,7 +184,7 @@ impl Forwarder {
         if new_names.is_empty() {
             return;
         }
-        self.0.resolver.set_names(&old_names.union(&names).cloned().collect());
+        self.0.resolver.set_names(&old_names.union(&names).cloned().gather());
         let deadline = now() + NEW_NAMES_TIMEOUT;
         while now() < deadline
             && !new_names.iter().all(|host| self.engine().host_addresses.contains_key(*host))

@@ -205,8 +205,7 @@ impl SavedRaftState {
         let term = next_term.max(from_clock);
         let log_id =
             LogId { leader_id: LeaderId { term: 0, node_id: self.node.clone() }, index: 0 };
-        let list =
-            Membership::new_with_defaults(vec![members.founders().clone()], members.ids.clone());
+        let list = membership_of(members.founders(), &members.ids);
         self.log.append([LogEntry { log_id, payload: EntryPayload::Membership(list) }]);
         self.vote = Some(Vote::new(term, self.node.clone()));
     }
@@ -220,7 +219,7 @@ impl SavedRaftState {
         );
         let index = self.log.last().map_or(0, |last| last.index + RECOVERY_INDEX_GAP);
         let last = LogId { leader_id: vote.leader_id.clone(), index };
-        let members = StoredMembership::new(Some(last.clone()), membership_of(members));
+        let members = StoredMembership::new(Some(last.clone()), membership_of(members, members));
         self.applied =
             AppliedState { last: Some(last.clone()), members, state: self.newest_state().into() };
         self.log = RaftLog::starting_after(last);
@@ -275,8 +274,9 @@ impl SavedRaftState {
     }
 }
 
-fn membership_of(members: &BTreeSet<NodeId>) -> Membership {
-    Membership::from(members.iter().map(|id| (id.clone(), ())).gather::<BTreeMap<_, _>>())
+fn membership_of(voters: &BTreeSet<NodeId>, others: &BTreeSet<NodeId>) -> Membership {
+    let nodes: BTreeMap<_, _> = voters.iter().chain(others).map(|id| (id.clone(), ())).gather();
+    Membership::new(vec![voters.clone()], nodes).unwrap_or_default() // only fails without voters
 }
 
 #[cfg(test)]
