@@ -31,7 +31,7 @@ const FAULTS: [(&str, &str, Fault); 4] = [
 const OTHERS: [&str; 5] = ["api-servers", "reboots", "services", "costs", "many"];
 /// Number of times that each address loses its holder by each fault.
 const TRIALS: usize = 3;
-/// For all API servers.
+/// For all API servers, and of an overload.
 const OUTAGE: Duration = secs(30);
 /// Time over which writes and CPU time are counted.
 const SPAN: Duration = secs(15);
@@ -92,10 +92,18 @@ fn main() {
             scene.costs("5,000 Services");
         }
         if is_chosen("services") || is_many {
+            scene.overload();
             scene.lose_many();
             scene.delete_many();
         }
     });
+}
+
+fn signal_all(node: &Node, signal: Signal) {
+    let keeper = node.keeper_pid();
+    for pid in children(keeper).into_iter().chain([keeper]) {
+        kill(Pid::from_raw(pid), signal).expect("it runs");
+    }
 }
 
 /// Prints a row of the table.
@@ -191,15 +199,27 @@ impl Scene {
     }
 
     fn freeze(&mut self, old: usize) {
-        let keeper = self.nodes[old].keeper_pid();
-        let signal = |signal| {
-            for pid in children(keeper).into_iter().chain([keeper]) {
-                kill(Pid::from_raw(pid), signal).expect("it runs");
-            }
-        };
-        signal(Signal::SIGSTOP);
+        signal_all(&self.nodes[old], Signal::SIGSTOP);
         self.wait_lost(old);
-        signal(Signal::SIGCONT);
+        signal_all(&self.nodes[old], Signal::SIGCONT);
+    }
+
+    /// For a while, all nodes only run a tenth of the time.
+    fn overload(&self) {
+        let (all, begun) = (self.held(), Instant::now());
+        while begun.elapsed() < OUTAGE {
+            for (signal, millis) in [(Signal::SIGSTOP, 900), (Signal::SIGCONT, 100)] {
+                self.nodes.iter().for_each(|node| signal_all(node, signal));
+                std::thread::sleep(Duration::from_millis(millis));
+            }
+        }
+        let left = self.held();
+        let time = until(Instant::now(), all, || self.held());
+        row(
+            "30 s of overload: all addresses are back after",
+            &format!("{time} ({left} of {all} were left)"),
+        );
+        self.wait_ready();
     }
 
     fn power_off(&mut self, old: usize) {
