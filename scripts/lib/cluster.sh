@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# `scripts/test cluster`: creates a real cluster and a Service, with the commands in docs/kubernetes.md. Two
-# servers and a worker in private networks run kubeadm, kubelet, containerd and kube-proxy, and kube-vip in Pods.
+# `scripts/test cluster`: creates a real cluster and a Service, with the commands in docs/kubernetes.md, and replaces
+# its servers. Machines in private networks run kubeadm, kubelet, containerd and kube-proxy, and kube-vip in Pods.
 # Needs root, its own cgroups, and the packages containerd, runc and containernetworking-plugins. Builds the
 # container images from the programs on this machine.
 set -euo pipefail
@@ -46,27 +46,25 @@ inside() {
     ip link add br0 type bridge
     ip link set br0 up
     images
-    plug db 8
-    plug client 9
-    on_net db etcd --data-dir etcd --unsafe-no-fsync --listen-client-urls http://192.168.0.8:2379 --advertise-client-urls http://192.168.0.8:2379 &>etcd.log &
-    for name in n1:1 n2:2 n3:3; do machine "${name%:*}" "${name#*:}"; done
+    plug db 18
+    plug client 19
+    on_net db etcd --data-dir etcd --unsafe-no-fsync --listen-client-urls http://192.168.0.18:2379 --advertise-client-urls http://192.168.0.18:2379 &>etcd.log &
+    machine n1
+    machine n3
     story
+    replace_servers
 }
 
 story() {
     local begun=$SECONDS
     settings >kubeadm.yaml
-    for name in n1 n2 n3; do on "$name" mkdir -p /etc/kubernetes/manifests; done
     typed n1 'kube-vip kubeadm'
-    typed n2 'kube-vip kubeadm'
     on n1 kubeadm init --config "$work/kubeadm.yaml" --upload-certs --ignore-preflight-errors=all --skip-phases=addon/coredns >init.log 2>&1 || die "kubeadm init: $(tail -n 20 init.log; on n1 sh -c 'tail -n 20 /var/log/pods/*kube-vip*/*/*')"
     printf 'kubeadm init took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
     within 'the address is there' api_answers
-    on n2 kubeadm join 192.168.0.100:6443 --token $token --discovery-token-unsafe-skip-ca-verification --control-plane --certificate-key "$key" \
-        --apiserver-advertise-address 192.168.0.2 --ignore-preflight-errors=all >join.log 2>&1 || die "kubeadm join: $(tail -n 20 join.log)"
+    add_server n2
     printf 'kubeadm join by the address took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
-    on n3 kubeadm join 192.168.0.100:6443 --token $token --discovery-token-unsafe-skip-ca-verification --ignore-preflight-errors=all >join.log 2>&1 ||
-        die "kubeadm join of a worker: $(tail -n 20 join.log)"
+    join_cluster n3
     typed n1 'kube-vip manifest'
     typed n1 'kubectl'
     within 'the Service answers' service_answers
@@ -90,6 +88,46 @@ story() {
     echo 'the Service has answered for a minute without API servers'
 }
 
+# As Cluster API does it, but nothing is shut down in order.
+replace_servers() {
+    local step
+    add_server n4
+    for step in n1:n5 n2:n6 n4:n7; do
+        add_server "${step#*:}"
+        remove_servers "${step#*:}" "${step%:*}"
+    done
+    remove_servers n7 n5 n6
+    add_server n8
+    add_server n9
+    within 'the new servers vote' has_voters n9 3
+    echo 'three servers have replaced the first ones, and have become one and three again'
+}
+
+add_server() {
+    machine "$1"
+    typed "$1" 'kube-vip kubeadm'
+    join_cluster "$1" --control-plane --certificate-key "$key" --apiserver-advertise-address "192.168.0.${1#n}"
+}
+
+join_cluster() {
+    on "$1" kubeadm join 192.168.0.100:6443 --token $token --discovery-token-unsafe-skip-ca-verification --ignore-preflight-errors=all "${@:2}" >join.log 2>&1 ||
+        die "kubeadm join of $1: $(tail -n 20 join.log)"
+}
+
+# remove_servers SURVIVOR NAME…: cuts their power, and deletes their Nodes.
+remove_servers() {
+    local name begun=$SECONDS
+    for name in "${@:2}"; do
+        ip link del "to-$name"
+        ip netns pids "$name" | xargs kill -9 2>/dev/null || true
+    done
+    within 'the Nodes are deleted' on "$1" kubectl delete node --ignore-not-found --request-timeout 3s "${@:2}"
+    within 'the Service answers' service_answers
+    printf 'without %s, the API and the Service answer after %d s\n' "${*:2}" $((SECONDS - begun))
+}
+
+# has_voters NAME COUNT
+has_voters() { on "$1" kubectl -n kube-system get secret kube-vip -o 'jsonpath={.data.voters}' | base64 -d | grep -qE "^[0-9]+ (n.,?){$2}$"; }
 service_answers() { on_net client curl -sf -o /dev/null -m 2 http://192.168.0.200; }
 api_answers() { on_net client curl -sk -o /dev/null -m 2 https://192.168.0.100:6443/readyz; }
 
@@ -124,14 +162,16 @@ plug() {
 
 on_net() { nsenter --net="/run/netns/$1" "${@:2}"; }
 
-# machine NAME NUMBER: its own network, name, directories, containerd and, once kubeadm has configured it, kubelet.
+# machine nNUMBER: its own network, name, directories, containerd and, once kubeadm has configured it, kubelet.
 machine() {
     local other
+    set -- "$1" "${1#n}"
     plug "$1" "$2"
-    ip -n "$1" route add default via 192.168.0.9 # kubelets use the default route to find their own address
-    for other in 1 2 3; do ((other == $2)) || ip -n "$1" route add "10.244.$other.0/24" via "192.168.0.$other"; done
+    ip -n "$1" route add default via 192.168.0.19 # kubelets use the default route to find their own address
+    for other in {1..9}; do ((other == $2)) || ip -n "$1" route add "10.244.$other.0/24" via "192.168.0.$other"; done
     mkdir -p "$1/containerd"
     on_net "$1" unshare --mount --uts "$here/scripts/lib/cluster.sh" --machine "$work" "$1" "$2" &>"$1/log" &
+    disown
     within "$1 has its images" test -e "$1/ready"
 }
 
@@ -145,7 +185,7 @@ run_machine() {
         mkdir -p $place
         mount -t tmpfs -o mode=755 tmpfs $place
     done
-    mkdir -p /var/lib/containerd /etc/cni/net.d
+    mkdir -p /var/lib/containerd /etc/cni/net.d /etc/kubernetes/manifests
     mount --bind "$work/$name/containerd" /var/lib/containerd
     mount --make-rshared /
     cp "$KUBE_VIP_BIN" /usr/local/bin/kube-vip
@@ -180,7 +220,7 @@ kind: ClusterConfiguration
 kubernetesVersion: $version
 controlPlaneEndpoint: 192.168.0.100:6443
 encryptionAlgorithm: ECDSA-P256
-etcd: {external: {endpoints: ["http://192.168.0.8:2379"]}}
+etcd: {external: {endpoints: ["http://192.168.0.18:2379"]}}
 networking: {podSubnet: 10.244.0.0/16}
 ---
 apiVersion: kubelet.config.k8s.io/v1beta1
