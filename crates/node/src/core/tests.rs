@@ -200,6 +200,15 @@ fn a_takeover_does_not_wait_for_a_probe() {
 }
 
 #[test]
+fn a_cluster_that_was_founded_anew_leaves_alone_what_still_answers() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let first = scene.after(10_000).holder(1).unwrap();
+    (0..3).for_each(|node| _ = scene.tell(node, Input::Founded));
+    scene.in_use = Some(ip(1));
+    assert_eq!(scene.tell(first, link(1, false)).after(5000).holder(1), None);
+}
+
+#[test]
 fn an_address_that_was_removed_and_configured_again_is_taken() {
     for is_keeper_first in [false, true] {
         let mut scene = Scene::settled(1, &[plain(1)]);
