@@ -144,10 +144,13 @@ impl RaftSupervisor {
         };
         // The pause after a change begins when a majority has it.
         let is_committed = self.client.store.decisions().members.log_id() >= stored.log_id();
-        if !have_same_majorities(&history.list, &stored) || !is_committed {
+        let (list, configured) = (stored.membership(), self.client.configured.borrow().clone());
+        // Nodes that find each other wait for a new voter in another way, below.
+        let is_same = history.list == stored
+            || configured.voter_choice.is_some() && have_same_majorities(&history.list, &stored);
+        if !is_same || !is_committed {
             (history.list, history.since) = (stored.clone(), now());
         }
-        let (list, configured) = (stored.membership(), self.client.configured.borrow().clone());
         let answers = self.query_members().await;
         if configured.voter_choice.is_none() && must_yield(&self.client.me, &answers) {
             warn!(
@@ -229,7 +232,7 @@ impl RaftSupervisor {
 fn have_same_majorities(old: &StoredMembership, new: &StoredMembership) -> bool {
     let has_same_voters =
         old.membership().get_joint_config() == new.membership().get_joint_config();
-    old == new || has_same_voters && new.voter_ids().count() != 2
+    has_same_voters && new.voter_ids().count() != 2
 }
 
 /// Returns true if this learner has received the log entry that added it.
