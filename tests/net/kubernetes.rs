@@ -410,6 +410,7 @@ fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
             wait_until("the others drop it", MOVE, || {
                 nodes[(old + 1) % 3].status().is_some_and(|status| status.voters.len() == 2)
             });
+            nodes[old].wait_for_log("out of service", MOVE);
             cluster.kubectl_ok(&format!("{taint}-"));
             wait_voters(&nodes, &["n2", "n3", "n4"]);
 
@@ -419,6 +420,9 @@ fn services_come_back_when_kubernetes_says_that_the_voters_are_gone() {
                 cluster.kubectl_ok("get events").contains("kubectl delete node n2 n3")
             });
             assert!(!nodes[2].host.has(WEB));
+            // Another machine has got the address of one of them.
+            let address = format!("{{type: InternalIP, address: {}}}", nodes[0].host.ip4());
+            cluster.create(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: heir}}, status: {{addresses: [{address}]}}}}"));
             cluster.kubectl_ok("delete node n2 n3");
             watch.wait_answer_by(&nodes[2].host, MOVE);
 

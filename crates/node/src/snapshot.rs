@@ -141,7 +141,7 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     status.disk_ok = raft.is_disk_ok;
     status.stuck = status.majority && !is_joining && cluster.consensus.is_stuck();
     status.voters = members.voters().iter().map(NodeId::to_string).collect();
-    status.lease_votes = members.is_pair() && node.leases.could_break_ties();
+    status.lease_votes = node.leases.could_break_ties(node);
     status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
     status.config_problem.clone_from(&cluster.config_problem.borrow());
 }

@@ -15,15 +15,18 @@ const PREFERRED: &str = "preferred";
 const MEMBER: &str = "member";
 const LOST: &str = "lost";
 const LEFT: &str = "left";
+const NODE_NAME: &str = "node=";
 
 /// The texts in a Secret.
 pub type SecretData = BTreeMap<String, String>;
 
 /// A node that has registered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundNode {
     /// Where it listens for other nodes.
     pub address: SocketAddr,
+    /// The name of its Node, if it has found one.
+    pub node_name: Option<String>,
     /// It should vote if possible, because it belongs to the control plane.
     pub is_preferred: bool,
     pub log: LogState,
@@ -120,6 +123,12 @@ fn parse_id(text: &str) -> Option<String> {
     NodeId::new(text).is_ok().then(|| text.to_owned())
 }
 
+/// It becomes part of a request, and of a command that people copy.
+fn parse_node_name(text: &str) -> Option<String> {
+    let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
+    (is_valid && !text.is_empty()).then(|| text.to_owned())
+}
+
 impl Voters {
     fn parse(text: &str) -> Option<Self> {
         let (index, names) = text.split_once(' ')?;
@@ -143,10 +152,12 @@ impl FoundNode {
             (false, false) => LogState::Never,
         };
         let (is_preferred, has_left) = (has_word(PREFERRED), has_word(LEFT));
-        is_usable.then_some(Self { address, is_preferred, log, has_left })
+        let node_name =
+            words.split(' ').find_map(|word| parse_node_name(word.strip_prefix(NODE_NAME)?));
+        is_usable.then_some(Self { address, node_name, is_preferred, log, has_left })
     }
 
-    fn to_text(self) -> String {
+    fn to_text(&self) -> String {
         let words = [
             (self.is_preferred, PREFERRED),
             (self.log == LogState::Kept, MEMBER),
@@ -154,7 +165,9 @@ impl FoundNode {
             (self.has_left, LEFT),
         ];
         let words = words.into_iter().filter(|(applies, _)| *applies);
-        words.fold(self.address.to_string(), |text, (_, word)| format!("{text} {word}"))
+        let name =
+            self.node_name.as_ref().map_or(String::new(), |name| format!(" {NODE_NAME}{name}"));
+        words.fold(format!("{}{name}", self.address), |text, (_, word)| format!("{text} {word}"))
     }
 }
 
@@ -165,7 +178,7 @@ mod tests {
     #[test]
     fn only_valid_texts_count() {
         let valid = [
-            ("node.a", "10.0.0.1:10000 preferred member"),
+            ("node.a", "10.0.0.1:10000 node=a.lan preferred member"),
             ("node.b", "10.0.0.2:10000 lost left"),
             ("node.c", "10.0.0.3:10000"),
             ("founding", "00000000000000ff"),
@@ -186,7 +199,8 @@ mod tests {
             ("node.h", ""),
             ("something", "new"),
             ("voters", "7 a,b,,../c,c"),
-            ("node.a", "10.0.0.1:10000 member a-new-word preferred"),
+            ("node.a", "10.0.0.1:10000 member a-new-word node=a.lan preferred"),
+            ("node.c", "10.0.0.3:10000 node=c&x"),
         ] {
             data.insert(key.into(), text.into());
         }

@@ -87,13 +87,17 @@ struct Registry {
     secret: RefCell<Option<SeenSecret>>,
     /// `None` until they have been read. There are none if that is forbidden.
     machines: RefCell<Option<Machines>>,
-    /// Kubernetes has had a Node for this machine.
-    had_own_node: Cell<bool>,
+
     log: RefCell<OwnLog>,
     is_leaving: Cell<bool>,
     changed: Notify,
-    /// What the daemon knows.
-    problem: RefCell<Option<String>>,
+    /// For each [`Task`].
+    problems: RefCell<[Option<String>; 2]>,
+}
+
+enum Task {
+    Reading,
+    Writing,
 }
 
 #[derive(Clone)]
@@ -126,11 +130,11 @@ pub fn start_nodes_thread(settings: NodesThreadSettings) -> io::Result<ThreadInb
             out,
             secret: RefCell::default(),
             machines: RefCell::default(),
-            had_own_node: Cell::new(false),
+
             log: RefCell::default(),
             is_leaving: Cell::new(false),
             changed: Notify::default(),
-            problem: RefCell::default(),
+            problems: RefCell::default(),
         });
         runtime::spawn(registry.clone().watch_secret());
         runtime::spawn(registry.clone().watch_machines());
@@ -144,9 +148,10 @@ impl Registry {
         ApiClient::new(self.settings.source.clone(), &self.settings.floating)
     }
 
-    fn report_problem(&self, problem: Option<String>) {
-        if self.problem.replace(problem.clone()) != problem {
-            self.out.push(NodesEvent::Problem(problem));
+    fn report_problem(&self, task: Task, problem: Option<String>) {
+        let mut problems = self.problems.borrow_mut();
+        if std::mem::replace(&mut problems[task as usize], problem.clone()) != problem {
+            self.out.push(NodesEvent::Problem(problems.iter().flatten().next().cloned()));
         }
     }
 
@@ -172,11 +177,12 @@ impl Registry {
                     ObjectEvent::Changed(object) => Some(object),
                     ObjectEvent::Deleted(_) => None,
                 });
-                self.report_problem(None);
+                self.report_problem(Task::Reading, None);
             });
             if let Err(error) = ended.await {
                 error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
-                self.report_problem(Some(error.to_string()));
+                self.report_problem(Task::Reading, Some(error.to_string()));
+                watch.restart_with_list(); // that ends the problem
                 rest_after(&error).await;
             }
         }
@@ -208,18 +214,25 @@ impl Registry {
         }
     }
 
-    /// Returns the nodes that are out of service, or have no Node. The latter means nothing if none of
-    /// them has one: then their names and addresses differ there.
-    fn find_deleted(&self, machines: &Machines, found: &FoundNodes) -> BTreeSet<String> {
-        let NodesThreadSettings { me, address, .. } = &self.settings;
-        let own = machines.is_in_service(me, address.ip());
-        self.had_own_node.set(self.had_own_node.get() || own.is_some());
-        let others = found.nodes.iter().filter(|(id, _)| *id != me);
-        let others = others.map(|(id, node)| (id, machines.is_in_service(id, node.address.ip())));
-        let all: Vec<_> = others.chain([(me, own)]).collect();
-        let has_nodes = self.had_own_node.get() || all.iter().any(|(_, it)| it.is_some());
-        let deleted = all.into_iter().filter(|(_, in_service)| !in_service.unwrap_or(!has_nodes));
-        deleted.map(|(id, _)| id.clone()).collect()
+    /// Returns the nodes whose Nodes are deleted or out of service.
+    async fn find_deleted(
+        &self,
+        machines: &Machines,
+        found: &FoundNodes,
+    ) -> Result<BTreeSet<String>, ApiError> {
+        let mut deleted = BTreeSet::new();
+        for (id, FoundNode { node_name, .. }) in &found.nodes {
+            let Some(name) = node_name.as_ref().filter(|name| !machines.is_in_service(name)) else {
+                continue;
+            };
+            // The watch may be late, and may lack a Node that is new.
+            let path = format!("{NODES_PATH}?fieldSelector=metadata.name%3D{name}");
+            let (mut watch, mut current) =
+                (CollectionWatch::new(self.new_client(), &path), Machines::default());
+            watch.list_objects(&mut |event| current.handle_event(event)).await?;
+            deleted.extend((!current.is_in_service(name)).then(|| id.clone()));
+        }
+        Ok(deleted)
     }
 
     /// Reports each new content of the Secret, and makes the changes that are up to this node.
@@ -227,9 +240,16 @@ impl Registry {
         let NodesThreadSettings { me, address, state_dir, source, .. } = self.settings.clone();
         let mut writer = SecretWriter {
             me,
-            own: FoundNode { address, is_preferred: false, log: LogState::Never, has_left: false },
+            own: FoundNode {
+                address,
+                node_name: None,
+                is_preferred: false,
+                log: LogState::Never,
+                has_left: false,
+            },
             log: OwnLog::default(),
             deleted: BTreeSet::new(),
+            was_registered: false,
             last: FoundNodes::read(&state_dir),
         };
         let owner = StateOwner { state_dir, source };
@@ -249,7 +269,15 @@ impl Registry {
             // Without an API server, nobody can have a Lease for long.
             leases.check(&mut client, &self.out, limit).await;
             limit = RESPONSE_TIMEOUT;
-            let pause = self.write_next(&mut client, &mut writer, leases.is_closed).await;
+            let pause = match self.write_next(&mut client, &mut writer, leases.is_closed).await {
+                Ok(pause) => pause,
+                Err(error) => {
+                    error.log_error(&format!("write to the Secret {SECRET_NAME}"));
+                    self.report_problem(Task::Writing, Some(error.to_string()));
+                    rest_after(&error).await;
+                    Duration::ZERO
+                }
+            };
             self.changed.wait().or(runtime::sleep(pause.min(leases.interval()))).await;
         }
         if let Err(error) = self.leave(&mut client, writer).await {
@@ -282,37 +310,31 @@ impl Registry {
         client: &mut ApiClient,
         writer: &mut SecretWriter,
         may_found: bool,
-    ) -> Duration {
+    ) -> Result<Duration, ApiError> {
         runtime::sleep(runtime::random_jitter(WRITE_JITTER)).await;
         let (Some(seen), Some(machines), Ok(secret)) =
             (self.secret.borrow().clone(), self.machines.borrow().clone(), secret::random_bytes())
         else {
-            return RETRY_INTERVAL;
+            return Ok(RETRY_INTERVAL);
         };
-        writer.own.is_preferred = machines.should_vote(&writer.me, writer.own.address.ip());
-        writer.deleted = self.find_deleted(&machines, &seen.found);
+        let obstacle = update_own_entry(writer, &machines, &seen.found);
+        writer.deleted = self.find_deleted(&machines, &seen.found).await?;
+        writer.deleted.extend(obstacle.as_ref().map(|_| writer.me.clone()));
         writer.log = self.log.borrow().clone();
         let unchanged = if may_found { now() - seen.since } else { Duration::ZERO };
         let fresh = Fresh { founding: runtime::random_u64(), secret: ClusterSecret::new(secret) };
-        let written = async {
-            // The watch may be late, and may lack a Node that is new.
-            if writer.deleted.iter().any(|id| seen.found.nodes.contains_key(id)) {
-                let mut machines = Machines::default();
-                let mut nodes = CollectionWatch::new(self.new_client(), NODES_PATH);
-                nodes.list_objects(&mut |event| machines.handle_event(event)).await?;
-                writer.deleted = self.find_deleted(&machines, &seen.found);
-            }
-            match writer.next_content(&seen.found, unchanged, fresh) {
-                // The watch shows the result earlier.
-                Ok(new) => write_secret(client, &seen, &new).await.map(|_| RESPONSE_TIMEOUT),
-                Err(pause) => Ok(pause),
-            }
+        let pause = match writer.next_content(&seen.found, unchanged, fresh) {
+            // The watch shows the result earlier.
+            Ok(new) => write_secret(client, &seen, &new).await.map(|_| RESPONSE_TIMEOUT)?,
+            Err(pause) => pause,
         };
-        written.await.unwrap_or_else(|error| {
-            error.log_error(&format!("write to the Secret {SECRET_NAME}"));
-            self.report_problem(Some(error.to_string()));
-            error.retry_after.max(RETRY_INTERVAL)
-        })
+        if let Some(why) =
+            obstacle.as_ref().filter(|_| obstacle != self.problems.borrow()[Task::Writing as usize])
+        {
+            warn!("this node has no vote and no addresses of Services: {why}");
+        }
+        self.report_problem(Task::Writing, obstacle);
+        Ok(pause)
     }
 
     /// The disk has to know first: the next process must not vote while the Secret says that it has
@@ -341,6 +363,36 @@ impl Registry {
                 return Ok(());
             }
         }
+    }
+}
+
+/// Finds this machine's Node. Returns why this node must not register.
+fn update_own_entry(
+    writer: &mut SecretWriter,
+    machines: &Machines,
+    found: &FoundNodes,
+) -> Option<String> {
+    let SecretWriter { me, own, was_registered, .. } = writer;
+    let entry = found.nodes.get(me);
+    let name = machines.find_name(me, &[own.address.ip()]).cloned();
+    own.node_name = own.node_name.take().or(name).or_else(|| entry?.node_name.clone());
+    own.is_preferred = machines.should_vote(own.node_name.as_deref());
+    *was_registered |= entry.is_some();
+    // In some clusters, no machine finds its Node. They work together nevertheless.
+    let is_name_needed = !found.nodes.is_empty()
+        && found
+            .nodes
+            .values()
+            .all(|other| other.node_name.as_ref().is_some_and(|name| machines.is_in_service(name)));
+    match &own.node_name {
+        _ if entry.is_some() => None,
+        Some(name) if !machines.is_in_service(name) => {
+            Some(format!("the Node {name} was deleted or is out of service"))
+        }
+        None if is_name_needed => {
+            Some(format!("there is no Node {me} yet. If it has another name, set NODE_NAME"))
+        }
+        _ => None,
     }
 }
 

@@ -59,6 +59,8 @@ pub struct SecretWriter {
     pub log: OwnLog,
     /// The nodes that Kubernetes has deleted or taken out of service. This one may be among them.
     pub deleted: BTreeSet<String>,
+    /// This process has had an entry. It doesn't remove that of another one with its address again.
+    pub was_registered: bool,
     /// What this node has found last. It is written again if somebody deletes the Secret.
     pub last: FoundNodes,
 }
@@ -121,8 +123,8 @@ impl SecretWriter {
         };
         if known.is_some() || !self.own.has_left && !self.deleted.contains(&self.me) {
             // A machine with the same address was there before.
-            new.nodes.retain(|_, node| node.address != self.own.address);
-            new.nodes.insert(self.me.clone(), FoundNode { log, ..self.own });
+            new.nodes.retain(|_, node| self.was_registered || node.address != self.own.address);
+            new.nodes.insert(self.me.clone(), FoundNode { log, ..self.own.clone() });
         }
         new.nodes.retain(|id, _| !self.deleted.contains(id));
     }
@@ -151,8 +153,10 @@ impl SecretWriter {
         let remaining: Vec<&String> = voters.iter().filter(|id| found.can_vote(id)).collect();
         let is_remaining = remaining.contains(&&self.me);
         let is_hopeless = remaining.len() * 2 < voters.len() + usize::from(is_remaining);
-        // A voter goes first: it has the newest log, and can keep its addresses.
-        let turn = if is_remaining { Duration::ZERO } else { FOUNDING_DELAY };
+        // A voter goes first: it can keep its addresses. A node that never got the log goes last: the
+        // others may not reach it.
+        let turn =
+            FOUNDING_DELAY * (u32::from(!is_remaining) + u32::from(self.log.voters.is_none()));
         (is_hopeless && self.has_this_founding(found))
             .then(|| self.log.longest_lease * 5 / 4 + NOTICE_TIME + turn)
     }
@@ -205,7 +209,8 @@ mod tests {
         let voters = voters.map(|voters| found(&format!("a / {voters}")).voters);
         SecretWriter {
             me: "a".into(),
-            own: found(own).nodes["a"],
+            own: found(own).nodes["a"].clone(),
+            was_registered: false,
             log: OwnLog { founding: Some(1), voters, longest_lease: Duration::from_secs(4) },
             deleted: BTreeSet::new(),
             last: FoundNodes::default(),
@@ -256,7 +261,7 @@ mod tests {
         check(&voter, "a,member b / 5 b,c,d", Some((12, "a b / 0 a")));
         check(&voter, "a,member b / 5 b,c", None);
         check(&voter, "a,member b c,left / 5 a,b,c", Some((60, "a,member b / 5 a,b,c")));
-        check(&writer("a", None), "a,lost / 0 a", Some((12, "a / 0 a")));
+        check(&writer("a", None), "a,lost / 0 a", Some((14, "a / 0 a")));
     }
 
     #[test]
@@ -281,7 +286,10 @@ mod tests {
         let mut writer = writer("a", None);
         writer.me = "z".into();
         let fresh = Fresh { founding: 2, secret: ClusterSecret::new([2; 32]) };
-        let new = writer.next_content(&found("a b / 0 b"), Duration::ZERO, fresh);
-        assert_eq!(new.map(|new| new.nodes.into_keys().collect()), Ok("bz".to_owned()));
+        for (was_registered, expected) in [(false, "bz"), (true, "abz")] {
+            writer.was_registered = was_registered;
+            let new = writer.next_content(&found("a b / 0 b"), Duration::ZERO, fresh.clone());
+            assert_eq!(new.map(|new| new.nodes.into_keys().collect()), Ok(expected.to_owned()));
+        }
     }
 }

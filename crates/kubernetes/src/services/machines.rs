@@ -103,15 +103,15 @@ impl Machines {
         Some(name)
     }
 
-    /// Returns whether the machine with this name or address is in service. `None`: it has no Node.
-    pub fn is_in_service(&self, name: &str, address: IpAddr) -> Option<bool> {
-        Some(!self.0[self.find_name(name, &[address])?].is_out_of_service)
+    /// Returns true if there is such a Node, and it isn't out of service.
+    pub fn is_in_service(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|machine| !machine.is_out_of_service)
     }
 
     /// Returns true if the machine belongs to the control plane, or if there are no such Nodes. The
     /// latter is the case while `kubeadm init` runs.
-    pub fn should_vote(&self, name: &str, address: IpAddr) -> bool {
-        self.find_name(name, &[address]).is_some_and(|name| self.0[name].is_control_plane)
+    pub fn should_vote(&self, name: Option<&str>) -> bool {
+        name.and_then(|name| self.0.get(name)).is_some_and(|machine| machine.is_control_plane)
             || !self.0.values().any(|machine| machine.is_control_plane)
     }
 

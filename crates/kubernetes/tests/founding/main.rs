@@ -50,9 +50,16 @@ impl Node {
         let address = ([10, 0, 0, number as u8], 10000).into();
         let writer = SecretWriter {
             me: format!("n{number}"),
-            own: FoundNode { address, is_preferred: true, log: LogState::Never, has_left: false },
+            own: FoundNode {
+                address,
+                node_name: None,
+                is_preferred: true,
+                log: LogState::Never,
+                has_left: false,
+            },
             log: OwnLog { longest_lease: Duration::from_secs(LEASE), ..OwnLog::default() },
             deleted: BTreeSet::new(),
+            was_registered: false,
             last: FoundNodes::default(),
         };
         let (view, grant) = ((0, 0), (None, 0));

@@ -19,7 +19,8 @@ use kube_vip_kubernetes::nodes::{
 };
 use kube_vip_sys::runtime::{self, Notify};
 use log::{error, info, warn};
-use std::cell::OnceCell;
+use smol::future::{FutureExt, pending};
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,10 +29,15 @@ const PART_NAME: &str = "the search for other nodes";
 /// How long a node that stops tries to say that it has left.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long to wait after an error before the nodes are applied again.
+const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The connection to the thread that keeps this node registered.
 #[derive(Default)]
 pub struct Registration {
     outbox: OnceCell<ThreadOutbox<NodesInput>>,
+    /// What the Secret says.
+    pub found: RefCell<FoundNodes>,
     has_left: Notify,
 }
 
@@ -66,10 +72,20 @@ impl Daemon {
             .map_err(NodeError::ApiThread)
         };
         let mut inbox = self.off_parts.start(PART_NAME, start).await;
-        while let Some(events) = inbox.receive().await {
+        let mut is_applied = true;
+        loop {
+            // An error may not last: the keeper was busy.
+            let retry = async {
+                match is_applied {
+                    true => pending().await,
+                    false => runtime::sleep(APPLY_RETRY_INTERVAL).await,
+                }
+                Some(vec![NodesEvent::Found(self.registration.found.borrow().clone())])
+            };
+            let Some(events) = inbox.receive().or(retry).await else { return };
             for event in events {
                 match event {
-                    NodesEvent::Found(found) => self.use_found_nodes(found).await,
+                    NodesEvent::Found(found) => is_applied = self.use_found_nodes(found).await,
                     NodesEvent::Ready(permit) => {
                         _ = runtime::spawn(self.clone().report_log(permit))
                     }
@@ -96,7 +112,7 @@ impl Daemon {
                 outbox.push(NodesInput::Log(known.insert(log).clone()));
             }
         };
-        smol::future::or(outbox.run(), report).await
+        outbox.run().or(report).await
     }
 
     fn own_log(&self) -> Option<OwnLog> {
@@ -147,32 +163,31 @@ impl Daemon {
         }
     }
 
-    async fn use_found_nodes(&self, found: FoundNodes) {
+    /// Returns false after an error.
+    async fn use_found_nodes(&self, found: FoundNodes) -> bool {
         let _lock = self.command_lock.lock().await;
         let running = self.running.borrow().clone();
         let mut new = (*running).clone();
         new.set_found_nodes(&found);
-        let founding = |config: &Config| config.voter_names()?.founding;
-        match (founding(&running), founding(&new)) {
-            (Some(_), None) if !self.stopping.get() => warn!(
-                "this node's Node was deleted or is out of service: it has no vote and no addresses of Services until that changes"
-            ),
-            (Some(old), Some(new)) if old != new => {
-                warn!("no majority of the voters could return, so the cluster was founded anew")
-            }
-            _ => {}
-        }
+        self.registration.found.replace(found);
         if new == *running {
-            return;
+            return true;
         }
         let mut names: Vec<&str> = settings::all_nodes(&new).map(|node| &*node.id).collect();
         names.sort_unstable();
         let text = format!("the nodes are now {}", join_first(&names, ", "));
+        let founding = |config: &Config| config.voter_names()?.founding;
+        let is_anew = founding(&running).zip(founding(&new)).is_some_and(|(old, new)| old != new);
         let has_same_nodes = new.remotes == running.remotes;
-        match self.apply_config(new).await {
+        let result = self.apply_config(new).await;
+        match &result {
+            Ok(()) if is_anew => warn!(
+                "no majority of the voters could return, so the cluster was founded anew: {text}"
+            ),
             Ok(()) if has_same_nodes => {}
             Ok(()) => info!("{text}"),
-            Err(why) => error!("{text}, but this node can't use that: {why}"),
+            Err(why) => error!("{text}, but this node can't use that yet: {why}"),
         }
+        result.is_ok()
     }
 }

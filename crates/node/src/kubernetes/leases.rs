@@ -99,8 +99,7 @@ impl Leases {
     /// # Errors
     /// Its thread can't be started.
     pub async fn break_ties(node: Rc<Node>) -> Result<(), NodeError> {
-        let is_pair = || node.cluster().is_some_and(|it| it.consensus.members().is_pair());
-        node.wait_for(|| is_pair().then_some(())).await;
+        node.wait_for(|| is_pair(&node).then_some(())).await;
         let lease = Lease::new(HoldSource::Sessions, &node.config(), node.run, Duration::ZERO);
         lease.start_thread(TIE_BREAKER_NAME, &node.config())?;
         let (lease, mut needed_until) =
@@ -108,7 +107,7 @@ impl Leases {
         let mut was_mine = false;
         loop {
             let is_stopping = node.core().has_obstacle(Obstacle::Stopping);
-            if is_pair() && !node.core().can_acquire() && !is_stopping {
+            if is_pair(&node) && !node.core().can_acquire() && !is_stopping {
                 needed_until = now() + TIE_BREAKER_SPAN;
             }
             let is_unused = is_stopping && node.core().is_idle();
@@ -126,9 +125,10 @@ impl Leases {
         }
     }
 
-    /// Returns true if a Lease would be the third vote if this node were one of two.
-    pub fn could_break_ties(&self) -> bool {
-        ENABLED && self.tie_breaker.get().is_some_and(|it| it.holds.borrow().has_api_server(now()))
+    /// Returns true if this node is one of two, and could get the Lease that is their third vote.
+    pub fn could_break_ties(&self, node: &Node) -> bool {
+        let has_api_server = |lease: &Rc<Lease>| lease.holds.borrow().has_api_server(now());
+        ENABLED && self.tie_breaker.get().is_some_and(has_api_server) && is_pair(node)
     }
 
     fn all(&self) -> impl Iterator<Item = &Rc<Lease>> {
@@ -185,6 +185,10 @@ impl Leases {
         let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
         let _ = runtime::timeout(RELEASE_TIMEOUT, node.wait_for(is_released)).await;
     }
+}
+
+fn is_pair(node: &Node) -> bool {
+    node.cluster().is_some_and(|it| it.consensus.members().is_pair())
 }
 
 impl Lease {

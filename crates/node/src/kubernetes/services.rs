@@ -301,16 +301,18 @@ impl Daemon {
 
     /// Returns what to do if most voters don't answer. `since` remembers when that began.
     fn find_majority_problem(&self, since: &mut Option<Instant>) -> Option<String> {
-        let peers = self.node.peers();
-        let published = self.running.borrow().voter_names()?.published.clone();
+        let (peers, found) = (self.node.peers(), self.registration.found.borrow());
         let silent = peers.iter().filter(|peer| peer.present_since.is_none());
+        let silent = silent
+            .map(|peer| peer.id.as_str())
+            .filter(|id| found.voters.names.contains(*id) && found.can_vote(id));
         let silent: Vec<&str> =
-            silent.map(|peer| peer.id.as_str()).filter(|id| published.contains(*id)).collect();
+            silent.map(|id| found.nodes[id].node_name.as_deref().unwrap_or(id)).collect();
         let is_lost = !silent.is_empty() && !snapshot::has_majority(&self.node);
         *since = is_lost.then(|| since.unwrap_or_else(now));
-        let consequence = match self.node.core().is_idle() || published.len() > 2 {
-            true => "so this node can have no addresses of Services",
-            false => "so Services depend on the API server",
+        let consequence = match self.node.leases.could_break_ties(&self.node) {
+            true => "so Services depend on the API server",
+            false => "so this node can have no addresses of Services",
         };
         (now() >= (*since)? + FIRST_CONTACT_TIME).then(|| {
             format!(
