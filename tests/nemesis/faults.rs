@@ -277,6 +277,9 @@ fn upset_interface(machine: &Machine, words: &str, last: &dyn Fn()) {
     machine.add_routes();
 }
 
+/// How long the nodes ping a router to see if it is fast enough, and a second for the last replies.
+const ROUTER_TRIAL_TIME: Duration = Duration::from_secs(6);
+
 fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
     let (Some(router), nft) = (&world.router, world.nft.display()) else { return };
     match fault {
@@ -295,6 +298,8 @@ fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
             router.sh(&format!("{nft} 'table inet t {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}'"));
             last();
             router.sh(&format!("{nft} delete table inet t"));
+            // A trial that has begun meanwhile still fails, and nothing shows that before its end.
+            sleep(ROUTER_TRIAL_TIME);
         }
     }
 }
