@@ -847,7 +847,8 @@ all_typed() {
     because 'scripts/release --check tests it' 'curl -fsSL URL/install.sh | sh' \
         'docker run -d --restart always --network host --user 65534 -e vip_secret -v kube-vip:/var/lib/kube-vip localhost/kube-vip:0.1.0 witness 192.168.0.1'
     mapfile -t in_cluster < <(grep '^kube-vip manifest ' "$box_home/shown")
-    because 'it is for a Kubernetes cluster' "${in_cluster[@]}" 'rm -rf /var/lib/kube-vip'
+    because 'it is for a Kubernetes cluster' "${in_cluster[@]}" 'rm -rf /var/lib/kube-vip /var/lib/kube-vip-daemonset' \
+        'kube-vip up --vip 192.168.0.100 --follow kube-apiserver'
     because 'the tests of the importer convert such files' 'kube-vip import /etc/nginx/nginx.conf > config.yaml' \
         'kube-vip import haproxy.cfg > config.yaml'
     because 'it opens an editor' 'systemctl edit kube-vip'
