@@ -280,7 +280,8 @@ fn backends_with_the_same_address_follow_their_own_checks() {
         let _dns = Dns::start(&lab.host("dns"), &[server.ip4()]);
         let backend = Backend::start(&server, 80, Kind::Web);
         let node = single(&host, |c| {
-            let check = HTTP.replace("200ms", "100ms");
+            // No check may time out, even in an emulator on a busy machine.
+            let check = HTTP.replace("200ms", "500ms");
             web(
                 c,
                 &["{address: a.lan, port: 80}".into(), "{address: b.lan, port: 80}".into()],
