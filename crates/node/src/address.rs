@@ -264,7 +264,7 @@ impl Address {
     }
 
     /// Makes this node ask the network before it takes the address, until that has had a new holder.
-    pub fn doubt_last_holder(&mut self) {
+    pub fn require_probe(&mut self) {
         self.must_probe = self.stage == Stage::Idle && !self.is_leased();
     }
 

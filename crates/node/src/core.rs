@@ -349,7 +349,7 @@ impl Core {
             }
             (Input::TieLease(until), _) => self.tell_candidate(CandidateInput::Lease(until), now),
             (Input::Founded, _) => {
-                self.entries.values_mut().for_each(|it| it.address.doubt_last_holder())
+                self.entries.values_mut().for_each(|it| it.address.require_probe())
             }
             (Input::Lease(source, event), _) => self.on_hold_event(source, event, now),
             (Input::Timeout, _) => self.on_timeout(now),

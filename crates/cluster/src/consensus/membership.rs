@@ -228,7 +228,7 @@ impl RaftSupervisor {
     }
 }
 
-/// Nodes without a vote only matter to two voters, whose tie-breaker they take away.
+/// Learners don't change what a majority is, except in a pair: there they turn off the tie-breaker.
 fn have_same_majorities(old: &StoredMembership, new: &StoredMembership) -> bool {
     let has_same_voters =
         old.membership().get_joint_config() == new.membership().get_joint_config();

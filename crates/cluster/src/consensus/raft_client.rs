@@ -35,8 +35,8 @@ pub struct RaftClient {
 }
 
 impl RaftClient {
-    /// Returns false if the log belongs to another founding than the configured one. Nobody may see
-    /// it then.
+    /// Returns false if the log belongs to another founding than the configured one. It must not be
+    /// sent to other nodes then.
     pub fn has_current_log(&self) -> bool {
         self.configured.borrow().voter_choice.as_ref().is_none_or(|choice| {
             choice.founding.is_some() && choice.founding == self.store.saved().founding

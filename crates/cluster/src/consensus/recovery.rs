@@ -67,7 +67,7 @@ fn find_recovery_action(
         .filter(|(_, info)| info.last_entry > own.last_entry)
         .max_by_key(|(_, info)| &info.last_entry)
     {
-        // A leader that only needs this node's answers sees nothing to recover.
+        // If that node has a leader, `recover` refuses to run there.
         let is_followed = newest.has_leader && same_config.iter().any(|(other, _)| *other == id);
         return match is_followed {
             true => Ok(RecoveryAction::CopyFromOthers),

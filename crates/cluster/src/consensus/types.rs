@@ -68,9 +68,9 @@ pub struct VoterChoice {
     /// Identifies the log. A node discards the log of another founding, unless it is the only founder:
     /// then it continues that log. With `None`, it takes no part, and keeps its log.
     pub founding: Option<u64>,
-    /// The voters as the outside knows them. The list only changes while this is current.
+    /// The voters according to Kubernetes. The list only changes while this is current.
     pub published: BTreeSet<NodeId>,
-    /// Nodes that must not get a vote, because the outside counts them as gone.
+    /// Nodes that must not get a vote, because they have left or lost the log.
     pub absent: BTreeSet<NodeId>,
     /// The voters of a new cluster.
     ///

@@ -133,7 +133,7 @@ impl SecretWriter {
         found.founding.is_some() && self.log.founding == found.founding
     }
 
-    /// Only voters copy the list, so that fewer writes are in vain.
+    /// Only voters copy the list, so that fewer writes conflict.
     fn update_voters(&self, new: &mut FoundNodes) {
         let is_news = |own: &&Voters| {
             own.index > new.voters.index
@@ -152,12 +152,12 @@ impl SecretWriter {
         let voters = &found.voters.names;
         let remaining: Vec<&String> = voters.iter().filter(|id| found.can_vote(id)).collect();
         let is_remaining = remaining.contains(&&self.me);
-        let is_hopeless = remaining.len() * 2 < voters.len() + usize::from(is_remaining);
+        let is_majority_lost = remaining.len() * 2 < voters.len() + usize::from(is_remaining);
         // A voter goes first: it can keep its addresses. A node that never got the log goes last: the
         // others may not reach it.
         let turn =
             FOUNDING_DELAY * (u32::from(!is_remaining) + u32::from(self.log.voters.is_none()));
-        (is_hopeless && self.has_this_founding(found))
+        (is_majority_lost && self.has_this_founding(found))
             .then(|| self.log.longest_lease * 5 / 4 + NOTICE_TIME + turn)
     }
 }
