@@ -9,7 +9,7 @@ loadBalancers:
     port: 80
     bindToVip: true
     balance: leastConnections
-    healthCheck: {type: http, path: /healthz}
+    healthCheck: {http: /healthz}
     # Sends the client's address to the servers. They must be configured to expect it.
     sendProxy: v2
     backends:

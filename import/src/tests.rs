@@ -335,25 +335,22 @@ fn load_balancers_keep_servers_and_checks() {
     for (check, wanted) in [
         (
             "TCP_CHECK {\nconnect_port 81\nconnect_timeout 4\nretry 2\n}",
-            "{type: tcp, port: 81, interval: 15s, timeout: 4s, fall: 3}",
+            "{tcp: 81, interval: 15s, timeout: 4s, fall: 3}",
         ),
         (
             "HTTP_GET {\nurl {\npath /up\nstatus_code 204\nvirtualhost a.example\n}\n}",
-            "{type: http, path: /up, host: a.example, status: 204, interval: 15s, timeout: 5s}",
+            "{http: \"http://a.example/up\", status: 204, interval: 15s, timeout: 5s}",
         ),
-        ("SSL_GET {\nurl {\npath /up\n}\n}", "{type: tcp, tls: true, interval: 15s}"),
-        ("SMTP_CHECK {\n}", "{type: tcp, text: 220, interval: 15s, timeout: 5s}"),
-        (
-            "DNS_CHECK {\nname a.example\n}",
-            "{type: dns, host: a.example, interval: 15s, timeout: 5s}",
-        ),
+        ("SSL_GET {\nurl {\npath /up\n}\n}", "{tcp: true, tls: true, interval: 15s}"),
+        ("SMTP_CHECK {\n}", "{tcp: true, text: 220, interval: 15s, timeout: 5s}"),
+        ("DNS_CHECK {\nname a.example\n}", "{dns: a.example, interval: 15s, timeout: 5s}"),
         (
             "MISC_CHECK {\nmisc_path /bin/ask\nuser nobody\n}",
-            "{type: command, command: [/bin/ask], user: nobody, interval: 15s, timeout: 15s}",
+            "{command: [/bin/ask], user: nobody, interval: 15s, timeout: 15s}",
         ),
         (
             "MISC_CHECK {\nmisc_path \"/bin/ask 10.0.1.1 -x\"\nmisc_timeout 3\nuser nobody\n}",
-            "{type: command, command: [/bin/sh, -c, \"/bin/ask \\\"$KUBE_VIP_BACKEND\\\" -x\"], user: nobody, interval: 15s, timeout: 3s}",
+            "{command: [/bin/sh, -c, \"/bin/ask \\\"$KUBE_VIP_BACKEND\\\" -x\"], user: nobody, interval: 15s, timeout: 3s}",
         ),
     ] {
         let (config, summary) = server(check);

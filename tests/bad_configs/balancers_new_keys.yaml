@@ -6,7 +6,7 @@ loadBalancers:
     port: 80
     bindToVip: true
     balance: round-robin
-    healthCheck: {type: tcp, path: /healthz, timeout: 3s}
+    healthCheck: {tcp: true, path: /healthz, timeout: 3s}
     sendProxy: v3
     idleTimeout: never
     backends:

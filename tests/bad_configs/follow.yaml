@@ -10,3 +10,4 @@ vip:
 - {address: 10.0.0.12, follow: {tcp: 80, text: ok}}
 - {address: 10.0.0.14, follow: {command: []}}
 - {address: 10.0.0.13, follow: {dns: a.lan, command: {a: b}, http: localhost}}
+- {address: 10.0.0.15, follow: tcp}

@@ -63,7 +63,7 @@ idleTimeout: 2h
 backends:
 - {address: 10.0.0.7, weight: 256}
 - {address: Web1.LAN, port: 81, backup: true, maxConnections: 7, weight: 0}
-healthCheck: {type: http, path: /healthz, host: web.lan, status: 200-299, text: ok, port: 8081, interval: 5s, timeout: 500ms, rise: 1, fall: 5}",
+healthCheck: {http: http://web.lan/healthz, status: 200-299, text: ok, port: 8081, interval: 5s, timeout: 500ms, rise: 1, fall: 5}",
     );
     assert_eq!(all.balance, BalancePolicy::LeastConnections);
     assert_eq!(all.send_proxy, Some(ProxyVersion::V2));
@@ -90,7 +90,7 @@ healthCheck: {type: http, path: /healthz, host: web.lan, status: 200-299, text: 
         rise: 1,
         fall: 5,
     };
-    assert_eq!(all.health_check, Some(check));
+    assert_eq!(all.health_checks, [check]);
 }
 
 #[test]
@@ -103,8 +103,7 @@ fn a_health_check_may_be_one_word() {
         rise: 2,
         fall: 3,
     };
-    assert_eq!(sound("healthCheck: tcp").health_check, Some(usual.clone()));
-    assert_eq!(sound("healthCheck: {type: tcp}").health_check, Some(usual.clone()));
+    assert_eq!(checks("tcp"), std::slice::from_ref(&usual));
     let http = HealthCheck {
         kind: HealthCheckKind::Http {
             path: "/".into(),
@@ -113,32 +112,56 @@ fn a_health_check_may_be_one_word() {
             status: (200, 399),
             text: vec![],
         },
-        ..usual.clone()
+        ..usual
     };
-    assert_eq!(sound("healthCheck: HTTP").health_check, Some(http.clone()));
-    assert_eq!(sound("healthCheck: {type: http}").health_check, Some(http));
-    let often = sound("healthCheck: {type: tcp, interval: 200ms}").health_check;
-    assert_eq!(
-        often,
-        Some(HealthCheck { interval: ms(200), timeout: ms(200), ..usual }),
-        "never longer than the interval"
-    );
+    assert_eq!(checks("HTTP"), [http]);
+}
+
+fn checks(value: &str) -> Vec<HealthCheck> {
+    sound(&format!("healthCheck: {value}")).health_checks
+}
+
+#[test]
+fn backends_are_checked_with_the_keys_of_follow() {
+    let keys = "{dns: a.lan, tcp: 443, tls: a.lan, http: /up, port: 81, interval: 1s, timeout: 2s, fall: 4}";
+    let text = file(&format!("follow: {keys}\n"), BACKENDS);
+    let followed = load(&text).expect("valid").0.vips.remove(0).follow.expect("follow").checks;
+    assert_eq!(followed.len(), 3);
+    assert_eq!(checks(keys), followed.into_iter().map(|(_, check)| check).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_check_uses_the_port_of_the_backend_unless_it_names_one() {
+    for (value, port) in [
+        ("{http: /up}", None),
+        ("{http: http://a.lan/up}", None),
+        ("{http: http://a.lan:80/up}", Some(80)),
+        ("{http: http://a.lan:80/up, port: 81}", Some(81)),
+        ("dns", None),
+    ] {
+        assert_eq!(checks(value)[0].port, port, "{value}");
+    }
+}
+
+#[test]
+fn the_earlier_spelling_of_a_check_means_the_same() {
+    for (earlier, now) in [
+        ("type: tcp, interval: 500ms", "tcp: true, interval: 500ms"),
+        ("Type: TCP, port: 81, tls: true, host: a.lan", "tcp: 81, tls: a.lan"),
+        ("type: http", "http: /"),
+        ("type: http, host: a.lan, path: /up, port: 81", "http: http://a.lan/up, port: 81"),
+        ("type: dns, host: a.lan", "dns: a.lan"),
+        ("type: command, command: /a, port: 81", "command: /a, port: 81"),
+    ] {
+        assert_eq!(checks(&format!("{{{earlier}}}")), checks(&format!("{{{now}}}")), "{earlier}");
+    }
 }
 
 #[test]
 fn udp_has_its_own_port_checks_and_timeouts() {
     let udp = sound("type: udp\nhealthCheck: dns");
     assert_eq!((udp.udp, udp.name.as_str(), udp.timeouts.idle), (true, "udp-80", ms(120_000)));
-    assert_eq!(
-        udp.health_check.map(|check| check.kind),
-        Some(HealthCheckKind::Dns("localhost".into()))
-    );
-    let asks = |check: &str| {
-        sound(&format!("type: UDP\nidleTimeout: 5m\nhealthCheck: {{{check}}}"))
-            .health_check
-            .map(|c| c.kind)
-    };
-    assert_eq!(asks("type: dns, host: pi.hole"), Some(HealthCheckKind::Dns("pi.hole".into())));
+    assert_eq!(udp.health_checks[0].kind, HealthCheckKind::Dns("localhost".into()));
 
     let dns = format!(
         "{}  {BACKENDS}\n- {{port: 80, type: udp, bindToVip: true, {BACKENDS}}}\n",
@@ -152,18 +175,18 @@ fn udp_has_its_own_port_checks_and_timeouts() {
 #[test]
 fn each_type_of_check_has_its_keys() {
     let check = |keys: &str| {
-        let check = sound(&format!("healthCheck: {{{keys}}}")).health_check.expect("it has one");
+        let check = checks(&format!("{{{keys}}}")).remove(0);
         (check.kind, check.port)
     };
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let text = HealthCheckKind::Text { send: "PING\r\n".into(), expected: words(&["+PONG"]) };
-    assert_eq!(check("type: tcp, send: \"PING\\r\\n\", text: +PONG"), (text, None));
+    assert_eq!(check("tcp: true, send: \"PING\\r\\n\", text: +PONG"), (text, None));
     let greeting = HealthCheckKind::Text { send: String::new(), expected: words(&["220 a", "b"]) };
-    assert_eq!(check("type: tcp, port: 25, text: [220 a, b]"), (greeting, Some(25)));
+    assert_eq!(check("tcp: 25, text: [220 a, b]"), (greeting, Some(25)));
     let tls = HealthCheckKind::Tls(Some("db.lan".into()));
-    assert_eq!(check("type: tcp, tls: true, host: db.lan, port: 8443"), (tls, Some(8443)));
+    assert_eq!(check("tcp: 8443, tls: db.lan"), (tls, Some(8443)));
     let command = HealthCheckKind::Command { command: words(&["/x", "a b"]), user: None };
-    assert_eq!(check("type: command, command: [/x, a b]").0, command);
+    assert_eq!(check("command: [/x, a b]").0, command);
     assert!(sound("closeWhenDown: true\nhealthCheck: tcp").close_when_down);
 }
 
@@ -171,7 +194,7 @@ fn each_type_of_check_has_its_keys() {
 #[test]
 fn programs_of_hooks_and_checks_are_listed() {
     let top = "hooks: {lost: /a}\nfollow: {command: /b, user: root, unit: nginx}\n";
-    let text = file(top, &format!("{BACKENDS}\nhealthCheck: {{type: command, command: /c d}}"));
+    let text = file(top, &format!("{BACKENDS}\nhealthCheck: {{command: /c d}}"));
     let checked = check_text(Path::new("f"), &text, &ConfigOverrides::default()).expect("valid");
     let program = |words: &[&str], user: Option<&str>| {
         (words.iter().map(|word| (*word).to_owned()).collect(), user.map(str::to_owned))
@@ -190,9 +213,9 @@ fn limits_themselves_are_valid() {
         "connectTimeout: 5m",
         "idleTimeout: 30d",
         "idleTimeout: 30s",
-        "healthCheck: {type: tcp, interval: 100ms, timeout: 10ms, rise: 100, fall: 1}",
-        "healthCheck: {type: tcp, interval: 1h, timeout: 1h}",
-        "healthCheck: {type: http, status: 100-599, path: /?}",
+        "healthCheck: {tcp: true, interval: 100ms, timeout: 10ms, rise: 100, fall: 1}",
+        "healthCheck: {tcp: true, interval: 1h, timeout: 1h}",
+        "healthCheck: {http: /?, status: 100-599}",
         "sendProxy: v1",
     ] {
         sound(more);
@@ -223,79 +246,49 @@ const BAD: &[(&str, &str)] = &[
         "is shorter than 1s: connections that only pause would be closed. Allowed: 1s to 30d (default: 1h)",
     ),
     ("idleTimeout: 31d", "31d is longer than 30 days"),
-    (
-        "healthCheck: https",
-        "f:8: loadBalancers[0].healthCheck: https is not a type. Write `{type: tcp, tls: true}`",
-    ),
-    (
-        "healthCheck: {type: https}",
-        "f:8: loadBalancers[0].healthCheck.type: https is not a type. Write `{type: tcp, tls: true}`",
-    ),
-    ("healthCheck: htp", "htp is not one of tcp, http, dns, command; did you mean http?"),
-    ("healthCheck: off", "off is not a health check. To turn checks off, remove healthCheck"),
-    (
-        "healthCheck: [tcp]",
-        "f:8: loadBalancers[0].healthCheck: is a list, but must have these keys: type, port, tls, send, text, path, host, status, command, user, interval, timeout, rise, fall",
-    ),
-    (
-        "healthCheck: {path: /}",
-        "f:8: loadBalancers[0].healthCheck.type: missing; write e.g. `type: tcp`, which connects to the port",
-    ),
-    ("healthCheck: {typ: http}", "unknown key; did you mean `type`?"),
-    (
-        "healthCheck: {type: tcp, path: /, host: a, status: 200, text: x}",
-        "f:8: loadBalancers[0].healthCheck.path: works only with http. Use that, or remove this key\nf:8: loadBalancers[0].healthCheck.host: works only with http, dns, or tcp and `tls: true`. Use that, or remove this key",
-    ),
+    ("healthCheck: off", "f:8: loadBalancers[0].healthCheck: off doesn't say what to check. Write"),
+    ("healthCheck: [tcp]", "is a list, but must have these keys: dns, tcp, http, unit, command,"),
+    ("healthCheck: {port: 81}", "healthCheck: doesn't say what to check. Add dns, tcp, http"),
+    ("healthCheck: {htp: /}", "unknown key; did you mean `http`?"),
+    ("healthCheck: {tcp: true, status: 200}", "healthCheck.status: works only with http. Use that"),
     ("type: udp\nsendProxy: v1", "f:9: loadBalancers[0].sendProxy: works with TCP only. Remove it"),
     (
-        "healthCheck: {type: dns, host: a..b}",
-        "f:8: loadBalancers[0].healthCheck.host: a..b has two dots in a row",
+        "healthCheck: {dns: a..b}",
+        "f:8: loadBalancers[0].healthCheck.dns: a..b has two dots in a row",
     ),
+    ("healthCheck: {http: healthz}", "healthz is neither a path nor a URL. Write e.g. /healthz"),
     (
-        "healthCheck: {type: dns, path: /}",
-        "f:8: loadBalancers[0].healthCheck.path: works only with http. Use that, or remove this key",
-    ),
-    ("healthCheck: {type: http, path: healthz}", "healthz must start with /, e.g. /healthz"),
-    (
-        "healthCheck: {type: http, path: /a b}",
+        "healthCheck: {http: /a b}",
         "\"/a b\" contains ' ', which isn't allowed in a path. Write it as % and two hexadecimal digits",
     ),
     (
-        "healthCheck: {type: http, path: \"/a\\r\\nX: 1\"}",
+        "healthCheck: {http: \"/a\\r\\nX: 1\"}",
         "\"/a\\r\\nX: 1\" contains '\\r', which isn't allowed in a path. Write it as % and two hexadecimal digits",
     ),
     (
-        "healthCheck: {type: http, host: \"a\\r\\nX: 1\"}",
-        "\"a\\r\\nX: 1\" is not a valid Host header. Write a name like web.example, or web.example:8080",
-    ),
-    (
-        "healthCheck: {type: http, status: ok}",
+        "healthCheck: {http: /, status: ok}",
         "ok is not an HTTP status code. Write one from 100 to 599, or a range like 200-399",
     ),
-    ("healthCheck: {type: http, text: \"\"}", "is empty. Write a text, or remove the key"),
+    ("healthCheck: {http: /, text: \"\"}", "is empty. Write a text, or remove the key"),
     (
-        "healthCheck: {type: tcp, port: 0}",
-        "healthCheck.port: 0 is less than 1: there is no such port. Allowed: 1 to 65535",
+        "healthCheck: {tcp: 0}",
+        "healthCheck.tcp: 0 is less than 1: there is no such port. Allowed: 1 to 65535",
     ),
     (
-        "healthCheck: {type: tcp, interval: 50ms}",
-        "healthCheck.interval: 50ms is shorter than 100ms: the checks themselves would cause too much load. Allowed: 100ms to 1h (default: 2s)",
+        "healthCheck: {tcp: true, interval: 50ms}",
+        "healthCheck.interval: 50ms is shorter than 100ms: the checks themselves would cause too much load. Allowed: 100ms to 1h",
     ),
     (
-        "healthCheck: {type: tcp, timeout: 3s}",
-        "healthCheck.timeout: 3s is longer than interval (2s), so the next check would start before this one ends. Lower timeout or raise interval",
+        "healthCheck: {tcp: true, timeout: 5ms}",
+        "5ms is shorter than 10ms: a service that is only busy would count as failed. Allowed: 10ms to 1h",
     ),
     (
-        "healthCheck: {type: tcp, timeout: 5ms}",
-        "5ms is shorter than 10ms: a service that is only busy would count as failed. Allowed: 10ms to 1h (default: 1s)",
-    ),
-    (
-        "healthCheck: {type: tcp, rise: 0}",
+        "healthCheck: {tcp: true, rise: 0}",
         "healthCheck.rise: 0 is less than 1: at least one check is needed. Allowed: 1 to 100 (default: 2)",
     ),
     (
-        "healthCheck: {type: tcp, fall: 101}",
-        "101 is more than 100: it would take too long to react. Allowed: 1 to 100 (default: 3)",
+        "healthCheck: {tcp: true, fall: 101}",
+        "101 is more than 100: it would take too long to react. Allowed: 1 to 100",
     ),
     (
         "backends: [{address: 10.0.0.300, port: 1}]",
@@ -345,7 +338,7 @@ fn errors_say_why_a_value_is_invalid_and_how_to_fix_it() {
 
 #[test]
 fn all_problems_of_a_balancer_are_reported_at_once() {
-    let told = with("balance: x1\nsendProxy: x\nhealthCheck: {type: x, rise: x, path: x}\nidleTimeout: x\nbackends: [{address: x.1, weight: x, backup: x, port: x}]")
+    let told = with("balance: x1\nsendProxy: x\nhealthCheck: {tcp: x, rise: x, http: x}\nidleTimeout: x\nbackends: [{address: x.1, weight: x, backup: x, port: x}]")
         .expect_err("all wrong");
     assert_eq!(told.lines().count(), 10, "{told}");
 }

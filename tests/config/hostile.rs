@@ -8,7 +8,7 @@ use std::time::Duration;
 const BALANCER: &str = "- name: new
   port: 7000
   balance: leastConnections
-  healthCheck: {type: http, path: /healthz, host: web.lan, status: 200-299, text: ok, port: 81, interval: 5s, timeout: 500ms, rise: 1, fall: 5}
+  healthCheck: {http: http://web.lan/healthz, status: 200-299, text: ok, port: 81, interval: 5s, timeout: 500ms, rise: 1, fall: 5}
   sendProxy: v2
   connectTimeout: 1s
   idleTimeout: 2h
@@ -156,14 +156,8 @@ fn assert_sound(config: &Config, text: &str) {
         );
         let second = Duration::from_secs(1);
         assert!(lb.timeouts.idle >= second && lb.timeouts.connect >= second / 10, "{text}");
-        let Some(check) = &lb.health_check else { continue };
-        assert!(
-            check.timeout <= check.interval
-                && check.timeout >= second / 100
-                && check.rise > 0
-                && check.fall > 0,
-            "{text}"
-        );
+        let Some(check) = lb.health_checks.first() else { continue };
+        assert!(check.timeout >= second / 100 && check.rise > 0 && check.fall > 0, "{text}");
         if let HealthCheckKind::Http { path, host, status, .. } = &check.kind {
             let line: Vec<&str> = host.iter().map(String::as_str).chain([path.as_str()]).collect();
             assert!(

@@ -15,9 +15,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-const TCP: &str = "{type: tcp, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
-const HTTP: &str =
-    "{type: http, path: /healthz, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
+const TCP: &str = "{tcp: true, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
+const HTTP: &str = "{http: /healthz, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
 
 /// Adds a balancer on VIP:80 with a health check. `backends` are in YAML.
 fn web(config: &mut NodeConfig, backends: &[String], check: &str) {
@@ -225,7 +224,7 @@ fn a_tls_check_needs_a_tls_server() {
         let backends =
             [servers[0].1, servers[1].1, other.address()].map(|address| format!("\"{address}\""));
         let host = lab.host("n1");
-        let node = single(&host, |c| web(c, &backends, &TCP.replace("tcp", "tcp, tls: true")));
+        let node = single(&host, |c| web(c, &backends, &TCP.replace("true", "true, tls: true")));
         servers.iter().for_each(|(_, address)| drop(wait_state(&node, address, "up")));
         let why = wait_state(&node, other.address(), "down").why;
         assert_eq!(why.as_deref(), Some("not TLS: \"b3\""));

@@ -242,7 +242,7 @@ fn health_checks_follow_reloads() {
         };
         let check = |port: u16| {
             rig.write(|c, names, _| {
-                let check = format!("{{type: tcp, port: {port}, interval: 100ms, timeout: 100ms, rise: 1, fall: 1}}");
+                let check = format!("{{tcp: {port}, interval: 100ms, timeout: 100ms, rise: 1, fall: 1}}");
                 let backends = names[..2].join(", ");
                 c.balancers
                     .push(format!("{{name: web, port: 80, bindToVip: true, healthCheck: {check}, backends: [{backends}]}}"));

@@ -240,7 +240,7 @@ fn if_one_node_objects_nothing_changes() {
         }
         net.run_ok(0, &["reload"]);
         // The same applies to a program that checks backends.
-        let check = "healthCheck: {type: command, command: /bin/false}";
+        let check = "healthCheck: {command: /bin/false}";
         let balancer = format!("{{port: 9000, {check}, backends: [{}]}}", backend.yaml());
         net.write(
             1,

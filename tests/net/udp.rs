@@ -31,7 +31,7 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
         let lab = Lab::new();
         let hosts = ["dns1", "dns2"].map(|name| lab.host(name));
         let servers: Vec<Process> = hosts.iter().map(dnsmasq).collect();
-        let cluster = cluster(&lab, 53, &hosts, "healthCheck: {type: dns, host: server.lan}");
+        let cluster = cluster(&lab, 53, &hosts, "healthCheck: {dns: server.lan}");
         let holder = cluster.wait_settled();
         let both = BTreeSet::from(hosts.each_ref().map(Host::ip4));
         let seen = |n: usize| -> BTreeSet<Option<Ipv4Addr>> {

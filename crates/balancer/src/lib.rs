@@ -135,8 +135,7 @@ pub struct CheckedBackend {
     pub address: SocketAddr,
     /// The configured backend that the address belongs to.
     pub target: BackendTarget,
-    /// None if the balancer has no health checks.
-    pub check: Option<HealthCheck>,
+    pub checks: Vec<HealthCheck>,
     /// Version of the PROXY protocol header that the backend expects first.
     pub send_proxy: Option<ProxyVersion>,
     /// True if the backend works for its clients. After a change of the configuration, a single

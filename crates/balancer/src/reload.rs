@@ -154,7 +154,7 @@ impl ForwardingEngine {
     /// Returns the maximum number of open connections. Each needs two file descriptors, and the
     /// rest of the process needs some as well.
     fn connection_limit(&self, balancers: &[BalancerConfig], listen_sockets: usize) -> usize {
-        let has_checks = balancers.iter().any(|balancer| balancer.health_check.is_some());
+        let has_checks = balancers.iter().any(|balancer| !balancer.health_checks.is_empty());
         let has_udp = balancers.iter().any(|balancer| balancer.udp);
         let check_fds = if has_checks { health::MAX_PARALLEL_CHECKS } else { 0 };
         let udp_fds = if has_udp { 2 * udp_sessions::max_sessions(self.max_fds) } else { 0 };
@@ -281,7 +281,7 @@ impl ForwardingEngine {
                 balancer: config.name.clone(),
                 address: backend.address,
                 target: backend.target.clone(),
-                check: config.health_check.clone(),
+                checks: config.health_checks.clone(),
                 send_proxy: config.send_proxy,
                 is_in_use: backend.is_usable() && backend.open_connections > 0,
             };
@@ -298,7 +298,7 @@ impl ForwardingEngine {
         // backend as down, no later check would mark it as up again.
         let is_checked = |i: &usize| {
             let config = &self.listeners[*i].config;
-            config.name == *balancer && config.health_check.is_some()
+            config.name == *balancer && !config.health_checks.is_empty()
         };
         let Some(i) = self.listener_order.iter().copied().find(is_checked) else { return };
         let listener = &mut self.listeners[i];

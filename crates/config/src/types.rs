@@ -256,7 +256,7 @@ impl Config {
             let own = follow.checks.iter().filter(|(key, _)| *key == "command");
             own.map(|(_, check)| ("follow", check))
         });
-        let backend_checks = self.balancers.iter().flat_map(|balancer| &balancer.health_check);
+        let backend_checks = self.balancers.iter().flat_map(|balancer| &balancer.health_checks);
         let checks = followed.chain(backend_checks.map(|check| ("loadBalancers", check)));
         let check_programs = checks.filter_map(|(key, check)| match &check.kind {
             HealthCheckKind::Command { command, user } => {
@@ -343,9 +343,9 @@ pub struct BalancerConfig {
     /// The backends: at least one, including those of `addPeersAsBackends`.
     pub backends: Vec<BackendConfig>,
     pub balance: BalancePolicy,
-    /// How to check that the backends work. `None`: only failed connections of clients show that a
-    /// backend is down.
-    pub health_check: Option<HealthCheck>,
+    /// A backend works if all of these succeed. They have the same timing. Without any, only failed
+    /// connections of clients show that a backend is down.
+    pub health_checks: Vec<HealthCheck>,
     /// End the open connections to a backend when its checks take it down, or when it is removed.
     pub close_when_down: bool,
     /// Version of the PROXY protocol header that contains the client's address.
@@ -482,8 +482,8 @@ impl BalancerConfig {
     /// Returns true if its clients speak DNS. Their datagrams can't show that: those of other
     /// protocols may look the same.
     pub fn is_for_dns(&self) -> bool {
-        let check = self.health_check.as_ref().map(|check| &check.kind);
-        self.port == 53 || matches!(check, Some(HealthCheckKind::Dns(_)))
+        let is_dns = |check: &HealthCheck| matches!(check.kind, HealthCheckKind::Dns(_));
+        self.port == 53 || self.health_checks.iter().any(is_dns)
     }
 
     /// Returns true if it listens on shared addresses only.

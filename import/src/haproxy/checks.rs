@@ -22,7 +22,7 @@ const METHODS: &[&str] = &[
 const STEPS: &[&str] = &["http-check", "tcp-check", "external-check"];
 /// Time between two checks, if the file doesn't set it.
 const USUAL_INTERVAL: Duration = Duration::from_secs(2);
-const ONLY_GREETING: &str = "The check only expects a TLS greeting now. `kube-vip-kubernetes` can also ask for a path: `{type: http, tls: true}`.";
+const ONLY_GREETING: &str = "The check only expects a TLS greeting now. `kube-vip-kubernetes` can also ask for a path: `{http: https:///healthz}`.";
 /// Headers whose absence rarely changes the answer.
 const HARMLESS_HEADERS: [&str; 4] = ["user-agent", "connection", "accept", "content-length"];
 
@@ -49,7 +49,8 @@ pub(super) fn read(proxy: &Proxy<'_>, servers: &[Server<'_>], all: &[Proxy<'_>])
         "external-check" => read_program(proxy),
         "" => Check { kind: "tcp", ..Check::default() },
         _ => {
-            let what = "Only connects now, without a login. `type: command` can run a client of this service.";
+            let what =
+                "Only connects now, without a login. `command` can run a client of this service.";
             method.inspect(|method| method.changed(what));
             Check { kind: "tcp", ..Check::default() }
         }
@@ -58,7 +59,7 @@ pub(super) fn read(proxy: &Proxy<'_>, servers: &[Server<'_>], all: &[Proxy<'_>])
     for server in servers {
         let elsewhere = server.take(&["addr"]).filter(|addr| addr.word(1) != server.target.host);
         let Some(elsewhere) = elsewhere else { continue };
-        elsewhere.impossible("Checks only go to the server itself, which has to accept connections now. `type: command` can ask another machine.");
+        elsewhere.impossible("Checks only go to the server itself, which has to accept connections now. `command` can ask another machine.");
         check = Check { kind: "tcp", ..Check::default() };
         asks_others = true;
     }
@@ -388,7 +389,7 @@ fn read_tcp(proxy: &Proxy<'_>, method: Option<&Statement>) -> Check {
                     question += &text;
                 }
                 None => statement.impossible(
-                    "Checks can only send text. `type: command` can run a client of this service.",
+                    "Checks can only send text. `command` can run a client of this service.",
                 ),
             },
             "expect" => {

@@ -22,66 +22,62 @@ fn listen(lines: &str, parameters: &str) -> String {
 fn servers_are_checked_as_before() {
     for (lines, parameters, wanted) in [
         ("", "check", "tcp"),
-        (
-            "",
-            "check port 22 inter 10s rise 4 fall 6",
-            "{type: tcp, port: 22, interval: 10s, rise: 4, fall: 6}",
-        ),
-        ("", "check check-ssl", "{type: tcp, tls: true, timeout: 2s}"),
+        ("", "check port 22 inter 10s rise 4 fall 6", "{tcp: 22, interval: 10s, rise: 4, fall: 6}"),
+        ("", "check check-ssl", "{tcp: true, tls: true, timeout: 2s}"),
         ("option tcp-check", "check check-ssl no-check-ssl", "tcp"),
         // The port belongs to another machine, which isn't asked.
         ("option httpchk GET /up", "check addr 10.0.9.9 port 8008", "tcp"),
-        ("option httpchk", "check", "{type: http, timeout: 2s}"),
+        ("option httpchk", "check", "{http: /, timeout: 2s}"),
         (
             "option httpchk GET /up",
             "check port 8008 inter 5000",
-            "{type: http, port: 8008, path: /up, interval: 5s, timeout: 5s}",
+            "{http: /up, port: 8008, interval: 5s, timeout: 5s}",
         ),
         (
             "option httpchk GET /up HTTP/1.1\\r\\nHost:\\ a.example\ntimeout check 500",
             "check",
-            "{type: http, path: /up, host: a.example, timeout: 500ms}",
+            "{http: \"http://a.example/up\", timeout: 500ms}",
         ),
         (
             "option httpchk\nhttp-check send meth GET uri /up ver HTTP/1.1 hdr Host a.example",
             "check",
-            "{type: http, path: /up, host: a.example, timeout: 2s}",
+            "{http: \"http://a.example/up\", timeout: 2s}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect rstatus ^[23]",
             "check",
-            "{type: http, path: /up, status: 200-399, timeout: 2s}",
+            "{http: /up, status: 200-399, timeout: 2s}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect ! rstatus ^5",
             "check",
-            "{type: http, path: /up, status: 100-499, timeout: 2s}",
+            "{http: /up, status: 100-499, timeout: 2s}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect string \"all good\"",
             "check",
-            "{type: http, path: /up, status: 100-599, text: \"all good\", timeout: 2s}",
+            "{http: /up, status: 100-599, text: \"all good\", timeout: 2s}",
         ),
         (
             "option httpchk GET /up\nhttp-check expect status 200\noption ssl-hello-chk",
             "check",
-            "{type: tcp, tls: true, timeout: 2s}",
+            "{tcp: true, tls: true, timeout: 2s}",
         ),
         (
             "option httpchk GET /up",
             "check check-ssl verify none",
-            "{type: tcp, tls: true, timeout: 2s}",
+            "{tcp: true, tls: true, timeout: 2s}",
         ),
         (
             "option redis-check",
             "check",
-            "{type: tcp, send: \"PING\\r\\n\", text: \"+PONG\", timeout: 2s}",
+            "{tcp: true, send: \"PING\\r\\n\", text: \"+PONG\", timeout: 2s}",
         ),
         ("option tcp-check\ntcp-check send QUIT\\r\\n", "check", "tcp"),
         (
             "option tcp-check\ntcp-check connect port 8008\ntcp-check send GET\\ /\\ HTTP/1.0\\r\\n\ntcp-check send-binary 0d0a\ntcp-check expect string \"HTTP/1.0 200\"\ntcp-check expect rstring role",
             "check",
-            "{type: tcp, port: 8008, send: \"GET / HTTP/1.0\\r\\n\\r\\n\", text: [\"HTTP/1.0 200\", role], timeout: 2s}",
+            "{tcp: 8008, send: \"GET / HTTP/1.0\\r\\n\\r\\n\", text: [\"HTTP/1.0 200\", role], timeout: 2s}",
         ),
     ] {
         let (config, summary) = import(&listen(lines, parameters));
@@ -156,8 +152,8 @@ fn sections_inherit_from_defaults() {
     assert_has(
         &config,
         &[
-            "- name: one\n  port: 81\n  balance: leastConnections\n  healthCheck: {type: http, path: /up, interval: 3s, timeout: 3s}\n  connectTimeout: 4s\n  idleTimeout: 2h\n  backends:\n  - 10.0.1.1\n  - \"10.0.1.2:80\"\n",
-            "  healthCheck: {type: tcp, interval: 5s}\n",
+            "- name: one\n  port: 81\n  balance: leastConnections\n  healthCheck: {http: /up, interval: 3s, timeout: 3s}\n  connectTimeout: 4s\n  idleTimeout: 2h\n  backends:\n  - 10.0.1.1\n  - \"10.0.1.2:80\"\n",
+            "  healthCheck: {tcp: true, interval: 5s}\n",
             "idleTimeout: 3h",
         ],
     );

@@ -292,7 +292,7 @@ fn read_check(
             }
         }
         "PING_CHECK" if balancer.udp => {
-            source.impossible("A UDP server can't be checked by ping. Use `type: dns`, a TCP port or a program (`type: command`).");
+            source.impossible("A UDP server can't be checked by ping. Use `dns`, a TCP port or a program (`command`).");
             return None;
         }
         "PING_CHECK" => source.changed(

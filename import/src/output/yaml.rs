@@ -154,21 +154,25 @@ impl ToValue for Backend {
 
 impl ToValue for Check {
     fn value(&self) -> Option<Value> {
-        // A TLS greeting is a detail of a TCP check.
-        let is_tls = self.kind == "tls";
-        let mut keys = map(&[
-            ("type", &if is_tls { "tcp" } else { self.kind }),
-            ("tls", &is_tls),
-            ("port", &self.port),
-            ("path", &self.path),
-            ("host", &self.host),
-            ("status", &self.status),
-            ("send", &self.send),
-        ]);
+        let text = |text: &str| Some(Value::Text(text.to_owned()));
+        let (host, path) = (self.host.as_deref(), self.path.as_deref().unwrap_or("/"));
+        let tcp = ("tcp", self.port.value().or(text("true")));
+        let port = ("port", self.port.value());
+        let url = host.map_or(path.to_owned(), |host| format!("http://{host}{path}"));
+        let what = match self.kind {
+            "tcp" => [tcp, ("send", self.send.value())],
+            "tls" => [tcp, ("tls", text(host.unwrap_or("true")))],
+            "http" => [("http", text(&url)), port],
+            "dns" => [("dns", text(host.unwrap_or("localhost"))), port],
+            _ => [("command", self.command.value()), port],
+        };
+        let mut keys: Map = what.into_iter().filter_map(|(k, value)| Some((k, value?))).collect();
+        keys.extend(map(&[("status", &self.status)]));
         keys.extend(one_or_list(&self.text).map(|text| ("text", text)));
-        keys.extend(map(&[("command", &self.command), ("user", &self.user)]));
+        keys.extend(map(&[("user", &self.user)]));
         keys.extend(self.pace.keys());
-        if keys.len() == 1 { self.kind.value() } else { keys.value() }
+        let is_short = self.kind != "tls" && *self == Check { kind: self.kind, ..Check::default() };
+        if is_short { self.kind.value() } else { keys.value() }
     }
 }
 

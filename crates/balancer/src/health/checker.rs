@@ -44,7 +44,7 @@ pub enum HealthFinding<'a> {
     InDoubt(bool),
 }
 
-type RunningChecks = HashMap<(CheckSubject, HealthProbe), Option<Task<()>>>;
+type RunningChecks = HashMap<(CheckSubject, Vec<HealthProbe>), Option<Task<()>>>;
 
 /// A set of running checks. Dropping it ends them.
 pub struct HealthChecker {
@@ -64,7 +64,8 @@ struct CheckerContext {
 #[derive(Debug)]
 pub struct RequestedCheck {
     pub(super) subject: CheckSubject,
-    pub(super) probe: HealthProbe,
+    /// At least one. They run one after another, with the timing of the first, and all must succeed.
+    pub(super) probes: Vec<HealthProbe>,
     /// The service worked according to the check that this one replaces.
     pub(super) was_up: bool,
 }
@@ -91,7 +92,7 @@ pub struct CheckedBackendId {
 
 struct HealthCheckTask {
     subject: CheckSubject,
-    probe: HealthProbe,
+    probes: Vec<HealthProbe>,
     counter: Cell<RiseFallCounter>,
     /// Counts the same results with stricter limits, for [`HealthFinding::InDoubt`].
     strict_counter: Cell<RiseFallCounter>,
@@ -112,14 +113,20 @@ impl HealthChecker {
     /// Checks that haven't changed continue. New ones start soon.
     pub fn check_backends(&self, backends: Vec<CheckedBackend>) {
         let request_check = |backend: CheckedBackend| {
-            let probe = HealthProbe::new(backend.check.as_ref()?, &backend);
+            let build_probe = |check| {
+                let probe = HealthProbe::new(check, backend.address, &backend.target);
+                // Other ports of the backend don't expect the header.
+                let proxy_version = backend.send_proxy.filter(|_| probe.to == backend.address);
+                HealthProbe { proxy_version, ..probe }
+            };
+            let probes: Vec<_> = backend.checks.iter().map(build_probe).collect();
             let was_up = backend.is_in_use;
             let subject = CheckSubject::Backend(CheckedBackendId {
                 balancer: backend.balancer,
                 address: backend.address,
                 target: backend.target,
             });
-            Some(RequestedCheck { subject, probe, was_up })
+            (!probes.is_empty()).then_some(RequestedCheck { subject, probes, was_up })
         };
         self.set_checks(backends.into_iter().filter_map(request_check).collect());
     }
@@ -130,18 +137,18 @@ impl HealthChecker {
         let start_spread = START_SPREAD_PER_CHECK
             .saturating_mul(u32::try_from(requested.len()).unwrap_or(u32::MAX))
             .min(MAX_START_SPREAD);
-        for RequestedCheck { subject, probe, was_up } in requested {
-            let key = (subject, probe);
+        for RequestedCheck { subject, probes, was_up } in requested {
+            let key = (subject, probes);
             let start = || {
-                let (subject, probe) = key.clone();
+                let (subject, probes) = key.clone();
                 let delay = start_spread
-                    .min(probe.check.interval)
+                    .min(probes[0].check.interval)
                     .mul_f64(self.context.spawner.random_fraction());
                 let counter =
                     if was_up { RiseFallCounter::KNOWN_UP } else { RiseFallCounter::default() };
                 let check = HealthCheckTask {
                     subject,
-                    probe,
+                    probes,
                     counter: Cell::new(counter),
                     strict_counter: Cell::new(counter),
                     down_reason: RefCell::default(),
@@ -175,11 +182,21 @@ impl HealthCheckTask {
             sleep_until(next_start).await;
             let slot = context.check_slots.acquire().await;
             let jitter = 0.9 + 0.2 * context.spawner.random_fraction();
-            next_start = now() + self.probe.check.interval.mul_f64(jitter);
-            let outcome = or(self.probe.run_probe(), self.report_slow_response(&context)).await;
+            next_start = now() + self.probes[0].check.interval.mul_f64(jitter);
+            let outcome = or(self.run_probes(), self.report_slow_response(&context)).await;
             drop(slot);
             self.record_outcome(outcome, &context);
         }
+    }
+
+    async fn run_probes(&self) -> ProbeOutcome {
+        for probe in &self.probes {
+            match probe.run_probe().await {
+                ProbeOutcome::Good => {}
+                other => return other,
+            }
+        }
+        ProbeOutcome::Good
     }
 
     /// Reports a name server as unreliable if half of the timeout passes without a response.
@@ -187,8 +204,8 @@ impl HealthCheckTask {
     /// When the upstream of name servers is slow, they are slow on all nodes at once, so moving an
     /// address wouldn't help.
     async fn report_slow_response<T>(&self, context: &CheckerContext) -> T {
-        if self.probe.is_dns() {
-            sleep_until(now() + self.probe.check.timeout / 2).await;
+        if self.probes[0].is_dns() {
+            sleep_until(now() + self.probes[0].check.timeout / 2).await;
             self.report_finding(HealthFinding::InDoubt(true), context);
         }
         pending().await
@@ -199,19 +216,19 @@ impl HealthCheckTask {
     }
 
     fn record_outcome(&self, outcome: ProbeOutcome, context: &CheckerContext) {
-        let HealthCheck { rise, fall, .. } = self.probe.check;
+        let HealthCheck { rise, fall, .. } = self.probes[0].check;
         let failure = match outcome {
             ProbeOutcome::Good => None,
             ProbeOutcome::Bad(reason) => Some(reason),
             ProbeOutcome::Inconclusive(reason) => return context.log_shortage(&reason),
         };
-        log::trace!("check of {}: {}", self.probe.to, failure.as_deref().unwrap_or("good"));
+        log::trace!("check of {}: {}", self.probes[0].to, failure.as_deref().unwrap_or("good"));
         let is_good = failure.is_none();
         let (mut counter, mut strict_counter) = (self.counter.get(), self.strict_counter.get());
         counter.record_result(is_good, rise, fall);
         // One bad result is enough for doubt. Name servers fail and recover on all nodes at once.
         // Two more good results before the doubt ends keep addresses from moving then.
-        let extra_rise = if self.probe.is_dns() { 2 } else { 0 };
+        let extra_rise = if self.probes[0].is_dns() { 2 } else { 0 };
         strict_counter.record_result(is_good, rise.saturating_add(extra_rise), 1);
         self.counter.set(counter);
         self.strict_counter.set(strict_counter);

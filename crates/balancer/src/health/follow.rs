@@ -3,7 +3,9 @@
 
 use super::checker::{CheckSubject, RequestedCheck};
 use super::probe::{HealthProbe, ProbeOutcome};
-use kube_vip_config::{BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, VipConfig};
+use kube_vip_config::{
+    BackendTarget, BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, VipConfig,
+};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::reactor;
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,7 +22,7 @@ pub fn build_follow_checks(
 ) -> Vec<RequestedCheck> {
     let request_check = |(key, probe)| RequestedCheck {
         subject: CheckSubject::Service(address, key),
-        probe,
+        probes: vec![probe],
         was_up: was_up(key),
     };
     build_follow_probes(address, follow, node_address).map(request_check).collect()
@@ -62,11 +64,9 @@ impl ServiceProbe {
     /// follows, then the first port of `spread` or balancer. If there is none either, it only checks whether any
     /// machine has the address.
     pub fn new(config: &Config, vip: &VipConfig, port: Option<u16>) -> Self {
-        let probe = |port: u16, kind| HealthProbe {
-            check: HealthCheck { kind, ..HealthCheck::default() },
-            to: (vip.address, port).into(),
-            fallback_to: None,
-            proxy_version: None,
+        let probe = |port: u16, kind| {
+            let (check, to) = (HealthCheck { kind, ..HealthCheck::default() }, (vip.address, port));
+            HealthProbe::new(&check, to.into(), &BackendTarget::Address(to.into()))
         };
         let followed = vip.follow.iter().flat_map(|follow| &follow.checks);
         let followed =
@@ -140,13 +140,9 @@ fn build_follow_probes(
     follow.checks.iter().map(move |(key, check)| {
         let port = check.port.unwrap_or_default();
         let is_spread = matches!(check.kind, HealthCheckKind::Ports(_));
-        let probe = HealthProbe {
-            check: check.clone(),
-            to: (if is_spread { address } else { Ipv4Addr::LOCALHOST.into() }, port).into(),
-            fallback_to: Some((node_address, port).into()),
-            proxy_version: None,
-        };
-        (*key, probe)
+        let to = (if is_spread { address } else { Ipv4Addr::LOCALHOST.into() }, port).into();
+        let probe = HealthProbe::new(check, to, &BackendTarget::Address(to));
+        (*key, HealthProbe { fallback_to: Some((node_address, port).into()), ..probe })
     })
 }
 

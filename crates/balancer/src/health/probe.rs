@@ -1,7 +1,7 @@
 //! A single check: connects to a service, sends a request and waits for the response.
 
 use super::protocol::{self, CheckVerdict};
-use crate::{CheckedBackend, proxy_protocol};
+use crate::proxy_protocol;
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
 use kube_vip_sys::programs;
@@ -76,23 +76,17 @@ async fn check_port(to: SocketAddr, is_udp: bool) -> io::Result<()> {
 }
 
 impl HealthProbe {
-    /// Creates the probe for a backend's health check.
-    ///
-    /// If the check has a port of its own, no PROXY protocol header is sent there.
-    pub(super) fn new(check: &HealthCheck, backend: &CheckedBackend) -> Self {
+    /// Creates the probe for the server `target` at `address`, from which it takes the host name and
+    /// the port if the check has none.
+    pub(super) fn new(check: &HealthCheck, address: SocketAddr, target: &BackendTarget) -> Self {
         let mut check = check.clone();
-        let port = check.port.unwrap_or(backend.address.port());
+        let to = SocketAddr::new(address.ip(), check.port.unwrap_or(address.port()));
         if let HealthCheckKind::Http { host: host @ None, .. } | HealthCheckKind::Tls(host @ None) =
             &mut check.kind
         {
-            *host = Some(host_header(&backend.target, port));
+            *host = Some(host_header(target, to.port()));
         }
-        Self {
-            to: SocketAddr::new(backend.address.ip(), port),
-            fallback_to: None,
-            proxy_version: backend.send_proxy.filter(|_| check.port.is_none()),
-            check,
-        }
+        Self { check, to, fallback_to: None, proxy_version: None }
     }
 
     pub(super) fn is_dns(&self) -> bool {

@@ -44,8 +44,8 @@ fn http(text: Option<&str>) -> HealthCheck {
 
 fn backend(balancer: &str, address: SocketAddr, check: &HealthCheck) -> CheckedBackend {
     let (balancer, target) = (balancer.into(), BackendTarget::Address(address));
-    let check = Some(check.clone());
-    CheckedBackend { balancer, address, target, check, send_proxy: None, is_in_use: false }
+    let checks = vec![check.clone()];
+    CheckedBackend { balancer, address, target, checks, send_proxy: None, is_in_use: false }
 }
 
 /// Runs `test` with a checker and those of its reports that differ from the previous one.
@@ -97,7 +97,7 @@ async fn expect(reports: &Receiver<HealthReport>, is_up: bool, reason: &str) {
 }
 
 fn probe(address: SocketAddr, check: &HealthCheck) -> ProbeOutcome {
-    let probe = HealthProbe::new(check, &backend("", address, check));
+    let probe = HealthProbe::new(check, address, &BackendTarget::Address(address));
     reactor::block_on(probe.run_probe()).expect("epoll works")
 }
 
@@ -283,6 +283,19 @@ fn a_backend_in_use_goes_down_only_after_fall() {
         assert_eq!(next(&reports).await.0, "new");
         reactor::sleep(Duration::from_millis(100)).await;
         assert!(reports.is_empty());
+    });
+}
+
+#[test]
+fn all_checks_of_a_backend_must_succeed() {
+    with_checker(async |checker, reports| {
+        let address = server_with("HTTP/1.1 200 OK\r\n\r\n");
+        let (other, socket) = reserve_address();
+        let checks = vec![http(None), HealthCheck { port: Some(other.port()), ..tcp() }];
+        checker.check_backends(vec![CheckedBackend { checks, ..backend("web", address, &tcp()) }]);
+        expect(&reports, false, "connect: Connection refused").await;
+        socket.listen(16).expect("listen");
+        expect(&reports, true, "").await;
     });
 }
 

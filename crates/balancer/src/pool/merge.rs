@@ -22,7 +22,7 @@ impl BackendPool {
     /// Applies a balancer's configuration. Connections to backends that are no longer in it
     /// continue.
     pub fn configure(&mut self, balancer: &BalancerConfig, hosts: &ResolvedHosts) -> PoolChanges {
-        (self.balance, self.has_checks) = (balancer.balance, balancer.health_check.is_some());
+        (self.balance, self.has_checks) = (balancer.balance, !balancer.health_checks.is_empty());
         let wanted = list_backend_addresses(balancer, hosts);
         let existing_slots = self.match_slots(&wanted);
         let left = self.drain_others(&existing_slots);
@@ -47,7 +47,7 @@ impl BackendPool {
         let is_draining = |slot: &u16| self.get(*slot).is_some_and(|backend| backend.draining);
         order.extend(self.order.iter().copied().filter(is_draining));
         self.order = order;
-        if balancer.health_check.is_none() {
+        if !self.has_checks {
             for backend in self.slots.iter_mut().flatten() {
                 if backend.mark_healthy() && !backend.draining {
                     backend.logged_state = backend.state();

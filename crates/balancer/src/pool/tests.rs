@@ -264,7 +264,7 @@ fn backups_get_connections_only_while_no_other_backend_can() {
 fn with_checks_one_failed_connect_does_not_move_all_clients_to_the_backup() {
     let backup = BackendConfig { backup: true, ..backend(1, 1) };
     let mut rig = Rig::new(BalancePolicy::RoundRobin, vec![backend(0, 1), backup]);
-    rig.balancer.health_check = Some(check());
+    rig.balancer.health_checks = vec![check()];
     rig.configure(rig.balancer.backends.clone());
     let mut tried = TriedBackends::default();
     assert_eq!(rig.pick(client(0), &mut tried), Some(0));

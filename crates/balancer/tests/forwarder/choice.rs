@@ -17,7 +17,7 @@ fn response(rig: &Rig) -> String {
 
 fn with(backends: Vec<BackendConfig>) -> BalancerConfig {
     BalancerConfig {
-        health_check: Some(check()),
+        health_checks: vec![check()],
         ..BalancerConfig::new("b".into(), 0, BindAddress::All, backends)
     }
 }

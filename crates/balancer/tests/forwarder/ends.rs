@@ -244,7 +244,7 @@ fn with_close_when_down_clients_of_a_failed_or_removed_backend_are_reset() {
         };
         let backends = backends.iter().map(one_client).collect();
         let plain = BalancerConfig::new("b".into(), 0, BindAddress::All, backends);
-        vec![BalancerConfig { health_check: Some(check()), close_when_down: true, ..plain }]
+        vec![BalancerConfig { health_checks: vec![check()], close_when_down: true, ..plain }]
     };
     let is_reset = |mut stream: TcpStream| {
         assert_eq!(read_out(&mut stream), (vec![], Err(ErrorKind::ConnectionReset)));

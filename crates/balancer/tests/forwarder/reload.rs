@@ -134,7 +134,7 @@ fn host_names_add_and_remove_backends() {
     let target = BackendTarget::Name { host: "app.example".into(), port: server.port() };
     let named = BackendConfig { target: target.clone(), ..server.into() };
     let config = BalancerConfig {
-        health_check: Some(check()),
+        health_checks: vec![check()],
         ..BalancerConfig::new("web".into(), 0, BindAddress::All, vec![named])
     };
     let rig = Rig::with(spec(vec![config.clone()]));
@@ -146,8 +146,8 @@ fn host_names_add_and_remove_backends() {
     assert_eq!(members.len(), 1);
     let view = &members[0];
     assert_eq!(
-        (view.balancer.as_str(), view.address, &view.target, &view.check),
-        ("web", server, &target, &Some(check()))
+        (view.balancer.as_str(), view.address, &view.target, &view.checks),
+        ("web", server, &target, &vec![check()])
     );
     let other: SocketAddr = ([127, 0, 0, 99], server.port()).into();
     rig.ask(move |c| c.engine().on_name_resolved("app.example", &[other.ip()]));
@@ -168,7 +168,7 @@ fn all_clients_are_served_and_counted_during_changes() {
         ..backends[i].into()
     };
     let config = move |backends| BalancerConfig {
-        health_check: Some(check()),
+        health_checks: vec![check()],
         ..BalancerConfig::new("b".into(), 0, BindAddress::All, backends)
     };
     let all = move || config(vec![capped(0, 1), capped(1, 3), capped(2, 1)]);

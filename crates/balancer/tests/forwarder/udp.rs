@@ -101,7 +101,7 @@ fn datagrams_that_look_like_dns_keep_their_session() {
 fn a_dns_session_ends_with_its_answer_and_late_ones_reach_nobody_else() {
     let kind = HealthCheckKind::Dns("example.com".into());
     let mut dns = udp(BindAddress::All, &[answering_backend(3)]);
-    dns.health_check = Some(HealthCheck { kind, port: None, ..check() });
+    dns.health_checks = vec![HealthCheck { kind, port: None, ..check() }];
     let rig = Rig::with(spec(vec![dns]));
     let clients = [0; 5].map(|_| client([127, 0, 0, 1], rig.ports[0]));
     for (number, c) in (0..).zip(&clients) {
@@ -140,7 +140,7 @@ fn another_backend_answers_what_a_dead_one_refuses() {
 fn a_backend_that_dies_or_fails_its_checks_loses_its_clients() {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bind");
     let (a, b) = (serve(socket.try_clone().expect("a copy"), 'a'), letter_backend('b'));
-    let checked = BalancerConfig { health_check: Some(check()), ..udp(BindAddress::All, &[a, b]) };
+    let checked = BalancerConfig { health_checks: vec![check()], ..udp(BindAddress::All, &[a, b]) };
     let rig = Rig::with(spec(vec![checked]));
     let c = client([127, 0, 0, 1], rig.ports[0]);
     assert_eq!(ask(&c, b"x").0, 'a');
@@ -154,7 +154,7 @@ fn a_backend_that_dies_or_fails_its_checks_loses_its_clients() {
 fn with_close_when_down_a_session_ends_without_another_datagram() {
     let a = letter_backend('a');
     let mut checked = udp(BindAddress::All, &[a]);
-    (checked.health_check, checked.close_when_down) = (Some(check()), true);
+    (checked.health_checks, checked.close_when_down) = (vec![check()], true);
     let rig = Rig::with(spec(vec![checked]));
     let c = client([127, 0, 0, 1], rig.ports[0]);
     assert_eq!((ask(&c, b"x").0, rig.counters().open), ('a', 1));

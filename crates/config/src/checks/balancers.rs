@@ -1,7 +1,7 @@
 //! Checks the load balancers and their backends against the nodes, the shared addresses and each
 //! other.
 
-use super::health::build_health_check;
+use super::health::build_backend_checks;
 use crate::diagnostics::Diagnostics;
 use crate::schema::balancer::{BackendKeys, BalancerKeys};
 use crate::schema::file::{FileKeys, NodeKeys};
@@ -133,8 +133,9 @@ impl BalancerChecker<'_> {
             }
         }
         let backends = self.list_backends(entry);
-        balancer.health_check =
-            entry.health_check.as_ref().map(|check| build_health_check(check, self.diagnostics));
+        if let Some(keys) = &entry.health_check {
+            balancer.health_checks = build_backend_checks(keys, self.diagnostics);
+        }
         if balancer.close_when_down && entry.location.key_line("healthCheck").is_none() {
             let text = "has no effect without `healthCheck`. Add that, or remove this key";
             self.diagnostics.add_problem(&entry.location, "closeWhenDown", text);

@@ -1,153 +1,130 @@
-//! Builds the checks of `healthCheck` and `follow`, which have most of their keys in common.
+//! Builds the checks of `follow` and `healthCheck`.
 
-use crate::diagnostics::{Diagnostics, SectionLocation};
-use crate::schema::balancer::{CheckKeys, HealthCheckKeys};
-use crate::schema::file::FollowKeys;
-use crate::schema::hosts::parse_host_name;
+use crate::diagnostics::Diagnostics;
+use crate::schema::check::CheckKeys;
 use crate::schema::section::ConfigEntry;
-use crate::schema::validators::{HTTPS_ADVICE, format_duration};
 use crate::types::{FollowConfig, HealthCheck, HealthCheckKind};
-use kube_vip_common::text::printable_value;
 use kube_vip_common::url::HttpUrl;
 use std::time::Duration;
 
 /// Keys that only work with certain types of checks, and how to name these in an error. Here, `tls`
-/// stands for tcp with `tls: true`, and `tcp` only for tcp without it.
-const KEYS_BY_TYPE: [(&str, &str, &str); 8] = [
-    ("path", "http", "http"),
-    ("host", "http tls dns", "http, dns, or tcp and `tls: true`"),
+/// stands for tcp with `tls`, and `tcp` only for tcp without it.
+const KEYS_BY_TYPE: [(&str, &str, &str); 6] = [
+    ("port", "dns http command", "dns, http or command"),
     ("status", "http", "http"),
-    ("tls", "tcp tls https", "tcp or https"),
-    ("send", "tcp", "tcp, and without `tls: true`"),
-    ("text", "tcp http", "http, or with tcp and without `tls: true`"),
-    ("command", "command", "command"),
+    ("tls", "tcp tls", "tcp"),
+    ("send", "tcp", "tcp, and without `tls`"),
+    ("text", "tcp http", "http, or with tcp and without `tls`"),
     ("user", "command", "command"),
 ];
 
 /// Checks `healthCheck` of a load balancer.
-pub(super) fn build_health_check(
-    entry: &ConfigEntry<HealthCheckKeys>,
+pub(super) fn build_backend_checks(
+    entry: &ConfigEntry<CheckKeys>,
     diagnostics: &mut Diagnostics,
-) -> HealthCheck {
-    let (location, keys, host) = (&entry.location, &entry.common, entry.host.clone());
-    diagnostics.require_key(location, "type", "write e.g. `type: tcp`, which connects to the port");
-    if !entry.check_type.is_empty() {
-        let has_type =
-            |name: &str| name == entry.check_type || name == "https" && entry.check_type == "http";
-        check_keys(keys, location, has_type, diagnostics);
+) -> Vec<HealthCheck> {
+    for key in ["unit", "strict"].into_iter().filter(|key| entry.location.key_line(key).is_some()) {
+        diagnostics.add_problem(&entry.location, key, "works only in `follow`. Remove it");
     }
-    let kind = match entry.check_type {
-        "http" => {
-            if keys.tls && !kube_vip_kubernetes::ENABLED {
-                diagnostics.add_problem(location, "tls", format!("https {HTTPS_ADVICE}"));
-            }
-            let (path, uses_tls) = (entry.path.clone(), keys.tls);
-            let (status, text) = (keys.status, keys.text.0.clone());
-            HealthCheckKind::Http { path, host, uses_tls, status, text }
-        }
-        "dns" => {
-            let name = host.unwrap_or_else(|| "localhost".to_owned());
-            if let Err(reason) = parse_host_name(&name) {
-                let text = format!("{} {reason}", printable_value(&name));
-                diagnostics.add_problem(location, "host", text);
-            }
-            HealthCheckKind::Dns(name)
-        }
-        "command" => keys.command_check(),
-        _ => keys.tcp_check(host, keys.text.0.clone()),
-    };
-    let mut check = keys.build(kind, entry.port, Duration::ZERO, Duration::ZERO);
-    if location.key_line("timeout").is_none() {
-        check.timeout = check.timeout.min(check.interval);
-    } else if check.timeout > check.interval
-        && location.key_line("interval") == location.valid_key_line("interval")
-    {
-        let text = format!(
-            "{} is longer than interval ({}), so the next check would start before this one ends. Lower timeout or raise interval",
-            format_duration(check.timeout),
-            format_duration(check.interval)
-        );
-        diagnostics.add_problem(location, "timeout", text);
-    }
-    check
+    // Every node checks every backend, over the network. So these checks are rarer and more patient.
+    let build = |(_, kind, port)| entry.build(kind, port, [2000, 1000], 3);
+    list_checks(entry, diagnostics).map(build).collect()
 }
 
 /// Checks `follow`, of the file or of an address.
 pub(super) fn build_follow(
-    entry: &ConfigEntry<FollowKeys>,
+    entry: &ConfigEntry<CheckKeys>,
     diagnostics: &mut Diagnostics,
 ) -> FollowConfig {
-    let (location, keys) = (&entry.location, &entry.common);
-    let has_key = |name: &str| location.key_line(name).is_some();
-    check_keys(keys, location, has_key, diagnostics);
-    if !["dns", "tcp", "http", "unit", "command"].into_iter().any(has_key) {
-        let text = "doesn't say what to check. Add dns, tcp, http, unit or command";
-        diagnostics.add_problem(location, "", text);
+    if entry.tcp.as_ref().is_some_and(|port| port.0.is_none()) {
+        diagnostics.add_problem(&entry.location, "tcp", "needs a port here. Write e.g. {tcp: 443}");
     }
-    let url = HttpUrl::parse(&entry.http);
-    // If both types of checks could use `text`, it belongs to `send`, or else to http.
-    let (tcp_text, text) = match url.is_none() || !keys.send.is_empty() {
-        true => (keys.text.0.clone(), Vec::new()),
-        false => (Vec::new(), keys.text.0.clone()),
+    let build = |(key, kind, port): (_, _, Option<u16>)| {
+        // A name server may have to ask others, so two checks in a row have to outlast a slow
+        // response. To start a program, a small machine needs some 50 ms of processor time.
+        let (port, times) = match kind {
+            HealthCheckKind::Dns(_) => (port.or(Some(53)), [500, 800]),
+            HealthCheckKind::Http { uses_tls: true, .. } => (port.or(Some(443)), [500, 1000]),
+            HealthCheckKind::Http { .. } => (port.or(Some(80)), [500, 1000]),
+            HealthCheckKind::Command { .. } => (None, [2000, 1000]),
+            _ => (port, [500, 500]),
+        };
+        (key, entry.build(kind, port, times, 2))
     };
-    let tcp = keys.tcp_check(None, tcp_text);
-    let http = |url: HttpUrl<'_>| HealthCheckKind::Http {
-        path: url.path.to_owned(),
-        host: Some(url.authority.to_owned()),
-        uses_tls: url.is_https,
-        status: keys.status,
-        text,
-    };
-    let unit_check = |unit: &String| HealthCheckKind::Command {
-        command: ["systemctl", "is-active", "--", unit].map(str::to_owned).into(),
-        user: None,
-    };
-    let command = (!keys.command.is_empty()).then(|| keys.command_check());
-    // Each with its default for `interval` and for `timeout`, in ms. A name server may have to ask
-    // others, so two checks in a row have to outlast a slow response. To start a program, a small
-    // machine needs some 50 ms of processor time.
-    let checks = [
-        ("dns", 500, 800, entry.dns.clone().map(|name| (HealthCheckKind::Dns(name), Some(53)))),
-        ("tcp", 500, 500, entry.tcp.map(|port| (tcp, Some(port)))),
-        ("http", 500, 1000, url.map(|url| (http(url), Some(url.port)))),
-        ("unit", 2000, 1000, entry.unit.as_ref().map(|unit| (unit_check(unit), None))),
-        ("command", 2000, 1000, command.map(|command| (command, None))),
-    ];
-    let build = |(key, interval, timeout, check): (_, _, _, Option<(_, _)>)| {
-        let (kind, port) = check?;
-        let [interval, timeout] = [interval, timeout].map(Duration::from_millis);
-        Some((key, keys.build(kind, port, interval, timeout)))
-    };
-    FollowConfig { checks: checks.into_iter().filter_map(build).collect(), strict: entry.strict }
+    FollowConfig {
+        checks: list_checks(entry, diagnostics).map(build).collect(),
+        strict: entry.strict,
+    }
 }
 
-/// Reports keys that don't belong to any of the checks, and keys that are missing. `has_type`
-/// returns true for the types of checks in the file.
-fn check_keys(
-    keys: &CheckKeys,
-    location: &SectionLocation,
-    has_type: impl Fn(&str) -> bool,
+/// Returns each check of the section: its key, what it does, and its port if the file names one.
+fn list_checks(
+    entry: &ConfigEntry<CheckKeys>,
     diagnostics: &mut Diagnostics,
-) {
+) -> impl Iterator<Item = (&'static str, HealthCheckKind, Option<u16>)> + use<> {
+    check_keys(entry, diagnostics);
+    // If both types of checks could use `text`, it belongs to `send`, or else to http.
+    let (expected, text) = match entry.http.is_none() || !entry.send.is_empty() {
+        true => (entry.text.0.clone(), Vec::new()),
+        false => (Vec::new(), entry.text.0.clone()),
+    };
+    let tcp = match expected.is_empty() {
+        _ if entry.tls.is_on => HealthCheckKind::Tls(entry.tls.host.clone()),
+        true => HealthCheckKind::Tcp,
+        false => HealthCheckKind::Text { send: entry.send.clone(), expected },
+    };
+    let http = |target: &str| {
+        let url = HttpUrl::parse(target);
+        let kind = HealthCheckKind::Http {
+            path: url.map_or(target, |url| url.path).to_owned(),
+            host: url.map(|url| url.authority.to_owned()).filter(|host| !host.is_empty()),
+            uses_tls: url.is_some_and(|url| url.is_https),
+            status: entry.status,
+            text,
+        };
+        let named = url.filter(|url| url.authority.ends_with(&format!(":{}", url.port)));
+        ("http", kind, entry.port.or(named.map(|url| url.port)))
+    };
+    let program =
+        |key, command, user| (key, HealthCheckKind::Command { command, user }, entry.port);
+    let is_active = |unit: &str| ["systemctl", "is-active", "--", unit].map(str::to_owned).into();
+    let checks = [
+        entry.dns.clone().map(|name| ("dns", HealthCheckKind::Dns(name), entry.port)),
+        entry.tcp.as_ref().map(|port| ("tcp", tcp, port.0)),
+        entry.http.as_deref().map(http),
+        entry.unit.as_deref().map(|unit| program("unit", is_active(unit), None)),
+        (!entry.command.is_empty())
+            .then(|| program("command", entry.command.clone(), entry.user.clone())),
+    ];
+    checks.into_iter().flatten()
+}
+
+/// Reports keys that don't belong to any of the checks, and keys that are missing.
+fn check_keys(entry: &ConfigEntry<CheckKeys>, diagnostics: &mut Diagnostics) {
+    let location = &entry.location;
+    let has_key = |name: &str| location.key_line(name).is_some();
+    if !["dns", "tcp", "http", "unit", "command"].into_iter().any(has_key) {
+        let text = "doesn't say what to check. Add dns, tcp, http, unit or command";
+        return diagnostics.add_problem(location, "", text);
+    }
     let has_type = |name: &str| match name {
-        "tls" => has_type("tcp") && keys.tls,
-        "tcp" => has_type("tcp") && !keys.tls,
-        _ => has_type(name),
+        "tls" | "tcp" => has_key("tcp") && entry.tls.is_on == (name == "tls"),
+        _ => has_key(name),
     };
     for (key, types, type_text) in KEYS_BY_TYPE {
-        if location.key_line(key).is_some() && !types.split(' ').any(has_type) {
+        if has_key(key) && !types.split(' ').any(has_type) {
             let text = format!("works only with {type_text}. Use that, or remove this key");
             diagnostics.add_problem(location, key, text);
         }
     }
     diagnostics.add_missing_if(
-        has_type("command") && keys.command.is_empty(),
+        has_type("command") && entry.command.is_empty(),
         location,
         "command",
         "write the program to run, e.g. `command: /usr/local/bin/check`",
     );
     diagnostics.add_missing_if(
-        has_type("tcp") && !keys.send.is_empty() && keys.text.0.is_empty(),
+        has_type("tcp") && !entry.send.is_empty() && entry.text.0.is_empty(),
         location,
         "text",
         "write the text that must come back after `send`",
@@ -155,34 +132,21 @@ fn check_keys(
 }
 
 impl CheckKeys {
-    /// Returns a check over TCP. `host` is the name for which a TLS handshake asks.
-    fn tcp_check(&self, host: Option<String>, expected: Vec<String>) -> HealthCheckKind {
-        match expected.is_empty() {
-            _ if self.tls => HealthCheckKind::Tls(host),
-            true => HealthCheckKind::Tcp,
-            false => HealthCheckKind::Text { send: self.send.clone(), expected },
-        }
-    }
-
-    fn command_check(&self) -> HealthCheckKind {
-        HealthCheckKind::Command { command: self.command.clone(), user: self.user.clone() }
-    }
-
-    /// Creates a check. `interval` and `timeout` are the defaults.
+    /// Creates a check. The last arguments are defaults: `interval` and `timeout` in ms, and `fall`.
     pub(super) fn build(
         &self,
         kind: HealthCheckKind,
         port: Option<u16>,
-        interval: Duration,
-        timeout: Duration,
+        [interval, timeout]: [u64; 2],
+        fall: u32,
     ) -> HealthCheck {
         HealthCheck {
             kind,
             port,
-            interval: self.interval.unwrap_or(interval),
-            timeout: self.timeout.unwrap_or(timeout),
+            interval: self.interval.unwrap_or(Duration::from_millis(interval)),
+            timeout: self.timeout.unwrap_or(Duration::from_millis(timeout)),
             rise: self.rise,
-            fall: self.fall,
+            fall: self.fall.unwrap_or(fall),
         }
     }
 }

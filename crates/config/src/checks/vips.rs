@@ -2,7 +2,7 @@
 
 use super::health::build_follow;
 use crate::diagnostics::{Diagnostics, SectionLocation};
-use crate::schema::balancer::CheckKeys;
+use crate::schema::check::CheckKeys;
 use crate::schema::file::{AddressKeys, FileKeys, NodeKeys};
 use crate::schema::section::ConfigEntry;
 use crate::schema::values::BalancerProtocol;
@@ -11,7 +11,6 @@ use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use std::net::IpAddr;
-use std::time::Duration;
 
 /// The types of systemd units. Without one of these endings, a name means a service.
 const UNIT_TYPES: [&str; 7] = ["service", "target", "mount", "socket", "timer", "path", "slice"];
@@ -213,8 +212,8 @@ fn check_vip(
 
 /// Returns a check of all these ports, if there are any.
 fn follow_ports(spread: &[SpreadPort]) -> Option<FollowConfig> {
-    let (kind, time) = (HealthCheckKind::Ports(spread.to_vec()), Duration::from_millis(500));
-    let check = CheckKeys::default().build(kind, None, time, time);
+    let kind = HealthCheckKind::Ports(spread.to_vec());
+    let check = CheckKeys::default().build(kind, None, [500, 500], 0);
     (!spread.is_empty()).then(|| FollowConfig { checks: vec![("spread", check)], strict: false })
 }
 

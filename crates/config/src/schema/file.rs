@@ -1,9 +1,7 @@
 //! The keys of the file, except those of load balancers. See [`super::key`].
 
-use super::balancer::{
-    BalancerKeys, CHECK_COUNT_BOUNDS, CheckKeys, MAX_CHECK_INTERVAL, MIN_CHECK_INTERVAL,
-    MIN_CHECK_TIMEOUT, PORT_BOUNDS, SEND_KEY, STATUS_KEY, TEXT_KEY, USER_KEY,
-};
+use super::balancer::{BalancerKeys, PORT_BOUNDS};
+use super::check::CheckKeys;
 use super::key::{ConfigSection, KeyValues, SchemaKey, define_key, key_info};
 use super::section::ConfigEntry;
 use super::{hosts, validators};
@@ -24,7 +22,7 @@ pub(crate) struct FileKeys {
     pub(crate) vip: Vec<ConfigEntry<AddressKeys>>,
     pub(crate) interface: String,
     pub(crate) prefer: PreferredNodes,
-    pub(crate) follow: Option<ConfigEntry<FollowKeys>>,
+    pub(crate) follow: Option<ConfigEntry<CheckKeys>>,
     pub(crate) hooks: Option<ConfigEntry<Hooks>>,
     pub(crate) unit: Option<String>,
     pub(crate) spread: Vec<SpreadPort>,
@@ -151,7 +149,7 @@ pub(crate) struct AddressKeys {
     pub(crate) interface: String,
     pub(crate) prefer: PreferredNodes,
     pub(crate) group: String,
-    pub(crate) follow: Option<ConfigEntry<FollowKeys>>,
+    pub(crate) follow: Option<ConfigEntry<CheckKeys>>,
     pub(crate) hooks: Option<ConfigEntry<Hooks>>,
     pub(crate) unit: Option<String>,
     pub(crate) spread: Vec<SpreadPort>,
@@ -209,56 +207,6 @@ impl ConfigSection for LeaseTiming {
                     .to_owned(),
             }),
         }
-    }
-}
-
-/// Services that an address follows.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct FollowKeys {
-    pub(crate) common: CheckKeys,
-    pub(crate) dns: Option<String>,
-    pub(crate) tcp: Option<u16>,
-    pub(crate) http: String,
-    pub(crate) unit: Option<String>,
-    pub(crate) strict: bool,
-}
-
-impl ConfigSection for FollowKeys {
-    #[rustfmt::skip]
-    const KEYS: &'static [SchemaKey<Self>] = &[
-        define_key(|f| &mut f.dns, key_info("dns: # The node's DNS server must answer a query for this name. Every answer except SERVFAIL and REFUSED is good").checked_by(|text| hosts::parse_host_name(text).map(drop))),
-        define_key(|f| &mut f.tcp, key_info("tcp: # This port must accept connections").within(&PORT_BOUNDS)),
-        define_key(|f| &mut f.common.tls, key_info("tls: false # true: with tcp, the port must answer the beginning of a TLS handshake. Any certificate is accepted")),
-        define_key(|f| &mut f.http, key_info("http: # The node's web server must answer a request for this URL, e.g. http://localhost/healthz. The request always goes to this node, with the host name in its Host header. https works in kube-vip-kubernetes only, and accepts any certificate").checked_by(validators::check_http_url)),
-        define_key(|f| &mut f.common.send, SEND_KEY),
-        define_key(|f| &mut f.common.text, TEXT_KEY),
-        define_key(|f| &mut f.common.status, STATUS_KEY),
-        define_key(|f| &mut f.unit, key_info("unit: # This systemd unit must be active, e.g. nginx")),
-        define_key(|f| &mut f.common.command, key_info("command: # This program, with its arguments, must exit with code 0. It runs without privileges, unless user is set")),
-        define_key(|f| &mut f.common.user, USER_KEY),
-        define_key(|f| &mut f.common.interval, key_info("interval: # Time between two checks, ± 10 %. Default: 2s for unit and command, 500ms for the others").within(&[MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL])),
-        define_key(|f| &mut f.common.timeout, key_info("timeout: # How long a check may take. Default: 500ms for tcp, 800ms for dns (its server may have to ask others), 1s for the others").within(&[MIN_CHECK_TIMEOUT, MAX_CHECK_INTERVAL])),
-        define_key(|f| &mut f.common.rise, key_info("rise: 2 # After this many successful checks in a row, the service works again").within(&CHECK_COUNT_BOUNDS)),
-        define_key(|f| &mut f.common.fall, key_info("fall: 2 # After this many failed checks in a row, the service has failed").within(&CHECK_COUNT_BOUNDS)),
-        define_key(|f| &mut f.strict, key_info("strict: false # What happens if the service works on no node. false: the address stays where it is. true: no node has it. With a Kubernetes Lease, it is always true")),
-    ];
-
-    /// Parses `kube-apiserver` or `kube-apiserver:PORT`.
-    fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
-        let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
-        if name == "kube-apiserver" {
-            // A server without its database can't do anything about it. Other errors than 5xx are
-            // fine: k3s refuses this request, and a busy server answers 429.
-            let url = format!("https://localhost:{port}/livez?exclude=etcd");
-            let check = match kube_vip_kubernetes::ENABLED {
-                true => [("http", url), ("status", "200-499".to_owned())],
-                false => [("tcp", port.to_owned()), ("tls", "true".to_owned())],
-            };
-            // A server that has ended refuses connections at once. A busy one gets time.
-            return Ok(check.into_iter().chain([("timeout", "3s".to_owned())]).collect());
-        }
-        Err("doesn't say what to check. Write e.g. {dns: example.com}, {tcp: 443} or {unit: nginx}"
-            .to_owned())
     }
 }
 

@@ -25,26 +25,19 @@ pub(crate) struct ServerAddress {
     pub(crate) port: Option<u16>,
     /// The path of a URL.
     pub(crate) path: Option<String>,
-    /// True for https.
-    pub(crate) uses_tls: bool,
 }
 
 /// Parses `10.0.0.7`, `web.lan:8080`, `[2001:db8::7]:80` or `http://web.lan/healthz`.
 pub(crate) fn parse_server(text: &str) -> Result<ServerAddress, String> {
     if !text.contains("://") {
         let (host, port) = parse_host_port(text)?;
-        return Ok(ServerAddress { host, port, path: None, uses_tls: false });
+        return Ok(ServerAddress { host, port, path: None });
     }
     let url = HttpUrl::parse(text)
         .ok_or("is a URL, but not http or https. Write address and port instead")?;
     let (host, port) =
         parse_host_port(url.authority).map_err(|why| format!("has a host name that {why}"))?;
-    Ok(ServerAddress {
-        host,
-        port: port.or(Some(url.port)),
-        path: Some(url.path.to_owned()),
-        uses_tls: url.is_https,
-    })
+    Ok(ServerAddress { host, port: port.or(Some(url.port)), path: Some(url.path.to_owned()) })
 }
 
 fn parse_host_port(text: &str) -> Result<(ServerHost, Option<u16>), String> {

@@ -180,4 +180,7 @@ pub(crate) trait ConfigSection: Clone + Default + 'static {
     /// # Errors
     /// Why it isn't a valid short form. The message continues a sentence that starts with `text`.
     fn parse_shorthand(text: &str) -> Result<KeyValues, String>;
+
+    /// Replaces keys that the section had in earlier versions by today's.
+    fn translate_earlier_keys(_entries: &mut Vec<(YamlNode, YamlNode)>) {}
 }

@@ -2,6 +2,7 @@
 //! documentation are made.
 
 pub(crate) mod balancer; // keys of load balancers
+pub(crate) mod check; // keys of `follow` and `healthCheck`
 pub(crate) mod file; // all other keys
 pub(crate) mod hosts; // parses addresses and host names
 pub(crate) mod key; // describes a key

@@ -1,8 +1,9 @@
 //! Generates `docs/configuration.md` from the descriptions of the keys: `BLESS=1 cargo test
 //! reference` writes it.
 
-use super::balancer::{BackendKeys, BalancerKeys, HealthCheckKeys};
-use super::file::{AddressKeys, FileKeys, FollowKeys, NodeKeys};
+use super::balancer::{BackendKeys, BalancerKeys};
+use super::check::CheckKeys;
+use super::file::{AddressKeys, FileKeys, NodeKeys};
 use super::key::{ConfigSection, SchemaKey};
 use crate::types::{Hooks, LeaseTiming};
 use std::fmt::Write;
@@ -58,12 +59,11 @@ fn render_reference() -> String {
         render_keys::<FileKeys>("The file", "Required: `vip`, and `peers` or `singleNode: true`."),
         render_keys::<NodeKeys>("A node", "In `peers`, `localPeer` and `remotePeers`. Short form: `server1:192.168.0.1`, or with a port `server1:192.168.0.1:10000`."),
         render_keys::<AddressKeys>("An address", "In `vip`. Short form: only the address."),
-        render_keys::<FollowKeys>("What an address follows", "In `follow`, of the file or of an address. Short form in a Kubernetes cluster: `kube-apiserver`, or e.g. `kube-apiserver:16443` with its port. If you set several checks, all must succeed. Each node checks its own services, at 127.0.0.1 or else at its own address.\n\nAfter `fall` failed checks, the address moves to a node whose latest checks were successful. If there is none, nothing moves: for example, if all nodes' DNS servers are slow because they depend on the same slow one."),
+        render_keys::<CheckKeys>("A check", "In `follow`, of the file or of an address, and in `healthCheck` of a load balancer. If you set several checks, all must succeed. Short forms: `tcp` for `{tcp: true}`, `http` for `{http: /}`, `dns` for `{dns: localhost}`, and in a Kubernetes cluster `kube-apiserver`, or e.g. `kube-apiserver:16443` with its port.\n\nWith `healthCheck`, each node checks all backends. With `follow`, it checks its own services, at 127.0.0.1 or else at its own address. After `fall` failed checks, the address moves to a node whose latest checks were successful. If there is none, nothing moves: for example, if all nodes' DNS servers are slow because they depend on the same slow one."),
         render_keys::<Hooks>("Programs that run when the address moves", "In `hooks`, of the file or of an address: programs with their arguments. They run one after another and without privileges, unless `user` is set. Their environment contains `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`; `gained` also gets `_TEXT`, a sentence that describes the move ([recipes](recipes.md#a-program-when-the-address-moves)), and `_FENCING_TOKEN`, a [number that grows with every holder](recipes.md#storage-that-refuses-an-old-holder)."),
         render_keys::<LeaseTiming>("Timing", "In `timing`, instead of `lan`, `fast`, `pod` or `wifi`. Both keys are required."),
         render_keys::<BalancerKeys>("A load balancer", "In `loadBalancers`. Required: `port` and a backend."),
         render_keys::<BackendKeys>("A backend", "In `backends`. Short form: `192.168.0.70:8080`."),
-        render_keys::<HealthCheckKeys>("A health check", "In `healthCheck`. Short form: `tcp`, `http` or `dns`, with the defaults of all other keys."),
         LEGACY_KEYS_TEXT.to_owned(),
     ]
     .concat()
@@ -106,9 +106,8 @@ fn defaults_and_bounds_are_valid() {
     check_section::<FileKeys>();
     check_section::<NodeKeys>();
     check_section::<AddressKeys>();
-    check_section::<FollowKeys>();
+    check_section::<CheckKeys>();
     check_section::<Hooks>();
     check_section::<BalancerKeys>();
     check_section::<BackendKeys>();
-    check_section::<HealthCheckKeys>();
 }

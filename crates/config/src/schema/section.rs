@@ -4,7 +4,6 @@ use super::key::{ConfigSection, ConfigValue, KeyContext, KeyInfo, KeyValues, Sch
 use crate::diagnostics::{Diagnostics, SectionLocation};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use kube_vip_yaml::{YamlNode, YamlValue};
-use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
 
 /// Maximum length of a list. Some checks compare each entry with all others.
@@ -103,11 +102,12 @@ impl<T: ConfigSection> ConfigValue for ConfigEntry<T> {
         diagnostics: &mut Diagnostics,
     ) -> bool {
         let keys: Vec<&KeyInfo> = T::KEYS.iter().map(|key| &key.info).collect();
-        let Some((entries, is_shorthand)) =
+        let Some((mut entries, is_shorthand)) =
             expand_shorthand(node, T::parse_shorthand, context, &keys, diagnostics)
         else {
             return false;
         };
+        T::translate_earlier_keys(&mut entries);
         let line = if context.path.is_empty() { 0 } else { node.line }; // 0 means the whole file
         self.location =
             SectionLocation { path: context.path.clone(), line, is_shorthand, keys: Vec::new() };
@@ -123,17 +123,17 @@ impl<T: ConfigSection> ConfigValue for ConfigEntry<T> {
 
 /// Returns the entries of the map, or those that a short form stands for. The second value is true
 /// for a short form.
-fn expand_shorthand<'a>(
-    node: &'a YamlNode,
+fn expand_shorthand(
+    node: &YamlNode,
     parse_shorthand: fn(&str) -> Result<KeyValues, String>,
     context: &KeyContext<'_>,
     keys: &KeyInfos,
     diagnostics: &mut Diagnostics,
-) -> Option<(Cow<'a, YamlEntries>, bool)> {
+) -> Option<(Vec<(YamlNode, YamlNode)>, bool)> {
     let reason = match &node.value {
-        YamlValue::Map(entries) => return Some((Cow::Borrowed(entries), false)),
+        YamlValue::Map(entries) => return Some((entries.clone(), false)),
         YamlValue::Scalar(text) => match parse_shorthand(text) {
-            Ok(keys) => return Some((Cow::Owned(scalar_entries(keys, node.line)), true)),
+            Ok(keys) => return Some((scalar_entries(keys, node.line), true)),
             Err(reason) => format!("{} {reason}", printable_value(text)),
         },
         other => {
@@ -145,7 +145,7 @@ fn expand_shorthand<'a>(
     None
 }
 
-fn scalar_entries(keys: KeyValues, line: u32) -> Vec<(YamlNode, YamlNode)> {
+pub(super) fn scalar_entries(keys: KeyValues, line: u32) -> Vec<(YamlNode, YamlNode)> {
     let node = |text: String| YamlNode { value: YamlValue::Scalar(text), line };
     keys.into_iter().map(|(key, text)| (node(key.to_owned()), node(text))).collect()
 }

@@ -2,6 +2,7 @@
 //! sentence that starts with the value.
 
 use super::hosts;
+use kube_vip_common::url::HttpUrl;
 use kube_vip_holds::NodeId;
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +12,7 @@ const MAX_HTTP_PATH_BYTES: usize = 1024;
 /// Maximum length of a text that a health check sends or expects.
 const MAX_TEXT_BYTES: usize = 1024;
 /// What to do instead of a check by https. Continues a sentence.
-pub(crate) const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`, which checks whether the server begins a TLS handshake";
+const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`, which checks whether the server begins a TLS handshake";
 /// Explains where to get a program with Kubernetes support.
 pub const BUILT_WITHOUT_KUBERNETES: &str = "this program was built without Kubernetes support. Use the program `kube-vip-kubernetes` of a release, or the container image";
 
@@ -104,16 +105,15 @@ pub(crate) fn check_unit(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks the path and query of an HTTP request (RFC 9112 §3.2.1).
-pub(crate) fn check_http_path(text: &str) -> Result<(), String> {
-    if text.contains("://") {
-        return Err(
-            "is a URL. Write only its path here, the host under `host` and the port under `port`"
-                .to_owned(),
-        );
-    }
-    if !text.starts_with('/') {
-        return Err("must start with /, e.g. /healthz".to_owned());
+/// Checks a URL, whose host may be empty, or only its path and query (RFC 9112 §3.2.1).
+pub(crate) fn check_http_target(text: &str) -> Result<(), String> {
+    match HttpUrl::parse(text) {
+        Some(url) if url.is_https && !kube_vip_kubernetes::ENABLED => Err(HTTPS_ADVICE)?,
+        Some(url) if !url.authority.is_empty() => drop(hosts::parse_server(text)?),
+        None if !text.starts_with('/') => {
+            Err("is neither a path nor a URL. Write e.g. /healthz or http://web.example/healthz")?
+        }
+        _ => {}
     }
     if let Some(invalid) = text.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
         return Err(format!(
@@ -125,31 +125,6 @@ pub(crate) fn check_http_path(text: &str) -> Result<(), String> {
             "is too long ({} bytes, the maximum is {MAX_HTTP_PATH_BYTES})",
             text.len()
         ));
-    }
-    Ok(())
-}
-
-/// Checks the URL of a web server on this node.
-pub(crate) fn check_http_url(text: &str) -> Result<(), String> {
-    let server = hosts::parse_server(text)?;
-    if server.uses_tls && !kube_vip_kubernetes::ENABLED {
-        return Err(HTTPS_ADVICE.to_owned());
-    }
-    match server.path {
-        Some(path) => check_http_path(&path),
-        None => Err("is not a URL. Write e.g. http://localhost/healthz".to_owned()),
-    }
-}
-
-/// Checks the value of a `Host` header: a name or address, optionally with a port.
-pub(crate) fn check_http_host(text: &str) -> Result<(), String> {
-    let is_allowed =
-        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
-    if text.is_empty() || text.len() > 260 || !text.chars().all(is_allowed) {
-        return Err(
-            "is not a valid Host header. Write a name like web.example, or web.example:8080"
-                .to_owned(),
-        );
     }
     Ok(())
 }
@@ -175,17 +150,6 @@ pub(crate) fn check_text(text: &str) -> Result<(), String> {
         0 => Err("is empty. Write a text, or remove the key".to_owned()),
         n if n > MAX_TEXT_BYTES => {
             Err(format!("is too long ({n} bytes, the maximum is {MAX_TEXT_BYTES})"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Explains values for `type` of a health check that people expect, but that don't exist.
-pub(crate) fn check_health_type(text: &str) -> Result<(), String> {
-    match text.to_ascii_lowercase().as_str() {
-        "https" | "tls" | "ssl" => Err("is not a type. Write `{type: tcp, tls: true}`".to_owned()),
-        "none" | "off" | "false" | "no" => {
-            Err("is not a health check. To turn checks off, remove healthCheck".to_owned())
         }
         _ => Ok(()),
     }
@@ -304,20 +268,23 @@ mod tests {
 
     #[test]
     fn urls_of_this_node() {
-        assert_eq!(check_http_url("http://localhost:8080/healthz"), Ok(()));
-        let result = check_http_url("https://localhost:6443/livez");
+        assert_eq!(check_http_target("http://localhost:8080/healthz"), Ok(()));
+        let result = check_http_target("https://localhost:6443/livez");
         if kube_vip_kubernetes::ENABLED {
             assert_eq!(result, Ok(()));
         } else {
             assert!(result.is_err_and(|reason| reason == HTTPS_ADVICE));
         }
-        assert!(check_http_url("localhost:80").is_err() && check_http_url("https://a b/").is_err());
+        assert!(
+            check_http_target("localhost:80").is_err()
+                && check_http_target("https://a b/").is_err()
+        );
     }
 
     #[test]
     fn paths_and_hosts_cannot_add_header_lines() {
         for good in ["/", "/healthz?full=1&x=%20", "/a/b;c"] {
-            assert!(check_http_path(good).is_ok(), "{good}");
+            assert!(check_http_target(good).is_ok(), "{good}");
         }
         for bad in [
             "",
@@ -326,17 +293,13 @@ mod tests {
             "/a\r\nX: 1",
             "/ä",
             "/a#b",
-            "http://a/b",
             "/\u{7f}",
             &format!("/{}", "x".repeat(1024)),
         ] {
-            assert!(check_http_path(bad).is_err(), "{bad}");
+            assert!(check_http_target(bad).is_err(), "{bad}");
         }
-        for good in ["web", "web.example:80", "[2001:db8::1]:80", "10.0.0.1"] {
-            assert!(check_http_host(good).is_ok(), "{good}");
-        }
-        for bad in ["", "a b", "a\r\nX: 1", "a/b", &"x".repeat(261)] {
-            assert!(check_http_host(bad).is_err(), "{bad}");
+        for bad in ["http://a b/", "http://a\r\nX: 1/", "http://:81/"] {
+            assert!(check_http_target(bad).is_err(), "{bad}");
         }
     }
 }

@@ -211,6 +211,33 @@ impl ConfigValue for TextList {
     }
 }
 
+/// A port, or `true` for the one that the service has anyway.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PortOrOwn(pub(crate) Option<u16>);
+
+impl ConfigValue for PortOrOwn {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+        if text == "true" { Ok(()) } else { self.0.set_from_text(text, info) }
+    }
+}
+
+/// `true`, `false`, or the host name that a TLS handshake asks for.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TlsChoice {
+    pub(crate) is_on: bool,
+    pub(crate) host: Option<String>,
+}
+
+impl ConfigValue for TlsChoice {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+        if self.is_on.set_from_text(text, info).is_err() {
+            hosts::parse_server(text)?;
+            *self = Self { is_on: true, host: Some(text.to_owned()) };
+        }
+        Ok(())
+    }
+}
+
 /// The first and the last HTTP status code of a range.
 impl ConfigValue for (u16, u16) {
     fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
@@ -227,14 +254,6 @@ pub(crate) enum BalancerProtocol {
     /// Forwarded like `Tcp`.
     Http,
     Udp,
-}
-
-/// One of the key's choices.
-impl ConfigValue for &'static str {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
-        *self = info.choices().nth(find_choice(text, info)?).unwrap_or_default();
-        Ok(())
-    }
 }
 
 /// Parses a type whose values have names: the same order as in [`KeyInfo::one_of`].
