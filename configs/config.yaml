@@ -18,7 +18,10 @@ vip: 192.168.0.100
 #  bindToVip: true
 #  backends: [192.168.0.70:8080, 192.168.0.71:8080]
 
-# All other keys, with their defaults. The keys of load balancers are in docs/configuration.md.
+# A load balancer can have these keys: name, type, port, bindToVip, vip, backendPort, backends, balance, healthCheck,
+# closeWhenDown, sendProxy, connectTimeout, idleTimeout
+
+# All other keys, with their defaults.
 
 # The network interface that gets the shared address, e.g. eth0. Default: the one that is in the same network as the
 # address

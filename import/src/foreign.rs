@@ -48,11 +48,11 @@ const OTHERS: &[(&[&str], &str)] = &[
     ),
     (
         &["apiVersion:", "kube-vip"],
-        "is a manifest of the Go program kube-vip. This program reads its variables itself: docs/from-go-kube-vip.md shows how to switch",
+        "is a manifest of the Go program kube-vip. This program reads its variables itself: replace only the image",
     ),
     (
         &["apiVersion:"],
-        "is a Kubernetes manifest, which needs no conversion. docs/kubernetes.md shows how to install kube-vip in a cluster",
+        "is a Kubernetes manifest, which needs no conversion. `kube-vip sample manifest --help` shows how to install kube-vip in a cluster",
     ),
     (&["high-availability", "vrrp"], ROUTER),
     (&["vrrp-group"], ROUTER),

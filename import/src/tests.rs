@@ -381,7 +381,7 @@ fn other_files_get_one_sentence() {
         ("#!/bin/sh\nucarp --addr=10.0.0.9 --pass=x", "--upscript"),
         (
             "apiVersion: v1\nkind: Pod\n- image: ghcr.io/kube-vip/kube-vip:v0.8",
-            "from-go-kube-vip.md",
+            "replace only the image",
         ),
         ("interface Vlan10\n ip address 10.0.0.2 255.255.255.0\n vrrp 10 ip 10.0.0.1", "router"),
         ("set high-availability vrrp group A interface eth0", "router"),

@@ -168,6 +168,7 @@ whole_day() {
     secret_replaced
     programs_as_root
     service_moved
+    service_watched
     advice_followed
     removed
     by_ssh
@@ -609,20 +610,17 @@ secret_replaced() {
 # fenced PAGE WORD: prints the first block with that language.
 fenced() { sed -n "/^\`\`\`$2/,/^\`\`\`/{/^\`\`\`/!p;/^\`\`\`\$/q}" "$here/docs/$1"; }
 
-# add_hook NAME HOOK: lets a machine run a program when it gets the address, and moves the address there.
-add_hook() {
-    on "$1" sed -i "\$a hooks: $2" /etc/kube-vip/config.yaml
-    typed "$1" 'systemctl restart kube-vip'
-    wait_for "$1 takes the address" 30 takes "$1"
-}
+allow() { echo y | typed "$1" 'kube-vip allow'; }
+check_says() { [[ $(on "$1" kube-vip check --here 2>&1) == *"$2"* ]]; }
+status_says() { [[ $(on "$1" kube-vip status 2>&1 | tr -s ' \n' ' ') == *"$2"* ]]; }
+may_stop() { on "$1" setpriv --reuid kube-vip --regid kube-vip --clear-groups systemctl --no-ask-password stop "$2" 2>/dev/null; }
 
 # Debian's PostgreSQL runs only on the machine with the address, as docs/recipes.md describes. Its unit is an empty
 # shell, and the server is a part of it. Here the server needs 3 s to stop, as if it had much to write.
 service_moved() {
-    local name rule file holder token watcher drop_in=/etc/systemd/system/postgresql@.service.d
-    rule=$(fenced recipes.md js) file=$(sed -n '1s,// ,,p' <<<"$rule")
+    local name holder token watcher drop_in=/etc/systemd/system/postgresql@.service.d
     for name in "${nodes[@]}"; do
-        on "$name" sh -c "cat >$file; printf 'unit: postgresql\nhooks: {timeout: 30s}\n' >>/etc/kube-vip/config.yaml" <<<"$rule"
+        on "$name" sh -c "printf 'unit: postgresql\nhooks: {timeout: 30s}\n' >>/etc/kube-vip/config.yaml"
         on "$name" sh -c "mkdir $drop_in; cat >$drop_in/override.conf; systemctl --quiet enable postgresql" <<UNIT
 $(fenced recipes.md ini)
 ExecStop=
@@ -630,12 +628,21 @@ ExecStop=/bin/sleep 3
 ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop
 UNIT
     done
+    check_says pi1 'run `sudo kube-vip allow`' || fail 'nothing about the missing permission'
+    ! on pi1 kube-vip allow </dev/null >/dev/null 2>&1 || fail 'allowed without an answer'
+    ! may_stop pi1 postgresql || fail 'kube-vip may stop PostgreSQL already'
+    for name in "${nodes[@]}"; do allow "$name"; done
+    wait_for 'check --here is content' 10 check_says pi1 'and ready'
+    ! check_says pi1 postgresql || fail "$(on pi1 kube-vip check --here 2>&1)"
+    ! may_stop pi1 dnsmasq || fail 'kube-vip may stop another unit'
+    ok 'allow: kube-vip may manage PostgreSQL and no other unit, and check --here knows it'
     note_two_servers &
     watcher=$!
     typed pi1 'kube-vip reload'
     wait_for 'only the machine with the address runs the service' 60 service_is_at_holder
     holder=$(holders) token=$(service_token "$holder")
-    on "$holder" kube-vip check -c /etc/kube-vip/config.yaml --here 2>&1 | grep 'sudo systemctl disable postgresql' >/dev/null || fail 'nothing about a service that starts at boot'
+    on "$holder" systemctl --quiet enable postgresql
+    check_says "$holder" 'sudo systemctl disable postgresql' || fail 'nothing about a service that starts at boot'
     on "$holder" kube-vip handover >/dev/null
     service_leaves "$holder" 'a handover'
     ((token < $(service_token "$(holders)"))) || fail 'the fencing token has not grown'
@@ -655,8 +662,69 @@ UNIT
     typed pi1 'kube-vip reload'
     for name in "${nodes[@]}"; do
         wait_for "the server on $name has stopped" 30 service_is_off "$name"
-        on "$name" sh -c "systemctl --quiet disable postgresql; rm -r $file $drop_in; systemctl reset-failed"
+        on "$name" sh -c "systemctl --quiet disable postgresql; rm -r $drop_in; systemctl reset-failed"
+        allow "$name"
     done
+    wait_for 'the permission is taken back' 10 eval '! may_stop pi1 postgresql'
+}
+
+# A service of the same shape, which systemd restarts. It crashes after a second while /run/broken exists.
+service_watched() {
+    local name holder spare invocation
+    for name in "${nodes[@]}"; do on "$name" sh -c "printf 'unit: app\nhooks: {timeout: 8s}\n' >>/etc/kube-vip/config.yaml"; done
+    check_says pi1 "can't load app.service" || fail 'nothing about a unit that is missing'
+    for name in "${nodes[@]}"; do
+        on "$name" sh -c 'cat >/etc/systemd/system/app.service' <<<$'[Unit]\nWants=part.service\n[Service]\nType=oneshot\nExecStart=true\nRemainAfterExit=on'
+        on "$name" sh -c 'cat >/etc/systemd/system/part.service; systemctl daemon-reload' <<'UNIT'
+[Unit]
+PartOf=app.service
+StartLimitIntervalSec=0
+[Service]
+ExecStart=sh -c 'while sleep 1; do test ! -e /run/broken || exit 1; done'
+Restart=always
+UNIT
+        allow "$name"
+    done
+    typed pi1 'kube-vip reload'
+    wait_for 'the service runs with the address' 30 part_is_at_holder
+    holder=$(holders) spare=$(printf '%s\n' "${nodes[@]}" | grep -vxm1 "$holder")
+    on "$spare" systemctl start part
+    wait_for "it is stopped on $spare" 20 part_is_at_holder
+    ok 'a service that is started on a spare is stopped there'
+
+    on "$holder" systemctl stop part
+    wait_for 'status names it' 7 status_says "$holder" "part.service doesn't run"
+    on "$holder" systemctl start part
+    invocation=$(on "$holder" systemctl show -P InvocationID part)
+    wait_for 'the timeout has passed' 20 has_passed $((SECONDS + 10))
+    [[ $(holders) == "$holder" && $(on "$holder" systemctl show -P InvocationID part) == "$invocation" ]] || fail 'a restart has moved the service'
+    ok 'a restart within the timeout moves nothing'
+
+    on "$holder" systemctl stop part
+    wait_for 'the service has moved' 40 eval "one_holds_other_than $holder && part_is_at_holder"
+    status_says "$holder" 'part.service has ended' || fail "status doesn't say why"
+    typed "$holder" 'systemctl restart kube-vip'
+    ok 'a service that has ended moves'
+
+    for name in "${nodes[@]}"; do on "$name" touch /run/broken; done
+    for name in "${nodes[@]}"; do wait_for "it has failed on $name" 90 status_says "$name" 'part.service keeps restarting'; done
+    holder=$(holders)
+    wait_for 'status says that it stays' 30 status_says "$holder" 'No other node is better'
+    on "$holder" rm /run/broken
+    wait_for 'it is tried again' 60 eval "part_is_at_holder && ! status_says $holder part.service"
+    [[ $(holders) == "$holder" ]] || fail 'it has moved on'
+    ok 'a service that keeps restarting everywhere moves once around, and is then tried again on the last machine'
+
+    on pi1 sed -i '/^unit: /d; /^hooks: /d' /etc/kube-vip/config.yaml
+    typed pi1 'kube-vip reload'
+    for name in "${nodes[@]}"; do
+        wait_for "$name has forgotten the unit" 20 eval "! status_says $name part.service"
+        on "$name" sh -c 'rm -f /run/broken /etc/systemd/system/app.service /etc/systemd/system/part.service'
+    done
+}
+part_is_at_holder() {
+    local name
+    one_holds && [[ $(for name in "${nodes[@]}"; do ! on "$name" systemctl -q is-active part || echo "$name"; done) == "$(holders)" ]]
 }
 
 # service_leaves NAME EVENT
@@ -688,20 +756,27 @@ service_has_left() { [[ $(holders) != @(|"$1") ]] && service_is_at_holder; }
 service_token() { on "$1" sed -n 's/^KUBE_VIP_FENCING_TOKEN=//p' /run/fencing-token.env; }
 
 programs_as_root() {
-    local name drop_in=/etc/systemd/system/kube-vip.service.d
-    for name in pi1 pi2; do
-        fenced operations.md ini | on "$name" sh -c "mkdir $drop_in; cat >$drop_in/override.conf; systemctl daemon-reload"
-        on "$name" sed -i '$a user: kube-vip' /etc/kube-vip/config.yaml
-        typed "$name" 'chown root /etc/kube-vip/config.yaml'
-        typed "$name" 'chmod go-w /etc/kube-vip'
-        typed "$name" 'systemctl stop kube-vip'
-        typed "$name" 'find /var/lib/kube-vip -name last-config -delete'
-        add_hook "$name" '{gained: [/bin/sh, -c, "id -u >/run/gained"], user: root}'
-        wait_for 'the hook has run as root' 10 on "$name" grep -qs '^0$' /run/gained
-        on "$name" sh -c "rm -r $drop_in; sed -i '/^user: /d; /^hooks: /d' /etc/kube-vip/config.yaml; chmod g+w /etc/kube-vip; systemctl daemon-reload; systemctl restart kube-vip" ||
-            fail 'systemctl restart failed'
+    local name
+    for name in "${nodes[@]}"; do
+        on "$name" sed -i '$a user: kube-vip\nhooks: {gained: [/bin/sh, -c, "id -u >/run/gained"], user: root}' /etc/kube-vip/config.yaml
+        check_says "$name" 'sudo kube-vip allow' || fail 'nothing about the missing permission'
+        allow "$name"
+        grep -qF 'run as root: ["/bin/sh", "-c", "id -u >/run/gained"]' "$box_home/typed.$name" || fail "allow doesn't show the program"
+        ! on "$name" setpriv --reuid kube-vip --regid kube-vip --clear-groups sh -c 'test -w /etc/kube-vip || test -w /etc/kube-vip/config.yaml' ||
+            fail 'the daemon can still change the configuration'
     done
-    ok 'programs as root, as docs/operations.md describes'
+    wait_for 'the nodes use the new file' 30 on pi1 sh -c 'kube-vip reload >/dev/null 2>&1'
+    for name in pi1 pi2; do
+        wait_for "$name takes the address" 30 pair_has_it_on "$name"
+        wait_for 'the hook has run as root' 10 on "$name" grep -qs '^0$' /run/gained
+    done
+    for name in "${nodes[@]}"; do
+        on "$name" sed -i '/^user: /d; /^hooks: /d' /etc/kube-vip/config.yaml
+        allow "$name"
+        is "$name" User kube-vip || fail 'the service still starts as root'
+    done
+    wait_for 'the nodes use the old file' 30 on pi1 sh -c 'kube-vip reload >/dev/null 2>&1'
+    ok 'allow: programs run as root, and then no longer'
 }
 
 # The program suggests commands against wrong file modes: they help, and the node still starts.

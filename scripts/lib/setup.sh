@@ -128,7 +128,7 @@ uninstall() {
     if [ -x "$program" ] && [ -e "$config" ]; then "$program" cleanup -c "$config" || true; fi
     rm -f "$unit" "$drain_unit" "$program"
     for file in $extra_files; do rm -f "/usr/local/$file"; done
-    rm -rf "$unit.d" /run/kube-vip
+    rm -rf "$unit.d" /run/kube-vip /etc/polkit-1/rules.d/50-kube-vip.rules
     systemctl daemon-reload
     systemctl reset-failed kube-vip.service 2>/dev/null || true
     if [ "$1" = state ]; then

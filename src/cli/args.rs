@@ -28,6 +28,7 @@ pub struct CliArgs {
 pub enum CliCommand {
     Sample(SampleArgs),
     Check(CheckArgs),
+    Allow(AllowArgs),
     Start(StartArgs),
     Status(StatusArgs),
     Top(TopArgs),
@@ -131,6 +132,11 @@ pub struct CheckArgs {
     #[argh(switch)]
     pub router: bool,
 }
+
+/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage its `unit`, and run programs as their `user`. Shows that list, and asks first
+#[derive(FromArgs, Debug, PartialEq)]
+#[argh(subcommand, name = "allow")]
+pub struct AllowArgs {}
 
 /// run this node until it gets SIGTERM or SIGINT. It then moves its addresses to other nodes first
 #[derive(FromArgs, Debug, PartialEq)]

@@ -1,13 +1,16 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{ProgramExit, print, print_problems, print_result};
+use super::{ProgramExit, allow, print, print_problems, print_result, setup};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
-use kube_vip_config::preflight;
-use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
+use kube_vip_config::preflight::{self, FileWriter};
+use kube_vip_config::{
+    self as config, Config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig,
+};
 use kube_vip_keeper_client::{check_router, check_spread, describe_conflict};
-use kube_vip_sys::host;
+use kube_vip_node::{self as node, UnitFacts};
+use kube_vip_sys::{capabilities, host};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -29,7 +32,8 @@ pub fn run(args: &CheckArgs) -> ProgramExit {
             }
             exit
         }
-        Ok(summary) => print(&format!("{}: no problems. {summary}", args.config.display())),
+        Ok(None) => ProgramExit::BadConfig,
+        Ok(Some(summary)) => print(&format!("{}: no problems. {summary}", args.config.display())),
     }
 }
 
@@ -62,14 +66,27 @@ fn check_routers(args: &CheckArgs) -> Result<String, String> {
     if can_vote { Ok(lines.join("\n")) } else { Err(lines.join("\n")) }
 }
 
-fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
+/// Returns a summary, or `None` after it has printed why systemd wouldn't do its part.
+fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     let print_warning = |text: &str| eprintln!("{}: warning: {text}", args.config.display());
     let checked = config::check_file(&args.config, &ConfigOverrides::default())?;
     checked.warnings.iter().for_each(|warning| eprintln!("{warning}"));
     if !args.here {
-        return Ok(checked.summarize());
+        return Ok(Some(checked.summarize()));
     }
-    let resolved = checked.resolve_here()?;
+    let mut resolved = checked.resolve_here()?;
+    let is_service = args.config == default_config_path() && setup::has_systemd_unit();
+    let writer = FileWriter::find(&args.config).ok().flatten();
+    if is_service && !allow::may_start_as_root() {
+        if !resolved.config.programs_with_user().is_empty() {
+            print_warning(
+                "the systemd unit can't run programs as their `user`. Run `sudo kube-vip allow`",
+            );
+        } else if writer.is_none() && capabilities::can_change_user() {
+            // Root only types this command. systemd starts the node as this user.
+            resolved.config.user.get_or_insert(allow::SERVICE_USER.to_owned());
+        }
+    }
     if !resolved.config.witness {
         let problems = balancer::health::probe_services_once(&resolved.config);
         problems.iter().for_each(|problem| print_warning(problem));
@@ -100,5 +117,35 @@ fn check_config(args: &CheckArgs) -> Result<String, ConfigError> {
     for (n, reason) in joining::find_secret_mismatches(&others, &config.secrets) {
         print_warning(&format!("{}: {reason}", config.remotes[n].id));
     }
-    Ok(format!("{}; this machine is {} and ready", checked.summarize(), config.local.id))
+    let problems = check_units(&config, writer, &print_warning);
+    problems.iter().for_each(|problem| eprintln!("{}: {problem}", args.config.display()));
+    let summary = format!("{}; this machine is {} and ready", checked.summarize(), config.local.id);
+    Ok(problems.is_empty().then_some(summary))
+}
+
+/// Asks systemd about the units, as the user that the daemon will be. Returns the problems.
+fn check_units(
+    config: &Config,
+    writer: Option<FileWriter>,
+    print_warning: &dyn Fn(&str),
+) -> Vec<String> {
+    const HERE: &str = "this machine";
+    let writer = writer.map(|writer| writer.uid.to_string());
+    let user = writer.as_deref().or(config.user.as_deref());
+    let mut problems = Vec::new();
+    for unit in config.units() {
+        let login = user.filter(|_| capabilities::can_change_user());
+        match node::inspect_unit(unit, login.and_then(|user| capabilities::find_login(user).ok())) {
+            Err(why) => problems.push(format!("unit: {}", why.explain(HERE))),
+            Ok(UnitFacts { enabled, forbidden_part, .. }) => {
+                forbidden_part.iter().for_each(|why| print_warning(&why.explain(HERE)));
+                for name in enabled {
+                    print_warning(&format!(
+                        "{name} starts whenever this machine boots, also without the address, so it would run twice. Run `sudo systemctl disable {name}`"
+                    ));
+                }
+            }
+        }
+    }
+    problems
 }

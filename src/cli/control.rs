@@ -46,11 +46,9 @@ pub fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
 
 fn explain_not_running() -> String {
     let advice = if !Path::new(DEFAULT_CONFIG_PATH).exists() {
-        "Set up the first machine with `sudo kube-vip up --vip 192.168.0.100`, and each other one with `sudo kube-vip join`".to_owned()
-    } else if setup::has_systemd_unit() {
-        "Start it with `sudo systemctl start kube-vip`".to_owned()
+        "Set up the first machine with `sudo kube-vip up --vip 192.168.0.100`, and each other one with `sudo kube-vip join ADDRESS`".to_owned()
     } else {
-        format!("Start it with `sudo kube-vip start -c {DEFAULT_CONFIG_PATH}`")
+        format!("Start it with `{}`", setup::start_command())
     };
     format!(
         "kube-vip isn't running on this machine. {advice}. If it does run, name its configuration with `-c FILE`"

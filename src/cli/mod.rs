@@ -1,5 +1,6 @@
 //! The command line.
 
+mod allow; // `allow`
 mod args; // commands and flags, as argh parses them
 mod check; // `check`
 mod control; // commands that ask or change the running node, such as `status` and `reload`
@@ -57,6 +58,7 @@ Commands:
   recover           go on without the other machine, or repair the cluster
   start             run this node
   check             find problems in a configuration
+  allow             let kube-vip manage its `unit`, or run programs as root
   cleanup           remove addresses that an earlier run left on this machine
   sample config     print a configuration that explains every key
   sample manifest   print a Kubernetes static Pod
@@ -133,6 +135,9 @@ fn run_command(command: CliCommand) -> ProgramExit {
         CliCommand::Recover(args) => send_command(args.config, ControlCommand::Recover),
         CliCommand::Cleanup(args) => start::clean_up(&args),
         CliCommand::Check(args) => check::run(&args),
+        CliCommand::Allow(_) => {
+            allow::run().map_or_else(|why| print_failure(&why), |()| ProgramExit::Success)
+        }
         CliCommand::Sample(sample) => match sample.what {
             SampleCommand::Config(args) => files::print_config(&args),
             SampleCommand::Manifest(args) => files::print_manifest(&args),

@@ -508,7 +508,7 @@ fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode
         .and_then(|resolved| preflight::check_machine(resolved, None))
         .map_err(|problems| {
             print_problems(&problems);
-            format!("kube-vip wasn't started. Fix these problems, then run `sudo kube-vip start -c {DEFAULT_CONFIG_PATH}`")
+            format!("kube-vip wasn't started. Fix these problems, then run `{}`", start_command())
         })?;
     let own_address = config.local.address.ip();
     let is_started = start_service()?;
@@ -524,6 +524,11 @@ pub(super) fn has_systemd_unit() -> bool {
     let known =
         SYSTEMD_UNIT_DIRS.iter().any(|dir| Path::new(dir).join("kube-vip.service").exists());
     Path::new("/run/systemd/system").exists() && known
+}
+
+/// Returns the command that starts kube-vip on this machine.
+pub(super) fn start_command() -> &'static str {
+    if has_systemd_unit() { "sudo systemctl start kube-vip" } else { "sudo kube-vip start" }
 }
 
 /// Starts kube-vip now and with each boot. If it runs already, it may use an old configuration, so

@@ -29,6 +29,7 @@ mod lab_self; // the lab itself
 mod local; // local services of the holder
 mod members; // adding and removing nodes
 mod neighbours; // routers and other hosts follow the address
+mod new_router; // all machines get addresses of another network
 mod notify; // messages to the service manager
 mod orders; // commands that concern all nodes
 mod own_address; // the holder's own address next to the VIP

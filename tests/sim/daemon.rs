@@ -110,8 +110,9 @@ const MAX_SYSTEMCTL_TIME: Time = 60 * MS;
 
 /// Runs `systemctl VERB … -- UNIT`. The name of a unit is the number of its address.
 fn simulated_systemctl(effect_sender: EffectSender) -> ProgramRunner {
+    let running = Rc::new(std::cell::RefCell::new(std::collections::BTreeMap::new()));
     Box::new(move |program| {
-        let effect_sender = effect_sender.clone();
+        let (effect_sender, running) = (effect_sender.clone(), running.clone());
         Box::pin(async move {
             let time = runtime::random_u64() % MAX_SYSTEMCTL_TIME;
             runtime::sleep(Duration::from_nanos(time)).await;
@@ -121,9 +122,14 @@ fn simulated_systemctl(effect_sender: EffectSender) -> ProgramRunner {
                 "start" => true,
                 "stop" | "kill" => false,
                 // It has no parts, never fails, and has ended when `stop` returns.
-                "show" => return Ok("ActiveState=inactive\n".to_owned()),
+                "show" => {
+                    let runs = running.borrow().get(&vip) == Some(&true);
+                    let state = if runs { "active" } else { "inactive" };
+                    return Ok(format!("LoadState=loaded\nActiveState={state}\n"));
+                }
                 _ => return Ok(String::new()),
             };
+            running.borrow_mut().insert(vip, runs);
             effect_sender.effect(Effect::Unit { vip, runs });
             Ok(String::new())
         })

@@ -4,8 +4,9 @@
 
 use super::overrides::{OverridableKey, find_key, overridable_keys};
 use super::schema::file::NodeKeys;
-use super::schema::key::{ConfigSection, KeyInfo};
+use super::schema::key::ConfigSection;
 use super::types::KeyOverride;
+use kube_vip_common::text::join_all;
 use std::fmt::Write;
 
 const SAMPLE_HEADER: &str = "\
@@ -23,7 +24,7 @@ const EXAMPLE_BALANCER: &str = "
 #  backends: [192.168.0.70:8080, 192.168.0.71:8080]
 ";
 const OPTIONAL_KEYS_HEADER: &str = "
-# All other keys, with their defaults. The keys of load balancers are in docs/configuration.md.
+# All other keys, with their defaults.
 ";
 
 /// Renders a configuration with the given values. Required keys without one get an example.
@@ -62,25 +63,28 @@ pub fn render_sample(overrides: &[KeyOverride]) -> Result<String, String> {
                     writeln!(balancer, "{indent}{name}: {}", format_value(name, value, source)?);
             }
             Some(value) => {
-                write_comment(&mut text, key.info);
+                write_comment(&mut text, key.info.description());
                 let _ = writeln!(text, "{name}: {}", format_value(name, value, source)?);
             }
             None if key.is_balancer_key || key.info.is_legacy || name == "loadBalancers" => {}
             None => {
-                write_comment(&mut optional_keys, key.info);
+                write_comment(&mut optional_keys, key.info.description());
                 let _ = writeln!(optional_keys, "#{name}: {}", key.info.default_value());
             }
         }
     }
     let balancer = if balancer.is_empty() { EXAMPLE_BALANCER } else { &balancer };
-    let text = format!("{text}{balancer}{optional_keys}");
+    let names = overridable_keys().filter(|key| key.is_balancer_key).map(|key| key.info.name());
+    text += balancer;
+    write_comment(&mut text, &format!("A load balancer can have these keys: {}", join_all(names)));
+    text += &optional_keys;
     Ok(text.lines().map(|line| format!("{}\n", line.trim_end())).collect())
 }
 
-/// Writes the description of a key as a comment of several lines.
-fn write_comment(text: &mut String, info: &KeyInfo) {
+/// Writes a comment of several lines.
+fn write_comment(text: &mut String, comment: &str) {
     let mut width = usize::MAX;
-    for word in info.description().split(' ') {
+    for word in comment.split(' ') {
         if width.saturating_add(word.len()) > 118 {
             text.push_str("\n#");
             width = 1;

@@ -226,6 +226,11 @@ impl Config {
         !self.disable_vip && !self.witness
     }
 
+    /// Returns the systemd units that this node runs when it has their addresses.
+    pub fn units(&self) -> impl Iterator<Item = &String> {
+        self.vips.iter().filter_map(|vip| vip.unit.as_ref()).filter(|_| self.can_hold())
+    }
+
     /// Returns true if this node talks to other nodes, even if it hasn't found any yet.
     pub fn has_cluster(&self) -> bool {
         match self.holder_choice {

@@ -35,8 +35,6 @@ const CLIENT_RESET_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Shortest and longest pause after the keeper refused to add the address. It doubles each time.
 const REFUSAL_BACKOFF: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
-/// The same before a failed unit is started again, if no other node is a better choice.
-const UNIT_BACKOFF: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(3600)];
 /// How long this process may take to apply a new configuration after the keeper has applied it.
 const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
 /// How long after its start a node leaves an address with a unit to its last holder.
@@ -107,8 +105,6 @@ pub enum AddressInput {
     ClientsReset,
     HookEnded(Hook, HoldId),
     UnitStopped(HoldId),
-    /// The unit can't run on this node.
-    UnitFailed,
     /// Sets or removes an obstacle.
     Obstacle(Obstacle, Option<Scope>),
     Timeout,
@@ -180,8 +176,6 @@ pub struct Tally {
     pub stranger: Option<MacAddress>,
     /// Refusals by the keeper since the address was last held.
     refusals: u32,
-    /// Failures of the unit in a row, and the last one.
-    unit_failures: (u32, Instant),
 }
 
 /// What this node knows and has decided about one address.
@@ -256,7 +250,6 @@ impl Address {
             (AddressInput::UnitStopped(id), Stage::StoppingUnit) if id == self.hold.id => {
                 self.reset_clients(now);
             }
-            (AddressInput::UnitFailed, _) => self.on_unit_failed(now),
             (AddressInput::Obstacle(obstacle, scope), _) => _ = self.set_obstacle(obstacle, scope),
             (AddressInput::Timeout, _) => self.on_timeout(now),
             _ => {} // it belongs to an earlier stage
@@ -341,7 +334,6 @@ impl Address {
         self.enter(Stage::Held, None);
         self.hold.added_at = Some(now);
         self.obstacles.remove(&Obstacle::LastHolder);
-        self.obstacles.remove(&Obstacle::Unit); // no other node was better
         (self.tally.gains, self.tally.refusals) = (self.tally.gains + 1, 0);
         self.tell_source(HoldInput::Added);
         self.actions.push(Action::Log(LogEvent::Held { took }));
@@ -526,19 +518,10 @@ impl Address {
         }
     }
 
-    fn on_unit_failed(&mut self, now: Instant) {
-        let (count, last) = self.tally.unit_failures;
-        let count = if now < last + UNIT_BACKOFF[1] * 2 { count } else { 0 };
-        self.tally.unit_failures = (count + 1, now);
-        self.obstruct_until(Obstacle::Unit, now + backoff(UNIT_BACKOFF, count));
-    }
-
     fn on_timeout(&mut self, now: Instant) {
         while let Some((&timer, _)) = self.timers.iter().find(|(_, at)| **at <= now) {
             self.timers.remove(&timer);
             match (timer, self.stage, self.probe) {
-                // It doesn't return before a repair: each move stops the unit on the other node.
-                (Timer::Obstacle(Obstacle::Unit), Stage::Idle, _) => {}
                 (Timer::Obstacle(obstacle), ..) => _ = self.obstacles.remove(&obstacle),
                 (Timer::Stage, Stage::Resetting, _) => self.remove(),
                 (Timer::Stage, _, Probe::Unanswered(end)) if now < end + FREE_TIME => self.begin(),
@@ -576,7 +559,8 @@ impl Address {
     }
 }
 
-fn backoff([shortest, longest]: [Duration; 2], earlier_count: u32) -> Duration {
+/// Returns a pause that doubles each time.
+pub fn backoff([shortest, longest]: [Duration; 2], earlier_count: u32) -> Duration {
     (shortest * (1 << earlier_count.min(8))).min(longest)
 }
 

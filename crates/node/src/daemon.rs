@@ -123,7 +123,7 @@ pub struct Daemon {
     pub config: Config,
     pub running: RefCell<Rc<Config>>,
     pub started: Instant,
-    /// The machine had the node's own address when the daemon started. Behind NAT, it hasn't.
+    /// The machine once had the node's own address. Behind NAT, it never has.
     pub had_own_address: bool,
     pub node: Rc<Node>,
     pub balancer: ForwarderHandle,
@@ -183,7 +183,8 @@ impl Daemon {
         }
         Ok(Self {
             running: RefCell::new(Rc::new(config.clone())),
-            had_own_address: host::list_addresses().contains(&config.local.address.ip()),
+            had_own_address: config.is_shared
+                || host::list_addresses().contains(&config.local.address.ip()),
             config,
             started: now(),
             node,

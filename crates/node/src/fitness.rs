@@ -99,7 +99,7 @@ impl fmt::Display for Obstacle {
             Self::NoPod | Self::EndingPod => "it has no ready Pod of the Service",
             Self::NodeNotReady => "its Node isn't ready",
             Self::NodeExcluded => "its Node is excluded from load balancers",
-            Self::Unit => "the unit of the address has failed there",
+            Self::Unit => "the unit of the address doesn't work there",
             Self::Unheard => "it doesn't hear the other nodes in the network of the address",
             Self::Copy => "another machine claims its own address",
             Self::Group => "it can't serve another address of the group",

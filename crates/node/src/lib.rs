@@ -16,6 +16,7 @@ mod fitness; // why a node can't serve an address, or not well
 mod lan; // whether the nodes hear each other in the networks of the addresses
 mod sessions; // this node's voter and candidate
 mod settings; // derives the settings of the other parts from the configuration
+mod unit_supervisor; // when a systemd unit starts and stops, and whether it works
 
 // Effects.
 mod cluster; // the log that the members share, and their reports
@@ -46,4 +47,5 @@ pub use daemon::{DaemonParts, run_daemon};
 pub use driver::{Node, NodeParts, ProgramRunner};
 pub use kubernetes::services::{allowed_service_vips, saved_service_vips};
 pub use settings::{keeper_peers, max_hold_time};
-pub use unit::kill_units;
+pub use unit::{UnitFacts, inspect_unit, kill_units};
+pub use unit_parts::UnitError;

@@ -5,18 +5,22 @@
 //!                 ▲────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! The [`Stage`] of its address decides when it runs. If this process is killed,
-//! systemd runs `kube-vip cleanup`, which kills the unit.
+//! The [`Stage`] of its address says when it should run, and the [`Supervisor`] decides what to do.
+//! If this process is killed, systemd runs `kube-vip cleanup`, which kills the unit.
 
 use crate::address::{AddressInput, Stage};
-use crate::fitness::Obstacle;
+use crate::fitness::{Obstacle, Scope};
 use crate::unit_parts::{COMMAND_TIMEOUT, UnitError, WholeUnit};
+use crate::unit_supervisor::{Supervisor, UnitAction, UnitInput};
 use crate::{Node, ProgramRunner, hooks};
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_keeper::HoldId;
+use kube_vip_sys::capabilities::UserLogin;
+use kube_vip_sys::programs::ProgramError;
 use kube_vip_sys::reactor;
 use kube_vip_sys::runtime::{self, now};
 use log::{error, info, warn};
+use nix::unistd::geteuid;
 use smol::future::FutureExt;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,10 +28,6 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often to check whether the unit has failed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often to check whether a failed unit was repaired.
-const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The unit starts this much later than the address arrives. By then, an old holder that has lost
 /// the address has killed its own, unless it is frozen. That can happen during a planned move, too.
 const OLD_HOLDER_KILL_TIME: Duration = Duration::from_millis(500);
@@ -36,7 +36,7 @@ const OLD_HOLDER_KILL_TIME: Duration = Duration::from_millis(500);
 pub struct Units {
     /// How many were started and haven't been stopped.
     running_count: Cell<u32>,
-    /// Why each one has failed last.
+    /// Why each one doesn't work on this node.
     problems: RefCell<BTreeMap<IpAddr, String>>,
 }
 
@@ -53,6 +53,9 @@ enum Order {
     Run(HoldId),
     /// The release of this hold waits until the unit has stopped.
     Stop(HoldId),
+    StayOff,
+    /// The unit was removed from the configuration.
+    End,
 }
 
 /// The task for one unit.
@@ -60,6 +63,10 @@ struct Manager<'a> {
     node: &'a Node,
     address: IpAddr,
     unit: &'a str,
+    /// The order that the supervisor knows.
+    known_order: Cell<Order>,
+    /// It counts in [`Units::running_count`].
+    is_started: Cell<bool>,
 }
 
 /// Manages the units that `old`, the addresses before, didn't have.
@@ -68,41 +75,99 @@ pub fn manage_new_units(node: &Rc<Node>, old: &[VipConfig]) {
         let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
         if let Some(unit) = vip.unit.clone().filter(|_| !old.iter().any(is_same)) {
             let (node, address) = (node.clone(), vip.address);
-            runtime::spawn(
-                async move { Manager { node: &node, address, unit: &unit }.manage().await },
-            );
+            runtime::spawn(async move {
+                let (known_order, is_started) = (Order::StayOff.into(), false.into());
+                Manager { node: &node, address, unit: &unit, known_order, is_started }
+                    .manage()
+                    .await
+            });
         }
     }
 }
 
-/// Returns why the address's unit doesn't run on this node.
+/// Returns what is wrong with the address's unit on this node, and what to do. Unless the unit is
+/// only starting or restarting, the address also has [`Obstacle::Unit`].
 pub fn find_problem(node: &Node, address: IpAddr) -> Option<String> {
-    node.core().address(address)?.obstacles.get(&Obstacle::Unit)?;
-    node.units.problems.borrow().get(&address).cloned()
+    let problem = node.units.problems.borrow().get(&address).cloned()?;
+    let core = node.core();
+    let local = core.address(address)?;
+    Some(if local.stage == Stage::Held && local.obstacles.contains_key(&Obstacle::Unit) {
+        format!("{problem}. No other node is better, so that one tries again")
+    } else {
+        problem
+    })
 }
 
 impl Manager<'_> {
     /// Runs until the unit is removed from the configuration.
     async fn manage(&self) {
-        let whole = &mut WholeUnit::new(self.unit, &self.node.parts.run_program);
-        // An earlier run may have started it, or systemd at boot.
+        let Self { node, address, unit, .. } = *self;
+        let (whole, mut supervisor) =
+            (&mut WholeUnit::new(unit, &node.parts.run_program), Supervisor::default());
         let _ = whole.refresh().await; // `stop` reports the same error
-        if let Err(why) = self.stop(whole).await {
-            self.on_failure(&format!("can't stop {}: {why}", self.unit));
+        if let Some(why) = whole.find_forbidden(whole.names().get(1..).unwrap_or_default()).await {
+            error!(
+                "{address}: a part of {unit} may run on two nodes if this one is cut off: {}",
+                why.explain(node.me.as_str())
+            );
         }
+        // An earlier run may have started it, or systemd at boot.
+        let (mut action, mut published) = (UnitAction::Stop, (false, None));
         loop {
-            let next = || match self.order() {
-                None if self.hook_timeout().is_some() => None,
-                order => Some(order),
-            };
-            match self.node.wait_for(next).or(self.watch_repairs(whole)).await {
-                Some(Order::Run(hold)) => self.run(whole, hold).await,
-                Some(Order::Stop(hold)) => {
-                    self.node.handle_address(self.address, AddressInput::UnitStopped(hold))
+            if let UnitAction::StopStray(name) = &action {
+                warn!(
+                    "{address}: {name} was started on this node, which doesn't have the address. Killing it"
+                );
+            }
+            let input = match (action, self.known_order.get()) {
+                (UnitAction::Stop | UnitAction::StopStray(_), _) => {
+                    UnitInput::Stopped(self.stop(whole).await)
                 }
-                None => return,
+                (UnitAction::Start, Order::Run(hold)) if self.may_start(hold) => {
+                    self.start(whole, hold).await
+                }
+                (UnitAction::Start, _) => self.next_order().await,
+                (UnitAction::Look(_), Order::End) => {
+                    return self.publish(&Supervisor::default(), &mut published);
+                }
+                (UnitAction::Look(pause), order) => {
+                    if let Order::Stop(hold) = order {
+                        node.handle_address(address, AddressInput::UnitStopped(hold));
+                    }
+                    let look = async {
+                        runtime::sleep(pause).await;
+                        UnitInput::Seen(whole.refresh().await.ok().map(|()| whole.observe()))
+                    };
+                    self.next_order().or(look).await
+                }
+            };
+            action = supervisor.handle(input, self.hook_timeout().unwrap_or_default(), now());
+            self.publish(&supervisor, &mut published);
+        }
+    }
+
+    /// Passes on what the supervisor has found, unless it is the same as `before`: whether the unit
+    /// has failed, and the problem.
+    fn publish(&self, supervisor: &Supervisor, before: &mut (bool, Option<String>)) {
+        let Self { node, address, unit, .. } = *self;
+        let Supervisor { failure, delay, .. } = supervisor;
+        let problem = failure.as_ref().or(delay.as_ref()).map(|it| it.explain(node.me.as_str()));
+        let found = (failure.is_some(), problem);
+        if std::mem::replace(before, found.clone()) == found {
+            return;
+        }
+        match found.1 {
+            Some(problem) => {
+                warn!("{address}: {problem}");
+                node.units.problems.borrow_mut().insert(address, problem);
+            }
+            None => {
+                info!("{address}: {unit} has no problem on this node any more");
+                node.units.problems.borrow_mut().remove(&address);
             }
         }
+        let scope = found.0.then_some(Scope::Always);
+        node.handle_address(address, AddressInput::Obstacle(Obstacle::Unit, scope));
     }
 
     /// Returns `None` if the unit doesn't belong to the address any more.
@@ -121,72 +186,47 @@ impl Manager<'_> {
         Some((address.stage, address.hold.id))
     }
 
-    /// Returns `None` if the unit must not run.
-    fn order(&self) -> Option<Order> {
-        let may_run =
-            || self.hook_timeout().is_some() && find_problem(self.node, self.address).is_none();
-        match self.stage()? {
-            (Stage::Held | Stage::Losing, hold) if may_run() => Some(Order::Run(hold)),
-            (Stage::StoppingUnit, hold) => Some(Order::Stop(hold)),
-            _ => None,
+    fn order(&self) -> Order {
+        match self.stage() {
+            Some((Stage::StoppingUnit, hold)) => Order::Stop(hold),
+            _ if self.hook_timeout().is_none() => Order::End,
+            Some((Stage::Held | Stage::Losing, hold)) => Order::Run(hold),
+            _ => Order::StayOff,
         }
     }
 
-    /// Runs the unit until the hold ends or the unit fails.
-    async fn run(&self, whole: &mut WholeUnit<'_>, hold: HoldId) {
-        let Self { node, address, unit } = *self;
-        let end = node.wait_for(|| (self.order() != Some(Order::Run(hold))).then_some(None));
-        let prepared = whole.prepare().await;
+    fn may_start(&self, hold: HoldId) -> bool {
+        self.order() == Order::Run(hold) && self.stage() == Some((Stage::Held, hold))
+    }
+
+    /// Waits until the order changes.
+    async fn next_order(&self) -> UnitInput {
+        let changed = || Some(self.order()).filter(|order| *order != self.known_order.get());
+        let order = self.node.wait_for(changed).await;
+        self.known_order.set(order);
+        UnitInput::Hold(if let Order::Run(hold) = order { Some(hold) } else { None })
+    }
+
+    /// Starts the unit, unless the address leaves first.
+    async fn start(&self, whole: &mut WholeUnit<'_>, hold: HoldId) -> UnitInput {
+        let Self { node, address, unit, .. } = *self;
+        let mut result = whole.prepare().await;
         let token = hooks::wait_for_token(node, address, hold).await;
         runtime::sleep(OLD_HOLDER_KILL_TIME).await;
-        if self.stage() != Some((Stage::Held, hold)) {
-            end.await;
-            return;
+        if !self.may_start(hold) {
+            return self.next_order().await;
         }
-        node.units.running_count.update(|count| count + 1);
-        let started = match prepared {
-            Ok(()) => self.start(whole, token).await,
-            refused => refused,
-        };
-        let problem = match started {
-            Ok(()) => wait_for_failure(address, whole).or(end).await,
-            Err(why) => Some(format!("can't start {unit}: {why}")),
-        };
-        if let Some(problem) = problem {
-            self.on_failure(&problem);
-        }
-        if let Err(why) = self.stop(whole).await {
-            error!("{address}: can't stop {unit}: {why}");
-        }
-        node.units.running_count.update(|count| count - 1);
-        node.notify_change();
-    }
-
-    async fn start(&self, whole: &WholeUnit<'_>, token: Option<u64>) -> Result<(), UnitError> {
-        let Self { node, address, unit } = *self;
+        self.set_started(true);
         let file = node.config().control_socket.with_file_name(format!("{address}.env"));
         let variable = token.map(|token| format!("KUBE_VIP_FENCING_TOKEN={token}\n"));
         if let Err(e) = std::fs::write(&file, variable.unwrap_or_default()) {
             warn!("can't write {}: {e}. {unit} doesn't get its fencing token", file.display());
         }
-        whole.start().await?;
-        info!("{address}: started {unit}");
-        Ok(())
-    }
-
-    /// While the unit doesn't run, looks whether an administrator has corrected why it failed.
-    async fn watch_repairs<T>(&self, whole: &mut WholeUnit<'_>) -> T {
-        let Self { node, address, unit } = *self;
-        loop {
-            runtime::sleep(REPAIR_CHECK_INTERVAL).await;
-            if find_problem(node, address).is_some()
-                && whole.stop(COMMAND_TIMEOUT).await.is_ok()
-                && whole.problem().is_none()
-            {
-                info!("{address}: {unit} can run on this node again");
-                node.handle_address(address, AddressInput::Obstacle(Obstacle::Unit, None));
-            }
+        if result.is_ok() {
+            info!("{address}: starting {unit}");
+            result = whole.start().await;
         }
+        UnitInput::Started(result.map_err(|why| self.name_cause(whole, UnitError::CantStart, why)))
     }
 
     /// Stops the unit in order while the address stays. If that takes too long, or if the address
@@ -194,67 +234,103 @@ impl Manager<'_> {
     async fn stop(&self, whole: &mut WholeUnit<'_>) -> Result<(), UnitError> {
         let is_here =
             || matches!(self.stage(), Some((Stage::Held | Stage::Losing | Stage::StoppingUnit, _)));
+        let mut result = Err(UnitError::AddressLost);
         if is_here() {
             let lost = self.node.wait_for(|| (!is_here()).then_some(Err(UnitError::AddressLost)));
-            match whole.stop(self.hook_timeout().unwrap_or(COMMAND_TIMEOUT)).or(lost).await {
-                Ok(()) => return Ok(()),
-                Err(why) => warn!("{}: killing {}: {why}", self.address, self.unit),
+            result = whole.stop(self.hook_timeout().unwrap_or(COMMAND_TIMEOUT)).or(lost).await;
+            if let Err(why) = &result
+                && self.is_started.get()
+            {
+                warn!("{}: killing {}: {why}", self.address, self.unit);
             }
         }
-        whole.kill().await;
-        whole.stop(COMMAND_TIMEOUT).await
-    }
-
-    fn on_failure(&self, problem: &str) {
-        let advice = if is_denied(problem) {
-            " Allow it with the polkit rule in docs/recipes.md"
-        } else {
-            ""
-        };
-        warn!("{}: {problem}{advice}. Another node should have the address now", self.address);
-        self.node.units.problems.borrow_mut().insert(self.address, format!("{problem}{advice}"));
-        self.node.handle_address(self.address, AddressInput::UnitFailed);
-    }
-}
-
-async fn wait_for_failure(address: IpAddr, whole: &mut WholeUnit<'_>) -> Option<String> {
-    if let Some(why) = whole.try_signal().await.err().filter(|why| is_denied(&why.to_string())) {
-        error!(
-            "{address}: if this node loses the address, it can't kill all parts of {}, and they may run on two nodes until they have stopped: {why} Allow it with the polkit rule in docs/recipes.md",
-            whole.name()
-        );
-    }
-    loop {
-        runtime::sleep(CHECK_INTERVAL).await;
-        if let Some(problem) = whole.refresh().await.ok().and_then(|()| whole.problem()) {
-            return Some(problem.to_string());
+        if result.is_err() {
+            whole.kill().await;
+            result = whole.stop(COMMAND_TIMEOUT).await;
         }
+        self.set_started(false);
+        result.map_err(|why| self.name_cause(whole, UnitError::CantStop, why))
+    }
+
+    /// A defect of the unit explains a failed command better than systemctl does.
+    fn name_cause(
+        &self,
+        whole: &WholeUnit<'_>,
+        failed_to: fn(String, Box<UnitError>) -> UnitError,
+        why: UnitError,
+    ) -> UnitError {
+        whole.observe().defect.unwrap_or_else(|| failed_to(self.unit.to_owned(), why.into()))
+    }
+
+    fn set_started(&self, is_started: bool) {
+        let was_started = self.is_started.replace(is_started);
+        let count = &self.node.units.running_count;
+        count.set(count.get() + u32::from(is_started) - u32::from(was_started));
+        self.node.notify_change();
     }
 }
 
-/// systemctl explains that it isn't allowed in different words.
-fn is_denied(error: &str) -> bool {
-    ["uthentication", "denied"].iter().any(|word| error.contains(word))
+/// What systemd says about a unit that can be used.
+#[derive(Debug)]
+pub struct UnitFacts {
+    /// The unit, followed by its parts.
+    pub names: Vec<String>,
+    /// Those of them that also start without the address, usually at boot.
+    pub enabled: Vec<String>,
+    /// A part that this user can only stop together with the unit, and can't kill.
+    pub forbidden_part: Option<UnitError>,
+}
+
+/// Asks systemd about a unit as `user`, or else as this process's user. Changes nothing.
+///
+/// # Errors
+/// The unit is missing or unusable, or that user may not manage it.
+pub fn inspect_unit(unit: &str, user: Option<UserLogin>) -> Result<UnitFacts, UnitError> {
+    let is_root = user.is_none() && geteuid().is_root();
+    let run_program = run_directly(user);
+    let mut whole = WholeUnit::new(unit, &run_program);
+    wait_for(async {
+        whole.refresh().await?;
+        whole.observe().defect.map_or(Ok(()), Err)?;
+        let names = whole.names();
+        let (own, parts) = names.split_at_checked(1).filter(|_| !is_root).unwrap_or_default();
+        whole.find_forbidden(own).await.map_or(Ok(()), Err)?;
+        let forbidden_part = whole.find_forbidden(parts).await;
+        Ok(UnitFacts { names, enabled: whole.find_enabled(), forbidden_part })
+    })
 }
 
 /// Kills the units that an earlier run left behind. Returns a line about each.
 pub fn kill_units(config: &Config) -> Vec<String> {
-    let run_program: ProgramRunner =
-        Box::new(|program| Box::pin(async move { program.run().await }));
-    let _entered = runtime::enter_env(runtime::real_env(Rc::default())); // for timers
+    let run_program = run_directly(None);
     let kill = |unit: &String| {
         let mut whole = WholeUnit::new(unit, &run_program);
-        let ended = reactor::block_on(async {
+        let ended = wait_for(async {
             let _ = whole.refresh().await; // `stop` reports the same error
             whole.kill().await;
             whole.stop(COMMAND_TIMEOUT).await
         });
         match ended {
-            Ok(Ok(())) => format!("stopped {unit}"),
-            Ok(Err(why)) => format!("can't stop {unit}: {why}"),
+            Ok(()) => format!("stopped {unit}"),
             Err(why) => format!("can't stop {unit}: {why}"),
         }
     };
-    let units = config.vips.iter().filter_map(|vip| vip.unit.as_ref());
-    units.filter(|_| config.can_hold()).map(kill).collect()
+    config.units().map(kill).collect()
+}
+
+/// Returns a runner for a command of the command line, which has no forwarder to start programs.
+fn run_directly(user: Option<UserLogin>) -> ProgramRunner {
+    let user = Rc::new(user);
+    Box::new(move |program| {
+        let user = user.clone();
+        Box::pin(async move { program.run_as(Option::as_ref(&user)).await })
+    })
+}
+
+/// Runs commands of [`run_directly`] to their end.
+fn wait_for<T>(commands: impl Future<Output = Result<T, UnitError>>) -> Result<T, UnitError> {
+    let _entered = runtime::enter_env(runtime::real_env(Rc::default())); // for timers
+    let failed =
+        |e: std::io::Error| ProgramError::CantRun { what: "systemctl".into(), why: e.to_string() };
+    reactor::block_on(commands).map_err(failed)?
 }

@@ -21,26 +21,87 @@ const STOPS: [&str; 3] = ["ConsistsOf", "BoundBy", "PropagatesStopTo"];
 const STARTS: [&str; 4] = ["Wants", "Requires", "BindsTo", "Upholds"];
 /// The properties that list the units which start this one. Those in `BoundBy` are its parts.
 const STARTED_BY: [&str; 3] = ["WantedBy", "RequiredBy", "UpheldBy"];
-const OTHER_PROPERTIES: [&str; 6] = ["Id", "LoadState", "ActiveState", "Job", "Type", "ExecStop"];
+const OTHER_PROPERTIES: &str = "Id,LoadState,ActiveState,Job,Type,ExecStop,RemainAfterExit,TriggeredBy,NRestarts,UnitFileState";
 
 /// Why a unit doesn't run, or hasn't stopped.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(super) enum UnitError {
+pub enum UnitError {
     #[error(transparent)]
     Systemctl(#[from] ProgramError),
-    #[error(
-        "{unit} only starts {service}, and can't stop it. Write `unit: {service}`, or add `PartOf={unit}` to that unit"
-    )]
+    /// With its `LoadState`.
+    #[error("systemd can't load {0}: {1}")]
+    Unusable(String, String),
+    #[error("{unit} only starts {service}, and can't stop it")]
     EmptyShell { unit: String, service: String },
+    #[error("kube-vip isn't allowed to manage {0}")]
+    Forbidden(String),
+    #[error("can't start {0}: {1}")]
+    CantStart(String, Box<Self>),
+    #[error("can't stop {0}: {1}")]
+    CantStop(String, Box<Self>),
     /// `all` names the unit and its parts.
-    #[error(
-        "{name} has failed. `systemctl status {name}` shows why. After the repair, run `sudo systemctl reset-failed {all}`"
-    )]
+    #[error("{name} has failed")]
     Failed { name: String, all: String },
+    #[error("{0} has ended")]
+    Ended(String),
+    #[error("{0} keeps restarting")]
+    KeepsRestarting(String),
+    #[error("{0} doesn't run. The address moves unless it is back within {1:?}")]
+    Down(String, Duration),
+    #[error("{0} is still starting")]
+    StillStarts(String),
     #[error("{0} still runs after {1:?}")]
     StillRuns(String, Duration),
     #[error("the address is lost")]
     AddressLost,
+}
+
+impl UnitError {
+    /// Returns the error and its remedy. Other nodes show it too, so it names the `machine`.
+    pub fn explain(&self, machine: &str) -> String {
+        let repair = |name: &str, command: &str| {
+            format!(
+                "`systemctl status {name}` shows why. After the repair, run `sudo systemctl {command}` there"
+            )
+        };
+        let remedy = match self {
+            _ if self.is_denied() => "run `sudo kube-vip allow`".to_owned(),
+            Self::Unusable(..) => "install or repair it, or correct the name in `unit`".to_owned(),
+            Self::EmptyShell { unit, service } => {
+                format!("write `unit: {service}`, or add `PartOf={unit}` to that unit")
+            }
+            Self::Failed { name, all } => repair(name, &format!("reset-failed {all}")),
+            Self::Ended(name) | Self::KeepsRestarting(name) | Self::CantStart(name, _) => {
+                repair(name, "restart kube-vip")
+            }
+            _ => return self.to_string(),
+        };
+        format!("{self}. On {machine}, {remedy}")
+    }
+
+    fn is_denied(&self) -> bool {
+        match self {
+            Self::CantStart(_, why) | Self::CantStop(_, why) => why.is_denied(),
+            other => matches!(other, Self::Forbidden(_)),
+        }
+    }
+}
+
+/// The state of a unit with its parts.
+#[derive(Debug, Default)]
+pub(super) struct Observation {
+    /// Why it can't be started at all.
+    pub defect: Option<UnitError>,
+    pub failed: Option<UnitError>,
+    /// A part that hasn't ended.
+    pub running: Option<String>,
+    /// A part that should run and doesn't.
+    pub down: Option<String>,
+    /// systemd is about to start all of those.
+    pub is_starting: bool,
+    /// How often systemd has restarted parts by itself, and which one most often.
+    pub restarts: u32,
+    pub restarted: String,
 }
 
 /// What `systemctl show` prints about one unit.
@@ -71,6 +132,16 @@ impl Properties {
     fn settled_state(&self) -> Option<&str> {
         self.get("Job").is_empty().then(|| self.get("ActiveState"))
     }
+
+    fn is_loaded(&self) -> bool {
+        self.get("LoadState") == "loaded"
+    }
+
+    /// Returns true if it doesn't run, and isn't a command that is meant to end.
+    fn is_down(&self) -> bool {
+        let is_command = self.get("Type") == "oneshot" && self.get("RemainAfterExit") == "no";
+        !is_command && !matches!(self.get("ActiveState"), "active" | "reloading" | "refreshing")
+    }
 }
 
 /// What systemd has said about a unit, and about those that may belong to it.
@@ -90,8 +161,7 @@ impl UnitGraph {
             let is_member = |id: &String| known().any(|member| member.get("Id") == id);
             let has_no_other_use = |name: &String| {
                 self.known.get(name).is_some_and(|service| {
-                    service.get("LoadState") == "loaded"
-                        && service.units(&STARTED_BY).iter().all(is_member)
+                    service.is_loaded() && service.units(&STARTED_BY).iter().all(is_member)
                 })
             };
             let stopped = known().flat_map(|member| member.units(&STOPS));
@@ -106,7 +176,7 @@ impl UnitGraph {
 
     /// Returns a list of units from the properties of each member.
     fn collect(&self, list: impl Fn(&Properties) -> Vec<String>) -> Vec<String> {
-        self.members().iter().filter_map(|name| self.known.get(name)).flat_map(list).collect()
+        self.properties().into_iter().flat_map(list).collect()
     }
 
     /// Returns the units that may be members, and that systemd wasn't asked about yet.
@@ -124,16 +194,61 @@ impl UnitGraph {
         names
     }
 
-    fn find_member(&self, has_state: impl Fn(Option<&str>) -> bool) -> Option<String> {
-        let state = |name: &String| self.known.get(name).and_then(Properties::settled_state);
-        self.members().into_iter().find(|name| has_state(state(name)))
+    /// Returns the members that systemd was asked about. The first one is the unit itself.
+    fn properties(&self) -> Vec<&Properties> {
+        self.members().iter().filter_map(|name| self.known.get(name)).collect()
     }
 
-    /// Returns why the unit can't be used: it is a shell, and stopping it would stop nothing.
+    fn observe(&self) -> Observation {
+        let started = self.collect(|member| member.units(&STARTS));
+        let mut seen =
+            Observation { defect: self.find_defect(), is_starting: true, ..Observation::default() };
+        let mut most_restarts = 0;
+        // A part comes after its shell, and is the better one to name.
+        for (n, member) in self.properties().into_iter().enumerate() {
+            let (name, state) = (member.get("Id").to_owned(), member.settled_state());
+            match state {
+                Some("inactive") => {}
+                Some("failed") => {
+                    let all = self.members().join(" ");
+                    seen.failed = Some(UnitError::Failed { name: name.clone(), all });
+                }
+                _ => seen.running = Some(name.clone()),
+            }
+            // Other parts may be started by hand, or on demand.
+            let is_needed = started.contains(&name)
+                && member.is_loaded()
+                && member.get("TriggeredBy").is_empty();
+            if (n == 0 || is_needed) && member.is_down() {
+                seen.down = Some(name.clone());
+                seen.is_starting &= state.is_none();
+            }
+            let restarts = member.get("NRestarts").parse().unwrap_or(0);
+            seen.restarts = seen.restarts.saturating_add(restarts);
+            if restarts > most_restarts {
+                (most_restarts, seen.restarted) = (restarts, name);
+            }
+        }
+        seen
+    }
+
+    /// Returns the members that start without the unit, usually at boot.
+    fn find_enabled(&self) -> Vec<String> {
+        let members = self.properties();
+        let is_other = |id: &String| members.iter().all(|member| member.get("Id") != id);
+        let enabled = members.iter().filter(|member| {
+            member.get("UnitFileState") == "enabled"
+                && member.units(&STARTED_BY).iter().any(is_other)
+        });
+        enabled.map(|member| member.get("Id").to_owned()).collect()
+    }
+
+    /// Returns why the unit can't be used: it is missing, or stopping it would stop nothing.
     fn find_defect(&self) -> Option<UnitError> {
-        let is_loaded = |name: &&String| {
-            self.known.get(*name).is_some_and(|service| service.get("LoadState") == "loaded")
-        };
+        if let Some(unit) = self.known.get(&self.unit).filter(|unit| !unit.is_loaded()) {
+            return Some(UnitError::Unusable(self.unit.clone(), unit.get("LoadState").to_owned()));
+        }
+        let is_loaded = |name: &&String| self.known.get(*name).is_some_and(Properties::is_loaded);
         let (unit, services) = (&self.unit, self.collect(Properties::services_of_shell));
         // A target may also start its services through another target, or through a socket.
         let others = self.collect(|member| member.units(&STARTS));
@@ -157,13 +272,25 @@ impl<'a> WholeUnit<'a> {
         Self { run_program, graph: UnitGraph { unit: unit.to_owned(), known: BTreeMap::new() } }
     }
 
-    pub fn name(&self) -> &str {
-        &self.graph.unit
+    /// Returns the real names of the unit and its parts, as far as they exist.
+    pub fn names(&self) -> Vec<String> {
+        let loaded = self.graph.properties().into_iter().filter(|member| member.is_loaded());
+        loaded.map(|member| member.get("Id").to_owned()).collect()
+    }
+
+    /// Returns those of them that also start without the address.
+    pub fn find_enabled(&self) -> Vec<String> {
+        self.graph.find_enabled()
+    }
+
+    /// Returns what the last [`Self::refresh`] has found.
+    pub fn observe(&self) -> Observation {
+        self.graph.observe()
     }
 
     /// Asks systemd for the parts and their states. One command is enough if there is no new part.
     pub async fn refresh(&mut self) -> Result<(), UnitError> {
-        let keys = [&STOPS[..], &STARTS, &STARTED_BY, &OTHER_PROPERTIES].concat().join(",");
+        let keys = [&STOPS[..], &STARTS, &STARTED_BY, &[OTHER_PROPERTIES]].concat().join(",");
         let show = ["show", &format!("--property={keys}")];
         let mut graph = UnitGraph { unit: self.graph.unit.clone(), known: BTreeMap::new() };
         let mut names = self.graph.members();
@@ -181,7 +308,7 @@ impl<'a> WholeUnit<'a> {
     /// Makes systemd forget that parts have failed earlier, or were started too often.
     ///
     /// # Errors
-    /// The unit must not be started, because it couldn't be stopped.
+    /// The unit must not be started: it is missing, or couldn't be stopped.
     pub async fn prepare(&mut self) -> Result<(), UnitError> {
         self.refresh().await?;
         let _ = self.systemctl(&["reset-failed"], &self.graph.members(), COMMAND_TIMEOUT).await;
@@ -194,22 +321,17 @@ impl<'a> WholeUnit<'a> {
         self.systemctl(&["start", "--no-block"], unit, COMMAND_TIMEOUT).await.map(drop)
     }
 
-    /// Sends the parts a signal without an effect. The error shows if that isn't allowed.
-    pub async fn try_signal(&self) -> Result<(), UnitError> {
-        match &self.graph.members()[1..] {
-            [] => Ok(()),
-            parts => {
-                self.systemctl(&["kill", "--signal=CONT"], parts, COMMAND_TIMEOUT).await.map(drop)
+    /// Returns the first of these units that this user may not manage. Changes nothing: systemd
+    /// asks polkit first, and then refuses the mode `isolate` for a stop.
+    pub async fn find_forbidden(&self, names: &[String]) -> Option<UnitError> {
+        for name in names {
+            let stop = ["stop", "--job-mode=isolate"];
+            let result = self.systemctl(&stop, std::slice::from_ref(name), COMMAND_TIMEOUT).await;
+            if let Err(why @ UnitError::Forbidden(_)) = result {
+                return Some(why);
             }
         }
-    }
-
-    /// Returns why the unit is unusable, according to the last [`Self::refresh`].
-    pub fn problem(&self) -> Option<UnitError> {
-        let failed = self.graph.find_member(|state| state == Some("failed"));
-        let failed =
-            failed.map(|name| UnitError::Failed { name, all: self.graph.members().join(" ") });
-        failed.or_else(|| self.graph.find_defect())
+        None
     }
 
     /// Stops the unit, and waits until all its parts have ended.
@@ -218,7 +340,7 @@ impl<'a> WholeUnit<'a> {
         self.systemctl(&["stop"], &self.graph.to_stop(), timeout).await?;
         loop {
             self.refresh().await?;
-            match self.graph.find_member(|state| !matches!(state, Some("inactive" | "failed"))) {
+            match self.observe().running {
                 None => return Ok(()),
                 Some(name) if runtime::now() >= deadline => {
                     return Err(UnitError::StillRuns(name, timeout));
@@ -245,7 +367,14 @@ impl<'a> WholeUnit<'a> {
         let words = [&["systemctl"], verb, &["--"]].concat().into_iter().map(str::to_owned);
         let command = words.chain(units.iter().cloned()).collect();
         let program = ProgramSpec { command, user: None, variables: Vec::new(), timeout };
-        Ok((self.run_program)(program).await?)
+        // systemctl explains that it isn't allowed in different words.
+        let is_denial = |text: &str| text.contains("uthentication") || text.contains("denied");
+        (self.run_program)(program).await.map_err(|why| match why {
+            ProgramError::Failed { output, .. } if is_denial(&output) => {
+                UnitError::Forbidden(units.join(", "))
+            }
+            why => why.into(),
+        })
     }
 }
 
@@ -284,20 +413,53 @@ mod tests {
     fn a_shell_that_can_stop_nothing_is_refused() {
         let server = "db.service;WantedBy=app.service multi-user.target";
         let defect = graph(&["app.service;Type=oneshot;Wants=db.service", server]).find_defect();
-        assert!(defect.is_some_and(|it| it.to_string().contains("`unit: db.service`")));
+        assert!(defect.is_some_and(|it| it.explain("n1").contains("`unit: db.service`")));
         let defect = graph(&["app.target;Wants=db.target"]).find_defect();
-        assert!(defect.is_some_and(|it| it.to_string().contains("`unit: db.target`")));
+        assert!(defect.is_some_and(|it| it.explain("n1").contains("`unit: db.target`")));
         let stops_itself = "app.service;Type=oneshot;ExecStop={ path=/bin/x };Wants=db.service";
         assert_eq!(graph(&[stops_itself, server]).find_defect(), None);
     }
 
+    /// Returns what is seen if Debian's shell is active, and has this part.
+    fn observe_part(part: &str) -> Observation {
+        let shell = "app.service;Type=oneshot;RemainAfterExit=yes;ActiveState=active";
+        graph(&[&format!("{shell};ConsistsOf=db.service x.service;Wants=db.service"), part])
+            .observe()
+    }
+
     #[test]
     fn a_failed_part_counts_unless_it_is_about_to_start() {
-        let failed = |part: &str| {
-            graph(&["app.service;ActiveState=active;ConsistsOf=db.service", part])
-                .find_member(|state| state == Some("failed"))
-        };
-        assert_eq!(failed("db.service;ActiveState=failed;Job="), Some("db.service".into()));
-        assert_eq!(failed("db.service;ActiveState=failed;Job=7"), None);
+        let failed = observe_part("db.service;ActiveState=failed;Job=").failed;
+        assert_eq!(failed.map(|it| it.to_string()).as_deref(), Some("db.service has failed"));
+        assert_eq!(observe_part("db.service;ActiveState=failed;Job=7").failed, None);
+    }
+
+    #[test]
+    fn a_part_is_down_if_the_unit_starts_it_and_it_is_meant_to_stay() {
+        for (part, expected) in [
+            ("db.service;ActiveState=active", None),
+            ("db.service;ActiveState=reloading;Job=7", None),
+            ("db.service;ActiveState=inactive", Some(false)),
+            ("db.service;ActiveState=activating", Some(false)), // waits for `RestartSec=`
+            ("db.service;ActiveState=activating;Job=7", Some(true)),
+            ("db.service;ActiveState=inactive;Type=oneshot;RemainAfterExit=yes", Some(false)),
+            ("db.service;ActiveState=inactive;Type=oneshot;RemainAfterExit=no", None),
+            ("db.service;ActiveState=inactive;TriggeredBy=db.socket", None),
+            ("db.service;ActiveState=inactive;LoadState=masked", None),
+            ("x.service;ActiveState=inactive", None),
+        ] {
+            let seen = observe_part(part);
+            assert_eq!(seen.down.map(|_| seen.is_starting), expected, "{part}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_another_unit_starts_is_enabled() {
+        let app = graph(&[
+            "app.target;ConsistsOf=a.service b.service;UnitFileState=disabled",
+            "a.service;UnitFileState=enabled;WantedBy=app.target",
+            "b.service;UnitFileState=enabled;WantedBy=app.target multi-user.target",
+        ]);
+        assert_eq!(app.find_enabled(), ["b.service"]);
     }
 }

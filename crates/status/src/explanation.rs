@@ -37,7 +37,7 @@ pub fn describe_address(s: &NodeStatus, a: &AddressStatus) -> String {
         Some(first) => format!(", and moves together with {first}"),
         None => String::new(),
     };
-    match &a.holder {
+    match a.holder.as_ref().filter(|_| s.lost_address.is_none()) {
         Some(holder) => match duration_since(a.held_since) {
             Some(duration) => format!("{} has been on {holder}{duration}{group}", a.address),
             None => format!("{} is on {holder}{group}", a.address),
@@ -90,7 +90,7 @@ pub fn fill_problems(s: &mut NodeStatus) {
 pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
     if let Some(address) = s.lost_address.as_ref().filter(|_| !s.majority) {
         return Some(format!(
-            "this machine has lost its own address, {address}. Give it back, or run `sudo kube-vip node replace {}:NEW_ADDRESS` on another node and `kube-vip join` here",
+            "this machine has lost its own address, {address}. If all machines have new addresses (a new router), write them into the configuration on every machine, restart kube-vip on each, and run `sudo kube-vip reload` on one. Otherwise give it back, or run `sudo kube-vip node replace {}:NEW_ADDRESS` on another node, and here `sudo kube-vip join` with that node's address",
             s.id
         ));
     }

@@ -15,9 +15,6 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Where `systemctl enable` creates links to the units that start at boot.
-const UNIT_DIR: &str = "/etc/systemd/system";
-
 /// Warns about programs that can't run. The node works without them, and `kube-vip status` shows
 /// when they fail.
 pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
@@ -26,32 +23,6 @@ pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagno
     for (key, text) in problems {
         diagnostics.add_warning(&resolved.location, key, text);
     }
-}
-
-/// Warns about units that also run without their address, or that this program can't start.
-pub(super) fn check_units(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
-    let units: Vec<&String> =
-        resolved.config.vips.iter().filter_map(|vip| vip.unit.as_ref()).collect();
-    if resolved.config.can_hold() && !units.is_empty() && find_executable("systemctl").is_err() {
-        let text = "this machine has no systemctl, so the unit can't run here";
-        diagnostics.add_warning(&resolved.location, "unit", text);
-    }
-    for unit in units.into_iter().filter(|unit| starts_at_boot(Path::new(UNIT_DIR), unit)) {
-        let text = format!(
-            "{unit} starts whenever this machine boots, also without the address. To leave that to kube-vip, run `sudo systemctl disable {unit}`"
-        );
-        diagnostics.add_warning(&resolved.location, "unit", text);
-    }
-}
-
-/// Returns true if another unit, for example `multi-user.target`, starts this one.
-fn starts_at_boot(unit_dir: &Path, unit: &str) -> bool {
-    let directories = std::fs::read_dir(unit_dir).into_iter().flatten().flatten();
-    let starts_others =
-        |name: &Path| name.extension().is_some_and(|kind| kind == "wants" || kind == "requires");
-    directories
-        .map(|entry| entry.path())
-        .any(|path| starts_others(&path) && path.join(unit).is_symlink())
 }
 
 /// Returns the key of the program and the problem.
@@ -128,10 +99,14 @@ pub(super) fn check_program_users(
     let file = find_open_place(&config.file, None).map(|place| (*first_key, *user, place));
     let describe = |(key, user, place): (&'static str, &str, OpenPlace)| {
         let (path, advice) = (place.path.display(), place.advice());
+        let with_unit = match config.file.starts_with(&place.path) {
+            true => ". With the systemd unit, run `sudo kube-vip allow` instead",
+            false => "",
+        };
         (
             key,
             format!(
-                "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}"
+                "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}{with_unit}"
             ),
         )
     };
@@ -139,7 +114,7 @@ pub(super) fn check_program_users(
         diagnostics.add_problem(&resolved.location, key, text);
     }
     if daemon.is_root() {
-        let reason = "programs can only have their own `user` if the daemon doesn't run as root. Add e.g. `user: nobody` at the top level of the file";
+        let reason = "programs can only have their own `user` if the daemon doesn't run as root. Add `user: kube-vip`, or another user, at the top level of the file";
         diagnostics.add_problem(&resolved.location, first_key, reason);
     }
 }

@@ -136,7 +136,6 @@ fn gather_facts(
         files::check_root_is_safe(resolved, daemon_ids.0, running.is_some(), diagnostics);
     }
     files::check_programs(resolved, diagnostics);
-    files::check_units(resolved, diagnostics);
     files::check_program_users(resolved, daemon_ids.0, diagnostics);
     MachineFacts {
         interfaces: list_interfaces(),

@@ -150,7 +150,7 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
         );
     }
     if config.can_hold() && !config.programs_with_user().is_empty() {
-        let hint = "for the systemd unit, see \"Programs as root\" in docs/operations.md";
+        let hint = "with the systemd unit, write `user: kube-vip` at the top level of the file, and run `sudo kube-vip allow`";
         if !facts.is_root {
             diagnostics.add_missing_privilege(format!(
                 "programs can only have a `user` if root starts kube-vip; {hint}"

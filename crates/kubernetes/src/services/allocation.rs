@@ -328,7 +328,7 @@ impl<'a> Allocations<'a> {
         }
         Err(format!(
             "the nodes can't hold more than {limit} addresses: delete a Service, let several share an address, \
-             or see \"Thousands of Services\" in kube-vip's docs/kubernetes.md"
+             or add a node (up to {MAX_SERVICE_ADDRESSES} addresses, and not with `election: lease`)"
         ))
     }
 

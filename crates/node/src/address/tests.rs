@@ -1,4 +1,4 @@
-use super::AddressInput::{ClientsReset, Keeper, Timeout, UnitFailed};
+use super::AddressInput::{ClientsReset, Keeper, Timeout};
 use super::*;
 
 const HOST: MacAddress = [2; 6];
@@ -259,26 +259,6 @@ fn a_unit_stops_before_the_address_leaves() {
         (60_007, stopped(1), ""),
         (60_008, release(Reason::NoMajority), "expire 2"),
     ]);
-}
-
-#[test]
-fn a_failed_unit_is_tried_again_ever_later_and_only_on_the_holder() {
-    let (mut address, mut ms) = (Address::holding(AddressSettings { has_unit: true, ..PLAIN }), 3);
-    let rounds =
-        [(0, 1), (0, 2), (5, 4), (0, 8), (0, 16), (0, 32), (0, 60), (0, 60), (60, 1), (0, 2)];
-    for (works_for, pause) in rounds {
-        address.expect([(ms + works_for * 60_000, UnitFailed, "")]);
-        ms += (works_for + pause) * 60_000;
-        address.expect_obstacle(Obstacle::Unit, ms);
-    }
-    address.expect([
-        (ms, UnitFailed, ""),
-        (ms, removed(1, RemovalReason::Released), "reset, is gone"),
-        (ms * 2, Timeout, ""),
-    ]);
-    assert!(address.obstacles.contains_key(&Obstacle::Unit), "time alone repairs nothing");
-    address.expect([(ms * 2, AddressInput::Obstacle(Obstacle::Unit, None), "")]);
-    assert_eq!(address.obstacles, Obstacles::new());
 }
 
 #[test]

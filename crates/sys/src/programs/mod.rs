@@ -73,11 +73,26 @@ impl ProgramSpec {
     /// # Errors
     /// If it can't be started, exits with another code than 0 or takes longer than its timeout.
     pub async fn run(&self) -> Result<String, ProgramError> {
-        let timeout = async {
-            reactor::sleep(self.timeout).await;
-            Err(ProgramError::TimedOut(self.timeout))
+        self.run_as(None).await
+    }
+
+    /// Like [`Self::run`]. With a `login`, this process must be root, and starts it as that user.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn run_as(&self, login: Option<&UserLogin>) -> Result<String, ProgramError> {
+        let Self { command, user, variables, timeout } = self;
+        let ended = async {
+            match login {
+                Some(_) => run_as_login(login, command, variables).await,
+                None => run_program(user.as_deref(), command, variables).await,
+            }
         };
-        or(run_program(self.user.as_deref(), &self.command, &self.variables), timeout).await
+        let timed_out = async {
+            reactor::sleep(*timeout).await;
+            Err(ProgramError::TimedOut(*timeout))
+        };
+        or(ended, timed_out).await
     }
 }
 
