@@ -1,8 +1,11 @@
 //! Converts configurations of keepalived, HAProxy and nginx to one of kube-vip.
 //!
 //! A reader for each program turns its statements into our configuration ([`output::Config`]). Each
-//! statement gets an [`outcome::Outcome`], so that none is lost in silence. What becomes of which
+//! statement gets a [`table::Fate`], so that none is lost in silence. What becomes of which
 //! statement is in a [`table`], from which the pages in `docs` are made.
+//!
+//! A message must be true for the file that is written. So each part is decided once, after the parts
+//! that it depends on, and only then are its statements told what became of them.
 
 mod foreign; // recognizes files, also those that can't be converted
 mod haproxy;
@@ -20,8 +23,7 @@ mod tests;
 use foreign::Kind;
 use outcome::Summary;
 use output::Config;
-use source::{SourceFile, Statement};
-use table::Row;
+use source::SourceFile;
 
 /// What a conversion prints.
 pub struct Conversion {
@@ -30,15 +32,6 @@ pub struct Conversion {
     /// What the user has to know, for standard error.
     pub summary: String,
 }
-
-/// Adds the meaning of files to the configuration, and returns all their statements.
-type Reader = fn(&[SourceFile], &mut Config) -> Vec<Statement>;
-
-const READERS: [(Kind, Reader, &[Row]); 3] = [
-    (Kind::Keepalived, keepalived::read, keepalived::ROWS),
-    (Kind::Haproxy, haproxy::read, haproxy::ROWS),
-    (Kind::Nginx, nginx::read, nginx::ROWS),
-];
 
 /// Converts the files with these names to one configuration.
 ///
@@ -52,25 +45,32 @@ pub fn convert_files(names: &[String]) -> Result<Conversion, String> {
 
 fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
     let kinds = files.iter().map(foreign::recognize).collect::<Result<Vec<_>, _>>()?;
+    let of_kind = |kind| -> Vec<_> {
+        let files = files.iter().zip(&kinds).filter(|(_, found)| **found == kind);
+        files.map(|(file, _)| file.clone()).collect()
+    };
     let mut config = Config::default();
+    let machines = keepalived::read_machines(&of_kind(Kind::Keepalived));
+    let instances = keepalived::read(&machines, &mut config);
+    let (sections, haproxy) = haproxy::read(&of_kind(Kind::Haproxy), &mut config);
+    let (blocks, nginx) = nginx::read(&of_kind(Kind::Nginx), &mut config);
+    config.finish_addresses();
+
+    let old = [haproxy, nginx];
+    let replaced: Vec<_> = old.iter().filter(|old| old.is_replaced(&config)).collect();
+    keepalived::read_services(&instances, &replaced, &mut config);
+    config.finish_services();
+    old.iter().for_each(|old| old.explain(&config));
+
     let mut summary = Summary::default();
-    for (kind, read, rows) in READERS {
-        let of_kind = files.iter().zip(&kinds).filter(|(_, found)| **found == kind);
-        let of_kind: Vec<_> = of_kind.map(|(file, _)| file.clone()).collect();
-        let earlier = config.list_notes();
-        let statements = read(&of_kind, &mut config);
-        // Comments about statements follow later.
-        let own = config.list_notes().into_iter().filter(|note| !earlier.contains(note));
-        summary.corrections.extend(own);
-        outcome::collect(&statements, rows, &config.notes, &mut summary);
+    summary.corrections = config.list_notes();
+    for machine in &machines {
+        summary.collect(&machine.statements, "", keepalived::ROWS, &config.notes);
     }
-    summary.corrections.extend(config.finish());
+    summary.collect(&sections, "", haproxy::ROWS, &config.notes);
+    summary.collect(&blocks, "", nginx::ROWS, &config.notes);
     let names: Vec<_> = files.iter().map(|file| &*file.name).collect();
-    let config = config.to_yaml(&names.join(", "));
-    summary.to_fill_in = config
-        .lines()
-        .filter_map(|line| line.strip_prefix("# FILL IN "))
-        .map(|line| line.trim_end_matches(':').to_owned())
-        .collect();
-    Ok(Conversion { config, summary: summary.to_text() })
+    let page = config.to_yaml(&names.join(", "));
+    summary.to_fill_in = page.to_fill_in;
+    Ok(Conversion { config: page.text, summary: summary.to_text() })
 }

@@ -1,4 +1,7 @@
 //! What became of each statement: no statement is lost in silence.
+//!
+//! The screen lists everything that is missing, different or not needed. The new file only has
+//! comments about what is missing, and about values that need an explanation.
 
 use crate::source::{Place, Statement};
 use crate::table::{self, Fate, Row};
@@ -6,39 +9,42 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// What became of a statement. The texts are sentences for users.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    NotNeeded(String),
-    Translated,
-    /// Translated, with a difference that the user has to know.
-    Changed(String),
-    /// Why, and what to do instead.
-    Impossible(String),
-}
-
-impl Outcome {
-    pub fn severity(&self) -> u8 {
-        match self {
-            Self::NotNeeded(_) => 0,
-            Self::Translated => 1,
-            Self::Changed(_) => 2,
-            Self::Impossible(_) => 3,
-        }
-    }
-}
-
 /// Comments for one part of the output. Clones share the same list.
 #[derive(Clone, Debug, Default)]
-pub struct Notes(Rc<RefCell<Vec<String>>>);
+pub struct Notes(Rc<RefCell<Vec<Note>>>);
+
+#[derive(Debug)]
+struct Note {
+    text: String,
+    /// The statements that it is about, if any.
+    statements: Vec<String>,
+}
 
 impl Notes {
     pub fn add(&self, text: impl Into<String>) {
-        self.0.borrow_mut().push(text.into());
+        self.add_about(None, text.into());
+    }
+
+    pub fn extend(&self, texts: impl IntoIterator<Item = String>) {
+        texts.into_iter().for_each(|text| self.add(text));
+    }
+
+    /// Statements with the same text share a comment.
+    fn add_about(&self, statement: Option<String>, text: String) {
+        let mut notes = self.0.borrow_mut();
+        match notes.iter_mut().find(|note| note.text == text) {
+            Some(note) => note.statements.extend(statement),
+            None => notes.push(Note { text, statements: statement.into_iter().collect() }),
+        }
     }
 
     pub fn list(&self) -> Vec<String> {
-        self.0.borrow().clone()
+        let format = |Note { text, statements }: &Note| match &statements[..] {
+            [] => text.clone(),
+            [only] => format!("{only}: {text}"),
+            [first, others @ ..] => format!("{first} (and {} more): {text}", others.len()),
+        };
+        self.0.borrow().iter().map(format).collect()
     }
 }
 
@@ -53,7 +59,7 @@ impl PartialEq for Notes {
 #[derive(Debug, Default)]
 pub struct Summary {
     pub to_fill_in: Vec<String>,
-    /// Corrections of the output, which have no place in the old files.
+    /// Comments about the output, which have no place in the old files.
     pub corrections: Vec<String>,
     entries: Vec<SummaryEntry>,
     /// Positions in `entries` by their text.
@@ -62,109 +68,84 @@ pub struct Summary {
 
 #[derive(Debug)]
 struct SummaryEntry {
-    outcome: Outcome,
+    fate: Fate,
     /// The statement, and what became of it.
     text: String,
     places: Vec<Place>,
 }
 
-/// Adds the outcome of all statements to the summary, and comments to their part of the output.
-///
-/// If no reader has set an outcome, the table's counts. What isn't in the table either is reported
-/// as unknown.
-pub fn collect(statements: &[Statement], rows: &[Row], notes: &Notes, summary: &mut Summary) {
-    collect_block(statements, "", rows, notes, summary);
-}
-
-fn collect_block(
-    statements: &[Statement],
-    section: &str,
-    rows: &[Row],
-    notes: &Notes,
-    summary: &mut Summary,
-) {
-    for statement in statements {
-        let notes = statement.notes().unwrap_or(notes);
-        let outcome =
-            statement.outcome().unwrap_or_else(|| usual_outcome(rows, section, statement));
-        summary.add(statement, &outcome, notes);
-        // The outcome of other blocks includes everything in them.
-        if matches!(statement.outcome(), Some(Outcome::Translated | Outcome::Changed(_))) {
-            // Parameters of a line belong to the section of that line.
-            let is_section =
-                rows.iter().any(|row| row.section.split(' ').any(|name| name == statement.name()));
-            let inner = if is_section { statement.name() } else { section };
-            collect_block(&statement.block, inner, rows, notes, summary);
-        }
-    }
-}
-
-fn usual_outcome(rows: &[Row], section: &str, statement: &Statement) -> Outcome {
-    match table::find(rows, section, &statement.words) {
-        Some(Row { fate: Fate::NotNeeded, text, .. }) => Outcome::NotNeeded((*text).to_owned()),
-        Some(Row { fate: Fate::Changed, text, .. }) => Outcome::Changed((*text).to_owned()),
-        Some(Row { fate: Fate::Impossible, text, .. }) => Outcome::Impossible((*text).to_owned()),
+/// Returns what the table says about a statement that no reader has used.
+fn usual_outcome(rows: &[Row], section: &str, statement: &Statement) -> (Fate, String) {
+    let (fate, text) = match table::find(rows, section, &statement.words) {
         Some(Row { fate: Fate::Translated, .. }) => {
-            Outcome::Impossible("It has no effect here: nothing uses it.".to_owned())
+            (Fate::Impossible, "It has no effect here: nothing uses it.")
         }
-        None => Outcome::Impossible(
-            "It is unknown here, and was left out. Check by hand what it did.".to_owned(),
-        ),
-    }
+        Some(row) => (row.fate, row.text),
+        None => {
+            (Fate::Impossible, "It is unknown here, and was left out. Check by hand what it did.")
+        }
+    };
+    (fate, text.to_owned())
 }
 
 impl Summary {
-    /// Adds an outcome, and a comment for the output.
-    fn add(&mut self, statement: &Statement, outcome: &Outcome, notes: &Notes) {
-        let (Outcome::NotNeeded(what) | Outcome::Changed(what) | Outcome::Impossible(what)) =
-            outcome
-        else {
-            return;
-        };
+    /// Adds the outcomes of the statements in a section (empty for the top level), and comments to
+    /// their part of the output.
+    pub fn collect(&mut self, block: &[Statement], section: &str, rows: &[Row], notes: &Notes) {
+        for statement in block {
+            let notes = statement.notes().unwrap_or(notes);
+            let mut outcomes = statement.outcomes();
+            if outcomes.is_empty() {
+                outcomes.push(usual_outcome(rows, section, statement));
+            }
+            for (fate, text) in outcomes.into_iter().filter(|(fate, _)| *fate != Fate::Translated) {
+                self.add(statement, fate, text, notes);
+            }
+            // The outcome of other blocks includes everything in them.
+            if matches!(statement.fate(), Some(Fate::Translated | Fate::Changed)) {
+                // Parameters of a line belong to the section of that line.
+                let name = statement.name();
+                let is_section = rows.iter().any(|row| row.section.split(' ').any(|s| s == name));
+                let inner = if is_section { name } else { section };
+                self.collect(&statement.block, inner, rows, notes);
+            }
+        }
+    }
+
+    fn add(&mut self, statement: &Statement, fate: Fate, what: String, notes: &Notes) {
         let text = format!("{}: {what}", statement.text);
         let place = &statement.place;
         let position = *self.positions.entry(text.clone()).or_insert(self.entries.len());
         if position == self.entries.len() {
-            self.entries.push(SummaryEntry { outcome: outcome.clone(), text, places: Vec::new() });
+            self.entries.push(SummaryEntry { fate, text, places: Vec::new() });
         }
-        let SummaryEntry { text, places, .. } = &mut self.entries[position];
+        let places = &mut self.entries[position].places;
         // The files of other machines have the same lines.
         if places.iter().any(|other| other.file != place.file || other == place) {
             return;
         }
         places.push(place.clone());
-        // What is lost is named wherever it was. Once is enough for everything else.
-        match outcome {
-            Outcome::Impossible(_) => notes.add(format!("{place}: {text}")),
-            Outcome::Changed(_) if places.len() == 1 => notes.add(format!("{place}: {text}")),
-            _ => {}
+        if fate == Fate::Impossible {
+            notes.add_about(Some(statement.text.clone()), what);
         }
     }
 
     /// Writes the summary: the most important part first.
     pub fn to_text(&self) -> String {
-        let lines = |severity: u8| {
-            let entries =
-                self.entries.iter().filter(move |entry| entry.outcome.severity() == severity);
-            entries.map(|entry| {
-                let lines: Vec<_> =
-                    entry.places.iter().map(|place| place.line.to_string()).collect();
-                format!("{}:{}: {}", entry.places[0].file, lines.join(","), entry.text)
-            })
+        let format = |entry: &SummaryEntry| {
+            let lines: Vec<_> = entry.places.iter().map(|place| place.line.to_string()).collect();
+            format!("{}:{}: {}", entry.places[0].file, lines.join(","), entry.text)
         };
-        let [not_needed, _, changed, impossible] =
-            [0, 1, 2, 3].map(|severity| lines(severity).collect::<Vec<_>>());
+        let lines = |fate| -> Vec<_> {
+            self.entries.iter().filter(|entry| entry.fate == fate).map(format).collect()
+        };
         let parts = [
             ("Fill in, before you use the file:", self.to_fill_in.clone()),
-            ("Not possible, or unknown:", impossible),
-            ("Different now:", [&changed[..], &self.corrections].concat()),
-            ("Not needed any more:", not_needed),
+            ("Not possible, or unknown:", lines(Fate::Impossible)),
+            ("Different now:", [lines(Fate::Changed), self.corrections.clone()].concat()),
+            ("Not needed any more:", lines(Fate::NotNeeded)),
         ];
-        let mut text = String::new();
-        for (title, lines) in parts.iter().filter(|(_, lines)| !lines.is_empty()) {
-            text += &format!("{title}\n");
-            lines.iter().for_each(|line| text += &format!("  {line}\n"));
-        }
-        text
+        let parts = parts.iter().filter(|(_, lines)| !lines.is_empty());
+        parts.map(|(title, lines)| format!("{title}\n  {}\n", lines.join("\n  "))).collect()
     }
 }

@@ -1,11 +1,13 @@
 //! Statements of a configuration file, and where they are.
 
-use crate::outcome::{Notes, Outcome};
+use crate::outcome::Notes;
+use crate::table::Fate;
 use std::cell::{OnceCell, RefCell};
+use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 use std::rc::Rc;
-use std::{fmt, fs};
+use std::time::Duration;
 
 /// No configuration is larger.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -16,12 +18,6 @@ pub struct Place {
     pub file: Rc<str>,
     /// Starts at 1.
     pub line: usize,
-}
-
-impl fmt::Display for Place {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.file, self.line)
-    }
 }
 
 /// A file to convert.
@@ -68,9 +64,34 @@ pub fn find_included(file: &str, pattern: &str) -> Vec<Result<SourceFile, String
         .collect()
 }
 
+/// Parses a duration of HAProxy or nginx, e.g. `1h30m`. A number without a unit has `usual_unit`.
+pub fn parse_time(text: &str, usual_unit: &str) -> Option<Duration> {
+    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, rest) = text.split_at(end);
+    let (unit, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
+    let micros: u64 = match if unit.is_empty() { usual_unit } else { unit.trim() } {
+        "us" => 1,
+        "ms" => 1_000,
+        "s" => 1_000_000,
+        "m" => 60_000_000,
+        "h" => 3_600_000_000,
+        "d" => 86_400_000_000,
+        "w" => 604_800_000_000,
+        _ => return None,
+    };
+    // The configuration has whole milliseconds.
+    let time =
+        Duration::from_millis(number.parse::<u64>().ok()?.saturating_mul(micros).div_ceil(1000));
+    match rest.len() {
+        0 => Some(time),
+        1..64 => Some(time + parse_time(rest, usual_unit)?),
+        _ => None,
+    }
+}
+
 /// One statement, with the statements in its block.
 ///
-/// A reader sets the [`Outcome`] of each statement that it uses. [`crate::outcome::collect`] reports
+/// A reader sets the [`Fate`] of each statement that it uses. [`crate::outcome::Summary`] reports
 /// all others, so none can be forgotten.
 #[derive(Debug)]
 pub struct Statement {
@@ -81,14 +102,15 @@ pub struct Statement {
     pub text: String,
     /// The statements between its braces, or the parameters of a line.
     pub block: Vec<Statement>,
-    outcome: RefCell<Option<Outcome>>,
+    /// What each reader made of it, with a sentence for the user.
+    outcomes: RefCell<Vec<(Fate, String)>>,
     notes: OnceCell<Notes>,
 }
 
 impl Statement {
     pub fn new(place: Place, words: Vec<String>, block: Vec<Statement>) -> Self {
         let text = words.join(" ");
-        Self { place, words, text, block, outcome: RefCell::new(None), notes: OnceCell::new() }
+        Self { place, words, text, block, outcomes: RefCell::default(), notes: OnceCell::new() }
     }
 
     /// Returns the first word.
@@ -112,36 +134,57 @@ impl Statement {
         self.take_all(name).last()
     }
 
+    /// Parses the word after its name. Reports a value that can't be read.
+    pub fn read_value<T>(&self, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+        let value = parse(self.word(1));
+        if value.is_none() {
+            self.impossible("This value can't be read. Write the right one.");
+        }
+        value
+    }
+
+    /// Parses the duration at its end; see [`parse_time`].
+    pub fn read_time(&self, usual_unit: &str) -> Option<Duration> {
+        self.read_value(|_| parse_time(self.words.last()?, usual_unit))
+    }
+
     /// The statement is translated.
     pub fn done(&self) {
-        self.set(Outcome::Translated);
+        self.add(Fate::Translated, String::new());
     }
 
     /// The statement is translated, but something is different now. `what` is a sentence.
     pub fn changed(&self, what: impl Into<String>) {
-        self.set(Outcome::Changed(what.into()));
+        self.add(Fate::Changed, what.into());
     }
 
     /// The statement isn't needed. `why` is a sentence.
     pub fn not_needed(&self, why: impl Into<String>) {
-        self.set(Outcome::NotNeeded(why.into()));
+        self.add(Fate::NotNeeded, why.into());
     }
 
     /// The statement can't be translated. `why` is a sentence, and a second one with advice.
     pub fn impossible(&self, why: impl Into<String>) {
-        self.set(Outcome::Impossible(why.into()));
+        self.add(Fate::Impossible, why.into());
     }
 
-    /// If several readers use the statement, the most serious outcome counts.
-    fn set(&self, outcome: Outcome) {
-        let mut current = self.outcome.borrow_mut();
-        if current.as_ref().is_none_or(|current| current.severity() < outcome.severity()) {
-            *current = Some(outcome);
+    fn add(&self, fate: Fate, text: String) {
+        let (outcome, mut outcomes) = ((fate, text), self.outcomes.borrow_mut());
+        if !outcomes.contains(&outcome) {
+            outcomes.push(outcome);
         }
     }
 
-    pub fn outcome(&self) -> Option<Outcome> {
-        self.outcome.borrow().clone()
+    /// If several readers use the statement, the most serious fate counts.
+    pub fn fate(&self) -> Option<Fate> {
+        self.outcomes.borrow().iter().map(|(fate, _)| *fate).max()
+    }
+
+    /// Returns all outcomes. A statement is needed if one reader needs it.
+    pub fn outcomes(&self) -> Vec<(Fate, String)> {
+        let mut outcomes = self.outcomes.borrow().clone();
+        outcomes.retain(|(fate, _)| *fate != Fate::NotNeeded || self.fate() == Some(*fate));
+        outcomes
     }
 
     /// Comments about this statement and its block belong to this part of the output. Default: that

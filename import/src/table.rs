@@ -1,13 +1,13 @@
 //! What becomes of each statement, as rows. The pages in `docs` are generated from them.
 
-/// What becomes of a statement unless the reader decides otherwise.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What becomes of a statement. The most serious comes last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fate {
+    NotNeeded,
     /// A reader translates it. If it doesn't, the statement is reported.
     Translated,
-    /// It works differently now, without any setting.
+    /// It works differently now.
     Changed,
-    NotNeeded,
     Impossible,
 }
 
@@ -20,6 +20,7 @@ pub struct Row {
     /// First word, or several: `option httpchk`. Statements with the same meaning are separated by
     /// `, `. A final `*` stands for any end of a word.
     pub statement: &'static str,
+    /// Applies unless the reader decides otherwise.
     pub fate: Fate,
     /// What becomes of it, as one or two sentences that the page and the messages show.
     pub text: &'static str,
@@ -69,61 +70,4 @@ fn match_words(pattern: &str, words: &[String]) -> Option<usize> {
         length += if fits { part.len() } else { return None };
     }
     Some(length)
-}
-
-/// Writes the rows as a table in Markdown for each section. `sections` are their titles, in order.
-#[cfg(test)]
-fn to_markdown(rows: &[Row], sections: &[(&str, &str)]) -> String {
-    let mut page = String::new();
-    for (section, title) in sections {
-        page += &format!("\n## {title}\n\n| statement | what becomes of it |\n|---|---|\n");
-        let first = |row: &&Row| {
-            row.section
-                .split(' ')
-                .next()
-                .is_some_and(|name| section.split(' ').any(|one| one == name))
-        };
-        for row in rows.iter().filter(first) {
-            let names = row.statement.replace(", ", "`, `").replace('|', "\\|");
-            let fate = match row.fate {
-                Fate::Translated | Fate::Changed => "",
-                Fate::NotNeeded => "not needed: ",
-                Fate::Impossible => "**not possible**: ",
-            };
-            page += &format!("| `{names}` | {fate}{} |\n", row.text.replace('|', "\\|"));
-        }
-    }
-    page
-}
-
-/// Rows, and the titles of their sections in the order of the page.
-#[cfg(test)]
-type Tables<'a> = (&'a [Row], &'a [(&'a str, &'a str)]);
-
-/// Compares the tables of a page in `docs` with the rows, or writes them if `BLESS` is set. What is
-/// before the first table is written by hand.
-#[cfg(test)]
-pub fn check_page(name: &str, tables: &[Tables<'_>]) {
-    const MARK: &str = "<!-- The tables are made from import/src by `BLESS=1 cargo test -p kube-vip-import`. -->\n";
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
-    let page = std::fs::read_to_string(&path).expect("the page exists");
-    let head = page.split(MARK).next().unwrap_or_default();
-    let written: String = tables.iter().map(|(rows, titles)| to_markdown(rows, titles)).collect();
-    let wanted = format!("{head}{MARK}{written}");
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&path, wanted).expect("the page is writable");
-    } else {
-        assert!(
-            page == wanted,
-            "docs/{name} is out of date: BLESS=1 cargo test -p kube-vip-import"
-        );
-    }
-    for (rows, titles) in tables {
-        for row in *rows {
-            let first = row.section.split(' ').next().unwrap_or_default();
-            let is_listed =
-                titles.iter().any(|(section, _)| section.split(' ').any(|one| one == first));
-            assert!(is_listed, "{row:?} is on no page");
-        }
-    }
 }

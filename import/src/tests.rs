@@ -1,5 +1,8 @@
 //! What must survive a conversion: the meaning of the old file, and every statement that has none here.
 
+pub(crate) mod pages;
+mod scripts;
+
 use crate::source::SourceFile;
 use crate::{convert, keepalived, table};
 use kube_vip_config::{ConfigOverrides, check_text};
@@ -22,6 +25,11 @@ pub(crate) fn import_all(files: &[(&str, &str)]) -> (String, String) {
     if let Err(problems) = checked {
         assert!(complete.contains("\n#- address"), "{problems}\n{complete}");
     }
+    for line in
+        made.config.lines().filter(|line| line.starts_with("# ") && !line.starts_with("#  "))
+    {
+        assert!(line.chars().count() <= 100 || line.split_whitespace().count() < 3, "{line}");
+    }
     (made.config, made.summary)
 }
 
@@ -30,17 +38,17 @@ fn import(text: &str) -> (String, String) {
     import_all(&[("keepalived.conf", text)])
 }
 
-/// One instance with a `vrrp_script`, on one of two machines.
-fn with_script(script: &str) -> String {
-    format!(
-        "vrrp_script check {{\n{script}\n}}
-        vrrp_instance WEB {{
-            state MASTER\n interface eth0\n priority 150
-            unicast_src_ip 10.0.0.1\n unicast_peer {{ 10.0.0.2 }}
-            virtual_ipaddress {{ 10.0.0.100/24 }}
-            track_script {{ check }}
-        }}"
-    )
+/// Returns the value of a key on one line, without braces. `key` includes its indentation.
+pub(crate) fn section(config: &str, key: &str) -> String {
+    let Some((_, rest)) = config.split_once(&format!("\n{key}:")) else { return String::new() };
+    let indent = " ".repeat(key.len() - key.trim_start().len() + 2);
+    let mut lines = rest.lines();
+    match lines.next() {
+        Some("") => {
+            lines.map_while(|line| line.strip_prefix(&*indent)).collect::<Vec<_>>().join(", ")
+        }
+        line => line.unwrap_or_default().trim_matches([' ', '{', '}']).to_owned(),
+    }
 }
 
 #[track_caller]
@@ -48,126 +56,6 @@ pub(crate) fn assert_has(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "{part:?} is missing in\n{text}");
     }
-}
-
-#[test]
-fn questions_for_a_process_go_to_systemd() {
-    for (script, follow) in [
-        ("script \"/usr/bin/killall -0 nginx\"", "follow: {unit: nginx}"),
-        ("script \"killall -0 nginx >/dev/null 2>&1 || exit 1\"", "follow: {unit: nginx}"),
-        ("script \"sudo pkill -0 -x nginx\"", "follow: {unit: nginx}"),
-        ("script 'pidof nginx'", "follow: {unit: nginx}"),
-        ("script \"pgrep dockerd\"", "follow: {unit: docker}"),
-        ("script \"/bin/sh -c 'pidof nginx'\"", "follow: {unit: nginx}"),
-        ("script \"kill -0 $(cat /run/nginx.pid)\"", "follow: {unit: nginx}"),
-        ("script \"systemctl is-active --quiet nginx.service\"", "follow: {unit: nginx}"),
-        ("script \"killall -q -0 nginx && exit 0 || exit 1\"", "follow: {unit: nginx}"),
-        (
-            "script \"[ -f /etc/down ] && exit 1 || exit 0\"",
-            "command: [/bin/sh, -c, \"[ -f /etc/down ] && exit 1 || exit 0\"]",
-        ),
-        ("script \\\"/bin/ask\\\"", "command: [/bin/ask]"),
-        ("script \"service nginx status\"\ninterval 3", "follow: {unit: nginx, interval: 3s}"),
-        ("script \"</dev/tcp/127.0.0.1/80\"", "follow: {tcp: 80}"),
-        ("script \"pidof postgres\"", "follow: {tcp: 5432}"),
-        (
-            "script \"pidof nginx && pidof named\"",
-            "follow: {unit: nginx, command: [systemctl, is-active, named]}",
-        ),
-    ] {
-        let (config, summary) = import(&with_script(script));
-        assert_has(&config, &[follow]);
-        assert_has(&summary, &["script"]);
-    }
-    for lost in [
-        "script \"test $(ps -C nginx | wc -l) -gt 1\"",
-        "script \"pidof java\"",
-        "script \"test -d /proc/$(cat /run/a.pid)\"",
-    ] {
-        let (config, summary) = import(&with_script(lost));
-        assert!(!config.contains("\nfollow:"), "{config}");
-        assert_has(&summary, &["hides processes"]);
-    }
-}
-
-#[test]
-fn checks_keep_their_pace_and_user() {
-    let (config, _) = import(&with_script(
-        "script \"/usr/local/bin/ask 'two words' a\"\ninterval 10\ntimeout 2.5\nfall 4\nrise 3\nuser nobody nogroup",
-    ));
-    assert_has(
-        &config,
-        &[
-            "command: [/usr/local/bin/ask, \"two words\", a], user: nobody, interval: 10s, timeout: 2500ms, rise: 3, fall: 4}",
-        ],
-    );
-    let (config, _) = import(&with_script("script \"/usr/local/bin/ask\"\ninterval 20"));
-    assert_has(&config, &["user: root, interval: 20s, timeout: 20s}", "\nuser: kube-vip\n"]);
-    let secure = "global_defs {\nenable_script_security\n}\n".to_owned();
-    let (config, _) =
-        import(&(secure + &with_script("script \"curl -f http://localhost | grep ok\"")));
-    assert_has(&config, &["command: [/bin/sh, -c, \"curl -f http://localhost | grep ok\"]}"]);
-    assert!(!config.contains("user:"), "{config}");
-}
-
-#[test]
-fn several_scripts_must_all_succeed() {
-    let (config, summary) = import(
-        "vrrp_script a {\nscript \"/bin/a x\"\ninterval 5\nfall 3\n}
-        vrrp_script b {\nscript \"/bin/b\"\ninterval 30\n}
-        vrrp_track_process c {\nprocess \"/usr/sbin/haproxy\"\n}
-        vrrp_instance ONE {
-            virtual_ipaddress {\n10.0.0.100\n}
-            track_script {\na\nb weight 10\nmissing\n}
-            track_process {\nc\n}
-            track_interface {\neth7\n}
-        }",
-    );
-    assert_has(
-        &config,
-        &[
-            "unit: haproxy",
-            "\"/bin/a x && /bin/b && grep -q 1 /sys/class/net/eth7/carrier\"",
-            "interval: 5s, timeout: 35s, fall: 3}",
-        ],
-    );
-    assert_has(&summary, &["There is no `vrrp_script missing`", "track_interface eth7"]);
-}
-
-#[test]
-fn programs_run_when_they_ran_before() {
-    let instance = |hooks: &str| {
-        import(&format!("vrrp_instance ONE {{\nvirtual_ipaddress {{\n10.0.0.100\n}}\n{hooks}\n}}"))
-    };
-    let (config, summary) = instance(
-        "notify_master \"/bin/tell 'it is here' me\" nobody\nnotify_fault /bin/broken nobody\nnotify /bin/any nobody",
-    );
-    assert_has(
-        &config,
-        &[
-            "gained: [/bin/sh, -c, \"/bin/tell 'it is here' me; /bin/any INSTANCE ONE MASTER 100\"]",
-            "lost: [/bin/any, INSTANCE, ONE, BACKUP, 100]",
-            "unable: [/bin/sh, -c, \"/bin/broken; /bin/any INSTANCE ONE FAULT 100\"]",
-            "user: nobody, timeout: 1m}",
-        ],
-    );
-    assert_has(&summary, &["notify /bin/any", "notify_fault /bin/broken"]);
-    // A unit does the same, and more.
-    let (config, _) = instance(
-        "notify_master \"/bin/systemctl start dhcpd\"\nnotify_backup \"/bin/systemctl stop dhcpd\"\nnotify_fault \"/bin/systemctl stop dhcpd\"",
-    );
-    assert_has(&config, &["\nunit: dhcpd\n"]);
-    assert!(!config.contains("hooks"), "{config}");
-    let other = "vrrp_instance TWO {\nvirtual_ipaddress {\n10.0.0.101\n}\nnotify_master \"systemctl start dhcpd\"\nnotify_backup \"systemctl stop dhcpd\"\n}";
-    let (config, summary) =
-        import(&(other.replace("TWO", "ONE").replace(".101", ".100") + "\n" + other));
-    assert_eq!(config.matches("  unit: dhcpd\n").count(), 1, "{config}");
-    assert_has(&summary, &["10.0.0.101: The unit dhcpd"]);
-    let (_, summary) = instance("notify_master /root/tell");
-    assert_has(&summary, &["hides home directories"]);
-    let (config, summary) = instance("notify_backup /bin/one\nnotify_stop /bin/two");
-    assert_has(&config, &["lost: [/bin/one]"]);
-    assert_has(&summary, &["notify_stop /bin/two"]);
 }
 
 /// The file of machine `own`, whose neighbours are `peers`.
@@ -235,15 +123,6 @@ fn the_files_of_all_machines_become_one() {
 }
 
 #[test]
-fn programs_that_name_one_machine_are_reported() {
-    let script = "script \"/bin/curl http://10.0.0.1:80/\"";
-    let (_, summary) = import(&with_script(script));
-    assert_has(&summary, &["10.0.0.1 is the address of one machine", "`strict: true`"]);
-    let (_, summary) = import(&with_script(&script.replace("10.0.0.1", "10.0.0.100")));
-    assert!(!summary.contains("of one machine") && !summary.contains("10.0.0.1 is"), "{summary}");
-}
-
-#[test]
 fn crossed_priorities_prefer_different_nodes() {
     let second = machine(1, &[2], "state BACKUP\npriority 140")
         .replace("DNS", "WEB")
@@ -268,7 +147,7 @@ fn addresses_that_moved_together_are_a_group() {
         &[
             "- address: 10.0.0.1\n  group: ROUTER\n  interface: lan0",
             "- address: 192.0.2.1/24\n  group: ROUTER\n  interface: wan0",
-            "\nfollow: {unit: dnsmasq}",
+            "\nfollow: {unit: dnsmasq, interval: 2s}",
         ],
     );
     assert_eq!(config.matches("gained: [/bin/up").count(), 1, "{config}");
@@ -335,29 +214,37 @@ fn load_balancers_keep_servers_and_checks() {
     for (check, wanted) in [
         (
             "TCP_CHECK {\nconnect_port 81\nconnect_timeout 4\nretry 2\n}",
-            "{tcp: 81, interval: 15s, timeout: 4s, fall: 3}",
+            "tcp: 81, interval: 15s, timeout: 4s, rise: 1, fall: 3",
+        ),
+        (
+            "TCP_CHECK {\nconnect_port 8080\n}",
+            "tcp: true, interval: 15s, timeout: 5s, rise: 1, fall: 2",
         ),
         (
             "HTTP_GET {\nurl {\npath /up\nstatus_code 204\nvirtualhost a.example\n}\n}",
-            "{http: \"http://a.example/up\", status: 204, interval: 15s, timeout: 5s}",
+            "http: \"http://a.example/up\", status: 204, interval: 15s",
         ),
-        ("SSL_GET {\nurl {\npath /up\n}\n}", "{tcp: true, tls: true, interval: 15s}"),
-        ("SMTP_CHECK {\n}", "{tcp: true, text: 220, interval: 15s, timeout: 5s}"),
-        ("DNS_CHECK {\nname a.example\n}", "{dns: a.example, interval: 15s, timeout: 5s}"),
+        ("SSL_GET {\nurl {\npath /up\n}\n}", "tcp: true, tls: true, interval: 15s"),
+        ("SMTP_CHECK {\n}", "tcp: true, text: 220, interval: 15s, timeout: 5s"),
+        ("DNS_CHECK {\nname a.example\n}", "dns: a.example, interval: 15s, timeout: 5s"),
         (
             "MISC_CHECK {\nmisc_path /bin/ask\nuser nobody\n}",
-            "{command: [/bin/ask], user: nobody, interval: 15s, timeout: 15s}",
+            "command: [/bin/ask], user: nobody, interval: 15s, timeout: 15s, rise: 1, fall: 1",
+        ),
+        (
+            "MISC_CHECK {\nmisc_path \"curl -sf http://10.0.1.1:81/up\"\n}",
+            "http: /up, port: 81, interval: 15s",
         ),
         (
             "MISC_CHECK {\nmisc_path \"/bin/ask 10.0.1.1 -x\"\nmisc_timeout 3\nuser nobody\n}",
-            "{command: [/bin/sh, -c, \"/bin/ask \\\"$KUBE_VIP_BACKEND\\\" -x\"], user: nobody, interval: 15s, timeout: 3s}",
+            "command: [/bin/sh, -c, \"/bin/ask \\\"$KUBE_VIP_BACKEND\\\" -x\"], user: nobody, interval: 15s, timeout: 3s",
         ),
     ] {
         let (config, summary) = server(check);
+        assert!(section(&config, "  healthCheck").starts_with(wanted), "{wanted}\n{config}");
         assert_has(
             &config,
             &[
-                &format!("  healthCheck: {wanted}\n"),
                 "  balance: leastConnections\n",
                 "  - {address: \"10.0.1.1:8080\", weight: 3}",
                 "  - {address: \"10.0.1.2:8080\", maxConnections: 50}",
@@ -372,6 +259,8 @@ fn load_balancers_keep_servers_and_checks() {
         virtual_server fwmark 7 {\nreal_server 10.0.1.1 53 {\n}\n}",
     );
     assert_has(&config, &["  vip: 10.0.0.100\n", "  vip: 10.0.0.101\n", "  type: udp\n"]);
+    let usual = "virtual_server 10.0.0.100 80 {\nreal_server 10.0.1.1 80 {\nTCP_CHECK {\n}\n}\n}";
+    assert_has(&import(usual).0, &["interval: 60s"]);
     assert_has(&summary, &["fwmark 3", "fwmark 7", "loopback"]);
 }
 
@@ -400,7 +289,7 @@ const SAMPLE: &str = include_str!("../tests/keepalived.conf");
 
 #[test]
 fn the_table_is_true() {
-    table::check_page("from-keepalived.md", &[(keepalived::ROWS, keepalived::SECTIONS)]);
+    pages::check_page("from-keepalived.md", &[(keepalived::ROWS, keepalived::SECTIONS)]);
     let (_, summary) = import(SAMPLE);
     for line in summary.lines() {
         assert!(!line.contains("It is unknown") && !line.contains("It has no effect"), "{line}");

@@ -43,6 +43,16 @@ pub use types::{
 
 use std::path::Path;
 
+/// Checks of single values, for programs that write a configuration. An error message continues a
+/// sentence that starts with the value.
+pub mod values {
+    pub use crate::schema::hosts::{parse_host_address, parse_host_name, parse_vip};
+    pub use crate::schema::validators::{
+        check_account, check_http_target, check_interface, check_text, check_unit, format_duration,
+        parse_status_range,
+    };
+}
+
 /// Reads and checks the file at `path`. The result is the same on every machine.
 ///
 /// # Errors

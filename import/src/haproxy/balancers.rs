@@ -100,17 +100,18 @@ pub(super) fn read(front: &Proxy<'_>, all: &[Proxy<'_>]) -> Vec<Balancer> {
         read_balance(back, &servers, &mut balancer, is_http);
         read_limit(front, &mut balancer);
         if limit.is_some() {
-            disable(&mut balancer, "HAProxy didn't accept all clients");
+            balancer.disable("HAProxy didn't accept all clients");
         }
         read_encryption(front, listener, &servers, &mut balancer, is_http);
-        read_proxy_header(listener, &mut balancer);
         for name in ["interface", "namespace"] {
             if listener.parameter(name).is_some() {
-                disable(&mut balancer, "HAProxy only listened on one interface");
+                balancer.disable("HAProxy only listened on one interface");
             }
         }
         if model.idle_timeout == Some(NO_TIMEOUT) {
-            balancer.notes.add("Connections without data stay open for 30 days, because the converted file sets no timeout.");
+            balancer
+                .notes
+                .add("HAProxy had no limit for idle connections. 30d is the longest here.");
         }
         balancers.push(balancer);
     }
@@ -167,13 +168,13 @@ fn find_servers<'a, 's>(front: &'a Proxy<'s>, all: &'a [Proxy<'s>]) -> Option<&'
 /// Returns true if rules sent some clients of `front` to other servers.
 pub(super) fn loses_rules(front: &Proxy<'_>, all: &[Proxy<'_>]) -> bool {
     // The others lead to the only servers.
-    let lost =
-        front.lines().filter(|line| line.name() == "use_backend" && line.outcome().is_none());
+    let is_lost = |line: &Statement| line.fate().is_none_or(|fate| fate == Fate::Impossible);
+    let mut lost = front.lines().filter(|line| line.name() == "use_backend" && is_lost(line));
     let has_servers = |rule: &Statement| {
         let target = all.iter().find(|proxy| proxy.name() == rule.word(1));
         target.is_some_and(|proxy| !proxy.servers().is_empty())
     };
-    lost.clone().any(|rule| is_computed(rule) || has_servers(rule))
+    lost.any(|rule| is_computed(rule) || has_servers(rule))
 }
 
 /// Returns true if each connection finds its own section: `use_backend %[req.ssl_sni]`.
@@ -322,7 +323,7 @@ fn read_send_proxy(servers: &[Server<'_>]) -> Option<&'static str> {
     usual
 }
 
-/// TLS only passes through: the clients and the servers have to speak it, or both don't.
+/// Reads what HAProxy did to the data of a connection.
 fn read_encryption(
     front: &Proxy<'_>,
     listener: &Listener<'_>,
@@ -337,44 +338,14 @@ fn read_encryption(
         let words = words.strip_prefix("http-request ").unwrap_or(&words);
         words.starts_with("redirect scheme https")
     };
-    match (outside, inside.first()) {
-        (None, _) if is_http && front.lines().any(redirects) => {
-            disable(
-                balancer,
-                "HAProxy sent these clients to HTTPS. A web server behind the address can do it",
-            );
-        }
-        (Some(ssl), Some(_)) if inside.len() == servers.len() => {
-            ssl.changed("TLS passes through now: clients see the certificates of the servers.");
-        }
-        (Some(_), _) => disable(
-            balancer,
-            "TLS ended in HAProxy. If the servers can do it themselves, use this with their TLS ports",
-        ),
-        (None, Some(server)) => {
-            server.take(&["ssl"]).inspect(|ssl| ssl.impossible("TLS to the servers began in HAProxy. Keep it behind the address, or use a port without TLS."));
-            disable(balancer, "TLS to the servers began in HAProxy");
-        }
-        (None, None) => {}
-    }
-}
-
-/// A PROXY header of the clients is forwarded like all other data.
-fn read_proxy_header(listener: &Listener<'_>, balancer: &mut Balancer) {
-    let Some(accepts) = listener.parameter("accept-proxy") else { return };
-    if balancer.send_proxy.take().is_some() {
-        accepts.changed("The servers get the PROXY header that the client sends, unchanged.");
-    } else {
-        disable(
-            balancer,
-            "HAProxy removed the PROXY header of the clients. If the servers understand it, use this",
+    if outside.is_none() && is_http && front.lines().any(redirects) {
+        balancer.disable(
+            "HAProxy sent these clients to HTTPS. A web server behind the address can do it",
         );
     }
-}
-
-/// Writes the load balancer as a comment.
-fn disable(balancer: &mut Balancer, reason: &str) {
-    balancer.disabled.get_or_insert_with(|| reason.to_owned());
+    let starts_tls =
+        if outside.is_some() { inside.len() == servers.len() } else { !inside.is_empty() };
+    balancer.pass_through("HAProxy", outside, starts_tls, listener.parameter("accept-proxy"));
 }
 
 /// Sets the outcome of everything that only works with HTTP.

@@ -1,7 +1,7 @@
 //! Health checks of servers.
 
 use super::proxy::{Proxy, Server};
-use crate::output::{Check, Pace, format_time};
+use crate::output::{Check, Pace};
 use crate::source::Statement;
 use regex_lite::Regex;
 use std::time::Duration;
@@ -39,41 +39,67 @@ pub(super) fn read(proxy: &Proxy<'_>, servers: &[Server<'_>], all: &[Proxy<'_>])
         return servers.iter().find_map(|server| read_tracked(server, all));
     };
     let method = proxy.take(METHODS);
-    let mut asks_others = false;
+    let port = first
+        .take_number("port")
+        .and_then(|port| u16::try_from(port).ok())
+        .filter(|port| *port > 0);
+    let other_hosts = servers.iter().filter_map(|server| {
+        server.take(&["addr"]).filter(|addr| addr.word(1) != server.target.host)
+    });
+    let other_hosts: Vec<_> = other_hosts.collect();
+    let name = if method.is_some_and(|method| method.word(1) == "httpchk") {
+        "http-check"
+    } else {
+        "tcp-check"
+    };
+    let steps = steps(proxy, method, name);
+    let connect = steps.iter().find(|step| step.word(1) == "connect").inspect(|step| step.done());
+    let connect = connect.map_or(&[][..], |step| &step.words);
+    // The kind of check is decided first, so that only the steps that it takes are read.
     let mut check = match method.map_or("", |method| method.word(1)) {
-        "httpchk" => read_http(proxy, method),
-        "tcp-check" => read_tcp(proxy, method),
-        "ssl-hello-chk" => Check { kind: "tls", ..Check::default() },
-        "redis-check" => ask_and_expect("PING\r\n", "+PONG"),
-        "smtpchk" => ask_and_expect("", "220"),
+        _ if !other_hosts.is_empty() => {
+            other_hosts.iter().for_each(|addr| {
+                addr.impossible(
+                    "Checks only go to the server itself. `command` can ask another machine.",
+                )
+            });
+            method.inspect(|method| {
+                method.changed("The check only connects now, because of `addr`.")
+            });
+            Check::new("tcp")
+        }
         "external-check" => read_program(proxy),
-        "" => Check { kind: "tcp", ..Check::default() },
+        "ssl-hello-chk" => Check::new("tls"),
+        _ if uses_tls(first) || connect.iter().any(|word| word == "ssl") => {
+            method.inspect(|method| method.changed(ONLY_GREETING));
+            Check::new("tls")
+        }
+        "httpchk" => read_http(method, &steps),
+        "tcp-check" => read_tcp(&steps),
+        "redis-check" => ask_and_expect(Some("PING\r\n"), "+PONG"),
+        "smtpchk" => ask_and_expect(None, "220"),
         _ => {
-            let what =
-                "Only connects now, without a login. `command` can run a client of this service.";
-            method.inspect(|method| method.changed(what));
-            Check { kind: "tcp", ..Check::default() }
+            method.inspect(|method| method.changed("Only connects now, without a login. `command` can run a client of this service."));
+            Check::new("tcp")
         }
     };
-    proxy.leave_out(STEPS, "The section uses another check.");
-    for server in servers {
-        let elsewhere = server.take(&["addr"]).filter(|addr| addr.word(1) != server.target.host);
-        let Some(elsewhere) = elsewhere else { continue };
-        elsewhere.impossible("Checks only go to the server itself, which has to accept connections now. `command` can ask another machine.");
-        check = Check { kind: "tcp", ..Check::default() };
-        asks_others = true;
+    proxy.leave_out(STEPS, "The new check doesn't have this step.");
+    if other_hosts.is_empty() {
+        let connect_port = values(connect, "port").find_map(|port| port.parse().ok());
+        check.port = connect_port.filter(|port| *port > 0).or(port);
     }
-    let own_port = first.take_number("port").and_then(|port| u16::try_from(port).ok());
-    check.port = check.port.or(own_port.filter(|_| !asks_others));
-    use_tls(&mut check, first);
-    check.pace = read_pace(proxy, first, &check);
-    compare_servers(servers, first, &check);
+    // Without `timeout check`, HAProxy waits as long as `inter`.
+    let interval = first.take(&["inter"]).and_then(|inter| inter.read_time("ms"));
+    let timeout = proxy.take_time(&["timeout check"]).or(interval).or(Some(USUAL_INTERVAL));
+    let only_connects = check.kind == "tcp" && check.text.is_empty();
+    let [rise, fall] = ["rise", "fall"].map(|name| first.take_number(name));
+    check.pace = Pace { interval, timeout: timeout.filter(|_| !only_connects), rise, fall };
+    compare_servers(servers, first);
     Some(check)
 }
 
-fn ask_and_expect(question: &str, answer: &str) -> Check {
-    let send = Some(question.to_owned()).filter(|question| !question.is_empty());
-    Check { kind: "tcp", send, text: vec![answer.to_owned()], ..Check::default() }
+fn ask_and_expect(question: Option<&str>, answer: &str) -> Check {
+    Check { send: question.map(str::to_owned), text: vec![answer.to_owned()], ..Check::new("tcp") }
 }
 
 /// Returns the check of the server that `track` names.
@@ -94,120 +120,54 @@ fn read_tracked(server: &Server<'_>, all: &[Proxy<'_>]) -> Option<Check> {
     Some(Check { port: check.port.or(port), ..check })
 }
 
-/// The daemon has no TLS library: with TLS, it only checks the greeting.
-fn use_tls(check: &mut Check, server: &Server<'_>) {
-    let is_elsewhere = server.take(&["port"]).is_some();
-    let switch = server.take(&["check-ssl", "no-check-ssl"]);
-    let inherited = server.take(&["ssl", "no-ssl"]).filter(|_| !is_elsewhere);
-    let Some(switch) = switch.or(inherited).filter(|switch| !switch.name().starts_with("no-"))
-    else {
-        return;
-    };
-    if check.kind != "tls" && (check.path.is_some() || !check.text.is_empty()) {
-        switch.changed(ONLY_GREETING);
-    }
-    *check = Check { kind: "tls", port: check.port, ..Check::default() };
-}
-
-fn read_pace(proxy: &Proxy<'_>, server: &Server<'_>, check: &Check) -> Pace {
-    let interval = server.take_time("inter");
-    let only_connects = check.kind == "tcp" && check.text.is_empty();
-    let is_quick = only_connects || check.kind == "tls";
-    // Without `timeout check`, HAProxy waits as long as `inter`.
-    let limit = interval.unwrap_or(USUAL_INTERVAL);
-    let timeout = proxy.take_time(&["timeout check"]).unwrap_or(limit);
-    if timeout > limit && !is_quick {
-        let what = format!(
-            "The check may only take {}, because the next one starts then.",
-            format_time(limit)
-        );
-        proxy.take(&["timeout check"]).inspect(|statement| statement.changed(what));
-    }
-    Pace {
-        interval,
-        timeout: (!only_connects).then_some(timeout.min(limit)),
-        rise: server.take_number("rise"),
-        fall: server.take_number("fall"),
-    }
+/// Returns true if the server was checked with TLS. The daemon has no TLS library, so it only checks
+/// the greeting then.
+fn uses_tls(server: &Server<'_>) -> bool {
+    let inherited = server.take(&["ssl", "no-ssl"]).filter(|_| server.take(&["port"]).is_none());
+    let switch = server.take(&["check-ssl", "no-check-ssl"]).or(inherited);
+    switch.is_some_and(|switch| !switch.name().starts_with("no-"))
 }
 
 /// Reports servers that HAProxy checked in another way than the first one.
-fn compare_servers(servers: &[Server<'_>], first: &Server<'_>, check: &Check) {
+fn compare_servers(servers: &[Server<'_>], first: &Server<'_>) {
+    let settings = |server: &Server<'_>| {
+        let value = |name| server.take(&[name]).map(|own| own.words.clone());
+        (["port", "inter", "rise", "fall"].map(value), uses_tls(server))
+    };
     for server in servers {
         if !server.has("check") {
-            if check.kind != "tcp" || check.port.is_some() || !check.text.is_empty() {
-                server.statement.changed(
-                    "This server wasn't checked. Now it has to pass the same check as the others.",
-                );
-            }
-            continue;
-        }
-        let value =
-            |server: &Server<'_>, name| server.take(&[name]).map(|own| own.word(1).to_owned());
-        if value(server, "port") != value(first, "port") {
-            let own = server.take(&["port"]).unwrap_or(server.statement);
-            own.changed(format!(
-                "All servers are checked on the same port: that of {}.",
-                first.statement.word(1)
-            ));
-        }
-        for name in ["inter", "rise", "fall"] {
-            if let Some(own) =
-                server.take(&[name]).filter(|_| value(server, name) != value(first, name))
-            {
-                own.changed(format!(
-                    "All servers are checked alike: as {}.",
-                    first.statement.word(1)
-                ));
-            }
+            server.statement.changed(
+                "This server wasn't checked. Now it has to pass the same check as the others.",
+            );
+        } else if settings(server) != settings(first) {
+            let name = first.statement.word(1);
+            server.statement.changed(format!("All servers get the same check: with the port, interval, rise, fall and TLS of {name}."));
         }
     }
 }
 
-/// Returns the steps of a check that are in force. Own ones replace those of `defaults`.
-fn steps<'a>(proxy: &Proxy<'a>, method: Option<&Statement>, name: &str) -> Vec<&'a Statement> {
+/// Returns the steps of a check that are in force, up to a second connection. Own ones replace those of
+/// `defaults`.
+fn steps<'a>(proxy: &Proxy<'a>, method: Option<&'a Statement>, name: &str) -> Vec<&'a Statement> {
     let steps = proxy.lines().filter(|line| line.name() == name);
     let is_own = |line: &&Statement| proxy.is_own(line);
-    if steps.clone().any(|line| is_own(&line)) || method.is_some_and(|method| is_own(&method)) {
-        steps.filter(is_own).collect()
-    } else {
-        steps.collect()
+    let has_own = steps.clone().chain(method).any(|line| is_own(&line));
+    let mut steps: Vec<_> = steps.filter(|line| !has_own || is_own(line)).collect();
+    if let Some(second) = (0..steps.len()).filter(|n| steps[*n].word(1) == "connect").nth(1) {
+        steps
+            .drain(second..)
+            .for_each(|step| step.impossible("Only the first connection is checked."));
     }
+    steps
 }
 
-/// A statement with the parameters of its step of a check.
-struct Step<'a> {
-    statement: &'a Statement,
-    words: &'a [String],
+/// Returns the values after `name` in the words of a step.
+fn values<'a>(words: &'a [String], name: &str) -> impl Iterator<Item = &'a str> {
+    words.windows(2).filter(move |pair| pair[0] == name).map(|pair| &*pair[1])
 }
 
-impl<'a> Step<'a> {
-    /// Returns the values after `name`.
-    fn values(&self, name: &str) -> impl Iterator<Item = &'a str> {
-        self.words.windows(2).filter(move |pair| pair[0] == name).map(|pair| &*pair[1])
-    }
-
-    fn port(&self) -> Option<u16> {
-        self.values("port").next().and_then(|port| port.parse().ok())
-    }
-
-    /// Returns true if the next connection begins. Only the first one can be checked.
-    fn read_connect(&self, has_connected: &mut bool, check: &mut Check) -> bool {
-        if std::mem::replace(has_connected, true) {
-            self.statement.impossible("Only one connection is checked: the first one.");
-            return true;
-        }
-        check.port = self.port();
-        if self.words.iter().any(|word| word == "ssl") {
-            check.kind = "tls";
-            self.statement.changed(ONLY_GREETING);
-        }
-        false
-    }
-}
-
-fn read_http(proxy: &Proxy<'_>, method: Option<&Statement>) -> Check {
-    let mut check = Check { kind: "http", ..Check::default() };
+fn read_http(method: Option<&Statement>, steps: &[&Statement]) -> Check {
+    let mut check = Check::new("http");
     let request = method.map_or(&[][..], |method| method.words.get(2..).unwrap_or_default());
     let mut verb = "OPTIONS";
     let mut headers: Vec<(String, String)> = Vec::new();
@@ -226,30 +186,18 @@ fn read_http(proxy: &Proxy<'_>, method: Option<&Statement>) -> Check {
             headers.extend(rest.get(1).map(|host| ("Host".to_owned(), host.clone())));
         }
     }
-    let (mut has_connected, mut last) = (false, method);
-    for statement in steps(proxy, method, "http-check") {
-        let step = Step { statement, words: statement.words.get(2..).unwrap_or_default() };
+    let mut last = method;
+    for statement in steps {
+        let words = &statement.words;
         match statement.word(1) {
-            "connect" => {
-                statement.done();
-                if step.read_connect(&mut has_connected, &mut check) {
-                    break;
-                }
-            }
             "send" => {
                 statement.done();
                 last = Some(statement);
-                verb = step.values("meth").last().unwrap_or(verb);
-                check.path = step.values("uri").last().map(str::to_owned).or(check.path);
-                let pairs = step.words.windows(3).filter(|words| words[0] == "hdr");
+                verb = values(words, "meth").last().unwrap_or(verb);
+                check.path = values(words, "uri").last().map(str::to_owned).or(check.path);
+                let pairs = words.windows(3).filter(|words| words[0] == "hdr");
                 headers.extend(pairs.map(|words| (words[1].clone(), words[2].clone())));
-                if step
-                    .values("body")
-                    .chain(step.values("body-lf"))
-                    .chain(step.values("uri-lf"))
-                    .next()
-                    .is_some()
-                {
+                if words.iter().any(|word| matches!(&**word, "body" | "body-lf" | "uri-lf")) {
                     statement.changed("The check only sends a path and a host now.");
                 }
             }
@@ -275,11 +223,7 @@ fn read_http(proxy: &Proxy<'_>, method: Option<&Statement>) -> Check {
         }
     }
     check.path = check.path.map(|path| if path == "*" { "/".to_owned() } else { path });
-    if check.kind == "tls" {
-        Check { kind: "tls", port: check.port, ..Check::default() }
-    } else {
-        check
-    }
+    check
 }
 
 /// Reads the pattern of `http-check expect` or `tcp-check expect`: its kind and text, and true if
@@ -334,7 +278,7 @@ fn read_expectation(statement: &Statement, check: &mut Check) {
             check.status = Some(range);
         }
         None => statement.impossible(
-            "The check accepts the status 200-399 now. Write `status` or `text` by hand.",
+            "A check only knows a range of codes and plain text. Write `status` or `text` by hand.",
         ),
     }
 }
@@ -366,19 +310,11 @@ fn as_plain_text(kind: &str, pattern: &str) -> Option<String> {
     (is_plain && !pattern.is_empty()).then(|| pattern.to_owned())
 }
 
-fn read_tcp(proxy: &Proxy<'_>, method: Option<&Statement>) -> Check {
-    let mut check = Check { kind: "tcp", ..Check::default() };
+fn read_tcp(steps: &[&Statement]) -> Check {
+    let mut check = Check::new("tcp");
     let mut question = String::new();
-    let mut has_connected = false;
-    for statement in steps(proxy, method, "tcp-check") {
-        let step = Step { statement, words: statement.words.get(2..).unwrap_or_default() };
+    for statement in steps {
         match statement.word(1) {
-            "connect" => {
-                statement.done();
-                if step.read_connect(&mut has_connected, &mut check) {
-                    break;
-                }
-            }
             "send" => {
                 statement.done();
                 question += statement.word(2);
@@ -411,11 +347,7 @@ fn read_tcp(proxy: &Proxy<'_>, method: Option<&Statement>) -> Check {
             _ => {}
         }
     }
-    if check.kind == "tls" {
-        return Check { kind: "tls", port: check.port, ..Check::default() };
-    }
-    // Without an answer to wait for, a connection is enough.
-    check.send = Some(question).filter(|question| !question.is_empty() && !check.text.is_empty());
+    check.send = Some(question).filter(|question| !question.is_empty());
     check
 }
 
@@ -431,10 +363,10 @@ fn decode_hex(digits: &str) -> Option<String> {
 /// Returns a check that runs the program with the same arguments as HAProxy.
 fn read_program(proxy: &Proxy<'_>) -> Check {
     let Some(program) = proxy.take(&["external-check command"]) else {
-        return Check { kind: "tcp", ..Check::default() };
+        return Check::new("tcp");
     };
     program.changed("The program still gets the server's address and port as arguments, but no HAPROXY_ variables.");
     let start = r#"exec "$0" NOT_USED NOT_USED "$KUBE_VIP_BACKEND" "$KUBE_VIP_BACKEND_PORT""#;
     let command = ["/bin/sh", "-c", start, program.word(2)].map(str::to_owned).to_vec();
-    Check { kind: "command", command, ..Check::default() }
+    Check { command, ..Check::new("command") }
 }

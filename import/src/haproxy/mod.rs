@@ -19,14 +19,14 @@ pub(crate) use rows::ROWS;
 pub(crate) use rows::SECTIONS;
 
 use crate::output::Config;
-use crate::replaced::Replaced;
+use crate::replaced::OldBalancer;
 use crate::sockets::parse_target;
 use crate::source::{SourceFile, Statement};
 use crate::table::{self, Fate};
 use std::net::IpAddr;
 
 /// Reads all files together, as HAProxy does, and adds what they mean to `config`.
-pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> Vec<Statement> {
+pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
     let mut variables = lines::Variables::default();
     let parse = |file| lines::parse(file, &mut variables);
     let sections: Vec<Statement> = files.iter().flat_map(parse).collect();
@@ -38,13 +38,18 @@ pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> Vec<Statement> 
     let listeners = proxies.iter().flat_map(listeners::list_listeners);
     let ports = listeners.map(|listener| listener.port).collect();
     let has_rules = proxies.iter().any(|front| balancers::loses_rules(front, &proxies));
-    let still_needed = has_rules.then_some("If you need the rules of `use_backend`, keep haproxy for their ports, and remove these load balancers here.");
-    Replaced { name: "haproxy", ports, balancers, still_needed }.add_to(config);
+    let still_needed = has_rules.then_some("If you need the rules of `use_backend`, keep haproxy for their ports, and remove the load balancers for these ports here.");
+    let old = OldBalancer {
+        name: "haproxy",
+        ports,
+        balancers: config.add_balancers(balancers),
+        still_needed,
+    };
     for section in &sections {
         match section.name() {
             "peers" => read_nodes(section, config),
             "defaults" => leave_out_rest(section),
-            "backend" if section.outcome().is_none() => {
+            "backend" if section.fate().is_none() => {
                 section.not_needed("No load balancer uses it.")
             }
             "resolvers" if uses_names && section.take("nameserver").is_some() => {
@@ -53,7 +58,7 @@ pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> Vec<Statement> 
             _ => {}
         }
     }
-    sections
+    (sections, old)
 }
 
 /// HAProxy's peers are the machines that share the address.
@@ -75,7 +80,7 @@ fn read_nodes(section: &Statement, config: &mut Config) {
 
 /// Settings in `defaults` can be there for nothing.
 pub(super) fn leave_out_rest(section: &Statement) {
-    for line in section.block.iter().filter(|line| line.outcome().is_none()) {
+    for line in section.block.iter().filter(|line| line.fate().is_none()) {
         let row = table::find(ROWS, section.name(), &line.words);
         let http = table::find(ROWS, rows::HTTP, &line.words);
         if row.or(http).is_some_and(|row| row.fate == Fate::Translated || row.section == rows::HTTP)

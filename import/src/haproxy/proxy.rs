@@ -48,24 +48,6 @@ pub(super) fn list(sections: &[Statement]) -> Vec<Proxy<'_>> {
     proxies
 }
 
-/// Parses a duration, by default in milliseconds.
-pub(super) fn parse_time(text: &str) -> Option<Duration> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let micros: u64 = match unit {
-        "us" => 1,
-        "" | "ms" => 1_000,
-        "s" => 1_000_000,
-        "m" => 60_000_000,
-        "h" => 3_600_000_000,
-        "d" => 86_400_000_000,
-        _ => return None,
-    };
-    let time = number.parse::<u64>().ok()?.saturating_mul(micros);
-    // The configuration has whole milliseconds.
-    Some(Duration::from_millis(time.div_ceil(1000)))
-}
-
 /// Returns the last statement that begins with one of `starts`, and marks all of these as
 /// translated. The words of a start are separated by spaces.
 fn take_last<'a>(
@@ -110,11 +92,7 @@ impl<'a> Proxy<'a> {
     /// Returns the duration at the end of a statement. 0 means that there is no limit.
     pub(super) fn take_time(&self, starts: &[&str]) -> Option<Duration> {
         let statement = self.take(starts)?;
-        let time = statement.words.last().and_then(|word| parse_time(word));
-        if time.is_none() {
-            statement.impossible("This is not a duration. Write it by hand.");
-        }
-        time.filter(|time| !time.is_zero())
+        statement.read_time("ms").filter(|time| !time.is_zero())
     }
 
     /// Returns true if requests are read, instead of only being forwarded.
@@ -201,21 +179,6 @@ impl<'a> Server<'a> {
 
     /// Returns the value of a parameter.
     pub(super) fn take_number(&self, name: &str) -> Option<u64> {
-        let parameter = self.take(&[name])?;
-        let number = parameter.word(1).parse().ok();
-        if number.is_none() {
-            parameter.impossible("This is not a number. Write it by hand.");
-        }
-        number
-    }
-
-    /// Returns the value of a parameter.
-    pub(super) fn take_time(&self, name: &str) -> Option<Duration> {
-        let parameter = self.take(&[name])?;
-        let time = parse_time(parameter.word(1));
-        if time.is_none() {
-            parameter.impossible("This is not a duration. Write it by hand.");
-        }
-        time
+        self.take(&[name])?.read_value(|text| text.parse().ok())
     }
 }

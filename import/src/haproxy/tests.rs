@@ -1,6 +1,6 @@
 //! What must survive the conversion of haproxy.cfg.
 
-use crate::tests::{assert_has, import_all, import_random};
+use crate::tests::{assert_has, import_all, import_random, pages, section};
 use crate::{haproxy, nginx, table};
 
 #[track_caller]
@@ -81,7 +81,7 @@ fn servers_are_checked_as_before() {
         ),
     ] {
         let (config, summary) = import(&listen(lines, parameters));
-        assert_has(&config, &[&format!("\n  healthCheck: {wanted}\n")]);
+        assert_eq!(section(&config, "  healthCheck"), wanted.trim_matches(['{', '}']));
         assert!(!summary.contains("It is unknown"), "{summary}");
     }
     let (config, _) = import(&listen("option httpchk GET /up", "weight 7"));
@@ -110,14 +110,45 @@ fn what_a_check_cannot_do_is_said() {
         ("", "check addr 10.0.0.9", "addr 10.0.0.9"),
         ("", "check agent-check agent-port 99", "agent-port 99"),
         ("maxconn 500", "check", "maxconn 500"),
-        ("server other 10.0.1.3:5432 check port 99", "check", "on the same port: that of other"),
+        ("server other 10.0.1.3:5432 check port 99", "check", "and TLS of other"),
         ("warp 9", "check", "warp 9"),
         ("", "check warp 9", "warp"),
     ] {
-        let (config, summary) = import(&listen(lines, parameters));
-        assert_has(&config, &[said]);
-        assert_has(&summary, &[said]);
+        assert_has(&import(&listen(lines, parameters)).1, &[said]);
     }
+}
+
+#[test]
+fn messages_are_only_about_the_check_that_is_written() {
+    let lines = "option httpchk HEAD /up\nhttp-check expect rstatus 200|204";
+    assert_has(&import(&listen(lines, "check")).1, &["with GET", "status 200-204"]);
+    for parameters in ["check check-ssl", "check addr 10.0.9.9"] {
+        let (_, summary) = import(&listen(lines, parameters));
+        assert!(!summary.contains("with GET") && !summary.contains("200-204"), "{summary}");
+    }
+    let (_, summary) = import(&listen("option httpchk HEAD / HTTP/1.1\\r\\nKey:a", "check"));
+    assert_has(&summary, &["with GET", "the header Key"]);
+}
+
+#[test]
+fn names_of_mdns_are_reported() {
+    for (host, is_reported) in [
+        ("nas.local", true),
+        ("NAS.Local.", true),
+        ("a.svc.cluster.local", false),
+        ("local.lan", false),
+    ] {
+        let (config, summary) = import(&format!("listen a\nbind :80\nserver s {host}:81"));
+        let said = [config, summary].map(|text| text.contains(&format!("{host} won't resolve")));
+        assert_eq!(said, [is_reported; 2], "{host}");
+    }
+}
+
+#[test]
+fn statements_with_the_same_fate_share_a_comment() {
+    let (config, summary) = import(&listen("acl a src 10.0.0.1\nacl b src 10.0.0.2", ""));
+    assert_has(&config, &["# acl a src 10.0.0.1 (and 1 more): "]);
+    assert_has(&summary, &["acl a src", "acl b src"]);
 }
 
 #[test]
@@ -187,7 +218,7 @@ fn nothing_is_open_that_was_closed() {
         let config = section(lines, parameters);
         assert_has(
             &config,
-            &["\n#- name: a\n", "\n- name: b\n", "# The load balancer a is only a comment"],
+            &["\n#- name: a\n", "\n- name: b\n", "# This load balancer is only a comment"],
         );
     }
     for (lines, parameters) in [
@@ -273,8 +304,8 @@ fn rules_cannot_choose_servers() {
             "  - 10.0.1.2\n  - web_2\n",
         ],
     );
-    let (config, _) = import(&format!("{start}use_backend a if shop\n{end}"));
-    assert_has(&config, &["All clients get these servers", "  - 10.0.1.1\n"]);
+    let (config, summary) = import(&format!("{start}use_backend a if shop\n{end}"));
+    assert_has(&(config + &summary), &["All clients get these servers", "  - 10.0.1.1\n"]);
     for rules in [
         "use_backend a if shop\nuse_backend b",
         "use_backend b if TRUE",
@@ -346,7 +377,7 @@ const SAMPLE: &str = include_str!("../../tests/haproxy.cfg");
 #[test]
 fn the_table_is_true() {
     let tables = [(haproxy::ROWS, haproxy::SECTIONS), (nginx::ROWS, nginx::SECTIONS)];
-    table::check_page("from-haproxy.md", &tables);
+    pages::check_page("from-haproxy.md", &tables);
     let (_, summary) = import(SAMPLE);
     for line in summary.lines() {
         assert!(

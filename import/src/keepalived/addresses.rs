@@ -1,180 +1,141 @@
-//! Reads `vrrp_instance` and `vrrp_sync_group`: shared addresses, what they follow, and their programs.
+//! Reads `vrrp_instance` and `vrrp_sync_group`: shared addresses, and which of them move together.
 
-use super::hooks;
 use super::nodes::{self, Candidate, Neighbours};
-use super::programs::{self, Need, TrackedCheck};
-use super::statements::{Quotes, split_words};
-use super::{Machine, default_user, named, parse_address, parse_seconds, read_value};
-use crate::outcome::Notes;
-use crate::output::{Config, Pace, UNKNOWN_ADDRESS, Vip};
+use super::{Machine, global_setting, parse_address, read_value};
+use crate::output::{Config, UNKNOWN_ADDRESS, Vip};
 use crate::source::Statement;
-use std::collections::BTreeMap;
+use kube_vip_config::{MAX_VIPS, values};
 use std::net::IpAddr;
 
-/// A `vrrp_instance` and its addresses.
-struct Instance<'a> {
-    statement: &'a Statement,
-    vips: Vec<Vip>,
+/// A `vrrp_instance` of one machine.
+pub struct Instance<'a> {
+    /// Position of the machine, its own address, and all its statements.
+    pub machine: usize,
+    pub own: Option<IpAddr>,
+    pub file: &'a [Statement],
+    pub statement: &'a Statement,
+    pub sync_group: Option<&'a Statement>,
+    pub is_first_member: bool,
+    /// Position of its first address in [`Config::vips`].
+    pub vip: usize,
 }
 
 /// Adds the shared addresses and the nodes of all machines.
-pub fn read(machines: &[Machine], config: &mut Config) {
-    // Comments about an address are at one place, whichever file they come from.
-    let mut notes = BTreeMap::new();
-    let mut instances: Vec<(usize, Instance<'_>)> = Vec::new();
-    for (n, machine) in machines.iter().enumerate() {
-        instances.extend(
-            read_instances(&machine.statements, &mut notes).into_iter().map(|one| (n, one)),
-        );
-    }
-    let neighbours: Vec<_> = instances
-        .iter()
-        .map(|(machine, instance)| read_neighbours(instance.statement, *machine))
-        .collect();
+pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a>> {
+    let found = machines.iter().enumerate().flat_map(|(n, machine)| {
+        let all = machine.statements.iter().filter(|one| one.name() == "vrrp_instance");
+        all.map(move |statement| (n, statement))
+    });
+    let neighbours: Vec<_> = found.clone().map(|(n, one)| read_neighbours(one, n)).collect();
     let names: Vec<_> = machines.iter().map(|machine| machine.name.as_deref()).collect();
     let own = nodes::list_nodes(&neighbours, &names, config);
-    let all_nodes: Vec<IpAddr> = config.nodes.iter().map(|node| node.address).collect();
-
-    // The same address in the files of several machines is one address.
-    let mut vips: Vec<(Vip, Vec<Candidate<'_>>)> = Vec::new();
+    let mut instances: Vec<Instance<'_>> = Vec::new();
     let mut other_interfaces = Vec::new();
-    for (machine, instance) in &instances {
-        for vip in &instance.vips {
-            let mut candidate = read_candidate(instance.statement, own[*machine]);
-            candidate.has_better = instances.iter().any(|(other, instance)| {
-                other == machine
-                    && read_candidate(instance.statement, None).priority > candidate.priority
-            });
-            let Some((first, candidates)) = vips
-                .iter_mut()
-                .find(|(other, _)| other.address == vip.address && vip.address != UNKNOWN_ADDRESS)
-            else {
-                vips.push((vip.clone(), vec![candidate]));
-                continue;
-            };
-            if (&first.follow, &first.hooks, &first.unit) != (&vip.follow, &vip.hooks, &vip.unit) {
-                instance.statement.changed("Its scripts and programs differ from those of the first file, which are used on all machines.");
-            }
-            if let Some(interface) =
-                vip.interface.clone().filter(|_| first.interface != vip.interface)
-            {
-                other_interfaces.push((vip.address, own[*machine], interface));
-            }
-            candidates.push(candidate);
+    for (machine, statement) in found {
+        let (file, own) = (&machines[machine].statements[..], own[machine]);
+        let interface = statement.take("interface").or(global_setting(file, "default_interface"));
+        let vips = read_vips(statement, interface.map(|line| line.word(1)));
+        // The same address in the files of several machines is one address.
+        let find = |all: &[Vip], vip: &Vip| {
+            all.iter()
+                .position(|other| other.address == vip.address && vip.address != UNKNOWN_ADDRESS)
+        };
+        let known = vips.iter().filter_map(|vip| find(&config.vips, vip));
+        if config.vips.len() + vips.len() - known.clone().count() > MAX_VIPS {
+            statement.impossible(format!("There can only be {MAX_VIPS} shared addresses."));
+            continue;
         }
+        let known = known.min();
+        let sync_group = find_sync_group(file, statement.word(1));
+        let is_member = |other: &&Instance<'_>| {
+            other.sync_group.zip(sync_group).is_some_and(|(a, b)| std::ptr::eq(a, b))
+        };
+        let member = instances.iter().find(is_member).map(|member| member.vip);
+        let group = match known.or(member) {
+            Some(position) => config.vips[position].group.clone(),
+            None => name_group(sync_group.unwrap_or(statement).word(1), &config.vips),
+        };
+        if member.is_some_and(|member| config.vips[member].group != group) {
+            statement
+                .changed("It isn't in the `group` of the others, because the first file had none.");
+        }
+        let (vip, is_first_member) = (known.unwrap_or(config.vips.len()), member.is_none());
+        for new in vips {
+            match find(&config.vips, &new) {
+                None => config.vips.push(Vip { group: group.clone(), ..new }),
+                Some(n) if config.vips[n].interface == new.interface => {}
+                Some(_) => {
+                    other_interfaces.extend(new.interface.map(|name| (new.address, own, name)))
+                }
+            }
+        }
+        for source in sync_group.into_iter().chain([statement]) {
+            source.done();
+            source.write_notes_to(&config.vips[vip].notes);
+        }
+        instances.push(Instance {
+            machine,
+            own,
+            file,
+            statement,
+            sync_group,
+            is_first_member,
+            vip,
+        });
     }
-    let has_one_interface = vips.iter().all(|(vip, _)| vip.interface == vips[0].0.interface);
+    let has_one_interface = config.vips.iter().all(|vip| vip.interface == config.vips[0].interface);
     for (vip, own, interface) in other_interfaces {
         match config.nodes.iter_mut().find(|node| Some(node.address) == own) {
             Some(node) if has_one_interface => node.interface = Some(interface),
             _ => config.notes.add(format!("On one of the machines, {vip} was on {interface}. Give the interfaces the same name on all machines.")),
         }
     }
-    for (mut vip, candidates) in vips {
-        vip.prefer = nodes::preferred_nodes(vip.address, &candidates, &all_nodes);
-        // Addresses that move together prefer the same nodes.
-        if let Some(first) = config.vips.iter().find(|other| other.group == vip.group) {
-            vip.prefer.clone_from(&first.prefer);
-        }
-        config.vips.push(vip);
-    }
+    instances
 }
 
-/// Reads all instances of a machine, with what their `vrrp_sync_group` adds.
-fn read_instances<'a>(
-    statements: &'a [Statement],
-    all_notes: &mut BTreeMap<IpAddr, Notes>,
-) -> Vec<Instance<'a>> {
-    let user = default_user(statements);
-    let usual_interface = statements
-        .iter()
-        .filter(|one| one.name() == "global_defs")
-        .find_map(|defs| defs.take("default_interface"));
-    let groups: Vec<(&Statement, Vec<&str>)> = statements
-        .iter()
-        .filter(|statement| statement.name() == "vrrp_sync_group")
-        .map(|group| {
-            group.done();
-            let members = group.take_all("group").flat_map(|list| &list.block);
-            (
-                group,
-                members
-                    .inspect(|name| name.done())
-                    .flat_map(|names| &names.words)
-                    .map(String::as_str)
-                    .collect(),
-            )
-        })
-        .collect();
-    let mut groups_seen: Vec<&str> = Vec::new();
-    let mut instances = Vec::new();
-    for instance in statements.iter().filter(|statement| statement.name() == "vrrp_instance") {
-        instance.done();
-        let interface = instance
-            .take("interface")
-            .or(usual_interface)
-            .map(|statement| statement.word(1).to_owned());
-        let mut vips = read_vips(instance, interface.as_deref());
-        for vip in vips.iter_mut().filter(|vip| vip.address != UNKNOWN_ADDRESS) {
-            vip.notes = all_notes.entry(vip.address).or_default().clone();
-        }
-        let notes = vips[0].notes.clone();
-        instance.write_notes_to(&notes);
+/// Returns a name that no other group has.
+fn name_group(name: &str, vips: &[Vip]) -> String {
+    let is_used = name.is_empty() || vips.iter().any(|vip| vip.group == name);
+    if is_used { format!("{name}{}", vips.len() + 1) } else { name.to_owned() }
+}
 
-        let group = groups.iter().find(|(_, members)| members.contains(&instance.word(1)));
-        // All addresses of a group move together, so they follow the same services.
-        let mut sources = vec![instance];
-        let mut events = vec![(instance, "INSTANCE")];
-        if let Some((group, members)) = group {
-            group.write_notes_to(&notes);
-            sources = members
-                .iter()
-                .filter_map(|name| named(statements, "vrrp_instance", name))
-                .chain([*group])
-                .collect();
-            if !groups_seen.contains(&group.word(1)) {
-                groups_seen.push(group.word(1));
-                events.push((*group, "GROUP"));
-            }
-        }
-        // The interfaces of the addresses are always watched.
-        let mut watched: Vec<String> =
-            vips.iter().filter_map(|vip| vip.interface.clone()).collect();
-        watched.extend(
-            sources
-                .iter()
-                .filter_map(|source| source.take("interface"))
-                .map(|name| name.word(1).to_owned()),
-        );
-        let mut checks: Vec<TrackedCheck> = Vec::new();
-        for source in sources {
-            for check in read_tracked(source, statements, user.as_deref(), &watched, &notes) {
-                if !checks.contains(&check) {
-                    checks.push(check);
-                }
-            }
-        }
-        let follow = programs::follow_all(&checks);
-        let (hooks, unit) = hooks::read(&events, user.as_deref());
-        let name = group.map_or(instance, |(group, _)| *group).word(1);
-        for vip in &mut vips {
-            vip.group =
-                Some(name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-"));
-            vip.follow.clone_from(&follow);
-        }
-        // The addresses arrive together, and the programs run once.
-        (vips[0].hooks, vips[0].unit) = (hooks, unit);
-        instances.push(Instance { statement: instance, vips });
+/// Finds the `vrrp_sync_group` of the instance with this name.
+fn find_sync_group<'a>(file: &'a [Statement], name: &str) -> Option<&'a Statement> {
+    file.iter().filter(|one| one.name() == "vrrp_sync_group").find(|group| {
+        let members = group.take_all("group").flat_map(|list| &list.block);
+        members
+            .filter(|line| line.words.iter().any(|word| word == name))
+            .map(Statement::done)
+            .count()
+            > 0
+    })
+}
+
+/// Returns the nodes that the addresses of a group prefer. `members` are its instances among `all`.
+pub fn read_preferred(
+    members: &[&Instance<'_>],
+    all: &[Instance<'_>],
+    config: &Config,
+) -> Vec<IpAddr> {
+    let mut candidates: Vec<Candidate<'_>> = Vec::new();
+    // The first instance of each machine speaks for the others.
+    for same_machine in members.chunk_by(|a, b| a.machine == b.machine) {
+        let mut own = same_machine.iter().map(|instance| read_candidate(instance));
+        let Some(mut candidate) = own.next() else { continue };
+        own.for_each(|other| candidate.nopreempt = candidate.nopreempt.or(other.nopreempt));
+        candidate.has_better = all.iter().any(|other| {
+            other.machine == same_machine[0].machine
+                && read_candidate(other).priority > candidate.priority
+        });
+        candidates.push(candidate);
     }
-    instances
+    let nodes: Vec<_> = config.nodes.iter().map(|node| node.address).collect();
+    nodes::preferred_nodes(&candidates, &nodes)
 }
 
 /// Reads the addresses of an instance. If none can be read, returns one that has to be filled in.
 fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
-    let own = instance
-        .take("unicast_src_ip")
-        .or(instance.take("mcast_src_ip"))
-        .and_then(|own| parse_address(own.word(1)));
+    let own = read_neighbours(instance, 0).own;
     let mut vips = Vec::new();
     let lists = ["virtual_ipaddress", "virtual_ipaddress_excluded"];
     for entry in lists.iter().flat_map(|name| instance.take_all(name)).flat_map(|list| &list.block)
@@ -191,11 +152,14 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
             .filter(|name| *name != "lo")
             .or(interface)
             .map(|name| name.split(':').next().unwrap_or(name).to_owned());
-        if let Some((_, length)) = entry.name().split_once('/')
+        if let Ok(network) = values::parse_vip(entry.name())
+            && entry.name().contains('/')
             && (device.is_some() && device != interface
-                || own.is_some_and(|own| !is_same_network(own, address, length)))
+                || own.is_some_and(|own| {
+                    own.is_ipv4() == address.is_ipv4() && !network.contains(own)
+                }))
         {
-            vip.prefix_len = length.parse().ok().filter(|len| can_be_in_network(address, *len));
+            vip.prefix_len = Some(network.prefix_len);
         }
         vips.push(vip);
     }
@@ -203,153 +167,6 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
         vips.push(Vip { interface: interface.map(str::to_owned), ..Vip::new(UNKNOWN_ADDRESS) });
     }
     vips
-}
-
-/// Returns true if a network with this prefix length has more addresses, and a machine can have this one.
-fn can_be_in_network(address: IpAddr, prefix_len: u8) -> bool {
-    match address {
-        IpAddr::V4(v4) => {
-            let host_bits = u32::MAX.checked_shr(prefix_len.into()).unwrap_or(0);
-            (1..32).contains(&prefix_len)
-                && (prefix_len == 31 || ![0, host_bits].contains(&(v4.to_bits() & host_bits)))
-        }
-        IpAddr::V6(_) => (1..128).contains(&prefix_len),
-    }
-}
-
-fn is_same_network(a: IpAddr, b: IpAddr, length: &str) -> bool {
-    let bits = |ip: IpAddr| match ip {
-        IpAddr::V4(v4) => u128::from(v4.to_bits()) << 96,
-        IpAddr::V6(v6) => v6.to_bits(),
-    };
-    let length: u32 = length.parse().unwrap_or(0);
-    let different = bits(a) ^ bits(b);
-    a.is_ipv4() != b.is_ipv4() || different.leading_zeros() >= length
-}
-
-/// Reads what an instance or group tracks.
-fn read_tracked(
-    source: &Statement,
-    statements: &[Statement],
-    user: Option<&str>,
-    watched: &[String],
-    notes: &Notes,
-) -> Vec<TrackedCheck> {
-    let mut checks = Vec::new();
-    for entry in source.take_all("track_script").flat_map(|list| &list.block) {
-        checks.extend(
-            find_tracked(entry, "vrrp_script", statements, notes)
-                .map(|script| read_script(script, user)),
-        );
-    }
-    for entry in source.take_all("track_process").flat_map(|list| &list.block) {
-        checks
-            .extend(find_tracked(entry, "vrrp_track_process", statements, notes).map(read_process));
-    }
-    for entry in source.take_all("track_interface").flat_map(|list| &list.block) {
-        let name = entry.name();
-        let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c));
-        if watched.iter().any(|own| own == name) {
-            entry.not_needed("The interfaces of the addresses are always watched.");
-        } else if entry.words.iter().any(|word| word == "reverse") || !is_name {
-            entry.impossible(NO_REVERSE);
-        } else {
-            entry.changed(format!("track_interface {name} is a command now, which looks whether the link of {name} is up."));
-            let command =
-                ["grep", "-q", "1", &format!("/sys/class/net/{name}/carrier")].map(str::to_owned);
-            checks.push(TrackedCheck {
-                needs: vec![Need::Program(command.into())],
-                ..TrackedCheck::default()
-            });
-        }
-    }
-    checks
-}
-
-const NO_REVERSE: &str = "An address can't go where a check fails. Write a program that succeeds where the address may be, under `follow: {command: …}`.";
-
-/// Finds the definition of what an entry tracks.
-fn find_tracked<'a>(
-    entry: &Statement,
-    kind: &str,
-    statements: &'a [Statement],
-    notes: &Notes,
-) -> Option<&'a Statement> {
-    let Some(found) = named(statements, kind, entry.name()) else {
-        entry.impossible(format!("There is no `{kind} {}`, so nothing is checked.", entry.name()));
-        return None;
-    };
-    found.write_notes_to(notes);
-    found.done();
-    let weight = found.block.iter().find(|statement| statement.name() == "weight");
-    let weight = entry.words.iter().skip(1).chain(weight.iter().flat_map(|weight| &weight.words));
-    if weight.clone().any(|word| word == "reverse") {
-        entry.impossible(NO_REVERSE);
-        found.impossible(NO_REVERSE);
-        return None;
-    }
-    entry.done();
-    if weight.clone().find(|word| *word != "weight").is_none_or(|weight| weight == "0") {
-        found.changed("If it fails on all machines, the address stays where it is. To take it away then, as before, add `strict: true` to `follow`.");
-    }
-    Some(found)
-}
-
-fn read_script(script: &Statement, user: Option<&str>) -> TrackedCheck {
-    let own_user = script.take("user").map(|user| user.word(1).to_owned());
-    let mut pace = Pace {
-        interval: read_value(script.take("interval"), parse_seconds),
-        timeout: read_value(script.take("timeout"), parse_seconds),
-        rise: read_value(script.take("rise"), |text| text.parse().ok()),
-        fall: read_value(script.take("fall"), |text| text.parse().ok()),
-    };
-    let Some(statement) = script.take("script") else {
-        script.impossible("It has no `script`.");
-        return TrackedCheck::default();
-    };
-    let words = split_words(&statement.text, Quotes::Removed);
-    // Only what is in quotes is the program.
-    let is_quoted =
-        statement.text.trim_start_matches("script").trim_start().starts_with(['"', '\'']);
-    let end = if is_quoted { words.len().min(2) } else { words.len() };
-    if end < words.len() {
-        statement
-            .impossible("keepalived ignored what follows the program. Write it on its own line.");
-    }
-    // Files that a shell wrote have `\"` around the program.
-    let command = words.get(1..end).unwrap_or_default().join(" ").replace("\\\"", "\"");
-    let needs = programs::command_needs(&command);
-    for need in &needs {
-        match need {
-            Need::Unit(unit) => statement.changed(format!("systemd says whether the unit {unit} is active. If {unit} isn't a systemd unit, but a container for example, write `follow: {{tcp: PORT}}`.")),
-            Need::Port(port) => statement.changed(format!("Port {port} of the node must accept connections.")),
-            Need::Processes(_) => statement.impossible("The unit of kube-vip hides processes from scripts, so this would always fail. Write `follow: {unit: NAME}` or `follow: {tcp: PORT}`."),
-            Need::Program(program) => {
-                if let Some(advice) = programs::inspect_script(program) {
-                    statement.changed(advice);
-                }
-                // keepalived gives a script as much time as there is between two runs.
-                pace.timeout = pace.timeout.or(pace.interval.filter(|interval| interval.as_secs() > 1));
-            }
-            Need::Shell(_) => pace.timeout = pace.timeout.or(pace.interval.filter(|interval| interval.as_secs() > 1)),
-        }
-    }
-    TrackedCheck { needs, pace, user: own_user.or(user.map(str::to_owned)) }
-}
-
-fn read_process(process: &Statement) -> TrackedCheck {
-    let Some(statement) = process.take("process") else { return TrackedCheck::default() };
-    let need = programs::process_need(statement.word(1));
-    if let Some(quorum) = process.take("quorum").filter(|quorum| quorum.word(1) != "1") {
-        quorum.impossible(
-            "The number of processes isn't checked, only whether the systemd unit is active.",
-        );
-    }
-    match &need {
-        Need::Processes(_) => statement.impossible("This process doesn't tell which service it is. Write `follow: {unit: NAME}` or `follow: {tcp: PORT}`."),
-        _ => statement.changed("systemd says whether the service works. If it isn't a systemd unit, but a container for example, write `follow: {tcp: PORT}`."),
-    }
-    TrackedCheck { needs: vec![need], ..TrackedCheck::default() }
 }
 
 fn read_neighbours(instance: &Statement, machine: usize) -> Neighbours<'_> {
@@ -370,7 +187,7 @@ fn read_neighbours(instance: &Statement, machine: usize) -> Neighbours<'_> {
     Neighbours { machine, own: read_value(own, parse_address), peers: peers.collect() }
 }
 
-fn read_candidate(instance: &Statement, own: Option<IpAddr>) -> Candidate<'_> {
+fn read_candidate<'a>(&Instance { statement: instance, own, .. }: &Instance<'a>) -> Candidate<'a> {
     let (state, priority) = (instance.take("state"), instance.take("priority"));
     Candidate {
         own,

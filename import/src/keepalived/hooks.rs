@@ -1,148 +1,173 @@
 //! Reads `notify_*`: programs that run when an address moves.
+//!
+//! First the hooks are decided, from the files of all machines. Then each statement is compared with
+//! them, and told what is different.
 
-use super::programs::{self, join, to_program};
+use super::addresses::Instance;
+use super::default_user;
+use super::programs::{self, base_name, to_program};
 use super::statements::{Quotes, split_words};
-use crate::output::Hooks;
+use crate::output::{Hooks, SECOND, Vip};
+use crate::replaced::OldBalancer;
 use crate::source::Statement;
-use std::time::Duration;
 
 /// Programs got the priority as their last argument. It is the same for all machines now.
 const PRIORITY: &str = "100";
 
-/// keepalived had no limit. This is our longest.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Statements, their hooks, and the state that keepalived added to the arguments.
+const EVENTS: [(&str, &str, Option<&str>); 7] = [
+    ("notify_master", "gained", None),
+    ("notify_backup", "lost", None),
+    ("notify_stop", "lost", None),
+    ("notify_fault", "unable", None),
+    ("notify", "gained", Some("MASTER")),
+    ("notify", "lost", Some("BACKUP")),
+    ("notify", "unable", Some("FAULT")),
+];
 
-/// A program, and as whom it ran.
-struct Program {
+/// A program that one machine ran.
+struct Program<'a> {
+    instance: &'a Instance<'a>,
+    statement: &'a Statement,
+    /// `INSTANCE` or `GROUP`, the hook, and true for `notify`. Of the programs for one event, the first
+    /// is used.
+    event: (&'static str, &'static str, bool),
+    /// The command as the statement has it, and with the arguments that keepalived added.
+    line: String,
     command: Vec<String>,
     user: Option<String>,
 }
 
-/// Reads the programs of instances or groups. Returns a systemd unit instead, if they only start and
-/// stop it.
-///
-/// `sources` are the statements with what keepalived calls them in arguments: `INSTANCE` or `GROUP`.
-pub fn read(sources: &[(&Statement, &str)], user: Option<&str>) -> (Hooks, Option<String>) {
-    let (mut gained, mut lost, mut unable) = (Vec::new(), Vec::new(), Vec::new());
-    let mut unit = None;
-    for (source, kind) in sources {
-        let own_unit = find_unit(source);
-        let take = |name: &str| {
-            let statement = source.take(name)?;
-            let program = read_program(statement, user)?;
-            let stops_unit = controlled_unit(&program.command, &["start", "restart", "stop"])
-                == own_unit.as_deref();
-            if own_unit.is_some() && stops_unit {
-                statement.changed("`unit` runs the service only where the address is.");
-                return None;
-            }
-            if let Some(advice) = programs::find_in_home(&program.command) {
-                statement.impossible(advice);
-            }
-            Some((statement, program))
-        };
-        if let Some((statement, program)) = take("notify_master") {
-            gained.push(program);
-            statement.changed("It runs as the hook `gained`. Programs that take longer than a minute are stopped now. For one that keeps running, use `unit`.");
-        }
-        if let Some((statement, program)) = take("notify_backup") {
-            lost.push(program);
-            statement.changed("It runs as the hook `lost`, when the address leaves this machine. It doesn't run when a machine starts without the address.");
-        }
-        if let Some((statement, program)) = take("notify_fault") {
-            unable.push(program);
-            statement.changed("It runs as the hook `unable`, with the reason in $KUBE_VIP_REASON.");
-        }
-        if let Some((statement, program)) = take("notify_stop") {
-            if lost.is_empty() {
-                lost.push(program);
-                statement.changed(
-                    "It runs as the hook `lost`, whenever the address leaves this machine.",
-                );
-            } else if lost.iter().all(|other: &Program| other.command != program.command) {
-                statement.impossible("The hook `lost` runs `notify_backup`, also when kube-vip stops. Call this program from there.");
-            }
-        }
-        if let Some((statement, program)) = take("notify") {
-            for (hook, state) in
-                [(&mut gained, "MASTER"), (&mut lost, "BACKUP"), (&mut unable, "FAULT")]
-            {
-                let arguments = [kind, source.word(1), state, PRIORITY].map(str::to_owned);
-                let command = add_arguments(program.command.clone(), &arguments);
-                hook.push(Program { command, user: program.user.clone() });
-            }
-            statement.changed("It runs as the hooks `gained`, `lost` and `unable`, with the arguments that keepalived added.");
-        }
-        unit = unit.or(own_unit);
+impl Program<'_> {
+    fn hook(&self) -> &'static str {
+        self.event.1
     }
-    let has_program = [&gained, &lost, &unable].iter().any(|hook| !hook.is_empty());
-    let hooks = Hooks {
-        gained: commands(&gained),
-        lost: commands(&lost),
-        unable: commands(&unable),
-        user: users(&[&gained, &lost, &unable]),
-        timeout: has_program.then_some(TIMEOUT),
-        ..Hooks::default()
+
+    /// Returns the unit, if this does one of `verbs` with it.
+    fn controlled_unit(&self, verbs: &[&str]) -> Option<&str> {
+        let [program, first, second] = &self.command[..] else { return None };
+        let (verb, unit) = match base_name(program) {
+            "systemctl" => (first, second),
+            "service" => (second, first),
+            _ => return None,
+        };
+        let is_unit = kube_vip_config::values::check_unit(unit).is_ok();
+        (is_unit && verbs.contains(&&**verb)).then(|| unit.trim_end_matches(".service"))
+    }
+}
+
+/// Returns the hooks of `vip`, and the systemd unit that they only started and stopped.
+///
+/// `instances` are its own on all machines. `earlier` are the addresses before it.
+pub fn read(
+    instances: &[&Instance<'_>],
+    vip: &Vip,
+    earlier: &[Vip],
+    replaced: &[&OldBalancer],
+) -> (Hooks, Option<String>) {
+    let mut all: Vec<_> = instances.iter().flat_map(|instance| list_programs(instance)).collect();
+    // `notify_backup` of any machine comes before `notify_stop`.
+    all.sort_by_key(|program| program.statement.name() == "notify_stop");
+    // A unit can only belong to one group.
+    let is_free = |unit: &String| {
+        earlier.iter().all(|other| other.unit.as_ref() != Some(unit) || other.group == vip.group)
     };
-    (hooks, unit)
+    let is_replaced = |unit: &str| replaced.iter().any(|old| old.name == unit);
+    let unit = find_unit(&all).filter(|unit| is_free(unit) && !is_replaced(unit));
+    all.retain(|program| {
+        match program.controlled_unit(&["start", "restart", "reload", "stop"]) {
+            Some(name) if is_replaced(name) => program
+                .statement
+                .changed(format!("It doesn't run any more: kube-vip replaces {name}.")),
+            Some(name) if unit.as_deref() == Some(name) => program
+                .statement
+                .changed(format!("`unit: {name}` runs the service only where the address is.")),
+            _ => return true,
+        }
+        false
+    });
+    let mut used: Vec<&Program<'_>> = Vec::new();
+    for program in &all {
+        if used.iter().all(|other| other.event != program.event) {
+            used.push(program);
+        }
+    }
+    let commands = |hook| -> Vec<_> {
+        used.iter().filter(|program| program.hook() == hook).map(|one| &one.command).collect()
+    };
+    let [gained, lost, unable] =
+        ["gained", "lost", "unable"].map(|hook| programs::join(commands(hook), "; "));
+    let user = programs::common_user(used.iter().map(|program| &program.user));
+    for program @ Program { statement, command, instance, .. } in &all {
+        let hook = program.hook();
+        if !used.iter().any(|other| other.hook() == hook && other.line == program.line) {
+            statement.impossible(format!(
+                "It was left out: `{hook}` has another program for this event. Call it from there."
+            ));
+            continue;
+        }
+        statement.changed(match statement.name() {
+            "notify" => "It runs as the hooks `gained`, `lost` and `unable` of all machines, with the arguments that keepalived added, for a minute at most.".to_owned(),
+            _ => format!("It runs as the hook `{hook}` of all machines, for a minute at most."),
+        });
+        if hook == "lost" {
+            statement.changed("`lost` runs whenever the address leaves a machine, but not when one starts without it.");
+        }
+        programs::explain_program(statement, command, [&program.user, &user], instance.own);
+    }
+    // keepalived had no limit. This is our longest.
+    let timeout = (!used.is_empty()).then_some(SECOND * 60);
+    (Hooks { gained, lost, unable, user, timeout }, unit)
 }
 
-/// Returns the systemd unit that `notify_master` starts and `notify_backup` stops.
-fn find_unit(source: &Statement) -> Option<String> {
-    let command = |name: &str| Some(read_program(source.take(name)?, None)?.command);
-    let (start, stop) = (command("notify_master")?, command("notify_backup")?);
-    let unit = controlled_unit(&start, &["start", "restart"])?;
-    (controlled_unit(&stop, &["stop"]) == Some(unit)).then(|| unit.to_owned())
+/// Returns the systemd unit that is started with the address, and stopped without it.
+fn find_unit(programs: &[Program<'_>]) -> Option<String> {
+    let units = |hook, verbs| {
+        let programs = programs.iter().filter(move |program| program.hook() == hook);
+        programs.filter_map(move |program| program.controlled_unit(verbs))
+    };
+    let mut started = units("gained", &["start", "restart"][..]);
+    started.find(|unit| units("lost", &["stop"]).any(|other| other == *unit)).map(str::to_owned)
 }
 
-/// Reads `notify_master "/path/program arguments" user group`.
-fn read_program(statement: &Statement, default_user: Option<&str>) -> Option<Program> {
+/// Reads the programs of an instance, and those of its `vrrp_sync_group` if it is the first member.
+fn list_programs<'a>(instance: &'a Instance<'a>) -> Vec<Program<'a>> {
+    let group = instance.sync_group.filter(|_| instance.is_first_member);
+    let mut list = Vec::new();
+    for (source, kind) in [(Some(instance.statement), "INSTANCE"), (group, "GROUP")] {
+        let Some(source) = source else { continue };
+        for (name, hook, state) in EVENTS {
+            for statement in source.take_all(name) {
+                let (line, user) = read_line(statement);
+                if line.trim().is_empty() {
+                    statement.impossible("It names no program.");
+                    continue;
+                }
+                let arguments =
+                    state.map(|state| [kind, source.word(1), state, PRIORITY].map(str::to_owned));
+                let arguments = programs::to_shell(arguments.as_slice().as_flattened());
+                let command = to_program(format!("{line} {arguments}").trim_end());
+                let user = user.or(default_user(instance.file));
+                let event = (kind, hook, state.is_some());
+                list.push(Program { instance, statement, event, line, command, user });
+            }
+        }
+    }
+    list
+}
+
+/// Reads `notify_master "/path/program arguments" user group`, and returns the command and the user.
+fn read_line(statement: &Statement) -> (String, Option<String>) {
     let mut words = split_words(&statement.text, Quotes::Removed).into_iter().skip(1).peekable();
-    let mut command = words.next().filter(|command| !command.trim().is_empty())?;
+    let command = words.next().unwrap_or_default();
     let is_user = |word: &String| {
         word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c))
             && !word.starts_with('-')
-            && !matches!(word.as_str(), "master" | "backup" | "fault" | "stop")
+            && !matches!(&**word, "master" | "backup" | "fault" | "start" | "restart" | "stop")
     };
-    let user = words.next_if(is_user);
-    if user.is_none() && words.peek().is_some() {
+    match words.next_if(is_user) {
         // Without quotes, keepalived takes arguments for a user, and refuses the program.
-        command = words.fold(command, |command, word| command + " " + &word);
+        None => (words.fold(command, |command, word| command + " " + &word), None),
+        user => (command, user),
     }
-    Some(Program { command: to_program(&command), user: user.or(default_user.map(str::to_owned)) })
-}
-
-/// Adds arguments to a program, also if a shell runs it.
-fn add_arguments(mut command: Vec<String>, arguments: &[String]) -> Vec<String> {
-    if let [_, flag, line] = &mut command[..]
-        && flag == "-c"
-    {
-        *line += &format!(" {}", programs::to_shell(arguments));
-    } else {
-        command.extend_from_slice(arguments);
-    }
-    command
-}
-
-/// Returns the unit that a command starts or stops.
-fn controlled_unit<'a>(command: &'a [String], verbs: &[&str]) -> Option<&'a str> {
-    let words: Vec<&str> =
-        command.iter().map(|word| word.rsplit('/').next().unwrap_or(word)).collect();
-    let unit = match &words[..] {
-        ["systemctl", verb, _] if verbs.contains(verb) => &command[2],
-        ["service", _, verb] if verbs.contains(verb) => &command[1],
-        _ => return None,
-    };
-    Some(unit.trim_end_matches(".service"))
-}
-
-fn commands(programs: &[Program]) -> Vec<String> {
-    join(programs.iter().map(|program| program.command.clone()).collect(), "; ")
-}
-
-/// All hooks of an address run as the same user: root, if one of them did.
-fn users(programs: &[&[Program]]) -> Option<String> {
-    let mut users = programs.iter().flat_map(|hook| *hook).map(|program| program.user.clone());
-    let first = users.next()?;
-    if users.clone().any(|other| other != first) { Some("root".to_owned()) } else { first }
 }

@@ -4,7 +4,9 @@
 //! with those of the others. The readers therefore collect [`Machine`]s first, and then make one
 //! configuration for all of them.
 
-mod addresses; // vrrp_instance: shared addresses, and what belongs to them
+mod addresses; // vrrp_instance: shared addresses
+mod clients; // curl, dig and the like, as built-in checks
+mod follow; // track_*: what an address needs
 mod hooks; // notify_*: programs that run when an address moves
 mod lines; // includes, variables, conditions and lists
 mod nodes; // which machines there are, and which of them is preferred
@@ -13,8 +15,10 @@ mod rows; // what becomes of each statement
 mod servers; // virtual_server: load balancers
 mod statements; // blocks and words
 
-use crate::output::Config;
+use crate::output::{Balancer, Config};
+use crate::replaced::OldBalancer;
 use crate::source::{SourceFile, Statement};
+use addresses::Instance;
 use lines::LineReader;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,32 +33,48 @@ const MAX_HOSTS: usize = 16;
 
 /// The configuration of one machine.
 #[derive(Debug, Default)]
-struct Machine {
+pub struct Machine {
     /// Its name in `@name` lines.
     name: Option<String>,
-    statements: Vec<Statement>,
+    pub statements: Vec<Statement>,
 }
 
-/// Adds everything that these files describe to the configuration, and returns their statements.
-pub fn read(files: &[SourceFile], config: &mut Config) -> Vec<Statement> {
-    let machines = read_machines(files);
+/// Adds the nodes, addresses and load balancers of the machines to the configuration.
+pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a>> {
     let all = machines.iter().flat_map(|machine| &machine.statements);
     all.clone().filter(|statement| statement.name() == "global_defs").for_each(Statement::done);
     all.for_each(report_long_lines);
-    addresses::read(&machines, config);
-    let mut balancers = Vec::new();
-    for machine in &machines {
-        for balancer in servers::read(&machine.statements) {
-            let is_same = |other: &crate::output::Balancer| {
-                other.name == balancer.name && other.udp == balancer.udp
-            };
-            if !balancers.iter().any(is_same) {
-                balancers.push(balancer);
-            }
+    for balancer in machines.iter().flat_map(|machine| servers::read(&machine.statements)) {
+        let is_same = |other: &&Balancer| other.name == balancer.name && other.udp == balancer.udp;
+        match config.balancers.iter().find(is_same) {
+            None => config.balancers.push(balancer),
+            Some(first) if *first == balancer => {}
+            Some(first) => first.notes.add("This is the first `virtual_server` for this port. A later one, with other servers or settings, was left out."),
         }
     }
-    config.balancers.extend(balancers);
-    machines.into_iter().flat_map(|machine| machine.statements).collect()
+    addresses::read(machines, config)
+}
+
+/// Adds what each address prefers, runs and follows. That depends on the rest of the configuration, so
+/// it comes last. `replaced` are the programs that don't run any more.
+pub fn read_services(instances: &[Instance<'_>], replaced: &[&OldBalancer], config: &mut Config) {
+    // The addresses of an instance arrive together, so its programs run with the first one.
+    for n in 0..config.vips.len() {
+        let own: Vec<_> = instances.iter().filter(|instance| instance.vip == n).collect();
+        (config.vips[n].hooks, config.vips[n].unit) =
+            hooks::read(&own, &config.vips[n], &config.vips[..n], replaced);
+    }
+    // All addresses of a group move together, so they prefer and follow the same.
+    for group in config.vips.iter().map(|vip| vip.group.clone()).collect::<BTreeSet<_>>() {
+        let vips: Vec<_> = config.vips.iter().filter(|vip| vip.group == group).collect();
+        let members: Vec<_> =
+            instances.iter().filter(|one| config.vips[one.vip].group == group).collect();
+        let prefer = addresses::read_preferred(&members, instances, config);
+        let follow = follow::read(&members, &vips, replaced);
+        for vip in config.vips.iter_mut().filter(|vip| vip.group == group) {
+            (vip.prefer, vip.follow) = (prefer.clone(), follow.clone());
+        }
+    }
 }
 
 /// Statements with one value. keepalived ignores what follows on the same line.
@@ -64,13 +84,13 @@ const ONE_VALUE: &str = "state interface priority virtual_router_id advert_int n
 fn report_long_lines(statement: &Statement) {
     let length = if statement.name() == "nopreempt" { 1 } else { 2 };
     if statement.words.len() > length && ONE_VALUE.split(' ').any(|name| name == statement.name()) {
-        statement.impossible("keepalived ignored what follows the first value. Write each statement on its own line, and convert the file again.");
+        statement.changed("keepalived ignored what follows the first value. Write each statement on its own line, and convert the file again.");
     }
     statement.block.iter().for_each(report_long_lines);
 }
 
 /// Finds out which files belong to which machine.
-fn read_machines(files: &[SourceFile]) -> Vec<Machine> {
+pub fn read_machines(files: &[SourceFile]) -> Vec<Machine> {
     let mut machines: Vec<Machine> = Vec::new();
     let mut included = BTreeSet::new();
     for file in files {
@@ -135,23 +155,19 @@ fn parse_seconds(text: &str) -> Option<Duration> {
 
 /// Reads the value of a key. Reports a value that can't be read.
 fn read_value<T>(statement: Option<&Statement>, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
-    let statement = statement?;
-    let value = parse(statement.word(1));
-    if value.is_none() {
-        statement.impossible("This value can't be read. Write the right one.");
-    }
-    value
+    statement?.read_value(parse)
+}
+
+/// Returns a setting in `global_defs`.
+fn global_setting<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Statement> {
+    let globals = statements.iter().filter(|statement| statement.name() == "global_defs");
+    globals.filter_map(|defs| defs.take(name)).last()
 }
 
 /// Returns the user as whom programs ran, unless that was a user without privileges.
 fn default_user(statements: &[Statement]) -> Option<String> {
-    let globals = || statements.iter().filter(|statement| statement.name() == "global_defs");
-    let user = globals().find_map(|defs| defs.take("script_user"));
-    let is_secure = globals().filter_map(|defs| defs.take("enable_script_security")).count() > 0;
-    match user {
-        Some(user) if !user.word(1).is_empty() => Some(user.word(1).to_owned()),
-        // Then keepalived runs programs as its own user, or not at all.
-        _ if is_secure => None,
-        _ => Some("root".to_owned()),
-    }
+    // Then keepalived runs programs as its own user, or not at all.
+    let is_secure = global_setting(statements, "enable_script_security").is_some();
+    let user = global_setting(statements, "script_user").map(|user| user.word(1));
+    user.filter(|user| !user.is_empty()).or((!is_secure).then_some("root")).map(str::to_owned)
 }

@@ -1,6 +1,6 @@
 //! Which machines belong to the group, and which of them had an address first.
 
-use crate::output::{Config, UNKNOWN_ADDRESS};
+use crate::output::Config;
 use crate::source::Statement;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -64,37 +64,20 @@ pub fn list_nodes(
             own[n] = Some(**address);
         }
     }
-    for address in own.iter().flatten() {
-        config.add_node(*address, None);
-    }
-    for address in peers.iter().flatten() {
-        config.add_node(*address, None);
-    }
     for (address, name) in own.iter().zip(names) {
-        if let (Some(address), Some(name)) = (address, name) {
-            config.add_node(*address, Some((*name).to_owned()));
-        }
+        address.inspect(|address| config.add_node(*address, name.map(str::to_owned)));
     }
+    peers.iter().flatten().for_each(|address| config.add_node(*address, None));
     let known = config.nodes.len();
     config.own_address_unknown =
         known > 0 && own.contains(&None) && known <= peers.iter().map(Vec::len).max().unwrap_or(0);
     own
 }
 
-/// Returns the nodes to which a shared address returned, the best one first, and explains it at the
+/// Returns the nodes to which an address returned, the best one first, and explains it at the
 /// priorities.
-pub fn preferred_nodes(
-    shared: IpAddr,
-    candidates: &[Candidate<'_>],
-    nodes: &[IpAddr],
-) -> Vec<IpAddr> {
-    let explain = |what: &str| {
-        let name =
-            if shared == UNKNOWN_ADDRESS { "The address".to_owned() } else { shared.to_string() };
-        candidates
-            .iter()
-            .for_each(|candidate| candidate.statement.changed(format!("{name} {what}")));
-    };
+pub fn preferred_nodes(candidates: &[Candidate<'_>], nodes: &[IpAddr]) -> Vec<IpAddr> {
+    let explain = |what: &str| candidates.iter().for_each(|one| one.statement.changed(what));
     let mut sorted: Vec<_> = candidates.iter().collect();
     sorted.sort_by_key(|candidate| std::cmp::Reverse((candidate.priority, candidate.is_master)));
     // On the others, it has no effect: they don't take the address from a better one anyway.
@@ -104,52 +87,27 @@ pub fn preferred_nodes(
         }
         return Vec::new();
     }
-    match &sorted[..] {
-        [] => Vec::new(),
-        [first, second, ..]
-            if (first.priority, first.is_master) == (second.priority, second.is_master) =>
-        {
+    let known: Vec<_> = sorted.iter().filter_map(|candidate| candidate.own).collect();
+    let rank = |candidate: &Candidate<'_>| (candidate.priority, candidate.is_master);
+    match (&sorted[..], &known[..], nodes) {
+        ([first, second, ..], ..) if rank(first) == rank(second) => {
             explain(
-                "stays where it is, because several machines have this priority. To let it return to one of them, write `prefer: NODE`.",
+                "The address stays where it is, because several machines have this priority. To let it return to one of them, write `prefer: NODE`.",
             );
-            Vec::new()
         }
-        [_, _, ..] => {
-            let known: Vec<_> = sorted.iter().filter_map(|candidate| candidate.own).collect();
-            if known.len() < sorted.len() {
-                explain(
-                    "stays where it is. To let it return to the machine with the highest priority, write `prefer: NODE`.",
-                );
-                return Vec::new();
-            }
-            known[..known.len() - 1].to_vec()
+        ([_, _, ..], [better @ .., _], _) if known.len() == sorted.len() => return better.to_vec(),
+        ([only], [_], _) if only.is_master => return known,
+        // Of two machines, the one that isn't the master by name or priority is the backup.
+        ([only], [own], [a, b]) if only.priority <= 100 || only.has_better => {
+            let other = if own == a { b } else { a };
+            explain(&format!(
+                "The address returns to the other machine, {other} (`prefer`), because this one is a backup. Convert both files together to be sure."
+            ));
+            return vec![*other];
         }
-        [only] => {
-            let other = nodes.iter().find(|node| Some(**node) != only.own);
-            match (only.own, other) {
-                (Some(own), _) if only.is_master => vec![own],
-                // Of two machines, the one that isn't the master by name or priority is the backup.
-                (Some(_), Some(other))
-                    if nodes.len() == 2 && (only.priority <= 100 || only.has_better) =>
-                {
-                    explain(&format!(
-                        "returns to the other machine, {other} (`prefer`), because this one is a backup. Convert both files together to be sure."
-                    ));
-                    vec![*other]
-                }
-                (None, _) if only.is_master => {
-                    explain(
-                        "stays where it is. To let it return to this machine, which had it first, write `prefer: NODE` with its name from `peers`.",
-                    );
-                    Vec::new()
-                }
-                _ => {
-                    explain(
-                        "stays where it is. To let it return to the machine with the highest priority, write `prefer: NODE`, or convert the files of all machines together.",
-                    );
-                    Vec::new()
-                }
-            }
-        }
+        _ => explain(
+            "The address stays where it is. To let it return to the machine with the highest priority, write `prefer: NODE` with its name from `peers`.",
+        ),
     }
+    Vec::new()
 }

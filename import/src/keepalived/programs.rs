@@ -2,197 +2,178 @@
 //!
 //! Most of them only ask whether a process is alive. The unit of kube-vip hides processes from its
 //! programs, so such a script would always fail. systemd answers the same question.
+//!
+//! Each [`Check`] from here also has a `command` that does the same, because `follow` has room for
+//! only one check of each kind.
 
+use super::clients;
 use super::statements::{Quotes, split_words};
-use crate::output::{Follow, Pace};
-use crate::source::SourceFile;
-use std::time::Duration;
+use crate::output::Check;
+use crate::source::{SourceFile, Statement};
+use regex_lite::Regex;
+use std::net::IpAddr;
 
-/// One thing that must work on the node with the address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Need {
-    Unit(String),
-    /// A port of this machine accepts connections.
-    Port(u16),
-    Program(Vec<String>),
-    /// A line for a shell.
-    Shell(String),
-    /// A program that looks for processes in a way that can't be translated.
-    Processes(String),
-}
+/// Names of the machine itself.
+pub const LOCAL_HOSTS: [&str; 4] = ["localhost", "127.0.0.1", "::1", "0.0.0.0"];
 
-/// Processes whose unit has another name or differs between distributions.
-const SERVICES: [(&str, Result<&str, u16>); 12] = [
-    ("dockerd", Ok("docker")),
-    ("redis-server", Err(6379)),
-    ("kube-apiserver", Err(6443)),
-    ("mysqld", Err(3306)),
-    ("mariadbd", Err(3306)),
-    ("postgres", Err(5432)),
-    ("postmaster", Err(5432)),
-    ("sshd", Err(22)),
-    ("beam.smp", Err(5672)),
-    ("slapd", Ok("slapd")),
-    ("httpd", Ok("httpd")),
-    ("apache2", Ok("apache2")),
+/// Processes whose unit differs between distributions, or that run in a container, and their ports.
+const PORTS: [(&str, u16); 8] = [
+    ("redis-server", 6379),
+    ("kube-apiserver", 6443),
+    ("mysqld", 3306),
+    ("mariadbd", 3306),
+    ("postgres", 5432),
+    ("postmaster", 5432),
+    ("sshd", 22),
+    ("beam.smp", 5672),
 ];
 
 /// Programs that run other programs. Their process doesn't tell which service it is.
-const INTERPRETERS: [&str; 9] =
-    ["java", "node", "python", "python2", "python3", "perl", "ruby", "sh", "bash"];
+const INTERPRETERS: [&str; 10] =
+    ["java", "node", "python", "python2", "python3", "perl", "ruby", "sh", "bash", "env"];
 
-/// Returns what must work if this process has to be alive.
-pub fn process_need(process: &str) -> Need {
-    // Arguments can follow.
-    let program = process.split_whitespace().next().unwrap_or(process);
-    let name = base_name(program);
-    let is_unit = |name: &str| {
-        !name.is_empty()
-            && !name.starts_with('-')
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-@:".contains(c))
+/// Ways to write a command for a shell, and a shorter way that has the same result. They are applied
+/// in this order.
+const SHORTER_FORMS: [(&str, &str); 9] = [
+    (r"\s*[12&]?>>?\s*(/dev/null|&[12])", ""),
+    (r"^(sudo|exec|\S*timeout \d\S*) +", ""),
+    (r"^(.*); if \[+ \$\? (-eq|==?) 0 \]+ *;", "if $1;"),
+    (r"^(.*); if \[+ \$\? (-ne|!=) 0 \]+ *;", "if ! $1;"),
+    (r"^if ([^!;]*); then exit 0; (else exit [1-9]; fi|fi; exit [1-9])$", "$1"),
+    (r"^if ! ([^;]*); then exit [1-9]; (else exit 0; fi|fi; exit 0|fi)$", "$1"),
+    (r"(\s*\|\|\s*((exit|return) [1-9]\d*|false)(; exit 0)?|; exit \$\?)$", ""),
+    (r"\s*&&\s*exit 0(; exit [1-9])?$", ""),
+    (r#"^(test|\[+) "?\$\((curl .*)\)"? (==?|-eq) "?(\d{3})"?( \]+)?$"#, "$2 | grep $4"),
+];
+
+/// Commands that ask systemd or its predecessors whether a service is alive, and its name.
+const ASKS_FOR_UNIT: &str = r"^(?:\S*systemctl (?:-\S+ )*(?:is-active|status) (?:-\S+ )*([\w.@:-]+?)(?:\.service)?(?: -\S+)*|\S*service ([\w.@-]+) status|\S*/init\.d/([\w.@-]+) status)$";
+/// Commands that ask whether a process is alive, and its name or that of its PID file.
+const ASKS_FOR_PROCESS: &str = r#"^(?:\S*(?:pidof|pgrep|(?:killall|pkill) (?:-\S+ )*(?:-0|-s ?0|--signal[ =]0)|ps -C) (?:-\S+ )*['"]?([\w./@-]+)(?::[\w ]*)?['"]?(?: -\S+)*|\S*kill -0 [$(`]+cat (\S+)\.pid[)`])$"#;
+/// A connection by bash, and its host and port.
+const CONNECTS: &str = r"^(?:echo|exec|true|:)? ?\d?[<>]+ ?/dev/tcp/([^/]+)/(\d+)$";
+
+/// Returns the parts of `text` that the groups of a pattern find.
+fn find_groups<'a>(pattern: &str, text: &'a str) -> Vec<&'a str> {
+    let found = Regex::new(pattern).ok().and_then(|regex| regex.captures(text));
+    found.iter().flat_map(|groups| groups.iter().skip(1).flatten()).map(|m| m.as_str()).collect()
+}
+
+fn shorten(command: &str) -> String {
+    let replace = |text: String, (long, short): (_, &str)| {
+        Regex::new(long).map_or(text.clone(), |regex| regex.replace_all(&text, short).into())
     };
-    match SERVICES.iter().find(|(known, _)| *known == name) {
-        Some((_, Ok(unit))) => Need::Unit((*unit).to_owned()),
-        Some((_, Err(port))) => Need::Port(*port),
-        None if is_unit(name) && !INTERPRETERS.contains(&name) => Need::Unit(name.to_owned()),
-        None => Need::Processes(process.to_owned()),
-    }
+    SHORTER_FORMS.into_iter().fold(command.trim().to_owned(), replace)
 }
 
-/// Returns everything that must work if this command has to succeed.
-pub fn command_needs(command: &str) -> Vec<Need> {
-    let words = split_words(command, Quotes::Unescaped);
-    match &words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["sudo", ..] => return command_needs(command.trim_start().trim_start_matches("sudo")),
-        [shell, "-c", inner] if matches!(base_name(shell), "sh" | "bash") => {
-            let needs = command_needs(inner);
-            // A command that stays one keeps its own shell.
-            let is_translated = |need: &Need| !matches!(need, Need::Program(_) | Need::Shell(_));
-            return if needs.iter().all(is_translated) {
-                needs
-            } else {
-                vec![Need::Program(words)]
-            };
-        }
-        _ => {}
-    }
-    let main = without_fallback(command);
-    if !main.contains(['"', '\'', '(', ';']) && !main.contains("||") && main.contains("&&") {
-        let parts = main.split("&&").map(str::trim).filter(|part| *part != "exit 0");
-        return parts.flat_map(command_needs).collect();
-    }
-    vec![command_need(command, words)]
-}
-
-/// Removes `|| exit 1`, which doesn't change whether the command succeeds.
-fn without_fallback(command: &str) -> &str {
-    let fails = |text: &str| match text.trim().split_once(' ') {
-        Some(("exit" | "return", code)) => code.trim() != "0",
-        _ => text.trim() == "false",
-    };
-    match command.rsplit_once("||") {
-        Some((main, fallback)) if fails(fallback) => main.trim_end(),
-        _ => command,
-    }
-}
-
-fn command_need(command: &str, words: Vec<String>) -> Need {
-    let main = without_fallback(command);
-    // `>/dev/null 2>&1` doesn't change the result.
-    let plain: Vec<String> = split_words(&main.replace("> ", ">"), Quotes::Unescaped)
-        .into_iter()
-        .filter(|word| {
-            !word.trim_start_matches(|c: char| c.is_ascii_digit() || c == '&').starts_with('>')
-        })
-        .collect();
-    if let Some(need) = find_liveness(&plain) {
-        return need;
-    }
-    if let Some(port) = plain.iter().find_map(|word| local_port(word)) {
-        return Need::Port(port);
-    }
-    if looks_for_processes(command) {
-        return Need::Processes(command.to_owned());
-    }
-    if needs_shell(command) { Need::Shell(command.to_owned()) } else { Need::Program(words) }
-}
-
-fn base_name(program: &str) -> &str {
+pub fn base_name(program: &str) -> &str {
     program.rsplit('/').next().unwrap_or(program)
 }
 
-/// Recognizes commands that only ask whether a service is alive.
-fn find_liveness(words: &[String]) -> Option<Need> {
-    let (program, arguments) = words.split_first()?;
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    if words.iter().any(|word| word.contains(['|', ';', '&', '<', '>', '(', ')', '$', '`'])) {
-        // `kill -0 $(cat /run/haproxy.pid)`
-        let file = arguments
-            .iter()
-            .find_map(|word| word.trim_end_matches([')', '`']).strip_suffix(".pid"));
-        return match file {
-            Some(file) if base_name(program) == "kill" && arguments.first() == Some(&"-0") => {
-                Some(process_need(file))
-            }
-            _ => None,
-        };
-    }
-    let names = || arguments.iter().copied().filter(|word| !word.starts_with('-'));
-    match base_name(program) {
-        "pidof" | "pgrep" => names().next().filter(|_| names().count() == 1).map(process_need),
-        "killall" | "pkill" => {
-            let is_question =
-                arguments.iter().any(|word| matches!(*word, "-0" | "--signal=0" | "0"));
-            let mut names = names().filter(|word| *word != "0");
-            let name = names.next().filter(|_| is_question && names.next().is_none())?;
-            Some(process_need(name))
-        }
-        "systemctl" => {
-            let mut names = names();
-            let is_question = matches!(names.next(), Some("is-active" | "status"));
-            let unit = names.next().filter(|_| is_question && names.next().is_none())?;
-            Some(Need::Unit(unit.trim_end_matches(".service").to_owned()))
-        }
-        "service" => match arguments[..] {
-            [unit, "status"] => Some(Need::Unit(unit.to_owned())),
-            _ => None,
-        },
-        script if arguments == ["status"] && program.contains("/init.d/") => {
-            Some(Need::Unit(script.to_owned()))
-        }
-        _ => None,
+fn unit_check(unit: &str) -> Check {
+    let command = ["systemctl", "is-active", unit].map(str::to_owned).into();
+    Check { host: Some(unit.to_owned()), command, ..Check::new("unit") }
+}
+
+fn port_check(port: u16) -> Check {
+    let command = shell(format!("</dev/tcp/127.0.0.1/{port}"));
+    Check { port: Some(port), command, ..Check::new("tcp") }
+}
+
+/// Returns what must work if this process has to be alive, unless its name doesn't tell that.
+pub fn check_process(process: &str) -> Option<Check> {
+    // Arguments can follow.
+    let name = base_name(process.split([' ', ':']).next()?);
+    let is_unit =
+        kube_vip_config::values::check_unit(name).is_ok() && !INTERPRETERS.contains(&name);
+    match PORTS.iter().find(|(known, _)| *known == name) {
+        Some((_, port)) => Some(port_check(*port)),
+        None => is_unit.then(|| unit_check(if name == "dockerd" { "docker" } else { name })),
     }
 }
 
-/// Recognizes `</dev/tcp/127.0.0.1/80`.
-fn local_port(word: &str) -> Option<u16> {
-    let (host, port) = word.trim_start_matches('<').strip_prefix("/dev/tcp/")?.split_once('/')?;
-    matches!(host, "127.0.0.1" | "localhost" | "::1" | "0.0.0.0").then(|| port.parse().ok())?
+/// Returns everything that must work if this command has to succeed. `None` stands for a part that
+/// looks for processes in a way that can't be translated.
+///
+/// `hosts` are the names of the machine that is checked. Programs that may need `user` get it.
+pub fn check_command(command: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Check>> {
+    let short = shorten(command);
+    // A shell or a script is only replaced if no program remains.
+    let words = split_words(&short, Quotes::Unescaped);
+    let inner = match &words[..] {
+        [script] => read_script(script),
+        [shell, script] if is_shell(shell) => read_script(script),
+        _ => shell_line(&words).cloned(),
+    };
+    let is_built_in = |check: &Option<Check>| check.as_ref().is_some_and(|c| c.kind != "command");
+    let inner = inner.map(|line| check_line(&line, hosts, user));
+    inner
+        .filter(|all| all.iter().all(is_built_in))
+        .unwrap_or_else(|| check_line(command, hosts, user))
+}
+
+fn check_line(line: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Check>> {
+    let short = shorten(line);
+    let is_list =
+        short.contains("&&") && !short.contains(['"', '\'', '(', ';']) && !short.contains("||");
+    let parts = if is_list { short.split("&&").collect() } else { vec![line] };
+    parts.into_iter().map(|part| check_part(part.trim(), hosts, user)).collect()
+}
+
+fn check_part(line: &str, hosts: &[&str], user: Option<&str>) -> Option<Check> {
+    let short = shorten(line);
+    if let [unit] = find_groups(ASKS_FOR_UNIT, &short)[..] {
+        return Some(unit_check(unit));
+    } else if let [process] = find_groups(ASKS_FOR_PROCESS, &short)[..] {
+        return check_process(process);
+    } else if let [host, port] = find_groups(CONNECTS, &short)[..]
+        && let (true, Ok(port @ 1..)) = (hosts.contains(&host), port.parse())
+    {
+        return Some(port_check(port));
+    } else if looks_for_processes(line) {
+        return None;
+    }
+    let split =
+        |part| if needs_shell(part) { Vec::new() } else { split_words(part, Quotes::Unescaped) };
+    let pipeline: Vec<_> = short.split('|').map(split).collect();
+    let is_harmless = pipeline.iter().all(|words| clients::is_harmless(words));
+    let check = clients::translate(&pipeline, hosts).unwrap_or(Check::new("command"));
+    let user = user.filter(|_| !is_harmless).map(str::to_owned);
+    // sudo doesn't work under the unit.
+    Some(Check { command: to_program(line.trim_start_matches("sudo ")), user, ..check })
+}
+
+/// Returns the commands of a script on this machine as one line, without comments and plain output.
+fn read_script(path: &str) -> Option<String> {
+    let file = SourceFile::read(path).ok().filter(|file| file.text.starts_with("#!"))?;
+    let is_command = |line: &&str| find_groups(r"^(#|$|set -\w+$|echo [^|>;&]*$)", line).is_empty();
+    let lines: Vec<_> = file.text.lines().map(str::trim).filter(is_command).collect();
+    Some(lines.join("; ").replace("then; ", "then ").replace("else; ", "else "))
+}
+
+/// Returns the line of `sh -c LINE`.
+fn shell_line(program: &[String]) -> Option<&String> {
+    let [shell, flag, line] = program else { return None };
+    (is_shell(shell) && flag == "-c").then_some(line)
+}
+
+fn is_shell(program: &str) -> bool {
+    matches!(base_name(program), "sh" | "bash")
 }
 
 /// Returns true if the text contains a command that looks for processes.
-pub fn looks_for_processes(text: &str) -> bool {
-    let is_command =
-        |word: &str| matches!(base_name(word), "pidof" | "pgrep" | "pkill" | "killall" | "ps");
-    ["kill -0", "/proc/$", "/proc/`"].iter().any(|part| text.contains(part))
-        || text.split(|c: char| c.is_whitespace() || "`$(;|&".contains(c)).any(is_command)
+fn looks_for_processes(text: &str) -> bool {
+    let pattern = r#"((?:^|[\s/`(;|&'"])(?:pidof|pgrep|pkill|killall|ps)\s|kill -0|/proc/[$`])"#;
+    !find_groups(pattern, text).is_empty()
 }
 
 /// Returns true for commands with the syntax of a shell. keepalived used to run everything in one, and
 /// configurations still count on it.
 fn needs_shell(command: &str) -> bool {
-    let mut quote = None;
-    for c in command.chars() {
-        match (quote, c) {
-            (None, '"' | '\'') => quote = Some(c),
-            (Some(open), _) if open == c => quote = None,
-            (None | Some('"'), '$' | '`') | (None, '|' | '&' | ';' | '<' | '>' | '(' | ')') => {
-                return true;
-            }
-            _ => {}
-        }
-    }
-    matches!(command.split_whitespace().next(), Some("exit" | "if" | "!"))
+    // In double quotes, only `$` and backticks are special.
+    let plain = r#"^((?:[^"'|&;<>()$`]|'[^']*'|"[^"$`]*")*)$"#;
+    let first = command.split_whitespace().next();
+    find_groups(plain, command).is_empty() || matches!(first, Some("exit" | "if" | "!" | "cd"))
 }
 
 /// Returns a program with its arguments.
@@ -205,18 +186,14 @@ pub fn to_program(command: &str) -> Vec<String> {
 }
 
 pub fn shell(line: String) -> Vec<String> {
-    // Only bash knows /dev/tcp and [[.
-    let shell =
-        if line.contains("/dev/tcp/") || line.contains("[[") { "/bin/bash" } else { "/bin/sh" };
-    vec![shell.to_owned(), "-c".to_owned(), line]
+    // Only bash knows these.
+    let is_bash = ["/dev/tcp/", "[[", "&>"].iter().any(|part| line.contains(part));
+    vec![if is_bash { "/bin/bash" } else { "/bin/sh" }.to_owned(), "-c".to_owned(), line]
 }
 
 /// Writes a program and its arguments for a shell.
 pub fn to_shell(program: &[String]) -> String {
-    if let [shell, flag, line] = program
-        && matches!(base_name(shell), "sh" | "bash")
-        && flag == "-c"
-    {
+    if let Some(line) = shell_line(program) {
         return format!("( {line} )");
     }
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
@@ -228,110 +205,55 @@ pub fn to_shell(program: &[String]) -> String {
 }
 
 /// Joins programs to one that runs all of them: `&&` stops at the first that fails, `;` doesn't.
-pub fn join(programs: Vec<Vec<String>>, separator: &str) -> Vec<String> {
-    match programs.len() {
-        0 | 1 => programs.into_iter().next().unwrap_or_default(),
-        _ => {
-            let lines: Vec<_> = programs.iter().map(|program| to_shell(program)).collect();
-            shell(lines.join(separator))
-        }
+pub fn join(programs: Vec<&Vec<String>>, separator: &str) -> Vec<String> {
+    match programs[..] {
+        [] => Vec::new(),
+        [only] => only.clone(),
+        _ => shell(programs.iter().map(|one| to_shell(one)).collect::<Vec<_>>().join(separator)),
     }
 }
 
-/// A check, how often it runs and as which user.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct TrackedCheck {
-    pub needs: Vec<Need>,
-    pub pace: Pace,
-    pub user: Option<String>,
+/// Returns the one user for programs that had these: root, if one of them had that.
+pub fn common_user<'a>(users: impl Iterator<Item = &'a Option<String>>) -> Option<String> {
+    users.flatten().min_by_key(|user| *user != "root").cloned()
 }
 
-/// Makes one check from several: all must succeed.
-pub fn follow_all(checks: &[TrackedCheck]) -> Option<Follow> {
-    let mut follow = Follow::default();
-    let mut programs = Vec::new();
-    for check in checks {
-        let mut runs_program = false;
-        for need in &check.needs {
-            let program = match need.clone() {
-                Need::Unit(unit) if follow.unit.as_ref().is_none_or(|old| *old == unit) => {
-                    follow.unit = Some(unit);
-                    continue;
-                }
-                Need::Port(port) if follow.tcp.is_none_or(|old| old == port) => {
-                    follow.tcp = Some(port);
-                    continue;
-                }
-                Need::Unit(unit) => vec!["systemctl".to_owned(), "is-active".to_owned(), unit],
-                Need::Port(port) => shell(format!("</dev/tcp/127.0.0.1/{port}")),
-                Need::Program(program) => program,
-                Need::Shell(line) => shell(line),
-                Need::Processes(_) => continue,
-            };
-            runs_program |= !matches!(need, Need::Unit(_) | Need::Port(_));
-            if !programs.contains(&program) {
-                programs.push(program);
-            }
-        }
-        if runs_program {
-            follow.user = follow.user.or(check.user.clone());
-        }
+/// Says what is different for a program of the new file, which ran as the user `old` and now runs as
+/// `new`. `own` is the address of the machine that ran it.
+pub fn explain_program(
+    statement: &Statement,
+    program: &[String],
+    [old, new]: [&Option<String>; 2],
+    own: Option<IpAddr>,
+) {
+    if old != new {
+        statement
+            .changed(format!("It runs as the user {} now.", new.as_deref().unwrap_or("kube-vip")));
     }
-    follow.command = join(programs, " && ");
-    // The checks run together: as often as the most frequent one, and with time for all.
-    let paces = || checks.iter().map(|check| &check.pace);
-    follow.pace = Pace {
-        interval: paces().filter_map(|pace| pace.interval).min(),
-        timeout: match &follow.command[..] {
-            [] => paces().filter_map(|pace| pace.timeout).max(),
-            _ => Some(paces().filter_map(|pace| pace.timeout).sum())
-                .filter(|sum: &Duration| !sum.is_zero()),
-        },
-        rise: paces().filter_map(|pace| pace.rise).max(),
-        fall: paces().filter_map(|pace| pace.fall).max(),
-    };
-    let has_check = follow.unit.is_some() || follow.tcp.is_some() || !follow.command.is_empty();
-    has_check.then_some(follow)
+    let line = program.join(" ");
+    let addresses = line.split(|c: char| !c.is_ascii_digit() && c != '.').flat_map(str::parse);
+    for address in addresses.filter(|ip: &IpAddr| own.map_or(!ip.is_loopback(), |own| own == *ip)) {
+        statement.changed(format!("All machines run it with the address {address} now. Write 127.0.0.1 if that means the machine itself."));
+    }
+    if !find_groups(r#"(?:^|[ "'(])(/home/|/root/)"#, &line).is_empty() {
+        statement.changed("The unit of kube-vip hides home directories. Copy this program to /usr/local/bin on all machines, and write that path.");
+    }
 }
 
-/// Says where to put a program that the unit of kube-vip can't see.
-pub fn find_in_home(program: &[String]) -> Option<&'static str> {
-    let is_hidden = |word: &String| {
-        let mut paths = word.split([' ', '"', '\'', '(']);
-        paths.any(|path| path.starts_with("/home/") || path.starts_with("/root/"))
-    };
-    program.iter().any(is_hidden).then_some("The unit of kube-vip hides home directories. Copy this program to /usr/local/bin on all machines, and write that path.")
-}
-
-/// Says what won't work in a script on this machine, if it can be read here.
+/// Says what won't work in a script that is a check.
 pub fn inspect_script(program: &[String]) -> Option<&'static str> {
-    if let Some(advice) = find_in_home(program) {
-        return Some(advice);
-    }
-    let script = program.iter().find(|word| word.starts_with('/') && !is_interpreter(word))?;
-    if ["/bin/", "/sbin/", "/usr/bin/", "/usr/sbin/"].iter().any(|path| script.starts_with(path)) {
-        return None; // part of the system
-    }
-    let Ok(file) = SourceFile::read(script) else {
-        return Some(
-            "Copy it to all machines. If it looks for processes (ps, pidof, killall), follow the service's systemd unit instead: `follow: {unit: NAME}`. The unit of kube-vip hides processes from scripts.",
-        );
+    // Scripts, but no programs or files of the system.
+    let is_script = |word: &&String| {
+        word.starts_with('/') && find_groups("^/((usr/)?s?bin|sys|dev)/", word).is_empty()
     };
-    let text: String = file
-        .text
-        .lines()
-        .filter(|line| !line.trim_start().starts_with('#'))
-        .collect::<Vec<_>>()
-        .join("\n");
-    if text.contains("keepalived") {
-        return Some(
+    let script = program.iter().find(is_script)?;
+    match read_script(script) {
+        Some(text) if text.contains("keepalived") => Some(
             "It mentions keepalived. It must not stop anything, but end with an error (`exit 1`) to move the address.",
-        );
+        ),
+        Some(text) if !looks_for_processes(&text) => None,
+        _ => Some(
+            "Copy it to all machines. If it looks for processes (ps, pidof, killall), it will fail, because the unit of kube-vip hides them: write `follow: {unit: NAME}` instead.",
+        ),
     }
-    looks_for_processes(&text).then_some("It looks for processes, which the unit of kube-vip hides from scripts, so it may always fail. Follow the service's systemd unit instead: `follow: {unit: NAME}`.")
-}
-
-fn is_interpreter(program: &str) -> bool {
-    let name = base_name(program);
-    INTERPRETERS.contains(&name) || name == "env"
 }

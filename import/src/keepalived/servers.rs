@@ -1,19 +1,15 @@
 //! Reads `virtual_server`: load balancers, their servers and checks.
 
-use super::programs::{shell, to_program, to_shell};
+use super::programs::{check_command, shell, to_program, to_shell};
 use super::statements::{Quotes, split_words};
-use super::{default_user, named, parse_address, parse_seconds, read_value};
+use super::{default_user, global_setting, named, parse_address, parse_seconds, read_value};
 use crate::outcome::Notes;
-use crate::output::{Backend, Balancer, Check, Pace};
+use crate::output::{Backend, Balancer, Check, Pace, SECOND};
 use crate::source::Statement;
 use std::net::IpAddr;
-use std::time::Duration;
 
 /// Maximum number of addresses in a range of a `virtual_server_group`.
 const MAX_RANGE: u128 = 64;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
 
 /// Kinds of checks. If a server has several, the first of this list is used.
 const CHECKS: [&str; 7] =
@@ -22,18 +18,10 @@ const CHECKS: [&str; 7] =
 /// Reads all load balancers of a machine.
 pub fn read(statements: &[Statement]) -> Vec<Balancer> {
     let user = default_user(statements);
-    let mut timeouts = (None, None);
-    for defs in statements.iter().filter(|statement| statement.name() == "global_defs") {
-        if let Some(line) = defs.take("lvs_timeouts") {
-            let find = |name| {
-                line.words
-                    .iter()
-                    .position(|word| word == name)
-                    .and_then(|at| parse_seconds(line.word(at + 1)))
-            };
-            timeouts = (find("tcp"), find("udp"));
-        }
-    }
+    let timeout = |protocol| {
+        let line = global_setting(statements, "lvs_timeouts")?;
+        parse_seconds(line.word(line.words.iter().position(|word| word == protocol)? + 1))
+    };
     let servers = statements.iter().filter(|statement| statement.name() == "virtual_server");
     servers
         .flat_map(|server| {
@@ -42,7 +30,7 @@ pub fn read(statements: &[Statement]) -> Vec<Balancer> {
                 [] => Balancer::default(),
                 _ => read_balancer(server, user.as_deref()),
             };
-            balancer.idle_timeout = if balancer.udp { timeouts.1 } else { timeouts.0 };
+            balancer.idle_timeout = timeout(if balancer.udp { "udp" } else { "tcp" });
             let make = move |(n, (address, port)): (usize, (IpAddr, u16))| Balancer {
                 // Comments about all of them are at the first one.
                 notes: if n == 0 { balancer.notes.clone() } else { Notes::default() },
@@ -125,14 +113,10 @@ fn read_balancer(server: &Statement, user: Option<&str>) -> Balancer {
         balancer.udp = protocol.word(1).eq_ignore_ascii_case("UDP");
         if !balancer.udp && !protocol.word(1).eq_ignore_ascii_case("TCP") {
             protocol.impossible("Only TCP and UDP can be forwarded.");
-            balancer.disabled = Some(format!("it forwards {}", protocol.word(1)));
+            balancer.disable(format!("it forwards {}", protocol.word(1)));
         }
     }
-    server.changed(if balancer.udp {
-        "The servers see the address of a node instead of the client's address."
-    } else {
-        "The servers see the address of a node instead of the client's address. If they trust or log clients by address, and understand the PROXY protocol, add `sendProxy: v2`."
-    });
+    server.changed("The servers see the address of a node instead of the client's address. With TCP, `sendProxy: v2` tells them the client's, if they understand the PROXY protocol.");
     let mut weight_decides = false;
     if let Some(scheduler) = server.take("lb_algo").or(server.take("lvs_sched")) {
         match scheduler.word(1) {
@@ -190,12 +174,20 @@ fn read_balancer(server: &Statement, user: Option<&str>) -> Balancer {
     {
         balancer.backends.push(Backend { backup: true, ..backend });
     }
-    // A load balancer has one check for all its servers.
+    // A load balancer has one check for all its servers. By default, it asks each one at its own port.
+    let own_ports = checks.iter().zip(&balancer.backends).all(|((_, check), backend)| {
+        check.as_ref().is_none_or(|check| check.port.is_none() || check.port == backend.port)
+    });
+    checks
+        .iter_mut()
+        .flat_map(|(_, check)| check)
+        .filter(|_| own_ports)
+        .for_each(|c| c.port = None);
     balancer.check = checks.iter().find_map(|(_, check)| check.clone());
     for (real, check) in &checks {
         if *check != balancer.check {
             real.changed(
-                "All servers of this load balancer get the same check now, that of the first one.",
+                "It gets the check of the first server that has one, with its port and interval.",
             );
         }
     }
@@ -248,19 +240,23 @@ fn read_check(
     let levels = [source, real, server];
     let find = |name: &str| levels.map(|level| level.take(name)).into_iter().flatten().next();
     let seconds = |name: &str| read_value(find(name), parse_seconds);
+    let retries =
+        read_value(find("retry").or(source.take("nb_get_retry")), |text| text.parse().ok());
+    // These defaults are keepalived's.
+    let usual_retries: u32 = match source.name() {
+        "MISC_CHECK" => 0,
+        "DNS_CHECK" => 3,
+        _ => 1,
+    };
     let mut check = Check {
-        kind: "tcp",
-        port: read_value(source.take("connect_port"), |text| text.parse().ok()),
+        port: read_value(source.take("connect_port"), |text| text.parse().ok().filter(|p| *p > 0)),
         pace: Pace {
-            interval: seconds("delay_loop"),
-            timeout: seconds("connect_timeout"),
-            rise: None,
-            fall: read_value(find("retry").or(source.take("nb_get_retry")), |text| {
-                text.parse::<u32>().ok()
-            })
-            .map(|retries| u64::from(retries) + 1),
+            interval: seconds("delay_loop").or(Some(SECOND * 60)),
+            timeout: seconds("connect_timeout").or(Some(SECOND * 5)),
+            rise: Some(1),
+            fall: Some(u64::from(retries.unwrap_or(usual_retries)) + 1),
         },
-        ..Check::default()
+        ..Check::new("tcp")
     };
     let host = find("virtualhost").map(|host| host.word(1).to_owned());
     match source.name() {
@@ -276,23 +272,9 @@ fn read_check(
             check.host =
                 source.take("name").map(|name| name.word(1).to_owned()).filter(|name| name != ".");
         }
-        "MISC_CHECK" => {
-            check.kind = "command";
-            check.pace.timeout =
-                read_value(source.take("misc_timeout"), parse_seconds).or(check.pace.timeout);
-            check.user =
-                source.take("user").map(|user| user.word(1).to_owned()).or(user.map(str::to_owned));
-            let path = source.take("misc_path")?;
-            let words = split_words(&path.text, Quotes::Removed);
-            let command = to_program(&words.get(1..).unwrap_or_default().join(" "));
-            check.command = for_each_backend(command, backend);
-            if check.command.is_empty() {
-                path.impossible("It names no program.");
-                return None;
-            }
-        }
+        "MISC_CHECK" => check = read_program(source, backend, check.pace, user)?,
         "PING_CHECK" if balancer.udp => {
-            source.impossible("A UDP server can't be checked by ping. Use `dns`, a TCP port or a program (`command`).");
+            source.impossible("A UDP server can't be checked by ping. Write a `healthCheck` with `dns`, `tcp` or `command`.");
             return None;
         }
         "PING_CHECK" => source.changed(
@@ -300,34 +282,46 @@ fn read_check(
         ),
         _ => {}
     }
-    // keepalived's defaults: a program has time until it runs again, and others 5 s.
-    let interval = check.pace.interval;
-    match check.kind {
-        "command" => check.pace.timeout = check.pace.timeout.or(interval).or(Some(MINUTE)),
-        "tcp" | "tls" if check.text.is_empty() => {}
-        _ => {
-            let usual = interval.unwrap_or(SECOND * 2).min(SECOND * 5);
-            check.pace.timeout.get_or_insert(usual);
-        }
-    }
     Some(check)
+}
+
+/// Reads `MISC_CHECK`. If its program only asks the server by HTTP, DNS or TCP, a check does that.
+fn read_program(
+    source: &Statement,
+    backend: &Backend,
+    pace: Pace,
+    user: Option<&str>,
+) -> Option<Check> {
+    let Some(path) = source.take("misc_path").filter(|path| !path.word(1).trim().is_empty()) else {
+        source.impossible("It names no program.");
+        return None;
+    };
+    // A program has time until it runs again.
+    let timeout = read_value(source.take("misc_timeout"), parse_seconds).or(pace.interval);
+    let user = source.take("user").map(|user| user.word(1)).or(user);
+    let line = split_words(&path.text, Quotes::Removed)[1..].join(" ");
+    let mut check = match &check_command(&line, &[&backend.host], user)[..] {
+        [Some(check)] if check.kind != "command" && line.contains(&backend.host) => {
+            Check { command: Vec::new(), user: None, ..check.clone() }
+        }
+        _ => {
+            let command = for_each_backend(to_program(&line), backend);
+            Check { command, user: user.map(str::to_owned), ..Check::new("command") }
+        }
+    };
+    check.host.take_if(|host| *host == backend.host);
+    Some(Check { pace: Pace { timeout, ..pace }, ..check })
 }
 
 /// Replaces the address of a server in a command, so that all servers get the same one.
 fn for_each_backend(command: Vec<String>, backend: &Backend) -> Vec<String> {
-    let is_own = |word: &str| {
-        word.split(|c: char| !c.is_ascii_alphanumeric() && c != '.')
-            .any(|part| part == backend.host)
-    };
-    if !command.iter().any(|word| is_own(word)) {
-        return command;
-    }
     // Outside of quotes, so that the shell replaces it.
     let line = to_shell(&command).replace(&backend.host, "\"$KUBE_VIP_BACKEND\"");
-    if line.contains('\'') {
-        return command;
-    }
-    shell(line)
+    let is_own = |part: &str| part == backend.host;
+    let mut parts = command
+        .iter()
+        .flat_map(|word| word.split(|c: char| !c.is_ascii_alphanumeric() && c != '.'));
+    if parts.any(is_own) && !line.contains('\'') { shell(line) } else { command }
 }
 
 fn read_http(source: &Statement, host: Option<String>, check: &mut Check) {

@@ -31,8 +31,7 @@ pub fn parse(lines: Vec<Line>) -> Vec<Statement> {
                 "{" => {
                     // The brace can be on the line after its statement.
                     let list = heads.last_mut().map_or(&mut top, |head| &mut head.inner);
-                    let last =
-                        list.pop_if(|last| last.block.is_empty() && last.outcome().is_none());
+                    let last = list.pop_if(|last| last.block.is_empty() && last.fate().is_none());
                     let (place, text) = last.map_or((line.place.clone(), String::new()), |last| {
                         (last.place, last.text)
                     });

@@ -10,9 +10,9 @@ pub(crate) use rows::ROWS;
 pub(crate) use rows::SECTIONS;
 
 use crate::output::{Backend, Balancer, Check, Config, Pace};
-use crate::replaced::Replaced;
+use crate::replaced::OldBalancer;
 use crate::sockets;
-use crate::source::{SourceFile, Statement};
+use crate::source::{SourceFile, Statement, parse_time};
 use std::time::Duration;
 
 /// nginx closes quiet connections after this time, if the file sets no other.
@@ -25,7 +25,7 @@ struct StreamServer<'a> {
 }
 
 /// Reads all files together, and adds what they mean to `config`.
-pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> Vec<Statement> {
+pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
     let statements: Vec<_> = files.iter().flat_map(lines::parse).collect();
     let mut balancers = Vec::new();
     for stream in statements.iter().filter(|statement| statement.name() == "stream") {
@@ -37,8 +37,8 @@ pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> Vec<Statement> 
     let ports = balancers.iter().map(|balancer| balancer.port).collect();
     let has_websites = statements.iter().any(|statement| statement.name() == "http");
     let still_needed = has_websites.then_some("nginx still has to run for its websites. Remove `stream` from its configuration: kube-vip listens on these ports now.");
-    Replaced { name: "nginx", ports, balancers, still_needed }.add_to(config);
-    statements
+    let balancers = config.add_balancers(balancers);
+    (statements, OldBalancer { name: "nginx", ports, balancers, still_needed })
 }
 
 fn read_stream(stream: &[Statement], balancers: &mut Vec<Balancer>) {
@@ -59,32 +59,8 @@ fn read_stream(stream: &[Statement], balancers: &mut Vec<Balancer>) {
             balancers.push(Balancer { name, ..balancer });
         }
     }
-    let unused = stream.iter().filter(|line| line.name() == "upstream" && line.outcome().is_none());
+    let unused = stream.iter().filter(|line| line.name() == "upstream" && line.fate().is_none());
     unused.for_each(|upstream| upstream.not_needed("No load balancer uses it."));
-}
-
-/// Parses a duration, by default in seconds, e.g. `1h30m`.
-fn parse_time(text: &str) -> Option<Duration> {
-    let mut total = 0u64;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-        let number: u64 = rest[..end].parse().ok()?;
-        rest = &rest[end..];
-        let end = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
-        let millis = match rest[..end].trim() {
-            "ms" => 1,
-            "" | "s" => 1000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            "w" => 604_800_000,
-            _ => return None,
-        };
-        total = total.saturating_add(number.saturating_mul(millis));
-        rest = &rest[end..];
-    }
-    (total > 0).then(|| Duration::from_millis(total))
 }
 
 fn is_on(statement: Option<&Statement>) -> bool {
@@ -111,12 +87,7 @@ impl<'a> StreamServer<'a> {
     }
 
     fn take_time(&self, name: &str) -> Option<Duration> {
-        let statement = self.take(name)?;
-        let time = parse_time(statement.word(1));
-        if time.is_none() {
-            statement.impossible("This is not a duration. Write it by hand.");
-        }
-        time
+        self.take(name)?.read_time("s").filter(|time| !time.is_zero())
     }
 
     /// Returns a load balancer for each port.
@@ -165,31 +136,14 @@ impl<'a> StreamServer<'a> {
                 };
                 self.own.write_notes_to(&balancer.notes);
                 if limit.is_some() {
-                    disable(&mut balancer, "nginx didn't accept all clients");
+                    balancer.disable("nginx didn't accept all clients");
                 }
-                match (parameter("ssl"), starts_tls) {
-                    (Some(ssl), true) => ssl.changed(
-                        "TLS passes through now: clients see the certificates of the servers.",
-                    ),
-                    (Some(_), false) => disable(
-                        &mut balancer,
-                        "TLS ended in nginx. If the servers can do it themselves, use this with their TLS ports",
-                    ),
-                    (None, true) => disable(&mut balancer, "TLS to the servers began in nginx"),
-                    (None, false) => {}
-                }
-                if let Some(accepts) = parameter("proxy_protocol") {
-                    if balancer.send_proxy.take().is_some() {
-                        accepts.changed(
-                            "The servers get the PROXY header that the client sends, unchanged.",
-                        );
-                    } else {
-                        disable(
-                            &mut balancer,
-                            "nginx removed the PROXY header of the clients. If the servers understand it, use this",
-                        );
-                    }
-                }
+                balancer.pass_through(
+                    "nginx",
+                    parameter("ssl"),
+                    starts_tls,
+                    parameter("proxy_protocol"),
+                );
                 balancers.push(balancer);
             }
         }
@@ -202,16 +156,18 @@ impl<'a> StreamServer<'a> {
         let value = |name: &str| {
             statement.words.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
         };
-        if value("match").is_some() {
+        if value("match").is_some() || statement.words.iter().any(|word| word == "udp") {
             statement.changed(
-                "The check only connects now. To send and expect text, write `send` and `text`.",
+                "The check only connects by TCP now. It can also have `send` and `text`, or `dns`.",
             );
         }
         let number = |name: &str| value(name).and_then(|value| value.parse().ok());
         // nginx checks every 5 s, and one result is enough.
         let pace = Pace {
-            interval: value("interval").and_then(parse_time).or(Some(Duration::from_secs(5))),
-            timeout: None,
+            interval: value("interval")
+                .and_then(|time| parse_time(time, "s"))
+                .or(Some(Duration::from_secs(5))),
+            timeout: self.take_time("health_check_timeout"),
             rise: number("passes").or(Some(1)),
             fall: number("fails").or(Some(1)),
         };
@@ -250,26 +206,14 @@ impl<'a> StreamServer<'a> {
         model.name = name.to_owned();
         model.backends = upstream.take_all("server").map(read_server).collect();
         for line in &upstream.block {
-            let is_source = line.word(1).contains("$remote_addr")
-                || line.word(1).contains("$binary_remote_addr");
-            match line.name() {
-                "least_conn" | "least_time" | "random" => {
-                    line.done();
-                    model.balance = Some("leastConnections");
-                }
-                "ip_hash" => {
-                    line.done();
-                    model.balance = Some("sourceHash");
-                }
-                "hash" => {
-                    model.balance = Some("sourceHash");
-                    if is_source {
-                        line.done()
-                    } else {
-                        line.changed("Only the client's address chooses its server now.")
-                    }
-                }
-                _ => {}
+            model.balance = Some(match line.name() {
+                "least_conn" | "least_time" | "random" => "leastConnections",
+                "hash" | "ip_hash" => "sourceHash",
+                _ => continue,
+            });
+            line.done();
+            if line.name() == "hash" && !line.word(1).contains("remote_addr") {
+                line.changed("Only the client's address chooses its server now.");
             }
         }
     }
@@ -286,9 +230,4 @@ fn read_server(server: &Statement) -> Backend {
         backup: value("backup").is_some(),
         max_connections: number("max_conns").filter(|max| *max > 0),
     }
-}
-
-/// Writes the load balancer as a comment.
-fn disable(balancer: &mut Balancer, reason: &str) {
-    balancer.disabled.get_or_insert_with(|| reason.to_owned());
 }

@@ -1,6 +1,6 @@
 //! What must survive the conversion of nginx's `stream`.
 
-use super::parse_time;
+use crate::source::parse_time;
 use crate::tests::{assert_has, import_all, import_random};
 use crate::{nginx, table};
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn streams_become_load_balancers() {
     assert_has(
         &config,
         &[
-            "- name: masters\n  port: 6443\n  balance: leastConnections\n  healthCheck: {tcp: 6444, interval: 10s, rise: 2, fall: 3}\n  sendProxy: v1\n  connectTimeout: 4s\n  idleTimeout: 1h\n",
+            "- name: masters\n  port: 6443\n  balance: leastConnections\n  healthCheck: {tcp: 6444, interval: 10s, timeout: 3s, rise: 2, fall: 3}\n  sendProxy: v1\n  connectTimeout: 4s\n  idleTimeout: 1h\n",
             "  - {address: \"10.0.1.1:6443\", weight: 3, maxConnections: 100}\n  - {address: \"10.0.1.2:6443\", backup: true}\n  - {address: \"10.0.1.3:6443\", weight: 0}\n",
             "- name: names\n  type: udp\n  port: 53\n  balance: sourceHash\n",
             "#- name: port-443\n",
@@ -72,9 +72,9 @@ fn no_input_stops_the_reader() {
 #[test]
 fn durations_can_have_several_units() {
     for (text, seconds) in [("10", 10), ("10m", 600), ("1h30m", 5400), ("1h 5", 3605)] {
-        assert_eq!(parse_time(text), Some(Duration::from_secs(seconds)), "{text}");
+        assert_eq!(parse_time(text, "s"), Some(Duration::from_secs(seconds)), "{text}");
     }
-    for bad in ["", "m", "1y", "0", "99999999999999999999s", "é"] {
-        assert_eq!(parse_time(bad), None, "{bad}");
+    for bad in ["", "m", "1y", "99999999999999999999s", "é"] {
+        assert_eq!(parse_time(bad, "s"), None, "{bad}");
     }
 }

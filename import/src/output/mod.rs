@@ -1,18 +1,19 @@
 //! The new configuration, which the readers fill in.
 //!
-//! Only what the daemon accepts is written. [`Config::finish`] corrects everything else, and reports
-//! it, so that the readers don't have to know the limits of each key.
+//! Only what the daemon accepts is written. `finish` corrects everything else, and reports it, so
+//! that the readers don't have to know the limits of each key.
 
 mod finish; // corrects the configuration
 mod limits; // limits of single values
 mod yaml; // writes it
 
 use crate::outcome::Notes;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
-pub use yaml::format_time;
+pub const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// A configuration of kube-vip. All files that are converted together add to the same one.
 #[derive(Debug, Default)]
@@ -49,12 +50,12 @@ pub struct Vip {
     /// Addresses of nodes, the best one first.
     pub prefer: Vec<IpAddr>,
     /// Addresses with the same group are always on the same node.
-    pub group: Option<String>,
+    pub group: String,
     pub follow: Option<Follow>,
     pub hooks: Hooks,
     /// A systemd unit that runs only on the node with the address.
     pub unit: Option<String>,
-    /// Ports that are translated to the node's own address. [`Config::finish`] sets them.
+    /// Ports that are translated to the node's own address. `finish` sets them.
     pub redirect: Vec<String>,
 }
 
@@ -62,15 +63,6 @@ pub struct Vip {
 pub const UNKNOWN_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
 
 impl Vip {
-    /// Returns the address as the file has it.
-    pub fn written(&self) -> String {
-        format!(
-            "{}{}",
-            self.address,
-            self.prefix_len.map(|len| format!("/{len}")).unwrap_or_default()
-        )
-    }
-
     pub fn new(address: IpAddr) -> Self {
         Self {
             address,
@@ -78,7 +70,7 @@ impl Vip {
             notes: Notes::default(),
             interface: None,
             prefer: Vec::new(),
-            group: None,
+            group: address.to_string(),
             follow: None,
             hooks: Hooks::default(),
             unit: None,
@@ -87,15 +79,11 @@ impl Vip {
     }
 }
 
-/// A service that must work on the node with the address. Set one or several of the first five.
-#[derive(Clone, Debug, Default, PartialEq)]
+/// What must work on the node with the address.
+#[derive(Clone, Debug, PartialEq)]
 pub struct Follow {
-    pub unit: Option<String>,
-    pub tcp: Option<u16>,
-    pub http: Option<String>,
-    pub dns: Option<String>,
-    /// A program and its arguments. No shell runs it.
-    pub command: Vec<String>,
+    /// None of them excludes another. Their own users and paces don't count.
+    pub checks: Vec<Check>,
     pub user: Option<String>,
     pub pace: Pace,
 }
@@ -112,9 +100,7 @@ pub struct Pace {
 /// Programs with their arguments, and when they run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Hooks {
-    pub gaining: Vec<String>,
     pub gained: Vec<String>,
-    pub losing: Vec<String>,
     pub lost: Vec<String>,
     pub unable: Vec<String>,
     pub user: Option<String>,
@@ -141,7 +127,7 @@ pub struct Balancer {
     pub connect_timeout: Option<Duration>,
     pub idle_timeout: Option<Duration>,
     pub close_when_down: bool,
-    /// Listen only on the shared addresses. [`Config::finish`] sets it.
+    /// Listen only on the shared addresses. `finish` sets it.
     pub only_vips: bool,
 }
 
@@ -157,15 +143,15 @@ pub struct Backend {
     pub max_connections: Option<u64>,
 }
 
-/// A health check of backends.
+/// A check of backends, or of a service that an address follows.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Check {
-    /// `tcp`, `http`, `tls`, `dns` or `command`. The other keys need the right one.
+    /// `tcp`, `http`, `tls`, `dns`, `unit` or `command`. The other keys need the right one.
     pub kind: &'static str,
     pub port: Option<u16>,
     /// With http.
     pub path: Option<String>,
-    /// With http: the Host header. With dns: the name to look up.
+    /// With http: the Host header. With dns: the name to look up. With unit: its name.
     pub host: Option<String>,
     /// With http: a code or a range, e.g. `200-299`.
     pub status: Option<String>,
@@ -180,12 +166,40 @@ pub struct Check {
     pub pace: Pace,
 }
 
+impl Check {
+    pub fn new(kind: &'static str) -> Self {
+        Self { kind, ..Self::default() }
+    }
+
+    /// Returns true if one `follow` can't have both, because they need the same key.
+    pub fn excludes(&self, other: &Self) -> bool {
+        let needs = |check: &Self| match check.kind {
+            "tls" => ["tcp"; 2],
+            // `port` would also apply to the URL.
+            "dns" if check.port != Some(53) => ["dns", "http"],
+            kind => [kind; 2],
+        };
+        needs(self).iter().any(|key| needs(other).contains(key))
+    }
+}
+
 impl Config {
-    /// Returns each comment once.
-    pub fn list_notes(&self) -> BTreeSet<String> {
-        let parts = self.vips.iter().map(|vip| &vip.notes);
-        let parts = parts.chain(self.balancers.iter().map(|balancer| &balancer.notes));
-        parts.chain([&self.notes, &self.node_notes]).flat_map(Notes::list).collect()
+    /// Returns all comments, each after the name of its part.
+    pub fn list_notes(&self) -> Vec<String> {
+        let vips = self.vips.iter().map(|vip| (format!("{}: ", vip.address), &vip.notes));
+        let balancers = self.balancers.iter().map(|one| (format!("{}: ", one.name), &one.notes));
+        let parts = [&self.notes, &self.node_notes].map(|notes| (String::new(), notes));
+        let list = |(name, notes): (String, &Notes)| {
+            notes.list().into_iter().map(move |note| format!("{name}{note}"))
+        };
+        parts.into_iter().chain(vips).chain(balancers).flat_map(list).collect()
+    }
+
+    /// Adds load balancers, and returns their positions.
+    pub fn add_balancers(&mut self, balancers: Vec<Balancer>) -> Range<usize> {
+        let start = self.balancers.len();
+        self.balancers.extend(balancers);
+        start..self.balancers.len()
     }
 
     /// Adds a node, unless it is there already.

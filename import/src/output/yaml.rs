@@ -2,8 +2,12 @@
 
 use super::{Backend, Balancer, Check, Config, Follow, Hooks, Pace, UNKNOWN_ADDRESS, Vip};
 use crate::outcome::Notes;
+use kube_vip_config::values::format_duration;
 use std::net::IpAddr;
 use std::time::Duration;
+
+/// Longer comments and maps get several lines.
+const WIDTH: usize = 100;
 
 /// A value in YAML.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,39 +24,33 @@ pub trait ToValue {
     fn value(&self) -> Option<Value>;
 }
 
-impl ToValue for String {
-    fn value(&self) -> Option<Value> {
-        (!self.is_empty()).then(|| Value::Text(self.clone()))
-    }
-}
-
 impl ToValue for &str {
     fn value(&self) -> Option<Value> {
-        (*self).to_owned().value()
+        (!self.is_empty()).then(|| Value::Text((*self).to_owned()))
     }
 }
 
 impl ToValue for bool {
     fn value(&self) -> Option<Value> {
-        self.then(|| Value::Text("true".to_owned()))
+        self.then_some("true").value()
     }
 }
 
-impl ToValue for u16 {
-    fn value(&self) -> Option<Value> {
-        Some(Value::Text(self.to_string()))
-    }
+macro_rules! written_as_displayed {
+    ($($kind:ty),*) => {$(
+        impl ToValue for $kind {
+            fn value(&self) -> Option<Value> {
+                self.to_string().as_str().value()
+            }
+        }
+    )*};
 }
 
-impl ToValue for u64 {
-    fn value(&self) -> Option<Value> {
-        Some(Value::Text(self.to_string()))
-    }
-}
+written_as_displayed!(String, u16, u64, IpAddr);
 
 impl ToValue for Duration {
     fn value(&self) -> Option<Value> {
-        Some(Value::Text(format_time(*self)))
+        Some(Value::Text(format_duration(*self)))
     }
 }
 
@@ -85,17 +83,6 @@ fn map(keys: &[(&'static str, &dyn ToValue)]) -> Map {
     keys.iter().filter_map(|(key, value)| Some((*key, value.value()?))).collect()
 }
 
-/// Formats a duration like the configuration: a whole number with a unit.
-pub fn format_time(time: Duration) -> String {
-    match time.as_millis() {
-        ms if ms % 1000 != 0 => format!("{ms}ms"),
-        ms if ms > 0 && ms % 86_400_000 == 0 => format!("{}d", ms / 86_400_000),
-        ms if ms > 0 && ms % 3_600_000 == 0 => format!("{}h", ms / 3_600_000),
-        ms if ms > 0 && ms % 60_000 == 0 => format!("{}m", ms / 60_000),
-        ms => format!("{}s", ms / 1000),
-    }
-}
-
 impl Pace {
     fn keys(&self) -> Map {
         map(&[
@@ -105,29 +92,65 @@ impl Pace {
             ("fall", &self.fall),
         ])
     }
+
+    /// Says which of these values are different in `new`, e.g. "interval is 1s instead of 30s".
+    pub fn list_changes(&self, new: &Self) -> Option<String> {
+        let new = new.keys();
+        let describe = |(key, old): (_, Value)| {
+            let (_, new) = new.iter().find(|(other, new)| *other == key && *new != old)?;
+            Some(format!("{key} is {} instead of {}", flow(new), flow(&old)))
+        };
+        self.keys().into_iter().filter_map(describe).reduce(|a, b| format!("{a}, {b}"))
+    }
+}
+
+impl Check {
+    /// Returns the keys that say what is asked.
+    fn keys(&self) -> Map {
+        let (host, path) = (self.host.as_deref(), self.path.as_deref().unwrap_or("/"));
+        let tcp = self.port.map_or("true".to_owned(), |port| port.to_string());
+        let url = host.map_or(path.to_owned(), |host| format!("http://{host}{path}"));
+        let mut keys = match self.kind {
+            "tcp" => map(&[("tcp", &tcp), ("send", &self.send)]),
+            "tls" => map(&[("tcp", &tcp), ("tls", &true)]),
+            "http" => map(&[("http", &url), ("port", &self.port), ("status", &self.status)]),
+            "dns" => map(&[("dns", &host.or(Some("localhost"))), ("port", &self.port)]),
+            "unit" => map(&[("unit", &host)]),
+            _ => map(&[("command", &self.command), ("port", &self.port)]),
+        };
+        keys.extend(one_or_list(&self.text).map(|text| ("text", text)));
+        keys
+    }
+
+    /// Returns these keys for `follow`, where each protocol has its usual port, and `port` would apply
+    /// to all checks.
+    fn follow_keys(&self) -> Map {
+        let mut check = self.clone();
+        check.port.take_if(|port| matches!((self.kind, *port), ("dns", 53) | ("http", 80)));
+        if self.kind == "http" {
+            let port = check.port.take().map_or(String::new(), |port| format!(":{port}"));
+            check.host = Some(format!("{}{port}", self.host.as_deref().unwrap_or("localhost")));
+        }
+        check.keys()
+    }
+
+    /// Writes what the check asks in `follow`, on one line.
+    pub fn describe(&self) -> String {
+        format_value(&self.follow_keys())
+    }
 }
 
 impl ToValue for Follow {
     fn value(&self) -> Option<Value> {
-        let mut keys = map(&[
-            ("unit", &self.unit),
-            ("tcp", &self.tcp),
-            ("http", &self.http),
-            ("dns", &self.dns),
-            ("command", &self.command),
-            ("user", &self.user),
-        ]);
-        keys.extend(self.pace.keys());
-        keys.value()
+        let checks = self.checks.iter().flat_map(Check::follow_keys).collect();
+        [checks, map(&[("user", &self.user)]), self.pace.keys()].concat().value()
     }
 }
 
 impl ToValue for Hooks {
     fn value(&self) -> Option<Value> {
         map(&[
-            ("gaining", &self.gaining),
             ("gained", &self.gained),
-            ("losing", &self.losing),
             ("lost", &self.lost),
             ("unable", &self.unable),
             ("user", &self.user),
@@ -154,25 +177,10 @@ impl ToValue for Backend {
 
 impl ToValue for Check {
     fn value(&self) -> Option<Value> {
-        let text = |text: &str| Some(Value::Text(text.to_owned()));
-        let (host, path) = (self.host.as_deref(), self.path.as_deref().unwrap_or("/"));
-        let tcp = ("tcp", self.port.value().or(text("true")));
-        let port = ("port", self.port.value());
-        let url = host.map_or(path.to_owned(), |host| format!("http://{host}{path}"));
-        let what = match self.kind {
-            "tcp" => [tcp, ("send", self.send.value())],
-            "tls" => [tcp, ("tls", text(host.unwrap_or("true")))],
-            "http" => [("http", text(&url)), port],
-            "dns" => [("dns", text(host.unwrap_or("localhost"))), port],
-            _ => [("command", self.command.value()), port],
-        };
-        let mut keys: Map = what.into_iter().filter_map(|(k, value)| Some((k, value?))).collect();
-        keys.extend(map(&[("status", &self.status)]));
-        keys.extend(one_or_list(&self.text).map(|text| ("text", text)));
-        keys.extend(map(&[("user", &self.user)]));
-        keys.extend(self.pace.keys());
-        let is_short = self.kind != "tls" && *self == Check { kind: self.kind, ..Check::default() };
-        if is_short { self.kind.value() } else { keys.value() }
+        if *self == Check::new("tcp") {
+            return self.kind.value();
+        }
+        [self.keys(), map(&[("user", &self.user)]), self.pace.keys()].concat().value()
     }
 }
 
@@ -220,32 +228,56 @@ fn quote(text: &str) -> String {
     quoted + "\""
 }
 
-/// Collects the lines of the file.
+/// The new file.
 #[derive(Default)]
-struct Page(String);
+pub struct Page {
+    pub text: String,
+    /// What its comments ask the user to fill in.
+    pub to_fill_in: Vec<String>,
+}
 
 impl Page {
-    /// Adds comments. Long ones stay on one line, so that they can be searched for.
-    fn comments(&mut self, indent: &str, notes: &Notes) {
-        for note in notes.list() {
-            self.line(indent, &format!("# {}", note.replace(char::is_control, " ")));
+    fn line(&mut self, text: &str) {
+        self.text += &format!("{text}\n");
+    }
+
+    /// Adds a comment, on as many lines as it needs.
+    fn comment(&mut self, text: &str) {
+        let mut line = "#".to_owned();
+        for word in text.split(|c: char| c.is_whitespace() || c.is_control()) {
+            if line.len() + word.len() >= WIDTH && line.len() > 1 {
+                self.line(&std::mem::replace(&mut line, "#".to_owned()));
+            }
+            line += &format!(" {word}");
         }
+        self.line(&line);
     }
 
-    fn line(&mut self, indent: &str, text: &str) {
-        self.0 += &format!("{indent}{text}\n");
+    fn comments(&mut self, notes: &Notes) {
+        notes.list().iter().for_each(|note| self.comment(note));
     }
 
-    /// Adds an entry of a list, with each key on its own line. Lists of maps get a line for each.
-    fn entry(&mut self, indent: &str, keys: &Map) {
+    fn fill_in(&mut self, what: &str) {
+        self.comment(&format!("FILL IN {what}"));
+        self.to_fill_in.push(what.trim_end_matches(':').to_owned());
+    }
+
+    /// Adds each key on its own line. `start` is what comes before the first one, e.g. `- `.
+    fn keys(&mut self, start: &str, keys: &Map) {
+        let indent = start.replace('-', " ");
         for (n, (key, value)) in keys.iter().enumerate() {
-            let start = if n == 0 { "- " } else { "  " };
+            let head = format!("{}{key}:", if n == 0 { start } else { &indent });
+            let line = format!("{head} {}", flow(value));
             match value {
                 Value::List(items) if *key == "backends" => {
-                    self.line(indent, &format!("{start}{key}:"));
-                    items.iter().for_each(|item| self.line(indent, &format!("  - {}", flow(item))));
+                    self.line(&head);
+                    items.iter().for_each(|item| self.line(&format!("{indent}- {}", flow(item))));
                 }
-                value => self.line(indent, &format!("{start}{key}: {}", flow(value))),
+                Value::Map(inner) if line.len() > WIDTH => {
+                    self.line(&head);
+                    self.keys(&format!("{indent}  "), inner);
+                }
+                _ => self.line(&line),
             }
         }
     }
@@ -253,114 +285,101 @@ impl Page {
 
 impl Config {
     /// Writes the file. `sources` are the names of the converted files.
-    pub fn to_yaml(&self, sources: &str) -> String {
+    pub fn to_yaml(&self, sources: &str) -> Page {
         let mut page = Page::default();
-        page.line("", &format!("# Made from {sources}. Use the same file on all machines."));
-        page.line("", "# `kube-vip check -c FILE --here` shows what is missing.");
-        page.comments("", &self.notes);
+        page.comment(&format!("Made from {sources}. Use the same file on all machines."));
+        page.comment("`kube-vip check -c FILE --here` shows what is missing.");
+        page.comments(&self.notes);
         self.write_nodes(&mut page);
         self.write_vips(&mut page);
         self.write_user(&mut page);
         self.write_balancers(&mut page);
-        page.0
+        page
     }
 
     fn write_nodes(&self, page: &mut Page) {
-        page.line("", "");
-        page.comments("", &self.node_notes);
+        page.line("");
+        page.comments(&self.node_notes);
         // One node alone isn't a group, and the others can't be guessed.
-        page.line("", if self.nodes.is_empty() { "#peers:" } else { "peers:" });
+        page.line(if self.nodes.is_empty() { "#peers:" } else { "peers:" });
         for node in &self.nodes {
-            let address = node.address.to_string();
-            let keys =
-                map(&[("id", &node.id), ("address", &address), ("interface", &node.interface)]);
-            page.line("", &format!("- {}", flow(&Value::Map(keys))));
+            let keys = map(&[
+                ("id", &node.id),
+                ("address", &node.address),
+                ("interface", &node.interface),
+            ]);
+            page.line(&format!("- {}", format_value(&keys)));
         }
         let known = self.nodes.len();
-        match (known, self.own_address_unknown) {
-            (0, _) => {
-                page.line("", "# FILL IN the own address of each machine:");
-                page.line("", "#- {id: node1, address: 192.168.0.1}");
-                page.line("", "#- {id: node2, address: 192.168.0.2}");
-            }
+        let missing = match (known, self.own_address_unknown) {
+            (0, _) => Some(("the own address of each machine:", 1..=2)),
             (_, true) => {
-                page.line("", "# FILL IN this machine's own address, which isn't in the converted file, with its last number in the name:");
-                page.line("", "#- {id: node1, address: 192.168.0.1}");
+                Some(("this machine's own address, with its last number in the name:", 1..=1))
             }
-            (1, false) => {
-                page.line("", "# FILL IN the own addresses of the other machines, each with its last number in the name:");
-                page.line("", "#- {id: node2, address: 192.168.0.2}");
-            }
-            _ => {}
+            (1, false) => Some((
+                "the own addresses of the other machines, with the last number in the name:",
+                2..=2,
+            )),
+            _ => None,
+        };
+        if let Some((what, examples)) = missing {
+            page.fill_in(what);
+            examples
+                .for_each(|n| page.line(&format!("#- {{id: node{n}, address: 192.168.0.{n}}}")));
         }
-        if known + usize::from(self.own_address_unknown) == 2 {
-            page.line("", "# Their default router is the third vote. If they are routers themselves, name any other host: `router: ADDRESS`");
-            if self.vips.iter().any(|vip| vip.unit.is_some()) {
-                page.line("", "# FILL IN whether the router may vote although a `unit` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
-                page.line("", "#router: true");
-            }
+        if known + usize::from(self.own_address_unknown) != 2 {
+            return;
+        }
+        if self.vips.iter().any(|vip| vip.unit.is_some()) {
+            page.fill_in("whether the router may be the third vote, although a `unit` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
+            page.line("#router: true");
+        } else {
+            page.comment("Their default router is the third vote. If they are the routers, name any host: `router: ADDRESS`");
         }
     }
 
     fn write_vips(&self, page: &mut Page) {
-        page.line("", "");
-        let Some(first) = self.vips.first() else {
-            page.line("", "# FILL IN the shared address:");
-            page.line("", "#vip: 192.168.0.100");
-            return;
-        };
         let id = |address: &IpAddr| {
             self.nodes.iter().find(|node| node.address == *address).and_then(|node| node.id.clone())
         };
         let settings = |vip: &Vip| {
             let prefer: Vec<_> = vip.prefer.iter().filter_map(id).collect();
-            let keys: [(&'static str, Option<Value>); 6] = [
-                ("interface", vip.interface.value()),
-                ("prefer", one_or_list(&prefer)),
-                ("follow", vip.follow.value()),
-                ("hooks", vip.hooks.value()),
-                ("unit", vip.unit.value()),
-                ("redirect", vip.redirect.value()),
-            ];
+            let mut keys = map(&[("interface", &vip.interface)]);
+            keys.extend(one_or_list(&prefer).map(|prefer| ("prefer", prefer)));
+            let (follow, hooks) = (&vip.follow, &vip.hooks);
+            keys.extend(map(&[
+                ("follow", follow),
+                ("hooks", hooks),
+                ("unit", &vip.unit),
+                ("redirect", &vip.redirect),
+            ]));
             keys
         };
         // What is the same for all addresses is written once, for the file.
-        let usual: Vec<_> = settings(first)
-            .into_iter()
-            .filter(|key| self.vips.iter().all(|vip| settings(vip).contains(key)))
-            .collect();
-        let set = |keys: Vec<(&'static str, Option<Value>)>| -> Map {
-            keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
-        };
-        if let [vip] = &self.vips[..] {
-            page.comments("", &vip.notes);
+        let mut usual = self.vips.first().map_or(Vec::new(), settings);
+        usual.retain(|key| self.vips.iter().all(|vip| settings(vip).contains(key)));
+        page.line(if self.vips.len() > 1 { "\nvip:" } else { "" });
+        let unknown = [Vip::new(UNKNOWN_ADDRESS)];
+        for vip in if self.vips.is_empty() { &unknown[..] } else { &self.vips } {
+            page.comments(&vip.notes);
+            let (mut start, mut address) = ("", vip.address.to_string());
+            address.extend(vip.prefix_len.map(|len| format!("/{len}")));
             if vip.address == UNKNOWN_ADDRESS {
-                page.line("", "# FILL IN the shared address:");
-                page.line("", "#vip: 192.168.0.100");
-            } else {
-                page.line("", &format!("vip: {}", quote(&vip.written())));
+                page.fill_in("the shared address:");
+                (start, address) = ("#", "192.168.0.100".to_owned());
             }
-        } else {
-            page.line("", "vip:");
-            for vip in &self.vips {
-                page.comments("", &vip.notes);
-                let mut keys = map(&[("address", &vip.written()), ("group", &vip.group)]);
-                keys.extend(set(settings(vip)
-                    .into_iter()
-                    .filter(|key| !usual.contains(key))
-                    .collect()));
-                if vip.address == UNKNOWN_ADDRESS {
-                    page.line("", "# FILL IN the shared address:");
-                    keys[0].1 = Value::Text("192.168.0.100".to_owned());
-                    page.entry("#", &keys);
-                } else {
-                    page.entry("", &keys);
-                }
+            if self.vips.len() < 2 {
+                page.keys(start, &map(&[("vip", &address)]));
+                continue;
             }
+            // An address alone is no group.
+            let has_group = self.vips.iter().filter(|other| other.group == vip.group).count() > 1;
+            let mut keys =
+                map(&[("address", &address), ("group", &has_group.then_some(&*vip.group))]);
+            keys.extend(settings(vip).into_iter().filter(|key| !usual.contains(key)));
+            page.keys(&format!("{start}- "), &keys);
         }
-        for (key, value) in set(usual) {
-            page.line("", &format!("{key}: {}", flow(&value)));
-        }
+        page.keys("", &usual);
     }
 
     /// Programs can only have a user of their own if the daemon itself doesn't run as root.
@@ -369,11 +388,12 @@ impl Config {
             vip.hooks.user.is_some()
                 || vip.follow.as_ref().is_some_and(|follow| follow.user.is_some())
         };
-        let checks = self.balancers.iter().filter_map(|balancer| balancer.check.as_ref());
-        if self.vips.iter().any(has_user) || checks.into_iter().any(|check| check.user.is_some()) {
-            page.line("", "");
-            page.line("", "# FILL IN the lines of \"Programs as root\" (docs/operations.md) in the unit, because some programs have their own `user`, as before. If they need no privileges, remove `user` everywhere instead.");
-            page.line("", "user: kube-vip");
+        let used = self.balancers.iter().filter(|balancer| balancer.disabled.is_none());
+        let mut checks = used.filter_map(|balancer| balancer.check.as_ref());
+        if self.vips.iter().any(has_user) || checks.any(|check| check.user.is_some()) {
+            page.line("");
+            page.fill_in("the lines of \"Programs as root\" (docs/operations.md) in the unit, because some programs have their own `user`, as before. If they need no privileges, remove `user` everywhere instead.");
+            page.line("user: kube-vip");
         }
     }
 
@@ -381,18 +401,18 @@ impl Config {
         if self.balancers.is_empty() {
             return;
         }
-        page.line("", "");
         let is_off = |balancer: &Balancer| balancer.disabled.is_some();
-        page.line(
-            "",
-            if self.balancers.iter().all(is_off) { "#loadBalancers:" } else { "loadBalancers:" },
-        );
+        page.line(if self.balancers.iter().all(is_off) {
+            "\n#loadBalancers:"
+        } else {
+            "\nloadBalancers:"
+        });
         for balancer in &self.balancers {
             let mut keys = map(&[
                 ("name", &balancer.name),
                 ("type", &balancer.udp.then_some("udp")),
                 ("port", &balancer.port),
-                ("vip", &balancer.address.map(|address| address.to_string())),
+                ("vip", &balancer.address),
                 ("bindToVip", &balancer.only_vips),
                 ("balance", &balancer.balance),
                 ("healthCheck", &balancer.check),
@@ -403,8 +423,8 @@ impl Config {
             ]);
             let backends: Vec<_> = balancer.backends.iter().filter_map(ToValue::value).collect();
             keys.push(("backends", Value::List(backends)));
-            page.comments("", &balancer.notes);
-            page.entry(if is_off(balancer) { "#" } else { "" }, &keys);
+            page.comments(&balancer.notes);
+            page.keys(if is_off(balancer) { "#- " } else { "- " }, &keys);
         }
     }
 }

@@ -6,7 +6,7 @@ use kube_vip_common::url::HttpUrl;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Parses an IP address that a machine can have: no multicast, broadcast or link-local address.
-pub(crate) fn parse_host_address(text: &str) -> Result<IpAddr, String> {
+pub fn parse_host_address(text: &str) -> Result<IpAddr, String> {
     let address = parse_address(text)?;
     check_unicast(address)?;
     Ok(address)
@@ -66,7 +66,7 @@ fn parse_host_port(text: &str) -> Result<(ServerHost, Option<u16>), String> {
 /// without a final dot. Underscores are allowed, because containers often have them.
 ///
 /// Refuses names that end in a number, because other programs read them as IP addresses.
-pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
+pub fn parse_host_name(text: &str) -> Result<String, String> {
     let name = text.strip_suffix('.').unwrap_or(text);
     if name.len() > 253 {
         return Err(format!(
@@ -122,7 +122,7 @@ fn looks_like_name(text: &str) -> bool {
 }
 
 /// Parses a shared address, with or without the prefix length of its network.
-pub(crate) fn parse_vip(text: &str) -> Result<IpNetwork, String> {
+pub fn parse_vip(text: &str) -> Result<IpNetwork, String> {
     let (host, prefix) =
         text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
     let single = IpNetwork::single(parse_address(host)?);

@@ -22,7 +22,7 @@ pub(crate) fn check_id(text: &str) -> Result<(), String> {
 
 /// Checks the name of a network interface, which may be an alternative name, with the kernel's
 /// rules (`dev_valid_name`, net/core/dev.c, and ALTIFNAMSIZ).
-pub(crate) fn check_interface(text: &str) -> Result<(), String> {
+pub fn check_interface(text: &str) -> Result<(), String> {
     if text.is_empty() {
         return Err(
             "is empty. Write the interface that gets the shared address, e.g. eth0".to_owned()
@@ -78,7 +78,7 @@ pub(crate) fn check_path(text: &str) -> Result<(), String> {
 }
 
 /// Checks the name or number of a user or group.
-pub(crate) fn check_account(text: &str) -> Result<(), String> {
+pub fn check_account(text: &str) -> Result<(), String> {
     let is_valid = !text.is_empty()
         && text.len() <= 32
         && !text.contains(|c: char| c == ':' || c == '/' || c.is_whitespace() || c.is_control());
@@ -96,7 +96,7 @@ pub(crate) fn check_account(text: &str) -> Result<(), String> {
 }
 
 /// Checks the name of a systemd unit (systemd.unit(5)).
-pub(crate) fn check_unit(text: &str) -> Result<(), String> {
+pub fn check_unit(text: &str) -> Result<(), String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
     if text.is_empty() || text.starts_with('-') || text.len() > 255 || !text.chars().all(is_allowed)
     {
@@ -106,7 +106,7 @@ pub(crate) fn check_unit(text: &str) -> Result<(), String> {
 }
 
 /// Checks a URL, whose host may be empty, or only its path and query (RFC 9112 §3.2.1).
-pub(crate) fn check_http_target(text: &str) -> Result<(), String> {
+pub fn check_http_target(text: &str) -> Result<(), String> {
     match HttpUrl::parse(text) {
         Some(url) if url.is_https && !kube_vip_kubernetes::ENABLED => Err(HTTPS_ADVICE)?,
         Some(url) if !url.authority.is_empty() => drop(hosts::parse_server(text)?),
@@ -130,7 +130,7 @@ pub(crate) fn check_http_target(text: &str) -> Result<(), String> {
 }
 
 /// Parses an HTTP status code, or a range of them.
-pub(crate) fn parse_status_range(text: &str) -> Result<(u16, u16), String> {
+pub fn parse_status_range(text: &str) -> Result<(u16, u16), String> {
     let code = |text: &str| {
         let digits = text.len() == 3 && text.bytes().all(|b| b.is_ascii_digit());
         text.parse::<u16>().ok().filter(|code| digits && (100..=599).contains(code))
@@ -145,7 +145,7 @@ pub(crate) fn parse_status_range(text: &str) -> Result<(u16, u16), String> {
 }
 
 /// Checks a text that a health check sends or expects.
-pub(crate) fn check_text(text: &str) -> Result<(), String> {
+pub fn check_text(text: &str) -> Result<(), String> {
     match text.len() {
         0 => Err("is empty. Write a text, or remove the key".to_owned()),
         n if n > MAX_TEXT_BYTES => {
@@ -170,7 +170,7 @@ pub(crate) fn check_ranges(text: &str) -> Result<(), String> {
 }
 
 /// Formats a duration like in the configuration.
-pub(crate) fn format_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     match duration.as_millis() {
         0 => "0s".to_owned(),
         ms if !ms.is_multiple_of(1000) => format!("{ms}ms"),

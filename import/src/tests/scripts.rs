@@ -1,0 +1,273 @@
+//! What becomes of the scripts and programs of keepalived, and that the messages agree with the file.
+
+use super::{assert_has, import, import_all, machine, section};
+
+/// The file of machine `own`, with more lines in its instance. It tracks all `scripts`.
+fn file(own: u8, scripts: &[&str], lines: &str) -> String {
+    let define = |(n, script)| format!("vrrp_script s{n} {{\n{script}\n}}\n");
+    let names: String = (0..scripts.len()).map(|n| format!("s{n}\n")).collect();
+    let instance = machine(own, &[3 - own], &format!("track_script {{\n{names}}}\n{lines}"));
+    scripts.iter().enumerate().map(define).collect::<String>() + &instance
+}
+
+fn follow(config: &str) -> String {
+    section(config, "follow")
+}
+
+/// Converts a command, and returns the keys that say what `follow` checks.
+fn checks(command: &str) -> String {
+    let keys = follow(&import(&file(1, &[&format!("script \"{command}\"")], "")).0);
+    keys.split(", interval").next().unwrap_or_default().to_owned()
+}
+
+#[test]
+fn usual_questions_need_no_program() {
+    for (wanted, commands) in [
+        (
+            "unit: nginx",
+            &[
+                "/usr/bin/killall -0 nginx",
+                "killall -0 nginx >/dev/null 2>&1 || exit 1",
+                "killall -q -0 nginx && exit 0 || exit 1",
+                "sudo pkill -0 -x nginx",
+                "/bin/sh -c 'pidof nginx'",
+                "pgrep -f 'nginx: master process'",
+                "kill -0 $(cat /run/nginx.pid)",
+                "/bin/systemctl is-active --quiet nginx.service",
+                "systemctl -q is-active nginx",
+                "service nginx status",
+            ][..],
+        ),
+        ("unit: docker", &["pgrep dockerd"]),
+        ("unit: nginx, command: [systemctl, is-active, named]", &["pidof nginx && pidof named"]),
+        (
+            "tcp: 5432",
+            &[
+                "pidof postgres",
+                "</dev/tcp/127.0.0.1/5432",
+                "timeout 1 bash -c 'echo > /dev/tcp/localhost/5432'",
+                "nc -zv -w 2 localhost 5432",
+                "/usr/bin/ncat -z 10.0.0.1 5432",
+            ],
+        ),
+        (
+            "http: \"http://localhost:81/up\"",
+            &[
+                "/usr/bin/curl -sf http://localhost:81/up",
+                "curl --fail --max-time 2 -o /dev/null localhost:81/up || exit 1",
+                "curl -fsSm2 http://10.0.0.1:81/up",
+                "wget -qO- http://localhost:81/up",
+                "wget -q --spider --timeout=2 http://[::1]:81/up",
+            ],
+        ),
+        ("http: \"http://127.0.0.1/\", status: 100-599", &["curl -s 127.0.0.1"]),
+        ("http: \"http://a.example/\"", &["curl -f -H 'Host: a.example' http://localhost/"]),
+        ("http: \"http://localhost/\", text: \"is up\"", &["curl -sf localhost | grep -q 'is up'"]),
+        (
+            "http: \"http://localhost/\", status: 200",
+            &[
+                "curl -sI localhost | grep '200 OK'",
+                "test $(curl -s -o /dev/null -w '%{http_code}' localhost) -eq 200",
+            ],
+        ),
+        ("tcp: 443, tls: true", &["curl -sk https://localhost/"]),
+        (
+            "dns: a.example",
+            &[
+                "/usr/bin/dig +short +time=1 +tries=1 @127.0.0.1 a.example SOA",
+                "dig a.example @localhost",
+                "nslookup -timeout=1 a.example 127.0.0.1",
+                "host -W 1 -t A a.example 10.0.0.1",
+            ],
+        ),
+        ("dns: a.example, port: 5335", &["dig -p 5335 @127.0.0.1 a.example"]),
+    ] {
+        commands.iter().for_each(|command| assert_eq!(checks(command), wanted, "{command}"));
+    }
+}
+
+#[test]
+fn other_questions_stay_programs() {
+    for (command, needs_root) in [
+        ("curl -sf http://10.0.9.9/", false),
+        ("curl -sfk https://localhost:8200/v1/sys/health", false),
+        ("curl -sf -u a:b http://localhost/", false),
+        ("curl -sf -X POST http://localhost/", false),
+        ("curl -s localhost | grep -v down", false),
+        ("curl -s localhost | grep 'a.*b'", false),
+        ("curl -sf --unix-socket /run/a.sock http://localhost/", true),
+        ("curl -sf localhost || true", true),
+        ("curl -sf localhost; exit 0", true),
+        ("! nc -z localhost 80", true),
+        ("nc -zu localhost 53", false),
+        ("dig a.example", false),
+        ("dig @127.0.0.1 a.example +short | grep 10", false),
+        ("[ -f /etc/down ] && exit 1 || exit 0", true),
+        ("</dev/tcp/127.0.0.1/80; /bin/ask", true),
+    ] {
+        let keys = checks(command);
+        assert!(keys.starts_with("command: "), "{command}: {keys}");
+        assert_eq!(keys.ends_with("user: root"), needs_root, "{command}: {keys}");
+    }
+    assert_has(&checks("/bin/ask 'two words'"), &["[/bin/ask, \"two words\"]"]);
+    for lost in ["test $(ps -C nginx | wc -l) -gt 1", "pidof java", "ls /proc/$(cat /run/a.pid)"] {
+        let (config, summary) = import(&file(1, &[&format!("script \"{lost}\"")], ""));
+        assert_eq!(follow(&config), "");
+        assert!(summary.contains("hides processes") && !summary.contains("strict"), "{summary}");
+    }
+    let (_, summary) = import(&file(1, &["script \"/bin/ask 10.0.0.1:80 10.0.0.100\""], ""));
+    assert_eq!(summary.matches("with the address").count(), 1, "{summary}");
+    assert_has(&summary, &["with the address 10.0.0.1 now", "`strict: true`"]);
+}
+
+#[test]
+fn scripts_that_only_ask_are_replaced() {
+    let path = std::env::temp_dir().join(format!("kube-vip-script-{}", std::process::id()));
+    for (text, wanted) in [
+        ("# Asks.\nset -e\ndig @127.0.0.1 a.example >/dev/null\nexit $?", "dns: a.example"),
+        ("if pidof nginx\nthen\n  echo fine\n  exit 0\nelse\n  exit 1\nfi", "unit: nginx"),
+        ("nc -z localhost 25\nif [ $? -ne 0 ]; then\n  exit 1\nfi\nexit 0", "tcp: 25"),
+        ("nc -z localhost 25 || exit 1\nexit 0", "tcp: 25"),
+        ("nc -z localhost 25\nexit 0", "command"),
+        ("nc -z localhost 25 || systemctl restart postfix", "command"),
+    ] {
+        std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).expect("writable");
+        let keys = checks(&path.to_string_lossy());
+        assert!(keys.starts_with(wanted), "{text}: {keys}");
+    }
+    std::fs::remove_file(path).expect("removed");
+}
+
+#[test]
+fn checks_keep_their_pace_and_user() {
+    for (lines, wanted) in [
+        ("", "user: root, interval: 1s, timeout: 1s, rise: 1, fall: 1"),
+        ("interval 20", "user: root, interval: 20s, timeout: 20s, rise: 1, fall: 1"),
+        (
+            "interval 10\ntimeout 2.5\nfall 4\nrise 3\nuser nobody nogroup",
+            "user: nobody, interval: 10s, timeout: 2500ms, rise: 3, fall: 4",
+        ),
+    ] {
+        let (config, summary) = import(&file(1, &[&format!("script /bin/ask\n{lines}")], ""));
+        assert_eq!(follow(&config), format!("command: [/bin/ask], {wanted}"));
+        assert!(!summary.contains("instead of") && !summary.contains("the user"), "{summary}");
+    }
+    let secure = "global_defs {\nenable_script_security\n}\n".to_owned();
+    assert!(!import(&(secure + &file(1, &["script /bin/ask"], ""))).0.contains("user:"));
+}
+
+#[test]
+fn each_script_is_told_how_it_differs_from_the_common_check() {
+    let scripts = [
+        "script \"/bin/a x\"\ninterval 5\nfall 3\nuser nobody",
+        "script /bin/b\ninterval 30",
+        "script \"curl -f localhost:81\"\ninterval 5\ntimeout 1",
+        "script \"curl -f localhost:82\"\ninterval 0.01\ntimeout 1",
+    ];
+    let lines = "track_interface {\neth7\n}\ntrack_script {\nmissing\n}";
+    let (config, summary) = import(&file(1, &scripts, lines));
+    assert_eq!(
+        follow(&config),
+        "http: \"http://localhost:81/\", command: [/bin/sh, -c, \"/bin/a x && /bin/b && curl -f localhost:82 && grep -q 1 /sys/class/net/eth7/carrier\"], user: root, interval: 100ms, timeout: 36s, rise: 1, fall: 3"
+    );
+    assert_has(
+        &summary,
+        &[
+            "vrrp_script s1: All checks of 10.0.0.100 share one `follow`, whose interval is 100ms instead of 30s, timeout is 36s instead of 30s, fall is 3 instead of 1.",
+            "vrrp_script s3: All checks of 10.0.0.100 share one `follow`, whose interval is 100ms instead of 10ms",
+            "\"/bin/a x\": It runs as the user root now",
+            "eth7: A failure was noticed at once",
+            "missing: `track_script` names it",
+        ],
+    );
+}
+
+#[test]
+fn nothing_of_a_second_machine_is_lost_in_silence() {
+    let server =
+        |n| format!("\nvirtual_server 10.0.0.100 80 {{\nreal_server 10.0.1.{n} 80 {{\n}}\n}}");
+    let first = file(1, &["script \"curl -f 10.0.0.1\""], "notify_master /bin/one") + &server(1);
+    let scripts = ["script \"curl -f 10.0.0.2\"\ninterval 9", "script /bin/disk"];
+    let second = file(2, &scripts, "notify_master /bin/two\nnotify_fault /bin/broken") + &server(2);
+    let (config, summary) = import_all(&[("a", &first), ("b", &second)]);
+    assert_has(
+        &config,
+        &[
+            "{http: \"http://localhost/\", interval: 1s",
+            "{gained: [/bin/one], unable: [/bin/broken]",
+        ],
+    );
+    assert_has(
+        &summary,
+        &[
+            "/bin/two: It was left out",
+            "/bin/disk: It was left out",
+            "interval is 1s instead of 9s",
+            "A later one, with other servers",
+        ],
+    );
+    assert!(!summary.contains("/bin/two: It runs") && !summary.contains("s1: If"), "{summary}");
+}
+
+#[test]
+fn an_address_does_not_follow_its_own_unit() {
+    let hooks = "notify_master \"systemctl start a\"\nnotify_backup \"systemctl stop a\"";
+    let (config, _) = import(&file(1, &["script \"pidof a\""], hooks));
+    assert!(config.contains("\nunit: a\n") && follow(&config).is_empty(), "{config}");
+}
+
+#[test]
+fn haproxy_is_only_forgotten_if_all_its_work_is_taken_over() {
+    let keepalived =
+        file(1, &["script \"pidof haproxy\""], "notify_master \"systemctl restart haproxy\"");
+    let import = |more: &str| {
+        let haproxy = format!("listen a\nbind :80\nserver s 10.0.1.1\n{more}");
+        import_all(&[("keepalived.conf", &keepalived), ("haproxy.cfg", &haproxy)])
+    };
+    let (config, summary) = import("");
+    assert!(!config.contains("follow") && !config.contains("hooks"), "{config}");
+    assert!(!summary.contains("follow") && !summary.contains("It runs"), "{summary}");
+    for more in [
+        "listen b\nbind 10.0.0.100:81\nserver s 10.0.0.100:81",
+        "frontend b\nbind :81\nuse_backend a if { path /a }\nuse_backend c if { path /c }\nbackend c\nserver s 10.0.1.2",
+    ] {
+        assert_has(&import(more).0, &["{unit: haproxy", "[systemctl, restart, haproxy]"]);
+    }
+}
+
+#[test]
+fn programs_run_when_they_ran_before() {
+    let instance = |hooks: &str| {
+        import(&format!("vrrp_instance ONE {{\nvirtual_ipaddress {{\n10.0.0.100\n}}\n{hooks}\n}}"))
+    };
+    let (config, summary) = instance(
+        "notify_master \"/bin/tell 'it is here' me\" nobody\nnotify_fault /bin/broken nobody\nnotify /bin/any nobody",
+    );
+    assert_has(
+        &config,
+        &[
+            "gained: [/bin/sh, -c, \"/bin/tell 'it is here' me; /bin/any INSTANCE ONE MASTER 100\"]",
+            "lost: [/bin/any, INSTANCE, ONE, BACKUP, 100]",
+            "unable: [/bin/sh, -c, \"/bin/broken; /bin/any INSTANCE ONE FAULT 100\"]",
+            "user: nobody\n  timeout: 60s",
+        ],
+    );
+    assert_has(&summary, &["notify /bin/any", "notify_fault /bin/broken"]);
+    // A unit does the same, and more.
+    let (config, _) = instance(
+        "notify_master \"/bin/systemctl start dhcpd\"\nnotify_backup \"/bin/systemctl stop dhcpd\"\nnotify_fault \"/bin/systemctl stop dhcpd\"",
+    );
+    assert_has(&config, &["\nunit: dhcpd\n"]);
+    assert!(!config.contains("hooks"), "{config}");
+    let other = "vrrp_instance TWO {\nvirtual_ipaddress {\n10.0.0.101\n}\nnotify_master \"systemctl start dhcpd\"\nnotify_backup \"systemctl stop dhcpd\"\n}";
+    let (config, summary) =
+        import(&(other.replace("TWO", "ONE").replace(".101", ".100") + "\n" + other));
+    assert_eq!(config.matches("  unit: dhcpd\n").count(), 1, "{config}");
+    assert_has(&config, &["gained: [systemctl, start, dhcpd]", "lost: [systemctl, stop, dhcpd]"]);
+    assert_eq!(summary.matches("`unit: dhcpd` runs").count(), 2, "{summary}");
+    let (_, summary) = instance("notify_master /root/tell");
+    assert_has(&summary, &["hides home directories"]);
+    let (config, summary) = instance("notify_backup /bin/one\nnotify_stop /bin/two");
+    assert_has(&config, &["lost: [/bin/one]"]);
+    assert_has(&summary, &["notify_stop /bin/two: It was left out"]);
+}
