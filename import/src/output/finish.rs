@@ -40,6 +40,22 @@ impl Config {
                 vip.notes.add("`redirect` makes the name server answer from the shared address. With firewalld, it opens that port for everybody. Remove it if the server listens on the shared address itself, or is Pi-hole, dnsmasq or BIND.");
             }
         }
+        if self.needs_root() {
+            self.notes.add("Some programs have their own `user`. Type `sudo kube-vip allow` on each machine to permit that. If they need no privileges, remove every `user` instead.");
+        }
+        if self.vips.iter().any(|vip| vip.unit.is_some()) {
+            self.notes.add("Type `sudo kube-vip allow` on each machine, so that kube-vip may start and stop the `unit`.");
+        }
+    }
+
+    /// Returns true if a program has a user of its own. Then root starts the daemon, which needs one, too.
+    pub(super) fn needs_root(&self) -> bool {
+        let has_user = |vip: &Vip| {
+            vip.hooks.user.is_some() || vip.follow.iter().any(|follow| follow.user.is_some())
+        };
+        let used = self.balancers.iter().filter(|balancer| balancer.disabled.is_none());
+        let mut checks = used.flat_map(|balancer| &balancer.check);
+        self.vips.iter().any(has_user) || checks.any(|check| check.user.is_some())
     }
 
     /// If no file names shared addresses, they are those on which load balancers listened.

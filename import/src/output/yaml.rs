@@ -292,7 +292,7 @@ impl Config {
         page.comments(&self.notes);
         self.write_nodes(&mut page);
         self.write_vips(&mut page);
-        self.write_user(&mut page);
+        page.keys("", &map(&[("user", &self.needs_root().then_some("kube-vip"))]));
         self.write_balancers(&mut page);
         page
     }
@@ -380,21 +380,6 @@ impl Config {
             page.keys(&format!("{start}- "), &keys);
         }
         page.keys("", &usual);
-    }
-
-    /// Programs can only have a user of their own if the daemon itself doesn't run as root.
-    fn write_user(&self, page: &mut Page) {
-        let has_user = |vip: &Vip| {
-            vip.hooks.user.is_some()
-                || vip.follow.as_ref().is_some_and(|follow| follow.user.is_some())
-        };
-        let used = self.balancers.iter().filter(|balancer| balancer.disabled.is_none());
-        let mut checks = used.filter_map(|balancer| balancer.check.as_ref());
-        if self.vips.iter().any(has_user) || checks.any(|check| check.user.is_some()) {
-            page.line("");
-            page.fill_in("the lines of \"Programs as root\" (docs/operations.md) in the unit, because some programs have their own `user`, as before. If they need no privileges, remove `user` everywhere instead.");
-            page.line("user: kube-vip");
-        }
     }
 
     fn write_balancers(&self, page: &mut Page) {

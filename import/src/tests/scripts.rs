@@ -152,6 +152,7 @@ fn checks_keep_their_pace_and_user() {
         assert_eq!(follow(&config), format!("command: [/bin/ask], {wanted}"));
         assert!(!summary.contains("instead of") && !summary.contains("the user"), "{summary}");
     }
+    assert_has(&import(&file(1, &["script /bin/ask"], "")).1, &["`sudo kube-vip allow`"]);
     let secure = "global_defs {\nenable_script_security\n}\n".to_owned();
     assert!(!import(&(secure + &file(1, &["script /bin/ask"], ""))).0.contains("user:"));
 }
@@ -212,7 +213,8 @@ fn nothing_of_a_second_machine_is_lost_in_silence() {
 #[test]
 fn an_address_does_not_follow_its_own_unit() {
     let hooks = "notify_master \"systemctl start a\"\nnotify_backup \"systemctl stop a\"";
-    let (config, _) = import(&file(1, &["script \"pidof a\""], hooks));
+    let (config, summary) = import(&file(1, &["script \"pidof a\""], hooks));
+    assert_has(&summary, &["`sudo kube-vip allow`"]);
     assert!(config.contains("\nunit: a\n") && follow(&config).is_empty(), "{config}");
 }
 
