@@ -12,15 +12,15 @@ use kube_vip_config::values;
 const CLIENTS: [(&str, &str); 6] = [
     (
         "curl",
-        "-s --silent -S --show-error -v -q -g -4 -6 -f --fail --fail-with-body -k --insecure -L --location -I --head -i -o= --output= -w= --write-out= -m= --max-time= --connect-timeout= -H= --header= -X= --request= --noproxy=",
+        "-s --silent -S --show-error -v -q -g -4 -6 -f --fail --fail-with-body -k --insecure -L --location -I --head -i -o= --output= -w= --write-out= -m= --max-time= --connect-timeout= -H= --header= -X= --request= --noproxy= --retry=",
     ),
     (
         "wget",
-        "-q --quiet -nv --no-verbose -4 -6 --spider --no-check-certificate --no-proxy -O= --output-document= -T= --timeout= -t= --tries= --header=",
+        "-q --quiet -nv --no-verbose -4 -6 --spider -S --no-check-certificate --no-proxy -O= --output-document= -T= --timeout= -t= --tries= --header=",
     ),
     (
-        "dig",
-        "-4 -6 -p= -t= +short +noall +answer +norec +norecurse +time= +timeout= +tries= +retry=",
+        "dig kdig drill",
+        "-4 -6 -p= -t= +short +noall +nocmd +answer +norec +norecurse +time= +timeout= +tries= +retry=",
     ),
     ("nslookup host", "-4 -6 -port= -p= -type= -t= -timeout= -W= -retry= -R="),
     ("nc ncat netcat", "-z -v -n -4 -6 -w="),
@@ -60,7 +60,11 @@ pub fn translate(pipeline: &[Vec<String>], hosts: &[&str]) -> Option<Check> {
     };
     let (host, check) = match (call.program, &call.operands[..], text) {
         ("curl" | "wget", [url], _) => call.read_request(url, text)?,
-        ("dig" | "nslookup" | "host", _, None) => call.read_query()?,
+        (
+            "dig" | "kdig" | "drill" | "nslookup" | "host",
+            _,
+            None | Some("." | "NOERROR" | "status: NOERROR"),
+        ) => call.read_query()?,
         (_, [host, port], None) if call.find("-z").is_some() => {
             ((*host).to_owned(), Check { port: Some(port.parse().ok()?), ..Check::new("tcp") })
         }
@@ -87,7 +91,8 @@ impl<'a> Call<'a> {
             // Several options can share a word, and a value can follow them: `-sfm2`.
             while !rest.is_empty() {
                 let fits = |option: &&str| rest.starts_with(option[1..].trim_end_matches('='));
-                let option = known.clone().filter(fits).max_by_key(|option| option.len())?;
+                let same_sign = known.clone().filter(|option| option[..1] == word[..1]);
+                let option = same_sign.filter(fits).max_by_key(|option| option.len())?;
                 let name = option.trim_end_matches('=');
                 rest = &rest[name.len() - 1..];
                 let value = match rest {
@@ -133,7 +138,8 @@ impl<'a> Call<'a> {
             Some(text) if text.contains(['\\', '.', '*', '[', '^', '$']) => return None,
             _ => check.text.extend(text.map(str::to_owned)),
         }
-        let only_reads = self.values("-X --request").all(|verb| matches!(verb, "GET" | "HEAD"));
+        let only_reads =
+            self.values("-X --request").all(|verb| matches!(verb, "GET" | "HEAD" | "OPTIONS"));
         match scheme {
             "http" if only_reads && check.clone().remove_invalid().is_empty() => {}
             // The daemon has no TLS library, so it can't ask for a status or a text.
@@ -147,11 +153,12 @@ impl<'a> Call<'a> {
 
     /// Returns the name server that is asked, and the check.
     fn read_query(&self) -> Option<(String, Check)> {
-        let is_type =
-            |word: &str| ["A", "AAAA", "NS", "SOA", "IN"].contains(&&*word.to_uppercase());
+        let is_type = |word: &str| {
+            ["A", "AAAA", "NS", "SOA", "MX", "TXT", "IN"].contains(&&*word.to_uppercase())
+        };
         let operands: Vec<_> = self.operands.iter().filter(|word| !is_type(word)).collect();
         let (name, server) = match operands[..] {
-            [name, server] if self.program != "dig" => (name, *server),
+            [name, server] if matches!(self.program, "nslookup" | "host") => (name, *server),
             [server, name] | [name, server] if server.starts_with('@') => (name, &server[1..]),
             _ => return None,
         };

@@ -116,8 +116,14 @@ fn check_line(line: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Chec
     let short = shorten(line);
     let is_list =
         short.contains("&&") && !short.contains(['"', '\'', '(', ';']) && !short.contains("||");
-    let parts = if is_list { short.split("&&").collect() } else { vec![line] };
-    parts.into_iter().map(|part| check_part(part.trim(), hosts, user)).collect()
+    let parts: Vec<_> =
+        short.split("&&").map(|part| check_part(part.trim(), hosts, user)).collect();
+    let is_program = |check: &Option<Check>| check.as_ref().is_some_and(|c| c.kind == "command");
+    if is_list && !parts.iter().all(is_program) {
+        parts
+    } else {
+        vec![check_part(line, hosts, user)]
+    }
 }
 
 fn check_part(line: &str, hosts: &[&str], user: Option<&str>) -> Option<Check> {
@@ -164,7 +170,11 @@ fn is_shell(program: &str) -> bool {
 /// Returns true if the text contains a command that looks for processes.
 fn looks_for_processes(text: &str) -> bool {
     let pattern = r#"((?:^|[\s/`(;|&'"])(?:pidof|pgrep|pkill|killall|ps)\s|kill -0|/proc/[$`])"#;
-    !find_groups(pattern, text).is_empty()
+    // These list containers.
+    let text = ["docker ps", "podman ps", "compose ps"]
+        .iter()
+        .fold(text.to_owned(), |text, other| text.replace(other, ""));
+    !find_groups(pattern, &text).is_empty()
 }
 
 /// Returns true for commands with the syntax of a shell. keepalived used to run everything in one, and
@@ -173,7 +183,7 @@ fn needs_shell(command: &str) -> bool {
     // In double quotes, only `$` and backticks are special.
     let plain = r#"^((?:[^"'|&;<>()$`]|'[^']*'|"[^"$`]*")*)$"#;
     let first = command.split_whitespace().next();
-    find_groups(plain, command).is_empty() || matches!(first, Some("exit" | "if" | "!" | "cd"))
+    find_groups(plain, command).is_empty() || matches!(first, Some("exit" | "if" | "!"))
 }
 
 /// Returns a program with its arguments.

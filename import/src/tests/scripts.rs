@@ -76,6 +76,7 @@ fn usual_questions_need_no_program() {
             &[
                 "/usr/bin/dig +short +time=1 +tries=1 @127.0.0.1 a.example SOA",
                 "dig a.example @localhost",
+                "drill @localhost a.example | grep -q NOERROR",
                 "nslookup -timeout=1 a.example 127.0.0.1",
                 "host -W 1 -t A a.example 10.0.0.1",
             ],
@@ -101,6 +102,8 @@ fn other_questions_stay_programs() {
         ("! nc -z localhost 80", true),
         ("nc -zu localhost 53", false),
         ("dig a.example", false),
+        ("dig +tcp @127.0.0.1 a.example", false),
+        ("docker ps | grep -q web", true),
         ("dig @127.0.0.1 a.example +short | grep 10", false),
         ("[ -f /etc/down ] && exit 1 || exit 0", true),
         ("</dev/tcp/127.0.0.1/80; /bin/ask", true),
@@ -110,6 +113,7 @@ fn other_questions_stay_programs() {
         assert_eq!(keys.ends_with("user: root"), needs_root, "{command}: {keys}");
     }
     assert_has(&checks("/bin/ask 'two words'"), &["[/bin/ask, \"two words\"]"]);
+    assert_has(&checks("cd /opt && ./ask"), &["[/bin/sh, -c, \"cd /opt && ./ask\"]"]);
     for lost in ["test $(ps -C nginx | wc -l) -gt 1", "pidof java", "ls /proc/$(cat /run/a.pid)"] {
         let (config, summary) = import(&file(1, &[&format!("script \"{lost}\"")], ""));
         assert_eq!(follow(&config), "");
