@@ -65,7 +65,7 @@ pub(crate) const ROWS: &[Row] = &[
     not_needed(PROXY, "timeout queue", "Clients wait until a server has room, or until they give up."),
     translated(PROXY, "option httpchk", "`healthCheck: {http: /}` with its path and host. It always asks with GET. With TLS, only the greeting is checked."),
     translated(PROXY, "http-check expect", "`status` and `text` of `healthCheck`. Other patterns are reported."),
-    translated(PROXY, "http-check send, http-check connect", "`path`, `host` and `port` of `healthCheck`. Other headers aren't sent."),
+    translated(PROXY, "http-check send, http-check connect", "`http` and `port` of `healthCheck`. Other headers aren't sent."),
     not_needed(PROXY, "http-check disable-on-404", "Open connections stay when a check fails."),
     not_needed(PROXY, "http-check comment, tcp-check comment, http-check send-state", "It doesn't change the result of a check."),
     impossible(PROXY, "http-check set-var, http-check unset-var, tcp-check set-var, tcp-check unset-var", "Checks have no variables."),
