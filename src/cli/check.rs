@@ -91,6 +91,7 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
         let problems = balancer::health::probe_services_once(&resolved.config);
         problems.iter().for_each(|problem| print_warning(problem));
     }
+    preflight::find_unknown_backends(&resolved.config).iter().for_each(|text| print_warning(text));
     let nodes: Vec<IpAddr> = resolved.config.remotes.iter().map(|node| node.address.ip()).collect();
     let conflicts = resolved
         .config

@@ -174,7 +174,7 @@ fn clients_of_an_old_primary_reconnect_and_reach_the_new_one() {
         let servers = ["b1", "b2"].map(|name| lab.host(name));
         let databases = servers.each_ref().map(|host| Backend::start(host, 5432, Kind::Echo));
         let managers = servers.each_ref().map(|host| Backend::start(host, 8008, Kind::Web));
-        let check = HTTP.replace("path:", "port: 8008, path:") + ", closeWhenDown: true";
+        let check = HTTP.replace("http:", "port: 8008, http:") + ", closeWhenDown: true";
         let node = single(&host, |c| web(c, &yaml(&databases), &check));
         let [old, new] = databases.each_ref().map(Backend::address);
         managers[1].set_health(503);
@@ -286,7 +286,7 @@ fn backends_with_the_same_address_follow_their_own_checks() {
                 &["{address: a.lan, port: 80}".into(), "{address: b.lan, port: 80}".into()],
                 &check,
             );
-            let other = check.replace("path:", "host: c.lan, path:");
+            let other = check.replace("/healthz", "http://c.lan/healthz");
             let yaml = backend.yaml();
             c.balancers.push(format!(
                 "{{name: other, type: tcp, port: 81, healthCheck: {other}, backends: [{yaml}]}}"

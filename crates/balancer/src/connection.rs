@@ -1,6 +1,5 @@
 //! A TCP connection from a client to a backend: connecting, forwarding, timeouts and its end.
 
-use super::ForwarderLimits;
 use super::client_address::ClientAddress;
 use super::engine::{ForwardingEngine, SWEEP_INTERVAL, event_token};
 use super::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends};
@@ -29,7 +28,7 @@ pub enum ConnectionStage {
 
 /// The connection is in the queue for its next turn.
 pub const CONN_QUEUED: u8 = 1;
-/// The client's VIP is gone: reset the connection in its next turn.
+/// The client's VIP is gone, or its backend stands by: reset the connection in its next turn.
 pub const CONN_MUST_RESET: u8 = 1 << 1;
 /// A timeout has passed, or the backend shouldn't be used any more: in its next turn, an open
 /// connection is reset, and another one tries the next backend.
@@ -102,14 +101,6 @@ impl ForwardedConnection {
         self.client.has_flag(FIN_SENT) || self.backend.has_flag(FIN_SENT)
     }
 
-    /// Returns true if the connection is half-closed and the other side has nothing to send at the
-    /// moment. Data that waits for a slow reader doesn't count as nothing.
-    pub const fn is_awaiting_other_half(&self) -> bool {
-        let (client, backend) = (&self.client, &self.backend);
-        client.has_flag(FIN_SENT) && !client.is_blocked_on(backend)
-            || backend.has_flag(FIN_SENT) && !backend.is_blocked_on(client)
-    }
-
     /// Reads once from each side and sends the data to the other.
     ///
     /// Also returns the number of bytes read from the client and from the backend.
@@ -147,19 +138,10 @@ impl ForwardedConnection {
 
     /// Sets the flags for an expired timeout and for socket options that are due. Returns true if
     /// the connection needs a turn for them.
-    fn mark_due_work(
-        &mut self,
-        now_ms: u32,
-        timeouts: &BalancerTimeouts,
-        limits: &ForwarderLimits,
-    ) -> bool {
+    fn mark_due_work(&mut self, now_ms: u32, timeouts: &BalancerTimeouts) -> bool {
         let inactive_ms = u128::from(now_ms.wrapping_sub(self.last_active_ms));
         let timeout = match self.stage {
             ConnectionStage::Connecting => timeouts.connect,
-            // A slow reader gets more time than a silent sender.
-            ConnectionStage::Open if self.is_awaiting_other_half() => {
-                limits.half_close_timeout.min(timeouts.idle)
-            }
             ConnectionStage::Open => timeouts.idle,
         };
         if inactive_ms >= timeout.as_millis() {
@@ -382,7 +364,7 @@ impl ForwardingEngine {
         let mut due = Vec::new();
         for (key, conn) in self.connections.iter_mut() {
             let timeouts = &self.listeners[usize::from(conn.listener)].config.timeouts;
-            if conn.mark_due_work(now_ms, timeouts, &self.limits) {
+            if conn.mark_due_work(now_ms, timeouts) {
                 due.push(key);
             }
         }

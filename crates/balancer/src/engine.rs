@@ -3,13 +3,13 @@
 use super::connection::{CONN_MUST_RESET, CONN_QUEUED, ConnectionSide, ForwardedConnection};
 use super::forwarder_handle::{AddressHoldChange, ForwarderInbox};
 use super::listener::{BalancerListener, ClosedSocket, ListenSocket};
-use super::pool::{PoolBackend, ResolvedHosts};
+use super::pool::{BackendState, PoolBackend, ResolvedHosts};
 use super::slab::{Slab, SlabKey};
 use super::transfer::ScratchBuffers;
 use super::udp_sessions::{SESSION_TOKEN_KIND, UdpSessionTable};
 use super::{ForwarderLimits, ListenError};
 use kube_vip_common::log_once::LogOnce;
-use kube_vip_config::BalancePolicy;
+use kube_vip_config::{BackendConfig, BalancePolicy};
 use kube_vip_status::{BackendStatus, BalancerStatus};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{MAX_EVENTS_PER_WAIT, ReadyEvent};
@@ -235,11 +235,7 @@ impl ForwardingEngine {
     /// are reset when they have their turn.
     fn reset_vip_clients(&mut self, vip: u16) {
         self.end_sessions_where(|session| session.vip == vip);
-        let mut lost = Vec::new();
-        for (key, conn) in self.connections.iter_mut().filter(|(_, conn)| conn.vip == vip) {
-            conn.flags |= CONN_MUST_RESET;
-            lost.push(key);
-        }
+        let lost = self.flag_connections(CONN_MUST_RESET, &|conn| conn.vip == vip);
         let deadline = clock::now() + MAX_RESET_TIME;
         let mut late = false;
         for (i, key) in lost.into_iter().enumerate() {
@@ -251,12 +247,25 @@ impl ForwardingEngine {
         }
     }
 
+    /// Sets a flag of the connections that fulfil a condition, and returns them.
+    pub(super) fn flag_connections(
+        &mut self,
+        flag: u8,
+        condition: &dyn Fn(&ForwardedConnection) -> bool,
+    ) -> Vec<SlabKey> {
+        let mut keys = Vec::new();
+        for (key, conn) in self.connections.iter_mut().filter(|(_, conn)| condition(conn)) {
+            conn.flags |= flag;
+            keys.push(key);
+        }
+        keys
+    }
+
     /// Closes the listeners and resets every connection.
     pub fn close_all(&mut self) {
         self.stopped = true;
         (0..self.sockets.len()).for_each(|s| self.close_socket(s));
-        let keys: Vec<SlabKey> = self.connections.iter_mut().map(|(key, _)| key).collect();
-        for key in keys {
+        for key in self.flag_connections(CONN_MUST_RESET, &|_| true) {
             self.end_connection(key, true);
         }
     }
@@ -280,16 +289,34 @@ impl ForwardingEngine {
     pub fn counters(&self) -> Vec<BalancerStatus> {
         let status = |&index: &usize| {
             let listener = &self.listeners[index];
+            let unresolved =
+                listener.config.backends.iter().filter_map(|b| self.unresolved_status(b));
             BalancerStatus {
                 name: listener.config.name.clone(),
                 policy: policy_name(listener.config.balance).to_string(),
                 serving: (0..self.sockets.len())
                     .any(|s| self.is_socket_of(s, index) && self.is_served(s)),
-                backends: listener.pool.backends().map(backend_status).collect(),
+                backends: listener.pool.backends().map(backend_status).chain(unresolved).collect(),
                 ..listener.counters.clone()
             }
         };
         self.listener_order.iter().map(status).collect()
+    }
+
+    /// Returns the status of a backend whose host name has no addresses.
+    fn unresolved_status(&self, backend: &BackendConfig) -> Option<BackendStatus> {
+        let reason = match self.host_addresses.get(backend.target.host()?) {
+            Some(result) => result.as_ref().err()?,
+            None => "no answer yet",
+        };
+        Some(BackendStatus {
+            address: backend.target.to_string(),
+            state: BackendState::Down.to_string(),
+            why: Some(format!("can't look up its name: {reason}")),
+            weight: backend.weight,
+            backup: backend.backup,
+            ..BackendStatus::default()
+        })
     }
 }
 
@@ -305,7 +332,7 @@ const fn policy_name(balance: BalancePolicy) -> &'static str {
 fn backend_status(backend: &PoolBackend) -> BackendStatus {
     BackendStatus {
         address: backend.address.to_string(),
-        host: backend.host().map(str::to_string),
+        host: backend.target.host().map(str::to_string),
         state: backend.state().to_string(),
         why: backend.down_reason.clone(),
         weight: backend.weight,

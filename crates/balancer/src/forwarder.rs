@@ -14,7 +14,7 @@ use super::service_monitor::{FailingService, FailingServices, ServiceMonitor, Se
 use super::task_spawner::TaskSpawner;
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
 use kube_vip_common::gather::Gather;
-use kube_vip_config::{BackendTarget, BalancerConfig};
+use kube_vip_config::BalancerConfig;
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::now;
 use kube_vip_sys::epoll::EpollWaker;
@@ -128,7 +128,7 @@ impl Forwarder {
         };
         let health_checker = Rc::new(HealthChecker::new(spawner.clone(), Box::new(on_finding)));
         let (resolved_engine, checker) = (engine.clone(), health_checker.clone());
-        let on_resolved = move |host: &str, addresses: &[IpAddr]| {
+        let on_resolved = move |host: &str, addresses| {
             resolved_engine.borrow_mut().on_name_resolved(host, addresses);
             let backends = resolved_engine.borrow().backends_to_check();
             checker.check_backends(backends);
@@ -272,17 +272,13 @@ impl Forwarder {
 
 fn backend_host_names(balancers: &[BalancerConfig]) -> BTreeSet<String> {
     let backends = balancers.iter().flat_map(|balancer| &balancer.backends);
-    let names = backends.filter_map(|backend| match &backend.target {
-        BackendTarget::Name { host, .. } => Some(host.clone()),
-        BackendTarget::Address(_) => None,
-    });
-    names.gather()
+    backends.filter_map(|backend| backend.target.host().map(str::to_owned)).gather()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_config::{BackendConfig, BindAddress};
+    use kube_vip_config::{BackendConfig, BackendTarget, BindAddress};
     use std::net::SocketAddr;
 
     #[test]

@@ -112,8 +112,6 @@ pub struct ForwarderLimits {
     /// Maximum number of open connections of all balancers. The limit on open files can reduce it.
     /// Default: 65536.
     pub max_connections: usize,
-    /// How long a half-closed connection may stay open without receiving data. Default: 30 s.
-    pub half_close_timeout: Duration,
 }
 
 impl Default for ForwarderLimits {
@@ -123,7 +121,6 @@ impl Default for ForwarderLimits {
             max_pipes: 64,
             backlog: 4096,
             max_connections: 65536,
-            half_close_timeout: Duration::from_secs(30),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Changes while the forwarder runs: a new configuration, new addresses of host names, and results
 //! of health checks.
 
-use super::connection::CONN_EXPIRED;
+use super::connection::{CONN_EXPIRED, CONN_MUST_RESET};
 use super::engine::ForwardingEngine;
 use super::health::{self, CheckedBackendId};
 use super::listener::{
@@ -9,7 +9,7 @@ use super::listener::{
 };
 use super::pool::{PoolBackend, PoolChanges};
 use super::{CheckedBackend, ForwarderConfig, udp_sessions};
-use kube_vip_config::{BackendTarget, BalancerConfig};
+use kube_vip_config::BalancerConfig;
 use kube_vip_sys::tcp;
 use std::net::IpAddr;
 
@@ -167,6 +167,7 @@ impl ForwardingEngine {
     fn add_listener(&mut self, balancer: BalancerConfig) -> usize {
         let mut listener = BalancerListener::new(balancer);
         listener.pool.configure(&listener.config, &self.host_addresses);
+        listener.pool.choose_tier(self.now);
         match self.listeners.iter().position(|l| l.state == ListenerState::Vacant) {
             Some(i) => {
                 self.listeners[i] = listener;
@@ -235,36 +236,46 @@ impl ForwardingEngine {
         self.close_lost_clients(i);
     }
 
-    /// With `closeWhenDown`, ends the connections and sessions of listener `i` to backends that are
-    /// down according to their checks, or no longer configured. Returns their number.
-    fn close_lost_clients(&mut self, i: usize) -> usize {
+    /// Ends the connections and sessions of listener `i` to backends that stand by. With
+    /// `closeWhenDown`, also those to backends that fail their checks or are no longer configured.
+    pub(super) fn close_lost_clients(&mut self, i: usize) {
+        self.listeners[i].pool.choose_tier(self.now);
         let BalancerListener { config, state, pool, .. } = &self.listeners[i];
-        let is_removed = *state != ListenerState::Open;
-        let lost_slots = pool.find_slots(|backend| is_removed || !backend.is_usable());
-        if !config.close_when_down || lost_slots.is_empty() {
-            return 0;
-        }
-        let is_lost =
-            |listener: u16, slot: u16| usize::from(listener) == i && lost_slots.contains(&slot);
-        let session_count = self.sessions.slab.len();
-        self.end_sessions_where(|session| is_lost(session.listener, session.backend_slot));
-        let mut lost = Vec::new();
-        for (key, conn) in self.connections.iter_mut() {
-            if is_lost(conn.listener, conn.backend_slot) {
-                conn.flags |= CONN_EXPIRED;
-                lost.push(key);
+        let is_gone = |backend: &PoolBackend| *state != ListenerState::Open || !backend.is_usable();
+        let lost_slots = pool.find_slots(|backend| {
+            backend.open_connections > 0
+                && (pool.is_standing_by(backend) || config.close_when_down && is_gone(backend))
+        });
+        for slot in lost_slots {
+            let BalancerListener { config, pool, log_once, .. } = &self.listeners[i];
+            let Some(backend) = pool.get(slot) else { continue };
+            if !config.udp || log_once.should_log(self.now, "closing") {
+                let (name, open, address) =
+                    (&config.name, backend.open_connections, backend.address);
+                log::info!("balancer {name}: closing {open} open connections to {address}");
             }
+            // An unfinished connect tries the next backend, unless that would blame a good one.
+            let flag = if backend.is_usable() { CONN_MUST_RESET } else { CONN_EXPIRED };
+            let is_down = backend.is_down();
+            let lost = self.flag_connections(flag, &|conn| {
+                (usize::from(conn.listener), conn.backend_slot) == (i, slot)
+            });
+            lost.into_iter().for_each(|key| self.enqueue_connection(key));
+            self.take_sessions_from(i, slot, is_down);
         }
-        lost.iter().for_each(|key| self.enqueue_connection(*key));
-        lost.len() + session_count - self.sessions.slab.len()
     }
 
     /// Replaces the addresses of a host name. Each address is a backend of its own.
-    pub fn on_name_resolved(&mut self, host: &str, addresses: &[IpAddr]) {
-        if self.host_addresses.get(host).is_some_and(|old| old == addresses) {
+    pub fn on_name_resolved(&mut self, host: &str, addresses: Result<Vec<IpAddr>, String>) {
+        // After an error, the last known addresses stay.
+        if self
+            .host_addresses
+            .get(host)
+            .is_some_and(|old| *old == addresses || addresses.is_err() && old.is_ok())
+        {
             return;
         }
-        self.host_addresses.insert(host.to_string(), addresses.to_vec());
+        self.host_addresses.insert(host.to_string(), addresses);
         for i in self.listener_order.clone() {
             if has_backend_host(&self.listeners[i].config, host) {
                 self.update_backends(i);
@@ -304,10 +315,7 @@ impl ForwardingEngine {
         let listener = &mut self.listeners[i];
         let changes = listener.pool.on_health_result((*address, target), up, reason, self.now);
         listener.log_backend_changes(changes);
-        let closed = if up { 0 } else { self.close_lost_clients(i) };
-        if closed > 0 {
-            log::info!("balancer {balancer}: closing {closed} open connections to {address}");
-        }
+        self.close_lost_clients(i);
     }
 }
 
@@ -322,8 +330,5 @@ fn describe_drain(open: u64, config: &BalancerConfig) -> String {
 
 /// Returns true if the balancer has a backend with this host name.
 fn has_backend_host(balancer: &BalancerConfig, host: &str) -> bool {
-    balancer
-        .backends
-        .iter()
-        .any(|b| matches!(&b.target, BackendTarget::Name { host: name, .. } if name == host))
+    balancer.backends.iter().any(|backend| backend.target.host() == Some(host))
 }

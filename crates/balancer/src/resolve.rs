@@ -26,8 +26,8 @@ const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_ADDRESSES_PER_NAME: usize = 64;
 
 /// Called with a host name and its addresses when they change. They are sorted, without duplicates
-/// and never empty.
-pub type ResolveCallback = Rc<dyn Fn(&str, &[IpAddr])>;
+/// and never empty. Also called when lookups begin to fail.
+pub type ResolveCallback = Rc<dyn Fn(&str, Result<Vec<IpAddr>, String>)>;
 /// Looks up a host name. May block.
 pub type LookupFn = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
 
@@ -82,7 +82,7 @@ impl NameLookup {
                         false => format!(" (was {})", join_all(&known)),
                     };
                     log::info!("resolved {host} to {}{before}", join_all(&addresses));
-                    (self.on_change)(&host, &addresses);
+                    (self.on_change)(&host, Ok(addresses.clone()));
                     (known, failing) = (addresses, false);
                 }
                 Ok(_) if failing => {
@@ -96,6 +96,7 @@ impl NameLookup {
                     };
                     log::warn!("can't resolve {host}: {reason}; {fallback}");
                     failing = true;
+                    (self.on_change)(&host, Err(reason));
                 }
                 _ => {}
             }
@@ -146,8 +147,9 @@ mod tests {
     ) {
         let executor = Rc::new(LocalExecutor::new());
         let (sender, changes) = unbounded();
-        let on_change: ResolveCallback =
-            Rc::new(move |host, addresses| drop(sender.try_send((host.into(), addresses.into()))));
+        let on_change: ResolveCallback = Rc::new(move |host, addresses| {
+            drop(addresses.map(|addresses| sender.try_send((host.into(), addresses))))
+        });
         let interval = Duration::from_millis(5);
         let resolver = Resolver::new(TaskSpawner::new(&executor), interval, look_up, on_change);
         reactor::block_on(executor.run(test(resolver, changes))).expect("epoll works");

@@ -155,11 +155,6 @@ impl ConnectionHalf {
         self.has_flag(EOF) && matches!(self.unsent, UnsentData::Nothing)
     }
 
-    /// Returns true if data from this side has to wait until `destination` accepts more.
-    pub const fn is_blocked_on(&self, destination: &ConnectionHalf) -> bool {
-        !matches!(self.unsent, UnsentData::Nothing) || !destination.has_flag(WRITABLE)
-    }
-
     /// Sends FIN on this socket. Returns false if the connection is broken.
     pub fn send_fin(&mut self) -> bool {
         self.set_flags(FIN_SENT);

@@ -76,7 +76,10 @@ impl ForwardingEngine {
             match tcp::send(fd.as_fd(), datagram, false) {
                 Err(e) if is_backend_error(&e) => self.switch_session_backend(key, &e),
                 // If the kernel has no room for the datagram, it is lost, as on any network.
-                _ => {
+                sent => {
+                    if sent.is_err() {
+                        udp::discard_errors(fd.as_fd());
+                    }
                     session.record_client_datagram(datagram, now_ms);
                     self.listeners[usize::from(session.listener)].counters.bytes_in +=
                         datagram.len() as u64;
@@ -97,7 +100,10 @@ impl ForwardingEngine {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return,
                 Err(e) if is_backend_error(&e) => return self.switch_session_backend(key, &e),
                 // After another error, answers may still be waiting.
-                Err(_) => continue,
+                Err(_) => {
+                    udp::discard_errors(fd.as_fd());
+                    continue;
+                }
             };
             if let Some(Some(socket)) = self.sockets.get(usize::from(session.flow.socket)) {
                 // An answer that can't be sent is lost.
@@ -119,6 +125,9 @@ impl ForwardingEngine {
 fn is_backend_error(e: &io::Error) -> bool {
     matches!(
         e.kind(),
-        ErrorKind::ConnectionRefused | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+        ErrorKind::ConnectionRefused
+            | ErrorKind::HostUnreachable
+            | ErrorKind::NetworkUnreachable
+            | ErrorKind::PermissionDenied
     )
 }

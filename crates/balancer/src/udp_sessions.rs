@@ -8,7 +8,7 @@
 use super::client_address::ClientAddress;
 use super::engine::{ForwardingEngine, event_token};
 use super::listener::{ListenSocket, ListenerState};
-use super::pool::{NO_BACKEND_SLOT, PickRequest, PoolBackend, TriedBackends};
+use super::pool::{NO_BACKEND_SLOT, PickRequest, PoolBackend, TriedBackends, hash_client};
 use super::slab::{Slab, SlabKey};
 use kube_vip_sys::udp::Endpoints;
 use kube_vip_sys::{tcp, udp};
@@ -105,6 +105,11 @@ impl UdpSession {
         self.dns_queries.is_some_and(PendingDnsQueries::is_all_answered)
     }
 
+    /// Returns true if the backend has answered, and the client has sent more than one datagram.
+    fn is_dialogue(&self) -> bool {
+        self.client_datagrams > 1 && self.contact == BackendContact::Answered
+    }
+
     /// Records a datagram from the backend.
     pub fn record_answer(&mut self, datagram: &[u8], now_ms: u32) {
         self.last_active_ms = now_ms;
@@ -172,8 +177,11 @@ impl ForwardingEngine {
             let session = self.sessions.slab.get_mut(key)?;
             let listener = &self.listeners[usize::from(session.listener)];
             let backend = listener.pool.get(session.backend_slot);
-            if backend.is_some_and(PoolBackend::is_usable) && listener.state == ListenerState::Open
-            {
+            // Another session may have found out that the backend can't be reached any more.
+            let is_trying = session.contact == BackendContact::Unconfirmed;
+            let works =
+                |b: &PoolBackend| b.is_usable() && (is_trying || !b.is_backing_off(self.now));
+            if backend.is_some_and(works) && listener.state == ListenerState::Open {
                 return Some(key);
             }
             self.end_session(key);
@@ -184,18 +192,10 @@ impl ForwardingEngine {
     fn start_session(&mut self, flow: FlowKey) -> Option<SlabKey> {
         let &ListenSocket { listener: i, vip, .. } =
             self.sockets[usize::from(flow.socket)].as_ref()?;
-        let limit = max_sessions(self.max_fds);
-        let listener = &mut self.listeners[i];
-        if self.sessions.slab.len() >= limit {
-            if listener.log_once.should_log(self.now, "its limit") {
-                log::warn!(
-                    "balancer {}: reached the limit of {limit} UDP sessions; ignoring new clients \
-                     (logged once a minute)",
-                    listener.config.name
-                );
-            }
-            return None;
+        if self.sessions.slab.len() >= max_sessions(self.max_fds).min(self.limits.max_connections) {
+            self.evict_sessions();
         }
+        let listener = &mut self.listeners[i];
         listener.counters.accepted += 1;
         listener.counters.open += 1;
         let dns_queries = listener.config.is_for_dns().then(PendingDnsQueries::default);
@@ -221,10 +221,59 @@ impl ForwardingEngine {
         self.sessions.by_flow.get(&flow).copied()
     }
 
+    /// Makes room in the full table, so that junk can't keep new clients out.
+    ///
+    /// Ends a 32nd of the sessions: first those of addresses that have more than an eighth of all,
+    /// then those without a dialogue, then the others. Among equals, the longest idle go first.
+    fn evict_sessions(&mut self) {
+        let (total, now_ms) = (self.sessions.slab.len(), self.elapsed_ms());
+        if self.log_once.should_log(self.now, "all sessions") {
+            log::warn!(
+                "reached the limit of {total} UDP sessions; ending the least used ones (logged once a minute)"
+            );
+        }
+        let mut counts = vec![0; 1 << 14];
+        let bucket =
+            |session: &UdpSession| (hash_client(session.flow.client.ip_bytes()) >> 50) as usize;
+        self.sessions.slab.iter_mut().for_each(|(_, session)| counts[bucket(session)] += 1);
+        let rank = |session: &UdpSession| {
+            u64::from(counts[bucket(session)] > total / 8) << 33
+                | u64::from(!session.is_dialogue()) << 32
+                | u64::from(now_ms.wrapping_sub(session.last_active_ms))
+        };
+        let mut ranks: Vec<u64> = self.sessions.slab.iter_mut().map(|(_, s)| rank(s)).collect();
+        ranks.sort_unstable();
+        let lowest = ranks.iter().rev().nth(total / 32).copied().unwrap_or_default();
+        self.end_sessions_where(|session| rank(session) >= lowest);
+    }
+
+    /// Ends the sessions of listener `i` with the backend in `slot`. If that is down, another one
+    /// gets the sessions that it hasn't answered.
+    pub(super) fn take_sessions_from(&mut self, i: usize, slot: u16, is_down: bool) {
+        let is_there = |s: &UdpSession| (usize::from(s.listener), s.backend_slot) == (i, slot);
+        for key in self.find_sessions(is_there) {
+            let Some(session) = self.sessions.slab.get_mut(key).filter(|s| is_there(s)) else {
+                continue;
+            };
+            if is_down && session.contact == BackendContact::Unconfirmed {
+                (session.fd, session.backend_slot) = (None, NO_BACKEND_SLOT);
+                self.listeners[i].pool.on_connection_closed(slot);
+                self.connect_session_backend(key);
+            } else {
+                self.end_session(key);
+            }
+        }
+    }
+
     /// Connects a session to the next backend that it hasn't tried. Ends it if there is none.
     fn connect_session_backend(&mut self, key: SlabKey) {
         while let Some(session) = self.sessions.slab.get_mut(key) {
-            let listener = &mut self.listeners[usize::from(session.listener)];
+            let i = usize::from(session.listener);
+            let listener = &mut self.listeners[i];
+            if listener.pool.choose_tier(self.now) {
+                self.close_lost_clients(i);
+                continue;
+            }
             let mut request = PickRequest {
                 now: self.now,
                 client: &session.flow.client,
@@ -334,9 +383,7 @@ impl ForwardingEngine {
             .collect();
         self.end_sessions_where(|session| {
             let idle_timeout = idle_timeouts[usize::from(session.listener)];
-            let is_dialogue =
-                session.client_datagrams > 1 && session.contact == BackendContact::Answered;
-            let timeout = match is_dialogue {
+            let timeout = match session.is_dialogue() {
                 true => idle_timeout,
                 false => idle_timeout.min(SHORT_SESSION_TIMEOUT_MS),
             };

@@ -517,6 +517,11 @@ impl BackendTarget {
         }
     }
 
+    /// Returns the host name, or `None` for an address.
+    pub fn host(&self) -> Option<&str> {
+        if let BackendTarget::Name { host, .. } = self { Some(host) } else { None }
+    }
+
     pub const fn port(&self) -> u16 {
         match self {
             BackendTarget::Address(address) => address.port(),

@@ -2,8 +2,8 @@
 
 use super::tcp;
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
-    sockopt,
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recv, recvmsg, sendmsg,
+    setsockopt, sockopt,
 };
 use socket2::{Domain, Socket, Type};
 use std::io::{self, IoSlice, IoSliceMut};
@@ -38,11 +38,23 @@ fn set_socket_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
 }
 
 /// Opens a socket that exchanges datagrams only with `address`.
+///
+/// It reports all ICMP errors, also "host unreachable" after a failed ARP request. The kernel keeps
+/// them in the receive buffer until [`discard_errors`].
 pub fn connect(address: SocketAddr) -> io::Result<OwnedFd> {
     let socket =
         Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), None)?;
+    match address {
+        SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?,
+        SocketAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?,
+    }
     socket.connect(&address.into())?;
     Ok(socket.into())
+}
+
+/// Empties the error queue of a socket from [`connect`].
+pub fn discard_errors(fd: BorrowedFd<'_>) {
+    while recv(fd.as_raw_fd(), &mut [], MsgFlags::MSG_ERRQUEUE).is_ok() {}
 }
 
 /// Returns the interface index of a link-local address, or 0.

@@ -11,9 +11,8 @@ use kube_vip_sys::reactor::sleep_until;
 use smol::Task;
 use smol::future::{or, pending};
 use smol::lock::Semaphore;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::HashMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
@@ -93,11 +92,11 @@ pub struct CheckedBackendId {
 struct HealthCheckTask {
     subject: CheckSubject,
     probes: Vec<HealthProbe>,
-    counter: Cell<RiseFallCounter>,
+    counter: RiseFallCounter,
     /// Counts the same results with stricter limits, for [`HealthFinding::InDoubt`].
-    strict_counter: Cell<RiseFallCounter>,
+    strict_counter: RiseFallCounter,
     /// The last reported reason, while the service is down.
-    down_reason: RefCell<Option<String>>,
+    down_reason: Option<String>,
 }
 
 impl HealthChecker {
@@ -149,9 +148,9 @@ impl HealthChecker {
                 let check = HealthCheckTask {
                     subject,
                     probes,
-                    counter: Cell::new(counter),
-                    strict_counter: Cell::new(counter),
-                    down_reason: RefCell::default(),
+                    counter,
+                    strict_counter: counter,
+                    down_reason: None,
                 };
                 self.context.spawner.spawn(check.run(self.context.clone(), now() + delay))
             };
@@ -160,14 +159,9 @@ impl HealthChecker {
         self.checks.replace(checks);
     }
 
+    #[cfg(test)]
     pub fn check_count(&self) -> usize {
         self.checks.borrow().len()
-    }
-}
-
-impl fmt::Debug for HealthChecker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HealthChecker").field("checks", &self.check_count()).finish_non_exhaustive()
     }
 }
 
@@ -176,7 +170,7 @@ impl HealthCheckTask {
     ///
     /// Intervals begin when a check starts. A check that is late or slow delays the next one, so
     /// that checks never overlap.
-    async fn run(self, context: Rc<CheckerContext>, first_start: Instant) {
+    async fn run(mut self, context: Rc<CheckerContext>, first_start: Instant) {
         let mut next_start = first_start;
         loop {
             sleep_until(next_start).await;
@@ -206,54 +200,46 @@ impl HealthCheckTask {
     async fn report_slow_response<T>(&self, context: &CheckerContext) -> T {
         if self.probes[0].is_dns() {
             sleep_until(now() + self.probes[0].check.timeout / 2).await;
-            self.report_finding(HealthFinding::InDoubt(true), context);
+            (context.report)(&self.subject, HealthFinding::InDoubt(true));
         }
         pending().await
     }
 
-    fn report_finding(&self, finding: HealthFinding<'_>, context: &CheckerContext) {
-        (context.report)(&self.subject, finding);
-    }
-
-    fn record_outcome(&self, outcome: ProbeOutcome, context: &CheckerContext) {
+    fn record_outcome(&mut self, outcome: ProbeOutcome, context: &CheckerContext) {
         let HealthCheck { rise, fall, .. } = self.probes[0].check;
         let failure = match outcome {
             ProbeOutcome::Good => None,
             ProbeOutcome::Bad(reason) => Some(reason),
-            ProbeOutcome::Inconclusive(reason) => return context.log_shortage(&reason),
+            ProbeOutcome::Inconclusive(reason) => {
+                if context.shortage_log.should_log(now(), ()) {
+                    log::warn!(
+                        "can't run health checks ({reason}); keeping the last known state of the backends"
+                    );
+                }
+                return;
+            }
         };
         log::trace!("check of {}: {}", self.probes[0].to, failure.as_deref().unwrap_or("good"));
         let is_good = failure.is_none();
-        let (mut counter, mut strict_counter) = (self.counter.get(), self.strict_counter.get());
+        let (counter, strict_counter) = (&mut self.counter, &mut self.strict_counter);
         counter.record_result(is_good, rise, fall);
         // One bad result is enough for doubt. Name servers fail and recover on all nodes at once.
         // Two more good results before the doubt ends keep addresses from moving then.
         let extra_rise = if self.probes[0].is_dns() { 2 } else { 0 };
         strict_counter.record_result(is_good, rise.saturating_add(extra_rise), 1);
-        self.counter.set(counter);
-        self.strict_counter.set(strict_counter);
         let in_doubt = strict_counter.is_up() == Some(false);
-        self.report_finding(HealthFinding::InDoubt(in_doubt), context);
+        let report = |finding| (context.report)(&self.subject, finding);
+        report(HealthFinding::InDoubt(in_doubt));
         match (&failure, counter.is_up()) {
             (None, Some(true)) => {
-                self.down_reason.take();
-                self.report_finding(HealthFinding::Up, context);
+                self.down_reason = None;
+                report(HealthFinding::Up);
             }
-            (Some(reason), Some(false)) if *self.down_reason.borrow() != failure => {
-                self.down_reason.replace(failure.clone());
-                self.report_finding(HealthFinding::Down(reason), context);
+            (Some(reason), Some(false)) if self.down_reason != failure => {
+                self.down_reason.clone_from(&failure);
+                report(HealthFinding::Down(reason));
             }
             _ => {}
-        }
-    }
-}
-
-impl CheckerContext {
-    fn log_shortage(&self, reason: &str) {
-        if self.shortage_log.should_log(now(), ()) {
-            log::warn!(
-                "can't run health checks ({reason}); keeping the last known state of the backends"
-            );
         }
     }
 }

@@ -10,6 +10,8 @@ use std::time::Duration;
 /// How long a backend comes last after a failed connect. So a dead backend delays one connection
 /// per second instead of all.
 pub const CONNECT_BACKOFF: Duration = Duration::from_secs(1);
+/// The same for UDP, where it takes this long to learn whether a backend can be reached.
+pub const UDP_BACKOFF: Duration = Duration::from_secs(5);
 /// How often failed connects may log that a backend is down, because its state may change with
 /// every client.
 pub const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,6 +49,8 @@ pub struct PoolBackend {
     /// Removed from the configuration. Leaves the pool when its last connection has ended.
     pub draining: bool,
     pub failing_checks: bool,
+    /// A check has succeeded since the backend joined the pool.
+    pub has_passed_check: bool,
     pub down_reason: Option<String>,
     /// Includes connections that are still being established.
     pub open_connections: u64,
@@ -72,6 +76,7 @@ impl PoolBackend {
             backup: backend.backup,
             draining: false,
             failing_checks: false,
+            has_passed_check: false,
             down_reason: None,
             open_connections: 0,
             connect_successes: 0,
@@ -92,14 +97,6 @@ impl PoolBackend {
             (backend.weight, backend.max_connections, backend.backup);
         self.target.clone_from(&backend.target);
         self.draining = false;
-    }
-
-    /// Returns the host name if the backend is configured with one.
-    pub fn host(&self) -> Option<&str> {
-        match &self.target {
-            BackendTarget::Name { host, .. } => Some(host),
-            BackendTarget::Address(_) => None,
-        }
     }
 
     pub const fn state(&self) -> BackendState {
@@ -136,17 +133,17 @@ impl PoolBackend {
     ///
     /// After a backoff, only one connection tries the backend again. The others wait for its
     /// result, so this extends the backoff.
-    pub fn on_connect_started(&mut self, now: Instant) {
+    pub fn on_connect_started(&mut self, backoff_end: Instant) {
         self.open_connections += 1;
         if let Some(until) = &mut self.backoff_until {
-            *until = (*until).max(now + CONNECT_BACKOFF);
+            *until = (*until).max(backoff_end);
         }
     }
 
     /// Returns true if this is the first failure since the last success.
-    pub fn on_connect_failed(&mut self, now: Instant) -> bool {
+    pub fn on_connect_failed(&mut self, backoff_end: Instant) -> bool {
         self.connect_failures += 1;
-        self.backoff_until.replace(now + CONNECT_BACKOFF).is_none()
+        self.backoff_until.replace(backoff_end).is_none()
     }
 
     /// Returns true if failed connects may be logged now, and remembers that they were.

@@ -7,8 +7,8 @@ use kube_vip_config::{BackendConfig, BackendTarget, BalancerConfig};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// The latest addresses of host names.
-pub type ResolvedHosts = BTreeMap<String, Vec<IpAddr>>;
+/// The latest addresses of host names, or why a name has none.
+pub type ResolvedHosts = BTreeMap<String, Result<Vec<IpAddr>, String>>;
 
 /// The differences between the old and the new configuration of a pool.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -23,6 +23,9 @@ impl BackendPool {
     /// continue.
     pub fn configure(&mut self, balancer: &BalancerConfig, hosts: &ResolvedHosts) -> PoolChanges {
         (self.balance, self.has_checks) = (balancer.balance, !balancer.health_checks.is_empty());
+        self.is_udp = balancer.udp;
+        self.serving_tier =
+            (balancer.udp || balancer.close_when_down).then(|| self.serving_tier.unwrap_or(0));
         let wanted = list_backend_addresses(balancer, hosts);
         let existing_slots = self.match_slots(&wanted);
         let left = self.drain_others(&existing_slots);
@@ -123,7 +126,7 @@ fn list_backend_addresses<'a>(
         match &backend.target {
             BackendTarget::Address(address) => addresses.push((*address, backend)),
             BackendTarget::Name { host, port } => {
-                let mut ips = hosts.get(host).cloned().unwrap_or_default();
+                let mut ips = hosts.get(host).cloned().and_then(Result::ok).unwrap_or_default();
                 ips.sort_unstable(); // name servers rotate the order
                 ips.dedup();
                 addresses.extend(ips.into_iter().map(|ip| (SocketAddr::new(ip, *port), backend)));

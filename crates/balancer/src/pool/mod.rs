@@ -14,7 +14,8 @@
 //! removed from the configuration keeps its slot until its last connection has ended.
 //!
 //! Backends marked as `backup` are in a second tier. They get connections only while no other
-//! backend can take any.
+//! backend can take any. With UDP or `closeWhenDown`, only one tier has clients at a time: see
+//! [`BackendPool::choose_tier`].
 
 mod backend;
 mod merge;
@@ -26,6 +27,7 @@ mod tests;
 
 pub use backend::{BackendState, PoolBackend};
 pub use merge::{PoolChanges, ResolvedHosts};
+pub use policy::hash_client;
 
 use super::client_address::ClientAddress;
 use kube_vip_config::{BackendTarget, BalancePolicy};
@@ -99,6 +101,9 @@ pub struct BackendPool {
     tiers: [PoolTier; 2],
     balance: BalancePolicy,
     has_checks: bool,
+    is_udp: bool,
+    /// The only tier that may have clients. `None` if both may.
+    serving_tier: Option<usize>,
     /// Reused by each choice, to save allocations.
     candidates: Vec<BackendCandidate>,
 }
@@ -113,12 +118,50 @@ impl BackendPool {
             true => [(0, false), (0, true), (1, false), (1, true)],
             false => [(0, false), (1, false), (0, true), (1, true)],
         };
+        let serving_tier = self.serving_tier;
         let slot = attempts
             .into_iter()
+            .filter(|(tier, _)| serving_tier.is_none_or(|serving| serving == *tier))
             .find_map(|(tier, backing_off)| self.pick_from_tier(tier, backing_off, request))?;
         request.tried.insert(usize::from(slot));
-        self.get_mut(slot)?.on_connect_started(request.now);
+        let backoff_end = self.backoff_end(request.now);
+        self.get_mut(slot)?.on_connect_started(backoff_end);
         Some(slot)
+    }
+
+    fn backoff_end(&self, now: Instant) -> Instant {
+        now + if self.is_udp { backend::UDP_BACKOFF } else { backend::CONNECT_BACKOFF }
+    }
+
+    /// Decides whether the normal backends or the backups serve, if only one tier may. Returns true
+    /// if that has changed. The caller must then end the clients of all that [stand by].
+    ///
+    /// Clients leave working backups only for a backend that has passed a check. With TCP, only
+    /// checks count against a backend, so that one lost connect doesn't reset everybody.
+    ///
+    /// [stand by]: Self::is_standing_by
+    pub fn choose_tier(&mut self, now: Instant) -> bool {
+        let Some(old) = self.serving_tier else { return false };
+        let has = |tier: usize, condition: &dyn Fn(&PoolBackend) -> bool| {
+            self.tiers[tier].ring.iter().filter_map(|&slot| self.get(slot)).any(condition)
+        };
+        let works = |tier| has(tier, &|backend| !self.is_udp || !backend.is_backing_off(now));
+        let is_back = has(0, &|backend| backend.has_passed_check && !backend.is_down());
+        let new = match (works(0), works(1)) {
+            (true, true) if old == 1 && !is_back => has(1, &|b| b.open_connections > 0).into(),
+            (true, _) => 0,
+            (false, true) => 1,
+            // Backends whose connects have failed are the last resort.
+            (false, false) if !has(old, &|_| true) && has(1 - old, &|_| true) => 1 - old,
+            (false, false) => old,
+        };
+        self.serving_tier = Some(new);
+        new != old
+    }
+
+    /// Returns true if the backend may have no clients, because the other tier serves.
+    pub fn is_standing_by(&self, backend: &PoolBackend) -> bool {
+        self.serving_tier.is_some_and(|tier| tier != usize::from(backend.backup))
     }
 
     /// Returns true if a new connection should wait, because all backends that could take it have
@@ -129,7 +172,7 @@ impl BackendPool {
             .iter()
             .flat_map(|tier| &tier.ring)
             .filter_map(|&slot| self.get(slot))
-            .filter(|backend| !backend.is_backing_off(now));
+            .filter(|backend| !backend.is_backing_off(now) && !self.is_standing_by(backend));
         usable.next().is_some_and(PoolBackend::is_full) && usable.all(PoolBackend::is_full)
     }
 
@@ -188,8 +231,9 @@ impl BackendPool {
         now: Instant,
         reason: impl FnOnce() -> String,
     ) -> Option<BackendChange> {
+        let backoff_end = self.backoff_end(now);
         let backend = self.get_mut(slot)?;
-        let is_first_failure = backend.on_connect_failed(now);
+        let is_first_failure = backend.on_connect_failed(backoff_end);
         if is_first_failure && !backend.failing_checks {
             backend.down_reason = Some(reason());
         }
@@ -223,6 +267,7 @@ impl BackendPool {
         for (slot, backend) in self.slots.iter_mut().enumerate() {
             let Some(backend) = backend else { continue };
             let is_checked = backend.address == address && backend.target == *target;
+            backend.has_passed_check |= is_checked && is_up;
             if !is_checked || backend.draining || is_up && !backend.is_down() {
                 continue;
             }
@@ -249,7 +294,7 @@ impl BackendPool {
         let backend = self.get(slot)?;
         Some(BackendChange {
             address: backend.address,
-            host: backend.host().map(str::to_owned),
+            host: backend.target.host().map(str::to_owned),
             state,
             reason: backend.down_reason.clone().filter(|_| state == BackendState::Down),
             up_count: self.backends().filter(|other| other.state() == BackendState::Up).count(),

@@ -112,7 +112,7 @@ fn hash_bytes(bytes: impl IntoIterator<Item = u8>) -> u64 {
 }
 
 /// Hashes a client's address without its port.
-fn hash_client(ip: &[u8; 16]) -> u64 {
+pub fn hash_client(ip: &[u8; 16]) -> u64 {
     hash_bytes(*ip)
 }
 

@@ -423,8 +423,10 @@ fn a_host_name_becomes_a_backend_for_each_address() {
     let mut pool = BackendPool::default();
     let at = |n: u8| SocketAddr::from(([203, 0, 113, n], 81));
     let mut resolve_to = |ips: &[u8]| {
-        let hosts =
-            ResolvedHosts::from([("app".to_string(), ips.iter().map(|&n| at(n).ip()).collect())]);
+        let hosts = ResolvedHosts::from([(
+            "app".to_string(),
+            Ok(ips.iter().map(|&n| at(n).ip()).collect()),
+        )]);
         pool.configure(&balancer, &hosts);
         pool.backends().map(|m| (m.address, m.weight)).collect::<Vec<_>>()
     };

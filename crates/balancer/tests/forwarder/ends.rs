@@ -45,7 +45,7 @@ fn client_data_arrives_after_a_half_close_by_the_server() {
 }
 
 #[test]
-fn a_half_closed_connection_without_a_byte_is_reset_in_time() {
+fn a_half_closed_connection_without_a_byte_is_reset_after_idle_timeout() {
     let mut spec = spec(vec![balancer(
         0,
         false,
@@ -53,22 +53,20 @@ fn a_half_closed_connection_without_a_byte_is_reset_in_time() {
             drop((s.set_read_timeout(None), s.read(&mut [0; 8]), thread::sleep(LONG)))
         })],
     )]);
-    spec.limits.half_close_timeout = Duration::from_millis(300);
+    let idle = Duration::from_secs(2);
+    spec.config.balancers[0].timeouts.idle = idle;
     let rig = Rig::with(spec);
     let mut c = rig.connect();
-    let mut other = rig.connect();
+    let began = Instant::now();
     c.shutdown(Shutdown::Write).expect("shutdown");
     assert_eq!(read_out(&mut c), (vec![], Err(ErrorKind::ConnectionReset)));
-    assert_eq!(rig.counters().open, 1, "one that isn't half-closed stays");
-    other.set_nonblocking(true).expect("option");
-    assert_eq!(other.read(&mut [0]).expect_err("open, and silent").kind(), ErrorKind::WouldBlock);
+    assert!(began.elapsed() > idle / 2);
 }
 
 /// Starts a download of `len` bytes through a forwarder with these timeouts. The client sends its
 /// request by half-closing the connection.
 fn half_closed_download(
     len: u64,
-    half_close: Duration,
     idle: Duration,
     mut c: impl FnMut(&Rig) -> TcpStream,
 ) -> (Rig, TcpStream) {
@@ -79,7 +77,7 @@ fn half_closed_download(
         let _ = Pattern::new(8).write(&mut s, 0, len);
     });
     let mut spec = spec(vec![balancer(0, false, &[server])]);
-    (spec.limits.half_close_timeout, spec.config.balancers[0].timeouts.idle) = (half_close, idle);
+    spec.config.balancers[0].timeouts.idle = idle;
     let rig = Rig::with(spec);
     let mut c = c(&rig);
     c.write_all(b"all of it, please").expect("write");
@@ -98,13 +96,17 @@ fn read_slowly_then_fast(c: &mut TcpStream, step: u64, time: Duration) -> u64 {
     pattern.check(c, at, u64::MAX)
 }
 
+/// Like a printer, which answers when the job is done.
 #[test]
-fn a_half_closed_download_outlives_its_timeout_while_the_reader_is_slow() {
-    let len = 16 << 20; // more than the buffers along the way can hold
-    let (second, hour) = (Duration::from_secs(1), Duration::from_secs(3600));
-    let (rig, mut c) = half_closed_download(len, second, hour, Rig::connect);
-    assert_eq!(read_slowly_then_fast(&mut c, 2000, 4 * second), len);
-    rig.until("closed", |s| s.open == 0);
+fn a_half_closed_connection_waits_for_a_late_answer() {
+    let rig = Rig::new(&[backend(|mut s| {
+        read_out(&mut s).1.expect("the request ends");
+        thread::sleep(Duration::from_secs(33)); // other proxies give up after 30 s
+        s.write_all(b"done").expect("write");
+    })]);
+    let mut c = rig.connect();
+    c.shutdown(Shutdown::Write).expect("shutdown");
+    assert_eq!(read_out(&mut c), (b"done".to_vec(), Ok(())));
 }
 
 #[test]
@@ -116,7 +118,7 @@ fn reading_slowly_from_a_full_pipe_counts_as_activity() {
         lab::sh("echo '4096 8192 8192' > /proc/sys/net/ipv4/tcp_wmem");
         let len = 4 << 20;
         let two = Duration::from_secs(2);
-        let (rig, mut c) = half_closed_download(len, two, two, |rig| {
+        let (rig, mut c) = half_closed_download(len, two, |rig| {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
             socket.set_recv_buffer_size(8 << 10).expect("option");
             socket
@@ -273,4 +275,41 @@ fn with_close_when_down_clients_of_a_failed_or_removed_backend_are_reset() {
     is_reset(server);
     second.write_all(b"!").expect("it is still open");
     assert_eq!(other_server.read(&mut [0]).expect("readable"), 1);
+}
+
+#[test]
+fn with_close_when_down_a_server_and_its_backup_never_both_have_clients() {
+    let named = |name: u8| backend(move |mut s| drop((s.write_all(&[name]), read_out(&mut s))));
+    let (a, b, c) = (named(b'a'), named(b'b'), named(b'c'));
+    let database = move |first: BackendConfig| {
+        let backends = vec![first, BackendConfig { backup: true, ..b.into() }];
+        let plain = BalancerConfig::new("b".into(), 0, BindAddress::All, backends);
+        vec![BalancerConfig { health_checks: vec![check()], close_when_down: true, ..plain }]
+    };
+    let rig = Rig::with(spec(database(a.into())));
+    let report = |at, up| rig.ask(move |f| f.engine().on_health_result(&member("b", at), up, ""));
+    let reload = |first| rig.ask(move |f| apply(f, database(first))).expect("nothing to open");
+    let connect = |expected: u8| {
+        let (mut client, mut name) = (rig.connect(), [0]);
+        client.read_exact(&mut name).expect("a greeting");
+        assert_eq!(name, [expected]);
+        client
+    };
+    let moves = |mut old: TcpStream, to: u8| {
+        assert_eq!(read_out(&mut old).1, Err(ErrorKind::ConnectionReset));
+        connect(to)
+    };
+    report(a, false);
+    let client = connect(b'b');
+    report(a, true);
+    let client = moves(client, b'a');
+    reload(BackendConfig { weight: 0, ..a.into() });
+    let client = moves(client, b'b');
+    reload(c.into());
+    drop(connect(b'b')); // nothing shows yet that the new server works
+    report(c, true);
+    let _client = moves(client, b'c');
+    let dead = unused_address();
+    reload(dead.into());
+    assert!(read_out(&mut rig.connect()).0.is_empty(), "only checks send clients to the backup");
 }

@@ -139,7 +139,7 @@ fn host_names_add_and_remove_backends() {
     };
     let rig = Rig::with(spec(vec![config.clone()]));
     assert_eq!(read_out(&mut rig.connect()).1, Err(ErrorKind::ConnectionReset), "no address yet");
-    rig.ask(move |c| c.engine().on_name_resolved("app.example", &[server.ip()]));
+    rig.ask(move |c| c.engine().on_name_resolved("app.example", Ok(vec![server.ip()])));
     let mut c = rig.connect();
     echoes(&mut c);
     let members = rig.ask(|c| c.engine().backends_to_check());
@@ -150,7 +150,7 @@ fn host_names_add_and_remove_backends() {
         ("web", server, &target, &vec![check()])
     );
     let other: SocketAddr = ([127, 0, 0, 99], server.port()).into();
-    rig.ask(move |c| c.engine().on_name_resolved("app.example", &[other.ip()]));
+    rig.ask(move |c| c.engine().on_name_resolved("app.example", Ok(vec![other.ip()])));
     let s = rig.counters();
     let listed: Vec<_> =
         s.backends.iter().map(|b| (b.address.clone(), b.host.clone(), b.open)).collect();
@@ -200,4 +200,16 @@ fn all_clients_are_served_and_counted_during_changes() {
     let s = rig.counters();
     assert_eq!((s.accepted, s.no_backend), (400, 0));
     assert!(s.backends.iter().all(|b| b.open == 0), "{s:?}");
+}
+
+#[test]
+fn a_name_that_can_not_be_looked_up_is_a_backend_that_is_down() {
+    let mut web = balancer(0, false, &[unused_address()]);
+    web.backends[0].target = BackendTarget::Name { host: "nas.invalid".into(), port: 80 };
+    let rig = Rig::with(spec(vec![web]));
+    let shown = rig.counters().backends.remove(0);
+    assert_eq!((&*shown.address, &*shown.state), ("nas.invalid:80", "down"));
+    assert!(shown.why.is_some_and(|why| why.starts_with("can't look up its name: ")));
+    rig.ask(|f| f.engine().on_name_resolved("nas.invalid", Ok(vec![VIP])));
+    assert!(rig.counters().backends.iter().all(|backend| backend.address == "127.0.0.1:80"));
 }

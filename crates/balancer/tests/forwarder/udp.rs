@@ -273,3 +273,75 @@ fn clients_of_a_link_local_address_get_replies() {
     };
     assert!((0..600).any(|_| answered()), "nobody answers");
 }
+
+#[test]
+fn a_backend_that_is_switched_off_loses_its_sessions() {
+    lab::isolated("udp::a_backend_that_is_switched_off_loses_its_sessions", || {
+        lab::sh("ip link set lo up; ip link add v0 type veth peer name v1; ip link set v1 up");
+        lab::sh(
+            "ip link set v0 up; ip addr add 10.0.0.1/24 dev v0; ip addr add fd00::1/64 dev v0 nodad",
+        );
+        for off in ["10.0.0.2:514", "[fd00::2]:514"] {
+            let backends = [off.parse().expect("an address"), letter_backend('b')];
+            let rig = Rig::with(spec(vec![udp(BindAddress::All, &backends)]));
+            assert_eq!(ask(&client(VIP, rig.ports[0]), b"x"), ('b', b"x".to_vec()), "{off}");
+            assert_eq!(rig.counters().backends[0].state, "down");
+        }
+    });
+}
+
+#[test]
+fn sessions_return_from_the_backup_together() {
+    let (a, b) = (letter_backend('a'), letter_backend('b'));
+    let mut both =
+        BalancerConfig { health_checks: vec![check()], ..udp(BindAddress::All, &[a, b]) };
+    both.backends[1].backup = true;
+    let rig = Rig::with(spec(vec![both]));
+    let old = client(VIP, rig.ports[0]);
+    for (is_up, home) in [(false, 'b'), (true, 'a'), (false, 'b'), (true, 'a')] {
+        rig.ask(move |f| f.engine().on_health_result(&member("b", a), is_up, ""));
+        assert_eq!([ask(&old, b"x").0, ask(&client(VIP, rig.ports[0]), b"x").0], [home; 2]);
+    }
+}
+
+#[test]
+fn without_checks_new_sessions_join_the_old_ones_at_the_backup() {
+    let a = UdpSocket::bind("127.0.0.1:0").and_then(|gone| gone.local_addr()).expect("bind");
+    let mut both = udp(BindAddress::All, &[a, letter_backend('b')]);
+    both.backends[1].backup = true;
+    let rig = Rig::with(spec(vec![both]));
+    let old = client(VIP, rig.ports[0]);
+    assert_eq!([ask(&old, b"x").0, ask(&old, b"x").0], ['b'; 2]);
+    serve(UdpSocket::bind(a).expect("bind"), 'a');
+    thread::sleep(Duration::from_secs(6)); // until the first one is worth another try
+    assert_eq!(ask(&client(VIP, rig.ports[0]), b"x").0, 'b');
+    rig.hold(true);
+    rig.hold(false); // ends all sessions
+    assert_eq!(ask(&old, b"x").0, 'a');
+}
+
+#[test]
+fn junk_takes_no_session_from_other_clients() {
+    // from one address and with dialogues, or from many addresses
+    for (addresses, datagrams) in [(1, 2), (200, 1)] {
+        let server = UdpSocket::bind("127.0.0.1:0").expect("bind");
+        let mut spec = spec(vec![udp(BindAddress::All, &[serve(server, 'a')])]);
+        spec.limits.max_connections = 64;
+        let rig = Rig::with(spec);
+        let old = client(VIP, rig.ports[0]);
+        assert_eq!([ask(&old, b"x").0, ask(&old, b"x").0], ['a'; 2]);
+        let send_junk = |n: u8| {
+            let junk =
+                UdpSocket::bind((IpAddr::from([127, 0, 8, 1 + n % addresses]), 0)).expect("bind");
+            junk.connect((VIP, rig.ports[0])).expect("connect");
+            junk.set_read_timeout(Some(LONG)).expect("option");
+            (0..datagrams).for_each(|_| drop(ask(&junk, b"junk")));
+            junk
+        };
+        let _ports: Vec<_> = (0..200).map(send_junk).collect();
+        let new = client(VIP, rig.ports[0]);
+        assert_eq!([ask(&old, b"x").0, ask(&new, b"x").0], ['a'; 2]);
+        let counters = rig.counters();
+        assert!(counters.accepted == 202 && counters.open <= 64, "{counters:?}");
+    }
+}

@@ -1,5 +1,6 @@
 //! Checks whether this machine can run a configuration, before anything is changed.
 
+mod backends; // host names of backends
 mod files; // directories that the daemon writes to, and programs that it runs
 mod lan; // network settings that could make this machine answer for an address it doesn't hold
 mod listeners; // services that need a setting to answer at a shared address
@@ -7,6 +8,7 @@ mod ports; // ports that the daemon listens on
 mod requirements; // everything that can be judged from `MachineFacts` alone
 mod rights; // as whom root acts if other users can change the file
 
+pub use backends::find_unknown_backends;
 pub use files::find_replaceable_program;
 pub use rights::{FileWriter, WriterError, act_as_writer, make_directories};
 

@@ -44,7 +44,7 @@ impl ConfigSection for BalancerKeys {
         define_key(|b| &mut b.config.balance, key_info("balance: roundRobin # How to choose a backend: roundRobin (each in turn), leastConnections (the one with the fewest open connections) or sourceHash (a client always gets the same one)")
             .one_of("roundRobin leastConnections sourceHash")),
         define_key(|b| &mut b.health_check, key_info("healthCheck: # How to check that the backends work, written like follow, e.g. tcp or {http: /healthz}. Without it, a backend counts as down only after a client couldn't be connected to it")),
-        define_key(|b| &mut b.config.close_when_down, key_info("closeWhenDown: false # true: when healthCheck takes a backend down, or it is removed, its open connections are reset. So the clients of a database reconnect, and reach the new primary")),
+        define_key(|b| &mut b.config.close_when_down, key_info("closeWhenDown: false # true: when healthCheck takes a backend down, or it is removed, its open connections are reset. So the clients of a database reconnect, and reach the new primary. A backup never has clients at the same time as the other backends")),
         define_key(|b| &mut b.config.send_proxy, key_info("sendProxy: # Send the client's address to the backends in a PROXY protocol header: v1 (text) or v2 (binary). The backends must expect that header")
             .one_of("v1 v2")),
         define_key(|b| &mut b.config.timeouts.connect, key_info("connectTimeout: 2s # How long to wait until a backend accepts a connection, before trying the next one")
