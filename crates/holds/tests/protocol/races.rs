@@ -132,15 +132,22 @@ fn reboot_holder((from, to): (usize, usize), last: Time, delay: Time) -> World {
     world
 }
 
+/// A voter that accepted them would count its lease from their arrival. The holder would count from
+/// the time in them, which its new clock only reaches while the acknowledgements are on their way.
 #[test]
 fn heartbeats_from_before_a_reboot_arrive_just_before_their_time() {
-    let mut world = reboot_holder((1, 0), 100 * MS, 2920 * MS);
-    world.run_for(2800 * MS);
-    assert_eq!(world.holder(FIRST), Some(1));
-    world.paths[0][1].extra_delay = 90 * MS;
-    world.run_for(60 * MS);
-    world.paths[1][0] = CUT;
-    world.run_for(SECOND);
+    for early in [70, 80, 100, 120].map(|ms| ms * MS) {
+        // An acknowledgement only counts once the holder has sent a heartbeat that is as new.
+        for late in [10, 25, 40, 55].map(|ms| ms * MS) {
+            let mut world = reboot_holder((1, 0), 100 * MS, 3 * SECOND - early);
+            world.run_for(2900 * MS - early);
+            assert_eq!(world.holder(FIRST), Some(1));
+            world.paths[0][1].extra_delay = early + late;
+            world.run_for(100 * MS);
+            world.paths[1][0] = CUT;
+            world.run_for(SECOND);
+        }
+    }
 }
 
 #[test]
