@@ -1,7 +1,7 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{ProgramExit, allow, print, print_problems, print_result, setup};
+use super::{Failure, ProgramExit, allow, print, print_problems, print_result, setup};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
 use kube_vip_config::preflight::{self, FileWriter};
@@ -39,10 +39,10 @@ pub fn run(args: &CheckArgs) -> ProgramExit {
 
 /// Tests the routers in the networks of the configured addresses. A machine that isn't set up yet
 /// tests its default router.
-fn check_routers(args: &CheckArgs) -> Result<String, String> {
+fn check_routers(args: &CheckArgs) -> Result<String, Failure> {
     let has_file = args.config.exists() || args.config != default_config_path();
     let config = has_file.then(|| super::load_config(&args.config));
-    let config = config.transpose().map_err(|e| e.to_string())?.map(|resolved| resolved.config);
+    let config = config.transpose()?.map(|resolved| resolved.config);
     let mut places = Vec::new();
     for vip in config.iter().flat_map(|config| &config.vips) {
         let place =
@@ -63,7 +63,7 @@ fn check_routers(args: &CheckArgs) -> Result<String, String> {
         lines.push(format!("kube-vip {}: {line}", env!("CARGO_PKG_VERSION")));
         can_vote &= is_good;
     }
-    if can_vote { Ok(lines.join("\n")) } else { Err(lines.join("\n")) }
+    if can_vote { Ok(lines.join("\n")) } else { Err(lines.join("\n").into()) }
 }
 
 /// Returns a summary, or `None` after it has printed why systemd wouldn't do its part.

@@ -6,7 +6,7 @@
 //! - Flags for keys of the configuration become `--set NAME=VALUE`.
 
 use super::args::CliArgs;
-use super::go_program;
+use super::{Failure, go_program};
 use argh::FromArgs;
 use kube_vip_common::text::find_nearest;
 use kube_vip_config as config;
@@ -18,13 +18,13 @@ const CAMEL_CASE_FLAGS: [&str; 2] = ["disableVIP", "singleNode"];
 ///
 /// # Errors
 /// A flag for a key of the configuration has no value.
-pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, String> {
+pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, Failure> {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words[..] {
         ["--version" | "-v" | "-V"] => return Ok(vec!["version".to_owned()]),
         ["help", ..] => return normalize_args(&[&args[1..], &["--help".to_owned()]].concat()),
         ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_kubernetes::ENABLED => {
-            return Err(config::BUILT_WITHOUT_KUBERNETES.to_owned());
+            return Err(config::BUILT_WITHOUT_KUBERNETES.into());
         }
         // Commands of the Go program that print manifests.
         ["kubeadm", "init" | "join", ..] | ["manifest", "pod" | "daemonset" | "rbac", ..]
@@ -104,7 +104,7 @@ fn push_key_flag(
     value: Option<&str>,
     rest: &mut std::slice::Iter<'_, String>,
     out: &mut Vec<String>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let next_value = || {
         rest.as_slice()
             .first()
@@ -118,7 +118,7 @@ fn push_key_flag(
             next_value
         }
         (None, None) if *is_switch => "true".to_owned(),
-        (None, None) => return Err(format!("--{name} needs a value")),
+        (None, None) => return Err(format!("--{name} needs a value").into()),
     };
     if !name.is_empty() {
         out.extend(["--set".to_owned(), format!("{name}={value}")]);
@@ -199,7 +199,7 @@ mod tests {
     /// Returns the arguments for argh, or the error message.
     fn run(line: &str) -> Result<String, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let args = normalize_args(&args)?;
+        let args = normalize_args(&args).map_err(|failure| failure.0)?;
         let words: Vec<&str> = args.iter().map(String::as_str).collect();
         match CliArgs::from_args(&["kube-vip"], &words) {
             Err(early) if early.status.is_err() => Err(explain_error(&words, &early.output)),

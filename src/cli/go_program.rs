@@ -4,7 +4,7 @@
 //! They are translated into flags of `start`. [`SETTINGS`] lists them all, for this module, the log
 //! and `docs/from-go-kube-vip.md`.
 
-use super::{ProgramExit, print_failure, print_usage_error};
+use super::{Failure, ProgramExit, print_failure, print_usage_error};
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use kube_vip_config as config;
 use kube_vip_kubernetes::api::{
@@ -144,7 +144,7 @@ fn parse_flags(args: &[String]) -> (GoValues, Vec<String>) {
 ///
 /// # Errors
 /// Why this program can't replace the Go program here.
-fn translate(values: &GoValues) -> Result<Vec<String>, String> {
+fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
     let get = |variable| values.get(variable).map(String::as_str).filter(|text| !text.is_empty());
     let is_true =
         |variable| matches!(get(variable), Some("true" | "True" | "TRUE" | "t" | "T" | "1"));
@@ -152,7 +152,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, String> {
         if treatment == Refused
             && let Some(value) = get(variable).filter(|value| !DEFAULT_VALUES.contains(value))
         {
-            return Err(format!("{variable}={value}: {text}"));
+            return Err(format!("{variable}={value}: {text}").into());
         }
     }
     let mut flags = Vec::new();
@@ -194,7 +194,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, String> {
 ///
 /// # Errors
 /// As in [`translate`].
-pub(super) fn translate_manifest_args(args: &[String]) -> Result<Vec<String>, String> {
+pub(super) fn translate_manifest_args(args: &[String]) -> Result<Vec<String>, Failure> {
     let (values, mut other_args) = parse_flags(args);
     other_args.retain(|arg| !MANIFEST_FLAGS.contains(&arg.trim_end_matches("=true")));
     let kubeconfig = values.get("k8s_config_file").map(|path| format!("--kubeconfig={path}"));
@@ -216,7 +216,7 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
         lease_settings.iter().chain([&pod_namespace()]).flatten().any(is_unusual);
     let mut flags = match translate(&values) {
         Ok(flags) => flags,
-        Err(reason) => return print_usage_error(&reason),
+        Err(Failure(reason)) => return print_usage_error(&reason),
     };
     // Without such a file, the Go program uses its service account, too.
     let kubeconfig = values.get("k8s_config_file").map(String::as_str);
@@ -230,7 +230,7 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
         let names = names.map(|((name, usual), _)| name.unwrap_or(usual.to_owned())).collect();
         let mut leases = GoProgramLeases::new(names, has_services);
         ask_api_server(kubeconfig, &format!("{LEASE_API}/leases"), &mut |response| {
-            leases.check_abandoned(runtime::now(), response).map_err(|e| e.to_string())
+            Ok(leases.check_abandoned(runtime::now(), response)?)
         });
     }
     if let Some(file) = kubeconfig {
@@ -270,7 +270,7 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
 fn ask_api_server(
     kubeconfig: Option<&Path>,
     path: &str,
-    check: &mut dyn FnMut(&ApiResponse) -> Result<(), String>,
+    check: &mut dyn FnMut(&ApiResponse) -> Result<(), Failure>,
 ) {
     let Ok(source) = ApiAccessSource::from_kubeconfig_or_pod(kubeconfig) else { return };
     let executor = Rc::new(LocalExecutor::new());
@@ -279,9 +279,10 @@ fn ask_api_server(
         let mut client = ApiClient::new(source, &[]);
         let (request, mut last_problem) = (ApiRequest::get(path), String::new());
         loop {
-            let response =
-                client.send_request(&request, API_TIMEOUT).await.map_err(|e| e.to_string());
-            let Err(problem) = response.and_then(|response| check(&response)) else { return };
+            let response = client.send_request(&request, API_TIMEOUT).await.map_err(Failure::from);
+            let Err(Failure(problem)) = response.and_then(|response| check(&response)) else {
+                return;
+            };
             if problem != last_problem {
                 eprintln!("kube-vip: {problem}. Trying again every 2 s");
                 last_problem = problem;
@@ -298,7 +299,7 @@ mod tests {
 
     fn translate_words(line: &str) -> Result<String, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        translate_manifest_args(&args).map(|flags| flags.join(" "))
+        translate_manifest_args(&args).map(|flags| flags.join(" ")).map_err(|failure| failure.0)
     }
 
     #[test]

@@ -86,7 +86,7 @@ fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
     }
     let args = match flags::normalize_args(&args) {
         Ok(args) => args,
-        Err(reason) => return print_usage_error(&reason),
+        Err(Failure(reason)) => return print_usage_error(&reason),
     };
     match args.first().map(String::as_str) {
         None => {
@@ -172,9 +172,25 @@ fn load_running_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
     })
 }
 
+/// Why a command has failed, and what to do. It is only printed, so any error or text becomes one.
+#[derive(Debug)]
+struct Failure(String);
+
+impl<E: Display> From<E> for Failure {
+    fn from(reason: E) -> Self {
+        Self(reason.to_string())
+    }
+}
+
+impl Failure {
+    fn print(self) -> ProgramExit {
+        print_failure(&self.0)
+    }
+}
+
 /// Prints what a command has done, or why it failed.
-fn print_result(result: Result<String, String>) -> ProgramExit {
-    result.map_or_else(|reason| print_failure(&reason), |text| print(&text))
+fn print_result(result: Result<String, impl Into<Failure>>) -> ProgramExit {
+    result.map_or_else(|reason| reason.into().print(), |text| print(&text))
 }
 
 /// Prints why a command failed.

@@ -1,7 +1,9 @@
 //! `up`, `join` and `witness`: set up a cluster with one command per machine.
 
 use super::args::{DEFAULT_CONFIG_PATH, StartArgs, UpArgs, collect_overrides};
-use super::{ProgramExit, files, print, print_failure, print_problems, print_usage_error, start};
+use super::{
+    Failure, ProgramExit, files, print, print_failure, print_problems, print_usage_error, start,
+};
 use kube_vip_cluster::peers::joining::{self, JoinListener, JoiningNode};
 use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
 use kube_vip_common::secret::{self, ClusterSecret};
@@ -79,9 +81,9 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
             ));
         }
         return set_up_with_joining_nodes(overrides, own_address)
-            .map_or_else(|reason| print_failure(&reason), |()| ProgramExit::Success);
+            .map_or_else(Failure::print, |()| ProgramExit::Success);
     }
-    let set_up = || -> Result<_, String> {
+    let set_up = || -> Result<_, Failure> {
         let (text, secret) = (config::render_sample(&overrides)?, read_or_create_secret()?);
         Ok((install_and_start(&text, &secret)?, secret))
     };
@@ -93,7 +95,7 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
             print("The address comes as soon as more than half of the machines run.");
             print_invitation(node.address, &secret)
         }
-        Err(reason) => print_failure(&reason),
+        Err(failure) => failure.print(),
     }
 }
 
@@ -128,10 +130,10 @@ fn explain_no_network(vip: IpAddr) -> String {
 }
 
 /// Returns the secret of this machine, or a new one.
-fn read_or_create_secret() -> Result<ClusterSecret, String> {
-    match secret::read_secrets(None).map_err(|e| e.to_string())?.all.into_iter().next() {
+fn read_or_create_secret() -> Result<ClusterSecret, Failure> {
+    match secret::read_secrets(None)?.all.into_iter().next() {
         Some(secret) => Ok(secret),
-        None => ClusterSecret::random().map_err(|e| e.to_string()),
+        None => Ok(ClusterSecret::random()?),
     }
 }
 
@@ -147,7 +149,7 @@ fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
 fn set_up_with_joining_nodes(
     mut overrides: Vec<KeyOverride>,
     own_address: IpAddr,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     check_config_writable()?;
     let secret = read_or_create_secret()?;
     // Written at once: if this command is interrupted and typed again, the secret stays the same.
@@ -191,7 +193,7 @@ fn set_up_with_joining_nodes(
         .collect();
     let node = install_and_start(&text, &secret)?;
     if !failures.is_empty() {
-        return Err(failures.join("\n"));
+        return Err(failures.join("\n").into());
     }
     node.print_result();
     Ok(())
@@ -201,7 +203,7 @@ fn set_up_with_joining_nodes(
 fn wait_for_joining_nodes(
     join_listener: &JoinListener,
     own_address: IpAddr,
-) -> Result<Vec<JoiningNode>, String> {
+) -> Result<Vec<JoiningNode>, Failure> {
     let (stdin, mut nodes) = (io::stdin(), Vec::<JoiningNode>::new());
     let mut rejections = BTreeMap::<IpAddr, u32>::new();
     loop {
@@ -257,7 +259,7 @@ fn wait_for_joining_nodes(
                 (true, 0) => {
                     return Err(
                         "no other machine is there. If they can't, list all machines with --peers"
-                            .to_owned(),
+                            .into(),
                     );
                 }
                 (true, _) => print("No other machine is there yet."),
@@ -275,7 +277,7 @@ pub fn run_join(node: &str, file: Option<&Path>, witness: bool) -> ProgramExit {
             install_and_start(&text, &secret)
         },
     );
-    result.map_or_else(|reason| print_failure(&reason), |node| node.print_result())
+    result.map_or_else(Failure::print, |node| node.print_result())
 }
 
 /// `witness`: sets up a machine that only votes. Without the systemd unit, kube-vip runs in the
@@ -302,11 +304,13 @@ pub fn run_witness(node: &str, file: Option<&Path>) -> ProgramExit {
             };
             let result =
                 write(&secret, &secret_value.to_hex()).and_then(|()| write(&config, &text));
-            result.map_err(|e| format!("can't write to {}: {e}", home.display()))
+            result.map_err(|e| format!("can't write to {}: {e}", home.display()).into())
         });
     match result {
-        Err(reason) if !config.exists() => return print_failure(&reason),
-        Err(reason) => eprintln!("kube-vip: {reason}. Using the configuration of the last run"),
+        Err(failure) if !config.exists() => return failure.print(),
+        Err(Failure(reason)) => {
+            eprintln!("kube-vip: {reason}. Using the configuration of the last run")
+        }
         Ok(()) => {}
     }
     let set = vec![format!("secretFile={}", secret.display())];
@@ -318,12 +322,12 @@ fn fetch_config(
     node: &str,
     file: Option<&Path>,
     witness: bool,
-) -> Result<(String, ClusterSecret), String> {
+) -> Result<(String, ClusterSecret), Failure> {
     let node = node.parse().or_else(|_| {
         node.parse().map(|address: IpAddr| SocketAddr::new(address, DEFAULT_PEER_PORT))
     });
     let node = node
-        .map_err(|_| "write the IP address of a machine that is already set up, e.g. `kube-vip join 192.168.0.1`".to_owned())?;
+        .map_err(|_| "write the IP address of a machine that is already set up, e.g. `kube-vip join 192.168.0.1`")?;
     let id = NodeId::new(&host::node_name())
         .map_err(|reason| format!("can't use the name of this machine: it {reason}"))?;
     let (secret, was_typed) = read_secret(file, node.ip())?;
@@ -383,14 +387,12 @@ fn secret_hint(node: IpAddr) -> String {
 ///
 /// It can't be an argument of the command, because other users can see those, and the shell saves
 /// them.
-fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool), String> {
+fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool), Failure> {
     let mut text = String::new();
     if let Some(file) = file {
         text = std::fs::read_to_string(file)
             .map_err(|e| format!("can't read {}: {e}", file.display()))?;
-    } else if let Some(secret) =
-        secret::read_secrets(None).map_err(|e| e.to_string())?.all.into_iter().next()
-    {
+    } else if let Some(secret) = secret::read_secrets(None)?.all.into_iter().next() {
         return Ok((secret, false));
     } else {
         if io::stdin().is_terminal() {
@@ -403,18 +405,19 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool
         (Err(_), None) => Err(format!(
             "that isn't the secret. It has 64 digits from 0 to 9 and a to f. {}",
             secret_hint(node)
-        )),
-        (Err(error), _) => Err(error.to_string()),
+        )
+        .into()),
+        (Err(error), _) => Err(error.into()),
     }
 }
 
 /// Returns an error if the configuration can't be written. Called first, before anybody has to
 /// wait.
-fn check_config_writable() -> Result<(), String> {
+fn check_config_writable() -> Result<(), Failure> {
     if host::can_write(Path::new("/etc/kube-vip")) {
         Ok(())
     } else {
-        Err("can't write to /etc/kube-vip. Try it with sudo".to_owned())
+        Err("can't write to /etc/kube-vip. Try it with sudo".into())
     }
 }
 
@@ -472,7 +475,7 @@ fn prove_router(socket: &Path) {
 
 /// Renames this machine's configuration if it differs from the one that the nodes use. That is so
 /// if it was part of the cluster before, e.g. with another address.
-fn put_old_config_aside(new_text: &str) -> Result<(), String> {
+fn put_old_config_aside(new_text: &str) -> Result<(), Failure> {
     let old_text = std::fs::read_to_string(DEFAULT_CONFIG_PATH);
     if old_text.is_ok_and(|old| old.trim() != new_text.trim()) {
         let kept = format!("{DEFAULT_CONFIG_PATH}.old");
@@ -484,24 +487,22 @@ fn put_old_config_aside(new_text: &str) -> Result<(), String> {
 }
 
 /// Writes a file that only root and the program can read. Does nothing if it exists already.
-fn install_file(file: &str, text: &str) -> Result<(), String> {
+fn install_file(file: &str, text: &str) -> Result<(), Failure> {
     match std::fs::read_to_string(file) {
         Ok(existing) if existing.contains(text.trim()) => Ok(()),
         Ok(_) => Err(format!(
-            "{file} already exists with different content. If you don't need it, remove it and try again"
-        )),
+            "{file} already exists with different content. If you don't need it, remove it and try again").into()),
         Err(_) => files::create_config_directory(Path::new("/etc/kube-vip"))
             .and_then(|()| files::write_secret_file(Path::new(file), text))
-            .map_err(|e| format!("can't write {file}: {e}")),
+            .map_err(|e| format!("can't write {file}: {e}").into()),
     }
 }
 
 /// Writes configuration and secret, and starts kube-vip.
-fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode, String> {
+fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode, Failure> {
     let checked =
-        config::check_text(Path::new(DEFAULT_CONFIG_PATH), text, &ConfigOverrides::default())
-            .map_err(|problems| problems.to_string())?;
-    let config = checked.resolve_here().map_err(|problems| problems.to_string())?.config;
+        config::check_text(Path::new(DEFAULT_CONFIG_PATH), text, &ConfigOverrides::default())?;
+    let config = checked.resolve_here()?.config;
     install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))?;
     install_file(DEFAULT_CONFIG_PATH, text)?;
     config::load(Path::new(DEFAULT_CONFIG_PATH), &ConfigOverrides::default())
@@ -533,7 +534,7 @@ pub(super) fn start_command() -> &'static str {
 
 /// Starts kube-vip now and with each boot. If it runs already, it may use an old configuration, so
 /// it is restarted. Returns false if this machine has no unit for it.
-fn start_service() -> Result<bool, String> {
+fn start_service() -> Result<bool, Failure> {
     if !has_systemd_unit() {
         return Ok(false);
     }
@@ -544,6 +545,6 @@ fn start_service() -> Result<bool, String> {
     if run("enable") && run("restart") {
         Ok(true)
     } else {
-        Err("systemd couldn't start kube-vip. `systemctl status kube-vip` shows why".to_owned())
+        Err("systemd couldn't start kube-vip. `systemctl status kube-vip` shows why".into())
     }
 }

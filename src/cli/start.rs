@@ -5,8 +5,8 @@
 
 use super::args::DEFAULT_CONFIG_PATH;
 use super::{
-    CleanupArgs, ProgramExit, StartArgs, load_config, logger, print, print_failure, print_problems,
-    print_usage_error,
+    CleanupArgs, Failure, ProgramExit, StartArgs, load_config, logger, print, print_failure,
+    print_problems, print_usage_error,
 };
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::text::join_all;
@@ -46,7 +46,7 @@ pub fn run(args: &StartArgs) -> ProgramExit {
             "{DEFAULT_CONFIG_PATH} doesn't exist. Choose a configuration with `kube-vip start -c config.yaml`; `kube-vip sample config > config.yaml` creates one"
         ));
     }
-    if let Err(reason) = become_writer(file, &overrides) {
+    if let Err(Failure(reason)) = become_writer(file, &overrides) {
         eprintln!("kube-vip: {reason}");
         return ProgramExit::BadConfig;
     }
@@ -98,8 +98,8 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
 }
 
 /// If this is root and another user can change the file, becomes that user.
-fn become_writer(file: &Path, overrides: &ConfigOverrides) -> Result<(), String> {
-    let Some(writer) = FileWriter::find(file).map_err(|e| e.to_string())? else { return Ok(()) };
+fn become_writer(file: &Path, overrides: &ConfigOverrides) -> Result<(), Failure> {
+    let Some(writer) = FileWriter::find(file)? else { return Ok(()) };
     eprintln!("kube-vip: {}", writer.explain());
     let paths = read_safely(Some(&writer.uid.to_string()), || {
         let config = config::load(file, overrides).ok()?.config;
@@ -107,10 +107,10 @@ fn become_writer(file: &Path, overrides: &ConfigOverrides) -> Result<(), String>
     });
     // The directories of a node that runs stay as they are.
     if let Some((socket, _)) = &paths {
-        control_socket::check_not_running(socket).map_err(|e| e.to_string())?;
+        control_socket::check_not_running(socket)?;
     }
     writer.make_directories(paths.as_ref().map(|(_, state)| state.as_path()));
-    writer.take_role().map_err(|e| e.to_string())
+    Ok(writer.take_role()?)
 }
 
 /// Returns the last configuration that worked, if this machine can still run it.

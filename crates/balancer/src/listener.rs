@@ -34,19 +34,24 @@ pub struct ListenSocket {
 }
 
 impl ListenSocket {
-    /// Opens a socket for a balancer. The error explains how to fix the problem.
+    /// Opens a socket for a balancer.
     pub fn open(
         balancer: &BalancerConfig,
         vip: Option<IpAddr>,
         limits: &ForwarderLimits,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ClosedSocket> {
         let address = SocketAddr::new(vip.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), balancer.port);
         let opened = if balancer.udp {
             udp::bind(address, vip.is_some())
         } else {
             tcp::listen(address, vip.is_some(), limits.backlog)
         };
-        let fd = opened.map_err(|e| explain_listen_error(balancer, address, &e))?;
+        let fd = opened.map_err(|e| ClosedSocket {
+            vip,
+            port: balancer.port,
+            udp: balancer.udp,
+            reason: explain_listen_error(balancer, address, &e),
+        })?;
         if !balancer.udp {
             tcp::set_timeouts(&fd, limits.user_timeout);
         }

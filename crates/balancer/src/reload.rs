@@ -121,11 +121,9 @@ impl ForwardingEngine {
                 }
                 match ListenSocket::open(balancer, vip, &self.limits) {
                     Ok(socket) => sockets.extend(free_indexes.next().map(|s| (s, Some(socket)))),
-                    Err(problem) => closed.push(ClosedSocket {
-                        vip,
-                        port: balancer.port,
-                        udp: balancer.udp,
-                        reason: self.explain_rebind(balancer, vip).unwrap_or(problem),
+                    Err(socket) => closed.push(ClosedSocket {
+                        reason: self.explain_rebind(balancer, vip).unwrap_or(socket.reason),
+                        ..socket
                     }),
                 }
             }

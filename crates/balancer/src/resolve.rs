@@ -96,7 +96,7 @@ impl NameLookup {
                     };
                     log::warn!("can't resolve {host}: {reason}; {fallback}");
                     failing = true;
-                    (self.on_change)(&host, Err(reason));
+                    (self.on_change)(&host, Err(reason.to_string()));
                 }
                 _ => {}
             }
@@ -106,19 +106,23 @@ impl NameLookup {
         }
     }
 
-    async fn look_up_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
+    async fn look_up_host(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         let (look_up, host) = (self.look_up.clone(), host.to_owned());
-        let (reply, result) = reactor::reply_channel().map_err(|e| e.to_string())?;
+        let (reply, result) = reactor::reply_channel()?;
         thread::Builder::new()
             .name("look-up".into())
             .spawn(move || reply.send(look_up(&host)))
-            .map_err(|e| format!("can't start a thread: {e}"))?;
+            .map_err(|e| io::Error::other(format!("can't start a thread: {e}")))?;
         let mut addresses =
-            result.await.ok_or("the lookup thread has ended")?.map_err(|e| e.to_string())?;
+            result.await.ok_or_else(|| io::Error::other("the lookup thread has ended"))??;
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES_PER_NAME);
-        if addresses.is_empty() { Err("no addresses found".to_owned()) } else { Ok(addresses) }
+        if addresses.is_empty() {
+            Err(io::Error::other("no addresses found"))
+        } else {
+            Ok(addresses)
+        }
     }
 }
 

@@ -160,7 +160,9 @@ pub(crate) fn check_ranges(text: &str) -> Result<(), String> {
     if !kube_vip_kubernetes::ENABLED {
         return Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}"));
     }
-    match kube_vip_kubernetes::services::AddressRange::parse_list(text)?[..] {
+    match kube_vip_kubernetes::services::AddressRange::parse_list(text)
+        .map_err(|e| e.to_string())?[..]
+    {
         // This machine may have no network yet.
         [] if text != "requested" => {
             Err("contains no address. Write e.g. 10.0.0.200-10.0.0.250".to_owned())

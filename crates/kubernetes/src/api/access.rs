@@ -4,10 +4,11 @@
 //! while kube-vip runs.
 
 use super::tls::{Certificate, PrivateKey, parse_certificates, parse_private_key};
+use kube_vip_common::os_error::OsError;
 use kube_vip_common::url::HttpUrl;
 use kube_vip_yaml::{YamlNode, YamlValue, parse};
 use std::fs::read_to_string;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 
 /// Directory with a Pod's credentials.
@@ -31,6 +32,35 @@ pub enum ApiAccessSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("kube-vip doesn't run in a Pod, and no kubeconfig is set")]
 pub struct NoApiAccess;
+
+/// Why the credentials or the server's address can't be used. "It" is the file that has them.
+#[derive(Debug, thiserror::Error)]
+pub enum AccessError {
+    #[error(transparent)]
+    Unreadable(#[from] OsError),
+    #[error("{}: {}", .0.display(), .1)]
+    InFile(PathBuf, Box<Self>),
+    #[error("{0}")]
+    Syntax(String),
+    #[error("it has no {0}")]
+    Missing(&'static str),
+    #[error("it has no {kind} {name:?} in {kind}s")]
+    NoEntry { kind: &'static str, name: String },
+    #[error("its server {0:?} is not a URL like https://10.0.0.1:6443")]
+    Url(String),
+    #[error("its {0}-data is not valid base64")]
+    Base64(&'static str),
+    #[error(
+        "its user has `{0}`, which is not supported: use client-certificate and client-key, token or tokenFile. \
+         To get a service account's token, run: kubectl -n kube-system create token kube-vip"
+    )]
+    Unsupported(&'static str),
+    #[error("its user has neither client-certificate with client-key, nor token or tokenFile")]
+    NoCredentials,
+    /// The name of a certificate or key, and what TLS says about it.
+    #[error("can't use the {0}: {1}")]
+    Tls(&'static str, String),
+}
 
 impl ApiAccessSource {
     /// Returns the source for a Pod, from its environment variables. Returns `None` outside of a
@@ -81,7 +111,7 @@ impl ApiAccess {
     ///
     /// # Errors
     /// What is missing or invalid.
-    pub fn read(source: &ApiAccessSource, super_admin: bool) -> Result<Self, String> {
+    pub fn read(source: &ApiAccessSource, super_admin: bool) -> Result<Self, AccessError> {
         match source {
             ApiAccessSource::Pod { account, server } => read_service_account(account, server),
             ApiAccessSource::Kubeconfig(path) => {
@@ -116,44 +146,46 @@ fn list_servers(host: &str, port: u16, name: &str) -> Vec<ApiServer> {
     list
 }
 
-fn read_service_account(account: &Path, (host, port): &(String, u16)) -> Result<ApiAccess, String> {
-    let roots = parse_certificates(&read_file(&account.join("ca.crt"))?)
-        .map_err(|why| format!("ca.crt of the service account {why}"))?;
+fn read_service_account(
+    account: &Path,
+    (host, port): &(String, u16),
+) -> Result<ApiAccess, AccessError> {
+    let roots =
+        parse_certificates("service account's ca.crt", &read_file(&account.join("ca.crt"))?)?;
     let token = Some(read_file(&account.join("token"))?.trim().to_owned());
     Ok(ApiAccess { servers: list_servers(host, *port, host), roots, certificate: None, token })
 }
 
-fn read_file(path: &Path) -> Result<String, String> {
-    read_to_string(path).map_err(|e| format!("can't read {}: {e}", path.display()))
+fn read_file(path: &Path) -> Result<String, AccessError> {
+    Ok(read_to_string(path).map_err(|e| OsError::for_file("read", path, e))?)
 }
 
-fn read_kubeconfig(path: &Path) -> Result<ApiAccess, String> {
+fn read_kubeconfig(path: &Path) -> Result<ApiAccess, AccessError> {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let read = parse(&read_file(path)?)
-        .map_err(|error| error.reason)
+        .map_err(|error| AccessError::Syntax(error.reason))
         .and_then(|root| parse_kubeconfig(&root, folder));
-    read.map_err(|why| format!("{}: {why}", path.display()))
+    read.map_err(|why| AccessError::InFile(path.to_owned(), why.into()))
 }
 
-fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, String> {
-    let current = get_text(root, "current-context").ok_or("it has no current-context")?;
-    let context = find_entry(root, "contexts", "context", current)?;
-    let cluster =
-        find_entry(root, "clusters", "cluster", get_text(context, "cluster").unwrap_or_default())?;
-    let user = find_entry(root, "users", "user", get_text(context, "user").unwrap_or_default())?;
-    let (host, port) =
-        parse_server_url(get_text(cluster, "server").ok_or("its cluster has no server")?)?;
+fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, AccessError> {
+    let current =
+        get_text(root, "current-context").ok_or(AccessError::Missing("current-context"))?;
+    let context = find_entry(root, "context", current)?;
+    let cluster = find_entry(root, "cluster", get_text(context, "cluster").unwrap_or_default())?;
+    let user = find_entry(root, "user", get_text(context, "user").unwrap_or_default())?;
+    let (host, port) = parse_server_url(
+        get_text(cluster, "server").ok_or(AccessError::Missing("server in its cluster"))?,
+    )?;
     if let Some(key) =
         ["exec", "auth-provider", "username"].into_iter().find(|key| get_value(user, key).is_some())
     {
-        return Err(format!(
-            "its user has `{key}`, which is not supported: use client-certificate and client-key, token or tokenFile. \
-             To get a service account's token, run: kubectl -n kube-system create token kube-vip"
-        ));
+        return Err(AccessError::Unsupported(key));
     }
     let read = |node, key| read_data_or_file(node, key, folder);
-    let roots = read(cluster, "certificate-authority")?
-        .ok_or("its cluster has no certificate-authority, which is needed to verify the server")?;
+    let roots = read(cluster, "certificate-authority")?.ok_or(AccessError::Missing(
+        "certificate-authority, which is needed to verify the server",
+    ))?;
     let token = match get_text(user, "token") {
         Some(token) => Some(token.to_owned()),
         None => get_text(user, "tokenFile")
@@ -163,35 +195,30 @@ fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, String>
     };
     let certificate = match (read(user, "client-certificate")?, read(user, "client-key")?) {
         (Some(chain), Some(key)) => {
-            let key = parse_private_key(&key).map_err(|why| format!("its client-key {why}"))?;
-            Some((
-                parse_certificates(&chain)
-                    .map_err(|why| format!("its client-certificate {why}"))?,
-                key,
-            ))
+            Some((parse_certificates("client-certificate", &chain)?, parse_private_key(&key)?))
         }
         _ => None,
     };
     if token.is_none() && certificate.is_none() {
-        return Err(
-            "its user has neither client-certificate with client-key, nor token or tokenFile"
-                .into(),
-        );
+        return Err(AccessError::NoCredentials);
     }
     Ok(ApiAccess {
         servers: list_servers(&host, port, get_text(cluster, "tls-server-name").unwrap_or(&host)),
-        roots: parse_certificates(&roots)
-            .map_err(|why| format!("its certificate-authority {why}"))?,
+        roots: parse_certificates("certificate-authority", &roots)?,
         certificate,
         token,
     })
 }
 
 /// Returns the decoded `KEY-data`, or the contents of the file in `KEY`.
-fn read_data_or_file(node: &YamlNode, key: &str, folder: &Path) -> Result<Option<String>, String> {
+fn read_data_or_file(
+    node: &YamlNode,
+    key: &'static str,
+    folder: &Path,
+) -> Result<Option<String>, AccessError> {
     if let Some(data) = get_text(node, &format!("{key}-data")) {
         let bytes = decode_base64(data).and_then(|bytes| String::from_utf8(bytes).ok());
-        return bytes.map(Some).ok_or_else(|| format!("its {key}-data is not valid base64"));
+        return bytes.map(Some).ok_or(AccessError::Base64(key));
     }
     get_text(node, key).map(|path| read_file(&folder.join(path))).transpose()
 }
@@ -241,12 +268,13 @@ fn get_text<'a>(node: &'a YamlNode, key: &str) -> Option<&'a str> {
 /// Finds an entry by its name in one of the lists in a kubeconfig.
 fn find_entry<'a>(
     root: &'a YamlNode,
-    list: &str,
-    kind: &str,
+    kind: &'static str,
     name: &str,
-) -> Result<&'a YamlNode, String> {
-    let missing = || format!("it has no {kind} {name:?} in {list}");
-    let Some(YamlValue::Seq(entries)) = get_value(root, list).map(|node| &node.value) else {
+) -> Result<&'a YamlNode, AccessError> {
+    let missing = || AccessError::NoEntry { kind, name: name.into() };
+    let Some(YamlValue::Seq(entries)) =
+        get_value(root, &format!("{kind}s")).map(|node| &node.value)
+    else {
         return Err(missing());
     };
     let entry = entries.iter().find(|entry| get_text(entry, "name") == Some(name));
@@ -254,7 +282,7 @@ fn find_entry<'a>(
 }
 
 /// Returns host and port of a URL like `https://10.0.0.1:6443`.
-fn parse_server_url(server: &str) -> Result<(String, u16), String> {
+fn parse_server_url(server: &str) -> Result<(String, u16), AccessError> {
     let url = HttpUrl::parse(server).filter(|url| {
         let has_valid_host = !url.host.contains(':') || url.host.parse::<Ipv6Addr>().is_ok();
         url.is_https
@@ -262,16 +290,8 @@ fn parse_server_url(server: &str) -> Result<(String, u16), String> {
             && has_valid_host
             && url.path.trim_matches('/').is_empty()
     });
-    let url = url
-        .ok_or_else(|| format!("its server {server:?} is not a URL like https://10.0.0.1:6443"))?;
+    let url = url.ok_or_else(|| AccessError::Url(server.into()))?;
     Ok((url.host.to_owned(), url.port))
-}
-
-/// Returns true if kube-vip moves this address.
-///
-/// Asking a server there for the right to hold the same address would never succeed.
-pub fn is_floating(host: &str, floating: &[IpAddr]) -> bool {
-    host.parse().is_ok_and(|address: IpAddr| floating.contains(&address.to_canonical()))
 }
 
 #[cfg(test)]
@@ -286,7 +306,7 @@ mod tests {
             ("https://[fd00::1]:6443/", "fd00::1", 6443),
             ("https://[fd00::1]", "fd00::1", 443),
         ] {
-            assert_eq!(parse_server_url(server), Ok((host.to_owned(), port)));
+            assert_eq!(parse_server_url(server).ok(), Some((host.to_owned(), port)));
         }
         for server in ["http://10.0.0.1:6443", "https://", "https://a:b", "https://a/path"] {
             assert!(parse_server_url(server).is_err(), "{server}");
@@ -321,8 +341,9 @@ mod tests {
                 "can't read /nowhere/ca.crt",
             ),
         ] {
-            let error =
-                parse_kubeconfig(&parse(&text).expect("YAML"), Path::new("/")).expect_err(why);
+            let error = parse_kubeconfig(&parse(&text).expect("YAML"), Path::new("/"))
+                .expect_err(why)
+                .to_string();
             assert!(error.contains(why), "{error}");
         }
     }
@@ -347,10 +368,6 @@ mod tests {
             [local.clone(), ("10.96.0.1".to_owned(), "10.96.0.1".to_owned())]
         );
         assert_eq!(hosts("127.0.0.1", 6443), [local]);
-        assert!(
-            is_floating("10.0.0.100", &["10.0.0.100".parse().expect("one")])
-                && !is_floating("vip.lan", &[])
-        );
     }
 
     #[test]

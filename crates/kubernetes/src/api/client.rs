@@ -1,13 +1,14 @@
 //! Sends one request at a time, over one connection that stays open.
 
-use super::access::{ApiAccess, ApiAccessSource, ApiServer, is_floating, super_admin_file};
+use super::access::{AccessError, ApiAccess, ApiAccessSource, ApiServer, super_admin_file};
 use super::error::ApiError;
-use super::http::{self, ApiRequest, ApiResponse, ResponseBody, ResponseHead};
+use super::http::{self, ApiRequest, ApiResponse, InvalidResponse, ResponseBody, ResponseHead};
 use super::tls::{self, TlsStream};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::name_lookup;
 use kube_vip_sys::runtime::{self, now};
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// An idle connection is replaced after this time, because the server may close it at any moment.
@@ -16,6 +17,32 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// No response to kube-vip's requests is longer.
 const MAX_API_RESPONSE_BYTES: usize = 32 << 20;
+
+/// Why a request got no response.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectionError {
+    #[error(transparent)]
+    Access(#[from] AccessError),
+    /// Has the reason for each server.
+    #[error("can't reach the API server: {}", .0.join("; "))]
+    Unreachable(Vec<String>),
+    #[error("no answer within {} ms", .0.as_millis())]
+    Timeout(Duration),
+    #[error("the connection to the API server broke: {0}")]
+    Broken(#[from] io::Error),
+    #[error("the API server closed the connection before its response was complete")]
+    Closed,
+    #[error(transparent)]
+    Invalid(#[from] InvalidResponse),
+    #[error("the API server's response is longer than {} MiB", MAX_API_RESPONSE_BYTES >> 20)]
+    TooLong,
+}
+
+impl From<ConnectionError> for ApiError {
+    fn from(error: ConnectionError) -> Self {
+        Self::no_response(error)
+    }
+}
 
 /// A client for the API server. It reads certificates, keys and tokens again for each connection.
 #[derive(Debug)]
@@ -67,7 +94,7 @@ impl ApiClient {
     ) -> Result<ApiResponse, ApiError> {
         let response = runtime::timeout(limit, self.read_response(request)).await;
         response
-            .unwrap_or_else(|_| Err(format!("no answer within {} ms", limit.as_millis())))
+            .unwrap_or(Err(ConnectionError::Timeout(limit)))
             .inspect_err(|_| self.drop_connection())
             .map_err(ApiError::from)
     }
@@ -78,17 +105,16 @@ impl ApiClient {
         self.first_server += 1;
     }
 
-    async fn read_response(&mut self, request: &ApiRequest) -> Result<ApiResponse, String> {
+    async fn read_response(
+        &mut self,
+        request: &ApiRequest,
+    ) -> Result<ApiResponse, ConnectionError> {
         let ResponseHead { status, retry_after, closes_connection, mut body } =
             self.open_response(request).await?;
         let mut response = Vec::new();
         while !self.read_body(&mut body, &mut response).await? {
             if response.len() > MAX_API_RESPONSE_BYTES {
-                return Err(format!(
-                    "the response to {} is longer than {} MiB",
-                    request.path,
-                    MAX_API_RESPONSE_BYTES >> 20
-                ));
+                return Err(ConnectionError::TooLong);
             }
         }
         if closes_connection {
@@ -104,7 +130,7 @@ impl ApiClient {
     pub(super) async fn open_response(
         &mut self,
         request: &ApiRequest,
-    ) -> Result<ResponseHead, String> {
+    ) -> Result<ResponseHead, ConnectionError> {
         let head = self.try_request(request).await?;
         let try_super_admin = head.status == 403
             && !self.uses_super_admin
@@ -117,7 +143,7 @@ impl ApiClient {
         self.try_request(request).await
     }
 
-    async fn try_request(&mut self, request: &ApiRequest) -> Result<ResponseHead, String> {
+    async fn try_request(&mut self, request: &ApiRequest) -> Result<ResponseHead, ConnectionError> {
         // If the caller didn't wait for the last response, the next one to read would be that one.
         self.connection.take_if(|connection| {
             connection.is_busy || now() - connection.last_used > MAX_IDLE_TIME
@@ -125,22 +151,19 @@ impl ApiClient {
         if self.connection.is_none() {
             self.connection = Some(self.connect().await?);
         }
-        let broken = |e| format!("the connection to the API server broke: {e}");
-        let connection = self.connection.as_mut().ok_or("not connected")?;
+
+        let connection = self.connection.as_mut().ok_or(ConnectionError::Closed)?;
         connection.is_busy = true;
         connection
             .stream
             .write(request.to_http(&connection.host, connection.token.as_deref()).as_bytes())
-            .await
-            .map_err(broken)?;
+            .await?;
         loop {
-            if let Some(head) = http::parse_head(&mut connection.unread)
-                .map_err(|why| format!("{}: {why}", connection.host))?
-            {
+            if let Some(head) = http::parse_head(&mut connection.unread)? {
                 return Ok(head);
             }
-            if !connection.stream.read(&mut connection.unread).await.map_err(broken)? {
-                return Err("the API server closed the connection without a response".into());
+            if !connection.stream.read(&mut connection.unread).await? {
+                return Err(ConnectionError::Closed);
             }
         }
     }
@@ -150,8 +173,8 @@ impl ApiClient {
         &mut self,
         body: &mut ResponseBody,
         content: &mut Vec<u8>,
-    ) -> Result<bool, String> {
-        let connection = self.connection.as_mut().ok_or("not connected")?;
+    ) -> Result<bool, ConnectionError> {
+        let connection = self.connection.as_mut().ok_or(ConnectionError::Closed)?;
         connection.last_used = now();
         let length_before = content.len();
         if body.read_available(&mut connection.unread, content)? {
@@ -161,21 +184,18 @@ impl ApiClient {
         if content.len() > length_before {
             return Ok(false);
         }
-        match connection.stream.read(&mut connection.unread).await {
-            Ok(true) => Ok(false),
-            Ok(false) if *body == ResponseBody::UntilClosed => Ok(true),
-            Ok(false) => {
-                Err("the API server closed the connection in the middle of a response".into())
-            }
-            Err(e) => Err(format!("the connection to the API server broke: {e}")),
+        match connection.stream.read(&mut connection.unread).await? {
+            true => Ok(false),
+            false if *body == ResponseBody::UntilClosed => Ok(true),
+            false => Err(ConnectionError::Closed),
         }
     }
 
-    async fn connect(&mut self) -> Result<ApiConnection, String> {
+    async fn connect(&mut self) -> Result<ApiConnection, ConnectionError> {
         let (source, uses_super_admin) = (self.source.clone(), self.uses_super_admin);
         let access = runtime::run_blocking(move || ApiAccess::read(&source, uses_super_admin))
             .await
-            .map_err(|e| e.to_string())??;
+            .map_err(io::Error::other)??;
         let config = tls::client_config(&access)?;
         let mut problems = Vec::new();
         for offset in 0..access.servers.len() {
@@ -196,41 +216,34 @@ impl ApiClient {
                 Err(why) => problems.push(format!("{}:{}: {why}", server.host, server.port)),
             }
         }
-        Err(format!("can't reach the API server: {}", problems.join("; ")))
+        Err(ConnectionError::Unreachable(problems))
     }
 
     async fn connect_to_server(
         &self,
         server: &ApiServer,
         config: tls::TlsConfig,
-    ) -> Result<TlsStream, String> {
+    ) -> io::Result<TlsStream> {
         let address = resolve_server(server).await?;
-        if is_floating(&address.ip().to_string(), &self.floating) {
-            return Err(
-                "not used: kube-vip moves this address itself, with the help of the API server"
-                    .into(),
-            );
+        if self.floating.contains(&address.to_canonical()) {
+            return Err(io::Error::other(
+                "not used: kube-vip moves this address itself, with the help of the API server",
+            ));
         }
-        match runtime::timeout(
-            TLS_HANDSHAKE_TIMEOUT,
-            TlsStream::connect(address, &server.certificate_name, config),
-        )
-        .await
-        {
-            Ok(stream) => stream.map_err(|e| e.to_string()),
-            Err(_) => Err("no answer".into()),
-        }
+        let stream =
+            TlsStream::connect((address, server.port).into(), &server.certificate_name, config);
+        runtime::timeout(TLS_HANDSHAKE_TIMEOUT, stream)
+            .await
+            .map_err(|_| io::Error::other("no answer"))?
     }
 }
 
-async fn resolve_server(server: &ApiServer) -> Result<SocketAddr, String> {
+async fn resolve_server(server: &ApiServer) -> io::Result<IpAddr> {
     if let Ok(address) = server.host.parse() {
-        return Ok(SocketAddr::new(address, server.port));
+        return Ok(address);
     }
     let host = server.host.clone();
-    let found = runtime::run_blocking(move || name_lookup::look_up_host(&host))
-        .await
-        .map_err(|e| e.to_string())?;
-    let found = found.map_err(|e| e.to_string())?;
-    Ok(SocketAddr::new(*found.first().ok_or("its name has no IP address")?, server.port))
+    let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
+    let found = found.map_err(io::Error::other)??;
+    found.first().copied().ok_or_else(|| io::Error::other("its name has no IP address"))
 }

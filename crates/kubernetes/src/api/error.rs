@@ -29,14 +29,12 @@ pub struct ApiError {
     pub retry_after: Duration,
 }
 
-/// There was no valid response, for this reason.
-impl From<String> for ApiError {
-    fn from(message: String) -> Self {
-        Self { message, is_refusal: false, retry_after: Duration::ZERO }
-    }
-}
-
 impl ApiError {
+    /// There was no valid response, for this reason.
+    pub fn no_response(why: impl fmt::Display) -> Self {
+        Self { message: why.to_string(), is_refusal: false, retry_after: Duration::ZERO }
+    }
+
     /// The server returned an error.
     pub fn from_response(response: &ApiResponse) -> Self {
         let (message, retry_after) = (

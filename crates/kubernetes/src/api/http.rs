@@ -50,6 +50,19 @@ impl ApiRequest {
     }
 }
 
+/// The server's response isn't valid HTTP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidResponse {
+    #[error("the API server's response is not HTTP/1.1 ({0})")]
+    Head(httparse::Error),
+    #[error("the API server's response has an endless line or head")]
+    Endless,
+    #[error("a chunk of the API server's response has no valid size")]
+    ChunkSize,
+    #[error("a chunk of the API server's response is longer than announced")]
+    LongChunk,
+}
+
 #[derive(Debug)]
 pub struct ResponseHead {
     /// The status code, for example 200.
@@ -66,14 +79,13 @@ pub struct ResponseHead {
 ///
 /// # Errors
 /// It isn't valid HTTP.
-pub fn parse_head(raw: &mut Vec<u8>) -> Result<Option<ResponseHead>, String> {
+pub fn parse_head(raw: &mut Vec<u8>) -> Result<Option<ResponseHead>, InvalidResponse> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
-    let used = match response.parse(raw) {
-        Ok(httparse::Status::Complete(used)) => used,
-        Ok(httparse::Status::Partial) if raw.len() < MAX_HEAD_BYTES => return Ok(None),
-        Ok(httparse::Status::Partial) => return Err("its response has an endless head".into()),
-        Err(e) => return Err(format!("its response is not HTTP/1.1 ({e})")),
+    let used = match response.parse(raw).map_err(InvalidResponse::Head)? {
+        httparse::Status::Complete(used) => used,
+        httparse::Status::Partial if raw.len() < MAX_HEAD_BYTES => return Ok(None),
+        httparse::Status::Partial => return Err(InvalidResponse::Endless),
     };
     let header = |name: &str| {
         let found = response.headers.iter().find(|h| h.name.eq_ignore_ascii_case(name))?;
@@ -147,7 +159,11 @@ impl ResponseBody {
     ///
     /// # Errors
     /// The chunks are invalid.
-    pub fn read_available(&mut self, raw: &mut Vec<u8>, out: &mut Vec<u8>) -> Result<bool, String> {
+    pub fn read_available(
+        &mut self,
+        raw: &mut Vec<u8>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, InvalidResponse> {
         loop {
             match *self {
                 Self::Bytes { left: 0, chunk: false } => return Ok(true),
@@ -162,9 +178,7 @@ impl ResponseBody {
                 Self::ChunkEnd => match skip_line(raw)? {
                     None => return Ok(false),
                     Some(0) => *self = Self::ChunkSize,
-                    Some(_) => {
-                        return Err("a chunk of its response is longer than announced".into());
-                    }
+                    Some(_) => return Err(InvalidResponse::LongChunk),
                 },
                 Self::Trailer => match skip_line(raw)? {
                     None => return Ok(false),
@@ -181,7 +195,7 @@ impl ResponseBody {
                             Self::Bytes { left, chunk: true }
                         };
                     }
-                    Err(_) => return Err("a chunk of its response has no valid size".into()),
+                    Err(_) => return Err(InvalidResponse::ChunkSize),
                 },
             }
         }
@@ -190,14 +204,14 @@ impl ResponseBody {
 
 /// Removes a line from the front of `raw` and returns its length without the line end. Returns
 /// `None` if it hasn't arrived completely.
-fn skip_line(raw: &mut Vec<u8>) -> Result<Option<usize>, String> {
+fn skip_line(raw: &mut Vec<u8>) -> Result<Option<usize>, InvalidResponse> {
     match raw.windows(2).position(|end| end == b"\r\n") {
         Some(length) => {
             raw.drain(..length + 2);
             Ok(Some(length))
         }
         None if raw.len() < MAX_HEAD_BYTES => Ok(None),
-        None => Err("its response has an endless line".into()),
+        None => Err(InvalidResponse::Endless),
     }
 }
 
@@ -207,7 +221,7 @@ mod tests {
 
     /// Reads a response that arrives in pieces of `step` bytes. Returns its status, its body, and
     /// what is left over.
-    fn read(response: &str, step: usize) -> Result<(u16, String, String), String> {
+    fn read(response: &str, step: usize) -> Result<(u16, String, String), InvalidResponse> {
         let (mut raw, mut out, mut head) = (Vec::new(), Vec::new(), None::<ResponseHead>);
         for piece in response.as_bytes().chunks(step) {
             raw.extend(piece);
@@ -258,7 +272,7 @@ mod tests {
             (format!("{head}0\r\n{}", "a".repeat(MAX_HEAD_BYTES)), "endless"),
             (format!("HTTP/1.1 200 OK\r\na: {}", "a".repeat(MAX_HEAD_BYTES)), "endless"),
         ] {
-            let error = read(&response, 100_000).expect_err(why);
+            let error = read(&response, 100_000).expect_err(why).to_string();
             assert!(error.contains(why), "{error}");
         }
     }

@@ -2,11 +2,13 @@
 //!
 //! No connection can be made.
 
-use super::access::ApiAccess;
+use super::access::{AccessError, ApiAccess};
 use std::io;
 use std::net::SocketAddr;
 
-const NO_TLS: &str = "can't be used: this program was built without TLS";
+fn no_tls() -> AccessError {
+    AccessError::Tls("credentials", "this program was built without TLS".into())
+}
 
 pub type Certificate = Vec<u8>;
 pub type PrivateKey = Vec<u8>;
@@ -17,17 +19,17 @@ pub struct TlsConfig;
 #[derive(Debug)]
 pub enum TlsStream {}
 
-pub(super) fn parse_certificates(_: &str) -> Result<Vec<Certificate>, String> {
-    Err(NO_TLS.into())
+pub(super) fn parse_certificates(_: &str, _: &str) -> Result<Vec<Certificate>, AccessError> {
+    Err(no_tls())
 }
 
-pub(super) fn parse_private_key(_: &str) -> Result<PrivateKey, String> {
-    Err(NO_TLS.into())
+pub(super) fn parse_private_key(_: &str) -> Result<PrivateKey, AccessError> {
+    Err(no_tls())
 }
 
-pub(super) fn client_config(access: &ApiAccess) -> Result<TlsConfig, String> {
+pub(super) fn client_config(access: &ApiAccess) -> Result<TlsConfig, AccessError> {
     let _ = &access.certificate; // only TLS has a use for it
-    Err(NO_TLS.into())
+    Err(no_tls())
 }
 
 pub fn unverified_client_config() -> io::Result<TlsConfig> {

@@ -1,7 +1,7 @@
 //! TLS connections on this thread's reactor. rustls does the work, and this module passes the
 //! bytes.
 
-use super::access::ApiAccess;
+use super::access::{AccessError, ApiAccess};
 use kube_vip_sys::reactor::AsyncFd;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -24,38 +24,44 @@ pub type PrivateKey = PrivateKeyDer<'static>;
 /// The settings for a connection.
 pub type TlsConfig = Arc<ClientConfig>;
 
-pub(super) fn parse_certificates(pem: &str) -> Result<Vec<Certificate>, String> {
+fn unusable(name: &'static str, why: impl ToString) -> AccessError {
+    AccessError::Tls(name, why.to_string())
+}
+
+/// `name` is for the error.
+pub(super) fn parse_certificates(
+    name: &'static str,
+    pem: &str,
+) -> Result<Vec<Certificate>, AccessError> {
     match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(list) if !list.is_empty() => Ok(list),
-        Ok(_) => Err("contains no certificate".into()),
-        Err(e) => Err(format!("is not a certificate in PEM format ({e})")),
+        Ok(_) => Err(unusable(name, "it contains no certificate")),
+        Err(e) => Err(unusable(name, format!("it is not in PEM format ({e})"))),
     }
 }
 
-pub(super) fn parse_private_key(pem: &str) -> Result<PrivateKey, String> {
-    PrivateKey::from_pem_slice(pem.as_bytes()).map_err(|e| format!("is not a private key ({e})"))
+pub(super) fn parse_private_key(pem: &str) -> Result<PrivateKey, AccessError> {
+    PrivateKey::from_pem_slice(pem.as_bytes()).map_err(|e| unusable("client-key", e))
 }
 
 /// Creates the TLS settings: this node's certificate, and the authorities that it trusts.
 ///
 /// # Errors
 /// A certificate or key can't be used.
-pub(super) fn client_config(access: &ApiAccess) -> Result<TlsConfig, String> {
+pub(super) fn client_config(access: &ApiAccess) -> Result<TlsConfig, AccessError> {
     let mut roots = RootCertStore::empty();
     for root in &access.roots {
-        roots
-            .add(root.clone())
-            .map_err(|e| format!("can't use the cluster's certificate authority: {e}"))?;
+        roots.add(root.clone()).map_err(|e| unusable("cluster's certificate authority", e))?;
     }
     let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(|e| e.to_string())?
+        .map_err(|e| unusable("versions of TLS", e))?
         .with_root_certificates(roots);
     let mut config = match &access.certificate {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => builder
             .with_client_auth_cert(chain.clone(), key.clone_key())
-            .map_err(|e| format!("can't use the client certificate: {e}"))?,
+            .map_err(|e| unusable("client certificate", e))?,
     };
     config.resumption = Resumption::disabled(); // useless, because these settings are only used for one connection
     Ok(Arc::new(config))

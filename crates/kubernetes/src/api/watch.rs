@@ -1,7 +1,7 @@
 //! Follows a collection of objects: first a list of all, then each change, until the connection
 //! ends.
 
-use super::client::ApiClient;
+use super::client::{ApiClient, ConnectionError};
 use super::error::ApiError;
 use super::http::{ApiRequest, ApiResponse};
 use super::objects::{ApiStatus, ObjectMeta};
@@ -98,7 +98,7 @@ impl CollectionWatch {
         ));
         let response = runtime::timeout(LIST_TIMEOUT, self.client.open_response(&request)).await;
 
-        let mut head = response.map_err(|_| "the API server does not answer".to_owned())??;
+        let mut head = response.map_err(|_| ConnectionError::Timeout(LIST_TIMEOUT))??;
         let mut received = Vec::new();
         if head.status != 200 {
             while !self.client.read_body(&mut head.body, &mut received).await? {}
@@ -117,8 +117,7 @@ impl CollectionWatch {
                 self.client.read_body(&mut head.body, &mut received),
             )
             .await;
-            let is_complete =
-                result.map_err(|_| "the API server stopped responding".to_owned())??;
+            let is_complete = result.map_err(|_| ConnectionError::Timeout(WATCH_TIMEOUT))??;
             while let Some(end) = received.iter().position(|byte| *byte == b'\n') {
                 let continues = self.handle_line(&received[..end], &mut on_event)?;
                 received.drain(..=end);
@@ -166,7 +165,7 @@ impl CollectionWatch {
         &mut self,
         line: &[u8],
         on_event: &mut impl FnMut(ObjectEvent<T>),
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ApiError> {
         let any: RawWatchEvent<AnyObject> = parse_json(line)?;
         if any.r#type == "ERROR" {
             self.resource_version = None;
@@ -174,7 +173,7 @@ impl CollectionWatch {
             return if status.object.code == HTTP_GONE {
                 Ok(false)
             } else {
-                Err(status.object.message)
+                Err(ApiError::no_response(status.object.message))
             };
         }
         self.resource_version = Some(any.object.metadata.resource_version);
@@ -191,6 +190,7 @@ impl CollectionWatch {
     }
 }
 
-fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(json).map_err(|e| format!("can't parse the API server's response: {e}"))
+fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(json)
+        .map_err(|e| ApiError::no_response(format!("can't parse the API server's response: {e}")))
 }

@@ -358,7 +358,7 @@ impl Registry {
             let Ok(new) = writer.next_content(&seen.found, Duration::ZERO, unused) else {
                 return Ok(());
             };
-            new.save(&self.settings.state_dir).map_err(|error| error.to_string())?;
+            new.save(&self.settings.state_dir).map_err(ApiError::no_response)?;
             if write_secret(client, &seen, &new).await? {
                 return Ok(());
             }

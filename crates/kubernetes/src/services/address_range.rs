@@ -15,6 +15,13 @@ pub struct AddressRange {
     pub requested_only: bool,
 }
 
+/// A text that is no [`AddressRange`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0} is not a range of addresses: use a form like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200"
+)]
+pub struct InvalidRange(String);
+
 fn to_number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => u32::from(v4).into(),
@@ -25,34 +32,20 @@ fn to_number(address: IpAddr) -> u128 {
 impl AddressRange {
     /// Parses a range like `10.0.0.200-10.0.0.250`, a network like `10.0.0.192/26`, or a single
     /// address.
-    ///
-    /// # Errors
-    /// The text is invalid. The message continues after the text itself.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let error = || {
-            "is not a range of addresses: use a form like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200"
-                .to_owned()
-        };
-        let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| error());
+    pub fn parse(text: &str) -> Option<Self> {
+        let address = |text: &str| text.trim().parse::<IpAddr>().ok();
         if let Some((first, last)) = text.split_once('-') {
             let (first, last) = (address(first)?, address(last)?);
-            let range = Self { first, last, requested_only: false };
-            let is_same_family = range.first.is_ipv4() == range.last.is_ipv4();
-            return if is_same_family && range.first <= range.last {
-                Ok(range)
-            } else {
-                Err(error())
-            };
+            let is_valid = first.is_ipv4() == last.is_ipv4() && first <= last;
+            return is_valid.then_some(Self { first, last, requested_only: false });
         }
         let (base, length) = text.split_once('/').unwrap_or((text, ""));
         let base = address(base)?;
         let bits = if base.is_ipv4() { 32 } else { 128 };
-        let length: u32 =
-            if text.contains('/') { length.parse().map_err(|_| error())? } else { bits };
-        let host_bit_count = bits.checked_sub(length).ok_or_else(error)?;
-        let host_bits = u128::MAX.checked_shr(128 - host_bit_count).unwrap_or(0);
+        let length: u32 = if text.contains('/') { length.parse().ok()? } else { bits };
+        let host_bits = u128::MAX.checked_shr(128 - bits.checked_sub(length)?).unwrap_or(0);
         let range = Self { first: base, last: base, requested_only: false };
-        Ok(Self {
+        Some(Self {
             first: range.address_at(to_number(base) & !host_bits),
             last: range.address_at(to_number(base) | host_bits),
             ..range
@@ -63,7 +56,7 @@ impl AddressRange {
     ///
     /// # Errors
     /// The same.
-    pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRange> {
         Ok(parse_pools(text)?.into_iter().map(|(_, range)| range).collect())
     }
 
@@ -104,7 +97,7 @@ impl AddressRange {
 fn local_networks() -> Vec<AddressRange> {
     let networks = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
     let shared = networks.filter(|n| !n.is_single_address() && !n.address.is_loopback());
-    let ranges = shared.filter_map(|network| AddressRange::parse(&network.to_string()).ok());
+    let ranges = shared.filter_map(|network| AddressRange::parse(&network.to_string()));
     ranges.map(|range| AddressRange { requested_only: true, ..range }).collect()
 }
 
@@ -124,8 +117,8 @@ pub fn reserved_addresses() -> Vec<IpAddr> {
 /// networks of this machine.
 ///
 /// # Errors
-/// The same as [`AddressRange::parse`], with the invalid part.
-pub fn parse_pools(text: &str) -> Result<Vec<(String, AddressRange)>, String> {
+/// The first invalid part.
+pub fn parse_pools(text: &str) -> Result<Vec<(String, AddressRange)>, InvalidRange> {
     if text.trim() == REQUESTED_ONLY {
         return Ok(local_networks().into_iter().map(|range| (String::new(), range)).collect());
     }
@@ -133,7 +126,7 @@ pub fn parse_pools(text: &str) -> Result<Vec<(String, AddressRange)>, String> {
         let (name, text) = part.split_once('=').unwrap_or(("", part));
         let requested = text.strip_suffix(REQUESTED_ONLY);
         let range = AddressRange::parse(requested.unwrap_or(text).trim());
-        let range = range.map_err(|why| format!("{part} {why}"))?;
+        let range = range.ok_or_else(|| InvalidRange(part.into()))?;
         Ok((name.trim().to_owned(), AddressRange { requested_only: requested.is_some(), ..range }))
     };
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(parse).collect()
@@ -178,11 +171,11 @@ mod tests {
             assert_eq!(range.addresses().count(), count, "{text}");
         }
         for text in ["", "a", "10.0.0.9-10.0.0.1", "10.0.0.1-fd00::", "10.0.0.0/33", "10.0.0.0/"] {
-            assert!(AddressRange::parse(text).is_err(), "{text}");
+            assert!(AddressRange::parse(text).is_none(), "{text}");
         }
         assert!(
             AddressRange::parse_list("10.0.0.1, x")
-                .is_err_and(|why| why.starts_with("x is not a range"))
+                .is_err_and(|why| why.to_string().starts_with("x is not a range"))
         );
     }
 }

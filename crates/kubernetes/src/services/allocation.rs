@@ -10,7 +10,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::{AddressPools, AddressRange, KubernetesService, LocalPods};
+use super::{AddressPools, AddressRange, KubernetesService, LocalPods, Refusal};
 use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use kube_vip_sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +76,7 @@ pub enum ServiceUpdate {
     /// Set the addresses in a Service's status.
     SetStatus(String, Vec<IpAddr>),
     /// Report why a Service doesn't have the addresses that it should have.
-    ReportRefusal(String, String),
+    ReportRefusal(String, Refusal),
     /// Report that no node has a ready Pod of a Service with `externalTrafficPolicy: Local`, or
     /// that one has it again (true).
     ReportPod(String, bool),
@@ -248,27 +248,23 @@ impl ServiceInventory {
     }
 
     /// Checks that a Service can get an address that it doesn't have yet.
-    fn check_allowed(&self, address: IpAddr) -> Result<(), String> {
+    fn check_allowed(&self, address: IpAddr) -> Result<(), Refusal> {
         if self.is_used_otherwise(address) {
-            return Err(format!(
-                "{address} belongs to a machine, to the control plane or to the whole network"
-            ));
+            return Err(Refusal::Reserved(address));
         }
         if !self.is_in_ranges(address) {
-            return Err(format!("{address} is outside of `services` in kube-vip's configuration"));
+            return Err(Refusal::OutsideRanges(address));
         }
         Ok(())
     }
 
     /// Returns the ranges of the pool that a Service names. `None` if it names none.
-    fn find_pool(&self, service: &KubernetesService) -> Result<Option<Vec<AddressRange>>, String> {
+    fn find_pool(&self, service: &KubernetesService) -> Result<Option<Vec<AddressRange>>, Refusal> {
         let Some(pool) = service.pool() else { return Ok(None) };
         let ranges = self.allowed.iter().filter(|(name, _)| name == pool);
         let ranges = ranges.map(|(_, range)| AddressRange { requested_only: false, ..*range });
         match ranges.collect::<Vec<_>>() {
-            ranges if ranges.is_empty() => Err(format!(
-                "there is no pool {pool}: add `{pool}=RANGE` to `services` in kube-vip's configuration"
-            )),
+            ranges if ranges.is_empty() => Err(Refusal::UnknownPool(pool.into())),
             ranges => Ok(Some(ranges)),
         }
     }
@@ -320,16 +316,13 @@ impl<'a> Allocations<'a> {
     }
 
     /// Checks that the nodes can hold these addresses, too.
-    fn check_room(&self, addresses: &[IpAddr]) -> Result<(), String> {
+    fn check_room(&self, addresses: &[IpAddr]) -> Result<(), Refusal> {
         let new = addresses.iter().filter(|address| !self.services.contains_key(address)).count();
         let limit = self.inventory.capacity.min(MAX_SERVICE_ADDRESSES);
         if new == 0 || self.services.len() + new <= limit {
             return Ok(());
         }
-        Err(format!(
-            "the nodes can't hold more than {limit} addresses: delete a Service, let several share an address, \
-             or add a node (up to {MAX_SERVICE_ADDRESSES} addresses, and not with `election: lease`)"
-        ))
+        Err(Refusal::TooMany(limit))
     }
 
     /// Returns the addresses that a Service should have: those that it requests, and one for each
@@ -338,14 +331,14 @@ impl<'a> Allocations<'a> {
         &mut self,
         service: &'a KubernetesService,
         kept: &[IpAddr],
-    ) -> Result<Vec<IpAddr>, String> {
+    ) -> Result<Vec<IpAddr>, Refusal> {
         let families = service.ip_families();
         let (mut chosen, pool) =
             (service.requested_addresses()?, self.inventory.find_pool(service)?);
         let is_in_pool =
             |ip: IpAddr| pool.as_ref().is_none_or(|all| all.iter().any(|it| it.contains(ip)));
         if let Some(address) = chosen.iter().find(|address| !is_in_pool(**address)) {
-            return Err(format!("it requests {address}, and a pool that doesn't contain it"));
+            return Err(Refusal::OutsidePool(*address));
         }
         let has_range = |ip: &IpAddr| {
             self.inventory.allowed.iter().any(|(_, range)| range.first.is_ipv6() == ip.is_ipv6())
@@ -355,17 +348,14 @@ impl<'a> Allocations<'a> {
         }
         for address in chosen.iter().filter(|address| !kept.contains(address)) {
             if !families.contains(&address.is_ipv6()) {
-                return Err(format!(
-                    "it requests {address}, but {} is not in its `ipFamilies`",
-                    family_name(address.is_ipv6())
-                ));
+                return Err(Refusal::OtherFamily(*address));
             }
             // Services that share an address have it on a node already.
             if !self.services.contains_key(address) {
                 self.inventory.check_allowed(*address)?;
             }
             if let Some(why) = self.find_refusal(service, *address) {
-                return Err(format!("{address} is taken: {why}"));
+                return Err(why);
             }
         }
         let mut missing = None;
@@ -400,7 +390,7 @@ impl<'a> Allocations<'a> {
         service: &KubernetesService,
         is_ipv6: bool,
         pool: Option<&[AddressRange]>,
-    ) -> Result<IpAddr, String> {
+    ) -> Result<IpAddr, Refusal> {
         let (inventory, services) = (self.inventory, &self.services);
         let mut ranges =
             pool.map_or_else(|| inventory.ranges(&service.metadata.namespace, is_ipv6), Vec::from);
@@ -418,16 +408,11 @@ impl<'a> Allocations<'a> {
         if let Some((address, _)) = services.iter().filter(|_| wants_to_share).find(can_join) {
             return Ok(*address);
         }
-        let family = family_name(is_ipv6);
         if ranges.is_empty() {
-            return Err(format!(
-                "`services` in kube-vip's configuration has no {family} addresses: add some"
-            ));
+            return Err(Refusal::NoRange { is_ipv6 });
         }
         if !has_automatic {
-            return Err("`services` in kube-vip's configuration is `requested`. Request an address with the \
-                 annotation `kube-vip.io/loadbalancerIPs` or a pool with `kube-vip.io/address-pool`, or write a range into `services`"
-                .to_owned());
+            return Err(Refusal::NotRequested);
         }
         let free = self.free.entry(ranges).or_insert_with_key(|ranges| {
             let mut last: Vec<_> =
@@ -447,57 +432,34 @@ impl<'a> Allocations<'a> {
             all.peekable()
         });
         while free.next_if(|address| self.services.contains_key(address)).is_some() {}
-        free.peek().copied().ok_or_else(|| {
-            format!(
-                "no {family} address is free: extend `services` in kube-vip's configuration, or delete a Service"
-            )
-        })
+        free.peek().copied().ok_or(Refusal::NoneFree { is_ipv6 })
     }
 
     /// Returns why this Service can't get an address that others have, or `None` if it can.
-    fn find_refusal(&self, service: &KubernetesService, address: IpAddr) -> Option<String> {
+    fn find_refusal(&self, service: &KubernetesService, address: IpAddr) -> Option<Refusal> {
         // Its ports and Pods must not affect an address that other people use.
         let stranger = self.services.get(&address).into_iter().flatten().find(|other| {
             service.metadata.namespace != other.metadata.namespace
                 && !self.inventory.can_share(service, other)
         });
         stranger
-            .map(|other| {
-                format!(
-                    "{} in another namespace has it. To share it, give both Services the annotation \
-                     `kube-vip.io/allow-shared-ip` with the same value",
-                    other.key()
-                )
-            })
+            .map(|other| Refusal::OtherNamespace(address, other.key()))
             .or_else(|| self.find_conflict(service, address))
     }
 
     /// Returns why this Service can't use the same address as those that have it, or `None` if it
     /// can.
-    fn find_conflict(&self, service: &KubernetesService, address: IpAddr) -> Option<String> {
+    fn find_conflict(&self, service: &KubernetesService, address: IpAddr) -> Option<Refusal> {
         self.services.get(&address)?.iter().find_map(|other| {
             if let Some(port) = service.ports().iter().find(|port| other.ports().contains(port)) {
-                return Some(format!(
-                    "{} uses port {}/{} there",
-                    other.key(),
-                    port.port,
-                    port.protocol
-                ));
+                let port = format!("{}/{}", port.port, port.protocol);
+                return Some(Refusal::SamePort(address, other.key(), port));
             }
             // The address can only be where the Pods of one of them are.
             let conflicts = service.needs_local_pod()
                 && other.needs_local_pod()
                 && !service.has_same_pods(other);
-            conflicts.then(|| {
-                format!(
-                    "{} has other Pods, and both have externalTrafficPolicy: Local",
-                    other.key()
-                )
-            })
+            conflicts.then(|| Refusal::OtherPods(address, other.key()))
         })
     }
-}
-
-fn family_name(is_ipv6: bool) -> &'static str {
-    if is_ipv6 { "IPv6" } else { "IPv4" }
 }

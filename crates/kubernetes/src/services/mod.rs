@@ -8,14 +8,16 @@ mod allocation; // decides which Service gets which address (pure)
 pub mod controller; // watches Services and writes their addresses, on its own thread
 mod local_pods; // which Services have a ready Pod here
 pub(crate) mod machines; // the fields of Nodes that kube-vip uses
+mod refusal; // why a Service doesn't get an address
 mod service; // the fields of a Service that kube-vip uses
 mod updates; // writes to Services, and texts for their owners
 
 pub use address_pools::AddressPools;
-pub use address_range::{AddressRange, parse_pools, parse_ranges};
+pub use address_range::{AddressRange, InvalidRange, parse_pools, parse_ranges};
 pub use allocation::{
     AllocationPlan, LastChoice, MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses,
     ServiceInventory, ServiceObstacle, ServiceUpdate, plan_allocation,
 };
 pub use local_pods::{EndpointSlice, LocalPods};
+pub use refusal::Refusal;
 pub use service::KubernetesService;

@@ -1,5 +1,6 @@
 //! The fields of a Service that kube-vip uses.
 
+use super::Refusal;
 use crate::api::ObjectMeta;
 use kube_vip_common::spread::SpreadPort;
 use serde::Deserialize;
@@ -116,21 +117,16 @@ impl KubernetesService {
     ///
     /// # Errors
     /// One of them is invalid.
-    pub fn requested_addresses(&self) -> Result<Vec<IpAddr>, String> {
+    pub fn requested_addresses(&self) -> Result<Vec<IpAddr>, Refusal> {
         let text = self.annotation("loadBalancerIPs").or(self.spec.load_balancer_ip.as_deref());
         let parts = text.unwrap_or_default().split(',').map(str::trim);
         let mut addresses = Vec::new();
         for part in parts.filter(|part| !part.is_empty()) {
             match part.parse::<IpAddr>() {
-                Ok(address) if address.is_unspecified() => {
-                    return Err(format!(
-                        "{address} requests an address by DHCP, which kube-vip doesn't support: remove \
-                         it, and the Service gets an address from `services`"
-                    ));
-                }
+                Ok(address) if address.is_unspecified() => return Err(Refusal::Dhcp(address)),
                 Ok(address) if addresses.contains(&address) => {}
                 Ok(address) => addresses.push(address),
-                Err(_) => return Err(format!("{part} is not an IP address")),
+                Err(_) => return Err(Refusal::NotAnAddress(part.into())),
             }
         }
         Ok(addresses)

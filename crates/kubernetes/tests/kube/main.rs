@@ -59,7 +59,7 @@ fn expired_tokens_are_read_again_and_incomplete_responses_are_errors() {
             .await
             .expect_err("half an answer")
             .message;
-        assert!(broken.contains("middle of a response") || broken.contains("broke"), "{broken}");
+        assert!(broken.contains("before its response") || broken.contains("broke"), "{broken}");
         let silent = client
             .send_request(&ApiRequest::get("/silent"), Duration::from_millis(300))
             .await
