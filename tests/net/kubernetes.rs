@@ -453,6 +453,33 @@ fn a_pod_that_ends_in_order_is_not_waited_for() {
     });
 }
 
+/// The keeper reads the file for each change of addresses or nodes, so a broken one makes them fail.
+#[test]
+fn services_and_nodes_are_applied_again_after_an_error() {
+    isolated_for(secs(240), "services_and_nodes_are_applied_again_after_an_error", || {
+        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 1) else { return };
+        let node = &nodes[0];
+        watch.wait_answer(secs(60));
+        let yaml = std::fs::read_to_string(node.file()).expect("it has a file");
+        let write = |text: &str| std::fs::write(node.file(), text).expect("it is writable");
+
+        write("[");
+        cluster.create(&service("b", "", &cluster.hosts[0], None));
+        node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
+        write(&yaml);
+        wait_until("it has the new address", MOVE, || node.host.has(LAST));
+
+        write("[");
+        cluster.create(
+            "{apiVersion: v1, kind: Secret, metadata: {name: kube-vip, namespace: kube-system},
+              stringData: {node.n3: \"10.99.0.9:10000\"}}",
+        );
+        node.wait_for_log("can't use that yet", MOVE);
+        write(&yaml);
+        node.wait_for_log("sending the log to n3", MOVE);
+    });
+}
+
 /// Like someone who comes from MetalLB, with kube-proxy in IPVS mode.
 #[test]
 fn services_need_no_address_for_the_control_plane() {

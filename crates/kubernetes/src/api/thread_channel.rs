@@ -15,7 +15,7 @@ type MessageBatch<T> = (Vec<T>, ReplySender<SendPermit<T>>);
 
 /// Allows another thread to send one batch. The receiver creates it.
 #[derive(Debug)]
-pub struct SendPermit<T>(ReplySender<MessageBatch<T>>);
+struct SendPermit<T>(ReplySender<MessageBatch<T>>);
 
 /// The receiving end. It stays on the thread that created it.
 #[derive(Debug)]
@@ -29,39 +29,37 @@ pub struct ThreadOutbox<T> {
     batch_sent: Notify,
 }
 
-/// Creates both ends of a channel.
-///
-/// # Errors
-/// This thread's reactor can't be created.
-pub fn open_channel<T>() -> io::Result<(SendPermit<T>, ThreadInbox<T>)> {
-    let (sender, receiver) = reactor::reply_channel()?;
-    Ok((SendPermit(sender), ThreadInbox(receiver)))
-}
+/// The ends of the channels to and from another thread.
+pub type ThreadLink<Out, In> = (Rc<ThreadOutbox<Out>>, ThreadInbox<In>);
 
-/// Starts a thread with its own reactor that runs `main`. Returns the inbox for its messages.
-///
-/// The thread ends when the inbox is dropped.
+/// Starts a thread with its own reactor, on which `main` gets the other ends of the link and spawns
+/// its tasks. The thread ends when this side's inbox is dropped.
 ///
 /// # Errors
 /// The thread can't be started.
-pub fn start_thread<T: Send + 'static, F: Future<Output = ()> + 'static>(
+pub fn start_thread<Out: Send + 'static, In: Send + 'static>(
     name: &str,
-    main: impl FnOnce(Rc<ThreadOutbox<T>>) -> F + Send + 'static,
-) -> io::Result<ThreadInbox<T>> {
-    let (permit, inbox) = open_channel()?;
+    main: impl FnOnce(Rc<ThreadOutbox<In>>, ThreadInbox<Out>) + Send + 'static,
+) -> io::Result<ThreadLink<Out, In>> {
+    let (permit, inbox) = reactor::reply_channel()?;
+    let (give_permit, first_permit) = reactor::reply_channel()?;
     std::thread::Builder::new().name(name.into()).spawn(move || {
         let executor = Rc::new(LocalExecutor::new());
         let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-        let out = Rc::new(ThreadOutbox::new(permit));
         let run = async move {
-            main(out.clone()).await;
-            out.run().await;
+            let Ok((own_permit, inbox)) = reactor::reply_channel() else { return };
+            give_permit.send(SendPermit(own_permit));
+            let outbox = ThreadOutbox::new(Some(SendPermit(permit)), None);
+            main(outbox.clone(), ThreadInbox(inbox));
+            outbox.run().await;
         };
         if let Err(e) = reactor::block_on(executor.run(run)) {
             log::error!("the thread for the API server has stopped: {e}");
         }
     })?;
-    Ok(inbox)
+    let outbox = ThreadOutbox::new(None, Some(first_permit));
+    runtime::spawn(outbox.clone().run());
+    Ok((outbox, ThreadInbox(inbox)))
 }
 
 impl<T> ThreadInbox<T> {
@@ -76,14 +74,9 @@ impl<T> ThreadInbox<T> {
 }
 
 impl<T> ThreadOutbox<T> {
-    /// Creates the sending end. It sends only while [`ThreadOutbox::run`] runs.
-    pub fn new(permit: SendPermit<T>) -> Self {
-        Self {
-            queued: RefCell::default(),
-            permit: RefCell::new(Some(permit)),
-            next_permit: RefCell::default(),
-            batch_sent: Notify::default(),
-        }
+    fn new(permit: Option<SendPermit<T>>, next: Option<ReplyReceiver<SendPermit<T>>>) -> Rc<Self> {
+        let (queued, batch_sent) = Default::default();
+        Rc::new(Self { queued, permit: permit.into(), next_permit: next.into(), batch_sent })
     }
 
     /// Adds a message. Never waits.
@@ -105,7 +98,7 @@ impl<T> ThreadOutbox<T> {
     }
 
     /// Sends queued messages until the receiver is gone.
-    pub async fn run(&self) {
+    async fn run(self: Rc<Self>) {
         loop {
             let next = self.next_permit.borrow_mut().take();
             match next {
@@ -132,30 +125,26 @@ mod tests {
     }
 
     #[test]
-    fn all_messages_arrive_in_order_until_the_sender_ends() {
+    fn all_messages_arrive_in_order_in_both_directions() {
         run(async {
-            let (opening, mut inbox) = open_channel::<u32>().expect("open");
-            let sender = std::thread::spawn(move || {
-                run(async {
-                    let outbox = Rc::new(ThreadOutbox::new(opening));
-                    let running = outbox.clone();
-                    runtime::spawn(async move { running.run().await });
-                    for n in 0..1000 {
-                        outbox.push(n);
-                        if n % 7 == 0 {
-                            runtime::sleep(std::time::Duration::from_micros(50)).await;
-                        }
+            let echo = start_thread("echo", |outbox, mut inbox| {
+                runtime::spawn(async move {
+                    while let Some(numbers) = inbox.receive().await {
+                        numbers.into_iter().for_each(|number: u32| outbox.push(number));
                     }
-                    while !outbox.queued.borrow().is_empty() || outbox.permit.borrow().is_none() {
-                        runtime::sleep(std::time::Duration::from_millis(1)).await;
-                    }
-                })
+                });
             });
-            let mut all = Vec::new();
-            while let Some(some) = inbox.receive().await {
-                all.extend(some);
+            let (outbox, mut inbox) = echo.expect("a thread");
+            for number in 0..1000 {
+                outbox.push(number);
+                if number % 7 == 6 {
+                    runtime::sleep(std::time::Duration::from_micros(50)).await;
+                }
             }
-            sender.join().expect("it ended well");
+            let mut all = Vec::new();
+            while all.len() < 1000 {
+                all.extend(inbox.receive().await.expect("the thread lives"));
+            }
             assert!(all.into_iter().eq(0..1000));
         });
     }

@@ -5,7 +5,7 @@ use crate::api::client::ApiClient;
 use crate::api::error::ApiError;
 use crate::api::http::{ApiRequest, ApiResponse as Response};
 use crate::api::objects::ObjectMeta;
-use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
+use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
 use crate::api::watch::{CollectionWatch, ObjectEvent};
 use crate::lease::claim::MAX_RETRY_DELAY;
 use crate::lease::{
@@ -18,6 +18,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// The annotation that contains the [`AddressNote`].
 const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
 
@@ -25,7 +26,7 @@ const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
 pub struct LeaseThreadSettings {
     /// Who tells how to reach the cluster.
     pub source: ApiAccessSource,
-    pub namespace: String,
+
     pub name: String,
     /// Addresses at which nobody is asked, because they depend on the answer.
     pub floating: Vec<IpAddr>,
@@ -33,57 +34,38 @@ pub struct LeaseThreadSettings {
     pub answer_timeout: Duration,
 }
 
-/// What comes from the thread.
-#[derive(Debug)]
-pub enum LeaseEvent {
-    /// Questions can be put here.
-    Ready(SendPermit<LeaseRequest>),
-    Watched(WatchEvent),
-}
-
 /// Starts the thread. It ends when what is returned is dropped, or with the process.
 ///
 /// # Errors
 /// No thread can be started.
-pub fn start_lease_thread(spec: LeaseThreadSettings) -> io::Result<ThreadInbox<LeaseEvent>> {
-    thread_channel::start_thread("kubernetes", async move |out| {
-        let Ok((questions, inbox)) = thread_channel::open_channel() else { return };
-        out.push(LeaseEvent::Ready(questions));
+pub fn start_lease_thread(
+    spec: LeaseThreadSettings,
+) -> io::Result<ThreadLink<LeaseRequest, WatchEvent>> {
+    thread_channel::start_thread("kubernetes", move |out, inbox| {
         runtime::spawn(watch_lease(spec.clone(), out.clone()));
         runtime::spawn(send_lease_requests(spec, inbox, out));
     })
 }
 
-impl LeaseThreadSettings {
-    fn collection_path(&self) -> String {
-        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace)
-    }
-
-    /// The collection with this one alone.
-    fn watch_path(&self) -> String {
-        format!("{}?fieldSelector=metadata.name%3D{}", self.collection_path(), self.name)
-    }
-}
-
 /// Tells each change of the Lease, and when changes are no longer seen.
-async fn watch_lease(spec: LeaseThreadSettings, out: Rc<ThreadOutbox<LeaseEvent>>) {
+async fn watch_lease(spec: LeaseThreadSettings, out: Rc<ThreadOutbox<WatchEvent>>) {
     let mut watch = CollectionWatch::new(
         ApiClient::new(spec.source.clone(), &spec.floating),
-        &spec.watch_path(),
+        &format!("{LEASES_PATH}?fieldSelector=metadata.name%3D{}", spec.name),
     );
     loop {
         watch.restart_with_list(); // a look at all there is must begin it
         let ended = watch.read_events(|seen: ObjectEvent<LeaseObject>| {
-            out.push(LeaseEvent::Watched(match seen {
+            out.push(match seen {
                 ObjectEvent::Listed(all) => {
                     WatchEvent::Started(all.into_iter().next().and_then(LeaseObject::into_record))
                 }
                 ObjectEvent::Changed(lease) => WatchEvent::Changed(lease.into_record()),
                 ObjectEvent::Deleted(_) => WatchEvent::Changed(None),
-            }));
+            });
         });
         let ended = ended.await;
-        out.push(LeaseEvent::Watched(WatchEvent::Lost));
+        out.push(WatchEvent::Lost);
         if let Err(problem) = ended {
             problem.log_error(&format!("see who has the Lease {}", spec.name));
             let shortest = (spec.answer_timeout / 4).min(MAX_RETRY_DELAY);
@@ -97,50 +79,43 @@ async fn watch_lease(spec: LeaseThreadSettings, out: Rc<ThreadOutbox<LeaseEvent>
 async fn send_lease_requests(
     spec: LeaseThreadSettings,
     mut questions: ThreadInbox<LeaseRequest>,
-    out: Rc<ThreadOutbox<LeaseEvent>>,
+    out: Rc<ThreadOutbox<WatchEvent>>,
 ) {
     let mut client = ApiClient::new(spec.source.clone(), &spec.floating);
     while let Some(asks) = questions.receive().await {
         for ask in asks {
-            let answer = match client
-                .send_request(&to_api_request(&spec, &ask), spec.answer_timeout)
-                .await
-            {
-                Ok(response) => parse_response(&ask, &response)
-                    .ok_or_else(|| ApiError::from_response(&response)),
-                Err(error) => Err(error),
-            };
-            out.push(LeaseEvent::Watched(WatchEvent::Response(answer.unwrap_or_else(|problem| {
-                problem.log_error(&format!("{} the Lease {}", request_verb(&ask), spec.name));
-                LeaseResponse::Unknown(problem.retry_after)
-            }))));
+            let answer =
+                send_lease_request(&mut client, &spec.name, &ask, spec.answer_timeout).await;
+            out.push(WatchEvent::Response(answer));
         }
     }
 }
 
-const fn request_verb(ask: &LeaseRequest) -> &'static str {
-    match ask {
-        LeaseRequest::Get => "get",
-        LeaseRequest::Write { expected: Some(_), .. } => "update",
-        LeaseRequest::Write { expected: None, .. } => "create",
-    }
-}
-
-fn to_api_request(spec: &LeaseThreadSettings, ask: &LeaseRequest) -> ApiRequest {
-    let own = format!("{}/{}", spec.collection_path(), spec.name);
-    match ask {
-        LeaseRequest::Get => ApiRequest::get(own),
-        LeaseRequest::Write { expected: Some(version), record } => ApiRequest::with_body(
-            "PUT",
-            own,
-            lease_json(&spec.namespace, &spec.name, Some(*version), record),
-        ),
-        LeaseRequest::Write { expected: None, record } => ApiRequest::with_body(
-            "POST",
-            spec.collection_path(),
-            lease_json(&spec.namespace, &spec.name, None, record),
-        ),
-    }
+/// Sends a request about the Lease `name`, and waits up to `limit`. Logs why there is no clear answer.
+pub(crate) async fn send_lease_request(
+    client: &mut ApiClient,
+    name: &str,
+    ask: &LeaseRequest,
+    limit: Duration,
+) -> LeaseResponse {
+    let path = format!("{LEASES_PATH}/{name}");
+    let (verb, request) = match ask {
+        LeaseRequest::Get => ("get", ApiRequest::get(path)),
+        LeaseRequest::Write { expected, record } => {
+            let json = lease_json(name, *expected, record);
+            match expected {
+                Some(_) => ("update", ApiRequest::with_body("PUT", path, json)),
+                None => ("create", ApiRequest::with_body("POST", LEASES_PATH, json)),
+            }
+        }
+    };
+    let answer = client.send_request(&request, limit).await.and_then(|response| {
+        parse_response(ask, &response).ok_or_else(|| ApiError::from_response(&response))
+    });
+    answer.unwrap_or_else(|problem| {
+        problem.log_error(&format!("{verb} the Lease {name}"));
+        LeaseResponse::Unknown(problem.retry_after)
+    })
 }
 
 /// The answer as the rules know it.
@@ -200,12 +175,7 @@ impl LeaseObject {
 }
 
 /// Returns the JSON text of a Lease. `version`: the one that it replaces.
-pub fn lease_json(
-    namespace: &str,
-    name: &str,
-    version: Option<ResourceVersion>,
-    record: &LeaseRecord,
-) -> String {
+fn lease_json(name: &str, version: Option<ResourceVersion>, record: &LeaseRecord) -> String {
     let time = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let annotations = match record.addresses {
         AddressNote::Present => serde_json::json!({}),
@@ -217,7 +187,7 @@ pub fn lease_json(
         "kind": "Lease",
         "metadata": {
             "name": name,
-            "namespace": namespace,
+            "namespace": "kube-system",
             "resourceVersion": version.map(|version| version.to_string()),
             "annotations": annotations,
         },
@@ -249,13 +219,9 @@ mod tests {
         let addresses = AddressNote::Left(kube_vip_holds::Reason::Stopped);
         let released = LeaseRecord { addresses, ..LeaseRecord::default() };
         for record in [record, released, LeaseRecord::default()] {
-            let lease: LeaseObject = serde_json::from_str(&lease_json(
-                "kube-system",
-                "plndr-cp-lock",
-                Some(12),
-                &record,
-            ))
-            .expect("a Lease");
+            let lease: LeaseObject =
+                serde_json::from_str(&lease_json("plndr-cp-lock", Some(12), &record))
+                    .expect("a Lease");
             assert_eq!(lease.into_record(), Some((12, record)));
         }
         let bare: LeaseObject =

@@ -9,9 +9,10 @@ use crate::api::client::ApiClient;
 use crate::api::error::ApiError;
 use crate::api::http::ApiRequest;
 use crate::api::objects::ObjectMeta;
-use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
+use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
 use crate::api::watch::{CollectionWatch, ObjectEvent};
-use crate::lease::thread::{LeaseObject, lease_json};
+use crate::lease::thread::send_lease_request;
+use crate::lease::{LeaseRequest, LeaseResponse};
 use crate::services::machines::Machines;
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_sys::clock::Instant;
@@ -38,7 +39,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check if the Go program kube-vip has its Lease, before and after the nodes have closed it.
 const LEASE_CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
-const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// Nodes that start together write at different moments, so that fewer writes are in vain.
 const WRITE_JITTER: Duration = Duration::from_millis(100);
 
@@ -67,8 +67,6 @@ pub enum NodesInput {
 /// A message from the thread.
 #[derive(Debug)]
 pub enum NodesEvent {
-    /// The thread is ready for messages.
-    Ready(SendPermit<NodesInput>),
     /// What the Secret says. It is in the state directory already.
     Found(FoundNodes),
     /// True if the Go program kube-vip may hold the addresses.
@@ -121,10 +119,10 @@ struct SecretObject {
 ///
 /// # Errors
 /// The thread can't be started.
-pub fn start_nodes_thread(settings: NodesThreadSettings) -> io::Result<ThreadInbox<NodesEvent>> {
-    thread_channel::start_thread("nodes", async move |out| {
-        let Ok((permit, inbox)) = thread_channel::open_channel() else { return };
-        out.push(NodesEvent::Ready(permit));
+pub fn start_nodes_thread(
+    settings: NodesThreadSettings,
+) -> io::Result<ThreadLink<NodesInput, NodesEvent>> {
+    thread_channel::start_thread("nodes", move |out, inbox| {
         let registry = Rc::new(Registry {
             settings,
             out,
@@ -431,9 +429,8 @@ impl LeaseChecks {
         let [_, name] = LEASE_NAMES;
         let state = match &mut self.observer {
             Some(observer) => check_lease(client, name, observer, limit).await,
-            None => Ok(LeaseState::Closed),
+            None => Some(LeaseState::Closed),
         };
-        let state = state.inspect_err(|e| e.log_error(&format!("check the Lease {name}"))).ok();
         if state.is_none() && self.reported.is_some() {
             return; // no answer is no news
         }
@@ -445,34 +442,28 @@ impl LeaseChecks {
     }
 }
 
+/// Returns `None` without a clear answer.
 async fn check_lease(
     client: &mut ApiClient,
     name: &str,
     observer: &mut LeaseObserver,
     limit: Duration,
-) -> Result<LeaseState, ApiError> {
-    let path = format!("{LEASES_PATH}/{name}");
-    let response = client.send_request(&ApiRequest::get(&*path), limit).await?;
-    if !response.is_success() && response.status != 404 {
-        return Err(ApiError::from_response(&response));
-    }
-    let lease = serde_json::from_slice::<LeaseObject>(&response.body).ok();
-    let found = lease.filter(|_| response.is_success()).and_then(LeaseObject::into_record);
-    let version = found.as_ref().map(|(version, _)| *version);
+) -> Option<LeaseState> {
+    let LeaseResponse::Found(found) =
+        send_lease_request(client, name, &LeaseRequest::Get, limit).await
+    else {
+        return None;
+    };
+    let expected = found.as_ref().map(|(version, _)| *version);
     let state = observer.observe(now(), found);
     if state != LeaseState::Abandoned {
-        return Ok(state);
+        return Some(state);
     }
-    let json = lease_json("kube-system", name, version, &closed_record());
-    let request = match version {
-        Some(_) => ApiRequest::with_body("PUT", path, json),
-        None => ApiRequest::with_body("POST", LEASES_PATH, json),
-    };
-    let response = client.send_request(&request, RESPONSE_TIMEOUT).await?;
-    match response.status {
-        200 | 201 => Ok(LeaseState::Closed),
-        409 => Ok(LeaseState::Abandoned), // another node may have closed it: the next check shows it
-        _ => Err(ApiError::from_response(&response)),
+    let close = LeaseRequest::Write { expected, record: closed_record() };
+    match send_lease_request(client, name, &close, RESPONSE_TIMEOUT).await {
+        LeaseResponse::Written(_) => Some(LeaseState::Closed),
+        LeaseResponse::Conflict => Some(state), // another node may have closed it: the next check shows it
+        _ => None,
     }
 }
 

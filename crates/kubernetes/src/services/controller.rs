@@ -6,7 +6,7 @@ use crate::api::client::ApiClient;
 use crate::api::error::ApiError;
 use crate::api::http::ApiRequest;
 use crate::api::objects::ObjectMeta;
-use crate::api::thread_channel::{self, SendPermit, ThreadInbox, ThreadOutbox};
+use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
 use crate::api::watch::{CollectionWatch, ObjectEvent};
 use crate::services::machines::{KubernetesNode, Machines};
 use crate::services::updates::{
@@ -75,31 +75,23 @@ pub enum ServiceControllerInput {
     NodeProblem(&'static str, String),
 }
 
-/// A message from the thread.
-pub enum ServiceEvent {
-    /// The thread is ready for messages.
-    Ready(SendPermit<ServiceControllerInput>),
-    /// The addresses of all Services.
-    AddressesChanged(ServiceAddresses),
-}
-
-/// Starts the thread.
+/// Starts the thread. It reports the addresses of all Services whenever they change.
 ///
 /// # Errors
 /// The thread can't be started.
 pub fn start_service_thread(
     settings: ServiceControllerSettings,
-) -> io::Result<ThreadInbox<ServiceEvent>> {
-    thread_channel::start_thread("services", async move |outbox| {
-        run_service_thread(settings, outbox)
+) -> io::Result<ThreadLink<ServiceControllerInput, ServiceAddresses>> {
+    thread_channel::start_thread("services", |outbox, inbox| {
+        run_service_thread(settings, outbox, inbox)
     })
 }
 
-fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutbox<ServiceEvent>>) {
-    let Ok((permit, mut inbox)) = thread_channel::open_channel::<ServiceControllerInput>() else {
-        return;
-    };
-    outbox.push(ServiceEvent::Ready(permit));
+fn run_service_thread(
+    settings: ServiceControllerSettings,
+    outbox: Rc<ThreadOutbox<ServiceAddresses>>,
+    mut inbox: ThreadInbox<ServiceControllerInput>,
+) {
     let inventory =
         ServiceInventory { allowed: settings.allowed.clone(), ..ServiceInventory::default() };
     let controller = Rc::new(ServiceController {
@@ -161,7 +153,7 @@ fn run_service_thread(settings: ServiceControllerSettings, outbox: Rc<ThreadOutb
 /// The state of the thread.
 struct ServiceController {
     settings: ServiceControllerSettings,
-    outbox: Rc<ThreadOutbox<ServiceEvent>>,
+    outbox: Rc<ThreadOutbox<ServiceAddresses>>,
     inventory: RefCell<ServiceInventory>,
     machines: RefCell<Machines>,
     /// The names of the other nodes.
@@ -276,7 +268,7 @@ impl ServiceController {
         inventory.own_obstacle = self.own_name.get().and_then(find_obstacle);
         let plan = plan_allocation(&inventory, &previous);
         if is_first || plan.addresses != previous.addresses {
-            self.outbox.push(ServiceEvent::AddressesChanged(plan.addresses.clone()));
+            self.outbox.push(plan.addresses.clone());
         }
         let now = now();
         let is_recent =

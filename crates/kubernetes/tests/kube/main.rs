@@ -3,11 +3,10 @@
 mod server;
 mod services;
 
-use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::api::{
     ApiAccessSource, ApiClient, ApiRequest, CollectionWatch, ObjectEvent, ObjectMeta,
 };
-use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
+use kube_vip_kubernetes::lease::thread::{LeaseThreadSettings, start_lease_thread};
 use kube_vip_kubernetes::lease::{LeaseRecord, LeaseRequest, LeaseResponse, WatchEvent};
 use kube_vip_sys::{reactor, runtime};
 use serde::Deserialize;
@@ -171,7 +170,7 @@ fn the_lease_thread_reports_changes_and_the_result_of_each_write() {
         });
     let spec = LeaseThreadSettings {
         source: ApiAccessSource::Kubeconfig(server.kubeconfig()),
-        namespace: "kube-system".into(),
+
         name: "plndr-cp-lock".into(),
         floating: Vec::new(),
         answer_timeout: Duration::from_millis(800),
@@ -193,26 +192,14 @@ fn the_lease_thread_reports_changes_and_the_result_of_each_write() {
         LeaseResponse::Unknown(Duration::ZERO),
     ];
     let all = run(async move {
-        let mut words = start_lease_thread(spec).expect("a thread");
-        let (mut answers, mut seen, mut asks) = (Vec::new(), Vec::new(), asks.into_iter());
-        let mut outbox = None;
+        let (outbox, mut inbox) = start_lease_thread(spec).expect("a thread");
+        asks.into_iter().for_each(|ask| outbox.push(ask));
+        let (mut answers, mut seen) = (Vec::new(), Vec::new());
         while answers.len() < 6 {
-            for word in words.receive().await.expect("the thread lives") {
-                match word {
-                    LeaseEvent::Ready(opening) => {
-                        let out = Rc::new(ThreadOutbox::new(opening));
-                        let running = out.clone();
-                        runtime::spawn(async move { running.run().await });
-                        asks.next().into_iter().for_each(|ask| out.push(ask));
-                        outbox = Some(out);
-                    }
-                    LeaseEvent::Watched(WatchEvent::Response(answer)) => {
-                        answers.push(answer);
-                        if let (Some(out), Some(ask)) = (&outbox, asks.next()) {
-                            out.push(ask);
-                        }
-                    }
-                    LeaseEvent::Watched(news) => seen.push(news),
+            for event in inbox.receive().await.expect("the thread lives") {
+                match event {
+                    WatchEvent::Response(answer) => answers.push(answer),
+                    news => seen.push(news),
                 }
             }
         }

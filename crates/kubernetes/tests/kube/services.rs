@@ -3,15 +3,12 @@
 use crate::server::{ReceivedRequest, Reply, Server};
 use crate::{json_reply, run};
 use kube_vip_kubernetes::api::ApiAccessSource;
-use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::services::controller::{
-    ServiceControllerInput, ServiceControllerSettings, ServiceEvent, start_service_thread,
+    ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
 use kube_vip_kubernetes::services::parse_pools;
-use kube_vip_sys::runtime;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::rc::Rc;
 
 const COUNT: usize = 150;
 
@@ -77,23 +74,15 @@ fn allocate(server: &Server) -> usize {
         saved: Default::default(),
     };
     run(async move {
-        let mut events = start_service_thread(settings).expect("a thread");
+        let (outbox, mut inbox) = start_service_thread(settings).expect("a thread");
+        outbox.push(ServiceControllerInput::Nodes(usize::MAX, Vec::new()));
+        outbox.push(ServiceControllerInput::IsAllocator(true));
         let mut reported = BTreeSet::new();
         while reported.len() < COUNT {
-            for event in events.receive().await.expect("the thread lives") {
-                match event {
-                    ServiceEvent::Ready(permit) => {
-                        let outbox = Rc::new(ThreadOutbox::new(permit));
-                        outbox.push(ServiceControllerInput::Nodes(usize::MAX, Vec::new()));
-                        outbox.push(ServiceControllerInput::IsAllocator(true));
-                        runtime::spawn(async move { outbox.run().await });
-                    }
-                    ServiceEvent::AddressesChanged(addresses) => {
-                        let new: BTreeSet<_> = addresses.into_keys().collect();
-                        assert!(new.is_superset(&reported), "an address was given up");
-                        reported = new;
-                    }
-                }
+            for addresses in inbox.receive().await.expect("the thread lives") {
+                let new: BTreeSet<_> = addresses.into_keys().collect();
+                assert!(new.is_superset(&reported), "an address was given up");
+                reported = new;
             }
         }
         reported.len()

@@ -1,6 +1,7 @@
 //! Nodes that find each other through a Kubernetes cluster, instead of being listed in the
 //! configuration.
 
+use super::receive_or_retry;
 use crate::core::Input;
 use crate::daemon::Daemon;
 use crate::error::NodeError;
@@ -13,13 +14,12 @@ use kube_vip_config::Config;
 use kube_vip_holds::Voter;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_kubernetes::api::ApiAccessSource;
-use kube_vip_kubernetes::api::thread_channel::{SendPermit, ThreadOutbox};
+use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::nodes::{
     FoundNodes, NodesEvent, NodesInput, NodesThreadSettings, OwnLog, Voters, start_nodes_thread,
 };
 use kube_vip_sys::runtime::{self, Notify};
 use log::{error, info, warn};
-use smol::future::{FutureExt, pending};
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -29,13 +29,10 @@ const PART_NAME: &str = "the search for other nodes";
 /// How long a node that stops tries to say that it has left.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to wait after an error before the nodes are applied again.
-const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
 /// The connection to the thread that keeps this node registered.
 #[derive(Default)]
 pub struct Registration {
-    outbox: OnceCell<ThreadOutbox<NodesInput>>,
+    outbox: OnceCell<Rc<ThreadOutbox<NodesInput>>>,
     /// What the Secret says.
     pub found: RefCell<FoundNodes>,
     has_left: Notify,
@@ -71,24 +68,16 @@ impl Daemon {
             })
             .map_err(NodeError::ApiThread)
         };
-        let mut inbox = self.off_parts.start(PART_NAME, start).await;
+        let (outbox, mut inbox) = self.off_parts.start(PART_NAME, start).await;
+        runtime::spawn(self.clone().report_log(outbox));
         let mut is_applied = true;
         loop {
-            // An error may not last: the keeper was busy.
-            let retry = async {
-                match is_applied {
-                    true => pending().await,
-                    false => runtime::sleep(APPLY_RETRY_INTERVAL).await,
-                }
-                Some(vec![NodesEvent::Found(self.registration.found.borrow().clone())])
-            };
-            let Some(events) = inbox.receive().or(retry).await else { return };
+            let failed =
+                (!is_applied).then(|| NodesEvent::Found(self.registration.found.borrow().clone()));
+            let Some(events) = receive_or_retry(&mut inbox, failed).await else { return };
             for event in events {
                 match event {
                     NodesEvent::Found(found) => is_applied = self.use_found_nodes(found).await,
-                    NodesEvent::Ready(permit) => {
-                        _ = runtime::spawn(self.clone().report_log(permit))
-                    }
                     NodesEvent::Left => self.registration.has_left.notify(),
                     NodesEvent::GoProgram(may_hold) => {
                         self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold))
@@ -100,19 +89,16 @@ impl Daemon {
     }
 
     /// Keeps the thread informed about this node's log.
-    async fn report_log(self: Rc<Self>, permit: SendPermit<NodesInput>) {
-        let outbox = self.registration.outbox.get_or_init(|| ThreadOutbox::new(permit));
-        let report = async {
-            let mut known = None;
-            loop {
-                let log = self
-                    .node
-                    .wait_for(|| self.own_log().filter(|log| known.as_ref() != Some(log)))
-                    .await;
-                outbox.push(NodesInput::Log(known.insert(log).clone()));
-            }
-        };
-        outbox.run().or(report).await
+    async fn report_log(self: Rc<Self>, outbox: Rc<ThreadOutbox<NodesInput>>) {
+        let outbox = self.registration.outbox.get_or_init(|| outbox);
+        let mut known = None;
+        loop {
+            let log = self
+                .node
+                .wait_for(|| self.own_log().filter(|log| known.as_ref() != Some(log)))
+                .await;
+            outbox.push(NodesInput::Log(known.insert(log).clone()));
+        }
     }
 
     fn own_log(&self) -> Option<OwnLog> {

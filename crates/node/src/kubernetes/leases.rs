@@ -12,8 +12,8 @@ use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
 use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::{ThreadInbox, ThreadOutbox};
-use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
-use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings};
+use kube_vip_kubernetes::lease::thread::{LeaseThreadSettings, start_lease_thread};
+use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings, WatchEvent};
 use kube_vip_kubernetes::nodes::{CLOSED_BY, LEASE_NAMES};
 use kube_vip_status::LeaseStatus;
 use kube_vip_sys::clock;
@@ -24,8 +24,6 @@ use std::cell::{OnceCell, RefCell};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
-
-const LEASE_NAMESPACE: &str = "kube-system";
 
 /// For a node that returns to Leases.
 const CLOSED_LEASE_ADVICE: &str = "this node takes no address of a Service, because the nodes agreed \
@@ -55,8 +53,8 @@ pub struct Leases {
 struct Lease {
     source: HoldSource,
     holds: RefCell<LeaseHolds>,
-    /// Where to send its requests. Empty until its thread is ready.
-    outbox: OnceCell<ThreadOutbox<LeaseRequest>>,
+    /// Where to send its requests. Empty until its thread is started.
+    outbox: OnceCell<Rc<ThreadOutbox<LeaseRequest>>>,
     changed: Notify,
 }
 
@@ -205,14 +203,16 @@ impl Lease {
     }
 
     fn start_thread(self: &Rc<Self>, name: &str, config: &Config) -> Result<(), NodeError> {
-        let inbox = start_lease_thread(LeaseThreadSettings {
+        let (outbox, inbox) = start_lease_thread(LeaseThreadSettings {
             source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?,
-            namespace: LEASE_NAMESPACE.into(),
+
             name: name.into(),
             floating: config.vips.iter().map(|vip| vip.address).collect(),
             answer_timeout: config.kubernetes_lease / 4,
-        });
-        runtime::spawn(self.clone().receive_events(inbox.map_err(NodeError::ApiThread)?));
+        })
+        .map_err(NodeError::ApiThread)?;
+        self.outbox.get_or_init(|| outbox);
+        runtime::spawn(self.clone().receive_events(inbox));
         Ok(())
     }
 
@@ -275,26 +275,15 @@ impl Lease {
         }
     }
 
-    async fn receive_events(self: Rc<Self>, mut inbox: ThreadInbox<LeaseEvent>) {
+    async fn receive_events(self: Rc<Self>, mut inbox: ThreadInbox<WatchEvent>) {
         while let Some(events) = inbox.receive().await {
             for event in events {
-                match event {
-                    LeaseEvent::Ready(permit) => {
-                        let lease = self.clone();
-                        self.outbox.get_or_init(|| ThreadOutbox::new(permit));
-                        runtime::spawn(async move {
-                            if let Some(outbox) = lease.outbox.get() {
-                                outbox.run().await;
-                            }
-                        });
+                self.update(|holds| {
+                    holds.handle_event(now(), event);
+                    if holds.holder() == Some(CLOSED_BY) {
+                        error!("{CLOSED_LEASE_ADVICE}");
                     }
-                    LeaseEvent::Watched(event) => self.update(|holds| {
-                        holds.handle_event(now(), event);
-                        if holds.holder() == Some(CLOSED_BY) {
-                            error!("{CLOSED_LEASE_ADVICE}");
-                        }
-                    }),
-                }
+                });
             }
         }
     }

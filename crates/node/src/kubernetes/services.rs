@@ -4,6 +4,7 @@
 //! The daemon writes them to a file for the keeper. The keeper trusts the daemon only so far: it
 //! accepts addresses from that file if they lie in the `services` ranges of the configuration.
 
+use super::receive_or_retry;
 use crate::daemon::Daemon;
 use crate::error::{NodeError, ReloadError};
 use crate::fitness::Obstacle;
@@ -18,16 +19,16 @@ use kube_vip_keeper::MAX_NODE_ADDRESSES;
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
-use kube_vip_kubernetes::api::thread_channel::{SendPermit, ThreadInbox, ThreadOutbox};
+use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::services::controller::{
-    ServiceControllerInput, ServiceControllerSettings, ServiceEvent, start_service_thread,
+    ServiceControllerInput, ServiceControllerSettings, start_service_thread,
 };
 use kube_vip_kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
 use kube_vip_kubernetes::services::{ServiceObstacle, parse_pools, parse_ranges};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use log::{error, info};
-use smol::future::{FutureExt, pending};
+use smol::future::FutureExt;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -36,8 +37,6 @@ use std::time::Duration;
 
 /// How often to check if other machines claim addresses, and which Services have no ready Pod.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait after an error before the addresses are applied again.
-const APPLY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a node that Kubernetes lists may be unreachable before an event says so.
 const FIRST_CONTACT_TIME: Duration = Duration::from_secs(10);
 /// Each obstacle of a Service, the same for the core, and its word in the files below.
@@ -176,35 +175,13 @@ impl Daemon {
             })
             .map_err(NodeError::ApiThread)
         };
-        let inbox = self.off_parts.start("`services`", start).await;
-        self.handle_service_events(inbox).await;
-    }
-
-    async fn handle_service_events(self: Rc<Self>, mut inbox: ThreadInbox<ServiceEvent>) {
-        let mut newest = None;
-        loop {
-            // An error may not last: the disk was full, or the keeper was busy.
-            let retry = async {
-                match newest {
-                    Some(_) => runtime::sleep(APPLY_RETRY_INTERVAL).await,
-                    None => pending().await,
-                }
-                Some(Vec::new())
-            };
-            let Some(events) = inbox.receive().or(retry).await else { return };
-            for event in events {
-                match event {
-                    ServiceEvent::Ready(permit) => {
-                        runtime::spawn(self.clone().update_service_controller(permit));
-                    }
-                    ServiceEvent::AddressesChanged(addresses) => newest = Some(addresses),
-                }
-            }
-            if let Some(addresses) = &newest
-                && self.set_service_addresses(addresses).await
-            {
-                newest = None;
-            }
+        let (outbox, mut inbox) = self.off_parts.start("`services`", start).await;
+        runtime::spawn(self.clone().update_service_controller(outbox));
+        let mut failed = None;
+        while let Some(newest) =
+            receive_or_retry(&mut inbox, failed).await.and_then(|mut all| all.pop())
+        {
+            failed = (!self.set_service_addresses(&newest).await).then_some(newest);
         }
     }
 
@@ -325,10 +302,10 @@ impl Daemon {
 
     /// Keeps the thread that watches Services informed whether this node assigns their addresses,
     /// and which addresses other machines claim.
-    async fn update_service_controller(self: Rc<Self>, permit: SendPermit<ServiceControllerInput>) {
-        let outbox = Rc::new(ThreadOutbox::new(permit));
-        let sender = outbox.clone();
-        runtime::spawn(async move { sender.run().await });
+    async fn update_service_controller(
+        self: Rc<Self>,
+        outbox: Rc<ThreadOutbox<ServiceControllerInput>>,
+    ) {
         let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
         let (mut nodes, mut silent_since, mut minority_since) = (None, BTreeMap::new(), None);
         let mut known_problems = Vec::new();
