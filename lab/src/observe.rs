@@ -221,6 +221,26 @@ fn watch_arp(
     }
 }
 
+/// Asks once by ARP for each address, and returns how many of them answer.
+pub fn count_answering(host: &Host, addresses: &[Ipv4Addr]) -> usize {
+    let ask = || {
+        host.join_namespace();
+        let (socket, mut buffer, mut answered) =
+            (PacketSocket::open(), [0u8; 2048], BTreeSet::new());
+        // More answers at once might not fit into the socket's buffer.
+        for some in addresses.chunks(50) {
+            some.iter().for_each(|it| socket.send(&question((*it).into(), socket.mac, socket.mac)));
+            let end = Instant::now() + ms(5);
+            while let Some(length) = socket.receive(&mut buffer, end) {
+                let reply = Arp::parse(&buffer[..length]).filter(|arp| arp.op == 2);
+                answered.extend(reply.map(|arp| arp.spa));
+            }
+        }
+        addresses.iter().filter(|it| answered.contains(*it)).count()
+    };
+    std::thread::scope(|scope| scope.spawn(ask).join().expect("it can ask"))
+}
+
 /// Builds the frame that asks who has `vip`. The answer goes to the MAC address `asker`.
 fn question(vip: IpAddr, src: [u8; 6], asker: [u8; 6]) -> Vec<u8> {
     match vip {

@@ -6,6 +6,7 @@
 
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
+use lab::observe::count_answering;
 use lab::process::{children, rss_kib};
 use lab::{Backend, Host, Kind, Lab, Node, Prober, isolated_program_with_users, secs, wait_until};
 use nix::sys::signal::{Signal, kill};
@@ -206,20 +207,24 @@ impl Scene {
 
     /// For a while, all nodes only run a tenth of the time.
     fn overload(&self) {
-        let (all, begun) = (self.held(), Instant::now());
+        let all: Vec<Ipv4Addr> = self.nodes.iter().flat_map(list_held).chain([VIP4]).collect();
+        let answering = || count_answering(&self.client, &all);
+        wait_until("all addresses answer", LIMIT, || answering() == all.len());
+        let (probers, begun) = (self.watch(), Instant::now());
         while begun.elapsed() < OUTAGE {
             for (signal, millis) in [(Signal::SIGSTOP, 900), (Signal::SIGCONT, 100)] {
                 self.nodes.iter().for_each(|node| signal_all(node, signal));
                 std::thread::sleep(Duration::from_millis(millis));
             }
         }
-        let left = self.held();
-        let time = until(Instant::now(), all, || self.held());
+        let (begun, left) = (Instant::now(), answering());
+        let time = until(begun, all.len(), answering);
         row(
-            "30 s of overload: all addresses are back after",
-            &format!("{time} ({left} of {all} were left)"),
+            "30 s of overload: all addresses answer after",
+            &format!("{time} ({left} of {} at once)", all.len()),
         );
         self.wait_ready();
+        outage_rows("30 s of overload", probers.map(|prober| vec![prober.longest_outage()]));
     }
 
     fn power_off(&mut self, old: usize) {
@@ -254,7 +259,14 @@ impl Scene {
         let vip = Prober::start(&self.client, VIP4);
         self.cluster.servers.iter().for_each(|server| server.signal(Signal::SIGKILL));
         std::thread::sleep(OUTAGE);
-        (0..3).for_each(|host| self.cluster.restart_server(host));
+        self.cluster.restart_server(0);
+        let first_ready = Instant::now();
+        vip.wait_answer(LIMIT);
+        row(
+            "no API server for 30 s: the control plane answers after the first one is ready",
+            &format_secs(first_ready),
+        );
+        (1..3).for_each(|host| self.cluster.restart_server(host));
         self.wait_ready();
         let outages = [vip, web].map(|prober| vec![prober.longest_outage()]);
         outage_rows("no API server for 30 s", outages);
@@ -305,6 +317,9 @@ impl Scene {
             "kill -9 of the node with most addresses: others have all after",
             &format!("{time} ({count} addresses)"),
         );
+        // If it had the control plane's address too, that takes longer, and belongs to no later row.
+        lost.restart();
+        self.wait_ready();
     }
 
     /// Deletes all Services but the first. An API server may give up before it has deleted thousands.
@@ -368,13 +383,17 @@ impl Scene {
     }
 }
 
-/// Returns how many addresses of Services the node has.
-fn count_held(node: &Node) -> usize {
+/// Returns the addresses of Services that are on the node's interface.
+fn list_held(node: &Node) -> Vec<Ipv4Addr> {
     // `ip` fails if the addresses change meanwhile.
-    node.host
-        .sh("ip -o -4 addr show dev eth0 | grep -E ' 10.99.([4-9]|[12][0-9])[.]' || true")
-        .lines()
-        .count()
+    let list = node.host.sh(
+        "ip -o -4 addr show dev eth0 | grep -oE 'inet 10.99.([4-9]|[12][0-9])[.][0-9]+' || true",
+    );
+    list.split_whitespace().filter_map(|word| word.parse().ok()).collect()
+}
+
+fn count_held(node: &Node) -> usize {
+    list_held(node).len()
 }
 
 fn format_secs(begun: Instant) -> String {
