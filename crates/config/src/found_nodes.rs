@@ -20,7 +20,7 @@ impl Config {
         let is_preferred = |id: &&String| found.nodes[*id].is_preferred;
         self.holder_choice = HolderChoice::FoundNodes(VoterNames {
             founding: found.founding,
-            published: found.voters.names.clone(),
+            published_index: found.voters.index,
             absent: found.nodes.keys().filter(|id| !found.can_vote(id)).cloned().collect(),
             founders: found.founders_for(&self.local.id),
             preferred: found.nodes.keys().filter(is_preferred).cloned().collect(),

@@ -286,8 +286,8 @@ impl Config {
 pub struct VoterNames {
     /// Identifies the log that the nodes share. `None` while this node takes no part.
     pub founding: Option<u64>,
-    /// The voters according to Kubernetes.
-    pub published: BTreeSet<String>,
+    /// The index of the list of members that Kubernetes has a copy of.
+    pub published_index: u64,
     /// Nodes that say that they have left, or have lost the log.
     pub absent: BTreeSet<String>,
     /// The voters of a new cluster. Empty as long as they aren't known.

@@ -10,7 +10,7 @@ use super::settings;
 use super::shared_config::edited_file_error;
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::consensus::{
-    ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport,
+    ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, Objection,
 };
 use kube_vip_config as config;
 use kube_vip_holds::EntryId;
@@ -32,7 +32,7 @@ const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const ABSENT_AFTER: Duration = Duration::from_secs(3);
 
 /// What a node tells its peers: `Ok` if it uses the new configuration, or why it can't.
-type ApplyResult = Result<(), String>;
+type ApplyResult = Result<(), Objection>;
 
 /// The newest configuration in the log, and whether this node could apply it.
 #[derive(Clone, Debug)]
@@ -86,7 +86,7 @@ impl Daemon {
             let (changed, state) = (self.node.next_change(), consensus.state());
             let newest = &state.config;
             if let Some(config) = newest.as_ref().filter(|config| self.needs_adoption(config)) {
-                let result = self.adopt_config(config).await.map_err(|e| e.to_string());
+                let result = self.adopt_config(config).await.map_err(|e| Objection(e.to_string()));
                 if result.is_ok() || !config.is_ordered {
                     self.file_from.replace(newest.clone());
                 }
@@ -125,7 +125,7 @@ impl Daemon {
 
     /// Saves the result of applying the newest configuration, for the peers and for `status`.
     pub(super) fn set_adopted(&self, adopted: AdoptedConfig) {
-        let problem = adopted.result.clone().err();
+        let problem = adopted.result.clone().err().map(|why| why.0);
         if let Some(cluster) = self.node.cluster()
             && cluster.config_problem.replace(problem.clone()) != problem
             && let Some(why) = problem
@@ -199,11 +199,11 @@ impl Daemon {
                 );
                 warn!("{why}");
                 match self.replace_file(previous_text, &config.text).await {
-                    Ok(()) => Err(why),
-                    Err(e) => Err(format!(
+                    Ok(()) => Err(Objection(why)),
+                    Err(e) => Err(Objection(format!(
                         "this node can't reach a majority, and can't return to the previous \
                          configuration: {e}"
-                    )),
+                    ))),
                 }
             }
             _ => Ok(()),
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn a_trial_ends_when_most_nodes_use_the_configuration_or_one_can_not() {
         let (uses, waits) = (Some(Ok(())), None);
-        let fails = Some(Err("no such interface".to_owned()));
+        let fails = Some(Err(Objection("no such interface".into())));
         let failed = |why: &str| TrialState::Failed(why.to_owned());
         let too_few = failed("after 30 s, only 1 of 3 nodes use the new configuration");
         for (a, b, c, secs, expected) in [

@@ -33,7 +33,7 @@ pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
     let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).gather();
     let voter_choice = config.voter_names().map(|names| VoterChoice {
         founding: names.founding,
-        published: to_ids(&names.published),
+        published_index: names.published_index,
         absent: to_ids(&names.absent),
         founders: to_ids(&names.founders),
         preferred: to_ids(&names.preferred),

@@ -14,7 +14,7 @@ use super::settings;
 use kube_vip_cluster::consensus::cluster_state::{MAX_CONFIG_BYTES, SharedConfig};
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConfigChange, Consensus, ConsensusRequest, ConsensusResponse,
-    ConsensusTransport,
+    ConsensusTransport, Objection,
 };
 use kube_vip_cluster::peers::{PeerNetwork, authentication};
 use kube_vip_common::gather::Gather;
@@ -77,7 +77,7 @@ impl Daemon {
         let is_edited = *previous_text != *new.text;
         let change = ConfigChange { text: new.text.to_string(), previous_text };
         let id = consensus.write_with_retry(ClusterCommand::ChangeConfig(change)).await?;
-        if let Err(why) = self.wait_for_trial_end(consensus, &id).await {
+        if let Err(Objection(why)) = self.wait_for_trial_end(consensus, &id).await {
             // By now, this node's file has the previous text again.
             let (path, text) = (running.file.with_extension("rejected"), new.text.clone());
             let save = move || file::replace_file(&path, text.as_bytes()).ok().map(|()| path);
@@ -170,11 +170,15 @@ impl Daemon {
     ///
     /// # Errors
     /// Why they return to the previous one.
-    async fn wait_for_trial_end(&self, consensus: &Consensus, id: &EntryId) -> Result<(), String> {
+    async fn wait_for_trial_end(
+        &self,
+        consensus: &Consensus,
+        id: &EntryId,
+    ) -> Result<(), Objection> {
         loop {
             match &consensus.state().config {
                 Some(SharedConfig { last_failed: Some((failed, why)), .. }) if failed == id => {
-                    return Err(why.clone());
+                    return Err(Objection(why.clone()));
                 }
                 Some(config) if config.id > *id => return Ok(()),
                 Some(config) if config.id == *id && config.previous_text.is_none() => {

@@ -165,9 +165,15 @@ impl RaftSupervisor {
             lost = history.silent_nodes(&configured.ids, self.lost_voter_timeout);
             lost.extend(answers.iter().filter(|(_, it)| it.is_leaving).map(|(id, _)| id.clone()));
         }
-        let Some(change) =
-            membership_rules::next_change(&self.client.me, list, &configured, &answers, &lost)
-        else {
+        let index = stored.log_id().as_ref().map_or(0, |id| id.index);
+        let Some(change) = membership_rules::next_change(
+            &self.client.me,
+            index,
+            list,
+            &configured,
+            &answers,
+            &lost,
+        ) else {
             return if membership_rules::is_complete(list, &configured) {
                 IDLE_MEMBERSHIP_INTERVAL
             } else {
@@ -179,7 +185,7 @@ impl RaftSupervisor {
         // new cluster are only sure of each other's start while it is in use.
         let min_pause = membership_rules::time_to_outlast_holds(&answers);
         let pause = (history.since + min_pause).since(now());
-        let is_first_list = stored.log_id().as_ref().is_some_and(|id| id.index == 0);
+
         match &change {
             MembershipChange::AddVoter(_) | MembershipChange::RemoveVoter(_)
                 if !pause.is_zero() =>
@@ -187,7 +193,7 @@ impl RaftSupervisor {
                 return pause.min(BUSY_MEMBERSHIP_INTERVAL);
             }
             MembershipChange::AddLearners(_)
-                if !pause.is_zero() && is_first_list && configured.voter_choice.is_some() =>
+                if !pause.is_zero() && index == 0 && configured.voter_choice.is_some() =>
             {
                 return pause.min(BUSY_MEMBERSHIP_INTERVAL);
             }

@@ -50,9 +50,11 @@ pub enum MembershipChange {
 }
 
 /// Returns the leader's next change, if one is needed. `answers`: what the nodes reported just now,
-/// including this one. `lost`: the nodes that have been silent for a long time.
+/// including this one. `index`: that of the list's entry. `lost`: the nodes that have been silent for
+/// a long time.
 pub fn next_change<'a>(
     me: &NodeId,
+    index: u64,
     list: &Membership,
     configured: &'a ConfiguredNodes,
     answers: &BTreeMap<NodeId, MemberInfo>,
@@ -72,9 +74,9 @@ pub fn next_change<'a>(
             let is_new = |id: &&'a NodeId| list.get_node(id).is_none() && is_welcome(*id);
             let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().gather();
             let facts = VoterFacts { me, list, voters, ids: &configured.ids, answers, lost };
-            (!new.is_empty())
-                .then_some(MembershipChange::AddLearners(new))
-                .or_else(|| facts.next_chosen_voter(choice).filter(|_| choice.published == *voters))
+            (!new.is_empty()).then_some(MembershipChange::AddLearners(new)).or_else(|| {
+                facts.next_chosen_voter(choice).filter(|_| choice.published_index == index)
+            })
         }
     };
     let learner_removal = || {
@@ -364,6 +366,7 @@ mod tests {
             assert_eq!(
                 next_change(
                     &id("a"),
+                    0,
                     &list,
                     &ConfiguredNodes { ids: set(configured), voter_choice: None },
                     &answers(answering),
@@ -395,11 +398,11 @@ mod tests {
         let mut steps = Vec::new();
         for _ in 0..20 {
             let list = Membership::new(vec![voters.clone()], nodes.clone()).unwrap();
-            let (published, preferred) = (voters.clone(), set(preferred));
-            let choice = VoterChoice { published, preferred, ..VoterChoice::default() };
+
+            let choice = VoterChoice { preferred: set(preferred), ..VoterChoice::default() };
             let configured = ConfiguredNodes { ids: ids.clone(), voter_choice: Some(choice) };
             let me = NodeId::new("a").unwrap();
-            match next_change(&me, &list, &configured, &answers, &set(lost)) {
+            match next_change(&me, 0, &list, &configured, &answers, &set(lost)) {
                 Some(MembershipChange::AddVoter(id)) => {
                     steps.push(format!("+{id}"));
                     voters.insert(id);

@@ -27,7 +27,7 @@ pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use types::{
     ClusterCommand, ConfigChange, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo,
-    NodeReport, PairReport, ReplyCount, RouterReads, RouterTest, VoterChoice,
+    NodeReport, Objection, PairReport, ReplyCount, RouterReads, RouterTest, VoterChoice,
 };
 
 use kube_vip_holds::{EntryId, Members, NodeId};

@@ -68,8 +68,9 @@ pub struct VoterChoice {
     /// Identifies the log. A node discards the log of another founding, unless it is the only founder:
     /// then it continues that log. With `None`, it takes no part, and keeps its log.
     pub founding: Option<u64>,
-    /// The voters according to Kubernetes. The list only changes while this is current.
-    pub published: BTreeSet<NodeId>,
+    /// The index of the list of members that Kubernetes has a copy of. The voters only change while
+    /// that is the newest list. Names wouldn't do: an earlier list may have had the same voters.
+    pub published_index: u64,
     /// Nodes that must not get a vote, because they have left or lost the log.
     pub absent: BTreeSet<NodeId>,
     /// The voters of a new cluster.
@@ -198,7 +199,7 @@ pub enum ConsensusResponse {
     KeepsOwnConfig,
     /// Answers `HasAdoptedConfig`. `None`: the node is still working on it. An error: why it can't
     /// use the configuration.
-    ConfigAdopted(Option<Result<(), String>>),
+    ConfigAdopted(Option<Result<(), Objection>>),
     /// Answers `GetDecisions`, and names the leader that the member follows.
     Decisions(Option<AppliedState>, Option<NodeId>),
     Report(NodeReport),
@@ -209,6 +210,12 @@ pub enum ConsensusResponse {
     #[serde(other)]
     Unknown,
 }
+
+/// Why a node can't use a configuration or a router. Other nodes only show it to people.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{0}")]
+pub struct Objection(pub String);
 
 /// What a node of a pair knows about the tie-breakers of their addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -229,7 +236,7 @@ pub struct RouterTest {
     pub address: IpAddr,
     pub holder: NodeId,
     /// The router that may vote for it, or why none may.
-    pub result: Result<Router, String>,
+    pub result: Result<Router, Objection>,
 }
 
 /// Pings from a shared address, whose replies should arrive at its holder.

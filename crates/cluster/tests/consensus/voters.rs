@@ -156,13 +156,28 @@ fn a_founder_that_lost_its_state_elects_no_outdated_leader() {
 #[test]
 fn the_list_is_never_more_than_one_step_ahead_of_the_published_one() {
     let mut world = World::new();
+    world.start_with("abc", &found("abc", "a", "abc"));
+    world.until("the first change begins", |w| w.members("a").contains('b'));
     world.publishes_voters = false;
-    let published = ids("a").into_iter().collect();
-    world.start_with("abc", &with_choice(found("abc", "a", "abc"), |it| it.published = published));
     world.run(LONG_SILENCE);
     assert_eq!(world.members("a"), "ab", "a second step");
     world.publishes_voters = true;
     world.until_members("abc", "abc");
+}
+
+/// The leader's API server is outdated. The Secret may have any of the lists in between.
+#[test]
+fn an_earlier_list_with_the_same_voters_is_not_current() {
+    let mut world = cluster("abcde", "abc");
+    world.until_members("abcde", "abcde");
+    world.configure("abc", &found("abc", "abc", "abc"));
+    world.until_members("abc", "abc");
+    world.publishes_voters = false;
+    world.configure("abcde", &found("abcde", "abc", "abc")); // names the first list
+    world.run(Duration::from_secs(60));
+    assert_eq!(world.members("a"), "abc", "a step from an outdated copy");
+    world.publishes_voters = true;
+    world.until_members("abcde", "abcde");
 }
 
 #[test]

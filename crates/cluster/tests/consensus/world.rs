@@ -345,10 +345,11 @@ impl World {
             let mut all = self.configured.borrow_mut();
             let Some(configured) = all.get_mut(id) else { continue };
             if let Some(choice) = &mut configured.voter_choice
-                && let (_, Some((_, voters))) = consensus.log_summary()
-                && choice.published != voters
+                && let (_, Some((index, voters))) = consensus.log_summary()
+                && !voters.is_empty()
+                && choice.published_index != index
             {
-                choice.published = voters;
+                choice.published_index = index;
                 consensus.set_configured_members(configured.clone());
             }
         }

@@ -14,6 +14,10 @@
 //! 3. Exactly half can be one, but only all of them together. So the founder has to be among them:
 //!    it remembers its grants, and grants nothing to the others again, because the secret is new.
 //!
+//! While the voters change, a majority of the old and of the new list is needed. If the new one has
+//! lost it, one node more than half may be left of the old one. Rule 3 covers that: without the founder,
+//! they are no majority of any list that differs by one.
+//!
 //! This believes the administrator: a machine whose Node is deleted, and that can't reach the API
 //! server to learn that, has to be off.
 
@@ -39,6 +43,8 @@ pub struct OwnLog {
     pub founding: Option<u64>,
     /// `None` until it has caught up. While the voters change, `names` is empty.
     pub voters: Option<Voters>,
+    /// The voters after the last change in the log, which may never be committed.
+    pub next_voters: BTreeSet<String>,
     /// The longest lease that any node can have.
     pub longest_lease: Duration,
 }
@@ -135,11 +141,7 @@ impl SecretWriter {
 
     /// Only voters copy the list, so that fewer writes conflict.
     fn update_voters(&self, new: &mut FoundNodes) {
-        let is_news = |own: &&Voters| {
-            own.index > new.voters.index
-                && own.names != new.voters.names
-                && own.names.contains(&self.me)
-        };
+        let is_news = |own: &&Voters| own.index > new.voters.index && own.names.contains(&self.me);
         if let Some(own) = self.log.voters.as_ref().filter(is_news)
             && self.has_this_founding(new)
         {
@@ -153,12 +155,23 @@ impl SecretWriter {
         let remaining: Vec<&String> = voters.iter().filter(|id| found.can_vote(id)).collect();
         let is_remaining = remaining.contains(&&self.me);
         let is_majority_lost = remaining.len() * 2 < voters.len() + usize::from(is_remaining);
+        let is_needed = is_remaining && remaining.len() * 2 <= voters.len() + 1;
+        let is_stuck = is_majority_lost || is_needed && self.is_change_stuck(found);
         // A voter goes first: it can keep its addresses. A node that never got the log goes last: the
         // others may not reach it.
         let turn =
             FOUNDING_DELAY * (u32::from(!is_remaining) + u32::from(self.log.voters.is_none()));
-        (is_majority_lost && self.has_this_founding(found))
+        (is_stuck && self.has_this_founding(found))
             .then(|| self.log.longest_lease * 5 / 4 + NOTICE_TIME + turn)
+    }
+
+    /// Returns true if the voters that this node's log leads to have no majority. A new voter only
+    /// counts with the log: without it, it would accept no leader.
+    fn is_change_stuck(&self, found: &FoundNodes) -> bool {
+        let has_log = |id| found.voters.names.contains(id) || found.nodes[id].log == LogState::Kept;
+        let next = &self.log.next_voters;
+        let remaining = next.iter().filter(|id| found.can_vote(id) && has_log(*id));
+        !next.is_empty() && remaining.count() * 2 <= next.len()
     }
 }
 
@@ -211,7 +224,12 @@ mod tests {
             me: "a".into(),
             own: found(own).nodes["a"].clone(),
             was_registered: false,
-            log: OwnLog { founding: Some(1), voters, longest_lease: Duration::from_secs(4) },
+            log: OwnLog {
+                founding: Some(1),
+                voters,
+                longest_lease: Duration::from_secs(4),
+                ..OwnLog::default()
+            },
             deleted: BTreeSet::new(),
             last: FoundNodes::default(),
         }
@@ -246,6 +264,7 @@ mod tests {
         check(&member, "a b c / 0 a,b,c", Some((0, "a,member b c / 0 a,b,c")));
         check(&member, "a,lost b c / 3 b,c", Some((0, "a,member b c / 5 a,b,c")));
         check(&member, "a,member b c / 7 b,c", None);
+        check(&member, "a,member b c / 3 a,b,c", Some((0, "a,member b c / 5 a,b,c")));
         check(&writer("a", None), "a,member b c / 5 a,b,c", Some((0, "a,lost b c / 5 a,b,c")));
         let leaving = writer("a,left", Some("5 a,b,c"));
         check(&leaving, "a,member / 5 a,b,c", Some((0, "a,member,left / 5 a,b,c")));
@@ -262,6 +281,25 @@ mod tests {
         check(&voter, "a,member b / 5 b,c", None);
         check(&voter, "a,member b c,left / 5 a,b,c", Some((60, "a,member b / 5 a,b,c")));
         check(&writer("a", None), "a,lost / 0 a", Some((14, "a / 0 a")));
+    }
+
+    #[test]
+    fn the_cluster_is_founded_anew_if_a_change_of_voters_can_never_end() {
+        for (next, old, expected) in [
+            ("abcd", "a,member b,member / 5 a,b,c", Some((10, "a b / 0 a"))),
+            ("ab", "a,member c,member / 5 a,b,c", Some((10, "a c / 0 a"))),
+            ("ab", "a,member / 5 a", Some((10, "a / 0 a"))),
+            ("ab", "a,member b / 5 a", Some((10, "a b / 0 a"))),
+            ("abcd", "a,member b,member d,member / 5 a,b,c", None),
+            ("abcd", "a,member b,member c,member / 5 a,b,c", None),
+            // This log is outdated, and the others don't need this node.
+            ("ade", "a,member b,member c,member / 5 a,b,c", None),
+            ("bcde", "a,member b,member c,member / 5 b,c,d", None),
+        ] {
+            let mut voter = writer("a", Some("0 a"));
+            voter.log.next_voters = next.chars().map(String::from).collect();
+            check(&voter, old, expected);
+        }
     }
 
     #[test]

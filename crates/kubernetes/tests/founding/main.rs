@@ -1,8 +1,8 @@
 //! Nodes that come and go, with the real [`SecretWriter`] and outdated views of the Secret. Two
 //! foundings must never have a holder at once, and one of them must have one in the end.
 //!
-//! Raft and the sessions are reduced to what they promise: a list changes by one voter while a majority
-//! takes part, and a voter grants to one founding at a time.
+//! Raft and the sessions are reduced to what they promise: a list changes by one voter, which needs a
+//! majority of the old and of the new list, and a voter grants to one founding at a time.
 
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_kubernetes::nodes::{
@@ -32,7 +32,19 @@ struct Node {
 /// What the nodes of one founding have agreed on.
 struct Log {
     voters: Voters,
+    /// The voters after the change that has begun.
+    next: Option<BTreeSet<String>>,
     held_until: u64,
+}
+
+impl Log {
+    fn has_majority<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> bool {
+        self.next.iter().chain([&self.voters.names]).all(|it| is_majority(nodes.clone(), it))
+    }
+
+    fn has_vote(&self, id: &String) -> bool {
+        self.next.iter().chain([&self.voters.names]).any(|it| it.contains(id))
+    }
 }
 
 struct World {
@@ -74,6 +86,11 @@ impl Node {
             .filter(|_| self.runs && self.writer.last.takes_part(&self.writer.me))
     }
 
+    fn forget_log(&mut self, founding: Option<u64>) {
+        let log = &mut self.writer.log;
+        *log = OwnLog { founding, longest_lease: log.longest_lease, ..OwnLog::default() };
+    }
+
     fn has_log_of(&self, founding: u64) -> bool {
         self.founding() == Some(founding) && self.writer.log.voters.is_some()
     }
@@ -113,7 +130,7 @@ impl World {
             8 => node.runs = false,
             9 => {
                 (node.runs, node.writer.last) = (false, FoundNodes::default());
-                (node.writer.log.founding, node.writer.log.voters) = (None, None);
+                node.forget_log(None);
             }
             10 if index > 0 && length < 15 => {
                 (node.runs, node.is_dead) = (false, true);
@@ -165,10 +182,10 @@ impl World {
     /// A node discards the log of another founding, and starts the new one with the other founders.
     fn enter_founding(&mut self, index: usize) {
         let Some(founding) = self.nodes[index].founding() else { return };
-        let writer = &mut self.nodes[index].writer;
-        if writer.log.founding.replace(founding) != Some(founding) {
-            writer.log.voters = None;
+        if self.nodes[index].writer.log.founding != Some(founding) {
+            self.nodes[index].forget_log(Some(founding));
         }
+        let writer = &self.nodes[index].writer;
         let founders = writer.last.founders_for(&writer.me);
         let agrees = |node: &&Node| {
             node.founding() == Some(founding)
@@ -176,9 +193,10 @@ impl World {
         };
         if is_majority(self.nodes.iter().filter(agrees), &founders) {
             let voters = Voters { index: 0, names: founders.clone() };
-            let log = self.logs.entry(founding).or_insert(Log { voters, held_until: 0 });
+            let log =
+                self.logs.entry(founding).or_insert(Log { voters, next: None, held_until: 0 });
             if !self.nodes.iter().any(|node| node.has_log_of(founding)) {
-                log.voters = Voters { index: 0, names: founders.clone() };
+                (log.voters, log.next) = (Voters { index: 0, names: founders.clone() }, None);
             }
             if log.voters.names == founders && agrees(&&self.nodes[index]) {
                 self.nodes[index].writer.log.voters = Some(log.voters.clone());
@@ -190,10 +208,19 @@ impl World {
     fn run_raft(&mut self, founding: u64) {
         let [leader, other] = [(); 2].map(|()| self.below(NODES as u64) as usize);
         let wants_change = self.below(3) == 0;
-        let Some(Log { voters, .. }) = self.logs.get_mut(&founding) else { return };
+        let Some(log) = self.logs.get_mut(&founding) else { return };
         let has_log = |node: &&Node| node.has_log_of(founding);
-        if !is_majority(self.nodes.iter().filter(has_log), &voters.names) {
+        let lacks_change = |node: &&Node| Some(&node.writer.log.next_voters) != log.next.as_ref();
+        // They elect a leader that overwrites the change.
+        if is_majority(self.nodes.iter().filter(has_log).filter(lacks_change), &log.voters.names) {
+            log.next = None;
+        }
+        if !log.has_majority(self.nodes.iter().filter(has_log)) {
             return;
+        }
+        let Log { voters, next, .. } = log;
+        if let Some(names) = next.take_if(|_| wants_change) {
+            *voters = Voters { index: voters.index + 1, names };
         }
         let (view, id) = (&self.nodes[leader].writer.last, &self.nodes[other].writer.me);
         let mut names = voters.names.clone();
@@ -202,16 +229,17 @@ impl World {
         }
         if wants_change
             && self.nodes[leader].has_log_of(founding)
-            && view.voters.names == voters.names
+            && view.voters.index == voters.index
             && is_majority(self.nodes.iter().filter(has_log), &names)
         {
-            *voters = Voters { index: voters.index + 1, names };
+            *next = Some(names);
         }
         for node in self.nodes.iter_mut().filter(|node| node.founding() == Some(founding)) {
             let SecretWriter { me, log, last, .. } = &mut node.writer;
             let accepts = !voters.names.contains(me) || last.founders_for(me) == voters.names;
             if log.founding == Some(founding) && (accepts || log.voters.is_some()) {
                 log.voters = Some(voters.clone());
+                log.next_voters.clone_from(next.as_ref().unwrap_or(&voters.names));
             }
         }
     }
@@ -220,10 +248,9 @@ impl World {
         let Some(log) = self.logs.get_mut(&founding) else { return };
         let now = self.now;
         let may_grant = |node: &Node| node.may_grant(founding, now);
-        if is_majority(self.nodes.iter().filter(|node| may_grant(node)), &log.voters.names) {
+        if log.has_majority(self.nodes.iter().filter(|node| may_grant(node))) {
             log.held_until = now + LEASE;
-            let is_asked =
-                |node: &Node| may_grant(node) && log.voters.names.contains(&node.writer.me);
+            let is_asked = |node: &Node| may_grant(node) && log.has_vote(&node.writer.me);
             let asked = self.nodes.iter_mut().filter(|node| is_asked(node));
             asked.for_each(|node| node.grant = (Some(founding), now + LEASE));
         }

@@ -11,7 +11,7 @@ use crate::{cluster, settings};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
 use kube_vip_config::Config;
-use kube_vip_holds::Voter;
+use kube_vip_holds::{NodeId, Voter};
 use kube_vip_keeper::ToKeeper;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
@@ -21,6 +21,7 @@ use kube_vip_kubernetes::nodes::{
 use kube_vip_sys::runtime::{self, Notify};
 use log::{error, info, warn};
 use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -102,14 +103,14 @@ impl Daemon {
     }
 
     fn own_log(&self) -> Option<OwnLog> {
-        let (founding, voters) = self.node.cluster()?.consensus.log_summary();
-        let voters = voters.map(|(index, ids)| Voters {
-            index,
-            names: ids.iter().map(|id| id.to_string()).collect(),
-        });
+        let consensus = &self.node.cluster()?.consensus;
+        let names = |ids: BTreeSet<NodeId>| ids.iter().map(NodeId::to_string).collect();
+        let (founding, voters) = consensus.log_summary();
+        let voters = voters.map(|(index, ids)| Voters { index, names: names(ids) });
+        let next_voters = names(consensus.members().voter_sets.pop().unwrap_or_default());
         let in_use = self.node.core().voter().map(Voter::longest_lease).unwrap_or_default();
         let longest_lease = in_use.max(settings::longest_lease(&self.running.borrow()));
-        Some(OwnLog { founding, voters, longest_lease })
+        Some(OwnLog { founding, voters, next_voters, longest_lease })
     }
 
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.

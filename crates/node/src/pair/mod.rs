@@ -325,7 +325,7 @@ impl Pair {
         };
         let mut status = ThirdVoteStatus {
             tested_secs_ago: test.as_ref().map(|(_, at)| (now() - *at).as_secs()),
-            problem: test.and_then(|(test, _)| test.result.err()),
+            problem: test.and_then(|(test, _)| test.result.err()).map(|why| why.0),
             ..ThirdVoteStatus::default()
         };
         match terms

@@ -6,7 +6,7 @@
 use super::{addresses, ask, is_held, partner};
 use crate::Node;
 use kube_vip_cluster::consensus::{
-    ConsensusRequest, ConsensusResponse, ReplyCount, RouterReads, RouterTest,
+    ConsensusRequest, ConsensusResponse, Objection, ReplyCount, RouterReads, RouterTest,
 };
 use kube_vip_cluster::peers::frame::to_printable;
 use kube_vip_config::{RouterChoice, VipConfig};
@@ -103,7 +103,7 @@ pub async fn keep_testing(node: Rc<Node>) {
                 && let Some(result) = test(&node, &partner, &vip, known, &mut measured).await
                 && held_since() == Some(since)
             {
-                let result = result.map_err(|why| to_printable(&why.to_string()));
+                let result = result.map_err(|why| Objection(to_printable(&why.to_string())));
                 node.pair.record_test(
                     RouterTest { address: vip.address, holder: node.me.clone(), result },
                     now(),
