@@ -153,8 +153,10 @@ impl Scene {
     /// Waits until both addresses answer and all nodes take part.
     fn wait_ready(&self) {
         let is_ready = |node: &Node| {
-            node.status().is_some_and(|status| {
-                status.role != "quiet" && status.outlook.is_none_or(|outlook| outlook.is_safe)
+            // Not `Node::status`: the program for comparison may have other fields.
+            let (_, json, _) = node.run_command(&["status", "--json"]);
+            serde_json::from_str(&json).is_ok_and(|status: serde_json::Value| {
+                status["role"] != "quiet" && status["outlook"]["isSafe"] != false
             })
         };
         wait_until("all nodes take part", LIMIT, || self.nodes.iter().all(is_ready));
