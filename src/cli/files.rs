@@ -33,7 +33,7 @@ const SERVICE_USER: &str = "kube-vip";
 pub fn print_config(args: &SampleConfigArgs) -> ProgramExit {
     let text = match config::render_sample(&collect_overrides(&args.set)) {
         Ok(text) => text,
-        Err(reason) => return print_usage_error(&reason),
+        Err(reason) => return print_usage_error(&reason.to_string()),
     };
     match (
         print(text.trim_end()),

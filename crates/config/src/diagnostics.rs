@@ -4,6 +4,29 @@ use kube_vip_yaml::YamlError;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+/// Why a value from the file or from a flag is invalid, and how to fix it. It is only shown to people.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidValue(String);
+
+impl From<String> for InvalidValue {
+    fn from(reason: String) -> Self {
+        Self(reason)
+    }
+}
+
+impl From<&str> for InvalidValue {
+    fn from(reason: &str) -> Self {
+        Self(reason.to_owned())
+    }
+}
+
+impl From<InvalidValue> for String {
+    fn from(error: InvalidValue) -> Self {
+        error.0
+    }
+}
+
 /// Maximum number of problems to print. A file with more is probably not a configuration.
 const MAX_PRINTED_PROBLEMS: usize = 100;
 

@@ -25,7 +25,7 @@ mod types; // the checked configuration, as the rest of the program uses it
 
 pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
-pub use diagnostics::{ConfigError, ConfigWarning};
+pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
 pub(crate) use diagnostics::{Diagnostics, SectionLocation};
 pub use file::{NotWritable, check_writable, write_file};
 pub use last_config::LastConfig;
@@ -73,5 +73,5 @@ pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, 
 
 /// Checks the id of a node. An error message continues a sentence that starts with the id.
 pub fn parse_node_id(text: &str) -> Result<String, String> {
-    schema::validators::check_id(text).map(|()| text.to_owned())
+    schema::validators::check_id(text).map(|()| text.to_owned()).map_err(Into::into)
 }

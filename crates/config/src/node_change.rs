@@ -7,6 +7,7 @@ use super::diagnostics::Diagnostics;
 use super::parse_node_id;
 use super::sample::quote_yaml;
 use super::schema::file::NodeKeys;
+use crate::InvalidValue;
 
 use super::schema::section::ConfigEntry;
 use super::types::{ClusterNode, ConfigOverrides};
@@ -34,7 +35,7 @@ impl NodeChange {
     ///
     /// # Errors
     /// A message for the user.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         match text.split_once(' ') {
             Some(("add", node)) => Ok(Self::Add(parse_node(node)?)),
             Some(("replace", node)) if node.contains(':') => {
@@ -44,10 +45,9 @@ impl NodeChange {
                 let id = parse_node_id(id).map_err(|reason| format!("{id:?} {reason}"))?;
                 Ok(if verb == "remove" { Self::Remove(id) } else { Self::Replace(id, None) })
             }
-            _ => {
-                Err("write `list`, `add ID:ADDRESS`, `remove ID` or `replace ID:ADDRESS`"
-                    .to_owned())
-            }
+            _ => Err("write `list`, `add ID:ADDRESS`, `remove ID` or `replace ID:ADDRESS`"
+                .to_owned()
+                .into()),
         }
     }
 
@@ -112,7 +112,7 @@ impl NodeChange {
         file: &Path,
         text: &str,
         overrides: &ConfigOverrides,
-    ) -> Result<String, String> {
+    ) -> Result<String, InvalidValue> {
         let check =
             |text: &str| check_text(file, text, overrides).map_err(|problems| problems.to_string());
         let old = check(text)?;
@@ -128,7 +128,7 @@ impl NodeChange {
             )
         };
         let new = self.edit_lines(&old, text).ok_or_else(unsupported)?;
-        if list_nodes(&check(&new)?) == wanted { Ok(new) } else { Err(unsupported()) }
+        if list_nodes(&check(&new)?) == wanted { Ok(new) } else { Err(unsupported().into()) }
     }
 
     fn edit_lines(&self, old: &CheckedFile, text: &str) -> Option<String> {
@@ -156,14 +156,18 @@ impl NodeChange {
     }
 }
 
-fn parse_node(text: &str) -> Result<ClusterNode, String> {
+fn parse_node(text: &str) -> Result<ClusterNode, InvalidValue> {
     let (mut node, mut diagnostics) = (ConfigEntry::<NodeKeys>::default(), Diagnostics::default());
     let yaml_node = yaml::YamlNode { value: yaml::YamlValue::Scalar(text.to_owned()), line: 0 };
     node.read_root(&yaml_node, &mut diagnostics);
-    diagnostics.problems.first().map_or_else(
-        || Ok(ClusterNode::from(&*node)),
-        |problem| Err(format!("{text}: {}", problem.text)),
-    )
+    diagnostics
+        .problems
+        .first()
+        .map_or_else(
+            || Ok(ClusterNode::from(&*node)),
+            |problem| Err(format!("{text}: {}", problem.text)),
+        )
+        .map_err(Into::into)
 }
 
 fn list_nodes(checked: &CheckedFile) -> Vec<ClusterNode> {
@@ -202,7 +206,7 @@ fn find_node_lines(lines: &[String], line: u32) -> Option<Range<usize>> {
 mod tests {
     use super::*;
 
-    fn edit(text: &str, change: &str) -> Result<String, String> {
+    fn edit(text: &str, change: &str) -> Result<String, InvalidValue> {
         NodeChange::parse(change)?.edit_text(Path::new("f"), text, &ConfigOverrides::default())
     }
 
@@ -250,7 +254,7 @@ mod tests {
             (flow, "add c:10.0.0.3", "must start on its own line"),
         ] {
             let error = edit(text, change).expect_err(change);
-            assert!(error.contains(expected), "{change}: {error}");
+            assert!(error.to_string().contains(expected), "{change}: {error}");
         }
     }
 }

@@ -6,6 +6,7 @@ use super::overrides::{OverridableKey, find_key, overridable_keys};
 use super::schema::file::NodeKeys;
 use super::schema::key::ConfigSection;
 use super::types::KeyOverride;
+use crate::InvalidValue;
 use kube_vip_common::text::join_all;
 use std::fmt::Write;
 
@@ -31,7 +32,7 @@ const OPTIONAL_KEYS_HEADER: &str = "
 ///
 /// # Errors
 /// One of the values isn't a node.
-pub fn render_sample(overrides: &[KeyOverride]) -> Result<String, String> {
+pub fn render_sample(overrides: &[KeyOverride]) -> Result<String, InvalidValue> {
     let keys: Vec<(OverridableKey, &KeyOverride)> =
         overrides.iter().filter_map(|item| Some((find_key(&item.source)?, item))).collect();
     let find_override = |name: &str, is_balancer_key: bool| {
@@ -97,7 +98,7 @@ fn write_comment(text: &mut String, comment: &str) {
 
 /// Formats a value for the file. Lists of nodes get one line per node. `source` names the value in
 /// errors.
-fn format_value(name: &str, value: &str, source: &str) -> Result<String, String> {
+fn format_value(name: &str, value: &str, source: &str) -> Result<String, InvalidValue> {
     let parts = || value.split(',').map(str::trim).filter(|part| !part.is_empty());
     let format_node = |text: &str| {
         let keys = NodeKeys::parse_shorthand(text)
@@ -107,7 +108,7 @@ fn format_value(name: &str, value: &str, source: &str) -> Result<String, String>
         Ok::<_, String>(format!("{{{}}}", keys.join(", ")))
     };
     match name {
-        "localPeer" => format_node(value),
+        "localPeer" => format_node(value).map_err(Into::into),
         "peers" | "remotePeers" => {
             parts().map(|part| Ok(format!("\n- {}", format_node(part)?))).collect()
         }

@@ -101,7 +101,7 @@ impl Config {
         let names: Vec<_> = self.nodes.iter().map(|node| short(&node.address)).collect();
         let is_unique = (1..names.len()).all(|n| !names[n..].contains(&names[n - 1]));
         for node in &mut self.nodes {
-            notes.extend(remove_invalid(&mut node.id, "id", parse_node_id));
+            notes.extend(remove_invalid(&mut node.id, "id", |id| Ok(parse_node_id(id)?)));
             notes.extend(remove_invalid(&mut node.interface, "interface", check_interface));
             let made = if is_unique { short(&node.address) } else { long(&node.address) };
             node.id.get_or_insert(made);

@@ -3,6 +3,7 @@
 use super::yaml::{ToValue, format_value};
 use super::{Check, HOUR, Pace, SECOND};
 use crate::outcome::Notes;
+use kube_vip_config::InvalidValue;
 use kube_vip_config::values;
 
 /// Moves a value into a range, and reports that.
@@ -24,16 +25,16 @@ pub fn fit<T: Ord + Copy + ToValue>(
 pub fn remove_invalid<T>(
     value: &mut Option<String>,
     key: &str,
-    check: impl Fn(&str) -> Result<T, String>,
+    check: impl Fn(&str) -> Result<T, InvalidValue>,
 ) -> Option<String> {
     let reason = check(value.as_ref()?).err()?;
     Some(format!("Left out the {key} {:?}: it {reason}.", value.take()?))
 }
 
 /// Also refuses placeholders, which the kernel would accept.
-pub fn check_interface(name: &str) -> Result<(), String> {
+pub fn check_interface(name: &str) -> Result<(), InvalidValue> {
     if name.contains(['{', '$', '<']) {
-        return Err("is a placeholder. Write the name of the interface".to_owned());
+        return Err("is a placeholder. Write the name of the interface".into());
     }
     values::check_interface(name)
 }
@@ -52,7 +53,7 @@ impl Check {
     pub fn remove_invalid(&mut self) -> Vec<String> {
         let check_path = |path: &str| match path.starts_with('/') {
             true => values::check_http_target(path),
-            false => Err("doesn't start with /".to_owned()),
+            false => Err("doesn't start with /".into()),
         };
         let check_host = |host: &str| match self.kind {
             "http" => values::check_http_target(&format!("http://{host}/")),

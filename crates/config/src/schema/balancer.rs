@@ -5,6 +5,7 @@ use super::hosts::{self, ServerAddress};
 use super::key::{ConfigSection, KeyValues, SchemaKey, ValueBounds, define_key, key_info};
 use super::section::ConfigEntry;
 use super::values::BalancerProtocol;
+use crate::InvalidValue;
 use crate::types::{BackendConfig, BalancerConfig, BindAddress};
 use std::net::IpAddr;
 
@@ -53,8 +54,8 @@ impl ConfigSection for BalancerKeys {
             .within(&["1s connections that only pause would be closed", "30d TCP keepalive finds dead connections within minutes anyway"])),
     ];
 
-    fn parse_shorthand(_: &str) -> Result<KeyValues, String> {
-        Err("is not a load balancer. Write its keys, each on its own line; port and backends are required".to_owned())
+    fn parse_shorthand(_: &str) -> Result<KeyValues, InvalidValue> {
+        Err("is not a load balancer. Write its keys, each on its own line; port and backends are required".into())
     }
 }
 
@@ -88,7 +89,7 @@ impl ConfigSection for BackendKeys {
         define_key(|b| &mut b.max_connections, key_info("maxConnections: # Maximum number of open connections. When all backends have reached theirs, new clients wait. If a host name has several addresses, each of them can have this many").within(&CONNECTION_BOUNDS)),
     ];
 
-    fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
+    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue> {
         Ok(vec![("address", text.to_owned())])
     }
 }

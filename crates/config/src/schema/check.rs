@@ -4,6 +4,7 @@ use super::balancer::PORT_BOUNDS;
 use super::key::{ConfigSection, KeyValues, SchemaKey, ValueBounds, define_key, key_info};
 use super::values::{PortOrOwn, TextList, TlsChoice};
 use super::{hosts, validators};
+use crate::InvalidValue;
 use kube_vip_yaml::{YamlNode, YamlValue};
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ impl ConfigSection for CheckKeys {
     ];
 
     /// Parses `tcp`, `http`, `dns`, `kube-apiserver` or `kube-apiserver:PORT`.
-    fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
+    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue> {
         let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
         // An API server without its database can't do anything about it. Other errors than 5xx are
         // fine: k3s refuses this request, and a busy server answers 429. One that has ended refuses
@@ -65,7 +66,7 @@ impl ConfigSection for CheckKeys {
             "http" => &[("http", "/")],
             "dns" => &[("dns", "localhost")],
             _ if name != "kube-apiserver" => {
-                return Err("doesn't say what to check. Write e.g. {tcp: 443}, {http: /healthz} or {dns: example.com}".to_owned());
+                return Err("doesn't say what to check. Write e.g. {tcp: 443}, {http: /healthz} or {dns: example.com}".into());
             }
             _ if kube_vip_kubernetes::ENABLED => {
                 &[("http", &url), ("status", "200-499"), ("timeout", "3s")]

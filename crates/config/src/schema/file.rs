@@ -5,6 +5,7 @@ use super::check::CheckKeys;
 use super::key::{ConfigSection, KeyValues, SchemaKey, define_key, key_info};
 use super::section::ConfigEntry;
 use super::{hosts, validators};
+use crate::InvalidValue;
 use crate::types::{Config, Hooks, LeaseTiming, PreferredNodes, RouterChoice};
 use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::spread::SpreadPort;
@@ -86,8 +87,8 @@ impl ConfigSection for FileKeys {
             .checked_by(validators::check_account)),
     ];
 
-    fn parse_shorthand(_: &str) -> Result<KeyValues, String> {
-        Err("is the only text in this file. `kube-vip sample config` prints a configuration to edit".to_owned())
+    fn parse_shorthand(_: &str) -> Result<KeyValues, InvalidValue> {
+        Err("is the only text in this file. `kube-vip sample config` prints a configuration to edit".into())
     }
 }
 
@@ -118,7 +119,7 @@ impl ConfigSection for NodeKeys {
 
     /// Parses `id`, `address` and optionally `port`, separated by colons, with `:witness` at the
     /// end of a witness.
-    fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
+    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue> {
         let not_a_node = || {
             "is not a node. Write id:address, e.g. server1:192.168.0.1, or the keys id and address, each on its own line".to_owned()
         };
@@ -176,7 +177,7 @@ impl ConfigSection for AddressKeys {
         define_key(|a| &mut a.spread, key_info("spread: # Ports of this address that all nodes serve at the same time; [] for none. Default: spread of the file")),
     ];
 
-    fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
+    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue> {
         Ok(vec![("address", text.to_owned())])
     }
 }
@@ -190,7 +191,7 @@ impl ConfigSection for LeaseTiming {
             .within(&["15ms", "60s if a node failed, nobody would have the address for that long"])),
     ];
 
-    fn parse_shorthand(text: &str) -> Result<KeyValues, String> {
+    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue> {
         const TIMING_PRESETS: [(&str, &str, &str); 4] = [
             ("fast", "15ms", "60ms"),
             ("lan", "50ms", "250ms"),
@@ -202,9 +203,10 @@ impl ConfigSection for LeaseTiming {
                 Ok(vec![("heartbeat", (*heartbeat).to_owned()), ("lease", (*lease).to_owned())])
             }
             None => Err(match find_nearest(text, TIMING_PRESETS.map(|(name, ..)| name)) {
-                Some(name) => format!("is unknown; did you mean {name}?"),
+                Some(name) => format!("is unknown; did you mean {name}?").into(),
                 None => "is unknown. Write fast, lan, pod, wifi or {heartbeat: 50ms, lease: 250ms}"
-                    .to_owned(),
+                    .to_owned()
+                    .into(),
             }),
         }
     }
@@ -222,8 +224,8 @@ impl ConfigSection for Hooks {
         define_key(|h| &mut h.timeout, key_info("timeout: 2s # A program that takes longer is stopped. While the node shuts down, the limit is 3s at most").within(&["10ms no program is that fast", "1m a move of the address could take that long"])),
     ];
 
-    fn parse_shorthand(_: &str) -> Result<KeyValues, String> {
+    fn parse_shorthand(_: &str) -> Result<KeyValues, InvalidValue> {
         Err("doesn't say when to run. Write e.g. {gained: /usr/local/bin/start-it}; the others are gaining, losing, lost and unable"
-            .to_owned())
+            .to_owned().into())
     }
 }

@@ -1,12 +1,13 @@
 //! Parses IP addresses and host names. Each error message continues a sentence that starts with the
 //! value.
 
+use crate::InvalidValue;
 use kube_vip_common::ip_network::IpNetwork;
 use kube_vip_common::url::HttpUrl;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Parses an IP address that a machine can have: no multicast, broadcast or link-local address.
-pub fn parse_host_address(text: &str) -> Result<IpAddr, String> {
+pub fn parse_host_address(text: &str) -> Result<IpAddr, InvalidValue> {
     let address = parse_address(text)?;
     check_unicast(address)?;
     Ok(address)
@@ -28,7 +29,7 @@ pub(crate) struct ServerAddress {
 }
 
 /// Parses `10.0.0.7`, `web.lan:8080`, `[2001:db8::7]:80` or `http://web.lan/healthz`.
-pub(crate) fn parse_server(text: &str) -> Result<ServerAddress, String> {
+pub(crate) fn parse_server(text: &str) -> Result<ServerAddress, InvalidValue> {
     if !text.contains("://") {
         let (host, port) = parse_host_port(text)?;
         return Ok(ServerAddress { host, port, path: None });
@@ -40,7 +41,7 @@ pub(crate) fn parse_server(text: &str) -> Result<ServerAddress, String> {
     Ok(ServerAddress { host, port: port.or(Some(url.port)), path: Some(url.path.to_owned()) })
 }
 
-fn parse_host_port(text: &str) -> Result<(ServerHost, Option<u16>), String> {
+fn parse_host_port(text: &str) -> Result<(ServerHost, Option<u16>), InvalidValue> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok((
             ServerHost::Address(parse_host_address(&address.ip().to_string())?),
@@ -66,40 +67,45 @@ fn parse_host_port(text: &str) -> Result<(ServerHost, Option<u16>), String> {
 /// without a final dot. Underscores are allowed, because containers often have them.
 ///
 /// Refuses names that end in a number, because other programs read them as IP addresses.
-pub fn parse_host_name(text: &str) -> Result<String, String> {
+pub fn parse_host_name(text: &str) -> Result<String, InvalidValue> {
     let name = text.strip_suffix('.').unwrap_or(text);
     if name.len() > 253 {
         return Err(format!(
             "is too long for a host name ({} bytes, the maximum is 253)",
             name.len()
-        ));
+        )
+        .into());
     }
     if let Some(invalid) =
         name.chars().find(|c| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.' | '_'))
     {
         return Err(format!(
             "contains {invalid:?}. Host names consist of letters a-z, digits, '-', '_' and '.'"
-        ));
+        )
+        .into());
     }
     for label in name.split('.') {
         match label.len() {
             0 => {
                 return Err(
                     "has two dots in a row, or starts with one. Write a name like web1.lan"
-                        .to_owned(),
+                        .to_owned()
+                        .into(),
                 );
             }
             1..=63 => {}
             n => {
                 return Err(format!(
                     "has a part of {n} bytes. Between two dots, the maximum is 63"
-                ));
+                )
+                .into());
             }
         }
         if label.starts_with('-') || label.ends_with('-') {
             return Err(
                 "has a part that starts or ends with '-', which isn't allowed in host names"
-                    .to_owned(),
+                    .to_owned()
+                    .into(),
             );
         }
     }
@@ -109,7 +115,7 @@ pub fn parse_host_name(text: &str) -> Result<String, String> {
     if digits(last) || hex.is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit())) {
         return Err(
             "ends in a number, which only IP addresses do. Write a name like web1.lan, or an address like 192.168.0.10"
-                .to_owned(),
+                .to_owned().into(),
         );
     }
     Ok(text.to_ascii_lowercase())
@@ -122,7 +128,7 @@ fn looks_like_name(text: &str) -> bool {
 }
 
 /// Parses a shared address, with or without the prefix length of its network.
-pub fn parse_vip(text: &str) -> Result<IpNetwork, String> {
+pub fn parse_vip(text: &str) -> Result<IpNetwork, InvalidValue> {
     let (host, prefix) =
         text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
     let single = IpNetwork::single(parse_address(host)?);
@@ -130,7 +136,7 @@ pub fn parse_vip(text: &str) -> Result<IpNetwork, String> {
         check_unicast(single.address)?;
     }
     if single.address.is_loopback() {
-        return Err("is a loopback address, which no other machine can reach. Choose an unused address of your network".to_owned());
+        return Err("is a loopback address, which no other machine can reach. Choose an unused address of your network".into());
     }
     let Some(prefix) = prefix else { return Ok(single) };
     let prefix_len = prefix.parse().ok().filter(|len| (1..=single.prefix_len).contains(len));
@@ -140,21 +146,22 @@ pub fn parse_vip(text: &str) -> Result<IpNetwork, String> {
     ))?;
     let network = IpNetwork { prefix_len, ..single };
     if network.is_ipv4() && prefix_len < 31 && network.ends().contains(&network.address) {
-        return Err("is the first or last address of its network, which no machine can have. Choose another one".to_owned());
+        return Err("is the first or last address of its network, which no machine can have. Choose another one".into());
     }
     Ok(network)
 }
 
-fn parse_address(text: &str) -> Result<IpAddr, String> {
+fn parse_address(text: &str) -> Result<IpAddr, InvalidValue> {
     if let Ok(address) = text.parse::<IpAddr>() {
         return match address {
             IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => {
-                Err(format!("is an IPv4 address written as IPv6. Write {}", v6.to_canonical()))
+                Err(format!("is an IPv4 address written as IPv6. Write {}", v6.to_canonical())
+                    .into())
             }
             _ => Ok(address),
         };
     }
-    Err(explain_bad_address(text))
+    Err(explain_bad_address(text).into())
 }
 
 /// Guesses what was meant, and returns how to fix it.
@@ -187,7 +194,7 @@ fn explain_bad_address(text: &str) -> String {
     "is not an IP address. Write it like 192.168.0.10 or 2001:db8::10".to_owned()
 }
 
-fn check_unicast(address: IpAddr) -> Result<(), String> {
+fn check_unicast(address: IpAddr) -> Result<(), InvalidValue> {
     let reason = match address {
         _ if address.is_unspecified() => "stands for all addresses",
         _ if address.is_multicast() => "is a multicast address",
@@ -198,7 +205,7 @@ fn check_unicast(address: IpAddr) -> Result<(), String> {
         }
         _ => return Ok(()),
     };
-    Err(format!("{reason}. Write a normal address like 192.168.0.10"))
+    Err(format!("{reason}. Write a normal address like 192.168.0.10").into())
 }
 
 #[cfg(test)]
@@ -232,7 +239,7 @@ mod tests {
             ("ü", "not an IP address"),
         ] {
             let error = parse_host_address(bad).expect_err(bad);
-            assert!(error.contains(expected), "{bad}: {error}");
+            assert!(error.to_string().contains(expected), "{bad}: {error}");
         }
     }
 
@@ -280,7 +287,7 @@ mod tests {
             ("", "not an IP address"),
         ] {
             let error = host(bad).expect_err(bad);
-            assert!(error.contains(expected), "{bad}: {error}");
+            assert!(error.to_string().contains(expected), "{bad}: {error}");
         }
         for (text, port, path) in [
             ("web:80", Some(80), None),

@@ -4,13 +4,14 @@
 //! keys, command-line flags, `kube-vip sample config` and `docs/configuration.md`.
 
 use super::section::read_items;
+use crate::InvalidValue;
 use crate::diagnostics::Diagnostics;
 use kube_vip_common::text::printable_value;
 use kube_vip_yaml::{YamlNode, YamlValue};
 
 /// Returns an error if the value is invalid. The message continues a sentence that starts with the
 /// value.
-type TextCheck = fn(&str) -> Result<(), String>;
+type TextCheck = fn(&str) -> Result<(), InvalidValue>;
 
 /// Minimum and maximum. After a space: why no value beyond it makes sense.
 pub(crate) type ValueBounds = [&'static str; 2];
@@ -111,8 +112,8 @@ pub(crate) trait ConfigValue {
     ///
     /// # Errors
     /// Why the value is invalid. The message continues a sentence that starts with the value.
-    fn set_from_text(&mut self, _text: &str, _info: &KeyInfo) -> Result<(), String> {
-        Err("is a section with several keys".to_owned())
+    fn set_from_text(&mut self, _text: &str, _info: &KeyInfo) -> Result<(), InvalidValue> {
+        Err("is a section with several keys".into())
     }
 
     /// Returns true if the value is a list, , each of whose items goes to [`Self::set_from_text`].
@@ -179,7 +180,7 @@ pub(crate) trait ConfigSection: Clone + Default + 'static {
     ///
     /// # Errors
     /// Why it isn't a valid short form. The message continues a sentence that starts with `text`.
-    fn parse_shorthand(text: &str) -> Result<KeyValues, String>;
+    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue>;
 
     /// Replaces keys that the section had in earlier versions by today's.
     fn translate_earlier_keys(_entries: &mut Vec<(YamlNode, YamlNode)>) {}

@@ -1,6 +1,7 @@
 //! Reads maps of keys, and lists of such maps. Adds each problem to [`Diagnostics`] and continues.
 
 use super::key::{ConfigSection, ConfigValue, KeyContext, KeyInfo, KeyValues, SchemaKey, key_info};
+use crate::InvalidValue;
 use crate::diagnostics::{Diagnostics, SectionLocation};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use kube_vip_yaml::{YamlNode, YamlValue};
@@ -125,7 +126,7 @@ impl<T: ConfigSection> ConfigValue for ConfigEntry<T> {
 /// for a short form.
 fn expand_shorthand(
     node: &YamlNode,
-    parse_shorthand: fn(&str) -> Result<KeyValues, String>,
+    parse_shorthand: fn(&str) -> Result<KeyValues, InvalidValue>,
     context: &KeyContext<'_>,
     keys: &KeyInfos,
     diagnostics: &mut Diagnostics,

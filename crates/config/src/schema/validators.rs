@@ -2,6 +2,7 @@
 //! sentence that starts with the value.
 
 use super::hosts;
+use crate::InvalidValue;
 use kube_vip_common::url::HttpUrl;
 use kube_vip_holds::NodeId;
 use std::path::Path;
@@ -16,33 +17,31 @@ const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`,
 /// Explains where to get a program with Kubernetes support.
 pub const BUILT_WITHOUT_KUBERNETES: &str = "this program was built without Kubernetes support. Use the program `kube-vip-kubernetes` of a release, or the container image";
 
-pub(crate) fn check_id(text: &str) -> Result<(), String> {
-    NodeId::new(text).map(drop).map_err(|e| e.to_string())
+pub(crate) fn check_id(text: &str) -> Result<(), InvalidValue> {
+    NodeId::new(text).map(drop).map_err(|e| e.to_string().into())
 }
 
 /// Checks the name of a network interface, which may be an alternative name, with the kernel's
 /// rules (`dev_valid_name`, net/core/dev.c, and ALTIFNAMSIZ).
-pub fn check_interface(text: &str) -> Result<(), String> {
+pub fn check_interface(text: &str) -> Result<(), InvalidValue> {
     if text.is_empty() {
-        return Err(
-            "is empty. Write the interface that gets the shared address, e.g. eth0".to_owned()
-        );
+        return Err("is empty. Write the interface that gets the shared address, e.g. eth0".into());
     }
     if text.len() > 127 {
         return Err(format!(
             "is too long for an interface name ({} bytes, the maximum is 127). `ip link` lists the interfaces",
             text.len()
-        ));
+        ).into());
     }
     let is_invalid = |c: char| matches!(c, '/' | ':' | '\0') || c.is_whitespace();
     if text == "." || text == ".." || text.contains(is_invalid) {
-        return Err("is not an interface name. `ip link` lists the interfaces".to_owned());
+        return Err("is not an interface name. `ip link` lists the interfaces".into());
     }
     Ok(())
 }
 
 /// Parses a duration such as `50ms`, `3s`, `1m`, `2h` or `7d`; at most 30 days.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(split);
     let millis = match unit {
@@ -52,33 +51,34 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         "h" => 3_600_000,
         "d" => 86_400_000,
         "" if !digits.is_empty() => {
-            return Err(format!("has no unit. Write {digits}ms or {digits}s"));
+            return Err(format!("has no unit. Write {digits}ms or {digits}s").into());
         }
         _ => {
             return Err("is not a duration. Write a whole number and a unit, e.g. 50ms, 3s or 1m"
-                .to_owned());
+                .to_owned()
+                .into());
         }
     };
     let number: u64 =
         digits.parse().map_err(|_| "is not a duration. Write it like 50ms or 3s".to_owned())?;
     let millis = number.checked_mul(millis).filter(|ms| *ms <= 30 * 86_400_000);
-    millis.map(Duration::from_millis).ok_or_else(|| "is longer than 30 days".to_owned())
+    millis.map(Duration::from_millis).ok_or_else(|| "is longer than 30 days".into())
 }
 
 /// Accepts only absolute paths without `..`.
-pub(crate) fn check_path(text: &str) -> Result<(), String> {
+pub(crate) fn check_path(text: &str) -> Result<(), InvalidValue> {
     let path = Path::new(text);
     if text.contains('\0') || !path.is_absolute() {
-        return Err("must be an absolute path, starting with /".to_owned());
+        return Err("must be an absolute path, starting with /".into());
     }
     if path.components().any(|c| c == std::path::Component::ParentDir) {
-        return Err("contains `..`. Write the path without it".to_owned());
+        return Err("contains `..`. Write the path without it".into());
     }
     Ok(())
 }
 
 /// Checks the name or number of a user or group.
-pub fn check_account(text: &str) -> Result<(), String> {
+pub fn check_account(text: &str) -> Result<(), InvalidValue> {
     let is_valid = !text.is_empty()
         && text.len() <= 32
         && !text.contains(|c: char| c == ':' || c == '/' || c.is_whitespace() || c.is_control());
@@ -87,26 +87,27 @@ pub fn check_account(text: &str) -> Result<(), String> {
         && text.parse().unwrap_or(u32::MAX) == u32::MAX
     {
         // To setresuid(2), u32::MAX means "don't change": the daemon would stay root.
-        Err(format!("is not the number of a user or group. The largest one is {}", u32::MAX - 1))
+        Err(format!("is not the number of a user or group. The largest one is {}", u32::MAX - 1)
+            .into())
     } else if is_valid {
         Ok(())
     } else {
-        Err("is not a user or group. Write a name or a number, e.g. kube-vip or 998".to_owned())
+        Err("is not a user or group. Write a name or a number, e.g. kube-vip or 998".into())
     }
 }
 
 /// Checks the name of a systemd unit (systemd.unit(5)).
-pub fn check_unit(text: &str) -> Result<(), String> {
+pub fn check_unit(text: &str) -> Result<(), InvalidValue> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
     if text.is_empty() || text.starts_with('-') || text.len() > 255 || !text.chars().all(is_allowed)
     {
-        return Err("is not a systemd unit. Write a name like nginx or nginx.service".to_owned());
+        return Err("is not a systemd unit. Write a name like nginx or nginx.service".into());
     }
     Ok(())
 }
 
 /// Checks a URL, whose host may be empty, or only its path and query (RFC 9112 §3.2.1).
-pub fn check_http_target(text: &str) -> Result<(), String> {
+pub fn check_http_target(text: &str) -> Result<(), InvalidValue> {
     match HttpUrl::parse(text) {
         Some(url) if url.is_https && !kube_vip_kubernetes::ENABLED => Err(HTTPS_ADVICE)?,
         Some(url) if !url.authority.is_empty() => drop(hosts::parse_server(text)?),
@@ -118,19 +119,20 @@ pub fn check_http_target(text: &str) -> Result<(), String> {
     if let Some(invalid) = text.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
         return Err(format!(
             "contains {invalid:?}, which isn't allowed in a path. Write it as % and two hexadecimal digits"
-        ));
+        ).into());
     }
     if text.len() > MAX_HTTP_PATH_BYTES {
         return Err(format!(
             "is too long ({} bytes, the maximum is {MAX_HTTP_PATH_BYTES})",
             text.len()
-        ));
+        )
+        .into());
     }
     Ok(())
 }
 
 /// Parses an HTTP status code, or a range of them.
-pub fn parse_status_range(text: &str) -> Result<(u16, u16), String> {
+pub fn parse_status_range(text: &str) -> Result<(u16, u16), InvalidValue> {
     let code = |text: &str| {
         let digits = text.len() == 3 && text.bytes().all(|b| b.is_ascii_digit());
         text.parse::<u16>().ok().filter(|code| digits && (100..=599).contains(code))
@@ -138,34 +140,37 @@ pub fn parse_status_range(text: &str) -> Result<(u16, u16), String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (code(first.trim()), code(last.trim())) {
         (Some(first), Some(last)) if first <= last => Ok((first, last)),
-        (Some(first), Some(last)) => Err(format!("ends before it starts. Write {last}-{first}")),
+        (Some(first), Some(last)) => {
+            Err(format!("ends before it starts. Write {last}-{first}").into())
+        }
         _ => Err("is not an HTTP status code. Write one from 100 to 599, or a range like 200-399"
-            .to_owned()),
+            .to_owned()
+            .into()),
     }
 }
 
 /// Checks a text that a health check sends or expects.
-pub fn check_text(text: &str) -> Result<(), String> {
+pub fn check_text(text: &str) -> Result<(), InvalidValue> {
     match text.len() {
-        0 => Err("is empty. Write a text, or remove the key".to_owned()),
+        0 => Err("is empty. Write a text, or remove the key".into()),
         n if n > MAX_TEXT_BYTES => {
-            Err(format!("is too long ({n} bytes, the maximum is {MAX_TEXT_BYTES})"))
+            Err(format!("is too long ({n} bytes, the maximum is {MAX_TEXT_BYTES})").into())
         }
         _ => Ok(()),
     }
 }
 
 /// Checks a list of address ranges.
-pub(crate) fn check_ranges(text: &str) -> Result<(), String> {
+pub(crate) fn check_ranges(text: &str) -> Result<(), InvalidValue> {
     if !kube_vip_kubernetes::ENABLED {
-        return Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}"));
+        return Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}").into());
     }
     match kube_vip_kubernetes::services::AddressRange::parse_list(text)
         .map_err(|e| e.to_string())?[..]
     {
         // This machine may have no network yet.
         [] if text != "requested" => {
-            Err("contains no address. Write e.g. 10.0.0.200-10.0.0.250".to_owned())
+            Err("contains no address. Write e.g. 10.0.0.200-10.0.0.250".into())
         }
         _ => Ok(()),
     }
@@ -264,7 +269,7 @@ mod tests {
         }
         assert_eq!(
             parse_status_range("399-200"),
-            Err("ends before it starts. Write 200-399".to_owned())
+            Err("ends before it starts. Write 200-399".into())
         );
     }
 
@@ -275,7 +280,7 @@ mod tests {
         if kube_vip_kubernetes::ENABLED {
             assert_eq!(result, Ok(()));
         } else {
-            assert!(result.is_err_and(|reason| reason == HTTPS_ADVICE));
+            assert!(result.is_err_and(|reason| reason == HTTPS_ADVICE.into()));
         }
         assert!(
             check_http_target("localhost:80").is_err()

@@ -5,6 +5,7 @@ use super::hosts::{self, ServerAddress};
 use super::key::{ConfigValue, KeyContext, KeyInfo};
 use super::section::read_items;
 use super::validators::{self, parse_duration, parse_status_range};
+use crate::InvalidValue;
 use crate::diagnostics::Diagnostics;
 use crate::types::{BalancePolicy, PreferredNodes, ProxyVersion, RouterChoice};
 use kube_vip_common::ip_network::IpNetwork;
@@ -17,18 +18,18 @@ use std::time::Duration;
 
 impl ConfigValue for bool {
     /// Also accepts the other spellings of YAML 1.1 and of Go, which were valid in files from 2020.
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         *self = match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" | "y" | "t" | "1" => true,
             "false" | "no" | "off" | "n" | "f" | "0" => false,
-            _ => return Err("is neither true nor false".to_owned()),
+            _ => return Err("is neither true nor false".into()),
         };
         Ok(())
     }
 }
 
 impl ConfigValue for Duration {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
         let value = parse_duration(text)?;
         let millis = |text: &str| parse_duration(text).map_or(0, |d| d.as_millis() as i64);
         check_bounds(value.as_millis() as i64, info, ["shorter", "longer"], &millis)?;
@@ -38,28 +39,28 @@ impl ConfigValue for Duration {
 }
 
 impl ConfigValue for u32 {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
         *self = parse_number(text, info)?;
         Ok(())
     }
 }
 
 impl ConfigValue for u16 {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
         *self = parse_number(text, info)?;
         Ok(())
     }
 }
 
 impl ConfigValue for String {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         text.clone_into(self);
         Ok(())
     }
 }
 
 impl ConfigValue for PathBuf {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         *self = text.into();
         Ok(())
     }
@@ -67,7 +68,7 @@ impl ConfigValue for PathBuf {
 
 /// `None` if the key is missing.
 impl<T: ConfigValue + Default> ConfigValue for Option<T> {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
         self.insert(T::default()).set_from_text(text, info)
     }
 
@@ -85,20 +86,20 @@ impl<T: ConfigValue + Default> ConfigValue for Option<T> {
 }
 
 impl ConfigValue for Option<IpAddr> {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         *self = Some(hosts::parse_host_address(text.split('/').next().unwrap_or(text))?);
         Ok(())
     }
 }
 
 impl ConfigValue for RouterChoice {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
         let mut is_on = false;
         *self = match (is_on.set_from_text(text, info), text.parse()) {
             (Ok(()), _) if is_on => Self::On,
             (Ok(()), _) => Self::Off,
             (_, Ok(host)) => Self::Named(host),
-            _ => return Err("is neither true, false nor the IP address of a host".to_owned()),
+            _ => return Err("is neither true, false nor the IP address of a host".into()),
         };
         Ok(())
     }
@@ -106,7 +107,7 @@ impl ConfigValue for RouterChoice {
 
 /// A shared address.
 impl ConfigValue for Option<IpNetwork> {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         *self = Some(hosts::parse_vip(text)?);
         Ok(())
     }
@@ -114,17 +115,19 @@ impl ConfigValue for Option<IpNetwork> {
 
 /// An address to listen on. A port alone means all addresses of the machine.
 impl ConfigValue for Option<SocketAddr> {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         let all_addresses = text.parse().map(|port: u16| (Ipv6Addr::UNSPECIFIED, port).into());
         *self = all_addresses.or_else(|_| text.parse()).ok().filter(|a: &SocketAddr| a.port() > 0);
-        self.map(drop).ok_or_else(|| {
-            "is not a port or address:port. Write e.g. 8080 or 127.0.0.1:8080".to_owned()
-        })
+        self.map(drop)
+            .ok_or_else(|| {
+                "is not a port or address:port. Write e.g. 8080 or 127.0.0.1:8080".to_owned()
+            })
+            .map_err(Into::into)
     }
 }
 
 impl ConfigValue for Option<ServerAddress> {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         *self = if text.is_empty() { None } else { Some(hosts::parse_server(text)?) };
         Ok(())
     }
@@ -132,7 +135,7 @@ impl ConfigValue for Option<ServerAddress> {
 
 /// A list of node ids, or ids separated by commas.
 impl ConfigValue for PreferredNodes {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         validators::check_id(text)?;
         self.0.push(text.to_owned());
         Ok(())
@@ -145,7 +148,7 @@ impl ConfigValue for PreferredNodes {
 
 /// A list of ports, each with `/udp` if it isn't TCP.
 impl ConfigValue for Vec<SpreadPort> {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         let port = SpreadPort::parse(text).ok_or("is not a port. Write e.g. 443 or 53/udp")?;
         if !self.contains(&port) {
             self.push(port);
@@ -160,7 +163,7 @@ impl ConfigValue for Vec<SpreadPort> {
 
 /// A command and its arguments: a list, or one line that is split at spaces.
 impl ConfigValue for Vec<String> {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         self.extend(text.split_whitespace().map(str::to_owned));
         Ok(())
     }
@@ -188,7 +191,7 @@ impl ConfigValue for Vec<String> {
 pub(crate) struct TextList(pub(crate) Vec<String>);
 
 impl ConfigValue for TextList {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         self.0.push(text.to_owned());
         Ok(())
     }
@@ -216,7 +219,7 @@ impl ConfigValue for TextList {
 pub(crate) struct PortOrOwn(pub(crate) Option<u16>);
 
 impl ConfigValue for PortOrOwn {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
         if text == "true" { Ok(()) } else { self.0.set_from_text(text, info) }
     }
 }
@@ -229,7 +232,7 @@ pub(crate) struct TlsChoice {
 }
 
 impl ConfigValue for TlsChoice {
-    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
         if self.is_on.set_from_text(text, info).is_err() {
             hosts::parse_server(text)?;
             *self = Self { is_on: true, host: Some(text.to_owned()) };
@@ -240,7 +243,7 @@ impl ConfigValue for TlsChoice {
 
 /// The first and the last HTTP status code of a range.
 impl ConfigValue for (u16, u16) {
-    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), String> {
+    fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         *self = parse_status_range(text)?;
         Ok(())
     }
@@ -260,7 +263,7 @@ pub(crate) enum BalancerProtocol {
 macro_rules! named_values {
     ($kind:ty: $($value:expr),*) => {
         impl ConfigValue for $kind {
-            fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), String> {
+            fn set_from_text(&mut self, text: &str, info: &KeyInfo) -> Result<(), InvalidValue> {
                 *self = [$($value),*][find_choice(text, info)?];
                 Ok(())
             }
@@ -274,35 +277,38 @@ named_values!(ProxyVersion: ProxyVersion::V1, ProxyVersion::V2);
 named_values!(BalancerProtocol: BalancerProtocol::Tcp, BalancerProtocol::Http, BalancerProtocol::Udp);
 
 /// Returns the position of `text` among the choices of the key, ignoring case.
-fn find_choice(text: &str, info: &KeyInfo) -> Result<usize, String> {
-    info.choices().position(|word| word.eq_ignore_ascii_case(text)).ok_or_else(|| {
-        let words = join_all(info.choices());
-        match find_nearest(text, info.choices()).filter(|near| near.len() > 2) {
-            Some(near) => format!("is not one of {words}; did you mean {near}?"),
-            None => format!("is not one of {words}. {}", info.description()),
-        }
-    })
+fn find_choice(text: &str, info: &KeyInfo) -> Result<usize, InvalidValue> {
+    info.choices()
+        .position(|word| word.eq_ignore_ascii_case(text))
+        .ok_or_else(|| {
+            let words = join_all(info.choices());
+            match find_nearest(text, info.choices()).filter(|near| near.len() > 2) {
+                Some(near) => format!("is not one of {words}; did you mean {near}?"),
+                None => format!("is not one of {words}. {}", info.description()),
+            }
+        })
+        .map_err(Into::into)
 }
 
-fn parse_number<T: TryFrom<i64>>(text: &str, info: &KeyInfo) -> Result<T, String> {
+fn parse_number<T: TryFrom<i64>>(text: &str, info: &KeyInfo) -> Result<T, InvalidValue> {
     let value = parse_decimal(text)?;
     check_bounds(value, info, ["less", "more"], &|text| text.parse().unwrap_or(0))?;
-    value.try_into().map_err(|_| "is much too large".to_owned())
+    value.try_into().map_err(|_| "is much too large".into())
 }
 
 /// Parses a plain decimal integer. Refuses ambiguous ones: `010` is eight in YAML 1.1 and ten
 /// elsewhere.
-fn parse_decimal(text: &str) -> Result<i64, String> {
+fn parse_decimal(text: &str) -> Result<i64, InvalidValue> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err("is not a whole number. Use digits only".to_owned());
+        return Err("is not a whole number. Use digits only".into());
     }
     if digits.len() > 1 && digits.starts_with('0') {
         return Err(
-            "starts with 0, so some programs read it as an octal number. Remove the 0".to_owned()
+            "starts with 0, so some programs read it as an octal number. Remove the 0".into()
         );
     }
-    text.parse().map_err(|_| "is much too large".to_owned())
+    text.parse().map_err(|_| "is much too large".into())
 }
 
 /// Returns an error if `value` is outside the bounds of the key. `number` parses a bound.
@@ -311,7 +317,7 @@ fn check_bounds(
     info: &KeyInfo,
     comparisons: [&str; 2],
     number: &dyn Fn(&str) -> i64,
-) -> Result<(), String> {
+) -> Result<(), InvalidValue> {
     let Some([min, max]) =
         info.bounds.map(|bounds| bounds.map(|bound| bound.split_once(' ').unwrap_or((bound, ""))))
     else {
@@ -327,7 +333,8 @@ fn check_bounds(
         default if default.is_empty() || default.starts_with('0') => String::new(),
         default => format!(" (default: {default})"),
     };
-    Err(format!("is {comparison} than {bound}{reason}. Allowed: {} to {}{default}", min.0, max.0))
+    Err(format!("is {comparison} than {bound}{reason}. Allowed: {} to {}{default}", min.0, max.0)
+        .into())
 }
 
 #[cfg(test)]
