@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn a_node_says_what_it_has_and_when_it_leaves() {
         let member = writer("a", Some("5 a,b,c"));
-        check(&member, "a b c / 0 a,b,c", Some((0, "a,member b c / 0 a,b,c")));
+        check(&member, "a b c / 0 a,b,c", Some((0, "a,member b c / 5 a,b,c")));
         check(&member, "a,lost b c / 3 b,c", Some((0, "a,member b c / 5 a,b,c")));
         check(&member, "a,member b c / 7 b,c", None);
         check(&member, "a,member b c / 3 a,b,c", Some((0, "a,member b c / 5 a,b,c")));
