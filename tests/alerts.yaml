@@ -44,3 +44,13 @@ tests:
     - {labels: '{alertname="KubeVipNotRedundant"}', value: 1}
     - {labels: '{alertname="KubeVipNoFence"}', value: 1}
     - {labels: '{alertname="KubeVipClaimed"}', value: 1}
+- name: a holder whose service is dead
+  interval: 30s
+  input_series:
+  - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi1"}', values: '1x60'}
+  - {series: 'kube_vip_address_served{address="10.0.0.100",instance="pi1"}', values: '1x9 0x50'}
+  - {series: 'kube_vip_healthy{instance="pi1"}', values: '1x9 0x50'}
+  promql_expr_test:
+  - {eval_time: 4m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: []}
+  - {eval_time: 6m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: [{value: 1}]}
+  - {eval_time: 25m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: [{value: 2}]}

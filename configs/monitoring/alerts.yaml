@@ -9,6 +9,20 @@ groups:
     annotations:
       summary: "No node holds {{ $labels.address }}"
       description: "`kube-vip status` on any node shows why, and what to do."
+  - alert: KubeVipNoAnswer
+    expr: max by (address) (kube_vip_address_served) == 0 and sum by (address) (kube_vip_address_held) > 0
+    for: 30s
+    labels: {severity: critical}
+    annotations:
+      summary: "Clients of {{ $labels.address }} get no answer"
+      description: "The first line of `kube-vip status` on any node says why."
+  - alert: KubeVipNeedsAttention
+    expr: min(kube_vip_healthy) == 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "Something in the cluster needs an administrator"
+      description: "`kube-vip status` on any node says what."
   - alert: KubeVipMovesOften
     expr: sum by (address) (round(increase(kube_vip_address_gains_total[1h]))) > 3
     labels: {severity: warning}
@@ -27,7 +41,7 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "If one more machine fails, an address has no holder"
+      summary: "If one more machine fails, clients of an address get no answer"
       description: "The last line of `kube-vip status` on any node says which machine, why, and what to do."
   - alert: KubeVipNoFence
     expr: kube_vip_address_held == 1 and kube_vip_address_fenced == 0

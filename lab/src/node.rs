@@ -310,7 +310,7 @@ impl Node {
     /// Returns the output of `kube-vip status --json`, or `None` if the node doesn't respond.
     pub fn status(&self) -> Option<NodeStatus> {
         let out = self.host.run(self.kube_vip().args(["status", "--json", "-c"]).arg(&self.file));
-        out.status.success().then(|| {
+        (!out.stdout.is_empty()).then(|| {
             serde_json::from_slice(&out.stdout).expect("status --json prints the snapshot")
         })
     }

@@ -1,7 +1,7 @@
 # Completions of kube-vip; written by a test: BLESS=1 scripts/test completions
 function __kube_vip
     set -l before (commandline -opc)
-    set -l words sample check allow start status top handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version
+    set -l words sample check allow start status handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version
     switch "$before[2..-1] "
         case 'sample config *'
             set words --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
@@ -17,8 +17,6 @@ function __kube_vip
             set words --config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout
         case 'status *'
             set words --config --json --holder --ready --help
-        case 'top *'
-            set words --config --help
         case 'handover *'
             set words --config --to --help
         case 'drill *'

@@ -514,12 +514,12 @@ disk_filled() {
     on pi1 sh -c 'cat /dev/zero >/full 2>/dev/null' || true
     on pi1 systemctl restart kube-vip || fail 'does not start with a full disk'
     wait_for 'one has the address' 20 one_holds
-    wait_for 'status reports the disk' 20 status_has pi1 '^disk .*ERROR'
+    wait_for 'status reports the disk' 20 status_has pi1 '^  disk .*ERROR'
     on pi1 rm /full
-    wait_for 'status is fine again' 30 status_lacks pi1 '^disk'
+    wait_for 'status is fine again' 30 status_lacks pi1 '^  disk'
     ok 'a full disk: the address stays available, and status reports it until there is space'
 }
-status_has() { on "$1" kube-vip status | grep -q "$2"; }
+status_has() { grep -q "$2" <<<"$(on "$1" kube-vip status)"; }
 status_lacks() { ! status_has "$@"; }
 
 # All machines serve. One reboots, and its service still answers until the last client has left.

@@ -108,7 +108,7 @@ size_inside() {
 # Prints the role of a node: `holder`, or `another` if it knows a leader.
 size_role() {
     local json
-    json=$(ip netns exec "n$2" $qemu "$1" status -c "n$2.yaml" --json 2>/dev/null) || return 0
+    json=$(ip netns exec "n$2" $qemu "$1" status -c "n$2.yaml" --json 2>/dev/null) || [[ $json ]] || return 0
     case $json in
         *'"held": true'*) echo holder ;;
         *'"role": "follower"'* | *'"role": "leader"'*) echo another ;;

@@ -31,7 +31,7 @@ pub enum CliCommand {
     Allow(AllowArgs),
     Start(StartArgs),
     Status(StatusArgs),
-    Top(TopArgs),
+
     HandOver(HandOverArgs),
     Drill(DrillArgs),
     Cordon(CordonArgs),
@@ -224,12 +224,6 @@ control_command! {
 }
 
 control_command! {
-    /// like `status`, but live, with keys for the most important commands
-    #[argh(subcommand, name = "top")]
-    TopArgs {}
-}
-
-control_command! {
     /// move an address to another node. Works on any running node
     #[argh(subcommand, name = "handover")]
     HandOverArgs {
@@ -243,13 +237,13 @@ control_command! {
 }
 
 control_command! {
-    /// test the setup: moves an address through all nodes and back while a client uses it, and prints how long the client had to wait at most
+    /// test the setup: moves each address through all nodes and back, has another machine ask at its ports, and prints how long a client had to wait at most
     #[argh(subcommand, name = "drill")]
     DrillArgs {
-        /// TCP port that the client connects to. Default: the service in `follow`, or the first load balancer
+        /// TCP port that the client connects to. Default: those of `spread` and the load balancers, or else those in `follow`
         #[argh(option, arg_name = "n")]
         pub port: Option<u16>,
-        /// the address. Not needed if there is only one
+        /// the address. Default: all
         #[argh(positional, from_str_fn(parse_address))]
         pub address: Option<IpAddr>,
     }

@@ -9,7 +9,7 @@ use super::{
 use kube_vip_common::gather::Gather;
 use kube_vip_config::preflight;
 use kube_vip_config::{self as config, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
-use kube_vip_status::protocol::{ControlCommand, EXIT_NO_HOLDER, OutputFormat, StatusQuery};
+use kube_vip_status::protocol::{ControlCommand, EXIT_NO_ANSWER, OutputFormat, StatusQuery};
 use kube_vip_status::{control_socket, table};
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
@@ -98,10 +98,10 @@ pub fn show_status(args: &StatusArgs) -> ProgramExit {
     };
     let format = if args.json { OutputFormat::Json } else { OutputFormat::Table };
     match control_socket::query_status(&socket, query, format) {
-        Ok((reason, EXIT_NO_HOLDER)) if only_holder => {
+        Ok((reason, EXIT_NO_ANSWER)) if only_holder => {
             // Standard output stays empty for scripts that expect the name of a node.
             eprintln!("kube-vip: {reason}");
-            ProgramExit::NoHolder
+            ProgramExit::NoAnswer
         }
         Ok((text, code)) => match print(format_for_terminal(&text).trim_end()) {
             ProgramExit::Success => ProgramExit::from_code(code),
@@ -113,7 +113,7 @@ pub fn show_status(args: &StatusArgs) -> ProgramExit {
 
 /// On a terminal, breaks long lines, and colours problems red unless NO_COLOR is set
 /// (no-color.org). Scripts get whole lines.
-pub(super) fn format_for_terminal(text: &str) -> String {
+fn format_for_terminal(text: &str) -> String {
     if !std::io::stdout().is_terminal() {
         return text.to_owned();
     }
@@ -123,9 +123,10 @@ pub(super) fn format_for_terminal(text: &str) -> String {
     }
     let mut is_problem = false;
     let highlight_line = |line: &str| {
-        let starts_problem = ["NOBODY HOLDS", " refuses this node", "ERROR: ", "WARNING: "]
-            .iter()
-            .any(|mark| line.contains(mark));
+        let starts_problem =
+            ["NOBODY HOLDS", "NO ANSWER", " refuses this node", "ERROR: ", "WARNING: "]
+                .iter()
+                .any(|mark| line.contains(mark));
         // The rest of a wrapped line is indented.
         is_problem = starts_problem || (is_problem && line.starts_with("          "));
         if is_problem { format!("\x1b[31m{line}\x1b[0m") } else { line.to_owned() }

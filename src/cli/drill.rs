@@ -1,17 +1,18 @@
-//! `drill`: tests the cluster. Moves an address through all nodes and back while a client uses it,
-//! and measures how long the client had to wait.
+//! `drill`: tests the cluster. Moves each address through all nodes and back. On each of them, another
+//! machine asks at its ports, while a client on this one measures how long it had to wait.
 
 use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
 use super::{ProgramExit, load_config, print, print_problems, print_result};
-use kube_vip_balancer::health::ServiceProbe;
+use kube_vip_balancer::health::ClientPort;
 use kube_vip_config::Config;
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper_client::OwnerProbe;
-use kube_vip_status::control_socket;
-use kube_vip_status::protocol::{ControlCommand, OutputFormat, StatusQuery};
+use kube_vip_status::control_socket::{query_drill_plans, send_command};
+use kube_vip_status::protocol::{ControlCommand, DrillPlan};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::process::{CONTROL_SIGNALS, SignalReader};
-use nix::sys::signal::Signal;
+use kube_vip_sys::reactor;
+use std::error::Error;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,16 +32,31 @@ pub fn run(args: &DrillArgs) -> ProgramExit {
             Ok(resolved) => resolved,
             Err(problems) => return print_problems(&problems),
         };
-    print_result(run_drill(args, &resolved.config, &CONTROL_SIGNALS))
+    print_result(run_drills(args, &resolved.config))
 }
 
-/// Prints each move, and returns the report. Each of the signals in `ends` stops the drill early.
+/// Prints each move, and returns the reports. A signal stops the drill early.
 ///
 /// # Errors
-/// What went wrong, followed by the report if the drill has begun.
-pub fn run_drill(args: &DrillArgs, config: &Config, ends: &[Signal]) -> Result<String, String> {
-    let signals = SignalReader::open(ends).map_err(|e| format!("can't receive signals: {e}"))?;
-    AddressDrill::new(args, config)?.run(&signals)
+/// What went wrong, followed by the reports so far.
+fn run_drills(args: &DrillArgs, config: &Config) -> Result<String, String> {
+    let signals =
+        SignalReader::open(&CONTROL_SIGNALS).map_err(|e| format!("can't receive signals: {e}"))?;
+    let (mut reports, mut faults) = (Vec::new(), Vec::new());
+    for plan in query_drill_plans(&config.control_socket, args.address)? {
+        // Kubernetes may have thousands of Services.
+        let is_service = || config.vips.iter().all(|vip| vip.address != plan.address);
+        if args.address.is_none() && config.services.is_some() && is_service() {
+            continue;
+        }
+        faults.extend(plan.faults.iter().cloned());
+        if !plan.others.is_empty() {
+            reports.push(AddressDrill::new(plan, args.port, config)?.run(&signals)?);
+        }
+    }
+    let is_good = faults.is_empty();
+    let text = [faults, reports].concat().join("\n");
+    if is_good { Ok(text) } else { Err(text) }
 }
 
 /// A drill of one address.
@@ -49,7 +65,10 @@ struct AddressDrill {
     address: IpAddr,
     /// The holder, followed by the nodes that it moves to.
     nodes: Vec<String>,
-    client: ServiceProbe,
+    /// The port that the user has chosen.
+    port: Option<u16>,
+    /// The first of its ports.
+    client: ClientPort,
     owners: Option<OwnerProbe>,
     /// How many requests of the client were answered so far.
     answers: AtomicU64,
@@ -67,22 +86,16 @@ struct DrillResults {
 }
 
 impl AddressDrill {
-    fn new(args: &DrillArgs, config: &Config) -> Result<Self, String> {
-        let socket = config.control_socket.clone();
-        let plan = fetch_plan(&socket, args.address)?;
-        let mut words = plan.split(' ').map(str::to_owned);
-        let address: IpAddr = words
-            .next()
-            .and_then(|address| address.parse().ok())
-            .ok_or("can't read the running node's answer. Restart it")?;
+    fn new(plan: DrillPlan, port: Option<u16>, config: &Config) -> Result<Self, String> {
+        let DrillPlan { address, holder, others, .. } = plan;
         let vip = config.vips.iter().find(|vip| vip.address == address);
         let vip = vip.ok_or_else(|| {
             format!(
                 "{address} is not in this configuration. Choose the one of the running node with `-c FILE`"
             )
         })?;
-        let client = ServiceProbe::new(config, vip, args.port);
-        if client.is_machine_probe() {
+        let client = ClientPort::for_drill(config, vip, port).remove(0);
+        if client.has_no_service() {
             print(&format!(
                 "{address} has no known service, so this only tests whether the machine answers. To test a service, add its port, e.g. `--port 443`"
             ));
@@ -95,9 +108,10 @@ impl AddressDrill {
             })
             .ok();
         Ok(Self {
-            socket,
+            socket: config.control_socket.clone(),
             address,
-            nodes: words.collect(),
+            nodes: [vec![holder], others].concat(),
+            port,
             client,
             owners,
             answers: AtomicU64::new(0),
@@ -105,7 +119,7 @@ impl AddressDrill {
     }
 
     fn run(&self, signals: &SignalReader) -> Result<String, String> {
-        let timeout = self.client.measure_timeout().map_err(|reason| {
+        let timeout = self.measure_timeout().map_err(|reason| {
             format!("{} doesn't answer, even before anything moves: {reason}", self.address)
         })?;
         let is_finished = AtomicBool::new(false);
@@ -131,6 +145,22 @@ impl AddressDrill {
         } else {
             Err(format!("{}\n{report}", failures.join("\n")))
         }
+    }
+
+    fn ask(&self, timeout: Duration) -> Result<(), Box<dyn Error>> {
+        Ok(reactor::block_on(self.client.ask(self.address, timeout))??)
+    }
+
+    /// Returns the time after which a response counts as lost: four times as long as the slowest of
+    /// 20 responses takes now.
+    fn measure_timeout(&self) -> Result<Duration, Box<dyn Error>> {
+        let mut longest = Duration::from_millis(5);
+        for _ in 0..20 {
+            let start = now();
+            self.ask(Duration::from_secs(1))?;
+            longest = longest.max(now() - start);
+        }
+        Ok(longest * 4)
     }
 
     /// Moves the address to each other node, and always back to the first one, even if a move
@@ -164,19 +194,26 @@ impl AddressDrill {
             }
             sleep(TIME_PER_NODE / 10);
         }
-        Ok(())
+        // Requests of this machine to itself pass no firewall.
+        let command = ControlCommand::AskAsClient { address: self.address, port: self.port };
+        send_command(&self.socket, command).map(drop).map_err(|reason| {
+            format!(
+                "while {node} has {}, {reason}. Check the service and the firewall there",
+                self.address
+            )
+        })
     }
 
     /// Moves the address, unless the plan has changed and it isn't safe any more.
     fn move_to(&self, to: &str, moves: &mut u32) -> Result<(), String> {
         let moved = retry_step(|| {
-            let plan = fetch_plan(&self.socket, Some(self.address))?;
-            if plan.split(' ').nth(1) == Some(to) {
+            let plans = query_drill_plans(&self.socket, Some(self.address))?;
+            if plans.iter().any(|plan| plan.holder == to) {
                 return Ok(None);
             }
             let command =
                 ControlCommand::HandOver { address: Some(self.address), to: Some(to.to_owned()) };
-            control_socket::send_command(&self.socket, command).map(Some)
+            send_command(&self.socket, command).map(Some)
         })?;
         if let Some(text) = moved {
             print(&text); // ignore a closed pipe: the address still has to move back
@@ -190,7 +227,7 @@ impl AddressDrill {
         let (mut results, mut last_success) = (DrillResults::default(), now());
         while !is_finished.load(Ordering::Relaxed) {
             results.requests += 1;
-            if self.client.run_probe(timeout).is_ok() {
+            if self.ask(timeout).is_ok() {
                 self.answers.fetch_add(1, Ordering::Relaxed);
                 results.longest_wait = results.longest_wait.max(now() - last_success);
                 sleep(Duration::from_millis(2));
@@ -250,11 +287,6 @@ fn retry_step<T>(step: impl Fn() -> Result<T, String>) -> Result<T, String> {
             done => return done,
         }
     }
-}
-
-fn fetch_plan(socket: &Path, address: Option<IpAddr>) -> Result<String, String> {
-    control_socket::query_status(socket, StatusQuery::DrillPlan(address), OutputFormat::Table)
-        .map(|(plan, _)| plan)
 }
 
 #[cfg(test)]

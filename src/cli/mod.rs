@@ -11,7 +11,6 @@ mod go_program; // runs with the settings of the Go program of the same name
 mod logger; // writes the log
 mod setup; // `up`, `join` and `witness`
 mod start; // `start` and `cleanup`
-mod top; // `top`
 
 use argh::FromArgs;
 use args::{CleanupArgs, CliArgs, CliCommand, SampleCommand, StartArgs};
@@ -47,9 +46,8 @@ Commands:
   join              set up another machine
   witness           set up a machine that only votes and never gets the address
   status            show where each address is, or why nobody has it
-  top               the same, live
   handover          move an address to another node
-  drill             test the setup: move an address through all nodes and back
+  drill             test the setup: move each address through all nodes and back
   cordon            move all addresses away from a node, e.g. for maintenance
   uncordon          let that node have addresses again
   drain             let this node's clients finish, as before a shutdown
@@ -113,7 +111,6 @@ fn run_command(command: CliCommand) -> ProgramExit {
     match command {
         CliCommand::Start(args) => start::run(&args),
         CliCommand::Status(args) => control::show_status(&args),
-        CliCommand::Top(args) => top::run(&args),
         CliCommand::HandOver(args) => send_command(
             args.config,
             ControlCommand::HandOver { address: args.address, to: args.to },
@@ -248,8 +245,10 @@ pub enum ProgramExit {
     Success = 0,
     /// Any other failure. With `status --holder`: another node has the address.
     Failed = 1,
-    /// Nobody has an address.
-    NoHolder = 2,
+    /// Nobody has an address, or its clients get no answer.
+    NoAnswer = 2,
+    /// Clients get answers, but something needs an administrator.
+    Weak = 3,
     /// The command line is wrong (EX_USAGE).
     Usage = 64,
     /// A privilege is missing (EX_NOPERM).
@@ -263,7 +262,8 @@ impl ProgramExit {
     pub fn from_code(code: u8) -> Self {
         let known = [
             ProgramExit::Success,
-            ProgramExit::NoHolder,
+            ProgramExit::NoAnswer,
+            ProgramExit::Weak,
             ProgramExit::Usage,
             ProgramExit::MissingPrivilege,
             ProgramExit::BadConfig,

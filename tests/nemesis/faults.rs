@@ -24,7 +24,7 @@ pub enum Claim {
 
 /// Returns when all steps have ended.
 pub fn play(world: &World, steps: &[Step]) {
-    let is_timed = |step: &Step| step.length != Length::UntilTakeover;
+    let is_timed = |step: &Step| matches!(step.length, Length::For(_));
     world.state().steps_left = steps.iter().filter(|step| is_timed(step)).count();
     std::thread::scope(|scope| {
         for step in steps {
@@ -43,6 +43,12 @@ fn take_step(world: &World, step: &Step) {
         world.server.sh(line);
         return;
     }
+    if let (Fault::TrustStatus, Length::For(time)) = (&step.fault, step.length) {
+        wait_for_steps(world, 1);
+        if !world.wait_for_promise(time) {
+            return world.say("`status` promises nothing");
+        }
+    }
     let (id, fault) = (find_node(world, &step.target), &step.fault);
     let claims = claims(fault, &id);
     while !take_claims(world, &claims) {
@@ -56,10 +62,9 @@ fn take_step(world: &World, step: &Step) {
     let (from, machine) = (world.now(), world.state().members[&id].clone());
     inflict(world, &machine, fault, &|| match step.length {
         Length::For(time) => sleep(time),
+        Length::Lasting => wait_for_steps(world, 0),
         Length::UntilTakeover => {
-            while world.state().steps_left > 0 {
-                sleep(ms(50));
-            }
+            wait_for_steps(world, 0);
             world.wait_for_takeover(&id);
         }
     });
@@ -70,6 +75,13 @@ fn take_step(world: &World, step: &Step) {
     let mut state = world.state();
     state.troubles.extend(trouble);
     state.claims.retain(|claim| !claims.contains(claim));
+}
+
+/// Waits until only so many steps with a time are left.
+fn wait_for_steps(world: &World, left: usize) {
+    while world.state().steps_left > left {
+        sleep(ms(50));
+    }
 }
 
 /// Returns the node that a step means now, or n1 if there is no such holder or leader.
@@ -91,7 +103,8 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
     use Fault::*;
     let part = |name| Claim::Part(id.to_owned(), name);
     match fault {
-        Kill(_) | Freeze(_) | Starve(_) | Restart | Power(_) => vec![part("program")],
+        Kill(_) | Freeze(_) | Starve(_) | Restart | Power(_) | TrustStatus => vec![part("program")],
+        Firewall => vec![part("firewall")],
         // No fence is promised if it is deleted while the keeper can't act. See "What is not
         // covered" in docs/how-it-stays-safe.md.
         FlushFirewall => vec![part("program")],
@@ -165,6 +178,13 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
             machine.start();
         }
         Fault::Power(state) => cut_power(machine, *state, last),
+        Fault::TrustStatus => cut_power(machine, Disk::Kept, &|| world.expect_answers_without(id)),
+        Fault::Firewall => {
+            let (nft, rule) = (world.nft.display(), "iif != lo tcp dport 80 drop");
+            machine.sh(&format!("{nft} 'table inet wall {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}'"));
+            last();
+            machine.sh(&format!("{nft} 'add table inet wall; delete table inet wall'"));
+        }
         Fault::Cable => {
             machine.set_cable(false);
             last();

@@ -33,6 +33,8 @@ pub enum Check {
     Heals,
     /// When all is calm, `status` on each node is content, and names the true holders.
     Status,
+    /// If `status` says that the cluster survives the loss of any machine, it does.
+    Promise,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -42,9 +44,9 @@ pub struct Finding {
 }
 
 impl Check {
-    const ALL: [Check; 7] = {
+    const ALL: [Check; 8] = {
         use Check::*;
-        [OneHolder, NoCrash, Tokens, Stays, Takeover, Heals, Status]
+        [OneHolder, NoCrash, Tokens, Stays, Takeover, Heals, Status, Promise]
     };
 
     pub fn fails(self, text: impl Into<String>) -> Finding {

@@ -101,7 +101,8 @@ impl Machine {
         let timeout = format!("timeout {}", patient(secs(30)).as_secs());
         let out = self.host.run(&self.kube_vip(&timeout, words));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        if out.status.success() {
+        // The exit code of `status` describes the cluster.
+        if out.status.success() || words[0] == "status" && !out.stdout.is_empty() {
             return Ok(text(&out.stdout));
         }
         Err(format!("{}: {} {}", out.status, text(&out.stderr), text(&out.stdout)))

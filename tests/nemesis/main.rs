@@ -89,6 +89,15 @@ fn a_missing_takeover_is_found() {
     assert_finds("no-takeover", plan, &[(Check::Takeover, "without n1, ")]);
 }
 
+/// The nodes can't see a route that only concerns clients.
+#[test]
+fn a_broken_promise_is_found() {
+    let plan = "patience 1\nwitness n3\nround
+        0 0 n2 sh ip route add blackhole 10.99.0.201
+        1 15 n1 trust status";
+    assert_finds("broken-promise", plan, &[(Check::Promise, "without n1, client 10.99.0.201")]);
+}
+
 #[test]
 fn a_client_without_an_answer_is_found() {
     let plan = "patience 1\nround

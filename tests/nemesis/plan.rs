@@ -13,6 +13,7 @@
 //! 0.50 3.20 n1 freeze keeper          when, for how many seconds, where, what
 //! 0.70 0.00 leader reload timing
 //! 2.00 takeover 10.99.0.100 power     at that address's holder, until the others serve
+//! 3.00 lasting n2 firewall            until the other faults of the round have ended
 //! ```
 
 use crate::rng::Rng;
@@ -52,6 +53,8 @@ pub enum Length {
     For(Duration),
     /// Until all other faults have ended, and the other machines serve all addresses.
     UntilTakeover,
+    /// Until the steps with a time have ended.
+    Lasting,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -73,6 +76,11 @@ pub enum Fault {
     Loss(u8),
     /// The service that addresses follow or spread is off.
     Service,
+    /// The firewall drops requests for the service that addresses follow.
+    Firewall,
+    /// When only lasting faults are left: as soon as `status` says that the cluster survives the loss
+    /// of any machine, this one loses power, and all clients must get an answer.
+    TrustStatus,
     FlushFirewall,
     FlushAddresses,
     InterfaceDown,
@@ -159,6 +167,8 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("lose 20%", 3, Fault::Loss(20)),
     ("lose 50%", 3, Fault::Loss(50)),
     ("service off", 6, Fault::Service),
+    ("firewall", 0, Fault::Firewall),
+    ("trust status", 0, Fault::TrustStatus),
     ("flush firewall", 6, Fault::FlushFirewall),
     ("flush addresses", 6, Fault::FlushAddresses),
     ("interface down", 6, Fault::InterfaceDown),
@@ -228,12 +238,14 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Returns the plan of this seed. More rounds only add to its end.
+    /// Returns the plan of this seed. More rounds only add to its end, before the round that tests
+    /// `status`.
     pub fn from_seed(seed: u64, rounds: usize) -> Plan {
         let mut rng = Rng::new(seed);
         let (nodes, witness) = *rng.pick(&[(3, None), (3, None), (3, Some("n3")), (5, None)]);
         let mut plan = Plan { nodes, witness: witness.map(str::to_owned), ..Plan::default() };
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
+        plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
         plan
     }
 
@@ -241,6 +253,7 @@ impl Plan {
     pub fn for_pair(seed: u64, rounds: usize) -> Plan {
         let (mut rng, mut plan) = (Rng::new(seed), Plan { nodes: 2, ..Plan::default() });
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
+        plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
         plan
     }
 
@@ -311,6 +324,27 @@ impl Plan {
 fn targets(names: &[String]) -> Vec<String> {
     let holders = ADDRESSES.iter().map(|address| address.ip.to_string());
     names.iter().cloned().chain(holders).chain(["leader".to_owned()]).collect()
+}
+
+/// Returns a round with weaknesses that clients don't notice yet, in which `status` is taken at its
+/// word.
+fn round_of_trust(rng: &mut Rng, names: &[String]) -> Vec<Step> {
+    use Fault::*;
+    let step = |at, length, target: &String, fault| Step {
+        at: secs(at),
+        length,
+        target: target.clone(),
+        fault,
+    };
+    let weaknesses =
+        [Service, Service, Firewall, Firewall, Cut(Way::Both), Cordon, FullDisk, Cable];
+    let mut steps: Vec<Step> = (0..rng.within(0, 2))
+        .map(|_| step(0, Length::Lasting, rng.pick(names), rng.pick(&weaknesses).clone()))
+        .collect();
+    // The nodes need eight seconds to find a closed port.
+    steps.push(step(10, Length::For(ms(500)), rng.pick(names), Restart));
+    steps.push(step(11, Length::For(secs(15)), rng.pick(&targets(names)), TrustStatus));
+    steps
 }
 
 fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
@@ -385,6 +419,7 @@ impl FromStr for Step {
         };
         let length = match length {
             "takeover" => Length::UntilTakeover,
+            "lasting" => Length::Lasting,
             seconds => Length::For(time(seconds)?),
         };
         let fault = match (words.strip_prefix("sh "), FAULTS.iter().find(|row| row.0 == words)) {
@@ -422,6 +457,7 @@ impl fmt::Display for Step {
         let length = match self.length {
             Length::For(time) => format!("{:.2}", time.as_secs_f64()),
             Length::UntilTakeover => "takeover".to_owned(),
+            Length::Lasting => "lasting".to_owned(),
         };
         write!(f, "{:.2} {length} {} {}", self.at.as_secs_f64(), self.target, self.fault)
     }

@@ -258,6 +258,29 @@ impl World {
         }
     }
 
+    /// Returns true as soon as any node says that the cluster survives the loss of any machine.
+    pub fn wait_for_promise(&self, time: Duration) -> bool {
+        let promises = |machine: &Arc<Machine>| {
+            machine.command(&["status"]).is_ok_and(|text| text.contains("This cluster survives"))
+        };
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            if self.members().iter().any(promises) {
+                return true;
+            }
+            std::thread::sleep(ms(200));
+        }
+        false
+    }
+
+    /// Waits until all clients get an answer, although the lasting faults go on.
+    pub fn expect_answers_without(&self, absent: &str) {
+        let finding = |text| Check::Promise.fails(format!("without {absent}, {text}"));
+        if self.wait(self.plan.patience, || Vec::from_iter(self.unserved_client().map(finding))) {
+            self.say(&format!("`status` was right: all addresses serve without {absent}"));
+        }
+    }
+
     fn able_nodes(&self) -> Vec<String> {
         let mut names = self.plan.names();
         names.retain(|name| Some(name) != self.plan.witness.as_ref());

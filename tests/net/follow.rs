@@ -97,7 +97,7 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
         });
         let (_, table, _) = cluster.nodes[other].run_command(&["status"]);
         let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(words.contains("The address stays until another node is better"), "{table}");
+        assert!(words.contains("CLIENTS GET NO ANSWER: it fails on "), "{table}");
 
         // A service that hangs is no better. The first one that answers gets the address.
         servers[other] = Some(dnsmasq(&cluster.nodes[other].host));

@@ -107,7 +107,7 @@ fn connections_are_spread_evenly_and_around_a_dead_backend() {
         let reset = connect(&single.client, VIP4, 80).and_then(read_text);
         assert_eq!(reset.expect_err("no backend is left").kind(), ErrorKind::ConnectionReset);
         let status = single.node.wait_status();
-        assert!(status.balancers[0].no_backend >= 1, "{status:?}");
+        assert!(status.machine.balancers[0].no_backend >= 1, "{status:?}");
         // A backend that comes back is used again.
         let _back = Backend::start(&host, 8080, Kind::Name);
         wait_until("the returned backend answers", secs(30), || {
@@ -216,7 +216,7 @@ fn a_gigabyte_arrives_intact_in_both_directions() {
         let mut stream = connect(&single.client, VIP4, 81).expect("VIP:81 accepts");
         assert_eq!(Checksum::of(&mut stream).expect("a clean end"), own, "backend to client");
         wait_until("the counters agree", secs(10), || {
-            let all = single.node.wait_status().balancers;
+            let all = single.node.wait_status().machine.balancers;
             all.iter().any(|b| b.bytes_in >= BIG) && all.iter().any(|b| b.bytes_out >= BIG)
         });
         println!("2 GiB through; daemon RSS {before} → {} KiB", rss_kib(single.node.daemon_pid()));
@@ -359,7 +359,7 @@ fn losing_the_vip_closes_its_connections() {
         stream.write_all(b"x").expect("goes out");
         stream.read_exact(&mut [0]).expect("comes back");
         wait_until("status counts it", secs(10), || {
-            cluster.nodes[old].wait_status().balancers[0].open >= 1
+            cluster.nodes[old].wait_status().machine.balancers[0].open >= 1
         });
         cluster.nodes[old].signal(Signal::SIGTERM);
         cluster.wait_holder_other_than(old);

@@ -43,7 +43,12 @@ fn single(host: &Host, edit: impl Fn(&mut NodeConfig)) -> Node {
 
 fn state_of(node: &Node, backend: impl Display) -> Option<BackendStatus> {
     let wanted = backend.to_string();
-    node.status()?.balancers.into_iter().flat_map(|b| b.backends).find(|b| b.address == wanted)
+    node.status()?
+        .machine
+        .balancers
+        .into_iter()
+        .flat_map(|b| b.backends)
+        .find(|b| b.address == wanted)
 }
 
 /// Waits until the status shows this state for a backend.
@@ -295,6 +300,7 @@ fn backends_with_the_same_address_follow_their_own_checks() {
         let states = || -> Option<Vec<String>> {
             Some(
                 node.status()?
+                    .machine
                     .balancers
                     .into_iter()
                     .flat_map(|b| b.backends)

@@ -197,7 +197,7 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
             for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
                 let (done, _, why) = node.run_command(words);
                 assert!(
-                    !done && why.contains(&format!("{} has no 10.99.0.100 in its file", odd.id())),
+                    !done && why.contains(odd.id()) && why.contains("its configuration lacks it"),
                     "{words:?}: {why}"
                 );
             }

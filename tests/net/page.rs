@@ -1,7 +1,7 @@
 //! The status page: what it shows, who may see it, what it costs the cluster, and how browsers
 //! display it.
 //!
-//! `KUBE_VIP_PICTURES=DIRECTORY` saves screenshots of it and of `top`; see scripts/pictures.
+//! `KUBE_VIP_PICTURES=DIRECTORY` saves screenshots of it ; see scripts/pictures.
 
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
@@ -95,6 +95,25 @@ fn a_taken_port_turns_off_only_the_page() {
 }
 
 #[test]
+fn a_reload_starts_moves_and_ends_the_page() {
+    isolated("a_reload_starts_moves_and_ends_the_page", || {
+        let lab = Lab::new();
+        let (host, desk) = (lab.host("n1"), lab.host("desk"));
+        let node = Node::start(&host, &NodeConfig::single(&host));
+        node.wait_status();
+        let is_open = |port| desk.enter(|| TcpStream::connect((host.ip4(), port)).is_ok());
+        for (line, open) in
+            [("page: 80", [true, false]), ("page: 81", [false, true]), ("", [false; 2])]
+        {
+            std::fs::write(node.file(), node.config.yaml() + line).expect("writable");
+            let (has_worked, _, why) = node.run_command(&["reload"]);
+            assert!(has_worked, "{why}");
+            wait_until(&format!("`{line}` is in force"), LONG, || [80, 81].map(is_open) == open);
+        }
+    });
+}
+
+#[test]
 fn a_thousand_connections_to_the_page_disturb_nobody() {
     isolated("a_thousand_connections_to_the_page_disturb_nobody", || {
         raise_fd_limit().expect("more descriptors");
@@ -174,95 +193,86 @@ fn open_pages_cost_a_node_almost_nothing() {
     });
 }
 
+/// Waits until the text of the page has all these words, and saves pictures for the documentation.
+fn expect_page(browser: &Browser, picture: &str, words: &[&str]) {
+    wait_until(&format!("the page shows {words:?}"), LONG, || {
+        let text = browser.evaluate("document.body.innerText");
+        words.iter().all(|word| text.contains(word))
+    });
+    let Some(directory) = std::env::var_os("KUBE_VIP_PICTURES") else { return };
+    for (width, screen) in
+        [(900, "wide"), (360, "narrow")].into_iter().filter(|_| !picture.is_empty())
+    {
+        browser.set_dark(screen == "narrow");
+        browser
+            .screenshot(width, &Path::new(&directory).join(format!("page-{picture}-{screen}.png")));
+    }
+}
+
 #[test]
-fn a_browser_sees_the_address_move() {
-    isolated("a_browser_sees_the_address_move", || {
+fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
+    isolated("a_browser_sees_a_dead_service_a_move_and_an_outage", || {
         let lab = Lab::new();
         let web = ["web1", "web2"].map(|name| Backend::start(&lab.host(name), 80, Kind::Web));
-        let (nodes, desk) =
-            nodes(&lab, |config| config.balancer("web", 80, true, &[web[0].yaml(), web[1].yaml()]));
+        let (nodes, desk) = nodes(&lab, |config| {
+            config.balancer("web", 80, true, &[web[0].yaml(), web[1].yaml()]);
+            config.extra.push("follow: {tcp: 443}\nprefer: pi1".to_owned());
+            (config.witness, config.own_file) = (config.id == "pi3", true);
+        });
+        let [first, second, watched] = &nodes[..] else { unreachable!("there are three") };
+        let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
+        let (_service, spare_service) = (listen(first), listen(second));
         let Some(browser) = Browser::start(&desk) else { return };
-        let first = holder(&nodes);
-        let (watched, other) = (&nodes[(first + 1) % 3], &nodes[(first + 2) % 3]);
+        wait_until("pi1 has the address", LONG, || first.has_vip());
         browser.open(&format!("http://{}/", page(watched)));
         browser.evaluate("window.neverLoadedAgain = true");
-        let shows = |what: &str| {
-            wait_until(&format!("the page shows {what:?}"), LONG, || {
-                browser.evaluate("document.title").contains(what)
-            })
-        };
-        shows(&format!("{} has 10.99.0.100", nodes[first].id()));
-        wait_until("and what happened", LONG, || {
-            browser.evaluate("document.body.innerText").contains("Recent changes")
-        });
-        screenshot(&browser, watched, "quiet");
+        let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 80))));
+        expect_page(&browser, "healthy", &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
+        assert_eq!(browser.evaluate("document.title"), "pi1 has 10.99.0.100");
 
-        nodes[first].kill_both();
-        wait_until("another has it", LONG, || watched.has_vip() || other.has_vip());
-        let second = if watched.has_vip() { watched } else { other };
-        shows(&format!("{} has 10.99.0.100", second.id()));
-        wait_until("and from where it came", LONG, || {
-            let text = browser.evaluate("document.body.innerText");
-            text.contains("Last hour")
-                && text.contains("If a machine fails")
-                && text.contains(&format!("from {}: ", nodes[first].id()))
-                && text.contains("Nobody had it for ")
-        });
-        screenshot(&browser, watched, "moved");
+        drop(spare_service);
+        expect_page(&browser, "spare", &["needs attention", "If pi1 fails", "Connection refused"]);
+        assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("tcp: "));
 
-        other.kill_both();
-        shows("nobody holds 10.99.0.100");
-        wait_until("and what to do", LONG, || {
-            browser.evaluate("document.body.innerText").contains("don't answer: start one of them")
-        });
-        screenshot(&browser, watched, "nobody");
-
-        watched.kill_both();
-        shows(&format!("{} doesn't answer", watched.id()));
+        let _spare_service = listen(second);
+        first.kill_both();
+        expect_page(&browser, "", &["on pi2 for", "pi1 was lost", "Missing"]);
+        second.kill_both();
+        expect_page(&browser, "nobody", &["nobody holds it", "don't answer: start one of them"]);
+        watched.stop(nix::sys::signal::Signal::SIGKILL);
+        expect_page(&browser, "", &["pi3 doesn't answer"]);
         assert_eq!(browser.evaluate("window.neverLoadedAgain"), "true");
     });
 }
 
-/// Saves pictures for the documentation: on a wide and a narrow screen, and in the terminal.
-fn screenshot(browser: &Browser, node: &Node, name: &str) {
-    let Some(directory) = std::env::var_os("KUBE_VIP_PICTURES") else { return };
-    for (width, screen) in [(900, "wide"), (360, "narrow")] {
-        browser.screenshot(width, &Path::new(&directory).join(format!("page-{name}-{screen}.png")));
+#[test]
+fn a_browser_sees_a_drain() {
+    if lab::emulator_has_no_nftables() {
+        return;
     }
-    let page = Path::new(lab::LAB_DIR).join("top.html");
-    std::fs::write(&page, top_as_html(node)).expect("the lab's directory is writable");
-    let terminal = Browser::start(&node.host).expect("there is one already");
-    terminal.open(&format!("file://{}", page.display()));
-    terminal.screenshot(740, &Path::new(&directory).join(format!("top-{name}.png")));
-}
-
-/// Returns what `kube-vip top` draws, as an HTML page.
-fn top_as_html(node: &Node) -> String {
-    let program = lab::node::kube_vip().get_program().to_string_lossy().into_owned();
-    let (mut script, seen) =
-        crate::truth::in_terminal(node, &format!("{program} top -c {}", node.file().display()));
-    let drawn = || String::from_utf8_lossy(&std::fs::read(&seen).unwrap_or_default()).into_owned();
-    wait_until("it has drawn", LONG, || drawn().contains("\x1b[J"));
-    script.stdin.take().expect("piped").write_all(b"q").expect("it reads");
-    assert!(script.wait().expect("it ends").success());
-    let drawn = drawn();
-    let screen = drawn
-        .split("\x1b[1;1H")
-        .last()
-        .and_then(|screen| screen.split("\x1b[J").next())
-        .unwrap_or_default();
-    let line = |line: &str| {
-        line.split_once('H')
-            .filter(|_| line.starts_with('\x1b'))
-            .map_or(line, |(_, text)| text)
-            .to_owned()
-    };
-    let text: Vec<String> = screen.split("\x1b[K").map(line).collect();
-    let text = text.join("\n").replace("\x1b[31m", "<b>").replace("\x1b[0m", "</b>");
-    format!(
-        "<meta charset=utf-8><style>body{{margin:0;background:#0d1117;color:#e6edf3}}b{{color:#ff8a80;font-weight:400}}
-         pre{{margin:1rem;font:14px/1.3 DejaVu Sans Mono,monospace}}</style><pre>{text}</pre>"
-    )
+    if !nix::unistd::geteuid().is_root() {
+        return lab::skip("`spread` needs root");
+    }
+    lab::isolated_with_users("a_browser_sees_a_drain", || {
+        let (nodes, desk) =
+            nodes(&Lab::new(), |config| config.extra.push("spread: [443]".to_owned()));
+        let _services: Vec<_> =
+            nodes.iter().map(|node| Backend::start(&node.host, 443, Kind::Echo)).collect();
+        let Some(browser) = Browser::start(&desk) else { return };
+        holder(&nodes);
+        browser.open(&format!("http://{}/", page(&nodes[0])));
+        expect_page(&browser, "", &["All is well", "33 % of new clients"]);
+        let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 443))));
+        let has_clients = |node: &&Node| {
+            node.host.sh("ss -tnH state established sport = :443").contains(&desk.ip4().to_string())
+        };
+        let server =
+            lab::wait_for("a node has the clients", LONG, || nodes.iter().find(has_clients));
+        let _cordon = server
+            .host
+            .spawn("cordon", lab::node::kube_vip().args(["cordon", "-c"]).arg(server.file()));
+        expect_page(&browser, "drain", &["Draining", "3 open, ", " left", "50 % of new clients"]);
+    });
 }
 
 /// Runs promtool(1) with these arguments and this input.

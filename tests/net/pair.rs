@@ -356,10 +356,10 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
         let (has_worked, _, why) = new.run_command(&["recover"]);
         assert!(!has_worked && why.contains("couldn't write"), "{why}");
         new.host.sh(&format!("rm {state}; mv {state}.away {state}"));
-        let recover = || Some(new.run_command(&["recover"])).filter(|(has_worked, ..)| *has_worked);
-        assert!(
-            wait_for("the disk works again", PATIENCE, recover).1.contains("You have promised")
-        );
+        // On a slow machine, the decision may reach the disk after the command has ended.
+        wait_until("the disk works again", PATIENCE, || {
+            new.has_vip() || new.run_command(&["recover"]).1.contains("You have promised")
+        });
         watch.wait_answer_by(&new.host, PATIENCE);
         old.host.power_on();
         old.restart();

@@ -238,7 +238,7 @@ fn health_checks_follow_reloads() {
         let states = || {
             let status: kube_vip_status::NodeStatus =
                 serde_json::from_str(&rig.run_ok(&["status", "--json"])).expect("JSON");
-            status.balancers[0].backends.iter().map(|b| b.state.clone()).collect::<Vec<_>>()
+            status.machine.balancers[0].backends.iter().map(|b| b.state.clone()).collect::<Vec<_>>()
         };
         let check = |port: u16| {
             rig.write(|c, names, _| {

@@ -39,7 +39,7 @@ fn status_shows_leader_holder_and_traffic() {
             let vip = &json.addresses[0];
             assert_eq!((vip.address.as_str(), vip.interface.as_str()), ("10.99.0.100", "eth0"));
             assert_eq!(
-                json.balancers[0].serving,
+                json.machine.balancers[0].serving,
                 i == holder,
                 "VIP:80 is served by the holder alone"
             );
@@ -49,7 +49,7 @@ fn status_shows_leader_holder_and_traffic() {
                 vip.fenced != vip.fence_problem.is_some(),
                 "fenced, or the reason why not: {json:?}"
             );
-            assert!(json.peers.iter().all(|p| p.fit == Some(true)), "{json:?}");
+            assert!(json.peers.iter().all(|p| p.can_hold(&vip.address)), "{json:?}");
             assert_eq!((json.cordoned, json.witness, vip.claims), (false, false, 0));
             let (ok, table, error) = status_text(node);
             assert!(ok, "{error}");
@@ -61,7 +61,7 @@ fn status_shows_leader_holder_and_traffic() {
         let holder = &cluster.nodes[index];
         wait_until("connections are counted", secs(20), || {
             let _ = cluster.client.enter(|| std::net::TcpStream::connect(("10.99.0.100", 80)));
-            let b = &holder.wait_status().balancers[0];
+            let b = &holder.wait_status().machine.balancers[0];
             b.accepted > 0 && b.bytes_out >= 4 && b.backends[0].connected > 0
         });
         // The status shows when a peer dies.
@@ -119,7 +119,7 @@ fn commands_work_while_the_configuration_file_is_invalid() {
             for words in [&["status"][..], &["status", "--json"]] {
                 let out = host.run(lab::node::kube_vip().args(words));
                 assert!(
-                    out.status.success() && !out.stdout.is_empty() && out.stderr.is_empty(),
+                    out.status.code() == Some(3) && !out.stdout.is_empty() && out.stderr.is_empty(),
                     "{words:?}: {out:?}\n{bad}"
                 );
             }
@@ -129,7 +129,7 @@ fn commands_work_while_the_configuration_file_is_invalid() {
         let by_socket = |words: &[&str]| {
             host.run(lab::node::kube_vip().args(words).args(["-c", "/run/kube-vip/n1.sock"]))
         };
-        assert!(by_socket(&["status"]).status.success());
+        assert_eq!(by_socket(&["status"]).status.code(), Some(3));
         assert!(node.stop(Signal::SIGTERM).success());
         let gone = by_socket(&["status"]);
         assert!(
@@ -292,7 +292,7 @@ fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
         let told = format!("another host ({}) claims 10.99.0.100", mac_text(mac));
         assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());
         let (_, table, _) = node.run_command(&["status"]);
-        assert!(table.contains("claims    ERROR") && table.contains(&mac_text(mac)), "{table}");
+        assert!(table.contains("claims  ERROR") && table.contains(&mac_text(mac)), "{table}");
         assert!(node.has_vip(), "a stranger alone takes nothing away");
     });
 }

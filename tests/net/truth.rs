@@ -1,11 +1,11 @@
 //! Any node can report where an address is, also if no node has it, and why.
 
 use kube_vip_status::{MoveStatus, NodeStatus};
-use lab::backend::{Backend, Kind};
+
 use lab::node::kube_vip;
 use lab::{Cluster, Lab, Node, Prober, isolated, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
-use std::io::Write;
+use std::net::TcpListener;
 
 const LONG: std::time::Duration = secs(60);
 
@@ -79,7 +79,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
         // Without a configuration file the command finds the only node that runs here.
         let out = left.host.run(kube_vip().args(["status", "--json"]));
         assert!(
-            out.status.success()
+            out.status.code() == Some(2)
                 && String::from_utf8_lossy(&out.stdout)
                     .contains(&format!("\"id\": \"{}\"", left.id()))
         );
@@ -256,86 +256,95 @@ fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
     });
 }
 
-/// Runs a shell line in its own terminal, created by `script`.
-pub fn in_terminal(node: &Node, line: &str) -> (std::process::Child, std::path::PathBuf) {
-    let seen = std::path::Path::new(lab::LAB_DIR).join("screen");
-    let _ = std::fs::remove_file(&seen);
-    let mut script = std::process::Command::new("ip");
-    script.args(["netns", "exec", node.host.name(), "script", "-qefc", line]).arg(&seen);
-    let script =
-        script.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::null()).spawn();
-    (script.expect("script(1) of bsdutils"), seen)
+/// Waits until `status` on all nodes has this exit code and contains this text.
+fn wait_until_all_say(cluster: &Cluster, code: i32, text: &str) {
+    for node in &cluster.nodes {
+        wait_until(&format!("{} says {text:?} with {code}", node.id()), LONG, || {
+            let (found, status) = output_of(node, &["status"]);
+            found == code && status.contains(text)
+        });
+    }
+}
+
+/// Starts n1, which is preferred, n2 and a witness. They follow a service, which is returned too.
+fn start_with_service() -> (Cluster, Vec<TcpListener>) {
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        (config.witness, config.own_file) = (config.id == "n3", true);
+        config.extra.push("follow: {tcp: 443, interval: 500ms, fall: 4}\nprefer: n1".to_owned());
+    });
+    let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
+    let services = cluster.nodes[..2].iter().map(|node| listen(node).expect("free")).collect();
+    wait_until_all_say(&cluster, 0, "10.99.0.100 has been on n1");
+    (cluster, services)
 }
 
 #[test]
-fn top_updates_live_accepts_keys_and_restores_the_terminal() {
-    isolated("top_updates_live_accepts_keys_and_restores_the_terminal", || {
-        let lab = Lab::new();
-        let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
-        let cluster = Cluster::start_with(&lab, 3, false, |config| {
-            config.balancer("web", 80, true, &[backend.yaml()]);
-        });
-        let holder = cluster.wait_settled();
-        let node = &cluster.nodes[holder];
-        let program = kube_vip().get_program().to_string_lossy().into_owned();
-        // The shell runs the program with exec, so its process id is that of the program.
-        let top = format!(
-            "trap : INT; stty -g; sh -c 'echo $$ >/run/lab/top; exec {program} top -c {}'; stty -g; echo ended",
-            node.file().display()
+fn all_nodes_show_a_dead_service_on_the_spare_and_on_the_holder() {
+    isolated("all_nodes_show_a_dead_service_on_the_spare_and_on_the_holder", || {
+        let (cluster, mut services) = start_with_service();
+        services.pop();
+        let reason = "(tcp: connect: Connection refused";
+        let warning = "WARNING: if n1 fails, clients of 10.99.0.100 get no answer: it fails on n2";
+        wait_until_all_say(&cluster, 3, &format!("{warning} {reason}"));
+        services.pop();
+        wait_until_all_say(&cluster, 2, &format!("CLIENTS GET NO ANSWER: it fails on n1 {reason}"));
+    });
+}
+
+#[test]
+fn status_and_drill_find_a_firewall_that_only_the_spare_has() {
+    isolated("status_and_drill_find_a_firewall_that_only_the_spare_has", || {
+        let (cluster, _services) = start_with_service();
+        // A rule of routing works without nf_tables.
+        let set_firewall = |verb, to: &str| {
+            cluster.nodes[1].host.sh(&format!(
+                "ip rule {verb} from {to} ipproto tcp sport 443 to {} blackhole",
+                cluster.nodes[0].host.ip4()
+            ))
+        };
+        set_firewall("add", "10.99.0.100");
+        let (has_worked, _, why) = cluster.nodes[1].run_command(&["drill"]);
+        assert!(!has_worked && why.contains("n1 gets no answer at TCP port 443"), "{why}");
+
+        let third = cluster.nodes[2].host.ip4();
+        set_firewall("add", "all");
+        cluster.nodes[1]
+            .host
+            .sh(&format!("ip rule add ipproto tcp sport 443 to {third} blackhole"));
+        wait_until_all_say(
+            &cluster,
+            3,
+            "it fails on n2 (other machines can't reach its TCP port 443",
         );
-        for end in ["q", "\u{3}", "TERM"] {
-            let (mut script, seen) = in_terminal(node, &top);
-            let screen =
-                || String::from_utf8_lossy(&std::fs::read(&seen).unwrap_or_default()).into_owned();
-            let mut keys = script.stdin.take().expect("piped");
-            let mut press = |key: &str| keys.write_all(key.as_bytes()).expect("it reads");
-            wait_until("it shows the holder", LONG, || {
-                screen().contains("10.99.0.100 has been on ") && screen().contains("━")
-            });
-            if end == "q" {
-                press("h");
-                wait_until("it asks once more", LONG, || {
-                    screen().contains("Press h again: moves the address")
-                });
-                press("h");
-                let other = cluster.wait_holder_other_than(holder);
-                wait_until("it shows the new one", LONG, || {
-                    screen().contains(&format!("has been on {} for", cluster.nodes[other].id()))
-                });
-                press("d");
-                wait_until("it asks once more", LONG, || {
-                    screen().contains("Press d again: moves the address through all nodes")
-                });
-                press("d");
-                let card = "10.99.0.100: 3 nodes, 3 moves, ";
-                wait_until("its card stays, and is in the view", LONG, || {
-                    screen().matches(card).count() > 1
-                });
-                press("dd");
-                cluster.wait_holder_other_than(other);
-                press("\u{3}");
-                wait_until("Ctrl-C ends the drill alone", LONG, || {
-                    screen().matches("interrupted").count() > 1
-                });
-                assert_eq!(cluster.wait_settled(), other);
-            }
-            match end {
-                "TERM" => drop(lab::sh("kill $(cat /run/lab/top)")),
-                key => press(key),
-            }
-            wait_until("it ends", LONG, || screen().contains("ended"));
-            assert!(script.wait().expect("it ends").success());
-            let screen = screen();
-            let modes: Vec<&str> = screen
-                .lines()
-                .map(str::trim)
-                .filter(|line| line.matches(':').count() > 20)
-                .collect();
-            assert!(
-                modes.len() > 1 && modes[modes.len() - 1].ends_with(modes[0]),
-                "{end:?} left the terminal in another mode: {modes:?}"
-            );
-            assert!(screen.contains("\u{1b}[?25h\u{1b}[?1049l"), "the cursor is back");
-        }
+        let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
+        assert!(!has_worked && why.contains("n2 can't serve 10.99.0.100"), "{why}");
+    });
+}
+
+#[test]
+fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
+    isolated("history_names_a_failed_service_and_counts_from_its_first_failed_check", || {
+        let (cluster, mut services) = start_with_service();
+        services.remove(0);
+        let moved = agreed_move(&Vec::from_iter(&cluster.nodes), &cluster.nodes[1]);
+        assert!(moved.why.starts_with("n1 could not serve it any more (tcp: "), "{moved:?}");
+        assert!(moved.outage_ms > Some(1000), "three more checks have failed: {moved:?}");
+    });
+}
+
+#[test]
+fn history_tells_a_lost_majority_from_a_lost_holder() {
+    isolated("history_tells_a_lost_majority_from_a_lost_holder", || {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        let holder = &cluster.nodes[cluster.wait_settled()];
+        let before = holder.wait_status().addresses[0].moves.len();
+        let others = || cluster.nodes.iter().filter(|node| node.id() != holder.id());
+        others().for_each(Node::kill_both);
+        holder.wait_for_log("NOBODY HOLDS IT for", LONG);
+        others().for_each(Node::restart);
+        let moved = wait_for("the outage is in the history", LONG, || {
+            holder.status()?.addresses[0].moves.get(before).cloned()
+        });
+        assert!(moved.why.contains("no majority") && moved.outage_ms > Some(4000), "{moved:?}");
     });
 }

@@ -53,7 +53,7 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
         wait_until("the next holder answers", secs(10), || {
             answering_node(&cluster) == Some(hosts[1].ip4())
         });
-        let balancer = cluster.nodes[other].wait_status().balancers.remove(0);
+        let balancer = cluster.nodes[other].wait_status().machine.balancers.remove(0);
         assert!(
             balancer.open == 0 && balancer.accepted > 0,
             "each question was over with its answer: {balancer:?}"
@@ -131,7 +131,7 @@ fn sessions_survive_a_move_of_their_address() {
         let mut clients: Vec<Client> =
             (1..=12).map(|id| Client::new(&cluster.client, id)).collect();
         clients.iter_mut().for_each(Client::greet);
-        let used = cluster.nodes[holder].wait_status().balancers[0]
+        let used = cluster.nodes[holder].wait_status().machine.balancers[0]
             .backends
             .iter()
             .filter(|backend| backend.open > 0)

@@ -45,7 +45,11 @@ pub struct Arrival {
     pub from: Option<(NodeId, Reason)>,
     /// The node on which a user has ordered the move.
     pub ordered_by: Option<NodeId>,
-    /// For how many ms no node had the address. `None` if that isn't known.
+    /// What was broken on the last holder, in its own words.
+    pub cause: Option<String>,
+    /// The new holder had no majority for most of the outage.
+    pub lacked_majority: bool,
+    /// For how many ms clients got no answer. `None` if that isn't known.
     pub outage_ms: Option<u32>,
 }
 
@@ -130,18 +134,28 @@ impl Arrival {
     /// Says why the address has come to the node `to`.
     pub fn describe(&self, to: &NodeId) -> String {
         let Some((from, reason)) = &self.from else { return "first holder".to_owned() };
+        let cause = self.cause.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
         match (reason, &self.ordered_by) {
             _ if self.outage_ms.is_none() => "the nodes were off, or had no majority".to_owned(),
             (Reason::Handover | Reason::Together, Some(by)) => {
                 format!("ordered with a command on {by}")
             }
             (Reason::Handover, None) => "ordered with a command".to_owned(),
+            (Reason::NoMajority, _) => format!("{from} had no majority"),
+            (Reason::Stopped, _) if self.lacked_majority && from != to => {
+                format!("{from} was stopped, and the others had no majority")
+            }
+            (Reason::Lost, _) if self.lacked_majority => {
+                format!("there was no majority, and {from} was off or cut off")
+            }
             (Reason::Stopped, _) if from == to => "it was restarted".to_owned(),
             (Reason::Stopped, _) => format!("{from} was stopped"),
-            (Reason::Lost | Reason::NoMajority, _) if from == to => "it is back".to_owned(),
-            (Reason::Lost | Reason::NoMajority, _) => format!("{from} was lost"),
+            (Reason::Lost, _) if from == to => "it was lost, and is back".to_owned(),
+            (Reason::Lost, _) => format!("{from} was lost"),
             (Reason::Unable, _) if from == to => "it can serve it again".to_owned(),
-            (Reason::Unable | Reason::Fitter, _) => format!("{from} could not serve it any more"),
+            (Reason::Unable | Reason::Fitter, _) => {
+                format!("{from} could not serve it any more{cause}")
+            }
             (Reason::Removed, _) => format!("it was removed from the configuration of {from}"),
             (Reason::Cordoned, _) => format!("{from} was cordoned"),
             (Reason::Together, None) => "the other addresses of its group are there".to_owned(),

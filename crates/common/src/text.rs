@@ -13,6 +13,11 @@ pub fn printable_value(value: &str) -> String {
     if plain { format!("{cut}{dots}") } else { format!("{cut:?}{dots}") }
 }
 
+/// Makes a text from another node safe to print: on one line, and not endless.
+pub fn to_printable(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(2000).collect()
+}
+
 /// Joins all items with commas.
 pub fn join_all(items: impl IntoIterator<Item: Display>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")

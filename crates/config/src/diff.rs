@@ -32,7 +32,6 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
             discriminant(&old.holder_choice) != discriminant(&new.holder_choice),
         ),
         ("stateDir", old.state_dir != new.state_dir),
-        ("page", old.page != new.page),
         ("user", old.user != new.user),
         // Such programs need a process that is started before kube-vip drops its privileges.
         (

@@ -370,6 +370,13 @@ pub enum BindAddress {
     Vip(IpAddr),
 }
 
+impl BindAddress {
+    /// Returns true if clients of this shared address reach the balancer.
+    pub fn includes(&self, vip: IpAddr) -> bool {
+        !matches!(self, Self::Vip(other) if *other != vip)
+    }
+}
+
 /// A backend, as configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackendConfig {

@@ -170,8 +170,8 @@ enum Timer {
 #[derive(Debug, Default)]
 pub struct Tally {
     pub gains: u64,
-    /// How often other hosts claimed the address while this node held it.
-    pub claims: u64,
+    /// How often other hosts claimed the address while this node held it, and when last.
+    pub claims: (u64, Option<Instant>),
     /// The last of them, or the machine that has answered a probe instead of a holder.
     pub stranger: Option<MacAddress>,
     /// Refusals by the keeper since the address was last held.
@@ -509,7 +509,8 @@ impl Address {
             self.tally.stranger = Some(mac);
             self.obstruct_until(Obstacle::InUse, now + IN_USE_PAUSE);
         } else if self.held_since().is_some() {
-            (self.tally.claims, self.tally.stranger) = (self.tally.claims + 1, Some(mac));
+            self.tally.claims = (self.tally.claims.0 + 1, Some(now));
+            self.tally.stranger = Some(mac);
             if self.claim_log.should_log(now, mac) {
                 self.actions.push(Action::Log(LogEvent::Claimed(mac)));
             }

@@ -6,17 +6,17 @@ use crate::core::Input;
 use crate::fitness::Obstacle;
 use crate::pair::{self, router_test};
 use crate::spread::{Spread, SpreadWork};
-use crate::{Node, journal, settings, snapshot};
+use crate::{Node, journal, machine, ports, settings, snapshot};
 use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
 use kube_vip_cluster::consensus::{
     ClusterCommand, Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings,
-    ConsensusTransport, LOST_VOTER_TIMEOUT, NodeReport, StorageError,
+    ConsensusTransport, LOST_VOTER_TIMEOUT, NodeReport, PortFinding, StorageError,
 };
 use kube_vip_cluster::peers::{PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport};
 use kube_vip_common::gather::Gather;
 use kube_vip_config::Config;
 use kube_vip_holds::{Instant, Members, NodeId, RunId, Voter, fingerprint};
-use kube_vip_status::PeerConfigStatus;
+use kube_vip_status::picture::PeerConfigStatus;
 use kube_vip_sys::runtime::{self, LocalFuture, now};
 use log::info;
 use std::cell::{OnceCell, RefCell};
@@ -28,7 +28,7 @@ use std::time::Duration;
 /// Shortest and longest pause between two rounds of reports. It doubles after the start.
 const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(5)];
 /// How long to wait for a peer's report. `status` waits for it, too.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(300);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 
 type ConfigRequestHandler = Box<dyn Fn(ConsensusRequest) -> LocalFuture<ConsensusResponse>>;
 
@@ -42,6 +42,8 @@ pub struct Cluster {
     pub spread: SpreadWork,
     /// What each peer last reported about itself, and when.
     pub reports: RefCell<BTreeMap<NodeId, (NodeReport, Instant)>>,
+    /// What this node has found at the ports of the others.
+    pub port_findings: RefCell<Vec<PortFinding>>,
     /// The peers that don't have the same configuration as this node.
     pub config_differences: RefCell<BTreeMap<NodeId, PeerConfigStatus>>,
 }
@@ -67,6 +69,7 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
         config_problem: RefCell::default(),
         spread: SpreadWork::default(),
         reports: RefCell::default(),
+        port_findings: RefCell::default(),
         config_differences: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
@@ -120,21 +123,31 @@ impl Cluster {
         }
     }
 
-    /// Asks all peers for their reports. Keeps the last one of a peer that doesn't answer.
+    /// Returns `None` if the peer doesn't answer in time.
+    pub fn ask_for_report(&self, id: &NodeId) -> impl Future<Output = Option<NodeReport>> + use<> {
+        let response = self.network.send_request(id, ConsensusRequest::GetReport, REPORT_TIMEOUT);
+        async {
+            let Ok(ConsensusResponse::Report(report)) = response.await else { return None };
+            Some(*report)
+        }
+    }
+
+    /// Asks all peers for their reports. Of a peer that doesn't answer, it keeps what the last one
+    /// said about its configuration.
     pub async fn update_reports(&self, node: &Node) {
         let peers: Vec<NodeId> = self.network.peers().into_iter().map(|peer| peer.id).collect();
         self.reports.borrow_mut().retain(|id, _| peers.contains(id));
-        let ask = |id| {
-            runtime::spawn(self.network.send_request(
-                id,
-                ConsensusRequest::GetReport,
-                REPORT_TIMEOUT,
-            ))
-        };
+        let ask = |id| runtime::spawn(self.ask_for_report(id));
         let queries: Vec<_> = peers.iter().map(ask).collect();
+        machine::refresh(node).await;
         let (members, mut holders) = (self.consensus.members(), BTreeMap::new());
         for (id, query) in peers.into_iter().zip(queries) {
-            let Ok(Ok(ConsensusResponse::Report(report))) = query.await else { continue };
+            let Ok(Some(report)) = query.await else {
+                if let Some((old, _)) = self.reports.borrow_mut().get_mut(&id) {
+                    (old.machine, old.ports) = Default::default();
+                }
+                continue;
+            };
             if members.has_vote(&id) && members.others.contains(&node.me) {
                 let held =
                     report.addresses.iter().filter_map(|(ip, it)| Some((*ip, it.clone()?.0)));
@@ -267,7 +280,12 @@ impl PeerHandler for Handler {
                     ConsensusResponse::RouterRead(router_test::send_reads(node, reads).await)
                 }
                 (ConsensusRequest::GetReport, _) => {
-                    ConsensusResponse::Report(snapshot::own_report(node, cluster))
+                    machine::refresh(node).await;
+                    ConsensusResponse::Report(snapshot::own_report(node, cluster).into())
+                }
+                (ConsensusRequest::AskAsClient(address, port), _) => {
+                    let problem = ports::ask_as_client(node, address, port).await;
+                    problem.map_or(ConsensusResponse::Done, ConsensusResponse::Refused)
                 }
                 (
                     request @ (ConsensusRequest::CheckConfig { .. }

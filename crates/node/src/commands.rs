@@ -7,7 +7,7 @@ use crate::daemon::Daemon;
 use crate::error::{CommandError, HandoverError};
 use crate::reload::to_one_line;
 use crate::spread::Spread;
-use crate::{Node, journal, settings, snapshot};
+use crate::{Node, journal, ports, settings, snapshot};
 use kube_vip_cluster::consensus::ClusterCommand;
 use kube_vip_cluster::history::Event;
 use kube_vip_common::text::join_all;
@@ -29,6 +29,10 @@ impl ControlHandler for Daemon {
     async fn run_command(&self, command: ControlCommand) -> CommandResult {
         if command == ControlCommand::ListNodes {
             return self.list_nodes().await.map_err(|e| e.to_string());
+        }
+        if let ControlCommand::AskAsClient { address, port } = command {
+            let asker = ports::ask_from_outside(&self.node, address, port).await;
+            return asker.map(|id| id.to_string()).map_err(|e| e.to_string());
         }
         if command == ControlCommand::Drain {
             self.set_draining(true);
@@ -107,7 +111,10 @@ impl Daemon {
             ControlCommand::Uncordon { node } => self.uncordon_node(node.as_deref()).await,
             ControlCommand::Reload { discard: true, .. } => Ok(self.discard_own_changes().await?),
             ControlCommand::Reload { fingerprint, .. } => self.reload_all(fingerprint).await,
-            ControlCommand::ListNodes | ControlCommand::Drain => self.list_nodes().await, // see above
+            // `run_command` handles these without the lock.
+            ControlCommand::ListNodes
+            | ControlCommand::Drain
+            | ControlCommand::AskAsClient { .. } => self.list_nodes().await,
             ControlCommand::Recover => recover(&self.node).await,
         }
     }
@@ -262,29 +269,17 @@ fn choose_successor(
 }
 
 async fn explain_missing_bid(
-    node: &Node,
+    node: &Rc<Node>,
     cluster: &Cluster,
     address: IpAddr,
     id: &NodeId,
 ) -> HandoverError {
-    let asked_at = now();
     cluster.update_reports(node).await;
-    let reported = cluster
-        .reports
-        .borrow()
-        .get(id)
-        .filter(|(_, at)| *at >= asked_at)
-        .map(|(it, _)| it.clone());
-    let report = if *id == node.me { Some(snapshot::own_report(node, cluster)) } else { reported };
-    match report
-        .map(|it| (it.addresses.contains_key(&address), it.obstacles.get(&address).cloned()))
-    {
+    let status = snapshot::node_status(node, None);
+    match status.find_machine(id.as_str()).and_then(|it| it.obstacles.get(&address.to_string())) {
         _ if cluster.consensus.state().cordoned.contains(id) => HandoverError::Cordoned(id.clone()),
-        Some((false, _)) => HandoverError::NotConfigured(id.clone(), address),
-        Some((_, Some(obstacle))) => {
-            HandoverError::Unable(id.clone(), address, to_one_line(&obstacle))
-        }
-        _ => HandoverError::Silent(id.clone()),
+        Some(obstacle) => HandoverError::Unable(id.clone(), address, to_one_line(&obstacle.reason)),
+        None => HandoverError::Silent(id.clone()),
     }
 }
 
@@ -324,17 +319,11 @@ pub async fn cordon(
 
 /// Returns true if another node than `holder` bids for the address. With `must_serve`, it must be
 /// as fit.
-fn can_leave(node: &Node, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
+fn can_leave(node: &Rc<Node>, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
     // Nobody bids for a Lease.
-    if let Some(cluster) = node.cluster().filter(|_| is_leased(node, address)) {
-        let own = (node.me.clone(), snapshot::own_report(node, cluster));
-        let is_present =
-            |id: &NodeId| node.peers().iter().any(|it| it.id == *id && it.present_since.is_some());
-        let reports = cluster.reports.borrow();
-        let peers =
-            reports.iter().filter(|(id, _)| is_present(id)).map(|(id, (report, _))| (id, report));
-        let mut all = peers.chain([(&own.0, &own.1)]);
-        return all.any(|(id, report)| id != holder && !report.obstacles.contains_key(&address));
+    if is_leased(node, address) {
+        let (status, address) = (snapshot::node_status(node, None), address.to_string());
+        return status.machines().any(|it| it.id != holder.as_str() && it.can_hold(&address));
     }
     let core = node.core();
     let (own, others): (Vec<_>, Vec<_>) =

@@ -136,6 +136,8 @@ pub struct Core {
     /// The last [`Input::Fence`].
     pub fence_errno: Option<i32>,
     twin: Option<Twin>,
+    /// When [`Core::can_acquire`] last became true.
+    pub majority_since: Instant,
     last_hold: HoldId,
     /// For each [`HoldSource`].
     deadlines: [Instant; 3],
@@ -171,6 +173,7 @@ impl Core {
             wishes: BTreeMap::new(),
             fence_errno: None,
             twin: None,
+            majority_since: now,
             last_hold: HoldId::default(),
             deadlines: Default::default(),
             timers: BTreeSet::new(),
@@ -195,6 +198,9 @@ impl Core {
             } else {
                 break;
             }
+        }
+        if !before.1 && self.can_acquire() {
+            self.majority_since = now;
         }
         self.version += u64::from(before != (self.is_quiet(), self.can_acquire()));
     }

@@ -6,11 +6,11 @@ use crate::core::Input;
 use crate::error::NodeError;
 use crate::fitness::Obstacle;
 use crate::kubernetes::found_nodes::Registration;
-use crate::off_parts::OffParts;
+
 use crate::pair::{self, router_test};
 use crate::spread::Spread;
 use crate::systemd_notifier::SystemdNotifier;
-use crate::{Node, NodeParts, settings, snapshot, unit};
+use crate::{Node, NodeParts, machine, ports, settings, snapshot};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::peers::PeerSockets;
@@ -20,6 +20,7 @@ use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_kubernetes::services::ServiceAddresses;
+use kube_vip_status::picture::{Health, Problem, Severity};
 use kube_vip_status::{NodeStatus, control_socket, page};
 use kube_vip_sys::host;
 use kube_vip_sys::process::{self, SignalReader};
@@ -49,9 +50,6 @@ const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long tasks may run before sockets and timers are looked at again.
 const TASK_TURN: Duration = Duration::from_millis(1);
-
-/// How long to wait for the balancer's counters. If it is too busy, the status lacks them.
-const COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the daemon needs besides its configuration.
 pub struct DaemonParts {
@@ -89,6 +87,7 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
             runtime::spawn(daemon.clone().follow_kubernetes_services());
         }
         runtime::spawn(router_test::keep_testing(daemon.node.clone()));
+        runtime::spawn(ports::keep_asking(daemon.node.clone()));
         runtime::spawn(daemon.clone().reload_on_sighup());
         daemon.share_config();
         runtime::spawn(daemon.clone().keep_last_config());
@@ -129,7 +128,7 @@ pub struct Daemon {
     pub balancer: ForwarderHandle,
     /// The services that addresses depend on and that don't work well on this node.
     pub failing_services: RefCell<FailingServices>,
-    pub off_parts: OffParts,
+
     pub systemd_notifier: Rc<SystemdNotifier>,
     pub sighup: Notify,
     /// A thread is reading the configuration file. If the disk hangs, it may belong to an earlier
@@ -190,7 +189,7 @@ impl Daemon {
             node,
             balancer,
             failing_services: RefCell::default(),
-            off_parts: OffParts::default(),
+
             systemd_notifier,
             sighup: Notify::default(),
             is_reading_file: Arc::default(),
@@ -213,7 +212,7 @@ impl Daemon {
                 let listeners = socket.clone_listeners()?;
                 Ok::<_, NodeError>((socket, listeners))
             };
-            let (socket, listeners) = self.off_parts.start("the control socket", start).await;
+            let (socket, listeners) = self.node.off_parts.start("the control socket", start).await;
             for listener in listeners {
                 let daemon = self.clone();
                 runtime::spawn(
@@ -227,11 +226,21 @@ impl Daemon {
         }
     }
 
-    /// Starts the status page, if that is configured.
+    /// Serves the status page wherever the configuration wants it.
     async fn serve_page(self: Rc<Self>) {
-        if let Some(address) = self.config.page {
-            let start = || page::start(address, &self.config.control_socket);
-            self.off_parts.start("the status page", start).await;
+        const PART: &str = "the status page";
+        loop {
+            let wanted = self.node.config().page;
+            let serve = async {
+                let start =
+                    || wanted.map(|at| page::start(at, &self.config.control_socket)).transpose();
+                let _page = self.node.off_parts.start(PART, start).await;
+                std::future::pending().await
+            };
+            self.node
+                .wait_for(|| (self.node.config().page != wanted).then_some(()))
+                .or(serve)
+                .await;
         }
     }
 
@@ -250,37 +259,29 @@ impl Daemon {
         self.node.set_failing_services(&self.failing_services.borrow(), self.service_obstacles());
     }
 
-    /// Returns the complete status.
+    /// Returns the complete status, with new reports of all machines.
     pub async fn status_snapshot(&self) -> NodeStatus {
-        let balancers =
-            runtime::timeout(COUNTERS_TIMEOUT, self.balancer.counters()).await.unwrap_or_default();
-        if let Some(cluster) = self.node.cluster() {
-            cluster.update_reports(&self.node).await;
+        match self.node.cluster() {
+            Some(cluster) => cluster.update_reports(&self.node).await,
+            None => machine::refresh(&self.node).await,
         }
         let mut status = self.node_snapshot();
         snapshot::add_moves(&self.node, &mut status);
-
-        for (status, vip) in status.addresses.iter_mut().zip(&self.node.config().vips) {
-            let failing = self.failing_services.borrow();
-            let failing = failing.iter().filter(|failing| failing.address == vip.address);
-            let lacks_pod = status.held && self.lacks_pod(vip.address);
-            let problems: Vec<String> = (failing.filter_map(|failing| failing.reason.clone()))
-                .chain(unit::find_problem(&self.node, vip.address))
-                .chain(lacks_pod.then(|| "this node has no ready Pod of it".to_owned()))
-                .collect();
-            status.service_problem = (!problems.is_empty()).then(|| problems.join("; "));
-        }
         status.version = env!("CARGO_PKG_VERSION").to_string();
-        status.off_parts = self.off_parts.describe();
         status.uptime_ms = snapshot::to_millis(now() - self.started);
-        status.balancers = balancers;
         if status.config_problem.is_none() || self.running.borrow().file_problem.is_some() {
             status.config_problem = self.unused_changes().await;
+        }
+        // The other nodes show this as the `file` of this machine.
+        if let Some(text) = status.config_problem.clone() {
+            let problem = Problem { severity: Severity::Error, topic: "config".to_owned(), text };
+            status.machine.problems.insert(0, problem);
+            status.health = status.health.max(Health::Weak);
         }
         status
     }
 
-    /// Returns the status without the balancer's counters and other slow parts.
+    /// Returns the status without waiting for anything.
     pub fn node_snapshot(&self) -> NodeStatus {
         let is_lost = |address: &IpAddr| {
             self.had_own_address

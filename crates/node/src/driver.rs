@@ -11,6 +11,8 @@ use crate::journal::{self, Journal};
 use crate::kubernetes::leases::Leases;
 use crate::lan::{self, Lan};
 use crate::log_lines::{self, AddressLog, LoopDelay};
+use crate::machine::Services;
+use crate::off_parts::OffParts;
 use crate::pair::{self, Pair};
 use crate::unit::{self, Units};
 use crate::{settings, stored};
@@ -77,6 +79,8 @@ pub struct Node {
     pub(crate) pair: Pair,
     pub(crate) hooks: HookQueues,
     pub(crate) units: Units,
+    pub(crate) services: Services,
+    pub(crate) off_parts: OffParts,
     pub(crate) loop_delay: RefCell<LoopDelay>,
     /// The keeper's reply after it has read the configuration file again.
     keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
@@ -122,6 +126,8 @@ impl Node {
             pair: Pair::default(),
             hooks: HookQueues::default(),
             units: Units::default(),
+            services: Services::default(),
+            off_parts: OffParts::default(),
             loop_delay: RefCell::default(),
             keeper_reloaded: Cell::new(None),
             end: Cell::new(None),
@@ -223,6 +229,7 @@ impl Node {
         failing: &[FailingService],
         in_kubernetes: Vec<(IpAddr, Obstacle)>,
     ) {
+        self.services.set_failing(failing);
         let mut found = BTreeMap::<IpAddr, Obstacles>::new();
         for FailingService { address, strict, reason } in failing {
             let obstacle = if *strict { Obstacle::RequiredService } else { Obstacle::Service };

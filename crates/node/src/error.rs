@@ -49,6 +49,10 @@ pub enum NodeError {
 /// A command has failed.
 #[derive(Debug, Error)]
 pub enum CommandError {
+    #[error("no other node can ask at the address now. Wait until all nodes are connected")]
+    NoAsker,
+    #[error("{0} gets no answer at {1}")]
+    NoAnswer(NodeId, String),
     #[error("another command is running: try again when it has finished")]
     Busy,
     #[error("{0} is stopping")]
@@ -100,8 +104,6 @@ pub enum HandoverError {
     LessFit(NodeId, IpAddr),
     #[error("{0} is cordoned")]
     Cordoned(NodeId),
-    #[error("{0} has no {1} in its file: add it there, then run `kube-vip reload`")]
-    NotConfigured(NodeId, IpAddr),
     /// With the reason that the node has reported.
     #[error("{0} can't take {1}: {2}")]
     Unable(NodeId, IpAddr, String),

@@ -85,7 +85,9 @@ impl fmt::Display for Obstacle {
             Self::NoKeeper => "it is a witness, or was started with --disable-vip",
             Self::NoLink => "its interface has no link",
             Self::FrozenKeeper => "its keeper process doesn't respond",
-            Self::Foreign => "another program added the address there",
+            Self::Foreign => {
+                "another program added the address there. Remove it, or stop a second kube-vip"
+            }
             Self::Refused => "it couldn't add the address, and its log says why",
             Self::GoProgram => "the Go program kube-vip still has a Lease for it",
             Self::RequiredService | Self::Service => {

@@ -1,9 +1,10 @@
 //! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
 
 use crate::address::Hold;
-use crate::{Node, stored};
+use crate::{Node, settings, stored};
 use kube_vip_cluster::history::{Arrival, Change, Event, History};
 use kube_vip_cluster::peers::{PeerMessage, Route};
+use kube_vip_common::text::to_printable;
 use kube_vip_holds::{NodeId, Reason};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
@@ -61,9 +62,13 @@ pub fn describe_arrival(node: &Node, address: IpAddr, hold: &Hold) -> Arrival {
     let handover =
         node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
     let outage = hold.added_at.unwrap_or_else(now) - left_at;
+    // A takeover needs one lease.
+    let takeover_end = left_at + settings::longest_lease(&node.config()) * 2;
     Arrival {
         from: Some((from, reason)),
         ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
+        cause: None,
+        lacked_majority: node.core().majority_since > takeover_end,
         outage_ms: Some(u32::try_from(outage.as_millis()).unwrap_or(u32::MAX)),
     }
 }
@@ -88,11 +93,28 @@ pub fn record_arrival(node: &Rc<Node>, address: IpAddr, hold: &Hold) {
 
 async fn record_arrivals(node: Rc<Node>, kind: usize) {
     runtime::sleep(COLLECTING_TIME[kind]).await;
-    for (mut addresses, arrival) in node.journal.arrivals[kind].take() {
+    for (mut addresses, mut arrival) in node.journal.arrivals[kind].take() {
         addresses.sort_unstable();
         addresses.dedup();
+        add_cause(&node, addresses[0], &mut arrival).await;
         record(&node, Event::Moved(addresses, arrival));
     }
+}
+
+/// Asks the last holder what was broken there. If that was a service, clients have waited since its
+/// first failed check.
+async fn add_cause(node: &Node, address: IpAddr, arrival: &mut Arrival) -> Option<()> {
+    let Some((from, Reason::Unable | Reason::Fitter)) = &arrival.from else { return None };
+    let added_at = node.core().address(address)?.hold.added_at?;
+    let mut report = node.cluster()?.ask_for_report(from).await?;
+    let obstacle = report.machine.obstacles.remove(&address.to_string())?;
+    let waited = obstacle
+        .failing_ms
+        .unwrap_or_default()
+        .saturating_sub((now() - added_at).as_millis() as u64);
+    arrival.outage_ms = arrival.outage_ms.max(Some(u32::try_from(waited).unwrap_or(u32::MAX)));
+    arrival.cause = Some(to_printable(&obstacle.reason));
+    Some(())
 }
 
 /// Records what has just happened on this node.

@@ -1,9 +1,9 @@
 //! Log lines about addresses and holds. Administrators read them every day.
 
 use crate::address::Hold;
-use crate::{Node, journal, snapshot};
+use crate::{Node, journal, machine};
 use kube_vip_common::log_once::LogOnce;
-use kube_vip_holds::{Fitness, Instant, Reason, Release};
+use kube_vip_holds::{Instant, Reason, Release};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
 use kube_vip_status::explanation::format_elapsed;
@@ -140,7 +140,8 @@ fn to_millis(duration: Duration) -> String {
 
 /// Says why this node gives up an address.
 pub fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
-    let obstacle = snapshot::describe_obstacle(node, address, Fitness::Fit)
+    let obstacle = machine::find_obstacle(node, address)
+        .map(|it| it.reason)
         .filter(|_| matches!(reason, Reason::Unable | Reason::Fitter));
     let why = match reason {
         Reason::Lost | Reason::NoMajority => "no majority of the members acknowledged in time",

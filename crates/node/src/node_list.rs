@@ -38,8 +38,9 @@ impl Daemon {
                 .find(|(node, _)| node.as_str() == id)
                 .map(|(_, info)| info.configured_fingerprint);
             // This node may have no connection to it, but another one may.
-            let is_reported =
-                reports.values().any(|(it, _)| it.connected.contains(&settings::node_id(&id)));
+            let is_reported = reports
+                .values()
+                .any(|(it, _)| it.machine.connected.iter().any(|it| it.contains(&id)));
             let is_here = if fingerprint.is_some() || is_reported { "here" } else { "not here" };
             let votes = match (voters.contains(&id), running.voter_names().is_some()) {
                 (true, _) => "votes",

@@ -2,22 +2,20 @@
 
 use crate::address::Address;
 use crate::cluster::Cluster;
-use crate::core;
 use crate::fitness::Obstacle;
 use crate::spread::Spread;
-use crate::{Node, lan, settings};
+use crate::{Node, core, lan, machine, ports, settings};
 use kube_vip_cluster::consensus::NodeReport;
 use kube_vip_cluster::history::{Arrival, Change, Event};
 use kube_vip_cluster::peers::PeerView;
-use kube_vip_cluster::peers::frame::to_printable;
 use kube_vip_common::gather::Gather;
-use kube_vip_config::VipConfig;
-use kube_vip_holds::{Bidder, Fitness, Instant, NodeId, fingerprint};
+use kube_vip_config::{Config, VipConfig};
+use kube_vip_holds::{Bidder, Instant, NodeId, fingerprint};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::explanation::{self, format_elapsed};
-use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeStatus, PeerStatus, outlook};
+use kube_vip_status::picture::{self, Impact, MachineStatus, ObstacleStatus};
+use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeStatus};
 use kube_vip_sys::clock::wall_time;
-use kube_vip_sys::host;
 use kube_vip_sys::runtime::now;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -37,6 +35,8 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
         witness: config.witness,
         lost_address: lost_address.map(|address| address.to_string()),
         copy: core.twin().map(format_mac),
+        off_parts: node.off_parts.describe(),
+        machine: machine::describe(node),
         loop_delay_ms: Some(to_millis(loop_delay.longest(now))),
         last_delay_us: Some(loop_delay.last.as_micros() as u64),
         history: node.journal.history.borrow().changes().iter().map(change_status).collect(),
@@ -52,7 +52,7 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
     let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
     status.addresses =
         config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
-    status.outlook = outlook::predict(&status);
+    picture::judge(&mut status, &|address| core.bidders(address));
     status
 }
 
@@ -93,40 +93,50 @@ pub(crate) fn find_holder(me: &NodeId, address: &Address) -> Option<(NodeId, Ins
 }
 
 /// Returns what the other nodes can only learn from this one.
-pub(crate) fn own_report(node: &Node, cluster: &Cluster) -> NodeReport {
+pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
     let (now, config, core) = (now(), node.config(), node.core());
     let holder = |vip: &VipConfig| {
         let (holder, since) = find_holder(&node.me, core.address(vip.address)?)?;
         Some((holder, (now - since).as_secs()))
     };
-    let obstacle =
-        |vip: &VipConfig| Some((vip.address, describe_obstacle(node, vip.address, Fitness::Poor)?));
-    let present = node.peers().into_iter().filter(|peer| peer.present_since.is_some());
     NodeReport {
         addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).gather(),
-        obstacles: config.vips.iter().filter_map(obstacle).gather(),
-        connected: present.map(|peer| peer.id).gather(),
-        is_quiet: core.is_quiet(),
+        machine: machine::describe(node),
+        ports: cluster.port_findings.borrow().clone(),
         has_log: !cluster.consensus.raft_status().has_no_log,
         config_fingerprint: fingerprint(config.text.bytes()),
         config_problem: cluster.config_problem.borrow().clone(),
     }
 }
 
+/// Returns true if the node waits for the log of its peers, or for a vote that it should get.
+fn is_joining(cluster: &Cluster) -> bool {
+    cluster.consensus.raft_status().role == "learner"
+        && cluster.reports.borrow().values().any(|(report, _)| report.has_log)
+        && !cluster.consensus.is_permanent_learner()
+}
+
+/// Returns true if the node has had no leader for long, although it has a majority.
+pub(crate) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
+    cluster.consensus.is_stuck() && has_majority(node) && !is_joining(cluster)
+}
+
 fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
-    let (raft, reports) = (cluster.consensus.raft_status(), cluster.reports.borrow());
-    let peer_status = |peer: &PeerView| PeerStatus {
-        file: cluster.config_differences.borrow().get(&peer.id).cloned(),
-        ..peer_status(peer, reports.get(&peer.id).map(|(report, _)| report))
-    };
-    status.peers = node.peers().iter().map(peer_status).collect();
-    // It waits for the log of its peers, or for a vote that it should get.
-    let is_joining = raft.role == "learner"
-        && reports.values().any(|(report, _)| report.has_log)
-        && !cluster.consensus.is_permanent_learner();
+    let (raft, reports, config) =
+        (cluster.consensus.raft_status(), cluster.reports.borrow(), node.config());
+    for peer in node.peers() {
+        let row = MachineStatus {
+            file: cluster.config_differences.borrow().get(&peer.id).cloned(),
+            ..peer_status(&config, &peer, reports.get(&peer.id).map(|(report, _)| report))
+        };
+        status.peers.insert(status.peers.partition_point(|other| other.id < row.id), row);
+    }
+    let own = cluster.port_findings.borrow();
+    let findings = reports.values().flat_map(|(report, _)| &report.ports).chain(&*own);
+    ports::add_closed_ports(status, &config, &findings.collect::<Vec<_>>());
     let members = cluster.consensus.members();
     let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
-    status.role = if is_joining {
+    status.role = if is_joining(cluster) {
         "joining"
     } else if is_quiet {
         "quiet"
@@ -139,7 +149,7 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     let has_leader = status.majority && cluster.consensus.has_leader();
     status.leader = raft.leader.filter(|_| has_leader).map(|id| id.to_string());
     status.disk_ok = raft.is_disk_ok;
-    status.stuck = status.majority && !is_joining && cluster.consensus.is_stuck();
+    status.stuck = is_stuck(node, cluster);
     status.voters = members.voters().iter().map(NodeId::to_string).collect();
     status.lease_votes = node.leases.could_break_ties(node);
     status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
@@ -164,9 +174,18 @@ fn address_status(
     // An isolated node can't know whether another node holds the address.
     let is_nobodys =
         holder.is_none() && (local.is_leased() || explanation::explain_isolation(of).is_none());
-    let obstacle = describe_obstacle(node, vip.address, Fitness::Poor);
+    let (address, config) = (vip.address.to_string(), node.config());
+    let own = of.machine.obstacles.get(&address);
+    let obstacle = own.filter(|it| it.keeps_away()).map(|it| it.reason.clone());
+    let is_service = |it: &&ObstacleStatus| it.impact == Impact::Failing || it.failing_ms.is_some();
+    let balancers = config
+        .balancers
+        .iter()
+        .filter(|it| it.bind.includes(vip.address) && !vip.spread.is_service);
     let mut status = AddressStatus {
-        address: vip.address.to_string(),
+        address,
+        balancers: balancers.map(|it| it.name.clone()).collect(),
+        service_problem: own.filter(is_service).map(|it| it.reason.clone()),
         interface: vip.interface.clone(),
         holder: holder.as_ref().map(|(id, _)| id.to_string()),
         held_since: holder.as_ref().map(|(id, at)| reported_since(id).unwrap_or(to_unix_secs(*at))),
@@ -184,17 +203,16 @@ fn address_status(
         fit: obstacle.is_none(),
         obstacle,
         link_down: !local.has_link(),
-        interface_missing: !local.has_link() && is_interface_missing(vip),
+        interface_missing: !local.has_link() && machine::is_interface_missing(&vip.interface),
         unheard_nodes: lan::unheard_nodes(node, local).iter().map(NodeId::to_string).collect(),
         foreign: local.obstacles.contains_key(&Obstacle::Foreign),
         fenced: core.fence_errno == Some(0),
-        fence_problem: (core.fence_errno.filter(|errno| *errno != 0))
-            .map(|errno| std::io::Error::from_raw_os_error(errno).to_string()),
-        claims: local.tally.claims,
+        fence_problem: machine::find_fence_problem(node),
+        claims: local.tally.claims.0,
         last_claim: local
             .tally
             .stranger
-            .filter(|_| is_nobodys || local.tally.claims > 0)
+            .filter(|_| is_nobodys || local.tally.claims.0 > 0)
             .map(format_mac),
         hook_failures: node.hooks.failure_count(vip.address),
         ..AddressStatus::default()
@@ -203,7 +221,8 @@ fn address_status(
     if let Some(spread) =
         Spread::of(node).filter(|_| !vip.spread.ports.is_empty() && holder.is_some())
     {
-        (status.servers, status.spread_problem) = spread.status(vip.address);
+        (status.servers, status.spread_problem) =
+            (spread.servers(vip.address), spread.find_problem(vip));
     }
     status
 }
@@ -235,50 +254,23 @@ fn describe_return_delay(
     ))
 }
 
-fn is_interface_missing(vip: &VipConfig) -> bool {
-    !vip.interface.is_empty() && host::find_interface_name(&vip.interface).is_none()
-}
-
-/// Returns why this node can't serve the address, if that leaves it a fitness below `limit`.
-pub(crate) fn describe_obstacle(node: &Node, address: IpAddr, limit: Fitness) -> Option<String> {
-    let (core, config) = (node.core(), node.config());
-    let describe = |(address, obstacle): (IpAddr, Obstacle)| {
-        let find_vip = || config.vips.iter().find(|vip| vip.address == address);
-        match (obstacle == Obstacle::NoLink).then(find_vip).flatten() {
-            None => obstacle.to_string(),
-            Some(vip) if vip.interface.is_empty() => {
-                "no interface there is in its network".to_owned()
-            }
-            Some(vip) if is_interface_missing(vip) => {
-                format!("there is no interface {}", vip.interface)
-            }
-            Some(vip) => format!("{} has no link", vip.interface),
-        }
-    };
-    let (local, counts) =
-        (core.address(address)?, |it: &(IpAddr, Obstacle)| it.1.fitness() < limit);
-    let own = core.obstacle(local).map(|it| (address, it)).filter(counts);
-    own.map(describe).or_else(|| {
-        let other = core.group_obstacle(local).filter(counts)?;
-        Some(format!("it moves together with {}, and {}", other.0, describe(other)))
-    })
-}
-
-fn peer_status(peer: &PeerView, report: Option<&NodeReport>) -> PeerStatus {
-    let to_obstacle =
-        |(address, reason): (&IpAddr, &String)| (address.to_string(), to_printable(reason));
-    PeerStatus {
+fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) -> MachineStatus {
+    let report = report.filter(|it| it.machine.connected.is_some());
+    let mut row = MachineStatus {
         id: peer.id.to_string(),
         address: peer.address.to_string(),
         last_contact_ms: peer.last_contact.map(|at| to_millis(now() - at)),
         refuses: peer.refuses,
         problem: peer.problem.clone(),
-        fit: report.map(|report| report.obstacles.len() < report.addresses.len().max(1)),
-        quiet: report.is_some_and(|report| report.is_quiet),
-        connected: report.map(|report| report.connected.iter().map(NodeId::to_string).gather()),
-        obstacles: report.iter().flat_map(|report| &report.obstacles).map(to_obstacle).gather(),
-        file: None,
+        ..report.map(|it| it.machine.clone()).unwrap_or_default()
+    };
+    for vip in &config.vips {
+        if report.is_some_and(|it| !it.addresses.contains_key(&vip.address)) {
+            let lack = ObstacleStatus::new(Impact::Unable, "its configuration lacks it");
+            row.obstacles.insert(vip.address.to_string(), lack);
+        }
     }
+    row
 }
 
 fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
@@ -303,7 +295,8 @@ fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus
             )
         }
     };
-    ChangeStatus { at: *unix_secs, text }
+    let is_failure = matches!(event, Event::Moved(_, Arrival { from: Some((_, reason)), .. }) if reason.is_failure());
+    ChangeStatus { at: *unix_secs, text, is_failure }
 }
 
 pub(crate) fn to_millis(duration: Duration) -> u64 {

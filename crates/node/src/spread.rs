@@ -10,10 +10,12 @@ use kube_vip_cluster::consensus::{
 use kube_vip_common::spread::{
     AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
 };
-use kube_vip_holds::{Fitness, NodeId};
+use kube_vip_config::VipConfig;
+use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::messages::{receive_spread_message, send_message};
 use kube_vip_keeper::{SpreadOrders, SpreadReport};
 use kube_vip_keeper_client::describe_spread_refusal;
+use kube_vip_status::picture::DrainStatus;
 use kube_vip_status::{ServerStatus, explanation};
 use kube_vip_sys::reactor::AsyncFd;
 use kube_vip_sys::runtime::{self, now};
@@ -43,6 +45,8 @@ pub struct SpreadWork {
     report: RefCell<SpreadReport>,
     /// The machine is shutting down.
     is_draining: Cell<bool>,
+    /// Since when this node takes no new clients, but may still have some.
+    draining_since: Cell<Option<Instant>>,
     is_writing: Cell<bool>,
     is_confirming: Cell<bool>,
     /// Why the last changes couldn't be written.
@@ -107,6 +111,9 @@ impl Spread {
         let mut logged: Vec<String> = Vec::new();
         loop {
             let state = &cluster.consensus.state().spread;
+            let is_draining = state.tables.iter().any(|table| table.is_draining(&node.me));
+            let since = work.draining_since.get().unwrap_or_else(now);
+            work.draining_since.set(is_draining.then_some(since));
             let (mut changes, orders) = self.plan_own_changes(work, state, &mut losses);
             if sent.as_ref() != Some(&orders)
                 && work.link.get().is_some_and(|link| send_message(link.get_ref(), &orders).is_ok())
@@ -278,15 +285,32 @@ impl Spread {
         }
     }
 
-    /// Returns the servers of an address, and why this node isn't among them if that is a problem.
-    pub fn status(&self, address: IpAddr) -> (Vec<ServerStatus>, Option<String>) {
-        let Self { node, cluster } = self;
+    /// Returns how far this node's drain has come.
+    pub fn drain_status(&self) -> Option<DrainStatus> {
+        let since =
+            self.cluster.spread.draining_since.get().filter(|_| self.must_drain(&self.node.me))?;
+        let report = self.cluster.spread.report.borrow();
+        let counts = report.addresses.iter().filter_map(|it| it.busy).map(|it| it.connections);
+        let left = self.node.config().drain_timeout.saturating_sub(now() - since);
+        Some(DrainStatus { open: counts.reduce(u32::saturating_add), left_secs: left.as_secs() })
+    }
+
+    pub fn servers(&self, address: IpAddr) -> Vec<ServerStatus> {
+        self.cluster.consensus.state().spread.table(address).map(server_status).unwrap_or_default()
+    }
+
+    /// Returns why this node isn't among the servers of an address, if that is a problem.
+    pub fn find_problem(&self, vip: &VipConfig) -> Option<String> {
+        let (Self { node, cluster }, address) = (self, vip.address);
+        if vip.spread.ports.is_empty() {
+            return None;
+        }
         let (state, report) = (&cluster.consensus.state().spread, cluster.spread.report.borrow());
         let is_stopping = node.core().address(address).and_then(|it| node.core().obstacle(it))
             == Some(Obstacle::Stopping);
         let table = state.table(address);
         let result = report.addresses.iter().find(|result| result.address == address);
-        let problem = match result {
+        match result {
             _ if cluster.spread.is_draining.get() && !is_stopping => {
                 Some("it was drained. `kube-vip uncordon` on this node ends that".into())
             }
@@ -304,8 +328,7 @@ impl Spread {
             }
             Some(_) => cluster.spread.write_error.borrow().as_ref().map(WriteError::to_string),
             None => Some("its kernel has no rules for that".into()),
-        };
-        (table.map(server_status).unwrap_or_default(), problem)
+        }
     }
 }
 

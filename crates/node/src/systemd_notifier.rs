@@ -4,7 +4,8 @@
 //! reports stop, and systemd's watchdog restarts the daemon.
 
 use kube_vip_status::NodeStatus;
-use kube_vip_status::explanation::{self, HolderAlarm};
+use kube_vip_status::alarm::HolderAlarm;
+use kube_vip_status::explanation;
 use kube_vip_sys::clock::{Instant, monotonic_usec, now};
 use kube_vip_sys::service_manager::ServiceManager;
 use log::log;
@@ -162,6 +163,7 @@ impl Drop for ReloadNotice<'_> {
 mod tests {
     use super::*;
     use kube_vip_status::AddressStatus;
+    use kube_vip_status::picture::MachineStatus;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
     fn at(ms: u64) -> Instant {
@@ -175,6 +177,7 @@ mod tests {
             AddressStatus { address: "10.0.0.9".into(), fit: true, ..AddressStatus::default() };
         NodeStatus {
             id: "n1".into(),
+            machine: MachineStatus { is_running: true, ..MachineStatus::default() },
             majority: true,
             addresses: vec![address],
             ..NodeStatus::default()

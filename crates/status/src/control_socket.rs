@@ -4,15 +4,17 @@
 //! as it is.
 
 use super::protocol::{
-    self, CommandResult, ControlCommand, ControlRequest, EXIT_HELD_ELSEWHERE, EXIT_NO_HOLDER,
-    MAX_CONTROL_REQUEST_BYTES, OutputFormat, QueryResult, StatusQuery,
+    self, CommandResult, ControlCommand, ControlRequest, EXIT_HELD_ELSEWHERE, EXIT_NO_ANSWER,
+    EXIT_WEAK, MAX_CONTROL_REQUEST_BYTES, OutputFormat, PlanResult, QueryResult, StatusQuery,
 };
-use super::{AddressStatus, NodeStatus, explanation, metrics, table, timeline};
+use super::{AddressStatus, NodeStatus, explanation, metrics, table};
+use crate::picture::Health;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::MAX_DRAIN_TIMEOUT;
 use kube_vip_config::MAX_LEASE;
 use kube_vip_config::socket_path::{connect, second_path};
 use kube_vip_sys::reactor::{self, AsyncFd};
+use serde::de::DeserializeOwned;
 use smol::future::FutureExt;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use std::io::{self, Read, Write};
@@ -25,9 +27,14 @@ use std::time::Duration;
 
 /// Maximum time for a client to send its request, and also to read the response.
 const CONTROL_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the daemon may take for a status. It asks the other nodes first.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum duration of a command, in addition to three leases: the time to remove an address and
 /// for what follows an election.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a response. The JSON of an address has about a kilobyte.
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
 /// If a node with a new configuration doesn't reach a majority within this time, it returns to the
 /// previous configuration.
@@ -181,56 +188,62 @@ async fn answer_client(
 ) -> io::Result<()> {
     let mut request = Vec::new();
     with_timeout((&stream).take(MAX_CONTROL_REQUEST_BYTES).read_to_end(&mut request)).await?;
-    let response: QueryResult = match protocol::decode_message(&request) {
+    let response = match protocol::decode_message(&request) {
+        Some(ControlRequest::PlanDrill(address)) => {
+            protocol::encode_message(&plan_drill(&handler.node_status().await, address))
+        }
         Some(ControlRequest::Query(query, format)) => {
-            render_query(handler.node_status().await, &query, format)
+            protocol::encode_message(&render_query(&handler.node_status().await, &query, format))
         }
         Some(ControlRequest::Command(command)) => {
-            handler.run_command(command).await.map(|text| (text, 0))
+            protocol::encode_message(&handler.run_command(command).await.map(|text| (text, 0u8)))
         }
-        None => Err("the running kube-vip doesn't know this command. Restart it".to_owned()),
+        None => protocol::encode_message(&QueryResult::Err(
+            "the running kube-vip doesn't know this command. Restart it".to_owned(),
+        )),
     };
-    with_timeout((&stream).write_all(&protocol::encode_message(&response))).await
+    with_timeout((&stream).write_all(&response)).await
 }
 
-fn render_query(mut status: NodeStatus, query: &StatusQuery, format: OutputFormat) -> QueryResult {
-    let json = |e: serde_json::Error| e.to_string();
-    let exit_code =
-        if status.addresses.iter().any(|a| a.holder.is_none()) { EXIT_NO_HOLDER } else { 0 };
+fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) -> QueryResult {
+    let exit_code = match status.health {
+        Health::Good => 0,
+        Health::Weak => EXIT_WEAK,
+        Health::Failing => EXIT_NO_ANSWER,
+    };
     match (query, format) {
         (StatusQuery::Everything, OutputFormat::Json) => {
-            explanation::fill_problems(&mut status);
-            Ok((serde_json::to_string_pretty(&status).map_err(json)?, 0))
+            Ok((serde_json::to_string_pretty(status).map_err(|e| e.to_string())?, exit_code))
         }
         (StatusQuery::Everything, OutputFormat::Metrics) => {
-            Ok((metrics::render_metrics(&status), 0))
+            Ok((metrics::render_metrics(status), exit_code))
         }
-        (StatusQuery::Everything, OutputFormat::Live) => Ok((
-            format!("{}\n{}", timeline::render_timelines(&status), table::render_table(&status)),
-            exit_code,
-        )),
-        (StatusQuery::Everything, _) => Ok((table::render_table(&status), exit_code)),
-        (StatusQuery::Holder(address), _) => find_holder(&status, *address),
+        (StatusQuery::Everything, OutputFormat::Table) => {
+            Ok((table::render_table(status), exit_code))
+        }
+        (StatusQuery::Holder(address), _) => find_holder(status, *address),
         (StatusQuery::Summary, _) => {
             let is_safe = status.outlook.as_ref().is_some_and(|outlook| outlook.is_safe);
-            let text = explanation::summarize_addresses(&status);
+            let text = explanation::summarize_addresses(status);
             let outlook =
                 status.outlook.iter().map(|outlook| format!(". {}", outlook.to_sentence()));
-            let text = text + &outlook.collect::<String>();
-            Ok((text, if exit_code == 0 && is_safe { 0 } else { EXIT_NO_HOLDER }))
+            Ok((text + &outlook.collect::<String>(), if is_safe { 0 } else { EXIT_WEAK }))
         }
-        (StatusQuery::Ready, _) => match explanation::explain_not_ready(&status) {
+        (StatusQuery::Ready, _) => match explanation::explain_not_ready(status) {
             Some(why) => Err(format!("this node isn't ready: {why}")),
             None => Ok(("ready".to_owned(), 0)),
         },
         (StatusQuery::Unproved, _) => {
-            let unproved = crate::pair::find_unproved(&status);
+            let unproved = crate::pair::find_unproved(status);
             Ok((unproved.ok_or("the test of the router hasn't ended yet")?.join("\n"), 0))
         }
-        (StatusQuery::DrillPlan(address), _) => {
-            explanation::plan_drill(&status, find_address(&status, *address)?).map(|plan| (plan, 0))
-        }
     }
+}
+
+fn plan_drill(s: &NodeStatus, which: Option<IpAddr>) -> PlanResult {
+    let chosen = which.map(|_| find_address(s, which)).transpose()?;
+    let addresses = chosen.map_or(&s.addresses[..], std::slice::from_ref);
+    addresses.iter().map(|a| explanation::plan_drill(s, a)).collect()
 }
 
 /// Returns the holder's id, or why there is none.
@@ -238,7 +251,7 @@ fn find_holder(s: &NodeStatus, which: Option<IpAddr>) -> QueryResult {
     let a = find_address(s, which)?;
     Ok(match &a.holder {
         Some(holder) => (holder.clone(), if *holder == s.id { 0 } else { EXIT_HELD_ELSEWHERE }),
-        None => (explanation::describe_address(s, a), EXIT_NO_HOLDER),
+        None => (explanation::describe_address(s, a), EXIT_NO_ANSWER),
     })
 }
 
@@ -269,7 +282,15 @@ pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -
 /// # Errors
 /// A message for the user.
 pub fn query_status(path: &Path, what: StatusQuery, form: OutputFormat) -> QueryResult {
-    send_request(path, &ControlRequest::Query(what, form), CONTROL_CLIENT_TIMEOUT * 2)
+    send_request(path, &ControlRequest::Query(what, form), QUERY_TIMEOUT)
+}
+
+/// Gets the plans for a drill of this address, or of all. Blocks; only for the command line.
+///
+/// # Errors
+/// A message for the user.
+pub fn query_drill_plans(path: &Path, address: Option<IpAddr>) -> PlanResult {
+    send_request(path, &ControlRequest::PlanDrill(address), QUERY_TIMEOUT)
 }
 
 /// Sends a command to the running daemon, waits until it is finished, and returns what was done.
@@ -282,10 +303,10 @@ pub fn send_command(path: &Path, command: ControlCommand) -> CommandResult {
     let may_drain = matches!(command, ControlCommand::Cordon { .. } | ControlCommand::Drain);
     let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * may_drain.into();
     send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)
-        .map(|(text, _)| text)
+        .map(|(text, _): (String, u8)| text)
 }
 
-fn decode_answer(path: &Path, bytes: &[u8]) -> QueryResult {
+fn decode_answer<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, String> {
     protocol::decode_message(bytes).unwrap_or_else(|| match bytes {
         [] => Err("the daemon stopped before it could answer. Its log and `kube-vip status` may show why".to_string()),
         _ => Err(format!(
@@ -295,7 +316,15 @@ fn decode_answer(path: &Path, bytes: &[u8]) -> QueryResult {
     })
 }
 
-fn send_request(path: &Path, request: &ControlRequest, timeout: Duration) -> QueryResult {
+fn send_request<T: DeserializeOwned>(
+    path: &Path,
+    request: &ControlRequest,
+    timeout: Duration,
+) -> Result<T, String> {
+    decode_answer(path, &exchange(path, request, timeout)?)
+}
+
+fn exchange(path: &Path, request: &ControlRequest, timeout: Duration) -> Result<Vec<u8>, String> {
     let result = || -> io::Result<Vec<u8>> {
         let mut stream = connect(path)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -303,10 +332,10 @@ fn send_request(path: &Path, request: &ControlRequest, timeout: Duration) -> Que
         stream.write_all(&protocol::encode_message(request))?;
         stream.shutdown(Shutdown::Write)?;
         let mut response = Vec::new();
-        stream.take(4 << 20).read_to_end(&mut response)?;
+        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
         Ok(response)
     };
-    let response = result().map_err(|e| match e.kind() {
+    result().map_err(|e| match e.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
             format!(
                 "kube-vip isn't running with this configuration (nothing answers on {}). Start it with `sudo systemctl start kube-vip`, or `kube-vip start -c FILE`",
@@ -320,13 +349,13 @@ fn send_request(path: &Path, request: &ControlRequest, timeout: Duration) -> Que
             format!("no answer on {} within {} s. The daemon is busy or hangs", path.display(), timeout.as_secs())
         }
         _ => format!("can't use {}: {e}", path.display()),
-    })?;
-    decode_answer(path, &response)
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::picture::tests::{healthy, judged};
     use smol::LocalExecutor;
     use smol::channel::{Receiver, Sender, bounded};
     use std::rc::Rc;
@@ -339,7 +368,7 @@ mod tests {
 
     impl ControlHandler for Slow {
         fn node_status(&self) -> impl Future<Output = NodeStatus> {
-            Box::pin(async { NodeStatus { id: "n1".to_string(), ..NodeStatus::default() } })
+            Box::pin(async { judged(&healthy("abc")) })
         }
 
         fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {
@@ -377,7 +406,7 @@ mod tests {
                 query_status(&other, StatusQuery::Everything, OutputFormat::Table)
             })
             .await;
-            assert!(shown.is_ok_and(|(text, code)| text.starts_with("node      n1") && code == 0));
+            assert!(shown.is_ok_and(|(text, code)| text.contains("\nnode      a\n") && code == 0));
             ends.send(Err("no peer is ready".to_string())).await.expect("the command waits for it");
             assert_eq!(result.await, Err("no peer is ready".to_string()));
             let other = path.clone();
@@ -399,8 +428,8 @@ mod tests {
     #[test]
     fn json_contains_the_whole_status() {
         let all = NodeStatus { id: "n1".to_string(), ..NodeStatus::default() };
-        let (json, _) = render_query(all.clone(), &StatusQuery::Everything, OutputFormat::Json)
-            .expect("it is there");
+        let (json, _) =
+            render_query(&all, &StatusQuery::Everything, OutputFormat::Json).expect("it is there");
         assert_eq!(serde_json::from_str::<NodeStatus>(&json).expect("JSON"), all);
     }
 
@@ -421,13 +450,13 @@ mod tests {
         assert_eq!(handler("10.0.0.1"), Ok(("n1".to_owned(), 0)));
         assert_eq!(handler("10.0.0.2"), Ok(("n2".to_owned(), EXIT_HELD_ELSEWHERE)));
         assert!(handler("fd00::3").is_ok_and(
-            |(reason, code)| reason.contains("NOBODY HOLDS IT") && code == EXIT_NO_HOLDER
+            |(reason, code)| reason.contains("NOBODY HOLDS IT") && code == EXIT_NO_ANSWER
         ));
         let which = Err("choose one of these addresses: 10.0.0.1, 10.0.0.2, fd00::3".to_owned());
         assert_eq!((handler("10.0.0.4"), find_holder(&s, None)), (which.clone(), which));
         assert_eq!(
-            render_query(s, &StatusQuery::Everything, OutputFormat::Table).map(|(_, code)| code),
-            Ok(EXIT_NO_HOLDER)
+            render_query(&s, &StatusQuery::Everything, OutputFormat::Table).map(|(_, code)| code),
+            Ok(EXIT_NO_ANSWER)
         );
     }
 

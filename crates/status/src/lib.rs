@@ -1,21 +1,20 @@
-//! The status of a running node: a snapshot, and everything that shows it to users.
+//! The status of a running node and its cluster as one value, [`NodeStatus`], and all views of it:
+//! text, exit code, JSON, metrics and the page.
 
+pub mod alarm; // what the log says when addresses get no answer, or are at risk
 pub mod control_socket; // the socket for `kube-vip status` and other commands
 pub mod explanation; // describes in one sentence where an address is, or why nobody has it
 pub mod metrics; // for Prometheus
 pub mod outlook; // what happens to the addresses if a machine fails now
 pub mod page; // the web page
 pub mod pair; // what is different with two nodes
+pub mod picture; // for each address and machine: could it serve now?
 pub mod protocol; // messages on the control socket
 pub mod table; // the output of `kube-vip status`
-pub mod timeline; // which node had an address at what time, for `kube-vip top`
 
-use kube_vip_common::text::join_first;
 use outlook::Outlook;
+use picture::{Health, MachineStatus};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::net::IpAddr;
 
 /// Everything that a node knows about itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +40,7 @@ pub struct NodeStatus {
     pub voters: Vec<String>,
     /// A Lease in Kubernetes is the third vote of the two voters.
     pub lease_votes: bool,
+    pub health: Health,
     /// What happens to the addresses if a machine fails now. `None` if this node can't know that.
     pub outlook: Option<Outlook>,
     pub addresses: Vec<AddressStatus>,
@@ -69,8 +69,10 @@ pub struct NodeStatus {
     pub uptime_ms: u64,
     /// False if the state directory can't be written.
     pub disk_ok: bool,
-    pub peers: Vec<PeerStatus>,
-    pub balancers: Vec<BalancerStatus>,
+    /// This machine, as the others see it too.
+    pub machine: MachineStatus,
+    /// The other machines, sorted by name.
+    pub peers: Vec<MachineStatus>,
 }
 
 /// A shared address, as this node knows it.
@@ -85,8 +87,10 @@ pub struct AddressStatus {
     pub held_since: Option<u64>,
     /// Since when nobody has had it. `None` if this node can't know.
     pub nobody_since: Option<u64>,
-    /// Why nobody has it, and what to do.
+    /// Why its clients get no answer, and what to do.
     pub problem: Option<String>,
+    /// The names of the balancers that serve its clients.
+    pub balancers: Vec<String>,
     /// Its last moves, the newest at the end.
     pub moves: Vec<MoveStatus>,
     /// Until when and why it doesn't return to the node that `prefer` names. Only set if that node
@@ -117,8 +121,7 @@ pub struct AddressStatus {
     pub unheard_nodes: Vec<String>,
     /// True if another program added it to this machine.
     pub foreign: bool,
-    /// Why a service that its clients need fails on this node: one that it follows, or a balancer.
-    /// `None` if all work.
+    /// Why its clients get no answer from this node, or would get none.
     pub service_problem: Option<String>,
     /// True if the kernel disables it at the deadline (nf_tables), even if no process runs any
     /// more.
@@ -198,62 +201,8 @@ pub struct ChangeStatus {
     /// Seconds since 1970, on the clock of the node that recorded it.
     pub at: u64,
     pub text: String,
-}
-
-/// Another node, as this node sees it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PeerStatus {
-    pub id: String,
-    pub address: String,
-    /// Time since its last message, in ms. `None` if there was none.
-    pub last_contact_ms: Option<u64>,
-    /// True if it reported that it can hold an address. `None` if there was no message.
-    pub fit: Option<bool>,
-    /// True if it has just started, and doesn't vote until its earlier grants have expired.
-    pub quiet: bool,
-    /// True if it rejects connections from this node. `problem` contains the reason.
-    pub refuses: bool,
-    /// Why it isn't connected.
-    pub problem: Option<String>,
-    /// The nodes that it is connected to. `None` if it hasn't reported that.
-    pub connected: Option<BTreeSet<String>>,
-    /// The addresses that it can't have now, and why.
-    pub obstacles: BTreeMap<String, String>,
-    /// Differences or problems of its configuration.
-    pub file: Option<PeerConfigStatus>,
-}
-
-/// How a peer's configuration differs from this node's.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerConfigStatus {
-    /// Addresses that its configuration lacks, sorted.
-    pub lacks: Vec<IpAddr>,
-    /// Addresses that only its configuration has.
-    pub more: Vec<IpAddr>,
-    /// Why it doesn't use the configuration that the nodes agreed on.
-    pub problem: Option<String>,
-}
-
-impl fmt::Display for PeerConfigStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(problem) = &self.problem {
-            return f.write_str(problem);
-        }
-        let (lacks, more) = (join_first(&self.lacks, ", "), join_first(&self.more, ", "));
-        match (self.lacks.is_empty(), self.more.is_empty()) {
-            (false, true) => write!(f, "its configuration has no {lacks}"),
-            (false, false) => write!(f, "its configuration has no {lacks}, but {more}"),
-            (true, _) => write!(f, "its configuration also has {more}"),
-        }
-    }
-}
-
-impl PeerStatus {
-    /// Returns true if the last message is recent. Nodes send something every second.
-    pub fn is_reachable(&self) -> bool {
-        self.last_contact_ms.is_some_and(|ms| ms < 3000)
-    }
+    /// False if it was planned.
+    pub is_failure: bool,
 }
 
 /// A load balancer and its counters.
@@ -299,4 +248,11 @@ pub struct BackendStatus {
     pub connected: u64,
     /// Failed connections since the start.
     pub failed: u64,
+}
+
+impl BackendStatus {
+    /// Returns true if it may get new connections.
+    pub fn takes_clients(&self) -> bool {
+        self.state == "up" || self.state.is_empty()
+    }
 }

@@ -1,22 +1,26 @@
 //! Renders the status as metrics for Prometheus: in its text format, with names that follow the
 //! conventions of OpenMetrics.
 
-use super::{AddressStatus, NodeStatus, PeerStatus};
+use crate::picture::{Health, MachineStatus};
+use crate::{AddressStatus, NodeStatus};
 use std::fmt::Write;
 
 /// One metric per line: name and description. [`render_metrics`] lists the values in the same
 /// order. Durations are in ms there, and in seconds in the output.
 const NODE_METRICS: &str = "\
+healthy: Clients get answers, and nothing in the cluster needs an administrator
 majority: More than half of the nodes are connected. Without a majority, only a node of a pair can have an address
 cordoned: This node gets no address until kube-vip uncordon
 disk_writable: The state directory can be written
 delay_seconds: How late this node reacted to a deadline at most in the last minute
 start_time_seconds: Start of this node in seconds since 1970
-survives_failure: Each address would still have a holder, whichever machine fails now";
+survives_failure: Clients get an answer at each address, now and whichever machine fails";
 const INFO_METRIC: &str = "info: Id and version of this node";
 const PEER_METRICS: &str = "peer_up: The other node is connected";
 const ADDRESS_METRICS: &str = "\
 address_held: This node has the address
+address_served: Its clients get an answer, from whichever node
+address_ready_nodes: How many nodes could serve it now
 address_services_up: The services that its clients need work on this node
 address_fenced: The kernel disables the address if kube-vip crashes
 address_gains_total: How often this node got it
@@ -48,13 +52,25 @@ pub fn render_metrics(s: &NodeStatus) -> String {
     let id = format_label("node", &s.id) + "," + &format_label("version", &s.version);
     let (late, started) =
         (s.loop_delay_ms.unwrap_or_default(), (s.at * 1000).saturating_sub(s.uptime_ms));
-    let mut node = vec![s.majority.into(), s.cordoned.into(), s.disk_ok.into(), late, started];
+    let is_healthy = s.health == Health::Good;
+    let mut node = vec![
+        is_healthy.into(),
+        s.majority.into(),
+        s.cordoned.into(),
+        s.disk_ok.into(),
+        late,
+        started,
+    ];
     node.extend(s.outlook.as_ref().map(|outlook| u64::from(outlook.is_safe)));
-    let peer = |p: &PeerStatus| (format_label("peer", &p.id), vec![p.is_reachable().into()]);
+    let peer = |p: &MachineStatus| (format_label("peer", &p.id), vec![p.is_reachable().into()]);
     let address = |a: &AddressStatus| {
         let outage = a.moves.last().and_then(|newest| newest.outage_ms).map(u64::from);
+        let is_ready =
+            |it: &&MachineStatus| it.can_hold(&a.address) && it.fault(&a.address).is_none();
         let known = [
             a.held.into(),
+            a.problem.is_none().into(),
+            s.machines().filter(is_ready).count() as u64,
             a.service_problem.is_none().into(),
             a.fenced.into(),
             a.gains,
@@ -64,7 +80,7 @@ pub fn render_metrics(s: &NodeStatus) -> String {
         (format_label("address", &a.address), known.into_iter().chain(outage).collect())
     };
     let (mut balancers, mut backends) = (Vec::<MetricSeries>::new(), Vec::<MetricSeries>::new());
-    for b in &s.balancers {
+    for b in &s.machine.balancers {
         let name = format_label("balancer", &b.name);
         for m in &b.backends {
             let labels = format!("{name},{}", format_label("backend", &m.address));
@@ -154,9 +170,12 @@ mod tests {
             uptime_ms: 1_500,
             loop_delay_ms: Some(7),
             outlook: Some(Outlook { is_safe: true, text: String::new() }),
-            peers: vec![PeerStatus { id: "pi2".into(), ..Default::default() }],
+            peers: vec![MachineStatus { id: "pi2".into(), ..Default::default() }],
             addresses: vec![moved, address("fd00::100")],
-            balancers: vec![balancer("web"), balancer("an \"API\"\\")],
+            machine: MachineStatus {
+                balancers: vec![balancer("web"), balancer("an \"API\"\\")],
+                ..Default::default()
+            },
             ..NodeStatus::default()
         })
     }
@@ -187,7 +206,7 @@ mod tests {
         }
         assert_eq!(
             (known.len(), seen.len()),
-            (7 + 1 + 7 + 5 + 4, 7 + 1 + 2 * 6 + 1 + 2 * 5 + 2 * 2 * 4),
+            (8 + 1 + 9 + 5 + 4, 8 + 1 + 2 * 8 + 1 + 2 * 5 + 2 * 2 * 4),
             "{text}"
         );
     }

@@ -1,18 +1,25 @@
 //! Predicts what happens to the addresses if one machine fails now. Finds weaknesses that nobody
-//! notices while all machines run: a firewall between two of them, or a spare without its
-//! interface. Pure.
+//! notices while all machines run: a firewall between two of them, or a dead service on a spare.
+//! Pure.
+//!
+//! For each machine, it asks [`Bidder::choose`] who gets an address without it, and then the picture
+//! whether clients would get an answer there.
 
-use super::{AddressStatus, NodeStatus, PeerConfigStatus, PeerStatus, pair};
-use kube_vip_common::gather::Gather;
+use crate::picture::MachineStatus;
+use crate::{AddressStatus, NodeStatus, pair};
 use kube_vip_common::text::{join_first, join_with};
+use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// Returns the bids for an address that this node knows.
+pub type Bids<'a> = &'a dyn Fn(IpAddr) -> Vec<Bidder<'a>>;
 
 /// What happens to the addresses if one machine fails now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outlook {
-    /// True if each address still has a holder, whichever machine fails.
+    /// True if clients get an answer at each address, now and whichever machine fails.
     pub is_safe: bool,
     /// The same in one sentence, with the reason and what to do.
     pub text: String,
@@ -29,321 +36,210 @@ impl Outlook {
     }
 }
 
-/// Returns the outlook. `None` for a node without a cluster, and for one that is cut off from it.
-pub fn predict(s: &NodeStatus) -> Option<Outlook> {
-    if pair::partner(s).is_some() {
-        return pair::predict(s);
-    }
-    if s.voters.is_empty() || !s.majority {
+/// Why clients of an address get no answer after the loss of a machine.
+#[derive(Clone, PartialEq)]
+enum Loss {
+    NoHolder(String),
+    NoAnswer(String),
+}
+
+/// A machine that is left, and a voter that it can't reach if it finds no majority because of that.
+type Survivor<'a> = (&'a MachineStatus, Option<&'a MachineStatus>);
+
+/// Returns the outlook. `None` for a node without a cluster, for one that is cut off from it, and
+/// while no address has a holder.
+pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Outlook> {
+    let has_cluster = pair::partner(s).is_some() || !s.voters.is_empty() && s.majority;
+    if !has_cluster || s.addresses.iter().all(|a| a.holder.is_none()) {
         return None;
     }
+    let failing = s.addresses.iter().filter(|a| a.problem.is_some()).map(|a| &a.address);
+    let weakness = match &failing.collect::<Vec<_>>()[..] {
+        [] => pair::explain_missing_vote(s)
+            .or_else(|| describe_first_loss(s, bids))
+            .or_else(|| pair::explain_unproved(s)),
+        failing => Some(format!("clients of {} get no answer", join_first(failing, ", "))),
+    };
+    let is_safe = weakness.is_none();
+    let text = weakness.unwrap_or_else(|| "survives the loss of any one machine".to_owned());
+    Some(Outlook { is_safe, text })
+}
+
+/// Describes the first loss that it finds, with all machines and addresses that have the same reason.
+fn describe_first_loss(s: &NodeStatus, bids: Bids) -> Option<String> {
     // The loss of a holder is the most interesting one.
-    let is_holder = |id: &&str| s.addresses.iter().any(|a| a.holder.as_deref() == Some(id));
-    let (holders, others): (Vec<&str>, Vec<&str>) =
-        s.voters.iter().map(String::as_str).filter(|id| is_alive(s, id)).partition(is_holder);
-    let held: Vec<&AddressStatus> = s.addresses.iter().filter(|a| a.holder.is_some()).collect();
-    let mut weaknesses: Vec<Weakness> = Vec::new();
+    let is_holder =
+        |it: &&MachineStatus| s.addresses.iter().any(|a| a.holder.as_ref() == Some(&it.id));
+    let (holders, others): (Vec<_>, Vec<_>) =
+        s.machines().filter(|it| it.is_running).partition(is_holder);
+    let (mut first, mut machines, mut is_affected) =
+        (None, Vec::new(), vec![false; s.addresses.len()]);
     for failing in holders.into_iter().chain(others) {
-        let successors = find_successors(s, failing);
-        for a in &held {
-            let reason = match &successors {
-                _ if a.lease.is_some() => explain_loss_of_lease(s, a, failing),
-                Ok(successors) => explain_loss(s, a, successors),
-                Err(reason) => Some(reason.clone()),
-            };
-            let Some(reason) = reason else { continue };
-            match weaknesses.iter_mut().find(|weakness| weakness.reason == reason) {
-                Some(weakness) => {
-                    weakness.machines.insert(failing);
-                    weakness.addresses.insert(&a.address);
+        let survivors = find_survivors(s, failing);
+        for (a, is_affected) in s.addresses.iter().zip(&mut is_affected) {
+            let loss = match &survivors {
+                _ if a.lease.is_some() => {
+                    let left = s.machines().filter(|it| it.is_running && it.id != failing.id);
+                    find_loss(a, failing, &left.map(|it| (it, None)).collect::<Vec<_>>(), bids)
                 }
-                None => weaknesses.push(Weakness {
-                    machines: [failing].into(),
-                    addresses: [&a.address[..]].into(),
-                    reason,
-                }),
+                Ok(survivors) => find_loss(a, failing, survivors, bids),
+                Err(loss) => Some(loss.clone()),
+            };
+            if loss.is_some_and(|loss| *first.get_or_insert_with(|| loss.clone()) == loss) {
+                machines.push(&failing.id);
+                *is_affected = true;
             }
         }
     }
-    let text = match weaknesses.first() {
-        Some(Weakness { machines, addresses, reason }) => format!(
-            "if {} fails, nobody has {}: {reason}",
-            join_with(machines, "or"),
-            join_first(&addresses.iter().collect::<Vec<_>>(), ", ")
-        ),
-        None if held.is_empty() => return None,
-        None => "survives the loss of any one machine".to_owned(),
-    };
-    Some(Outlook { is_safe: weaknesses.is_empty(), text })
+    let machines = s.machines().map(|it| &it.id).filter(|id| machines.contains(id));
+    let addresses = s.addresses.iter().zip(is_affected).filter(|(_, is_affected)| *is_affected);
+    let addresses: Vec<&String> = addresses.map(|(a, _)| &a.address).collect();
+    let (machines, addresses) = (join_with(machines, "or"), join_first(&addresses, ", "));
+    Some(match first? {
+        Loss::NoHolder(reason) => format!("if {machines} fails, nobody has {addresses}: {reason}"),
+        Loss::NoAnswer(reason) => {
+            format!("if {machines} fails, clients of {addresses} get no answer: {reason}")
+        }
+    })
 }
 
-/// Addresses that nobody has after the loss of one of these machines.
-struct Weakness<'a> {
-    machines: BTreeSet<&'a str>,
-    addresses: BTreeSet<&'a str>,
-    reason: String,
+fn find_loss(
+    a: &AddressStatus,
+    failing: &MachineStatus,
+    survivors: &[Survivor],
+    bids: Bids,
+) -> Option<Loss> {
+    let able = || survivors.iter().filter(|(_, cut)| cut.is_none()).map(|(machine, _)| *machine);
+    let holder = able().find(|it| a.holder.as_ref() == Some(&it.id));
+    let Some(next) = holder.or_else(|| choose_successor(a, able(), bids)) else {
+        return Some(Loss::NoHolder(explain_no_successor(a, survivors)));
+    };
+    let fault = next.fault(&a.address).map(|reason| format!("it fails on {} ({reason})", next.id));
+    fault.or_else(|| next.explain_no_backend(a, Some(failing))).map(Loss::NoAnswer)
+}
+
+/// Returns the machine that the voters would choose. If its bid isn't known here, a plain one stands
+/// in for it.
+fn choose_successor<'a>(
+    a: &AddressStatus,
+    machines: impl Iterator<Item = &'a MachineStatus>,
+    bids: Bids,
+) -> Option<&'a MachineStatus> {
+    let anchor: IpAddr = a.address.parse().ok()?;
+    let known = bids(anchor);
+    let with_name = |machine: &'a MachineStatus| Some((machine, NodeId::new(&machine.id).ok()?));
+    let named: Vec<_> =
+        machines.filter(|it| it.can_hold(&a.address)).filter_map(with_name).collect();
+    let mut bidders = Vec::new();
+    for (machine, node) in &named {
+        let is_fit = !machine.obstacles.contains_key(&a.address);
+        let plain = Bid {
+            fitness: if is_fit { Fitness::Fit } else { Fitness::Poor },
+            anchor,
+            has_anchor: false,
+            handover: 0,
+            preference: 0,
+            stance: Stance::Standby,
+        };
+        let bid = known.iter().find(|it| it.node == node).map_or(plain, |it| it.bid);
+        bidders.push(Bidder { node, run: RunId([0; 2]), bid });
+    }
+    let best = Bidder::choose(&bidders)?;
+    named.iter().find(|(_, node)| node == best.node).map(|(machine, _)| *machine)
+}
+
+fn explain_no_successor(a: &AddressStatus, survivors: &[Survivor]) -> String {
+    match survivors.iter().find(|(machine, _)| machine.can_hold(&a.address)) {
+        Some((machine, Some(voter))) => describe_broken_link(machine, voter),
+        _ => list_obstacles(a, survivors.iter().map(|(machine, _)| *machine)),
+    }
+}
+
+/// Returns e.g. `pi2 can't have it (it is cordoned), nas can't have it (it only votes)`.
+pub(crate) fn list_obstacles<'a>(
+    a: &AddressStatus,
+    machines: impl Iterator<Item = &'a MachineStatus>,
+) -> String {
+    let explain = |it: &MachineStatus| {
+        Some(format!("{} can't have it ({})", it.id, it.obstacles.get(&a.address)?.reason))
+    };
+    match &machines.filter_map(explain).collect::<Vec<_>>()[..] {
+        [] => "no other node can have it".to_owned(),
+        reasons => join_first(reasons, ", "),
+    }
+}
+
+/// Returns the machines that are left after the loss of this one, or why their votes are too few.
+fn find_survivors<'a>(
+    s: &'a NodeStatus,
+    failing: &MachineStatus,
+) -> Result<Vec<Survivor<'a>>, Loss> {
+    let has_third_vote = s.lease_votes || pair::partner(s).is_some();
+    let needed = s.voters.len() / 2 + usize::from(!has_third_vote);
+    let left = || s.machines().filter(|it| it.is_running && it.id != failing.id);
+    let (quiet, voters): (Vec<_>, Vec<_>) =
+        left().filter(|it| has_vote(s, it)).partition(|it| it.quiet);
+    if voters.len() + quiet.len() < needed {
+        return Err(Loss::NoHolder(explain_too_few(s)));
+    }
+    if voters.len() < needed {
+        let quiet = join_with(quiet.iter().map(|it| &it.id), "and");
+        return Err(Loss::NoHolder(format!("{quiet} has just started. Wait a few seconds")));
+    }
+    let survivor = |machine| {
+        let cut = || voters.iter().copied().filter(|voter| !is_linked(machine, voter));
+        (machine, cut().next().filter(|_| voters.len() - cut().count() < needed))
+    };
+    Ok(left().map(survivor).collect())
+}
+
+fn explain_too_few(s: &NodeStatus) -> String {
+    let is_missing = |id: &&String| !s.find_machine(id).is_some_and(|it| it.is_running);
+    let missing: Vec<&String> = s.voters.iter().filter(is_missing).collect();
+    let waiting: Vec<&MachineStatus> = s.peers.iter().filter(|it| !has_vote(s, it)).collect();
+    match (&missing[..], &waiting[..]) {
+        ([], [other]) if s.voters.len() == 1 && !other.is_running => {
+            format!("{} is already missing", other.id)
+        }
+        ([], [other]) if s.voters.len() == 1 => format!(
+            "{} has no vote. A node in `peers` gets one within seconds; otherwise, add a third node",
+            other.id
+        ),
+        ([], waiting) if s.voters.len() + waiting.len() < 3 => {
+            "only a cluster of three or more nodes survives that. Add another one".to_owned()
+        }
+        ([], waiting) => {
+            format!("{} has no vote yet", join_with(waiting.iter().map(|it| &it.id), "and"))
+        }
+        (missing, _) => format!("{} is already missing", join_with(missing, "and")),
+    }
 }
 
 /// Returns a sentence for each pair of running nodes that can't reach each other. Nodes without a
 /// vote need no connection between them.
 pub fn broken_links(s: &NodeStatus) -> Vec<String> {
-    let all: BTreeSet<&str> = s.peers.iter().map(|p| &p.id[..]).chain([&s.id[..]]).gather();
-    let alive: Vec<&str> = all.into_iter().filter(|id| is_alive(s, id)).collect();
+    let running: Vec<&MachineStatus> = s.machines().filter(|it| it.is_running).collect();
     let pairs =
-        alive.iter().enumerate().flat_map(|(n, a)| alive[..n].iter().map(move |b| (*b, *a)));
+        running.iter().enumerate().flat_map(|(n, b)| running[..n].iter().map(move |a| (*a, *b)));
     let needs_link = |a, b| s.voters.is_empty() || has_vote(s, a) || has_vote(s, b);
     pairs
-        .filter(|(a, b)| needs_link(a, b) && !is_linked(s, a, b))
-        .map(|(a, b)| describe_broken_link(s, a, b))
+        .filter(|(a, b)| needs_link(a, b) && !is_linked(a, b))
+        .map(|(a, b)| describe_broken_link(a, b))
         .collect()
 }
 
-fn describe_broken_link(s: &NodeStatus, a: &str, b: &str) -> String {
-    let port_of = |id| Some(find_peer(s, id)?.address.rsplit_once(':')?.1.to_owned());
-    let port = port_of(b).or_else(|| port_of(a)).unwrap_or_default();
-    format!("{a} and {b} can't reach each other on port {port}. Check their firewalls")
-}
-
-fn find_peer<'a>(s: &'a NodeStatus, id: &str) -> Option<&'a PeerStatus> {
-    s.peers.iter().find(|peer| peer.id == id)
-}
-
-/// Returns the nodes that this node is connected to. `None` if that isn't known.
-fn is_connected(s: &NodeStatus, from: &str, to: &str) -> Option<bool> {
-    if from == s.id {
-        return Some(find_peer(s, to).is_some_and(PeerStatus::is_reachable));
-    }
-    let reported = &find_peer(s, from).filter(|peer| peer.is_reachable())?.connected;
-    Some(reported.as_ref()?.contains(to))
-}
-
-/// Returns true if any node is connected to this one.
-fn is_alive(s: &NodeStatus, id: &str) -> bool {
-    let all = s.peers.iter().map(|peer| &peer.id[..]).chain([&s.id[..]]);
-    id == s.id || all.into_iter().any(|from| is_connected(s, from, id) == Some(true))
+fn describe_broken_link(a: &MachineStatus, b: &MachineStatus) -> String {
+    let port = b.address.rsplit(':').next().unwrap_or_default();
+    format!("{} and {} can't reach each other on port {port}. Check their firewalls", a.id, b.id)
 }
 
 /// Returns true if the nodes can exchange messages. One connection is enough for both directions.
-fn is_linked(s: &NodeStatus, a: &str, b: &str) -> bool {
-    let known = [is_connected(s, a, b), is_connected(s, b, a)];
-    a == b || known.contains(&Some(true)) || known == [None, None]
+fn is_linked(a: &MachineStatus, b: &MachineStatus) -> bool {
+    let known =
+        [(a, b), (b, a)].map(|(from, to)| from.connected.as_ref().map(|it| it.contains(&to.id)));
+    a.id == b.id || known.contains(&Some(true)) || known == [None, None]
 }
 
-/// Returns why the node can't have the address.
-pub(crate) fn find_obstacle<'a>(
-    s: &'a NodeStatus,
-    a: &'a AddressStatus,
-    id: &str,
-) -> Option<&'a str> {
-    if id == s.id {
-        return a.obstacle.as_deref();
-    }
-    let peer = find_peer(s, id)?;
-    let lacks = |file: &PeerConfigStatus| {
-        a.address.parse().is_ok_and(|address| file.lacks.binary_search(&address).is_ok())
-    };
-    match peer.obstacles.get(&a.address) {
-        None if peer.file.as_ref().is_some_and(lacks) => Some("its configuration lacks it"),
-        reported => reported.map(String::as_str),
-    }
-}
-
-/// A voter that is left, and a voter that it can't reach if it finds no majority because of that.
-type Successor<'a> = (&'a str, Option<&'a str>);
-
-/// Returns the voters that are left after the loss of this machine, or why they are too few.
-fn find_successors<'a>(s: &'a NodeStatus, failing: &str) -> Result<Vec<Successor<'a>>, String> {
-    let needed = s.voters.len() / 2 + usize::from(!s.lease_votes);
-    let (left, missing): (Vec<&str>, Vec<&str>) = s
-        .voters
-        .iter()
-        .map(String::as_str)
-        .filter(|id| *id != failing)
-        .partition(|id| is_alive(s, id));
-    if left.len() < needed {
-        let waiting = s.peers.iter().map(|peer| &peer.id[..]).filter(|id| !has_vote(s, id));
-        let waiting: Vec<&str> = waiting.collect();
-        return Err(match (&missing[..], &waiting[..]) {
-            ([], [other]) if s.voters.len() == 1 && !is_alive(s, other) => {
-                format!("{other} is already missing")
-            }
-            ([], [other]) if s.voters.len() == 1 => format!(
-                "{other} has no vote. A node in `peers` gets one within seconds; otherwise, add a third node"
-            ),
-            ([], waiting) if s.voters.len() + waiting.len() < 3 => {
-                "only a cluster of three or more nodes survives that. Add another one".to_owned()
-            }
-            ([], waiting) => format!("{} has no vote yet", join_with(waiting, "and")),
-            (missing, _) => format!("{} is already missing", join_with(missing, "and")),
-        });
-    }
-    let (quiet, left): (Vec<&str>, Vec<&str>) = left.into_iter().partition(|id| is_quiet(s, id));
-    if left.len() < needed {
-        return Err(format!("{} has just started. Wait a few seconds", join_with(&quiet, "and")));
-    }
-    let successor = |id: &&'a str| {
-        let broken = || left.iter().copied().filter(|voter| !is_linked(s, id, voter));
-        (*id, broken().next().filter(|_| left.len() - broken().count() < needed))
-    };
-    Ok(left.iter().map(successor).collect())
-}
-
-/// Returns why no other node takes the Lease of the address. `None`: one does. It needs no votes.
-fn explain_loss_of_lease(s: &NodeStatus, a: &AddressStatus, failing: &str) -> Option<String> {
-    let mut all = s.peers.iter().map(|peer| &peer.id[..]).chain([&s.id[..]]);
-    let is_able = |id| id != failing && is_alive(s, id) && find_obstacle(s, a, id).is_none();
-    (!all.any(is_able)).then(|| "no other node can have it".to_owned())
-}
-
-/// Returns why none of these voters takes the address. `None`: one of them does.
-fn explain_loss(s: &NodeStatus, a: &AddressStatus, successors: &[Successor]) -> Option<String> {
-    let able = || successors.iter().filter(|(id, _)| find_obstacle(s, a, id).is_none());
-    if able().any(|(_, unreachable)| unreachable.is_none()) {
-        return None;
-    }
-    if let Some((id, Some(unreachable))) = able().next() {
-        return Some(describe_broken_link(s, id, unreachable));
-    }
-    let explain =
-        |(id, _): &Successor| Some(format!("{id} can't have it ({})", find_obstacle(s, a, id)?));
-    Some(join_first(&successors.iter().filter_map(explain).collect::<Vec<_>>(), ", "))
-}
-
-pub(crate) fn is_quiet(s: &NodeStatus, id: &str) -> bool {
-    if id == s.id { s.role == "quiet" } else { find_peer(s, id).is_some_and(|peer| peer.quiet) }
-}
-
-fn has_vote(s: &NodeStatus, id: &str) -> bool {
-    s.voters.iter().any(|voter| voter == id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the status of `a` in a healthy cluster. `a` has the address.
-    fn healthy(nodes: &[&str]) -> NodeStatus {
-        let all: BTreeSet<String> = nodes.iter().map(|id| (*id).to_owned()).collect();
-        let peer = |id: &String| PeerStatus {
-            id: id.clone(),
-            address: "10.0.0.1:10000".into(),
-            last_contact_ms: Some(10),
-            connected: Some(all.iter().filter(|other| *other != id).cloned().collect()),
-            ..PeerStatus::default()
-        };
-        let address = AddressStatus {
-            address: "10.0.0.100".into(),
-            holder: Some("a".into()),
-            ..AddressStatus::default()
-        };
-        NodeStatus {
-            id: "a".into(),
-            majority: true,
-            peers: all.iter().filter(|id| *id != "a").map(peer).collect(),
-            voters: all.into_iter().collect(),
-            addresses: vec![address],
-            ..NodeStatus::default()
-        }
-    }
-
-    fn disconnect(s: &mut NodeStatus, a: &str, b: &str) {
-        for peer in &mut s.peers {
-            for (from, to) in [(a, b), (b, a)] {
-                if peer.id == from {
-                    peer.connected.iter_mut().for_each(|connected| {
-                        connected.remove(to);
-                    });
-                    if to == "a" {
-                        peer.last_contact_ms = None;
-                    }
-                }
-            }
-        }
-    }
-
-    fn stop(s: &mut NodeStatus, id: &str) {
-        for other in s.voters.clone() {
-            disconnect(s, id, &other);
-        }
-    }
-
-    fn text(s: &NodeStatus) -> String {
-        predict(s).map(|outlook| outlook.text).unwrap_or_default()
-    }
-
-    const SAFE: &str = "survives the loss of any one machine";
-
-    #[test]
-    fn three_healthy_nodes_survive_a_loss_and_two_do_not() {
-        assert_eq!(text(&healthy(&["a", "b", "c"])), SAFE);
-        assert_eq!(
-            text(&healthy(&["a", "b"])),
-            "if a or b fails, nobody has 10.0.0.100: only a cluster of three or more nodes survives that. Add another one"
-        );
-        // In a Kubernetes cluster, the second node never gets a vote.
-        let pair = NodeStatus { voters: vec!["a".into()], ..healthy(&["a", "b"]) };
-        assert!(text(&pair).ends_with("add a third node"), "{}", text(&pair));
-    }
-
-    #[test]
-    fn finds_a_firewall_between_two_nodes() {
-        let reason = "b and c can't reach each other on port 10000. Check their firewalls";
-        let mut s = healthy(&["a", "b", "c"]);
-        disconnect(&mut s, "b", "c");
-        assert_eq!(text(&s), format!("if a fails, nobody has 10.0.0.100: {reason}"));
-        assert_eq!(broken_links(&s), [reason]);
-        let mut s = healthy(&["a", "b", "c", "d", "e"]);
-        disconnect(&mut s, "b", "c");
-        assert_eq!((text(&s), broken_links(&s).len()), (SAFE.to_owned(), 1), "others are left");
-        let mut s = healthy(&["a", "b", "c"]);
-        disconnect(&mut s, "a", "c");
-        s.addresses[0].holder = Some("b".into());
-        assert!(text(&s).starts_with("if b fails"), "this node is one of the two: {}", text(&s));
-    }
-
-    #[test]
-    fn finds_a_spare_that_cannot_take_the_address() {
-        let mut s = healthy(&["a", "b", "c"]);
-        for (n, reason) in ["there is no interface eth0", "it only votes"].into_iter().enumerate() {
-            assert_eq!(text(&s), SAFE, "another one is left");
-            s.peers[n].obstacles.insert("10.0.0.100".into(), reason.into());
-        }
-        assert_eq!(
-            text(&s),
-            "if a fails, nobody has 10.0.0.100: b can't have it (there is no interface eth0), c can't have it (it only votes)"
-        );
-        let mut s = healthy(&["a", "b", "c"]);
-        s.peers[0].obstacles.insert("10.0.0.100".into(), "it only votes".into());
-        let lacks = vec!["10.0.0.100".parse().expect("an address")];
-        s.peers[1].file = Some(PeerConfigStatus { lacks, ..PeerConfigStatus::default() });
-        assert!(text(&s).ends_with("c can't have it (its configuration lacks it)"), "{}", text(&s));
-    }
-
-    #[test]
-    fn finds_a_node_that_stopped_or_has_no_vote() {
-        let mut s = healthy(&["a", "b", "c"]);
-        stop(&mut s, "c");
-        assert_eq!(text(&s), "if a or b fails, nobody has 10.0.0.100: c is already missing");
-        let mut s = healthy(&["a", "b", "c"]);
-        s.voters.pop();
-        assert_eq!(text(&s), "if a or b fails, nobody has 10.0.0.100: c has no vote yet");
-    }
-
-    /// Somebody who reboots one machine after the other relies on this.
-    #[test]
-    fn a_node_that_has_just_started_is_no_help_yet() {
-        let mut s = healthy(&["a", "b", "c"]);
-        s.peers[1].quiet = true;
-        assert!(text(&s).ends_with("c has just started. Wait a few seconds"), "{}", text(&s));
-    }
-
-    #[test]
-    fn predicts_nothing_without_facts() {
-        let mut s = healthy(&["a", "b", "c"]);
-        s.peers.iter_mut().for_each(|peer| peer.connected = None);
-        assert_eq!(text(&s), SAFE, "nodes that report nothing are assumed to be connected");
-        s.addresses[0].holder = None;
-        assert_eq!(predict(&s), None, "the line about the address explains why nobody has it");
-        assert_eq!(predict(&NodeStatus::default()), None);
-    }
+fn has_vote(s: &NodeStatus, machine: &MachineStatus) -> bool {
+    s.voters.contains(&machine.id)
 }

@@ -15,15 +15,15 @@ use smol::io::{AsyncReadExt, AsyncWriteExt};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const PAGE_HTML: &str = include_str!("page.html");
 /// Allows the page to run only its own script, which has this SHA-256 hash, and to load data only
 /// from this server.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-+2g/1MPo6h1fhfOz3T8vDIPOkcO24yXFaKGRAFRMtmk='; \
-    style-src 'sha256-Ts9ECRF/b7hgBgsMw3qwyYlvv5LY0T0xagskBaWEJZ4='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-rIsKiSWkSsNadDh4rEKV2cIDGAT5/lX/8TTfGYm9M2c='; \
+    style-src 'sha256-M/mWuRbbJqjpmYSUQvkx23zjsLiQxN8jaaSzVIDznQs='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// Maximum number of open connections. A further one closes the oldest.
 const MAX_PAGE_CONNECTIONS: usize = 64;
 /// Maximum size of a request. Browsers include the cookies of all servers on this machine, whatever
@@ -42,13 +42,17 @@ pub struct PageError {
     cause: io::Error,
 }
 
+/// A page that is being served, until this is dropped.
+pub struct Page(TcpListener);
+
 /// Starts serving the page, on its own thread with a lower priority than the daemon.
 ///
 /// # Errors
 /// The address can't be used.
-pub fn start(address: SocketAddr, socket: &Path) -> Result<(), PageError> {
+pub fn start(address: SocketAddr, socket: &Path) -> Result<Page, PageError> {
     let describe_error = |cause| PageError { address, cause };
     let listener = TcpListener::from(tcp::listen(address, true, 128).map_err(describe_error)?);
+    let page = Page(listener.try_clone().map_err(describe_error)?);
     let server = PageServer { socket: socket.to_owned(), cached: RefCell::default() };
     let serve = move || {
         process::set_normal_priority();
@@ -56,7 +60,15 @@ pub fn start(address: SocketAddr, socket: &Path) -> Result<(), PageError> {
             log::error!("the status page has stopped: {e}. Restart kube-vip to get it back");
         }
     };
-    std::thread::Builder::new().name("page".into()).spawn(serve).map(drop).map_err(describe_error)
+    std::thread::Builder::new().name("page".into()).spawn(serve).map_err(describe_error)?;
+    Ok(page)
+}
+
+/// Frees the port at once, and ends the thread.
+impl Drop for Page {
+    fn drop(&mut self) {
+        let _ = socket2::SockRef::from(&self.0).shutdown(Shutdown::Both);
+    }
 }
 
 struct PageServer {
@@ -76,6 +88,7 @@ impl PageServer {
             loop {
                 match listener.accept().await {
                     Ok((stream, _)) => open.push_back(executor.spawn(self.serve_client(stream))),
+                    Err(e) if e.kind() == io::ErrorKind::InvalidInput => return, // it was shut down
                     // There are too many open files. Try again in a moment.
                     Err(_) => reactor::sleep(PAGE_CACHE_DURATION).await,
                 }

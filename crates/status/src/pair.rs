@@ -1,15 +1,15 @@
 //! Describes the third vote of a pair, and which failures the pair would survive. Pure.
 
 use crate::explanation::format_elapsed;
-use crate::outlook::{Outlook, find_obstacle, is_quiet};
-use crate::{AddressStatus, NodeStatus, PeerStatus, ThirdVoteStatus};
+use crate::picture::MachineStatus;
+use crate::{AddressStatus, NodeStatus, ThirdVoteStatus};
 use kube_vip_common::text::join_first;
 
 pub const RECOVER_ADVICE: &str =
     "Start it; or if you are sure that it is off, run `sudo kube-vip recover` here to go on alone";
 
 /// Returns the other node of a pair.
-pub fn partner(s: &NodeStatus) -> Option<&PeerStatus> {
+pub fn partner(s: &NodeStatus) -> Option<&MachineStatus> {
     let is_pair = s.addresses.iter().any(|a| a.third_vote.is_some());
     s.peers.iter().find(|peer| is_pair && s.voters.contains(&peer.id))
 }
@@ -63,49 +63,38 @@ pub fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> Option<String> {
     })
 }
 
-/// Returns what happens if one of the two machines fails now. `None` while no address has a holder.
-pub fn predict(s: &NodeStatus) -> Option<Outlook> {
-    let mut held = s.addresses.iter().filter_map(|a| Some((a, a.holder.as_deref()?))).peekable();
-    held.peek()?;
-    let unproved = || {
-        let mut votes =
-            s.addresses.iter().filter_map(|a| Some((&a.address, a.third_vote.as_ref()?)));
-        votes.find_map(|(address, vote)| {
-            let router = vote.router.as_ref().filter(|_| !vote.is_proved)?;
-            Some(format!("no move has shown yet that the router {router} follows {address}. Run `sudo kube-vip drill`"))
-        })
-    };
-    let weakness = held.find_map(|(a, holder)| find_weakness(s, a, holder)).or_else(unproved);
-    let is_safe = weakness.is_none();
-    Some(Outlook {
-        is_safe,
-        text: weakness.unwrap_or("survives the loss of any one machine".into()),
+/// Returns why the machine that is left after a failure would lack the third vote.
+pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
+    let peer = partner(s)?;
+    s.addresses.iter().find_map(|a| {
+        let ThirdVoteStatus { router, node, .. } = a.third_vote.as_ref()?;
+        let missing = || format!("{} is already missing", peer.id);
+        let (failing, reason) = match (router, node) {
+            (Some(_), _) if !peer.is_running => (format!("{} or the router", s.id), missing()),
+            _ if !peer.is_running => (s.id.clone(), missing()),
+            (Some(_), _) => return None,
+            (None, None) => {
+                ("either machine".into(), "they haven't agreed on the third vote yet".into())
+            }
+            (None, Some(node)) => {
+                let other = if *node == s.id { &peer.id } else { &s.id };
+                let reason =
+                    format!("no router votes, so {other} would wait for `sudo kube-vip recover`");
+                (node.clone(), reason)
+            }
+        };
+        Some(format!("if {failing} fails, nobody has {}: {reason}", a.address))
     })
 }
 
-fn find_weakness(s: &NodeStatus, a: &AddressStatus, holder: &str) -> Option<String> {
-    let (peer, address) = (partner(s)?, &a.address);
-    let spare = if holder == s.id { &peer.id } else { &s.id };
-    let ThirdVoteStatus { router, node, .. } = a.third_vote.clone().unwrap_or_default();
-    let loss =
-        |failing: &str, reason: &str| format!("if {failing} fails, nobody has {address}: {reason}");
-    let missing = format!("{} is already missing", peer.id);
-    Some(match (router, node, find_obstacle(s, a, spare)) {
-        (Some(_), ..) if !s.majority => loss(&format!("{} or the router", s.id), &missing),
-        _ if !s.majority => loss(&s.id, &missing),
-        (None, None, _) => loss("either machine", "they haven't agreed on the third vote yet"),
-        (None, Some(node), _) => {
-            let other = if node == s.id { &peer.id } else { &s.id };
-            loss(
-                &node,
-                &format!("no router votes, so {other} would wait for `sudo kube-vip recover`"),
-            )
-        }
-        (.., Some(obstacle)) => loss(holder, &format!("{spare} can't have it ({obstacle})")),
-        _ if is_quiet(s, spare) => {
-            loss(holder, &format!("{spare} has just started. Wait a few seconds"))
-        }
-        _ => return None,
+/// Returns why the vote of a router can't be relied on yet.
+pub(crate) fn explain_unproved(s: &NodeStatus) -> Option<String> {
+    s.addresses.iter().find_map(|a| {
+        let router = a.third_vote.as_ref().filter(|vote| !vote.is_proved)?.router.as_ref()?;
+        Some(format!(
+            "no move has shown yet that the router {router} follows {}. Run `sudo kube-vip drill`",
+            a.address
+        ))
     })
 }
 

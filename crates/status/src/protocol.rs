@@ -14,7 +14,23 @@ pub enum ControlRequest {
     Query(StatusQuery, OutputFormat),
     /// The response follows when the command is finished.
     Command(ControlCommand),
+    /// Asks for a [`DrillPlan`] for this address, or for each one. The response is a [`PlanResult`].
+    PlanDrill(Option<IpAddr>),
 }
+
+/// Through which nodes a drill moves an address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillPlan {
+    pub address: IpAddr,
+    pub holder: String,
+    /// The other nodes that could serve it.
+    pub others: Vec<String>,
+    /// Why the remaining ones couldn't, although they should.
+    pub faults: Vec<String>,
+}
+
+/// The plans, or why no address should be moved now.
+pub type PlanResult = Result<Vec<DrillPlan>, String>;
 
 /// What to show.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,9 +39,6 @@ pub enum StatusQuery {
     Everything,
     /// The holder of this address, or of the only one.
     Holder(Option<IpAddr>),
-    /// The address, its holder and the other nodes that can have it, in one line; or an error if it
-    /// shouldn't be moved.
-    DrillPlan(Option<IpAddr>),
     /// Where the addresses are, and what happens if a machine fails, in one line. The exit code is
     /// 0 if each address has a holder and survives the loss of any one machine.
     Summary,
@@ -43,8 +56,6 @@ pub enum OutputFormat {
     Json,
     /// For Prometheus.
     Metrics,
-    /// For `kube-vip top`: the table, and a timeline of the addresses.
-    Live,
 }
 
 /// A command from the user to the running node.
@@ -80,6 +91,11 @@ pub enum ControlCommand {
     Recover,
     /// Take no new clients of ports that all nodes serve, and wait for open connections.
     Drain,
+    /// Have a node that doesn't hold the address ask at its ports, or at this one.
+    AskAsClient {
+        address: IpAddr,
+        port: Option<u16>,
+    },
 }
 
 /// The text to print and the exit code; or an error message.
@@ -87,8 +103,10 @@ pub type QueryResult = Result<(String, u8), String>;
 
 /// Exit code: another node has the address.
 pub const EXIT_HELD_ELSEWHERE: u8 = 1;
-/// Exit code: nobody has the address.
-pub const EXIT_NO_HOLDER: u8 = 2;
+/// Exit code: nobody has the address, or its clients get no answer.
+pub const EXIT_NO_ANSWER: u8 = 2;
+/// Exit code: clients get answers, but something needs an administrator.
+pub const EXIT_WEAK: u8 = 3;
 
 /// What the command has done; or an error message that says what to do.
 pub type CommandResult = Result<String, String>;
@@ -123,6 +141,7 @@ impl ControlCommand {
             Self::ListNodes => "node list".to_owned(),
             Self::Recover => "recover".to_owned(),
             Self::Drain => "drain".to_owned(),
+            Self::AskAsClient { .. } => "drill".to_owned(),
         };
         words.replace(char::is_control, " ")
     }

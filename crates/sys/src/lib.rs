@@ -18,7 +18,6 @@ pub mod runtime; // clock, timers and tasks; the simulator replaces them
 pub mod service_manager;
 pub mod splice;
 pub mod tcp;
-pub mod terminal;
 pub mod udp;
 pub mod writers;
 

@@ -275,7 +275,7 @@ impl Soak {
         self.busy.push(sample);
         let delay = status.as_ref().and_then(|s| s.loop_delay_ms);
         self.worst_delay = self.worst_delay.max(delay.unwrap_or(0));
-        let open: u64 = status.iter().flat_map(|s| &s.balancers).map(|b| b.open).sum();
+        let open: u64 = status.iter().flat_map(|s| &s.machine.balancers).map(|b| b.open).sum();
         let ends = [End::Whole, End::Killed, End::Moved, End::Lost, End::Wrong]
             .map(|end| tally.count(end).to_string());
         println!(

@@ -1,11 +1,8 @@
-//! Checks of the services that addresses follow on this node, and the check that a client of an
-//! address would make.
+//! Checks of the services that addresses follow on this node.
 
 use super::checker::{CheckSubject, RequestedCheck};
 use super::probe::{HealthProbe, ProbeOutcome};
-use kube_vip_config::{
-    BackendTarget, BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, VipConfig,
-};
+use kube_vip_config::{BackendTarget, Config, FollowConfig, HealthCheckKind};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::reactor;
 use std::net::{IpAddr, Ipv4Addr};
@@ -52,82 +49,6 @@ pub fn probe_services_once(config: &Config) -> Vec<String> {
     problems
 }
 
-/// The port of the discard protocol. Usually nothing listens there, so the machine that has the
-/// address refuses the connection, which proves that it is reachable.
-const DISCARD_PORT: u16 = 9;
-
-/// Checks an address as a client would.
-pub struct ServiceProbe(HealthProbe);
-
-impl ServiceProbe {
-    /// Connects to `port` if there is one. Otherwise it uses the first service that the address
-    /// follows, then the first port of `spread` or balancer. If there is none either, it only checks whether any
-    /// machine has the address.
-    pub fn new(config: &Config, vip: &VipConfig, port: Option<u16>) -> Self {
-        let probe = |port: u16, kind| {
-            let (check, to) = (HealthCheck { kind, ..HealthCheck::default() }, (vip.address, port));
-            HealthProbe::new(&check, to.into(), &BackendTarget::Address(to.into()))
-        };
-        let followed = vip.follow.iter().flat_map(|follow| &follow.checks);
-        let followed =
-            followed.filter_map(|(_, check)| Some(probe(check.port?, check.kind.clone())));
-        let serves_vip =
-            |bind: &BindAddress| !matches!(bind, BindAddress::Vip(other) if *other != vip.address);
-        let balancers = config
-            .balancers
-            .iter()
-            .filter(|balancer| serves_vip(&balancer.bind))
-            .map(|balancer| probe(balancer.port, HealthCheckKind::Tcp));
-        let spread = vip.spread.ports.iter().filter(|port| !port.is_udp);
-        let first = port
-            .map(|port| probe(port, HealthCheckKind::Tcp))
-            .into_iter()
-            .chain(followed)
-            .chain(spread.map(|port| probe(port.port, HealthCheckKind::Tcp)))
-            .chain(balancers)
-            .next();
-        Self(first.unwrap_or_else(|| probe(DISCARD_PORT, HealthCheckKind::Tcp)))
-    }
-
-    /// Returns true if this only checks whether any machine has the address.
-    pub fn is_machine_probe(&self) -> bool {
-        self.0.to.port() == DISCARD_PORT
-    }
-
-    /// Checks the address once.
-    ///
-    /// # Errors
-    /// If there is no good response within `timeout`.
-    pub fn run_probe(&self, timeout: Duration) -> Result<(), String> {
-        let mut probe = self.0.clone();
-        probe.check.timeout = timeout;
-        match reactor::block_on(probe.run_probe()).map_err(|e| e.to_string())? {
-            ProbeOutcome::Good => Ok(()),
-            ProbeOutcome::Bad(reason)
-                if self.is_machine_probe() && reason.contains("Connection refused") =>
-            {
-                Ok(())
-            }
-            ProbeOutcome::Bad(reason) | ProbeOutcome::Inconclusive(reason) => Err(reason),
-        }
-    }
-
-    /// Returns the time after which a response counts as lost: four times as long as the slowest of
-    /// 20 responses takes now.
-    ///
-    /// # Errors
-    /// If there is no good response.
-    pub fn measure_timeout(&self) -> Result<Duration, String> {
-        let mut longest = Duration::from_millis(5);
-        for _ in 0..20 {
-            let start = now();
-            self.run_probe(Duration::from_secs(1))?;
-            longest = longest.max(now() - start);
-        }
-        Ok(longest * 4)
-    }
-}
-
 /// Returns the probe for each check of `follow`, and its key.
 ///
 /// Probes try the loopback address first and then `node_address`, because a server may listen on
@@ -149,6 +70,7 @@ fn build_follow_probes(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kube_vip_config::HealthCheck;
 
     #[test]
     fn a_server_that_listens_only_on_the_nodes_address_is_found() {

@@ -11,6 +11,7 @@
 //! Every node runs the checks, so that a new holder of an address knows its backends at once.
 
 mod checker;
+mod client;
 mod follow;
 mod probe;
 mod protocol;
@@ -22,5 +23,6 @@ pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding,
     MAX_PARALLEL_CHECKS, RequestedCheck,
 };
-pub use follow::{ServiceProbe, build_follow_checks, probe_services_once};
+pub use client::{ClientPort, NoAnswer, PortUse};
+pub use follow::{build_follow_checks, probe_services_once};
 pub use protocol::judge_response;

@@ -116,7 +116,7 @@ pub enum RecoveryError {
     )]
     Overtaken,
     #[error(
-        "this node couldn't write the decision to its disk: see `kube-vip status`, and try again"
+        "this node couldn't write the decision to its disk in time. It may still do so: see `kube-vip status`, and otherwise try again"
     )]
     NotSaved,
 }

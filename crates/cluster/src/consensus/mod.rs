@@ -27,7 +27,8 @@ pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use types::{
     ClusterCommand, ConfigChange, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo,
-    NodeReport, Objection, PairReport, ReplyCount, RouterReads, RouterTest, VoterChoice,
+    NodeReport, Objection, PairReport, PortAnswer, PortFinding, ReplyCount, RouterReads,
+    RouterTest, VoterChoice,
 };
 
 use kube_vip_holds::{EntryId, Members, NodeId};

@@ -7,6 +7,7 @@ use kube_vip_common::spread::SpreadChange;
 use kube_vip_holds::RunId;
 pub use kube_vip_holds::{EntryId, NodeId};
 use kube_vip_holds::{Router, Statement, TieBreaker};
+use kube_vip_status::picture::MachineStatus;
 pub use openraft::ServerState;
 use openraft::alias;
 use openraft::impls::leader_id_adv;
@@ -164,6 +165,8 @@ pub enum ConsensusRequest {
     Pair(PairReport),
     /// Asks the other node of a pair to help with a test of their router.
     ReadRouter(RouterReads),
+    /// Asks the member to try the ports of a shared address, or this one, as a client would.
+    AskAsClient(IpAddr, Option<u16>),
     /// A request that only newer versions know. Refused.
     #[serde(other)]
     Unknown,
@@ -202,7 +205,7 @@ pub enum ConsensusResponse {
     ConfigAdopted(Option<Result<(), Objection>>),
     /// Answers `GetDecisions`, and names the leader that the member follows.
     Decisions(Option<AppliedState>, Option<NodeId>),
-    Report(NodeReport),
+    Report(Box<NodeReport>),
     Pair(PairReport),
     /// Answers `ReadRouter`: what has arrived at the sender. `None`: it has no kernel fence.
     RouterRead(Option<ReplyCount>),
@@ -264,17 +267,34 @@ pub struct NodeReport {
     /// The addresses in its configuration, each with its holder and for how many seconds that has
     /// had it, as far as the node knows.
     pub addresses: BTreeMap<IpAddr, Option<(NodeId, u64)>>,
-    /// Why it can't have an address now. Addresses that it can have are not listed.
-    pub obstacles: BTreeMap<IpAddr, String>,
-    /// The nodes that it received something from in the last seconds.
-    pub connected: BTreeSet<NodeId>,
-    /// It has just started, and grants nothing yet.
-    pub is_quiet: bool,
+    /// Its row in the picture of the cluster.
+    pub machine: MachineStatus,
+    /// What it has found at the ports of the other machines.
+    pub ports: Vec<PortFinding>,
     pub has_log: bool,
     /// Fingerprint of the text of its configuration.
     pub config_fingerprint: u64,
     /// Why it doesn't use the configuration that the members agreed on.
     pub config_problem: Option<String>,
+}
+
+/// The answer to a question at a port for clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortFinding {
+    /// The node whose own address `host` is. `None` for a shared address.
+    pub machine: Option<NodeId>,
+    pub host: IpAddr,
+    /// Its number, and true for UDP.
+    pub port: (u16, bool),
+    pub answer: PortAnswer,
+}
+
+/// From worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PortAnswer {
+    Silent,
+    Refused,
+    Good,
 }
 
 /// What a node reports about itself while the list of members is created or changed.

@@ -126,11 +126,6 @@ pub fn take_frame(bytes: &mut Vec<u8>, max_bytes: usize) -> Result<Option<Vec<u8
     Ok(Some(frame))
 }
 
-/// Makes a text from another node safe for the log: one line of limited length.
-pub fn to_printable(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(500).collect()
-}
-
 /// Parses the payload of a frame. Verify its tag first.
 pub fn parse_payload(payload: &[u8]) -> Result<Vec<FrameBody>, ProtocolError> {
     // Millions of short messages would need a hundred times the memory of their frame.
@@ -194,7 +189,6 @@ mod tests {
         assert_eq!(error(&[0, 0, 0, 0]), ProtocolError::MalformedFrame);
         assert_eq!(error(&[255, 0, 0, 2]), ProtocolError::FrameTooLong(0xff00_0002));
         assert!(encode_payload(&[FrameBody::ConfigFile("x".repeat(MAX_FRAME_BYTES))]).is_err());
-        assert_eq!(to_printable(&"a\n\x1b[1mb".repeat(200)).len(), 500);
     }
 
     #[test]

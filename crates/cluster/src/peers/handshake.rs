@@ -8,6 +8,7 @@ use super::error::{ConnectionError, ProtocolError};
 use super::frame::{self, FrameBody, MAX_HELLO_BYTES, PREAMBLE};
 use super::transport::PeerStream;
 use kube_vip_common::secret::{self, ClusterSecret};
+use kube_vip_common::text::to_printable;
 use smol::future::yield_now;
 use std::cell::RefCell;
 use std::io;
@@ -109,9 +110,7 @@ impl<S: PeerStream> Channel<S> {
     /// Receives the answer to the first frame.
     pub async fn receive_answer(&self, max_bytes: usize) -> Result<FrameBody, ConnectionError> {
         match only_body(self.receive(max_bytes).await?)? {
-            FrameBody::Refused(why) => {
-                Err(ProtocolError::Refused(frame::to_printable(&why)).into())
-            }
+            FrameBody::Refused(why) => Err(ProtocolError::Refused(to_printable(&why)).into()),
             answer => Ok(answer),
         }
     }

@@ -43,6 +43,8 @@ impl ProbeHistory {
 pub struct BusySlots {
     pub version: u64,
     pub slots: Slots,
+    /// How many those were.
+    pub connections: u32,
 }
 
 /// What a node knows about a shared address.

@@ -210,7 +210,11 @@ impl World {
             (node.kernel, node.kernel_at) = (node.ordered.clone(), delays[1]);
             if node.kernel.needs_busy_slots(me, ADDRESS) {
                 let slots = node.connections.iter().fold(0, |slots, (slot, _)| slots | slot);
-                node.busy = Some(BusySlots { version: node.kernel.tables[0].version, slots });
+                node.busy = Some(BusySlots {
+                    version: node.kernel.tables[0].version,
+                    slots,
+                    connections: 0,
+                });
             }
         }
         if n == self.holder && now.is_multiple_of(PROBE_INTERVAL) {

@@ -13,7 +13,7 @@ const REFERENCE_HEADER: &str = "# The configuration
 `kube-vip sample config` prints a file to edit. `kube-vip check -c FILE` finds every problem in a file and explains how to fix it.
 
 - The file is [the same on all nodes](operations.md#one-file-for-all-nodes). Edit it on one of them, then type `kube-vip reload` there: all nodes get the change. Only `interface`,
-  `kubeconfig`, `services`, `singleNode`, `stateDir`, `page`, `user` and a node's own entry in `peers` [need a restart](operations.md#one-file-for-all-nodes).
+  `kubeconfig`, `services`, `singleNode`, `stateDir`, `user` and a node's own entry in `peers` [need a restart](operations.md#one-file-for-all-nodes).
 - Durations are a whole number and a unit: `ms`, `s`, `m`, `h` or `d`.
 - Upper and lower case don't matter in names of keys. A list with one entry can be written without the list.
 - Each key is also a flag of `up`, `start` and `sample config`, e.g. `--vip 192.168.0.100`. Flags for the first load balancer start with `lb`, e.g. `--lbPort 80`.

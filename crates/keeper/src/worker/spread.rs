@@ -169,7 +169,11 @@ impl SpreadWatch {
                 _ => {
                     self.search = Search::start(served, server, slots.version).ok();
                     if self.search.is_none() {
-                        let all = BusySlots { version: slots.version, slots: server.former };
+                        let all = BusySlots {
+                            version: slots.version,
+                            slots: server.former,
+                            connections: 0,
+                        };
                         self.busy.insert(served.address, (all, now + USUAL_PAUSE.0));
                     }
                     return now;
@@ -185,7 +189,7 @@ impl Search {
         let (started, mut conntrack) = (clock::now(), Conntrack::open()?);
         conntrack.start_list(served.address)?;
         let (served, server, found) =
-            (served.clone(), server.clone(), BusySlots { version, slots: 0 });
+            (served.clone(), server.clone(), BusySlots { version, slots: 0, connections: 0 });
         Ok(Self { conntrack, served, server, started, found, closed: Vec::new() })
     }
 
@@ -198,7 +202,10 @@ impl Search {
                 && served.spread.ports.contains(&SpreadPort { port, is_udp: false })
                 && ![server.address, served.address].contains(&client);
             match slot_of(client) & server.former {
-                slot @ 1.. if is_ours && tracked.is_open => found.slots |= slot,
+                slot @ 1.. if is_ours && tracked.is_open => {
+                    found.slots |= slot;
+                    found.connections = found.connections.saturating_add(1);
+                }
                 1.. if is_ours => closed.push(tracked),
                 _ => {}
             }

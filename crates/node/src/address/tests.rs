@@ -198,12 +198,12 @@ fn an_address_that_only_the_keeper_has_dropped_is_not_requested_at_once() {
 fn only_a_holder_counts_claims() {
     let mut idle = Address::started(PLAIN);
     idle.expect([(1, PROBING, ""), (2, CLAIMED, "")]);
-    assert_eq!((idle.tally.claims, idle.tally.stranger), (0, Some(HOST)));
+    assert_eq!((idle.tally.claims.0, idle.tally.stranger), (0, Some(HOST)));
     idle.expect([(3, AddressInput::Holder(Some(2.into())), "")]);
     assert_eq!(idle.tally.stranger, None, "it was another node");
     let mut holder = Address::holding(PLAIN);
     holder.expect([(3, CLAIMED, "warn"), (4, CLAIMED, "")]);
-    assert_eq!((holder.tally.claims, holder.tally.stranger), (2, Some(HOST)));
+    assert_eq!((holder.tally.claims.0, holder.tally.stranger), (2, Some(HOST)));
     assert_eq!((holder.stage, holder.obstacles.len()), (Stage::Held, 0));
 }
 

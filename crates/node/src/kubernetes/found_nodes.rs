@@ -46,7 +46,8 @@ impl Daemon {
             return;
         }
         let open = || PeerSockets::open(self.config.local.address);
-        let sockets = self.off_parts.start("the port for other nodes (`peerPort`)", open).await;
+        let sockets =
+            self.node.off_parts.start("the port for other nodes (`peerPort`)", open).await;
         let lock = self.command_lock.lock().await; // the configuration must not change meanwhile
         if let Err(e) = cluster::join(&self.node, sockets).await {
             return self.node.finish(Err(e.into()));
@@ -69,7 +70,7 @@ impl Daemon {
             })
             .map_err(NodeError::ApiThread)
         };
-        let (outbox, mut inbox) = self.off_parts.start(PART_NAME, start).await;
+        let (outbox, mut inbox) = self.node.off_parts.start(PART_NAME, start).await;
         runtime::spawn(self.clone().report_log(outbox));
         let mut is_applied = true;
         loop {
@@ -83,7 +84,9 @@ impl Daemon {
                     NodesEvent::GoProgram(may_hold) => {
                         self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold))
                     }
-                    NodesEvent::Problem(reason) => self.off_parts.set_problem(PART_NAME, reason),
+                    NodesEvent::Problem(reason) => {
+                        self.node.off_parts.set_problem(PART_NAME, reason)
+                    }
                 }
             }
         }

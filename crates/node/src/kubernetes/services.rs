@@ -175,7 +175,7 @@ impl Daemon {
             })
             .map_err(NodeError::ApiThread)
         };
-        let (outbox, mut inbox) = self.off_parts.start("`services`", start).await;
+        let (outbox, mut inbox) = self.node.off_parts.start("`services`", start).await;
         runtime::spawn(self.clone().update_service_controller(outbox));
         let mut failed = None;
         while let Some(newest) =

@@ -8,7 +8,7 @@ use crate::Node;
 use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, Objection, ReplyCount, RouterReads, RouterTest,
 };
-use kube_vip_cluster::peers::frame::to_printable;
+use kube_vip_common::text::to_printable;
 use kube_vip_config::{RouterChoice, VipConfig};
 use kube_vip_holds::{Echo, EchoKind, NodeId, Router, RouterFrame};
 use kube_vip_keeper::ToKeeper;

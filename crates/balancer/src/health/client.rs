@@ -1,0 +1,114 @@
+//! Asks at the ports of a shared address as a client would.
+
+use super::probe::{HealthProbe, ProbeOutcome};
+use kube_vip_config::{Config, HealthCheck, HealthCheckKind, VipConfig};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The port of the discard protocol. Usually nothing listens there, so the machine that has the
+/// address refuses the connection, which proves that it is reachable.
+const DISCARD_PORT: u16 = 9;
+
+/// Where the configuration names a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortUse {
+    Spread,
+    Balancer,
+    /// In `follow`. It may be one for clients, or only one for checks.
+    Followed,
+}
+
+/// A port at which clients of an address may ask.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientPort {
+    pub number: u16,
+    pub usage: PortUse,
+    /// `Dns` for UDP, and otherwise `Tcp`: a handshake that the server program doesn't notice.
+    kind: HealthCheckKind,
+}
+
+/// A client would get no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct NoAnswer {
+    /// The request has passed the firewall, but no program listens.
+    pub is_refused: bool,
+    reason: String,
+}
+
+impl ClientPort {
+    /// Returns the ports of an address. UDP has no handshake, so only name servers are among them.
+    pub fn list(config: &Config, vip: &VipConfig) -> Vec<Self> {
+        let tcp = |number, usage| Self { number, usage, kind: HealthCheckKind::Tcp };
+        let spread = vip.spread.ports.iter().filter(|port| !port.is_udp);
+        let mut ports: Vec<Self> = spread.map(|port| tcp(port.port, PortUse::Spread)).collect();
+        for balancer in config.balancers.iter().filter(|it| it.bind.includes(vip.address)) {
+            let mut kinds = balancer.health_checks.iter().map(|check| &check.kind);
+            let kind = match balancer.udp {
+                true => kinds.find(|it| matches!(it, HealthCheckKind::Dns(_))).cloned(),
+                false => Some(HealthCheckKind::Tcp),
+            };
+            ports.extend(kind.map(|kind| Self { kind, ..tcp(balancer.port, PortUse::Balancer) }));
+        }
+        for (_, check) in vip.follow.iter().flat_map(|follow| &follow.checks) {
+            let Some(mut port) = check.port.map(|it| tcp(it, PortUse::Followed)) else { continue };
+            if let HealthCheckKind::Dns(_) = check.kind {
+                port.kind = check.kind.clone();
+            }
+            if !ports.iter().any(|it| (it.number, it.is_udp()) == (port.number, port.is_udp())) {
+                ports.push(port);
+            }
+        }
+        ports
+    }
+
+    /// Returns the ports for a drill: the `chosen` one, or those that are certainly for clients, or
+    /// the followed ones. Without any, it is one that only shows whether a machine has the address.
+    pub fn for_drill(config: &Config, vip: &VipConfig, chosen: Option<u16>) -> Vec<Self> {
+        let mut ports = Self::list(config, vip);
+        if ports.iter().any(|port| port.usage != PortUse::Followed) {
+            ports.retain(|port| port.usage != PortUse::Followed);
+        }
+        match chosen.or(ports.is_empty().then_some(DISCARD_PORT)) {
+            Some(number) => {
+                vec![Self { number, usage: PortUse::Followed, kind: HealthCheckKind::Tcp }]
+            }
+            None => ports,
+        }
+    }
+
+    pub fn is_udp(&self) -> bool {
+        self.kind != HealthCheckKind::Tcp
+    }
+
+    /// Returns true if it only shows whether a machine has the address.
+    pub fn has_no_service(&self) -> bool {
+        self.number == DISCARD_PORT
+    }
+
+    /// Asks once at this port of `host`.
+    ///
+    /// # Errors
+    /// There is no good answer within `timeout`.
+    pub async fn ask(&self, host: IpAddr, timeout: Duration) -> Result<(), NoAnswer> {
+        let check = HealthCheck { kind: self.kind.clone(), timeout, ..HealthCheck::default() };
+        let to = (host, self.number).into();
+        let probe = HealthProbe { check, to, fallback_to: None, proxy_version: None };
+        let (ProbeOutcome::Bad(reason) | ProbeOutcome::Inconclusive(reason)) =
+            probe.run_probe().await
+        else {
+            return Ok(());
+        };
+        match reason.contains("Connection refused") {
+            true if self.has_no_service() => Ok(()),
+            is_refused => Err(NoAnswer { is_refused, reason }),
+        }
+    }
+}
+
+/// Writes e.g. `TCP port 443`.
+impl std::fmt::Display for ClientPort {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} port {}", if self.is_udp() { "UDP" } else { "TCP" }, self.number)
+    }
+}

@@ -1,0 +1,240 @@
+//! This machine's row in the picture of the cluster: what it can't serve and why, and what else is
+//! wrong with it. The other nodes show it as it is.
+
+use crate::address::Address;
+use crate::fitness::{Obstacle, Scope};
+use crate::snapshot::to_millis;
+use crate::spread::Spread;
+use crate::{Node, lan, unit};
+use kube_vip_balancer::FailingService;
+use kube_vip_common::gather::Gather;
+use kube_vip_common::text::join_first;
+use kube_vip_config::VipConfig;
+use kube_vip_holds::{Fitness, Instant};
+use kube_vip_keeper::frames::format_mac;
+use kube_vip_status::picture::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
+use kube_vip_status::{BalancerStatus, explanation};
+use kube_vip_sys::host;
+use kube_vip_sys::runtime::{self, now};
+use std::cell::RefCell;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// If the daemon reacts later than this, the machine is too busy.
+const LATE_LOOP: Duration = Duration::from_millis(20);
+/// How long another machine's claim of an address is a problem.
+const CLAIM_LIFETIME: Duration = Duration::from_secs(600);
+/// How long to wait for the balancer's counters. If it is too busy, the last ones are shown.
+const COUNTERS_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum number of problems in a row of the picture.
+const MAX_PROBLEMS: usize = 20;
+
+/// What the forwarder's thread has last said.
+#[derive(Default)]
+pub struct Services {
+    /// The services that fail or are in doubt, and since when.
+    failing: RefCell<Vec<(FailingService, Instant)>>,
+    balancers: RefCell<Vec<BalancerStatus>>,
+}
+
+impl Services {
+    pub fn set_failing(&self, failing: &[FailingService]) {
+        let before = self.failing.take();
+        let with_time = |new: &FailingService| {
+            let known = before.iter().find(|(old, _)| old.address == new.address);
+            (new.clone(), known.map_or_else(now, |(_, since)| *since))
+        };
+        self.failing.replace(failing.iter().map(with_time).collect());
+    }
+
+    /// Returns why the services of an address fail, and since when.
+    fn explain(&self, address: IpAddr) -> Option<(String, Instant)> {
+        let failing = self.failing.borrow();
+        let own = || failing.iter().filter(|(it, _)| it.address == address);
+        let reasons: Vec<&str> = own().filter_map(|(it, _)| it.reason.as_deref()).collect();
+        let text =
+            if reasons.is_empty() { "its last check has failed" } else { &reasons.join("; ") };
+        Some((text.to_owned(), own().next()?.1))
+    }
+}
+
+/// Gets the state of the balancers, for the next [`describe`].
+pub async fn refresh(node: &Node) {
+    let counters = match node.config().balancers.is_empty() {
+        true => Ok(Vec::new()),
+        false => runtime::timeout(COUNTERS_TIMEOUT, node.parts.balancer.counters()).await,
+    };
+    counters.into_iter().for_each(|it| *node.services.balancers.borrow_mut() = it);
+}
+
+pub fn describe(node: &Rc<Node>) -> MachineStatus {
+    let config = node.config();
+    let obstacle =
+        |vip: &VipConfig| Some((vip.address.to_string(), find_obstacle(node, vip.address)?));
+    let present = node.peers().into_iter().filter(|peer| peer.present_since.is_some());
+    MachineStatus {
+        id: node.me.to_string(),
+        address: config.local.address.to_string(),
+        last_contact_ms: Some(0),
+        connected: Some(present.map(|peer| peer.id.to_string()).gather()),
+        quiet: node.core().is_quiet(),
+        obstacles: config.vips.iter().filter_map(obstacle).gather(),
+        problems: list_problems(node),
+        balancers: node.services.balancers.borrow().clone(),
+        drain: Spread::of(node).and_then(|spread| spread.drain_status()),
+        ..MachineStatus::default()
+    }
+}
+
+/// Returns why this node can't serve the address, or not well.
+pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
+    let core = node.core();
+    let local = core.address(address)?;
+    // On the holder, it matters more that clients get no answer than that it is cordoned.
+    let failing = || core.obstacles(local, Scope::Always).find(|it| it.impact() == Impact::Failing);
+    let own = local.held_since().and_then(|_| failing()).or_else(|| core.obstacle(local));
+    // A unit that restarts doesn't lower the bid.
+    let own = own.or_else(|| unit::find_problem(node, address).map(|_| Obstacle::Unit));
+    if let Some(obstacle) = own {
+        let mut status = describe_obstacle(node, address, obstacle);
+        // A spare may get a Pod when the holder's is gone. That is up to Kubernetes.
+        if obstacle == Obstacle::NoPod && local.held_since().is_some() {
+            status.impact = Impact::Failing;
+        }
+        return Some(status);
+    }
+    let (other, obstacle) = core.group_obstacle(local)?;
+    let reason = describe_obstacle(node, other, obstacle).reason;
+    let reason = format!("it moves together with {other}, and {reason}");
+    Some(ObstacleStatus::new(Impact::LastChoice, reason))
+}
+
+fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> ObstacleStatus {
+    let mut status = ObstacleStatus::new(obstacle.impact(), obstacle.to_string());
+    let config = node.config();
+    match obstacle {
+        Obstacle::NoLink => {
+            let vip = config.vips.iter().find(|vip| vip.address == address);
+            status.reason = match vip.map_or("", |vip| &vip.interface) {
+                "" => "no interface there is in its network".to_owned(),
+                name if is_interface_missing(name) => format!("there is no interface {name}"),
+                name => format!("{name} has no link"),
+            }
+        }
+        Obstacle::Service | Obstacle::RequiredService => {
+            if let Some((reason, since)) = node.services.explain(address) {
+                (status.reason, status.failing_ms) = (reason, Some(to_millis(now() - since)));
+            }
+        }
+        Obstacle::Unit => {
+            status.reason = unit::find_problem(node, address).unwrap_or(status.reason)
+        }
+        _ => {}
+    }
+    status
+}
+
+pub fn is_interface_missing(name: &str) -> bool {
+    !name.is_empty() && host::find_interface_name(name).is_none()
+}
+
+/// Returns why the kernel can't disable the addresses if this program crashes.
+pub fn find_fence_problem(node: &Node) -> Option<String> {
+    let errno = node.core().fence_errno.filter(|errno| *errno != 0)?;
+    Some(std::io::Error::from_raw_os_error(errno).to_string())
+}
+
+fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
+    use Severity::{Error, Note, Warning};
+    let (config, core, mut problems) = (node.config(), node.core(), Vec::new());
+    let mut add = |severity, topic: &str, text: String| {
+        let problem = Problem { severity, topic: topic.to_owned(), text };
+        if problems.len() < MAX_PROBLEMS && !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    };
+    if let Some(cluster) = node.cluster() {
+        if !cluster.consensus.raft_status().is_disk_ok {
+            add(Error, "disk", "can't write to the state directory. The log has details; the disk may be full or defective".into());
+        }
+        if crate::snapshot::is_stuck(node, cluster) {
+            add(Error, "log", explanation::STUCK_ADVICE.into());
+        }
+    }
+    node.off_parts.describe().into_iter().for_each(|part| add(Error, "off", part));
+    if let Some(mac) = core.twin().map(format_mac) {
+        let text = format!(
+            "another machine ({mac}) has the same address as {}. Give that machine another one",
+            node.me
+        );
+        add(Error, "copy", text);
+    }
+    let delay = node.loop_delay.borrow().longest(now());
+    if delay >= LATE_LOOP && !core.is_idle() {
+        let text = format!(
+            "the daemon reacted up to {} ms late in the last minute, because the machine is busy",
+            delay.as_millis()
+        );
+        add(Note, "delay", text);
+    }
+    if let Some(reason) = find_fence_problem(node) {
+        add(
+            Note,
+            "fence",
+            format!("the kernel can't disable an address if kube-vip crashes: {reason}"),
+        );
+    }
+    let mut interfaces = Vec::new();
+    for vip in &config.vips {
+        let Some(local) = core.address(vip.address) else { continue };
+        if !interfaces.contains(&&vip.interface) {
+            interfaces.push(&vip.interface);
+            explain_unheard(node, vip, local)
+                .into_iter()
+                .for_each(|it| add(Warning, "network", it));
+        }
+        if let (Some(mac), (count, Some(at))) = (local.tally.stranger, local.tally.claims)
+            && local.held_since().is_some()
+            && now() < at + CLAIM_LIFETIME
+        {
+            let (mac, address) = (format_mac(mac), vip.address);
+            add(
+                Error,
+                "claims",
+                format!(
+                    "another machine ({mac}) uses {address}, too (seen {count} times). Give that machine another address"
+                ),
+            );
+        }
+        if let Some(reason) = Spread::of(node).and_then(|spread| spread.find_problem(vip)) {
+            add(
+                Warning,
+                "clients",
+                format!("it only serves {} while it has it: {reason}", vip.address),
+            );
+        }
+    }
+    problems
+}
+
+/// Returns e.g. `it doesn't hear the other nodes on eth1. Check the switch there`.
+fn explain_unheard(node: &Node, vip: &VipConfig, local: &Address) -> Option<String> {
+    let others = match &lan::unheard_nodes(node, local)[..] {
+        [] => return None,
+        [id] if *id == node.me => "the other nodes".to_owned(),
+        ids => join_first(ids, " and "),
+    };
+    Some(format!("{} doesn't hear {others} on {}. Check the switch there", node.me, vip.interface))
+}
+
+impl Obstacle {
+    fn impact(self) -> Impact {
+        match self {
+            Self::Stopping | Self::NoKeeper | Self::Witness | Self::Cordoned => Impact::Excluded,
+            _ if self.fitness() < Fitness::Poor => Impact::Unable,
+            Self::Service | Self::Unit | Self::Unheard => Impact::Failing,
+            _ => Impact::LastChoice,
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Finds machines whose firewall would keep clients out. No machine can see that by itself, so each
+//! one asks at the ports of the others, and reports what it has found.
+//!
+//! No address moves because of this: a firewall may treat nodes and clients differently.
+
+use crate::cluster::Cluster;
+use crate::error::CommandError;
+use crate::{Node, snapshot};
+use kube_vip_balancer::health::{ClientPort, PortUse};
+use kube_vip_cluster::consensus::{
+    ConsensusRequest, ConsensusResponse, ConsensusTransport, PortAnswer, PortFinding,
+};
+use kube_vip_config::{Config, VipConfig};
+use kube_vip_holds::NodeId;
+use kube_vip_status::NodeStatus;
+use kube_vip_sys::runtime::{self, now};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Pause between two rounds of questions.
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// How long to wait for an answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
+/// A port is only closed if this many questions in a row get no answer. Packets get lost.
+const ATTEMPTS: u32 = 3;
+/// Maximum number of ports in a round.
+const MAX_PORTS: usize = 32;
+
+/// The ports of Kubernetes Services belong to kube-proxy.
+fn own_vips(config: &Config) -> impl Iterator<Item = &VipConfig> {
+    config.vips.iter().filter(|vip| !vip.spread.is_service)
+}
+
+/// Asks at the ports of the other machines, again and again.
+pub async fn keep_asking(node: Rc<Node>) {
+    let cluster = node.wait_for(|| node.cluster().cloned()).await;
+    loop {
+        runtime::sleep_between(now() + ROUND_INTERVAL, now() + ROUND_INTERVAL * 6 / 5).await;
+        let ask = |(machine, host, port): (Option<NodeId>, IpAddr, ClientPort)| {
+            runtime::spawn(async move {
+                let answer = match ask_patiently(&port, host).await {
+                    Ok(()) => PortAnswer::Good,
+                    Err(e) if e.is_refused => PortAnswer::Refused,
+                    Err(_) => PortAnswer::Silent,
+                };
+                PortFinding { machine, host, port: (port.number, port.is_udp()), answer }
+            })
+        };
+        let (started, mut findings) = (now(), Vec::new());
+        for question in list_questions(&node, &cluster).into_iter().map(ask).collect::<Vec<_>>() {
+            findings.extend(question.await.ok());
+        }
+        // Silence means nothing if the machine was away meanwhile, or the address has moved.
+        let peers = node.peers();
+        findings.retain(|finding| match &finding.machine {
+            Some(id) => peers.iter().any(|it| {
+                it.id == *id
+                    && it.present_since.is_some_and(|since| since < started)
+                    && (finding.answer != PortAnswer::Silent || it.last_contact > Some(started))
+            }),
+            None => (node.core().address(finding.host))
+                .is_some_and(|it| it.holder.0.is_some() && it.holder.1 < started),
+        });
+        cluster.port_findings.replace(findings);
+    }
+}
+
+/// Returns where to ask: at each peer that could serve an address, and for balancers also at the
+/// address itself. Each entry has the peer, its IP address and the port.
+fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(Option<NodeId>, IpAddr, ClientPort)> {
+    let (config, peers, reports) = (node.config(), node.peers(), cluster.reports.borrow());
+    let ports = own_vips(&config)
+        .flat_map(|vip| ClientPort::list(&config, vip).into_iter().map(|port| (vip.address, port)));
+    let mut questions = Vec::new();
+    for (address, port) in ports.take(MAX_PORTS) {
+        let could_serve = |id: &NodeId| {
+            let key = address.to_string();
+            reports.get(id).is_some_and(|(it, _)| !it.machine.obstacles.contains_key(&key))
+        };
+        let machines = peers.iter().filter(|it| it.present_since.is_some() && could_serve(&it.id));
+        let machines = machines.map(|peer| (Some(peer.id.clone()), peer.address.ip()));
+        let shared = (port.usage == PortUse::Balancer).then_some((None, address));
+        for question in machines.chain(shared).map(|(id, host)| (id, host, port.clone())) {
+            if !questions.contains(&question) {
+                questions.push(question);
+            }
+        }
+    }
+    questions
+}
+
+async fn ask_patiently(
+    port: &ClientPort,
+    host: IpAddr,
+) -> Result<(), kube_vip_balancer::health::NoAnswer> {
+    for _ in 1..ATTEMPTS {
+        match port.ask(host, ANSWER_TIMEOUT).await {
+            Err(e) if !e.is_refused => {}
+            result => return result,
+        }
+    }
+    port.ask(host, ANSWER_TIMEOUT).await
+}
+
+/// Adds a fault to each machine that the findings of all nodes show to be closed.
+pub fn add_closed_ports(status: &mut NodeStatus, config: &Config, findings: &[&PortFinding]) {
+    for vip in own_vips(config).filter(|_| !findings.is_empty()) {
+        for port in ClientPort::list(config, vip) {
+            let is_about = |it: &&PortFinding| it.port == (port.number, port.is_udp());
+            let findings: Vec<&PortFinding> = findings.iter().copied().filter(is_about).collect();
+            for machine in status.peers.iter_mut().chain([&mut status.machine]) {
+                let advice = match judge_port(port.usage, vip.address, &machine.id, &findings) {
+                    PortAnswer::Good => continue,
+                    PortAnswer::Refused => "Check its firewall, and where the service listens",
+                    PortAnswer::Silent => "Check its firewall",
+                };
+                let reason = format!("other machines can't reach its {port}. {advice}");
+                machine.add_fault(&vip.address.to_string(), reason);
+            }
+        }
+    }
+}
+
+/// Returns what a client would get at a port of `machine`, as far as the findings about it show.
+///
+/// A port that is closed on all machines may only be closed for the nodes, or be one for checks.
+fn judge_port(
+    usage: PortUse,
+    address: IpAddr,
+    machine: &str,
+    findings: &[&PortFinding],
+) -> PortAnswer {
+    let best = |is_about: &dyn Fn(&PortFinding) -> bool| {
+        findings.iter().filter(|it| is_about(it)).map(|it| it.answer).max()
+    };
+    let own = best(&|it| it.machine.as_ref().is_some_and(|id| id.as_str() == machine));
+    let (anywhere, shared) = (best(&|it| it.machine.is_some()), best(&|it| it.host == address));
+    let is_closed = match usage {
+        PortUse::Spread => true,
+        PortUse::Followed => anywhere == Some(PortAnswer::Good),
+        // It may only listen at the shared address.
+        PortUse::Balancer => own < anywhere || shared.is_some_and(|it| it < PortAnswer::Good),
+    };
+    own.filter(|_| is_closed).unwrap_or(PortAnswer::Good)
+}
+
+/// For `drill`: has a node that doesn't hold the address ask at its ports. Returns that node.
+pub async fn ask_from_outside(
+    node: &Node,
+    address: IpAddr,
+    chosen: Option<u16>,
+) -> Result<NodeId, CommandError> {
+    let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
+    let holder = node.core().address(address).and_then(|it| snapshot::find_holder(&node.me, it));
+    let (asker, result) = if holder.is_some_and(|(id, _)| id == node.me) {
+        // A witness may be in another network.
+        let bidders: Vec<NodeId> =
+            node.core().bidders(address).iter().map(|it| it.node.clone()).collect();
+        let peer = bidders.into_iter().find(|id| *id != node.me).ok_or(CommandError::NoAsker)?;
+        let request = ConsensusRequest::AskAsClient(address, chosen);
+        match cluster.network.send_request(&peer, request, ANSWER_TIMEOUT * (ATTEMPTS + 2)).await {
+            Ok(ConsensusResponse::Done) => (peer, Ok(())),
+            Ok(ConsensusResponse::Refused(why)) => (peer, Err(why)),
+            _ => return Err(CommandError::NoAsker),
+        }
+    } else {
+        (node.me.clone(), ask_as_client(node, address, chosen).await.map_or(Ok(()), Err))
+    };
+    match result {
+        Ok(()) => Ok(asker),
+        Err(why) => Err(CommandError::NoAnswer(asker, why)),
+    }
+}
+
+/// Asks at the ports of an address from this machine. Returns the first that doesn't answer, and why.
+pub async fn ask_as_client(node: &Node, address: IpAddr, chosen: Option<u16>) -> Option<String> {
+    let config = node.config();
+    let Some(vip) = config.vips.iter().find(|vip| vip.address == address) else {
+        return Some("an address that its configuration lacks".to_owned());
+    };
+    for port in ClientPort::for_drill(&config, vip, chosen) {
+        if let Err(why) = ask_patiently(&port, address).await {
+            return Some(format!("{port} ({why})"));
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use PortAnswer::{Good, Refused, Silent};
+
+    #[test]
+    fn a_port_is_closed_if_clients_should_reach_it() {
+        let address: IpAddr = [10, 0, 0, 100].into();
+        // The answers of machine 1, of machine 2 and of the shared address, and the verdict on 1.
+        let table = [
+            (PortUse::Spread, [Silent, Silent, Good], Silent),
+            (PortUse::Spread, [Good, Silent, Good], Good),
+            (PortUse::Followed, [Silent, Good, Good], Silent),
+            (PortUse::Followed, [Refused, Good, Good], Refused),
+            (PortUse::Followed, [Silent, Refused, Good], Good),
+            (PortUse::Balancer, [Refused, Refused, Good], Good),
+            (PortUse::Balancer, [Silent, Refused, Good], Silent),
+            (PortUse::Balancer, [Silent, Silent, Good], Good),
+            (PortUse::Balancer, [Silent, Silent, Silent], Silent),
+        ];
+        for (usage, answers, expected) in table {
+            let places = [(Some(1.into()), [10, 0, 0, 1]), (Some(2.into()), [10, 0, 0, 2])];
+            let places = places.map(|(id, ip)| (id, ip.into())).into_iter();
+            let to_finding = |((machine, host), answer)| PortFinding {
+                machine,
+                host,
+                port: (80, false),
+                answer,
+            };
+            let findings: Vec<_> =
+                places.chain([(None, address)]).zip(answers).map(to_finding).collect();
+            let first = NodeId::from(1);
+            let verdict = judge_port(usage, address, first.as_str(), &Vec::from_iter(&findings));
+            assert_eq!(verdict, expected, "{usage:?} {answers:?}");
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! The picture of the cluster: for each address and machine, whether it could serve now, and if not,
+//! why. Pure.
+//!
+//! Each machine describes itself as a [`MachineStatus`], and sends that to the others. So all nodes
+//! have the same rows, and [`judge`] draws the same conclusions from them everywhere.
+
+use crate::outlook::{self, Bids};
+use crate::{AddressStatus, BackendStatus, BalancerStatus, NodeStatus, explanation};
+use kube_vip_common::text::join_first;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+/// Nodes send something every second. One that is silent for this many ms isn't connected.
+const SILENCE_MS: u64 = 3000;
+
+/// One machine. The fields up to `file` are what this node sees of it, the others its own words.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MachineStatus {
+    pub id: String,
+    /// Its own address, with the port for other nodes.
+    pub address: String,
+    /// Time since its last message, in ms. `None` if there was none.
+    pub last_contact_ms: Option<u64>,
+    /// True if it rejects connections from this node. `problem` contains the reason.
+    pub refuses: bool,
+    /// Why it isn't connected.
+    pub problem: Option<String>,
+    /// Differences or problems of its configuration.
+    pub file: Option<PeerConfigStatus>,
+    /// True if it runs, as far as any node knows. Set by [`judge`].
+    pub is_running: bool,
+    /// The nodes that it is connected to. `None` if it didn't answer the last request for a report.
+    /// The other fields are empty then.
+    pub connected: Option<BTreeSet<String>>,
+    /// True if it has just started, and doesn't vote until its earlier grants have expired.
+    pub quiet: bool,
+    /// The addresses that it couldn't serve now, or only as the last choice. It can serve all others.
+    pub obstacles: BTreeMap<String, ObstacleStatus>,
+    /// What else is wrong with it.
+    pub problems: Vec<Problem>,
+    pub balancers: Vec<BalancerStatus>,
+    /// With `spread`: set while it takes no new clients, but still has some.
+    pub drain: Option<DrainStatus>,
+}
+
+/// Why a machine can't serve an address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ObstacleStatus {
+    pub impact: Impact,
+    pub reason: String,
+    /// Time since the first check that has failed, in ms. `None` for other obstacles.
+    pub failing_ms: Option<u64>,
+}
+
+/// What an obstacle means for clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Impact {
+    /// The machine doesn't take the address, and an administrator wants it so.
+    Excluded,
+    /// It can't take the address.
+    Unable,
+    /// It may take the address, but clients would get no answer.
+    Failing,
+    /// It only takes the address if no other one can, and would answer.
+    LastChoice,
+}
+
+/// Something that is wrong with a machine, apart from its obstacles.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    pub severity: Severity,
+    /// One word, for example `disk`.
+    pub topic: String,
+    /// What is wrong, and what to do on that machine.
+    pub text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Severity {
+    /// Worth knowing, but the cluster is healthy.
+    Note,
+    Warning,
+    Error,
+}
+
+/// The connections that a machine finishes before it stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DrainStatus {
+    /// `None` until they are counted.
+    pub open: Option<u32>,
+    /// For how many more seconds `cordon` or a stop waits for them.
+    pub left_secs: u64,
+}
+
+/// The whole cluster in one word, from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Health {
+    /// Clients get answers, and nothing is wrong.
+    Good,
+    /// Clients get answers, but something needs an administrator.
+    Weak,
+    /// Clients of an address get no answer, or this node can't know.
+    #[default]
+    Failing,
+}
+
+/// How a peer's configuration differs from this node's.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerConfigStatus {
+    /// Addresses that its configuration lacks, sorted.
+    pub lacks: Vec<IpAddr>,
+    /// Addresses that only its configuration has.
+    pub more: Vec<IpAddr>,
+    /// Why it doesn't use the configuration that the nodes agreed on.
+    pub problem: Option<String>,
+}
+
+impl fmt::Display for PeerConfigStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(problem) = &self.problem {
+            return f.write_str(problem);
+        }
+        let (lacks, more) = (join_first(&self.lacks, ", "), join_first(&self.more, ", "));
+        match (self.lacks.is_empty(), self.more.is_empty()) {
+            (false, true) => write!(f, "its configuration has no {lacks}"),
+            (false, false) => write!(f, "its configuration has no {lacks}, but {more}"),
+            (true, _) => write!(f, "its configuration also has {more}"),
+        }
+    }
+}
+
+impl ObstacleStatus {
+    pub fn new(impact: Impact, reason: impl Into<String>) -> Self {
+        Self { impact, reason: reason.into(), failing_ms: None }
+    }
+
+    /// Returns true if the machine doesn't bid for the address.
+    pub fn keeps_away(&self) -> bool {
+        matches!(self.impact, Impact::Excluded | Impact::Unable)
+    }
+
+    /// Returns true if something is broken.
+    pub fn is_fault(&self) -> bool {
+        matches!(self.impact, Impact::Unable | Impact::Failing)
+    }
+}
+
+impl MachineStatus {
+    /// Returns true if its last message is recent.
+    pub fn is_reachable(&self) -> bool {
+        self.last_contact_ms.is_some_and(|ms| ms < SILENCE_MS)
+    }
+
+    /// Returns true if it runs and bids for the address.
+    pub fn can_hold(&self, address: &str) -> bool {
+        self.is_running && !self.obstacles.get(address).is_some_and(ObstacleStatus::keeps_away)
+    }
+
+    /// Returns what is broken on it for the address.
+    pub fn fault(&self, address: &str) -> Option<&str> {
+        self.obstacles.get(address).filter(|it| it.is_fault()).map(|it| it.reason.as_str())
+    }
+
+    /// Adds a fault that its bid doesn't show, unless it has a worse obstacle.
+    pub fn add_fault(&mut self, address: &str, reason: String) {
+        if self.obstacles.get(address).is_none_or(|it| it.impact == Impact::LastChoice) {
+            self.obstacles.insert(address.to_owned(), ObstacleStatus::new(Impact::Failing, reason));
+        }
+    }
+
+    /// Returns why a balancer of the address has no backend here, or would have none without the
+    /// machine `lost`.
+    pub(crate) fn explain_no_backend(
+        &self,
+        a: &AddressStatus,
+        lost: Option<&Self>,
+    ) -> Option<String> {
+        let is_lost = |backend: &BackendStatus| {
+            lost.is_some_and(|lost| host_of(&lost.address) == host_of(&backend.address))
+        };
+        let mut balancers = self.balancers.iter().filter(|it| a.balancers.contains(&it.name));
+        let BalancerStatus { name, backends, .. } = balancers
+            .find(|it| !it.backends.iter().any(|it| it.takes_clients() && !is_lost(it)))?;
+        let describe = |backend: &BackendStatus| {
+            let state = backend.why.as_ref().unwrap_or(&backend.state);
+            let state = if is_lost(backend) { "on that machine" } else { state };
+            format!("{} ({state})", backend.host.as_ref().unwrap_or(&backend.address))
+        };
+        let backends: Vec<String> = backends.iter().take(3).map(describe).collect();
+        Some(format!("no backend of the balancer {name} works: {}", backends.join(", ")))
+    }
+
+    fn needs_attention(&self) -> bool {
+        let mut backends = self.balancers.iter().flat_map(|balancer| &balancer.backends);
+        !self.is_running
+            || self.file.is_some()
+            || self.obstacles.values().any(ObstacleStatus::is_fault)
+            || self.problems.iter().any(|problem| problem.severity != Severity::Note)
+            || backends.any(|backend| backend.state == "down")
+    }
+}
+
+impl NodeStatus {
+    /// Returns all machines, sorted by name.
+    pub fn machines(&self) -> impl Iterator<Item = &MachineStatus> + Clone {
+        let (before, after) = self.peers.split_at(self.peers.partition_point(|it| it.id < self.id));
+        before.iter().chain([&self.machine]).chain(after)
+    }
+
+    pub fn find_machine(&self, id: &str) -> Option<&MachineStatus> {
+        self.machines().find(|machine| machine.id == id)
+    }
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+/// Draws all conclusions from the machines' rows: which of them run, which addresses get no answer,
+/// what happens if a machine fails, and the health of the whole.
+pub fn judge(s: &mut NodeStatus, bids: Bids) {
+    let running: Vec<bool> = s.peers.iter().map(|peer| is_running(s, peer)).collect();
+    s.peers.iter_mut().zip(running).for_each(|(peer, runs)| peer.is_running = runs);
+    s.machine.is_running = true;
+    for machine in s.peers.iter_mut().chain([&mut s.machine]) {
+        for a in &s.addresses {
+            if let Some(reason) = machine.explain_no_backend(a, None) {
+                machine.add_fault(&a.address, reason);
+            }
+        }
+    }
+    for n in 0..s.addresses.len() {
+        s.addresses[n].problem = explanation::explain_no_answer(s, &s.addresses[n]);
+    }
+    s.outlook = outlook::predict(s, bids);
+    s.health = if s.addresses.iter().any(|a| a.problem.is_some()) {
+        Health::Failing
+    } else if s.outlook.as_ref().is_some_and(|outlook| !outlook.is_safe)
+        || s.machines().any(MachineStatus::needs_attention)
+        || !outlook::broken_links(s).is_empty()
+    {
+        Health::Weak
+    } else {
+        Health::Good
+    };
+}
+
+/// Others only vouch for a peer that this node has no contact with. If it has just fallen silent,
+/// they may not have noticed that yet.
+fn is_running(s: &NodeStatus, peer: &MachineStatus) -> bool {
+    let is_known_to =
+        |other: &MachineStatus| other.connected.as_ref().is_some_and(|it| it.contains(&peer.id));
+    let has_no_contact = peer.last_contact_ms.is_none_or(|ms| ms > 2 * SILENCE_MS);
+    peer.connected.is_some() && peer.is_reachable()
+        || has_no_contact && s.peers.iter().any(is_known_to)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

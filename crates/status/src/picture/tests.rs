@@ -1,0 +1,218 @@
+use super::*;
+use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
+
+pub const ADDRESS: &str = "10.0.0.100";
+const SAFE: &str = "survives the loss of any one machine";
+
+/// Returns the status of `a` in a healthy cluster, whose nodes are named by letters. `a` has the
+/// address. It isn't judged yet.
+pub fn healthy(nodes: &str) -> NodeStatus {
+    let names = || nodes.chars().map(String::from);
+    let machine = |(id, n): (String, u8)| MachineStatus {
+        address: format!("10.0.0.{n}:10000"),
+        last_contact_ms: Some(10),
+        connected: Some(names().filter(|other| *other != id).collect()),
+        id,
+        ..MachineStatus::default()
+    };
+    let mut peers: Vec<MachineStatus> = names().zip(1..).map(machine).collect();
+    let address = AddressStatus {
+        address: ADDRESS.into(),
+        holder: Some("a".into()),
+        held_since: Some(1000),
+        ..AddressStatus::default()
+    };
+    NodeStatus {
+        id: "a".into(),
+        at: 1020,
+        majority: true,
+        machine: peers.remove(0),
+        peers,
+        voters: names().collect(),
+        addresses: vec![address],
+        ..NodeStatus::default()
+    }
+}
+
+pub fn judged(s: &NodeStatus) -> NodeStatus {
+    let mut s = s.clone();
+    judge(&mut s, &|_| Vec::new());
+    s
+}
+
+pub fn row<'a>(s: &'a mut NodeStatus, id: &str) -> &'a mut MachineStatus {
+    s.peers.iter_mut().chain([&mut s.machine]).find(|it| it.id == id).expect("a machine")
+}
+
+pub fn obstruct(s: &mut NodeStatus, id: &str, impact: Impact, reason: &str) {
+    row(s, id).obstacles.insert(ADDRESS.into(), ObstacleStatus::new(impact, reason));
+}
+
+fn disconnect(s: &mut NodeStatus, a: &str, b: &str) {
+    for (from, to) in [(a, b), (b, a)] {
+        let machine = row(s, from);
+        machine.connected.iter_mut().for_each(|connected| _ = connected.remove(to));
+        if to == "a" {
+            (machine.last_contact_ms, machine.connected) = (None, None);
+        }
+    }
+}
+
+pub fn stop(s: &mut NodeStatus, id: &str) {
+    s.voters.clone().iter().for_each(|other| disconnect(s, id, other));
+}
+
+fn text(s: &NodeStatus) -> String {
+    judged(s).outlook.map(|outlook| outlook.text).unwrap_or_default()
+}
+
+/// Gives each machine a balancer for the address. `backends` are addresses with their states.
+fn balance(s: &mut NodeStatus, backends: &[(&str, &str)]) {
+    let backend = |(address, state): &(&str, &str)| BackendStatus {
+        address: (*address).into(),
+        state: (*state).into(),
+        ..BackendStatus::default()
+    };
+    let backends = backends.iter().map(backend).collect();
+    let balancer = BalancerStatus { name: "web".into(), backends, ..BalancerStatus::default() };
+    s.addresses[0].balancers = vec!["web".into()];
+    s.voters.clone().iter().for_each(|id| row(s, id).balancers = vec![balancer.clone()]);
+}
+
+#[test]
+fn three_healthy_nodes_survive_a_loss_and_two_do_not() {
+    assert_eq!(
+        (text(&healthy("abc")), judged(&healthy("abc")).health),
+        (SAFE.into(), Health::Good)
+    );
+    assert_eq!(
+        text(&healthy("ab")),
+        "if a or b fails, nobody has 10.0.0.100: only a cluster of three or more nodes survives that. Add another one"
+    );
+    // In a Kubernetes cluster, the second node never gets a vote.
+    let pair = NodeStatus { voters: vec!["a".into()], ..healthy("ab") };
+    assert!(text(&pair).ends_with("add a third node"), "{}", text(&pair));
+}
+
+#[test]
+fn finds_a_firewall_between_two_nodes() {
+    let reason = "b and c can't reach each other on port 10000. Check their firewalls";
+    let mut s = healthy("abc");
+    disconnect(&mut s, "b", "c");
+    assert_eq!(text(&s), format!("if a fails, nobody has 10.0.0.100: {reason}"));
+    assert_eq!(outlook::broken_links(&judged(&s)), [reason]);
+    let mut s = healthy("abcde");
+    disconnect(&mut s, "b", "c");
+    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Weak), "others are left");
+    let mut s = healthy("abc");
+    disconnect(&mut s, "a", "c");
+    s.addresses[0].holder = Some("b".into());
+    assert!(text(&s).starts_with("if b fails"), "this node is one of the two: {}", text(&s));
+}
+
+#[test]
+fn finds_a_spare_that_cannot_take_the_address() {
+    let mut s = healthy("abc");
+    obstruct(&mut s, "b", Impact::Unable, "there is no interface eth0");
+    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Weak), "another one is left");
+    obstruct(&mut s, "c", Impact::Excluded, "it only votes");
+    assert_eq!(
+        text(&s),
+        "if a fails, nobody has 10.0.0.100: b can't have it (there is no interface eth0), c can't have it (it only votes)"
+    );
+}
+
+#[test]
+fn finds_a_spare_that_would_take_the_address_but_not_answer() {
+    let mut s = healthy("abc");
+    obstruct(&mut s, "c", Impact::Excluded, "it only votes");
+    obstruct(&mut s, "b", Impact::LastChoice, "its Node isn't ready");
+    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Good));
+    obstruct(&mut s, "b", Impact::Failing, "dns: SERVFAIL");
+    assert_eq!(
+        text(&s),
+        "if a fails, clients of 10.0.0.100 get no answer: it fails on b (dns: SERVFAIL)"
+    );
+}
+
+/// A closed firewall doesn't lower a bid, so it matters whom the voters would really choose.
+#[test]
+fn asks_the_bids_which_spare_is_next() {
+    let mut s = healthy("abc");
+    row(&mut s, "b").add_fault(ADDRESS, "port 80 is closed".into());
+    let nodes = ["b", "c"].map(|id| NodeId::new(id).expect("a name"));
+    for (preferred, is_safe) in [("b", false), ("c", true)] {
+        let bid = |anchor, node: &NodeId| Bid {
+            fitness: Fitness::Fit,
+            anchor,
+            has_anchor: false,
+            handover: 0,
+            preference: (node.as_str() == preferred).into(),
+            stance: Stance::Standby,
+        };
+        let run = RunId([0; 2]);
+        judge(&mut s, &|ip| {
+            nodes.iter().map(|node| Bidder { node, run, bid: bid(ip, node) }).collect()
+        });
+        assert_eq!(s.outlook.as_ref().map(|it| it.is_safe), Some(is_safe), "{preferred}");
+    }
+}
+
+#[test]
+fn nothing_is_safe_while_clients_get_no_answer() {
+    let mut s = healthy("abc");
+    obstruct(&mut s, "a", Impact::Failing, "dns: SERVFAIL");
+    assert_eq!(text(&s), "clients of 10.0.0.100 get no answer");
+    assert_eq!(judged(&s).health, Health::Failing);
+    let mut s = healthy("abc");
+    s.addresses.push(AddressStatus { address: "10.0.0.101".into(), ..AddressStatus::default() });
+    assert_eq!(text(&s), "clients of 10.0.0.101 get no answer", "the other one is no excuse");
+}
+
+#[test]
+fn a_machine_takes_its_backends_with_it() {
+    let mut s = healthy("abc");
+    balance(&mut s, &[("10.0.0.2:80", "up"), ("10.0.0.3:80", "up")]);
+    assert_eq!(text(&s), SAFE);
+    balance(&mut s, &[("10.0.0.2:80", "up"), ("10.0.0.3:80", "down")]);
+    assert_eq!(
+        text(&s),
+        "if b fails, clients of 10.0.0.100 get no answer: no backend of the balancer web works: \
+         10.0.0.2:80 (on that machine), 10.0.0.3:80 (down)"
+    );
+    balance(&mut s, &[("10.0.0.3:80", "down")]);
+    assert_eq!(judged(&s).health, Health::Failing);
+}
+
+#[test]
+fn finds_a_node_that_stopped_or_has_no_vote() {
+    let mut s = healthy("abc");
+    stop(&mut s, "c");
+    assert_eq!(text(&s), "if a or b fails, nobody has 10.0.0.100: c is already missing");
+    let mut s = healthy("abc");
+    s.voters.pop();
+    assert_eq!(text(&s), "if a or b fails, nobody has 10.0.0.100: c has no vote yet");
+}
+
+#[test]
+fn a_node_that_has_just_fallen_silent_is_no_help() {
+    let mut s = healthy("abc");
+    row(&mut s, "c").connected = None;
+    assert!(text(&s).ends_with("c is already missing"), "{}", text(&s));
+}
+
+/// Somebody who reboots one machine after the other relies on this.
+#[test]
+fn a_node_that_has_just_started_is_no_help_yet() {
+    let mut s = healthy("abc");
+    row(&mut s, "c").quiet = true;
+    assert!(text(&s).ends_with("c has just started. Wait a few seconds"), "{}", text(&s));
+}
+
+#[test]
+fn predicts_nothing_without_a_holder_or_a_cluster() {
+    let mut s = healthy("abc");
+    s.addresses[0].holder = None;
+    assert_eq!(text(&s), "", "the line about the address explains why nobody has it");
+    assert_eq!(text(&NodeStatus::default()), "");
+}
