@@ -122,6 +122,7 @@ fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> Obstac
                 name => format!("{name} has no link"),
             }
         }
+        Obstacle::NoKeeper if config.witness => status.reason = Obstacle::Witness.to_string(),
         Obstacle::Service | Obstacle::RequiredService => {
             if let Some((reason, since)) = node.services.explain(address) {
                 (status.reason, status.failing_ms) = (reason, Some(to_millis(now() - since)));
