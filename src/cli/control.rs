@@ -3,7 +3,7 @@
 
 use super::args::{DEFAULT_CONFIG_PATH, NodeArgs, ReloadArgs, StatusArgs};
 use super::{
-    ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
+    Failure, ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, setup,
 };
 use kube_vip_common::gather::Gather;
@@ -173,10 +173,10 @@ pub fn manage_nodes(args: &NodeArgs) -> ProgramExit {
 
 /// Changes the nodes in the file, then has all nodes use it. Returns what was done, and what the
 /// user should do next.
-fn change_nodes(file: &Path, text: &str) -> Result<String, String> {
+fn change_nodes(file: &Path, text: &str) -> Result<String, Failure> {
     let change = NodeChange::parse(text)?;
-    preflight::act_as_writer(file).map_err(|e| e.to_string())?;
-    let resolved = load_config(file).map_err(|problems| problems.to_string())?;
+    preflight::act_as_writer(file)?;
+    let resolved = load_config(file)?;
     let (config, id) = (&resolved.config, change.node_id());
     let is_witness = match &change {
         NodeChange::Add(node) => node.witness,
@@ -203,8 +203,8 @@ fn change_nodes(file: &Path, text: &str) -> Result<String, String> {
     match control_socket::send_command(&config.control_socket, reload) {
         Ok(result) => Ok(format!("{result}\n{next_step}")),
         Err(reason) => {
-            config::write_file(file, &config.text).map_err(|e| e.to_string())?;
-            Err(reason)
+            config::write_file(file, &config.text)?;
+            Err(reason.into())
         }
     }
 }

@@ -2,7 +2,7 @@
 //! machine asks at its ports, while a client on this one measures how long it had to wait.
 
 use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
-use super::{ProgramExit, load_config, print, print_problems, print_result};
+use super::{Failure, ProgramExit, load_config, print, print_problems, print_result};
 use kube_vip_balancer::health::ClientPort;
 use kube_vip_config::Config;
 use kube_vip_keeper::frames::MacAddress;
@@ -12,7 +12,7 @@ use kube_vip_status::protocol::{ControlCommand, DrillPlan};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::process::{CONTROL_SIGNALS, SignalReader};
 use kube_vip_sys::reactor;
-use std::error::Error;
+
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -39,7 +39,7 @@ pub fn run(args: &DrillArgs) -> ProgramExit {
 ///
 /// # Errors
 /// What went wrong, followed by the reports so far.
-fn run_drills(args: &DrillArgs, config: &Config) -> Result<String, String> {
+fn run_drills(args: &DrillArgs, config: &Config) -> Result<String, Failure> {
     let signals =
         SignalReader::open(&CONTROL_SIGNALS).map_err(|e| format!("can't receive signals: {e}"))?;
     let (mut reports, mut faults) = (Vec::new(), Vec::new());
@@ -56,7 +56,7 @@ fn run_drills(args: &DrillArgs, config: &Config) -> Result<String, String> {
     }
     let is_good = faults.is_empty();
     let text = [faults, reports].concat().join("\n");
-    if is_good { Ok(text) } else { Err(text) }
+    if is_good { Ok(text) } else { Err(text.into()) }
 }
 
 /// A drill of one address.
@@ -86,7 +86,7 @@ struct DrillResults {
 }
 
 impl AddressDrill {
-    fn new(plan: DrillPlan, port: Option<u16>, config: &Config) -> Result<Self, String> {
+    fn new(plan: DrillPlan, port: Option<u16>, config: &Config) -> Result<Self, Failure> {
         let DrillPlan { address, holder, others, .. } = plan;
         let vip = config.vips.iter().find(|vip| vip.address == address);
         let vip = vip.ok_or_else(|| {
@@ -118,8 +118,8 @@ impl AddressDrill {
         })
     }
 
-    fn run(&self, signals: &SignalReader) -> Result<String, String> {
-        let timeout = self.measure_timeout().map_err(|reason| {
+    fn run(&self, signals: &SignalReader) -> Result<String, Failure> {
+        let timeout = self.measure_timeout().map_err(|Failure(reason)| {
             format!("{} doesn't answer, even before anything moves: {reason}", self.address)
         })?;
         let is_finished = AtomicBool::new(false);
@@ -139,21 +139,22 @@ impl AddressDrill {
                 self.address
             )
         });
-        let failures: Vec<String> = double_owner.into_iter().chain(outcome.err()).collect();
+        let failures: Vec<String> =
+            double_owner.into_iter().chain(outcome.err().map(|it| it.0)).collect();
         if failures.is_empty() {
             Ok(report)
         } else {
-            Err(format!("{}\n{report}", failures.join("\n")))
+            Err(format!("{}\n{report}", failures.join("\n")).into())
         }
     }
 
-    fn ask(&self, timeout: Duration) -> Result<(), Box<dyn Error>> {
+    fn ask(&self, timeout: Duration) -> Result<(), Failure> {
         Ok(reactor::block_on(self.client.ask(self.address, timeout))??)
     }
 
     /// Returns the time after which a response counts as lost: four times as long as the slowest of
     /// 20 responses takes now.
-    fn measure_timeout(&self) -> Result<Duration, Box<dyn Error>> {
+    fn measure_timeout(&self) -> Result<Duration, Failure> {
         let mut longest = Duration::from_millis(5);
         for _ in 0..20 {
             let start = now();
@@ -165,13 +166,13 @@ impl AddressDrill {
 
     /// Moves the address to each other node, and always back to the first one, even if a move
     /// fails.
-    fn visit_nodes(&self, signals: &SignalReader) -> (u32, Result<(), String>) {
+    fn visit_nodes(&self, signals: &SignalReader) -> (u32, Result<(), Failure>) {
         let (home, mut moves) = (&self.nodes[0], 0);
         let mut outcome = Ok(());
         for to in self.nodes[1..].iter().chain([home]) {
             let step = self.move_to(to, &mut moves).and_then(|()| self.stay_on(to));
             if step.is_err() || signals.next_signal().is_some() {
-                outcome = step.and(Err("interrupted".to_owned()));
+                outcome = step.and(Err("interrupted".into()));
                 break;
             }
         }
@@ -180,7 +181,7 @@ impl AddressDrill {
     }
 
     /// Leaves the address on this node for a while. Fails if the client gets no answer there.
-    fn stay_on(&self, node: &str) -> Result<(), String> {
+    fn stay_on(&self, node: &str) -> Result<(), Failure> {
         // The next answer may still come from the previous node.
         let needed = self.answers.load(Ordering::Relaxed) + 2;
         sleep(TIME_PER_NODE);
@@ -190,7 +191,7 @@ impl AddressDrill {
                 return Err(format!(
                     "{} doesn't answer while {node} has it. Check the service and the firewall there",
                     self.address
-                ));
+).into());
             }
             sleep(TIME_PER_NODE / 10);
         }
@@ -201,11 +202,12 @@ impl AddressDrill {
                 "while {node} has {}, {reason}. Check the service and the firewall there",
                 self.address
             )
+            .into()
         })
     }
 
     /// Moves the address, unless the plan has changed and it isn't safe any more.
-    fn move_to(&self, to: &str, moves: &mut u32) -> Result<(), String> {
+    fn move_to(&self, to: &str, moves: &mut u32) -> Result<(), Failure> {
         let moved = retry_step(|| {
             let plans = query_drill_plans(&self.socket, Some(self.address))?;
             if plans.iter().any(|plan| plan.holder == to) {
@@ -213,7 +215,7 @@ impl AddressDrill {
             }
             let command =
                 ControlCommand::HandOver { address: Some(self.address), to: Some(to.to_owned()) };
-            send_command(&self.socket, command).map(Some)
+            Ok(Some(send_command(&self.socket, command)?))
         })?;
         if let Some(text) = moved {
             print(&text); // ignore a closed pipe: the address still has to move back
@@ -279,7 +281,7 @@ fn is_double(first: &[MacAddress], second: &[MacAddress]) -> bool {
 }
 
 /// Repeats a failed step for up to [`RETRY_TIMEOUT`].
-fn retry_step<T>(step: impl Fn() -> Result<T, String>) -> Result<T, String> {
+fn retry_step<T>(step: impl Fn() -> Result<T, Failure>) -> Result<T, Failure> {
     let end = now() + RETRY_TIMEOUT;
     loop {
         match step() {

@@ -14,7 +14,7 @@ use kube_vip_common::text::join_all;
 
 use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
 use kube_vip_status::control_socket::{self, ControlHandler};
-use kube_vip_status::protocol::{CommandResult, ControlCommand};
+use kube_vip_status::protocol::{CommandResult, ControlCommand, Refusal};
 use kube_vip_status::{NodeStatus, explanation};
 use kube_vip_sys::runtime::{self, now};
 use log::{Level, debug, info, log};
@@ -28,11 +28,11 @@ impl ControlHandler for Daemon {
     /// Runs a command and logs its result.
     async fn run_command(&self, command: ControlCommand) -> CommandResult {
         if command == ControlCommand::ListNodes {
-            return self.list_nodes().await.map_err(|e| e.to_string());
+            return self.list_nodes().await.map_err(Refusal::new);
         }
         if let ControlCommand::AskAsClient { address, port } = command {
             let asker = ports::ask_from_outside(&self.node, address, port).await;
-            return asker.map(|id| id.to_string()).map_err(|e| e.to_string());
+            return asker.map(|id| id.to_string()).map_err(Refusal::new);
         }
         if command == ControlCommand::Drain {
             self.set_draining(true);
@@ -40,13 +40,13 @@ impl ControlHandler for Daemon {
             let text =
                 self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
             info!("drain: {text}");
-            return if self.draining(me).is_some() { Err(text) } else { Ok(text) };
+            return if self.draining(me).is_some() { Err(Refusal(text)) } else { Ok(text) };
         }
         let Some(lock) = self.command_lock.try_lock() else {
-            return Err(CommandError::Busy.to_string());
+            return Err(Refusal::new(CommandError::Busy));
         };
         if self.stopping.get() {
-            return Err(CommandError::Stopping(self.node.me.clone()).to_string());
+            return Err(Refusal::new(CommandError::Stopping(self.node.me.clone())));
         }
         let description = command.describe();
         debug!("received over the control socket: {description}");
@@ -63,7 +63,7 @@ impl ControlHandler for Daemon {
         };
         let result = runtime::timeout(timeout, self.execute_command(command)).await;
         let mut result =
-            result.unwrap_or(Err(CommandError::TimedOut(timeout))).map_err(|e| e.to_string());
+            result.unwrap_or(Err(CommandError::TimedOut(timeout))).map_err(Refusal::new);
         drop(lock);
         if let (Ok(text), Some(node)) = (&mut result, cordoned)
             && let Some(drained) = self.drain(&node).await
@@ -72,7 +72,7 @@ impl ControlHandler for Daemon {
         }
         match &result {
             Ok(text) => info!("{description}: {}", to_one_line(text)),
-            Err(why) => log!(error_level, "{description}: {}", to_one_line(why)),
+            Err(why) => log!(error_level, "{description}: {}", to_one_line(&why.0)),
         }
         result
     }

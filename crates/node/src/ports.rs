@@ -6,10 +6,11 @@
 use crate::cluster::Cluster;
 use crate::error::CommandError;
 use crate::{Node, snapshot};
-use kube_vip_balancer::health::{ClientPort, PortUse};
+use kube_vip_balancer::health::{ClientPort, NoAnswer, PortUse};
 use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PortAnswer, PortFinding,
 };
+use kube_vip_cluster::peers::PeerView;
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::NodeId;
 use kube_vip_status::NodeStatus;
@@ -72,14 +73,19 @@ fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(Option<NodeId>, IpAddr
     let (config, peers, reports) = (node.config(), node.peers(), cluster.reports.borrow());
     let ports = own_vips(&config)
         .flat_map(|vip| ClientPort::list(&config, vip).into_iter().map(|port| (vip.address, port)));
-    let mut questions = Vec::new();
+    let (state, mut questions) = (cluster.consensus.state(), Vec::new());
     for (address, port) in ports.take(MAX_PORTS) {
         let could_serve = |id: &NodeId| {
             let key = address.to_string();
             reports.get(id).is_some_and(|(it, _)| !it.machine.obstacles.contains_key(&key))
         };
         let machines = peers.iter().filter(|it| it.present_since.is_some() && could_serve(&it.id));
-        let machines = machines.map(|peer| (Some(peer.id.clone()), peer.address.ip()));
+        let find_host = |peer: &PeerView| match port.usage {
+            // The nodes may talk to each other in another network.
+            PortUse::Spread => Some(state.spread.table(address)?.server(&peer.id)?.address),
+            _ => Some(peer.address.ip()),
+        };
+        let machines = machines.filter_map(|peer| Some((Some(peer.id.clone()), find_host(peer)?)));
         let shared = (port.usage == PortUse::Balancer).then_some((None, address));
         for question in machines.chain(shared).map(|(id, host)| (id, host, port.clone())) {
             if !questions.contains(&question) {
@@ -90,10 +96,7 @@ fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(Option<NodeId>, IpAddr
     questions
 }
 
-async fn ask_patiently(
-    port: &ClientPort,
-    host: IpAddr,
-) -> Result<(), kube_vip_balancer::health::NoAnswer> {
+async fn ask_patiently(port: &ClientPort, host: IpAddr) -> Result<(), NoAnswer> {
     for _ in 1..ATTEMPTS {
         match port.ask(host, ANSWER_TIMEOUT).await {
             Err(e) if !e.is_refused => {}
@@ -106,17 +109,22 @@ async fn ask_patiently(
 /// Adds a fault to each machine that the findings of all nodes show to be closed.
 pub fn add_closed_ports(status: &mut NodeStatus, config: &Config, findings: &[&PortFinding]) {
     for vip in own_vips(config).filter(|_| !findings.is_empty()) {
+        let address = vip.address.to_string();
+        let holder =
+            status.addresses.iter().find(|a| a.address == address).and_then(|a| a.holder.as_ref());
         for port in ClientPort::list(config, vip) {
             let is_about = |it: &&PortFinding| it.port == (port.number, port.is_udp());
             let findings: Vec<&PortFinding> = findings.iter().copied().filter(is_about).collect();
             for machine in status.peers.iter_mut().chain([&mut status.machine]) {
-                let advice = match judge_port(port.usage, vip.address, &machine.id, &findings) {
-                    PortAnswer::Good => continue,
-                    PortAnswer::Refused => "Check its firewall, and where the service listens",
-                    PortAnswer::Silent => "Check its firewall",
-                };
+                let is_holder = holder == Some(&machine.id);
+                let advice =
+                    match judge_port(port.usage, vip.address, &machine.id, is_holder, &findings) {
+                        PortAnswer::Good => continue,
+                        PortAnswer::Refused => "Check its firewall, and where the service listens",
+                        PortAnswer::Silent => "Check its firewall",
+                    };
                 let reason = format!("other machines can't reach its {port}. {advice}");
-                machine.add_fault(&vip.address.to_string(), reason);
+                machine.add_fault(&address, reason);
             }
         }
     }
@@ -129,6 +137,7 @@ fn judge_port(
     usage: PortUse,
     address: IpAddr,
     machine: &str,
+    is_holder: bool,
     findings: &[&PortFinding],
 ) -> PortAnswer {
     let best = |is_about: &dyn Fn(&PortFinding) -> bool| {
@@ -139,8 +148,9 @@ fn judge_port(
     let is_closed = match usage {
         PortUse::Spread => true,
         PortUse::Followed => anywhere == Some(PortAnswer::Good),
-        // It may only listen at the shared address.
-        PortUse::Balancer => own < anywhere || shared.is_some_and(|it| it < PortAnswer::Good),
+        // It may only listen at the shared address, so a refusal is normal.
+        PortUse::Balancer if is_holder => return shared.unwrap_or(PortAnswer::Good),
+        PortUse::Balancer => own < anywhere || own == Some(PortAnswer::Silent) && shared == own,
     };
     own.filter(|_| is_closed).unwrap_or(PortAnswer::Good)
 }
@@ -195,7 +205,8 @@ mod tests {
     #[test]
     fn a_port_is_closed_if_clients_should_reach_it() {
         let address: IpAddr = [10, 0, 0, 100].into();
-        // The answers of machine 1, of machine 2 and of the shared address, and the verdict on 1.
+        // The answers of machine 1, of machine 2 and of the shared address, and the verdict on 1, which
+        // is a spare.
         let table = [
             (PortUse::Spread, [Silent, Silent, Good], Silent),
             (PortUse::Spread, [Good, Silent, Good], Good),
@@ -203,6 +214,7 @@ mod tests {
             (PortUse::Followed, [Refused, Good, Good], Refused),
             (PortUse::Followed, [Silent, Refused, Good], Good),
             (PortUse::Balancer, [Refused, Refused, Good], Good),
+            (PortUse::Balancer, [Refused, Silent, Silent], Good),
             (PortUse::Balancer, [Silent, Refused, Good], Silent),
             (PortUse::Balancer, [Silent, Silent, Good], Good),
             (PortUse::Balancer, [Silent, Silent, Silent], Silent),
@@ -219,7 +231,8 @@ mod tests {
             let findings: Vec<_> =
                 places.chain([(None, address)]).zip(answers).map(to_finding).collect();
             let first = NodeId::from(1);
-            let verdict = judge_port(usage, address, first.as_str(), &Vec::from_iter(&findings));
+            let verdict =
+                judge_port(usage, address, first.as_str(), false, &Vec::from_iter(&findings));
             assert_eq!(verdict, expected, "{usage:?} {answers:?}");
         }
     }

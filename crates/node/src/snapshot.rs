@@ -52,6 +52,11 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
     let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
     status.addresses =
         config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
+    if let Some(cluster) = node.cluster() {
+        let (own, reports) = (cluster.port_findings.borrow(), cluster.reports.borrow());
+        let findings = reports.values().flat_map(|(report, _)| &report.ports).chain(&*own);
+        ports::add_closed_ports(&mut status, &config, &findings.collect::<Vec<_>>());
+    }
     picture::judge(&mut status, &|address| core.bidders(address));
     status
 }
@@ -131,9 +136,6 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
         };
         status.peers.insert(status.peers.partition_point(|other| other.id < row.id), row);
     }
-    let own = cluster.port_findings.borrow();
-    let findings = reports.values().flat_map(|(report, _)| &report.ports).chain(&*own);
-    ports::add_closed_ports(status, &config, &findings.collect::<Vec<_>>());
     let members = cluster.consensus.members();
     let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
     status.role = if is_joining(cluster) {

@@ -4,8 +4,9 @@
 //! as it is.
 
 use super::protocol::{
-    self, CommandResult, ControlCommand, ControlRequest, EXIT_HELD_ELSEWHERE, EXIT_NO_ANSWER,
-    EXIT_WEAK, MAX_CONTROL_REQUEST_BYTES, OutputFormat, PlanResult, QueryResult, StatusQuery,
+    self, CommandResult, ControlCommand, ControlRequest, DrillPlan, EXIT_HELD_ELSEWHERE,
+    EXIT_NO_ANSWER, EXIT_WEAK, MAX_CONTROL_REQUEST_BYTES, OutputFormat, PlanResult, QueryResult,
+    Refusal, StatusQuery,
 };
 use super::{AddressStatus, NodeStatus, explanation, metrics, table};
 use crate::picture::Health;
@@ -198,9 +199,9 @@ async fn answer_client(
         Some(ControlRequest::Command(command)) => {
             protocol::encode_message(&handler.run_command(command).await.map(|text| (text, 0u8)))
         }
-        None => protocol::encode_message(&QueryResult::Err(
-            "the running kube-vip doesn't know this command. Restart it".to_owned(),
-        )),
+        None => protocol::encode_message(&QueryResult::Err(Refusal::new(
+            "the running kube-vip doesn't know this command. Restart it",
+        ))),
     };
     with_timeout((&stream).write_all(&response)).await
 }
@@ -213,7 +214,7 @@ fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) 
     };
     match (query, format) {
         (StatusQuery::Everything, OutputFormat::Json) => {
-            Ok((serde_json::to_string_pretty(status).map_err(|e| e.to_string())?, exit_code))
+            Ok((serde_json::to_string_pretty(status).map_err(Refusal::new)?, exit_code))
         }
         (StatusQuery::Everything, OutputFormat::Metrics) => {
             Ok((metrics::render_metrics(status), exit_code))
@@ -230,12 +231,15 @@ fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) 
             Ok((text + &outlook.collect::<String>(), if is_safe { 0 } else { EXIT_WEAK }))
         }
         (StatusQuery::Ready, _) => match explanation::explain_not_ready(status) {
-            Some(why) => Err(format!("this node isn't ready: {why}")),
+            Some(why) => Err(Refusal(format!("this node isn't ready: {why}"))),
             None => Ok(("ready".to_owned(), 0)),
         },
         (StatusQuery::Unproved, _) => {
             let unproved = crate::pair::find_unproved(status);
-            Ok((unproved.ok_or("the test of the router hasn't ended yet")?.join("\n"), 0))
+            Ok((
+                unproved.ok_or(Refusal::new("the test of the router hasn't ended yet"))?.join("\n"),
+                0,
+            ))
         }
     }
 }
@@ -256,7 +260,7 @@ fn find_holder(s: &NodeStatus, which: Option<IpAddr>) -> QueryResult {
 }
 
 /// Finds an address. Without `which`, there must be only one.
-fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&AddressStatus, String> {
+fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&AddressStatus, Refusal> {
     let wanted = which.map(|address| address.to_string());
     let mut found =
         s.addresses.iter().filter(|a| wanted.as_ref().is_none_or(|wanted| *wanted == a.address));
@@ -264,7 +268,7 @@ fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&AddressStatus,
         return Ok(a);
     }
     let names: Vec<&str> = s.addresses.iter().map(|a| a.address.as_str()).collect();
-    Err(format!("choose one of these addresses: {}", names.join(", ")))
+    Err(Refusal(format!("choose one of these addresses: {}", names.join(", "))))
 }
 
 /// Returns an error if `work` takes longer than [`CONTROL_CLIENT_TIMEOUT`], so that a slow client
@@ -277,28 +281,51 @@ pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -
     work.or(timeout).await
 }
 
+/// Why a request to the daemon has failed, and what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ControlError {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(
+        "kube-vip isn't running with this configuration (nothing answers on {0}). Start it with `sudo systemctl start kube-vip`, or `kube-vip start -c FILE`"
+    )]
+    NotRunning(PathBuf),
+    #[error("no permission to use {0}. Try it with sudo")]
+    NoPermission(PathBuf),
+    #[error("no answer on {0} within {1} s. The daemon is busy or hangs")]
+    TimedOut(PathBuf, u64),
+    #[error("can't use {0}: {1}")]
+    Unusable(PathBuf, io::ErrorKind),
+    #[error(
+        "the daemon stopped before it could answer. Its log and `kube-vip status` may show why"
+    )]
+    Stopped,
+    #[error(
+        "can't read the answer on {0}: it is incomplete. The command may have worked; the log shows that"
+    )]
+    Incomplete(PathBuf),
+}
+
 /// Gets the status from the running daemon. Blocks; only for the command line.
-///
-/// # Errors
-/// A message for the user.
-pub fn query_status(path: &Path, what: StatusQuery, form: OutputFormat) -> QueryResult {
+pub fn query_status(
+    path: &Path,
+    what: StatusQuery,
+    form: OutputFormat,
+) -> Result<(String, u8), ControlError> {
     send_request(path, &ControlRequest::Query(what, form), QUERY_TIMEOUT)
 }
 
 /// Gets the plans for a drill of this address, or of all. Blocks; only for the command line.
-///
-/// # Errors
-/// A message for the user.
-pub fn query_drill_plans(path: &Path, address: Option<IpAddr>) -> PlanResult {
+pub fn query_drill_plans(
+    path: &Path,
+    address: Option<IpAddr>,
+) -> Result<Vec<DrillPlan>, ControlError> {
     send_request(path, &ControlRequest::PlanDrill(address), QUERY_TIMEOUT)
 }
 
 /// Sends a command to the running daemon, waits until it is finished, and returns what was done.
 /// Blocks; only for the command line.
-///
-/// # Errors
-/// A message for the user.
-pub fn send_command(path: &Path, command: ControlCommand) -> CommandResult {
+pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, ControlError> {
     // The daemon uses its own lease here, which can't be longer.
     let may_drain = matches!(command, ControlCommand::Cordon { .. } | ControlCommand::Drain);
     let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * may_drain.into();
@@ -306,25 +333,27 @@ pub fn send_command(path: &Path, command: ControlCommand) -> CommandResult {
         .map(|(text, _): (String, u8)| text)
 }
 
-fn decode_answer<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, String> {
-    protocol::decode_message(bytes).unwrap_or_else(|| match bytes {
-        [] => Err("the daemon stopped before it could answer. Its log and `kube-vip status` may show why".to_string()),
-        _ => Err(format!(
-            "can't read the answer on {}: it is incomplete. The command may have worked; the log shows that",
-            path.display()
-        )),
-    })
+fn decode_answer<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, ControlError> {
+    match protocol::decode_message::<Result<T, Refusal>>(bytes) {
+        Some(result) => Ok(result?),
+        None if bytes.is_empty() => Err(ControlError::Stopped),
+        None => Err(ControlError::Incomplete(path.to_owned())),
+    }
 }
 
 fn send_request<T: DeserializeOwned>(
     path: &Path,
     request: &ControlRequest,
     timeout: Duration,
-) -> Result<T, String> {
+) -> Result<T, ControlError> {
     decode_answer(path, &exchange(path, request, timeout)?)
 }
 
-fn exchange(path: &Path, request: &ControlRequest, timeout: Duration) -> Result<Vec<u8>, String> {
+fn exchange(
+    path: &Path,
+    request: &ControlRequest,
+    timeout: Duration,
+) -> Result<Vec<u8>, ControlError> {
     let result = || -> io::Result<Vec<u8>> {
         let mut stream = connect(path)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -335,20 +364,16 @@ fn exchange(path: &Path, request: &ControlRequest, timeout: Duration) -> Result<
         stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
         Ok(response)
     };
-    result().map_err(|e| match e.kind() {
+    let (result, path) = (result(), path.to_owned());
+    result.map_err(|e| match e.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-            format!(
-                "kube-vip isn't running with this configuration (nothing answers on {}). Start it with `sudo systemctl start kube-vip`, or `kube-vip start -c FILE`",
-                path.display()
-            )
+            ControlError::NotRunning(path)
         }
-        io::ErrorKind::PermissionDenied => {
-            format!("no permission to use {}. Try it with sudo", path.display())
-        }
+        io::ErrorKind::PermissionDenied => ControlError::NoPermission(path),
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-            format!("no answer on {} within {} s. The daemon is busy or hangs", path.display(), timeout.as_secs())
+            ControlError::TimedOut(path, timeout.as_secs())
         }
-        _ => format!("can't use {}: {e}", path.display()),
+        kind => ControlError::Unusable(path, kind),
     })
 }
 
@@ -374,7 +399,7 @@ mod tests {
         fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {
             Box::pin(async move {
                 let _ = self.begun.send(command).await;
-                self.end.recv().await.unwrap_or(Err("the test is over".to_string()))
+                self.end.recv().await.unwrap_or(Err(Refusal::new("the test is over")))
             })
         }
     }
@@ -407,8 +432,10 @@ mod tests {
             })
             .await;
             assert!(shown.is_ok_and(|(text, code)| text.contains("\nnode      a\n") && code == 0));
-            ends.send(Err("no peer is ready".to_string())).await.expect("the command waits for it");
-            assert_eq!(result.await, Err("no peer is ready".to_string()));
+            ends.send(Err(Refusal::new("no peer is ready")))
+                .await
+                .expect("the command waits for it");
+            assert_eq!(result.await, Err(Refusal::new("no peer is ready").into()));
             let other = path.clone();
             let cordoned = smol::unblock(move || {
                 send_command(&other, ControlCommand::Cordon { node: None, force: false })
@@ -452,7 +479,7 @@ mod tests {
         assert!(handler("fd00::3").is_ok_and(
             |(reason, code)| reason.contains("NOBODY HOLDS IT") && code == EXIT_NO_ANSWER
         ));
-        let which = Err("choose one of these addresses: 10.0.0.1, 10.0.0.2, fd00::3".to_owned());
+        let which = Err(Refusal::new("choose one of these addresses: 10.0.0.1, 10.0.0.2, fd00::3"));
         assert_eq!((handler("10.0.0.4"), find_holder(&s, None)), (which.clone(), which));
         assert_eq!(
             render_query(&s, &StatusQuery::Everything, OutputFormat::Table).map(|(_, code)| code),

@@ -3,7 +3,7 @@
 
 use crate::outlook::list_obstacles;
 use crate::picture::MachineStatus;
-use crate::protocol::DrillPlan;
+use crate::protocol::{DrillPlan, Refusal};
 use crate::{AddressStatus, LeaseStatus, NodeStatus, ServerStatus, pair};
 use kube_vip_common::text::{join_all, join_first, join_with};
 
@@ -201,17 +201,20 @@ fn explain_no_link(a: &AddressStatus) -> String {
 ///
 /// # Errors
 /// Why it isn't a good time to move it.
-pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, String> {
+pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, Refusal> {
     let (Some(holder), Ok(address)) = (a.holder.clone(), a.address.parse()) else {
-        return Err(describe_address(s, a));
+        return Err(Refusal(describe_address(s, a)));
     };
     if a.lease.is_some() {
-        return Err(format!(
+        return Err(Refusal(format!(
             "a Lease chooses who gets {address}. Try `kube-vip handover` on {holder}"
-        ));
+        )));
     }
     if let Some(lost) = s.peers.iter().find(|peer| !peer.is_running) {
-        return Err(format!("{} doesn't answer. Wait until all nodes are connected", lost.id));
+        return Err(Refusal(format!(
+            "{} doesn't answer. Wait until all nodes are connected",
+            lost.id
+        )));
     }
     let describe_fault = |it: &MachineStatus| {
         Some(format!("{} can't serve {address}: {}", it.id, it.fault(&a.address)?))
@@ -220,7 +223,7 @@ pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, String
     let is_ready = |it: &&MachineStatus| it.id != holder && !it.obstacles.contains_key(&a.address);
     let others: Vec<String> = s.machines().filter(is_ready).map(|it| it.id.clone()).collect();
     if others.is_empty() && faults.is_empty() {
-        return Err(format!("no other node can have {address} at the moment"));
+        return Err(Refusal(format!("no other node can have {address} at the moment")));
     }
     Ok(DrillPlan { address, holder, others, faults })
 }

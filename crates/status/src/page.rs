@@ -5,8 +5,8 @@
 //! moment, so that thousands of clients are no more work for the daemon than one. It supports
 //! HTTP/1.1 with one request per connection.
 
-use super::control_socket::{query_status, with_timeout};
-use super::protocol::{OutputFormat, QueryResult, StatusQuery};
+use super::control_socket::{ControlError, query_status, with_timeout};
+use super::protocol::{OutputFormat, StatusQuery};
 use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::{process, tcp};
@@ -71,11 +71,13 @@ impl Drop for Page {
     }
 }
 
+type Response = Result<(String, u8), ControlError>;
+
 struct PageServer {
     /// The daemon's control socket.
     socket: PathBuf,
     /// The last response of the daemon in each format, and its time.
-    cached: RefCell<Vec<(OutputFormat, Instant, QueryResult)>>,
+    cached: RefCell<Vec<(OutputFormat, Instant, Response)>>,
 }
 
 impl PageServer {

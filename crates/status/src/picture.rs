@@ -232,8 +232,13 @@ pub fn judge(s: &mut NodeStatus, bids: Bids) {
     s.machine.is_running = true;
     for machine in s.peers.iter_mut().chain([&mut s.machine]) {
         for a in &s.addresses {
-            if let Some(reason) = machine.explain_no_backend(a, None) {
-                machine.add_fault(&a.address, reason);
+            // This also explains a port that seems closed.
+            if let Some(reason) =
+                machine.explain_no_backend(a, None).filter(|_| machine.can_hold(&a.address))
+            {
+                machine
+                    .obstacles
+                    .insert(a.address.clone(), ObstacleStatus::new(Impact::Failing, reason));
             }
         }
     }

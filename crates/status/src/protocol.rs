@@ -30,7 +30,7 @@ pub struct DrillPlan {
 }
 
 /// The plans, or why no address should be moved now.
-pub type PlanResult = Result<Vec<DrillPlan>, String>;
+pub type PlanResult = Result<Vec<DrillPlan>, Refusal>;
 
 /// What to show.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,8 +98,19 @@ pub enum ControlCommand {
     },
 }
 
+/// Why the daemon hasn't done what was asked, and what to do. Only people read it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{0}")]
+pub struct Refusal(pub String);
+
+impl Refusal {
+    pub fn new(reason: impl Display) -> Self {
+        Self(reason.to_string())
+    }
+}
+
 /// The text to print and the exit code; or an error message.
-pub type QueryResult = Result<(String, u8), String>;
+pub type QueryResult = Result<(String, u8), Refusal>;
 
 /// Exit code: another node has the address.
 pub const EXIT_HELD_ELSEWHERE: u8 = 1;
@@ -109,7 +120,7 @@ pub const EXIT_NO_ANSWER: u8 = 2;
 pub const EXIT_WEAK: u8 = 3;
 
 /// What the command has done; or an error message that says what to do.
-pub type CommandResult = Result<String, String>;
+pub type CommandResult = Result<String, Refusal>;
 
 /// Encodes a message. The end of the stream marks its end.
 pub fn encode_message(message: &impl Serialize) -> Vec<u8> {
@@ -168,7 +179,7 @@ mod tests {
             ControlCommand::Uncordon { node: Some("a\nINFO".to_owned()) }.describe(),
             "uncordon a INFO"
         );
-        let answer: CommandResult = Err("no\nway".to_owned());
+        let answer: CommandResult = Err(Refusal::new("no\nway"));
         assert_eq!(decode_message(&encode_message(&answer)), Some(answer));
         for bad in [&bytes[..bytes.len() - 1], &[&bytes[..], b"x"].concat(), b"status json\n", b""]
         {
