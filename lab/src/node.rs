@@ -300,11 +300,13 @@ impl Node {
     }
 
     /// Runs a command for this node, e.g. `["handover", "--to", "n2"]`. Returns true if it
-    /// succeeded, its output and its errors.
+    /// succeeded, its output and its errors. `status` succeeds whatever it has to say.
     pub fn run_command(&self, words: &[&str]) -> (bool, String, String) {
         let out = self.host.run(self.kube_vip().args(words).arg("-c").arg(&self.file));
         let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
-        (out.status.success(), text(&out.stdout), text(&out.stderr))
+        let has_shown =
+            words[0] == "status" && !words.contains(&"--holder") && !out.stdout.is_empty();
+        (out.status.success() || has_shown, text(&out.stdout), text(&out.stderr))
     }
 
     /// Returns the output of `kube-vip status --json`, or `None` if the node doesn't respond.

@@ -476,7 +476,7 @@ impl fmt::Display for Fault {
 fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
     for seed in 0..100 {
         let plan = Plan::from_seed(seed, 4);
-        assert_eq!(plan.rounds[..2], Plan::from_seed(seed, 2).rounds);
+        assert_eq!(plan.rounds[..2], Plan::from_seed(seed, 2).rounds[..2]);
         assert_ne!(plan, Plan::from_seed(seed + 1, 4));
         assert_eq!(plan.to_string().parse(), Ok(plan));
     }
@@ -484,7 +484,8 @@ fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
 
 #[test]
 fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
-    let rounds = [Plan::from_seed(1, 300).rounds, Plan::for_pair(1, 30).rounds].concat();
+    let plans = (1..10).flat_map(|seed| [Plan::from_seed(seed, 30), Plan::for_pair(seed, 3)]);
+    let rounds: Vec<_> = plans.flat_map(|plan| plan.rounds).collect();
     for (words, _, fault) in FAULTS {
         assert!(rounds.iter().flatten().any(|step| step.fault == *fault), "no {words}");
     }

@@ -160,7 +160,7 @@ fn any_user_may_run_a_witness() {
         wait_until("all are connected", secs(20), || nodes.iter().all(heard));
         let status = hosts[2].run(&without_privileges(&["status", "-c", &file]));
         let status = String::from_utf8_lossy(&status.stdout).into_owned();
-        assert!(status.contains("witness   votes"), "{status}");
+        assert!(status.contains("n3 doesn't take 10.99.0.100: it only votes"), "{status}");
 
         let pid = witness.pid();
         let caps = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");

@@ -236,8 +236,7 @@ fn health_checks_follow_reloads() {
     isolated("health_checks_follow_reloads", || {
         let rig = Rig::web(&Lab::new());
         let states = || {
-            let status: kube_vip_status::NodeStatus =
-                serde_json::from_str(&rig.run_ok(&["status", "--json"])).expect("JSON");
+            let status = rig.node.wait_status();
             status.machine.balancers[0].backends.iter().map(|b| b.state.clone()).collect::<Vec<_>>()
         };
         let check = |port: u16| {
@@ -298,12 +297,12 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
             balancers: Vec::new(),
             ..rig.node.config.clone()
         };
-        std::fs::write(rig.node.file(), other_vip.yaml() + "page: 8080\n").expect("writable");
+        std::fs::write(rig.node.file(), other_vip.yaml() + "user: nobody\n").expect("writable");
         let (code, error) = rig.run_err(&["reload"]);
         assert_eq!(code, 1, "{error}");
         assert!(
             error.contains("nothing has changed: ")
-                && error.contains("a change of page needs a restart"),
+                && error.contains("a change of user needs a restart"),
             "{error}"
         );
         as_before();

@@ -94,7 +94,7 @@ fn a_node_without_an_interface_votes(
         |node: &Node| node.host.sh("ip address show dev eth1 || true").contains(SECOND_VIP);
     cluster.wait_settled();
     wait_until("the other node has the second address", secs(20), || has_second_vip(first));
-    let expected = format!("ERROR: this node can't have {SECOND_VIP}. {reason}");
+    let expected = format!("ERROR: {} can't have {SECOND_VIP}: {reason}", second.id());
     wait_until("status shows the reason", secs(10), || {
         second.run_command(&["status"]).1.contains(&expected)
     });
@@ -138,7 +138,7 @@ fn a_node_whose_interface_is_missing_votes_and_uses_it_later() {
     isolated("a_node_whose_interface_is_missing_votes_and_uses_it_later", || {
         a_node_without_an_interface_votes(
             SECOND_VIP,
-            "No interface here",
+            "no interface there",
             "ip link del eth1",
             add_eth1,
         );

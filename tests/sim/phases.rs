@@ -173,8 +173,11 @@ impl World {
         for vip in 0..self.check.tracks.len() {
             let Some((event, to, away)) = self.check.tracks[vip].moved.take() else { continue };
             let (away, newest) = (away / MS, told[0].addresses[vip].moves.last());
-            let lingers =
-                matches!(event, "cut off" | "both frozen" | "both killed" | "keeper killed");
+            // An address also answers while its service has failed already.
+            let lingers = matches!(
+                event,
+                "cut off" | "both frozen" | "both killed" | "keeper killed" | SERVICE_FAILS
+            );
             let early = if lingers { self.setup.session(false) / MS } else { 0 };
             // Without its keeper, a daemon sends heartbeats until the address is certainly gone,
             // but can't report when exactly that happened.

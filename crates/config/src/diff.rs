@@ -50,6 +50,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
         ("timing", old.timing != new.timing),
         ("loadBalancers", old.balancers != new.balancers),
         ("weight", old.remotes == new.remotes && old.weights != new.weights),
+        ("page", old.page != new.page),
         ("drainTimeout", old.drain_timeout != new.drain_timeout),
         ("secretFile", old.secret_file != new.secret_file),
     ];

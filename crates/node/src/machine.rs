@@ -17,7 +17,7 @@ use kube_vip_status::{BalancerStatus, explanation};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use std::cell::RefCell;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -61,11 +61,30 @@ impl Services {
 
 /// Gets the state of the balancers, for the next [`describe`].
 pub async fn refresh(node: &Node) {
-    let counters = match node.config().balancers.is_empty() {
+    let config = node.config();
+    let counters = match config.balancers.is_empty() {
         true => Ok(Vec::new()),
         false => runtime::timeout(COUNTERS_TIMEOUT, node.parts.balancer.counters()).await,
     };
-    counters.into_iter().for_each(|it| *node.services.balancers.borrow_mut() = it);
+    let Ok(mut balancers) = counters else { return };
+    // Without checks and clients, nothing would ever show that a backend works again.
+    let is_blind = |it: &&mut BalancerStatus| {
+        !it.serving
+            && config.balancers.iter().any(|b| b.name == it.name && b.health_checks.is_empty())
+    };
+    for backend in balancers.iter_mut().filter(is_blind).flat_map(|it| &mut it.backends) {
+        if backend.state == "up" || backend.state == "down" && backend.failed > 0 {
+            (backend.state, backend.why) = (String::new(), None);
+        }
+    }
+    node.services.balancers.replace(balancers);
+}
+
+fn list_own_backends(balancers: &[BalancerStatus]) -> Vec<String> {
+    let own = if balancers.is_empty() { Vec::new() } else { host::list_addresses() };
+    let is_own = |at: SocketAddr| at.ip().is_loopback() || own.contains(&at.ip());
+    let backends = balancers.iter().flat_map(|it| &it.backends).map(|it| &it.address);
+    backends.filter(|address| address.parse().is_ok_and(is_own)).cloned().collect()
 }
 
 pub fn describe(node: &Rc<Node>) -> MachineStatus {
@@ -82,6 +101,7 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
         obstacles: config.vips.iter().filter_map(obstacle).gather(),
         problems: list_problems(node),
         balancers: node.services.balancers.borrow().clone(),
+        own_backends: list_own_backends(&node.services.balancers.borrow()),
         drain: Spread::of(node).and_then(|spread| spread.drain_status()),
         ..MachineStatus::default()
     }

@@ -6,7 +6,7 @@
 use crate::cluster::Cluster;
 use crate::error::CommandError;
 use crate::{Node, snapshot};
-use kube_vip_balancer::health::{ClientPort, NoAnswer, PortUse};
+use kube_vip_balancer::health::{ClientPort, NoAnswer, PortUse, visit_balancer};
 use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PortAnswer, PortFinding,
 };
@@ -25,6 +25,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A port is only closed if this many questions in a row get no answer. Packets get lost.
 const ATTEMPTS: u32 = 3;
+/// How long a peer may take to ask at all ports of an address.
+const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of ports in a round.
 const MAX_PORTS: usize = 32;
 
@@ -38,7 +40,7 @@ pub async fn keep_asking(node: Rc<Node>) {
     let cluster = node.wait_for(|| node.cluster().cloned()).await;
     loop {
         runtime::sleep_between(now() + ROUND_INTERVAL, now() + ROUND_INTERVAL * 6 / 5).await;
-        let ask = |(machine, host, port): (Option<NodeId>, IpAddr, ClientPort)| {
+        let ask = |(machine, host, port): (NodeId, IpAddr, ClientPort)| {
             runtime::spawn(async move {
                 let answer = match ask_patiently(&port, host).await {
                     Ok(()) => PortAnswer::Good,
@@ -54,22 +56,22 @@ pub async fn keep_asking(node: Rc<Node>) {
         }
         // Silence means nothing if the machine was away meanwhile, or the address has moved.
         let peers = node.peers();
-        findings.retain(|finding| match &finding.machine {
-            Some(id) => peers.iter().any(|it| {
-                it.id == *id
-                    && it.present_since.is_some_and(|since| since < started)
-                    && (finding.answer != PortAnswer::Silent || it.last_contact > Some(started))
-            }),
-            None => (node.core().address(finding.host))
-                .is_some_and(|it| it.holder.0.is_some() && it.holder.1 < started),
+        findings.retain(|finding| {
+            let was_there = |peer: &PeerView| {
+                peer.id == finding.machine
+                    && peer.present_since.is_some_and(|since| since < started)
+                    && (finding.answer != PortAnswer::Silent || peer.last_contact > Some(started))
+            };
+            peers.iter().any(was_there)
+                && node.core().address(finding.host).is_none_or(|it| it.holder.1 < started)
         });
         cluster.port_findings.replace(findings);
     }
 }
 
-/// Returns where to ask: at each peer that could serve an address, and for balancers also at the
-/// address itself. Each entry has the peer, its IP address and the port.
-fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(Option<NodeId>, IpAddr, ClientPort)> {
+/// Returns where to ask: at each peer that could serve an address, and at the address itself
+/// if a peer holds it. Each entry has the peer, its IP address and the port.
+fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(NodeId, IpAddr, ClientPort)> {
     let (config, peers, reports) = (node.config(), node.peers(), cluster.reports.borrow());
     let ports = own_vips(&config)
         .flat_map(|vip| ClientPort::list(&config, vip).into_iter().map(|port| (vip.address, port)));
@@ -85,8 +87,11 @@ fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(Option<NodeId>, IpAddr
             PortUse::Spread => Some(state.spread.table(address)?.server(&peer.id)?.address),
             _ => Some(peer.address.ip()),
         };
-        let machines = machines.filter_map(|peer| Some((Some(peer.id.clone()), find_host(peer)?)));
-        let shared = (port.usage == PortUse::Balancer).then_some((None, address));
+        let machines = machines.filter_map(|peer| Some((peer.id.clone(), find_host(peer)?)));
+        // With `spread`, such a question wouldn't leave this machine.
+        let is_asked = matches!(port.usage, PortUse::Balancer | PortUse::Followed);
+        let holder = node.core().address(address).and_then(|it| it.holder.0.clone());
+        let shared = holder.filter(|id| is_asked && could_serve(id)).map(|id| (id, address));
         for question in machines.chain(shared).map(|(id, host)| (id, host, port.clone())) {
             if !questions.contains(&question) {
                 questions.push(question);
@@ -110,19 +115,20 @@ async fn ask_patiently(port: &ClientPort, host: IpAddr) -> Result<(), NoAnswer> 
 pub fn add_closed_ports(status: &mut NodeStatus, config: &Config, findings: &[&PortFinding]) {
     for vip in own_vips(config).filter(|_| !findings.is_empty()) {
         let address = vip.address.to_string();
-        let holder =
-            status.addresses.iter().find(|a| a.address == address).and_then(|a| a.holder.as_ref());
+
         for port in ClientPort::list(config, vip) {
-            let is_about = |it: &&PortFinding| it.port == (port.number, port.is_udp());
+            let is_other_vip =
+                |host| host != vip.address && own_vips(config).any(|it| it.address == host);
+            let is_about = |it: &&PortFinding| {
+                it.port == (port.number, port.is_udp()) && !is_other_vip(it.host)
+            };
             let findings: Vec<&PortFinding> = findings.iter().copied().filter(is_about).collect();
             for machine in status.peers.iter_mut().chain([&mut status.machine]) {
-                let is_holder = holder == Some(&machine.id);
-                let advice =
-                    match judge_port(port.usage, vip.address, &machine.id, is_holder, &findings) {
-                        PortAnswer::Good => continue,
-                        PortAnswer::Refused => "Check its firewall, and where the service listens",
-                        PortAnswer::Silent => "Check its firewall",
-                    };
+                let advice = match judge_port(port.usage, vip.address, &machine.id, &findings) {
+                    PortAnswer::Good => continue,
+                    PortAnswer::Refused => "Check its firewall, and where the service listens",
+                    PortAnswer::Silent => "Check its firewall",
+                };
                 let reason = format!("other machines can't reach its {port}. {advice}");
                 machine.add_fault(&address, reason);
             }
@@ -132,25 +138,27 @@ pub fn add_closed_ports(status: &mut NodeStatus, config: &Config, findings: &[&P
 
 /// Returns what a client would get at a port of `machine`, as far as the findings about it show.
 ///
-/// A port that is closed on all machines may only be closed for the nodes, or be one for checks.
+/// For the holder, the shared address shows that. A spare can only be compared with the others.
 fn judge_port(
     usage: PortUse,
     address: IpAddr,
     machine: &str,
-    is_holder: bool,
+
     findings: &[&PortFinding],
 ) -> PortAnswer {
     let best = |is_about: &dyn Fn(&PortFinding) -> bool| {
         findings.iter().filter(|it| is_about(it)).map(|it| it.answer).max()
     };
-    let own = best(&|it| it.machine.as_ref().is_some_and(|id| id.as_str() == machine));
-    let (anywhere, shared) = (best(&|it| it.machine.is_some()), best(&|it| it.host == address));
+    if let Some(shared) = best(&|it| it.machine.as_str() == machine && it.host == address) {
+        return shared;
+    }
+    let own = best(&|it| it.machine.as_str() == machine);
+    let anywhere = best(&|it| it.host != address);
     let is_closed = match usage {
         PortUse::Spread => true,
-        PortUse::Followed => anywhere == Some(PortAnswer::Good),
+        PortUse::Followed | PortUse::Checked => anywhere == Some(PortAnswer::Good),
         // It may only listen at the shared address, so a refusal is normal.
-        PortUse::Balancer if is_holder => return shared.unwrap_or(PortAnswer::Good),
-        PortUse::Balancer => own < anywhere || own == Some(PortAnswer::Silent) && shared == own,
+        PortUse::Balancer => own < anywhere,
     };
     own.filter(|_| is_closed).unwrap_or(PortAnswer::Good)
 }
@@ -169,7 +177,7 @@ pub async fn ask_from_outside(
             node.core().bidders(address).iter().map(|it| it.node.clone()).collect();
         let peer = bidders.into_iter().find(|id| *id != node.me).ok_or(CommandError::NoAsker)?;
         let request = ConsensusRequest::AskAsClient(address, chosen);
-        match cluster.network.send_request(&peer, request, ANSWER_TIMEOUT * (ATTEMPTS + 2)).await {
+        match cluster.network.send_request(&peer, request, DRILL_TIMEOUT).await {
             Ok(ConsensusResponse::Done) => (peer, Ok(())),
             Ok(ConsensusResponse::Refused(why)) => (peer, Err(why)),
             _ => return Err(CommandError::NoAsker),
@@ -193,6 +201,12 @@ pub async fn ask_as_client(node: &Node, address: IpAddr, chosen: Option<u16>) ->
         if let Err(why) = ask_patiently(&port, address).await {
             return Some(format!("{port} ({why})"));
         }
+        if port.usage == PortUse::Balancer
+            && !port.is_udp()
+            && let Err(e) = visit_balancer((address, port.number).into(), ANSWER_TIMEOUT).await
+        {
+            return Some(format!("{port} (the balancer finds no backend: {e})"));
+        }
     }
     None
 }
@@ -205,35 +219,30 @@ mod tests {
     #[test]
     fn a_port_is_closed_if_clients_should_reach_it() {
         let address: IpAddr = [10, 0, 0, 100].into();
-        // The answers of machine 1, of machine 2 and of the shared address, and the verdict on 1, which
-        // is a spare.
+        // The answers of a spare, of the holder and of the shared address, and the two verdicts.
         let table = [
-            (PortUse::Spread, [Silent, Silent, Good], Silent),
-            (PortUse::Spread, [Good, Silent, Good], Good),
-            (PortUse::Followed, [Silent, Good, Good], Silent),
-            (PortUse::Followed, [Refused, Good, Good], Refused),
-            (PortUse::Followed, [Silent, Refused, Good], Good),
-            (PortUse::Balancer, [Refused, Refused, Good], Good),
-            (PortUse::Balancer, [Refused, Silent, Silent], Good),
-            (PortUse::Balancer, [Silent, Refused, Good], Silent),
-            (PortUse::Balancer, [Silent, Silent, Good], Good),
-            (PortUse::Balancer, [Silent, Silent, Silent], Silent),
+            (PortUse::Spread, [Silent, Good, Good], [Silent, Good]),
+            (PortUse::Followed, [Silent, Good, Good], [Silent, Good]),
+            (PortUse::Followed, [Refused, Good, Good], [Refused, Good]),
+            (PortUse::Followed, [Good, Good, Refused], [Good, Refused]),
+            (PortUse::Followed, [Silent, Silent, Silent], [Good, Silent]),
+            (PortUse::Balancer, [Refused, Refused, Good], [Good, Good]),
+            (PortUse::Balancer, [Refused, Silent, Silent], [Good, Silent]),
+            (PortUse::Balancer, [Silent, Refused, Good], [Silent, Good]),
+            (PortUse::Balancer, [Silent, Silent, Good], [Good, Good]),
         ];
         for (usage, answers, expected) in table {
-            let places = [(Some(1.into()), [10, 0, 0, 1]), (Some(2.into()), [10, 0, 0, 2])];
-            let places = places.map(|(id, ip)| (id, ip.into())).into_iter();
-            let to_finding = |((machine, host), answer)| PortFinding {
-                machine,
+            let places = [(1, [10, 0, 0, 1].into()), (2, [10, 0, 0, 2].into()), (2, address)];
+            let to_finding = |((id, host), answer): ((u64, _), _)| PortFinding {
+                machine: id.into(),
                 host,
                 port: (80, false),
                 answer,
             };
-            let findings: Vec<_> =
-                places.chain([(None, address)]).zip(answers).map(to_finding).collect();
-            let first = NodeId::from(1);
-            let verdict =
-                judge_port(usage, address, first.as_str(), false, &Vec::from_iter(&findings));
-            assert_eq!(verdict, expected, "{usage:?} {answers:?}");
+            let findings: Vec<_> = places.into_iter().zip(answers).map(to_finding).collect();
+            let judge =
+                |id: NodeId| judge_port(usage, address, id.as_str(), &Vec::from_iter(&findings));
+            assert_eq!([1, 2].map(NodeId::from).map(judge), expected, "{usage:?} {answers:?}");
         }
     }
 }

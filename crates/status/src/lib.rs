@@ -181,6 +181,13 @@ pub struct ServerStatus {
     pub reachable: bool,
 }
 
+impl ServerStatus {
+    /// Returns true if it wants clients, but can't get any.
+    pub fn is_cut_off(&self) -> bool {
+        !self.reachable && !self.draining
+    }
+}
+
 /// A move of an address to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -253,6 +260,6 @@ pub struct BackendStatus {
 impl BackendStatus {
     /// Returns true if it may get new connections.
     pub fn takes_clients(&self) -> bool {
-        self.state == "up" || self.state.is_empty()
+        self.weight > 0 && (self.state == "up" || self.state.is_empty())
     }
 }

@@ -42,6 +42,8 @@ pub struct MachineStatus {
     /// What else is wrong with it.
     pub problems: Vec<Problem>,
     pub balancers: Vec<BalancerStatus>,
+    /// The addresses of the backends that run on this machine.
+    pub own_backends: Vec<String>,
     /// With `spread`: set while it takes no new clients, but still has some.
     pub drain: Option<DrainStatus>,
 }
@@ -184,14 +186,20 @@ impl MachineStatus {
         lost: Option<&Self>,
     ) -> Option<String> {
         let is_lost = |backend: &BackendStatus| {
-            lost.is_some_and(|lost| host_of(&lost.address) == host_of(&backend.address))
+            // Each machine has its own 127.0.0.1.
+            let runs_on = |machine: &Self| machine.own_backends.contains(&backend.address);
+            lost.is_some_and(runs_on) && !runs_on(self)
         };
         let mut balancers = self.balancers.iter().filter(|it| a.balancers.contains(&it.name));
         let BalancerStatus { name, backends, .. } = balancers
             .find(|it| !it.backends.iter().any(|it| it.takes_clients() && !is_lost(it)))?;
         let describe = |backend: &BackendStatus| {
             let state = backend.why.as_ref().unwrap_or(&backend.state);
-            let state = if is_lost(backend) { "on that machine" } else { state };
+            let state = match backend.weight {
+                _ if is_lost(backend) => "on that machine",
+                0 => "weight 0",
+                _ => state,
+            };
             format!("{} ({state})", backend.host.as_ref().unwrap_or(&backend.address))
         };
         let backends: Vec<String> = backends.iter().take(3).map(describe).collect();
@@ -220,10 +228,6 @@ impl NodeStatus {
     }
 }
 
-fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
-}
-
 /// Draws all conclusions from the machines' rows: which of them run, which addresses get no answer,
 /// what happens if a machine fails, and the health of the whole.
 pub fn judge(s: &mut NodeStatus, bids: Bids) {
@@ -250,6 +254,7 @@ pub fn judge(s: &mut NodeStatus, bids: Bids) {
         Health::Failing
     } else if s.outlook.as_ref().is_some_and(|outlook| !outlook.is_safe)
         || s.machines().any(MachineStatus::needs_attention)
+        || s.addresses.iter().flat_map(|a| &a.servers).any(|server| server.is_cut_off())
         || !outlook::broken_links(s).is_empty()
     {
         Health::Weak

@@ -134,6 +134,13 @@ impl TableText {
             let servers = explanation::describe_servers(&a.servers);
             self.add_line("clients", format!("{} is served by {servers}", a.address));
         }
+        for server in a.servers.iter().filter(|server| server.is_cut_off()) {
+            let (node, reason) = (&server.node, explanation::UNREACHABLE_SERVER);
+            self.add_line(
+                "clients",
+                format!("WARNING: the holder can't pass any on to {node}: {reason}"),
+            );
+        }
         if let Some(delay) = &a.return_delay {
             self.add_line("prefer", delay);
         }

@@ -2,7 +2,11 @@
 
 use super::probe::{HealthProbe, ProbeOutcome};
 use kube_vip_config::{Config, HealthCheck, HealthCheckKind, VipConfig};
-use std::net::IpAddr;
+use kube_vip_sys::reactor::{self, AsyncFd};
+use smol::io::AsyncReadExt;
+use socket2::{Domain, Socket, Type};
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// The port of the discard protocol. Usually nothing listens there, so the machine that has the
@@ -14,8 +18,10 @@ const DISCARD_PORT: u16 = 9;
 pub enum PortUse {
     Spread,
     Balancer,
-    /// In `follow`. It may be one for clients, or only one for checks.
+    /// In `follow`, and nothing else shows where clients ask.
     Followed,
+    /// In `follow`, but it may only be there for checks.
+    Checked,
 }
 
 /// A port at which clients of an address may ask.
@@ -50,8 +56,13 @@ impl ClientPort {
             };
             ports.extend(kind.map(|kind| Self { kind, ..tcp(balancer.port, PortUse::Balancer) }));
         }
+        let has_others = !ports.is_empty();
         for (_, check) in vip.follow.iter().flat_map(|follow| &follow.checks) {
-            let Some(mut port) = check.port.map(|it| tcp(it, PortUse::Followed)) else { continue };
+            let Some(number) = check.port else { continue };
+            let is_private =
+                matches!(check.kind, HealthCheckKind::Http { .. }) && ![80, 443].contains(&number);
+            let usage = if has_others || is_private { PortUse::Checked } else { PortUse::Followed };
+            let mut port = tcp(number, usage);
             if let HealthCheckKind::Dns(_) = check.kind {
                 port.kind = check.kind.clone();
             }
@@ -66,8 +77,8 @@ impl ClientPort {
     /// the followed ones. Without any, it is one that only shows whether a machine has the address.
     pub fn for_drill(config: &Config, vip: &VipConfig, chosen: Option<u16>) -> Vec<Self> {
         let mut ports = Self::list(config, vip);
-        if ports.iter().any(|port| port.usage != PortUse::Followed) {
-            ports.retain(|port| port.usage != PortUse::Followed);
+        if ports.iter().any(|port| port.usage != PortUse::Checked) {
+            ports.retain(|port| port.usage != PortUse::Checked);
         }
         match chosen.or(ports.is_empty().then_some(DISCARD_PORT)) {
             Some(number) => {
@@ -104,6 +115,23 @@ impl ClientPort {
             is_refused => Err(NoAnswer { is_refused, reason }),
         }
     }
+}
+
+/// Opens a real connection to a balancer, so that it tries a backend.
+///
+/// # Errors
+/// It resets the connection within `time`, because it has none.
+pub async fn visit_balancer(at: SocketAddr, time: Duration) -> io::Result<()> {
+    let visit = async {
+        let socket = Socket::new(Domain::for_address(at), Type::STREAM, None)?;
+        let stream = AsyncFd::<TcpStream>::connect(socket, at).await?;
+        (&stream).read(&mut [0]).await.map(drop)
+    };
+    let silence = async {
+        reactor::sleep(time).await;
+        Ok(())
+    };
+    smol::future::or(visit, silence).await
 }
 
 /// Writes e.g. `TCP port 443`.

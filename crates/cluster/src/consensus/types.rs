@@ -281,8 +281,8 @@ pub struct NodeReport {
 /// The answer to a question at a port for clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortFinding {
-    /// The node whose own address `host` is. `None` for a shared address.
-    pub machine: Option<NodeId>,
+    /// The node that has `host`, as its own address or as a shared one.
+    pub machine: NodeId,
     pub host: IpAddr,
     /// Its number, and true for UDP.
     pub port: (u16, bool),

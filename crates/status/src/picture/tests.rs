@@ -10,6 +10,7 @@ pub fn healthy(nodes: &str) -> NodeStatus {
     let names = || nodes.chars().map(String::from);
     let machine = |(id, n): (String, u8)| MachineStatus {
         address: format!("10.0.0.{n}:10000"),
+        own_backends: vec![format!("10.0.0.{n}:80"), "127.0.0.1:80".into()],
         last_contact_ms: Some(10),
         connected: Some(names().filter(|other| *other != id).collect()),
         id,
@@ -71,6 +72,7 @@ fn balance(s: &mut NodeStatus, backends: &[(&str, &str)]) {
     let backend = |(address, state): &(&str, &str)| BackendStatus {
         address: (*address).into(),
         state: (*state).into(),
+        weight: 1,
         ..BackendStatus::default()
     };
     let backends = backends.iter().map(backend).collect();
@@ -174,6 +176,10 @@ fn a_machine_takes_its_backends_with_it() {
     let mut s = healthy("abc");
     balance(&mut s, &[("10.0.0.2:80", "up"), ("10.0.0.3:80", "up")]);
     assert_eq!(text(&s), SAFE);
+    balance(&mut s, &[("127.0.0.1:80", "up")]);
+    assert_eq!(text(&s), SAFE);
+    s.machine.balancers[0].backends[0].weight = 0;
+    assert_eq!(judged(&s).health, Health::Failing);
     balance(&mut s, &[("10.0.0.2:80", "up"), ("10.0.0.3:80", "down")]);
     assert_eq!(
         text(&s),
