@@ -69,16 +69,12 @@ fn wait_holder(nodes: &[Node]) -> usize {
 
 /// Waits until any node can fail without an interruption, because all others take part.
 fn wait_safe(nodes: &[Node]) {
-    // A Service without Pods gets no answer, whichever nodes run.
+    // A printer has the last address, whichever nodes run.
     let is_safe = |node: &Node| {
         let s = node.status()?;
-        let lacks_pods = s
-            .addresses
-            .iter()
-            .filter_map(|a| a.problem.as_ref())
-            .any(|it| it.contains("no ready Pod"));
         let votes = s.voters.len() >= 3 && s.machines().all(|it| it.is_running && !it.quiet);
-        Some(s.outlook?.is_safe || lacks_pods && votes)
+        let outlook = s.outlook?;
+        Some(outlook.is_safe || votes && outlook.text == format!("clients of {LAST} get no answer"))
     };
     wait_until("all nodes take part", secs(60), || {
         nodes.iter().all(|node| is_safe(node) == Some(true))

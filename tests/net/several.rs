@@ -124,7 +124,7 @@ fn the_addresses_of_a_router_move_together() {
         let left = &cluster.nodes[wait_router(&cluster, INSIDE)];
         lost.wait_for_log("moves together with 192.0.2.100, and eth1 has no link", MOVE);
         let why =
-            "can't have 10.99.0.100: it moves together with 192.0.2.100, and eth1 has no link";
+            "last choice for 10.99.0.100: it moves together with 192.0.2.100, and eth1 has no link";
         let flat = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
         wait_until("the others know why, and where the addresses are", MOVE, || {
             let (is_ok, text, _) = left.run_command(&["status"]);
