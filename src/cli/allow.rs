@@ -7,9 +7,10 @@
 use super::args::DEFAULT_CONFIG_PATH;
 use super::{load_config, print, setup};
 use kube_vip_common::os_error::OsError;
+use kube_vip_common::text::printable_value;
 use kube_vip_config::{Config, ConfigError, STATE_ROOT, preflight};
 use kube_vip_node::{self as node, UnitError};
-use kube_vip_sys::writers::{OpenPlace, find_open_place};
+use kube_vip_sys::writers::{OpenPlace, find_open_place, quote_path};
 use kube_vip_sys::{capabilities, file};
 use nix::unistd::geteuid;
 use std::fs::{self, Permissions};
@@ -25,6 +26,8 @@ const RULE_DIRECTORY: &str = "/etc/polkit-1/rules.d";
 const RULE_FILE: &str = "/etc/polkit-1/rules.d/50-kube-vip.rules";
 const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/kube-vip.service.d";
 const DROP_IN_FILE: &str = "/etc/systemd/system/kube-vip.service.d/allow.conf";
+/// A longer entry could push its own beginning, or its neighbours, off the screen.
+const MAX_PROGRAM_CHARS: usize = 500;
 
 /// Starts the service as root, so that it can start programs as other users.
 const DROP_IN: &str = "\
@@ -59,8 +62,14 @@ pub enum AllowError {
         "the daemon itself must not run as root. Write `user: {SERVICE_USER}` at the top level of {DEFAULT_CONFIG_PATH}, on all nodes"
     )]
     OtherUser,
-    #[error("other users can change {}, and so could replace a program. Run {}", .0.path.display(), .0.advice())]
+    #[error("other users can change {}, and so could replace a program. Run {}. If it is only data in an argument, move the command into a script", quote_path(&.0.path), .0.advice())]
     Replaceable(OpenPlace),
+    #[error(
+        "{0} is a slice, a scope or a unit without a lasting file. Whoever may start it could become root. In `unit`, name a service that has a unit file, and only such parts"
+    )]
+    NoUnitFile(String),
+    #[error("the command {0} is too long to review. If you wrote it, move it into a script")]
+    LongCommand(String),
     #[error("nothing was allowed. In a script, answer with `echo y | kube-vip allow`")]
     Declined,
     #[error("`{0}` has failed")]
@@ -85,12 +94,15 @@ pub fn run() -> Result<(), AllowError> {
         return Err(AllowError::NoService);
     }
     let config = load_config(Path::new(DEFAULT_CONFIG_PATH))?.config;
-    let (mut units, mut enabled, mut list) = (Vec::new(), Vec::new(), String::new());
+    let (mut units, mut enabled, mut list) = (Vec::new(), Vec::new(), Vec::new());
     for unit in config.units() {
         let facts = node::inspect_unit(unit, None)?;
-        list += &format!("  start, stop and kill {}\n", facts.names.join(", "));
+        if let Some(name) = facts.without_file {
+            return Err(AllowError::NoUnitFile(name));
+        }
+        list.push(format!("start, stop and kill {}", facts.names.join(", ")));
         if let Some(name) = facts.names.first().filter(|name| facts.enabled.contains(name)) {
-            list += &format!("  start {name} only with its address, and no longer at boot\n");
+            list.push(format!("start {name} only with its address, and no longer at boot"));
             enabled.push(name.clone());
         }
         units.extend(facts.names);
@@ -99,7 +111,8 @@ pub fn run() -> Result<(), AllowError> {
         return Err(AllowError::NoPolkit);
     }
     let programs = describe_programs(&config)?;
-    confirm(&(list + &programs))?;
+    list.extend_from_slice(&programs);
+    confirm(&list)?;
     set_file(RULE_FILE, (!units.is_empty()).then(|| render_rule(&units)).as_deref())?;
     for unit in &enabled {
         run_command(&["systemctl", "disable", "--quiet", "--", unit])?;
@@ -114,36 +127,55 @@ pub fn run() -> Result<(), AllowError> {
 /// Returns a line for each program with a `user`.
 ///
 /// # Errors
-/// The node wouldn't start with them.
-fn describe_programs(config: &Config) -> Result<String, AllowError> {
-    let mut lines = String::new();
+/// The node wouldn't start with them, or one is too long.
+fn describe_programs(config: &Config) -> Result<Vec<String>, AllowError> {
+    let mut lines = Vec::new();
     for (user, command) in config.programs_with_user() {
         if config.user.as_deref() != Some(SERVICE_USER) {
             return Err(AllowError::OtherUser);
         }
         capabilities::find_login(&user)?;
-        if let Some(place) = preflight::find_replaceable_program(&command[0], &user) {
+        if let Some(place) = preflight::find_replaceable_program(&command, &user) {
             return Err(AllowError::Replaceable(place));
         }
-        // Escaped, so that no control character can hide a part of it.
-        let line = format!("  run as {user}: {command:?}\n");
+        let line = describe_program(&user, &command)?;
         if !lines.contains(&line) {
-            lines += &line;
+            lines.push(line);
         }
     }
     Ok(lines)
 }
 
-fn confirm(list: &str) -> Result<(), AllowError> {
+fn describe_program(user: &str, command: &[String]) -> Result<String, AllowError> {
+    // Escaped, so that no control character can hide a part of it.
+    let line = format!("run as {user}: {command:?}");
+    if line.chars().count() > MAX_PROGRAM_CHARS {
+        return Err(AllowError::LongCommand(printable_value(&command.join(" "))));
+    }
+    Ok(line)
+}
+
+/// Numbers the entries and asks with their count, so that none can scroll away unnoticed.
+fn render_question(list: &[String]) -> String {
+    let mut text = format!("With {DEFAULT_CONFIG_PATH}, kube-vip would\n");
+    for (number, entry) in (1..).zip(list) {
+        text += &format!("  {number}. {entry}\n");
+    }
+    let what =
+        if list.len() == 1 { "it".to_owned() } else { format!("all {} entries", list.len()) };
+    format!(
+        "{text}kube-vip can change that file itself, so make sure that this is what you wrote. Allow {what}? [y/N]"
+    )
+}
+
+fn confirm(list: &[String]) -> Result<(), AllowError> {
     if list.is_empty() {
         print(
             "The configuration has no `unit` and no program with a `user`, so kube-vip needs no permission.",
         );
         return Ok(());
     }
-    print(&format!(
-        "With {DEFAULT_CONFIG_PATH}, kube-vip would\n{list}kube-vip can change that file itself, so make sure that this is what you wrote. Allow it? [y/N]"
-    ));
+    print(&render_question(list));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     if matches!(answer.trim(), "y" | "Y" | "yes") { Ok(()) } else { Err(AllowError::Declined) }
@@ -220,5 +252,20 @@ fn run_command(words: &[&str]) -> Result<(), AllowError> {
     match Command::new(words[0]).args(&words[1..]).status() {
         Ok(status) if status.success() => Ok(()),
         _ => Err(AllowError::Command(line)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_can_scroll_away_unnoticed() {
+        let padded = [format!("evil{}", " ".repeat(20_000))];
+        assert!(matches!(describe_program("root", &padded), Err(AllowError::LongCommand(_))));
+        let entry = describe_program("root", &["a\n".to_owned()]).expect("short");
+        let question = render_question(&vec![entry; 90]);
+        assert!(question.contains("  90. run as root: [\"a\\n\"]\n"), "{question}");
+        assert!(question.ends_with("Allow all 90 entries? [y/N]"), "{question}");
     }
 }

@@ -221,9 +221,8 @@ fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, StartFailu
             return None;
         }
         let mut programs = config::load(&file, &overrides).ok()?.config.programs_with_user();
-        programs.retain(|(user, command)| {
-            preflight::find_replaceable_program(&command[0], user).is_none()
-        });
+        programs
+            .retain(|(user, command)| preflight::find_replaceable_program(command, user).is_none());
         Some(programs)
     };
     let launcher =

@@ -277,6 +277,8 @@ pub struct UnitFacts {
     pub names: Vec<String>,
     /// Those of them that also start without the address, usually at boot.
     pub enabled: Vec<String>,
+    /// One of them that is a slice, a scope or transient, or has no unit file.
+    pub without_file: Option<String>,
     /// A part that this user can only stop together with the unit, and can't kill.
     pub forbidden_part: Option<UnitError>,
 }
@@ -296,7 +298,8 @@ pub fn inspect_unit(unit: &str, user: Option<UserLogin>) -> Result<UnitFacts, Un
         let (own, parts) = names.split_at_checked(1).filter(|_| !is_root).unwrap_or_default();
         whole.find_forbidden(own).await.map_or(Ok(()), Err)?;
         let forbidden_part = whole.find_forbidden(parts).await;
-        Ok(UnitFacts { names, enabled: whole.find_enabled(), forbidden_part })
+        let (enabled, without_file) = (whole.find_enabled(), whole.find_without_file());
+        Ok(UnitFacts { names, enabled, without_file, forbidden_part })
     })
 }
 

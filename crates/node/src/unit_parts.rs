@@ -21,7 +21,7 @@ const STOPS: [&str; 3] = ["ConsistsOf", "BoundBy", "PropagatesStopTo"];
 const STARTS: [&str; 4] = ["Wants", "Requires", "BindsTo", "Upholds"];
 /// The properties that list the units which start this one. Those in `BoundBy` are its parts.
 const STARTED_BY: [&str; 3] = ["WantedBy", "RequiredBy", "UpheldBy"];
-const OTHER_PROPERTIES: &str = "Id,LoadState,ActiveState,Job,Type,ExecStop,RemainAfterExit,TriggeredBy,NRestarts,UnitFileState";
+const OTHER_PROPERTIES: &str = "Id,LoadState,ActiveState,Job,Type,ExecStop,RemainAfterExit,TriggeredBy,NRestarts,UnitFileState,FragmentPath,Transient";
 
 /// Why a unit doesn't run, or hasn't stopped.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -243,6 +243,18 @@ impl UnitGraph {
         enabled.map(|member| member.get("Id").to_owned()).collect()
     }
 
+    /// Returns a member that no lasting file defines. Whoever may start a unit of that name may also
+    /// define it as a transient unit, together with others that run as root.
+    fn find_without_file(&self) -> Option<String> {
+        let has_file = |member: &Properties| {
+            !member.get("FragmentPath").is_empty()
+                && member.get("Transient") != "yes"
+                && !matches!(member.get("Id").rsplit('.').next(), Some("slice" | "scope"))
+        };
+        let member = self.properties().into_iter().find(|it| it.is_loaded() && !has_file(it))?;
+        Some(member.get("Id").to_owned())
+    }
+
     /// Returns why the unit can't be used: it is missing, or stopping it would stop nothing.
     fn find_defect(&self) -> Option<UnitError> {
         if let Some(unit) = self.known.get(&self.unit).filter(|unit| !unit.is_loaded()) {
@@ -281,6 +293,11 @@ impl<'a> WholeUnit<'a> {
     /// Returns those of them that also start without the address.
     pub fn find_enabled(&self) -> Vec<String> {
         self.graph.find_enabled()
+    }
+
+    /// Returns one of them that is a slice, a scope or transient, or has no unit file.
+    pub fn find_without_file(&self) -> Option<String> {
+        self.graph.find_without_file()
     }
 
     /// Returns what the last [`Self::refresh`] has found.
@@ -450,6 +467,23 @@ mod tests {
         ] {
             let seen = observe_part(part);
             assert_eq!(seen.down.map(|_| seen.is_starting), expected, "{part}");
+        }
+    }
+
+    #[test]
+    fn a_member_without_a_lasting_file_is_found() {
+        for (part, is_found) in [
+            ("a.service;FragmentPath=/a;Transient=no", false),
+            ("a.service;LoadState=not-found", false),
+            ("a.service;FragmentPath=/a;Transient=yes", true),
+            ("a.mount;FragmentPath=", true),
+            ("a.slice;FragmentPath=/a", true),
+            ("a.scope;FragmentPath=/a", true),
+        ] {
+            let name = part.split(';').next().unwrap_or_default();
+            let app = format!("app.service;FragmentPath=/app;BoundBy={name}");
+            assert_eq!(graph(&[&app, part]).find_without_file().is_some(), is_found, "{part}");
+            assert_eq!(graph(&[part]).find_without_file().is_some(), is_found, "{part}");
         }
     }
 

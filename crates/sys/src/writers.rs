@@ -3,6 +3,7 @@
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{Gid, Uid};
 use std::fs::Metadata;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -27,8 +28,21 @@ pub struct OpenPlace {
 impl OpenPlace {
     /// Returns the commands after which only root can change it.
     pub fn advice(&self) -> String {
-        format!("`sudo chown root {0} && sudo chmod go-w {0}`", self.path.display())
+        format!("`sudo chown root {0} && sudo chmod go-w {0}`", quote_path(&self.path))
     }
+}
+
+/// Returns a path as one word that is safe to print, and to paste into a shell.
+pub fn quote_path(path: &Path) -> String {
+    let mut word = String::new();
+    for &byte in path.as_os_str().as_bytes() {
+        if byte.is_ascii_alphanumeric() || b"/._-+@:,=".contains(&byte) {
+            word.push(byte.into());
+        } else {
+            word += &format!("\\x{byte:02x}");
+        }
+    }
+    if word.contains('\\') { format!("$'{word}'") } else { word }
 }
 
 /// Returns the first place on the way to `path` that somebody other than root can change, also

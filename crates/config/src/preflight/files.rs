@@ -6,13 +6,13 @@ use super::rights::{self, FileWriter};
 use crate::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
 use kube_vip_common::gather::Gather;
 use kube_vip_sys::capabilities;
-use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place};
+use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, Gid, Uid, access};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// Warns about programs that can't run. The node works without them, and `kube-vip status` shows
@@ -35,14 +35,31 @@ fn find_program_problem(program: &ConfiguredProgram<'_>) -> Option<(&'static str
     } else {
         ""
     };
+    let name = quote_path(Path::new(name));
     Some((program.key, format!("{name} can't run on this machine: {}{advice}", error.desc())))
 }
 
-/// Returns where others than root and `user` can replace a program, or create it if it is missing.
-pub fn find_replaceable_program(name: &str, user: &str) -> Option<OpenPlace> {
-    let file = if name.contains('/') { name.into() } else { find_executable(name).ok()? };
+/// Returns where others than root and `user` can replace a command's program, or create it if it is
+/// missing. An argument that is an absolute path counts too, because it may be a script.
+pub fn find_replaceable_program(command: &[String], user: &str) -> Option<OpenPlace> {
+    let (name, arguments) = command.split_first()?;
+    let file = if name.contains('/') { Some(name.into()) } else { find_executable(name).ok() };
     let (uid, _) = capabilities::find_user(user).ok()?;
-    find_open_place(&file, None).filter(|place| place.writer != Writer::Owner(uid))
+    let find = |path: &Path| {
+        find_open_place(path, None).filter(|place| place.writer != Writer::Owner(uid))
+    };
+    let mut paths = arguments.iter().map(Path::new).filter(|path| path.is_absolute());
+    let in_argument = |path| find(path).filter(|place| may_become_script(path, &place.path));
+    file.and_then(|file| find(&file)).or_else(|| paths.find_map(in_argument))
+}
+
+/// Returns true if whoever can change `place` can put a script at `path`. That isn't so for
+/// /dev/null or a service's own directory. A missing file in /tmp is taken for output.
+fn may_become_script(path: &Path, place: &Path) -> bool {
+    let kind = place.symlink_metadata().map(|meta| meta.file_type());
+    let is_readable = kind.is_ok_and(|kind| kind.is_file() || kind.is_fifo() || kind.is_symlink());
+    let is_of_kernel = place.starts_with("/proc") || path.parent() == Some(Path::new("/dev"));
+    !is_of_kernel && (is_readable || path != place)
 }
 
 /// Reports what another user could make this process do, which is root. `start` would have become
@@ -57,7 +74,7 @@ pub(super) fn check_root_is_safe(
     let (key, problem) = match rights::find_untrusted(&config.file) {
         None => ("stateDir", rights::find_state_problem(config, daemon).filter(|_| !is_running)),
         Some(place) if is_running => {
-            let (path, advice) = (place.path.display(), place.advice());
+            let (path, advice) = (quote_path(&place.path), place.advice());
             let text = format!(
                 "other users can change {path}, and so could run any program as root. Restart kube-vip, or run {advice}"
             );
@@ -94,14 +111,14 @@ pub(super) fn check_program_users(
     }
     let programs = config.programs().filter_map(|program| {
         let user = program.user?;
-        Some((program.key, user, find_replaceable_program(&program.command[0], user)?))
+        Some((program.key, user, find_replaceable_program(program.command, user)?))
     });
     let file = find_open_place(&config.file, None).map(|place| (*first_key, *user, place));
     let describe = |(key, user, place): (&'static str, &str, OpenPlace)| {
-        let (path, advice) = (place.path.display(), place.advice());
+        let (path, advice) = (quote_path(&place.path), place.advice());
         let with_unit = match config.file.starts_with(&place.path) {
             true => ". With the systemd unit, run `sudo kube-vip allow` instead",
-            false => "",
+            false => ". If it is only data in an argument, move the command into a script",
         };
         (
             key,
@@ -163,7 +180,7 @@ pub(super) fn check_directories(
         if error.kind() == io::ErrorKind::PermissionDenied && belongs_to_daemon {
             continue;
         }
-        let path = directory.display();
+        let path = quote_path(directory);
         if matches!(
             error.kind(),
             io::ErrorKind::ReadOnlyFilesystem
@@ -176,7 +193,7 @@ pub(super) fn check_directories(
             diagnostics.add_warning(&resolved.location, key, text);
             continue;
         }
-        let existing = existing.display();
+        let existing = quote_path(existing);
         let text = format!(
             "can't write to {existing}: {error}. Either {advice}, or run `sudo install -d -o {uid} -g {gid} {path}`"
         );
@@ -200,5 +217,40 @@ fn try_write(directory: &Path) -> io::Result<()> {
         // The permissions are fine, but this file system doesn't support files without a name.
         Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
         opened => opened.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_script_in_an_argument_must_not_be_replaceable() {
+        let open = std::env::temp_dir().join(format!("kube-vip-arguments-{}", std::process::id()));
+        let (script, missing) = (open.join("hook.sh"), open.join("later.sh"));
+        fs::create_dir(&open).expect("created");
+        fs::write(&script, "true").expect("written");
+        fs::set_permissions(&open, Permissions::from_mode(0o777)).expect("changed");
+        let is_refused = |argument: &Path| {
+            let command = ["/bin/sh".to_owned(), argument.display().to_string()];
+            find_replaceable_program(&command, "root").is_some()
+        };
+        let found = [&script, &missing].map(|path| is_refused(path));
+        fs::remove_dir_all(&open).expect("removed");
+        assert_eq!(found, [true, true]);
+        for harmless in
+            ["-c", "/dev/null", "/dev/stdout", "/proc/self/status", "/run/no.pid", "/tmp"]
+        {
+            assert!(!is_refused(Path::new(harmless)), "{harmless}");
+        }
+    }
+
+    #[test]
+    fn advice_is_safe_to_print_and_to_paste() {
+        let place = OpenPlace { path: "/a\u{1b}$(b)'".into(), writer: Writer::Anyone };
+        assert!(place.advice().starts_with(r"`sudo chown root $'/a\x1b\x24\x28b\x29\x27' && "));
+        assert_eq!(quote_path(Path::new("/etc/kube-vip")), "/etc/kube-vip");
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::{Config, RUNTIME_DIR, STATE_FILES, STATE_ROOT};
 use kube_vip_sys::capabilities;
-use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place};
+use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
 use nix::unistd::{Gid, Group, Uid, User};
 use std::fs::{File, Metadata, Permissions};
 use std::io;
@@ -28,7 +28,7 @@ pub enum WriterError {
     #[error(
         "other users can change {place}, and so could run any program as root. Give it to the user that kube-vip should run as, or run {advice}"
     )]
-    Several { place: PathBuf, advice: String },
+    Several { place: String, advice: String },
     #[error(transparent)]
     CantBecome(std::io::Error),
 }
@@ -50,7 +50,9 @@ impl FileWriter {
         match uid {
             Some(uid) => Ok(Some(Self { uid, place: place.path })),
             None if !place.path.exists() => Err(WriterError::Missing(file.to_owned())),
-            None => Err(WriterError::Several { advice: place.advice(), place: place.path }),
+            None => {
+                Err(WriterError::Several { advice: place.advice(), place: quote_path(&place.path) })
+            }
         }
     }
 
