@@ -68,8 +68,9 @@ pub async fn refresh(node: &Node) {
     };
     let Ok(mut balancers) = counters else { return };
     // Without checks and clients, nothing would ever show that a backend works again.
+    let is_spare = config.has_cluster() && node.core().is_idle();
     let is_blind = |it: &&mut BalancerStatus| {
-        !it.serving
+        (!it.serving || is_spare && it.open == 0)
             && config.balancers.iter().any(|b| b.name == it.name && b.health_checks.is_empty())
     };
     for backend in balancers.iter_mut().filter(is_blind).flat_map(|it| &mut it.backends) {
