@@ -128,17 +128,21 @@ fn an_address_stays_while_all_dns_servers_are_slow() {
         });
         let first = cluster.wait_settled();
         std::thread::sleep(secs(3)); // every failure is followed by a period of doubt
+        let failures =
+            || cluster.nodes[first].log().matches("service that fails on this node").count();
+        let (before, gains) = (failures(), cluster.nodes[first].wait_status().addresses[0].gains);
         for slow in [1200, 5000] {
+            // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.
             let looked_up: Vec<_> = servers.iter().map(Dns::delay_replies).collect();
-            let moved = || (cluster.holders() != [first]).then_some(());
-            never_within("it moves", Duration::from_millis(slow), moved);
-            assert_eq!(
-                problem(&cluster, first).is_some(),
-                slow > 2000,
-                "one slow answer is no failure"
-            );
+            std::thread::sleep(Duration::from_millis(slow));
             drop(looked_up);
-            never_within("it moves afterwards", secs(4), moved);
+            never_within("it moves", secs(4), || (cluster.holders() != [first]).then_some(()));
+            assert_eq!(
+                cluster.nodes[first].wait_status().addresses[0].gains,
+                gains,
+                "it has stayed"
+            );
+            assert_eq!(failures() > before, slow > 2000, "one slow answer is no failure");
         }
     });
 }
