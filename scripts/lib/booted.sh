@@ -707,11 +707,11 @@ UNIT
     ok 'a service that has ended moves'
 
     for name in "${nodes[@]}"; do on "$name" touch /run/broken; done
-    for name in "${nodes[@]}"; do wait_for "it has failed on $name" 90 status_says "$name" 'part.service keeps restarting'; done
+    for name in "${nodes[@]}"; do wait_for "it has failed on $name" 90 status_says "$name" "part.service keeps restarting. On $name,"; done
     holder=$(holders)
     wait_for 'status says that it stays' 30 status_says "$holder" 'No other node is better'
     on "$holder" rm /run/broken
-    wait_for 'it is tried again' 60 eval "part_is_at_holder && ! status_says $holder part.service"
+    wait_for 'it is tried again' 60 eval "part_is_at_holder && ! status_says $holder 'fails on $holder'"
     [[ $(holders) == "$holder" ]] || fail 'it has moved on'
     ok 'a service that keeps restarting everywhere moves once around, and is then tried again on the last machine'
 
