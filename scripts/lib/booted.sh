@@ -612,6 +612,7 @@ fenced() { sed -n "/^\`\`\`$2/,/^\`\`\`/{/^\`\`\`/!p;/^\`\`\`\$/q}" "$here/docs/
 
 allow() { echo y | typed "$1" 'kube-vip allow'; }
 check_says() { [[ $(on "$1" kube-vip check --here 2>&1) == *"$2"* ]]; }
+says_of_itself() { [[ $(on "$1" kube-vip status 2>&1 | sed -n '/^node/,/^peer/p') == *"$2"* ]]; }
 status_says() { [[ $(on "$1" kube-vip status 2>&1 | tr -s ' \n' ' ') == *"$2"* ]]; }
 may_stop() { on "$1" setpriv --reuid kube-vip --regid kube-vip --clear-groups systemctl --no-ask-password stop "$2" 2>/dev/null; }
 
@@ -707,11 +708,11 @@ UNIT
     ok 'a service that has ended moves'
 
     for name in "${nodes[@]}"; do on "$name" touch /run/broken; done
-    for name in "${nodes[@]}"; do wait_for "it has failed on $name" 90 status_says "$name" "part.service keeps restarting. On $name,"; done
+    for name in "${nodes[@]}"; do wait_for "it has failed on $name" 90 says_of_itself "$name" 'part.service keeps restarting'; done
     holder=$(holders)
     wait_for 'status says that it stays' 30 status_says "$holder" 'No other node is better'
     on "$holder" rm /run/broken
-    wait_for 'it is tried again' 60 eval "part_is_at_holder && ! status_says $holder 'fails on $holder'"
+    wait_for 'it is tried again' 60 eval "part_is_at_holder && ! says_of_itself $holder part.service"
     [[ $(holders) == "$holder" ]] || fail 'it has moved on'
     ok 'a service that keeps restarting everywhere moves once around, and is then tried again on the last machine'
 
