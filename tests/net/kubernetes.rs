@@ -69,12 +69,12 @@ fn wait_holder(nodes: &[Node]) -> usize {
 
 /// Waits until any node can fail without an interruption, because all others take part.
 fn wait_safe(nodes: &[Node]) {
-    // A printer has that address, whichever nodes run.
+    // Some addresses get no answer on purpose: a printer has one, or no API server runs.
     let is_safe = |node: &Node| {
         let s = node.status()?;
         let votes = s.voters.len() >= 3 && s.machines().all(|it| it.is_running && !it.quiet);
         let outlook = s.outlook?;
-        Some(outlook.is_safe || votes && outlook.text == "clients of 10.99.0.202 get no answer")
+        Some(outlook.is_safe || votes && outlook.text.starts_with("clients of "))
     };
     wait_until("all nodes take part", secs(60), || {
         nodes.iter().all(|node| is_safe(node) == Some(true))
