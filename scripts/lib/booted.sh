@@ -719,7 +719,7 @@ UNIT
     on pi1 sed -i '/^unit: /d; /^hooks: /d' /etc/kube-vip/config.yaml
     typed pi1 'kube-vip reload'
     for name in "${nodes[@]}"; do
-        wait_for "$name has forgotten the unit" 20 eval "! status_says $name part.service"
+        wait_for "$name has forgotten the unit" 20 eval "! says_of_itself $name part.service"
         on "$name" sh -c 'rm -f /run/broken /etc/systemd/system/app.service /etc/systemd/system/part.service'
     done
 }
