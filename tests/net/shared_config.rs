@@ -218,6 +218,36 @@ fn a_node_that_was_away_gets_the_new_file() {
     });
 }
 
+/// The log on its disk is newer than its file then. That is no edit, but an edit can look the same.
+#[test]
+fn a_node_that_restarts_before_it_could_use_the_new_file_still_gets_it() {
+    isolated("a_node_that_restarts_before_it_could_use_the_new_file_still_gets_it", || {
+        let net = Net::start(&Lab::new(), &format!("vip: {VIP}\n"));
+        let (old, late) = (net.file(2), &net.nodes[2]);
+        late.kill_both();
+        net.wait_all(&[0, 1]);
+        let web = "loadBalancers: [{port: 9000, backends: [10.99.0.77:80]}]";
+        let new = net.write(0, &format!("vip: {VIP}\n{web}\n"));
+        net.run_ok(0, &["reload"]);
+        let port_in_use = Backend::start(&net.hosts[2], 9000, Kind::Name);
+        late.restart();
+        late.wait_for_log("doesn't use the configuration that the nodes agreed on", secs(30));
+        late.kill_both();
+        port_in_use.kill(&net.hosts[2]);
+        let had = || std::fs::read(late.state_dir().join("had-config")).ok();
+        let had_before = had();
+        late.restart();
+        wait_until("it has the new file", secs(30), || net.file(2) == new);
+
+        wait_until("it has noted that", secs(30), || had() != had_before);
+        late.kill_both();
+        std::fs::write(late.file(), &old).expect("the lab's directory is writable");
+        late.restart();
+        late.wait_for_log("was edited and differs", secs(30));
+        assert_eq!(net.file(2), old);
+    });
+}
+
 #[test]
 fn if_one_node_objects_nothing_changes() {
     isolated("if_one_node_objects_nothing_changes", || {

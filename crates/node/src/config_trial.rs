@@ -6,8 +6,8 @@
 use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::error::ReloadError;
-use super::settings;
 use super::shared_config::edited_file_error;
+use super::{settings, stored};
 use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, Objection,
@@ -23,6 +23,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+/// The file in the state directory with the id of the last configuration that was settled on this node.
+/// If its file differs from that one later, an administrator has edited it.
+const HAD_CONFIG_FILE_NAME: &str = "had-config";
 /// How long to wait before this node tries again to apply a configuration.
 const CONFIG_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the leader asks whether the nodes use the new configuration.
@@ -70,8 +73,9 @@ impl Daemon {
     /// reach a majority with the new one.
     pub(super) async fn follow_config(self: Rc<Self>) {
         let Some(consensus) = self.consensus_if_shared() else { return };
-        let agreed = consensus.state().config.clone();
-        if let Some(config) = &agreed
+        let had_path = self.config.state_dir.join(HAD_CONFIG_FILE_NAME);
+        let mut had: Option<EntryId> = stored::read(&had_path);
+        if let Some(config) = &consensus.state().config
             && *config.text == *self.running.borrow().text
         {
             self.set_adopted(AdoptedConfig {
@@ -81,21 +85,29 @@ impl Daemon {
                 is_on_trial: true,
             });
         }
-        self.file_from.replace(agreed);
         loop {
             let (changed, state) = (self.node.next_change(), consensus.state());
             let newest = &state.config;
             if let Some(config) = newest.as_ref().filter(|config| self.needs_adoption(config)) {
-                let result = self.adopt_config(config).await.map_err(|e| Objection(e.to_string()));
-                if result.is_ok() || !config.is_ordered {
-                    self.file_from.replace(newest.clone());
-                }
+                let is_behind = had.as_ref().is_none_or(|had| {
+                    *had != config.id && state.has_had_text(&self.running.borrow().text)
+                });
+                let result = self.adopt_config(config, is_behind).await;
+                let result = result.map_err(|e| Objection(e.to_string()));
                 self.set_adopted(AdoptedConfig {
                     id: config.id.clone(),
                     result,
                     tried_at: now(),
                     is_on_trial: true,
                 });
+            }
+
+            if let Some(SharedConfig { id, text, is_ordered, previous_text: None, .. }) = newest
+                && had.as_ref() != Some(id)
+                && (!is_ordered || **text == *self.running.borrow().text)
+            {
+                had = Some(id.clone());
+                let _ = stored::write(&had_path, id).await; // at worst, an earlier text is replaced
             }
 
             let next = self.adopted.borrow().as_ref().and_then(AdoptedConfig::next_check);
@@ -136,7 +148,12 @@ impl Daemon {
     }
 
     /// Stores the configuration that the members agreed on in this node's file, and applies it.
-    async fn adopt_config(&self, agreed: &SharedConfig) -> Result<(), ReloadError> {
+    /// That needs a node that `is_behind`: it is new, or its file has an earlier configuration.
+    async fn adopt_config(
+        &self,
+        agreed: &SharedConfig,
+        is_behind: bool,
+    ) -> Result<(), ReloadError> {
         let running = self.running.borrow().clone();
         if !agreed.is_ordered {
             return if *running.text == *agreed.text {
@@ -149,10 +166,7 @@ impl Daemon {
         if own_text == agreed.text {
             return self.reload(None).await.map(drop); // perhaps only the secrets have changed
         }
-        let is_edited = |from: &SharedConfig| {
-            from.text != own_text && from.previous_text.as_ref() != Some(&own_text)
-        };
-        if own_text != *running.text || self.file_from.borrow().as_ref().is_some_and(is_edited) {
+        if own_text != *running.text || !is_behind {
             return Err(edited_file_error(&running));
         }
         if let Ok(draft) = config::check_text(&running.file, &agreed.text, &running.overrides)

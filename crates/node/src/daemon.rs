@@ -12,7 +12,6 @@ use crate::spread::Spread;
 use crate::systemd_notifier::SystemdNotifier;
 use crate::{Node, NodeParts, machine, ports, settings, snapshot};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
-use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
 use kube_vip_config::{Config, HolderChoice};
@@ -138,9 +137,6 @@ pub struct Daemon {
     pub has_terminal: bool,
     /// The newest configuration in the log, and whether this node could apply it.
     pub adopted: RefCell<Option<AdoptedConfig>>,
-    /// The configuration in the log that this node's file is a copy of. If the file has another
-    /// text, an administrator has edited it.
-    pub file_from: RefCell<Option<SharedConfig>>,
     /// Held by a command that changes something, so that only one runs at a time.
     pub command_lock: Mutex<()>,
     pub stopping: Cell<bool>,
@@ -195,7 +191,6 @@ impl Daemon {
             is_reading_file: Arc::default(),
             has_terminal: process::has_terminal(),
             adopted: RefCell::default(),
-            file_from: RefCell::default(),
             command_lock: Mutex::new(()),
             stopping: Cell::new(false),
             service_addresses: RefCell::default(),

@@ -111,7 +111,6 @@ impl Daemon {
             tried_at: now(),
             is_on_trial: false,
         });
-        self.file_from.replace(Some(agreed));
         Ok(format!("{file} has the configuration that the nodes agreed on"))
     }
 

@@ -2,7 +2,7 @@
 
 use super::types::{ClusterCommand, ConfigChange, EntryId, LogEntry, LogId, NodeId};
 use kube_vip_common::spread::SpreadState;
-use kube_vip_holds::RunId;
+use kube_vip_holds::{RunId, fingerprint};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +11,8 @@ use std::net::IpAddr;
 /// Maximum number of handovers. Older ones are forgotten, so `prefer` counts again there.
 const MAX_HANDOVERS: usize = 512;
 const MAX_CORDONED_NODES: usize = 32;
+/// Maximum number of configurations that are remembered. An older file counts as edited.
+const MAX_KNOWN_TEXTS: usize = 64;
 /// Maximum length of a configuration file. The log keeps two of them while a new one is on trial.
 pub const MAX_CONFIG_BYTES: usize = 48 << 10;
 
@@ -26,6 +28,8 @@ pub struct ClusterState {
     pub config: Option<SharedConfig>,
     /// The nodes that serve an address together.
     pub spread: SpreadState,
+    /// Fingerprints of the configurations that the nodes have had, the oldest first.
+    pub known_texts: Vec<u64>,
 }
 
 /// A user wants a process to have an address.
@@ -61,8 +65,21 @@ impl ClusterState {
             self.config.iter().flat_map(|config| config.previous_text.iter().chain([&config.text]));
         self.handovers.len() <= MAX_HANDOVERS
             && self.cordoned.len() <= MAX_CORDONED_NODES
+            && self.known_texts.len() <= MAX_KNOWN_TEXTS
             && texts.into_iter().all(|text| text.len() <= MAX_CONFIG_BYTES)
             && self.spread.is_within_limits()
+    }
+
+    /// Returns true if the nodes have had this configuration, now or earlier.
+    pub fn has_had_text(&self, text: &str) -> bool {
+        self.known_texts.contains(&fingerprint(text.bytes()))
+    }
+
+    fn remember_text(&mut self, text: &str) {
+        let newest = fingerprint(text.bytes());
+        self.known_texts.retain(|known| *known != newest);
+        self.known_texts.push(newest);
+        self.known_texts.drain(..self.known_texts.len().saturating_sub(MAX_KNOWN_TEXTS));
     }
 
     /// Applies the next log entry.
@@ -98,6 +115,7 @@ impl ClusterState {
             }
             ClusterCommand::CommonConfig { text, replaces } => {
                 if self.config.as_ref().map(|config| &config.id) == replaces.as_ref() {
+                    self.remember_text(&text);
                     let (id, previous_text, last_failed) = (entry_id(id), None, None);
                     self.config = Some(SharedConfig {
                         id,
@@ -120,6 +138,8 @@ impl ClusterState {
 
     /// Starts the trial of a new configuration.
     fn start_config_trial(&mut self, id: EntryId, file: ConfigChange) {
+        self.remember_text(&file.previous_text);
+        self.remember_text(&file.text);
         let last_failed = self.config.take().and_then(|config| config.last_failed);
         self.config = Some(SharedConfig {
             id,
@@ -192,6 +212,17 @@ mod tests {
             ClusterCommand::CommonConfig { text: "two".to_owned(), replaces: None },
         );
         assert_eq!(state.config.unwrap().text, "one");
+    }
+
+    #[test]
+    fn the_newest_texts_are_remembered() {
+        let mut state = ClusterState::default();
+        for n in 1..=MAX_KNOWN_TEXTS as u64 {
+            let change = ConfigChange { text: n.to_string(), previous_text: (n - 1).to_string() };
+            assert_eq!(state.has_had_text("0"), n > 1);
+            state.apply_command(&id(n), ClusterCommand::ChangeConfig(change));
+        }
+        assert!(state.has_had_text("1") && !state.has_had_text("0") && state.is_within_limits());
     }
 
     #[test]
