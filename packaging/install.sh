@@ -1,31 +1,30 @@
 #!/bin/sh
-# Installs kube-vip @VERSION@ as a systemd service on this machine, or upgrades it:
-#   curl -fsSL @URL@/install.sh | sh
-# Removes it; with `state` also its configuration and state:
-#   curl -fsSL @URL@/install.sh | sh -s uninstall [state]
-# Set $KUBE_VIP_URL to download the program from another address.
-# On machines without systemd, this only installs the program.
+# Installs or upgrades kube-vip @VERSION@ as a systemd service. It keeps the configuration and the secret.
+#   curl -fsSL @URL@/install.sh | sudo sh
+#   sudo sh install.sh FILE         installs this archive of a release instead of downloading one
+#   sudo sh install.sh uninstall    removes it
+#   sudo sh install.sh purge        also removes its configuration, state and user
+# $KUBE_VIP_URL: another address of the release. Without systemd, this only installs the files.
 set -eu
+umask 022
+program=/usr/local/bin/kube-vip
+config=/etc/kube-vip/config.yaml
 
 main() {
-    dir=$(mktemp -d)
-    trap 'rm -rf "$dir"' EXIT
-    files
-    sudo=''
-    [ "$(id -u)" = 0 ] || sudo=sudo
-    if [ "${1:-}" = uninstall ]; then
-        $sudo sh "$dir/setup.sh" "$@"
-        return
-    fi
-    download
-    if [ ! -d /run/systemd/system ]; then
-        $sudo install -D -m 755 "$dir/kube-vip" /usr/local/bin/kube-vip
-        echo 'installed /usr/local/bin/kube-vip. This machine has no systemd, so you have to start it yourself, as root: kube-vip start'
-        return
-    fi
-    refusal=$(sh "$dir/setup.sh" probe | sed -n 's/^refuses //p')
-    [ -z "$refusal" ] || fail "not installed: $refusal"
-    $sudo sh "$dir/setup.sh" install
+    [ "$(id -u)" = 0 ] || fail 'this needs root: run it with sudo'
+    [ ! -e /usr/lib/systemd/system/kube-vip.service ] || fail 'the Debian package is installed. Upgrade or remove it with apt'
+    case ${1:-} in
+    uninstall) uninstall ;;
+    purge) uninstall && purge ;;
+    *)
+        # Not in /tmp, where programs may be forbidden to run.
+        mkdir -p /usr/local
+        work=$(mktemp -d /usr/local/kube-vip.XXXXXX)
+        trap 'rm -rf "$work"' EXIT
+        if [ $# = 0 ]; then download; else unpack "$1"; fi
+        if has_systemd; then set_up_service; else echo 'This machine has no systemd. Start it yourself, as root: kube-vip start'; fi
+        ;;
+    esac
 }
 
 fail() {
@@ -33,36 +32,73 @@ fail() {
     exit 1
 }
 
+has_systemd() { [ -d /run/systemd/system ]; }
+
 download() {
     case $(uname -m) in
-    x86_64) name=x86_64 ;;
-    aarch64) name=aarch64 ;;
-    armv7* | armv8*) name=armv7 ;;
-    armv6*) name=arm ;;
+    x86_64 | aarch64) name=kube-vip-$(uname -m).tar.gz ;;
+    armv7* | armv8*) name=kube-vip-armv7.tar.gz ;;
+    armv6*) name=kube-vip-arm.tar.gz ;;
     *) fail "there is no program for this machine ($(uname -m))" ;;
     esac
-    mkdir -p "$dir/local/bin"
-    download_program "kube-vip-$name" "$dir/kube-vip"
-    download_program "kube-vip-import-$name" "$dir/local/bin/kube-vip-import"
+    if command -v curl >/dev/null; then get='curl -fsSL -o'; else get='wget -qO'; fi
+    url=${KUBE_VIP_URL:-@URL@}
+    for file in "$name" SHA256SUMS; do $get "$work/$file" "$url/$file" || fail "can't download $url/$file"; done
+    (cd "$work" && grep -F "  $name" SHA256SUMS | sha256sum -c >/dev/null) || fail "$url/$name has a wrong checksum. Try again"
+    unpack "$work/$name"
 }
 
-# download_program NAME FILE
-download_program() {
-    from=${KUBE_VIP_URL:-@URL@}/$1
-    if command -v curl >/dev/null; then
-        curl -fsSL -o "$2" "$from" || fail "can't download $from"
-    else
-        wget -qO "$2" "$from" || fail "can't download $from"
+# Replaces each file in one step, so that an interruption leaves no half of a program.
+unpack() {
+    mkdir "$work/root"
+    tar -C "$work/root" -xzf "$1"
+    version=$("$work/root$program" --version) || fail "the program doesn't run on this machine ($(uname -m))"
+    for file in $(tar -tzf "$1"); do
+        mkdir -p "/${file%/*}"
+        cp "$work/root/$file" "/$file.new"
+        sync "/$file.new"
+        mv "/$file.new" "/$file"
+    done
+    echo "installed $version"
+}
+
+set_up_service() {
+    systemd-sysusers /usr/local/lib/sysusers.d/kube-vip.conf
+    # `kube-vip reload` stores the new configuration on all nodes, so the service needs write access. Files that are
+    # there already get its group, but only while nobody else can replace them by links.
+    if [ "$(stat -c %U:%a /etc/kube-vip 2>/dev/null)" = root:755 ]; then
+        find /etc/kube-vip -maxdepth 1 -type f \( -name config.yaml -o -name secret \) -exec chgrp kube-vip {} + -exec chmod g+r {} +
     fi
-    wanted=$(sed -n "s/  $1\$//p" "$dir/sums")
-    found=$(sha256sum <"$2")
-    [ "$wanted" = "${found%% *}" ] || fail "wrong checksum: $from has the SHA-256 ${found%% *} instead of $wanted. Try again; if that doesn't help, the file was changed"
-    chmod 755 "$2"
+    [ -g /etc/kube-vip ] || install -d -g kube-vip -m 2775 /etc/kube-vip
+    systemctl daemon-reload
+    systemctl enable --quiet kube-vip
+    if [ -e $config ] || systemctl --quiet is-active kube-vip; then
+        systemctl restart kube-vip || fail "it doesn't start. 'sudo kube-vip check --here' shows why"
+        echo "started: $(systemctl show -P StatusText kube-vip)"
+    else
+        echo "Next: 'sudo kube-vip up --vip ADDRESS' on the first machine, then 'sudo kube-vip join' on the others"
+    fi
 }
 
-# The release script inserts the other files here.
-files() {
-@FILES@
+uninstall() {
+    if has_systemd && [ -e /etc/systemd/system/kube-vip.service ]; then
+        systemctl disable --quiet --now kube-vip kube-vip-drain || fail "can't stop the service"
+    fi
+    # The rules for `spread` outlive the service.
+    $program cleanup -c $config >/dev/null 2>&1 || true
+    rm -rf /etc/systemd/system/kube-vip.service /etc/systemd/system/kube-vip.service.d /etc/systemd/system/kube-vip-drain.service \
+        /etc/polkit-1/rules.d/50-kube-vip.rules /run/kube-vip
+    cd /usr/local
+    rm -rf bin/kube-vip bin/kube-vip-import lib/sysusers.d/kube-vip.conf share/doc/kube-vip share/man/man8/kube-vip.8 \
+        share/bash-completion/completions/kube-vip share/zsh/site-functions/_kube-vip share/fish/vendor_completions.d/kube-vip.fish
+    if has_systemd; then systemctl daemon-reload; fi
+    echo 'removed the program and its service'
+}
+
+purge() {
+    rm -rf /etc/kube-vip /var/lib/kube-vip
+    if id kube-vip >/dev/null 2>&1; then userdel kube-vip; fi
+    echo 'removed its configuration, state and user'
 }
 
 main "$@"

@@ -8,7 +8,6 @@
 # The first run also unpacks both releases of Debian into target/booted. Sourced by scripts/release --check.
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/lib/common.sh"
-. "$here/scripts/lib/machine.sh"
 . "$here/scripts/lib/boxes.sh"
 
 vip=192.168.0.100
@@ -61,7 +60,8 @@ files_to_install() {
     need strip=binutils
     mkdir -p "$BOX_SHARED"
     strip -o "$BOX_SHARED/kube-vip" "$1"
-    cp "$here"/{scripts/lib/setup.sh,configs/*.service,packaging/sysusers.conf} "$BOX_SHARED"
+    cp "$here/packaging/install.sh" "$BOX_SHARED"
+    (cd "$here" && . scripts/lib/archive.sh && archive "$BOX_SHARED/kube-vip" "$BOX_SHARED/kube-vip.tar.gz")
     cat >"$BOX_SHARED/config.yaml" <<CONFIG
 peers: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]
 vip: $vip
@@ -132,7 +132,7 @@ only() {
     local name part pid pids=()
     for name in "${nodes[@]}"; do box "$name" "${name#pi}" "$debian12"; done
     for name in "${nodes[@]}"; do wait_for "$name has booted" 60 box_is_up "$name"; done
-    for name in "${nodes[@]}"; do typed "$name" 'sh /mnt/host/setup.sh install' & pids+=($!); done
+    for name in "${nodes[@]}"; do typed "$name" 'cd /mnt/host; install -Dm640 -t /etc/kube-vip config.yaml secret; sh install.sh kube-vip.tar.gz' & pids+=($!); done
     for pid in "${pids[@]}"; do wait "$pid" || exit 1; done
     wait_for 'one of them has the address' 30 one_holds
     for name in "${nodes[@]}"; do wait_for "all are connected to $name" 20 all_connected "$name"; done
@@ -826,23 +826,21 @@ nothing_left() {
     ! has_vip "$1" || fail "the address is left on $1"
 }
 
-# Runs scripts/install over ssh, as a user with sudo, and on the machine itself.
+# Runs scripts/install over ssh, as a user with sudo.
 by_ssh() {
-    local install=("$here/scripts/install" --binary "$BOX_SHARED/kube-vip") flags=(--interface eth0 --vip "$vip" --singleNode --arp)
+    local install=("$here/scripts/install" --binary "$BOX_SHARED/kube-vip") before
     export SSH="ssh -i $home/key -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR"
     echo 'scripts/install pi@192.168.0.1' >>"$box_home/commands"
-    "${install[@]}" pi@192.168.0.1 -- "${flags[@]}" || fail 'scripts/install'
+    "${install[@]}" pi@192.168.0.1 || fail 'scripts/install'
+    on pi1 sh -c "kube-vip sample config --vip $vip --singleNode >/etc/kube-vip/config.yaml; systemctl start kube-vip"
     wait_for 'pi1 has the address' 20 has_vip pi1
-    [[ $(on pi1 stat -c %U:%G:%a /etc/kube-vip/config.yaml) == root:kube-vip:640 ]] || fail 'the configuration is not root:kube-vip 640'
-    on pi1 test -s /etc/kube-vip/secret || fail 'scripts/install brought no secret'
-    ok 'scripts/install over ssh: configuration and secret created, service enabled and started'
-    if "${install[@]}" pi@192.168.0.1 -- "${flags[@]}" --timing wifi </dev/null; then fail 'overwritten without being asked'; fi
-    has_vip pi1 || fail 'a refused installation removed the address'
-    "${install[@]}" --yes pi@192.168.0.1 </dev/null || fail 'scripts/install again'
+    before=$(show pi1 MainPID)
+    "${install[@]}" pi@192.168.0.1 || fail 'scripts/install again'
+    ! is pi1 MainPID "$before" || fail 'the old program still runs'
     wait_for 'pi1 has the address' 20 has_vip pi1
-    "$here/scripts/install" --uninstall --yes pi@192.168.0.1 </dev/null || fail 'scripts/install --uninstall'
+    "$here/scripts/install" --purge pi@192.168.0.1 || fail 'scripts/install --purge'
     nothing_left pi1
-    ok 'scripts/install again asks before it overwrites files, and --uninstall leaves nothing'
+    ok 'scripts/install over ssh installs and upgrades, and --purge leaves nothing'
 }
 
 # The program alone, without a unit. The third machine only votes, and any user can run it there.

@@ -1,5 +1,4 @@
-# Functions for all scripts: install missing programs, and check whether namespaces can be created. Sourced by
-# bash.
+# Functions for all scripts. Sourced by bash, and used in the root of the repository.
 
 export LC_ALL=C # numbers with points, messages as grep expects them
 
@@ -15,6 +14,15 @@ die() {
     (($# == 0)) || printf '  %s\n' "$@" >&2
     exit 1
 }
+
+# Prints the comment at the top of the script, and exits.
+usage() {
+    sed -n '2,/^set/{/^#/s/^# \{0,1\}//p}' "$0" >&2
+    exit 64
+}
+
+# cargo_value KEY: prints a value of the workspace from Cargo.toml.
+cargo_value() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" Cargo.toml; }
 
 have() { command -v "$1" >/dev/null 2>&1; }
 
@@ -44,11 +52,17 @@ need_rust() {
         "install one: curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal" \
         "then run ${0} again"
     local wanted found
-    wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+    wanted=$(cargo_value rust-version)
     found=$(rustc --version | cut -d' ' -f2)
     [[ $(printf '%s\n' "$wanted" "${found%%-*}" | sort -V | head -n1) == "$wanted" ]] ||
         die "Rust $found is too old, $wanted or newer is needed" "update: rustup update stable"
     need 'cc=gcc libc6-dev'
+}
+
+# need_tool CRATE VERSION: compiles a program from crates.io into target/tools, unless it is installed.
+need_tool() {
+    PATH=$PATH:$PWD/target/tools/bin
+    have "$1" || cargo install --quiet --debug --locked --root target/tools "$1@$2"
 }
 
 # Finds the programs of Kubernetes, for tests with the feature `kubernetes`: on the PATH, or from conda-forge if
@@ -83,16 +97,14 @@ list_skipped() {
     rm "$1"
 }
 
-# copy_extra_files DIR: copies the files that are installed with the program (man page, completions), with
-# their paths below /usr/local.
-copy_extra_files() {
-    local here date version
-    here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-    version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/Cargo.toml" | head -n1)
-    date=$(date -u -d "@${SOURCE_DATE_EPOCH:-$(date +%s)}" +%Y-%m-%d)
-    install -D "$here/packaging/completions/kube-vip.bash" "$1/share/bash-completion/completions/kube-vip"
-    install -D "$here/packaging/completions/_kube-vip" "$1/share/zsh/site-functions/_kube-vip"
-    install -D "$here/packaging/completions/kube-vip.fish" "$1/share/fish/vendor_completions.d/kube-vip.fish"
-    mkdir -p "$1/share/man/man8"
-    sed "s/@VERSION@/$version/; s/@DATE@/$date/" "$here/packaging/kube-vip.8" >"$1/share/man/man8/kube-vip.8"
+# target_of MACHINE: prints Rust's target for the output of `uname -m`, or for an architecture of Debian. On Raspberry
+# Pi OS, armhf includes ARMv6 (Zero, 1), whose programs run on all later boards.
+target_of() {
+    case $1 in
+    x86_64 | amd64) echo x86_64-unknown-linux-musl ;;
+    aarch64 | arm64) echo aarch64-unknown-linux-musl ;;
+    armv7* | armv8*) echo armv7-unknown-linux-musleabihf ;;
+    armv6* | armhf) echo arm-unknown-linux-musleabihf ;;
+    *) die "there is no program for this type of machine: $1" 'supported: x86_64, aarch64, armv7 and armv6' ;;
+    esac
 }
