@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 /// configuration.
 fn bash(dir: &Path, script: &str) -> Output {
     let lib = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/lib");
-    let prelude = "set -euo pipefail; for f in common static size; do . \"$LIB/$f.sh\"; done; ";
+    let prelude = "set -euo pipefail; for f in common static; do . \"$LIB/$f.sh\"; done; ";
     let mut command = Command::new("bash");
     command.args(["-c", &format!("{prelude}{script}")]).current_dir(dir).env("LIB", lib);
     command

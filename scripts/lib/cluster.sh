@@ -42,9 +42,7 @@ inside() {
     mount -t tmpfs tmpfs /run
     mkdir -p /run/netns images
     [[ ! -e /etc/resolv.conf ]] || mount --bind /dev/null /etc/resolv.conf # each lookup would wait for a timeout
-    ip link set lo up
-    ip link add br0 type bridge
-    ip link set br0 up
+    add_switch
     images
     plug db 18
     plug client 19
@@ -150,15 +148,6 @@ within() {
 }
 
 #---------------------------------------------------------------- machines
-
-plug() {
-    ip netns add "$1"
-    ip -n "$1" link set lo up
-    ip link add "to-$1" type veth peer name eth0 netns "$1"
-    ip link set "to-$1" master br0 up
-    ip -n "$1" addr add "192.168.0.$2/24" dev eth0
-    ip -n "$1" link set eth0 up
-}
 
 on_net() { nsenter --net="/run/netns/$1" "${@:2}"; }
 

@@ -90,6 +90,21 @@ need_namespaces() {
         "in a container: docker run --security-opt seccomp=unconfined --cap-add SYS_ADMIN …"
 }
 
+# Creates the switch of a private network, 192.168.0.0/24.
+add_switch() {
+    ip link set lo up
+    ip link add br0 up type bridge stp_state 0 forward_delay 0
+}
+
+# plug NAME NUMBER: connects a new network namespace with the address 192.168.0.NUMBER to the switch.
+plug() {
+    ip netns add "$1"
+    ip -n "$1" link set lo up
+    ip link add "to-$1" up master br0 type veth peer name eth0 netns "$1"
+    ip -n "$1" addr add "192.168.0.$2/24" dev eth0
+    ip -n "$1" link set eth0 up
+}
+
 # list_skipped FILE: prints the reasons that tests have written into $KUBE_VIP_TEST_SKIPPED, and removes the file.
 list_skipped() {
     [[ ! -s $1 ]] || printf '%d skipped in whole or in part (counted as passed above):\n' "$(cut -d' ' -f1 "$1" | sort -u | wc -l)"

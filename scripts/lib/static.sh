@@ -69,3 +69,11 @@ check_static() {
     [[ ! $qemu ]] || have "${qemu%% *}" || return 0
     timeout 30 $qemu "$1" --help >/dev/null || die "$1 doesn't start"
 }
+
+# size_check PROGRAM BUDGET: fails if the program has more bytes.
+size_check() {
+    local bytes
+    bytes=$(stat -c %s "$1")
+    ((bytes <= $2)) || die "$1 has $bytes bytes, more than the budget of $2"
+    printf '%s%s: %s bytes, budget %s%s\n' "$green" "$1" "$bytes" "$2" "$plain"
+}

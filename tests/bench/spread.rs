@@ -97,23 +97,13 @@ fn main() {
     });
 }
 
-/// Returns a program that is installed, or that scripts/bench has unpacked.
-fn foreign(name: &str) -> Command {
-    let file = std::env::var("BESIDE").map(|dir| format!("{dir}/usr/sbin/{name}"));
-    let mut command = Command::new(
-        file.ok().filter(|file| std::fs::exists(file).is_ok_and(|is| is)).unwrap_or(name.into()),
-    );
-    command.env("LD_LIBRARY_PATH", std::env::var_os("BESIDE_LIBS").unwrap_or_default());
-    command
-}
-
 /// Starts one part of keepalived: `vrrp` or `check`.
 fn start_keepalived(host: &Host, part: &str, config: &str) -> Process {
     let name = format!("keepalived-{part}-{}", host.name());
     let file = format!("{LAB_DIR}/{name}");
     sh(&format!("rm -f {file}.*pid"));
     std::fs::write(format!("{file}.conf"), config).expect("the lab's directory is writable");
-    let mut command = foreign("keepalived");
+    let mut command = Command::new("keepalived");
     command.args(["-n", "-l", &format!("--{part}")]);
     for (flag, suffix) in [("-f", "conf"), ("-p", "pid"), ("-r", "vrrp.pid"), ("-c", "check.pid")] {
         command.args([flag, &format!("{file}.{suffix}")]);
@@ -217,7 +207,7 @@ impl Scene {
         let name = format!("haproxy-{}", host.name());
         let file = format!("{LAB_DIR}/{name}.cfg");
         std::fs::write(&file, text).expect("the lab's directory is writable");
-        host.spawn(&name, foreign("haproxy").args(["-db", "-f", &file]))
+        host.spawn(&name, Command::new("haproxy").args(["-db", "-f", &file]))
     }
 
     /// Direct routing: each node has the address on `lo`, but only keepalived's answers ARP. Packets

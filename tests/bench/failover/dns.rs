@@ -2,7 +2,6 @@
 //! the DNS server fails. Two machines run a DNS server each, and a client sends a query to the
 //! shared address every 20 ms. Compares kube-vip with keepalived and its usual check script.
 
-use super::keepalived;
 use super::scene::{Scene, until};
 use super::table::span;
 use super::timeline::{longest_gap, spread};
@@ -208,7 +207,7 @@ impl Pair {
             let checks = format!("while :; do {asks}; echo $? > {file}; sleep 1; done");
             let checks =
                 host.spawn(&format!("dig-{name}"), Command::new("sh").args(["-c", &checks]));
-            let mut command = keepalived::program();
+            let mut command = Command::new("keepalived");
             command.args(["-n", "-l", "-D", "-P", "-f", &format!("{file}.conf")]);
             command.args(["-p", &format!("{file}.pid"), "-r", &format!("{file}.vrrp.pid")]);
             (host.spawn(&format!("keepalived-{name}"), &command), checks)

@@ -13,21 +13,12 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// Returns the command. If keepalived isn't installed, scripts/bench sets `$KEEPALIVED_BIN` and
-/// `$KEEPALIVED_LIBS` to the program and its libraries.
-pub fn program() -> Command {
-    let mut command =
-        Command::new(std::env::var_os("KEEPALIVED_BIN").unwrap_or_else(|| "keepalived".into()));
-    if let Some(libs) = std::env::var_os("KEEPALIVED_LIBS") {
-        command.env("LD_LIBRARY_PATH", libs);
-    }
-    command
-}
-
 /// Returns its version, or why it can't run.
 pub fn version() -> Result<String, String> {
-    let out =
-        program().arg("--version").output().map_err(|e| format!("can't start keepalived: {e}"))?;
+    let out = Command::new("keepalived")
+        .arg("--version")
+        .output()
+        .map_err(|e| format!("can't start keepalived: {e}"))?;
     let text =
         String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
     let first = text.lines().next().unwrap_or_default().to_owned();
@@ -74,7 +65,7 @@ impl Keepalived {
             .map_err(|e| format!("{}: {e}", config.display()))?;
         // Left over from a killed process.
         let _ = (std::fs::remove_file(&parent), std::fs::remove_file(&child));
-        let mut command = program();
+        let mut command = Command::new("keepalived");
         // In the foreground, with a detailed log to stderr, VRRP only.
         command
             .args(["-n", "-l", "-D", "-P", "-f"])

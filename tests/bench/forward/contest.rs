@@ -50,18 +50,18 @@ pub fn missing(who: Program) -> Option<String> {
         Program::Nginx => ("nginx", "-v"),
         Program::Dnat => ("nft", "--version"),
     };
-    let found = foreign(program).arg(word).output().is_ok_and(|out| out.status.success());
+    let found = Command::new(program).arg(word).output().is_ok_and(|out| out.status.success());
     if !found {
-        return Some(format!("{program} is not installed and could not be unpacked"));
+        return Some(format!("{program} is not installed"));
     }
     (who == Program::Nginx && stream_module().is_none())
-        .then(|| "nginx's stream module is missing".to_owned())
+        .then(|| "nginx's stream module (libnginx-mod-stream) is missing".to_owned())
 }
 
 /// Returns the versions of HAProxy and nginx in one line.
 pub fn versions() -> String {
     let first_line = |program: &str| {
-        let out = foreign(program).arg("-v").output().ok()?;
+        let out = Command::new(program).arg("-v").output().ok()?;
         let text = [out.stdout, out.stderr].concat();
         String::from_utf8_lossy(&text).lines().next().map(str::to_owned)
     };
@@ -69,27 +69,10 @@ pub fn versions() -> String {
     all.join("; ")
 }
 
-/// Returns a program that is installed, or that scripts/bench has unpacked in `$BESIDE` with its
-/// libraries.
-fn foreign(name: &str) -> Command {
-    let unpacked =
-        unpack_dir().map(|dir| dir.join("usr/sbin").join(name)).filter(|file| file.exists());
-    let Some(file) = unpacked else { return Command::new(name) };
-    let mut command = Command::new(file);
-    command.env("LD_LIBRARY_PATH", std::env::var_os("BESIDE_LIBS").unwrap_or_default());
-    command
-}
-
-fn unpack_dir() -> Option<PathBuf> {
-    std::env::var_os("BESIDE").map(PathBuf::from)
-}
-
 fn stream_module() -> Option<PathBuf> {
-    let roots = [unpack_dir().unwrap_or_default(), PathBuf::from("/")];
-    let files = roots.iter().flat_map(|root| {
-        ["usr/lib/nginx/modules", "usr/lib64/nginx/modules"].map(|dir| root.join(dir))
-    });
-    files.map(|dir| dir.join("ngx_stream_module.so")).find(|file| file.exists())
+    let files =
+        ["lib", "lib64"].map(|lib| format!("/usr/{lib}/nginx/modules/ngx_stream_module.so"));
+    files.into_iter().map(PathBuf::from).find(|file| file.exists())
 }
 
 /// Starts the program on the forwarder host, pinned to `cpu`, and waits until it forwards.
@@ -103,7 +86,7 @@ pub fn start(
     let subject = Subject { who, target, pids: Vec::new() };
     let mut running = Running { subject, process: None, forwarder: scene.forwarder.clone() };
     if who == Program::Dnat {
-        scene.forwarder.sh(&format!("{} -f {}", nft(), write("dnat.nft", &dnat()).display()));
+        scene.forwarder.sh(&format!("nft -f {}", write("dnat.nft", &dnat()).display()));
     } else {
         let command = command(who)?;
         let process = std::thread::scope(|scope| {
@@ -149,7 +132,7 @@ impl Running {
     pub fn end(self) -> Result<(), String> {
         let Subject { who, pids, .. } = &self.subject;
         if *who == Program::Dnat {
-            self.forwarder.sh(&format!("{} delete table ip bench", nft()));
+            self.forwarder.sh("nft delete table ip bench");
             return Ok(());
         }
         let Some(process) = &self.process else { return Ok(()) };
@@ -158,11 +141,6 @@ impl Running {
         let gone = || process.exited().is_some() && !pids.iter().any(|pid| alive(*pid));
         until(&format!("{} is gone", who.title()), secs(15), || gone().then_some(()))
     }
-}
-
-fn nft() -> String {
-    let library_path = std::env::var("BESIDE_LIBS").unwrap_or_default();
-    format!("LD_LIBRARY_PATH='{library_path}' '{}'", foreign("nft").get_program().to_string_lossy())
 }
 
 fn write(name: &str, text: &str) -> PathBuf {
@@ -180,14 +158,14 @@ fn command(who: Program) -> Result<Command, String> {
         }
         Program::Nginx => {
             let module = stream_module().ok_or("nginx's stream module is missing")?;
-            let mut command = foreign("nginx");
+            let mut command = Command::new("nginx");
             command
                 .args(["-p", LAB_DIR, "-e", "stderr", "-c"])
                 .arg(write("nginx.conf", &nginx(&module)));
             command
         }
         _ => {
-            let mut command = foreign("haproxy");
+            let mut command = Command::new("haproxy");
             command.args(["-db", "-f"]).arg(write(&format!("{}.cfg", who.name()), &haproxy(who)));
             command
         }

@@ -1,5 +1,5 @@
 //! Runs a cluster of a release build under traffic for a long time. Every byte is checked while
-//! backends die and return, and the configuration is reloaded every minute. `scripts/soak` starts
+//! backends die and return, and the configuration is reloaded every minute. `scripts/bench soak` starts
 //! it. It exits with 1 if a byte was wrong, a connection was lost without a reason, or memory or
 //! file descriptors grew.
 //!
