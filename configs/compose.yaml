@@ -10,7 +10,7 @@
 #   docker compose exec kube-vip /kube-vip reload
 services:
   kube-vip:
-    image: localhost/kube-vip:0.1.0 # not in a registry yet: build and load it first (docs/operations.md#install)
+    image: localhost/kube-vip:0.1.0 # a release names its published image here
     # kube-vip adds the address to the machine's own network interface.
     network_mode: host
     command: [start, -c, /etc/kube-vip/config.yaml, --user, "65534"]

@@ -12,7 +12,8 @@ jobs:
     timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
-      # The tests get their Kubernetes from conda-forge.
+        with: {fetch-depth: 0} # the test of upgrades builds the latest release
+      # Kubernetes, cargo-deny and the oldest supported Rust come from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       # Ubuntu restricts the user namespaces that the tests run in.
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
