@@ -8,7 +8,9 @@ use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::observe::count_answering;
 use lab::process::{children, rss_kib};
-use lab::{Backend, Host, Kind, Lab, Node, Prober, isolated_program_with_users, secs, wait_until};
+use lab::{
+    Backend, Host, Kind, Lab, Node, Prober, isolated_program_with_users, ms, secs, wait_until,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::net::Ipv4Addr;
@@ -409,6 +411,8 @@ fn until(begun: Instant, wanted: usize, count: impl Fn() -> usize) -> String {
         if changed.elapsed() > secs(30) {
             return format!("only {last} of {wanted}");
         }
+        // Counting takes much of a core, and the kernel's lock for addresses.
+        std::thread::sleep(ms(200));
         let now = count();
         if now != last {
             (last, changed) = (now, Instant::now());

@@ -10,7 +10,7 @@ use kube_vip_cluster::consensus::{
 use kube_vip_common::spread::{
     AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
 };
-use kube_vip_config::VipConfig;
+use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::messages::{receive_spread_message, send_message};
 use kube_vip_keeper::{SpreadOrders, SpreadReport};
@@ -109,12 +109,20 @@ impl Spread {
         let (Self { node, cluster }, work) = (&self, &self.cluster.spread);
         let (mut losses, mut sent, mut leading_since) = (Vec::new(), None, now());
         let mut logged: Vec<String> = Vec::new();
+        let mut config = node.config();
+        let mut configured = list_spread_addresses(&config);
         loop {
+            // This runs after each change of any address, and there may be thousands.
+            if !Rc::ptr_eq(&config, &node.config()) {
+                config = node.config();
+                configured = list_spread_addresses(&config);
+            }
             let state = &cluster.consensus.state().spread;
             let is_draining = state.tables.iter().any(|table| table.is_draining(&node.me));
             let since = work.draining_since.get().unwrap_or_else(now);
             work.draining_since.set(is_draining.then_some(since));
-            let (mut changes, orders) = self.plan_own_changes(work, state, &mut losses);
+            let (mut changes, orders) =
+                self.plan_own_changes(work, state, &configured, &mut losses);
             if sent.as_ref() != Some(&orders)
                 && work.link.get().is_some_and(|link| send_message(link.get_ref(), &orders).is_ok())
             {
@@ -130,12 +138,7 @@ impl Spread {
                 let running = peers.iter().filter(|peer| is_new || peer.present_since.is_some());
                 let running: Vec<NodeId> = running.map(|peer| peer.id.clone()).collect();
                 let is_silent = |id: &NodeId| *id != node.me && !running.contains(id);
-                let is_spread = |address| {
-                    node.config()
-                        .vips
-                        .iter()
-                        .any(|vip| vip.address == address && !vip.spread.ports.is_empty())
-                };
+                let is_spread = |address| configured.contains(&address);
                 let is_removed = |id: &NodeId| peers.iter().all(|peer| peer.id != *id);
                 state.plan_as_leader(&is_silent, &is_removed, &is_spread, &mut changes);
                 if state.tables.iter().any(|t| !t.is_known) && !work.is_confirming.replace(true) {
@@ -171,14 +174,14 @@ impl Spread {
         &self,
         work: &SpreadWork,
         state: &SpreadState,
+        configured: &[IpAddr],
         losses: &mut Vec<SpreadChange>,
     ) -> (Vec<SpreadChange>, SpreadOrders) {
         let (core, report) = (self.node.core(), work.report.borrow());
         let (mut planned, mut changes) = (state.clone(), Vec::new());
         let (mut held, mut with_service) = (Vec::new(), Vec::new());
         let (config, me) = (self.node.config(), &self.node.me);
-        let configured =
-            config.vips.iter().filter(|vip| !vip.spread.ports.is_empty()).map(|vip| vip.address);
+        let configured = configured.iter().copied();
         let listed = state.tables.iter().map(|table| table.address);
         for address in configured.filter(|address| state.table(*address).is_none()).chain(listed) {
             let result = report.addresses.iter().find(|result| result.address == address);
@@ -330,6 +333,10 @@ impl Spread {
             None => Some("its kernel has no rules for that".into()),
         }
     }
+}
+
+fn list_spread_addresses(config: &Config) -> Vec<IpAddr> {
+    config.vips.iter().filter(|vip| !vip.spread.ports.is_empty()).map(|vip| vip.address).collect()
 }
 
 fn server_status(table: &SlotTable) -> Vec<ServerStatus> {

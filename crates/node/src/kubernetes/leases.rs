@@ -257,21 +257,28 @@ impl Lease {
     }
 
     async fn drive(self: Rc<Self>, node: Rc<Node>) {
-        let mut known = None;
+        let (mut known, mut config) = (None, node.config());
         loop {
             let (deadline, is_mine) = self.pass_on(&node);
             let holder = self.holder().filter(|id| *id != node.me);
-            let outdated: Vec<IpAddr> = (node.core().addresses())
-                .filter(|it| it.settings.source == self.source && it.holder.0 != holder)
-                .map(|it| it.settings.address)
-                .collect();
-            for address in outdated {
-                node.handle_address(address, AddressInput::Holder(holder.clone()));
-            }
-            if known.replace((is_mine, holder.clone())) != Some((is_mine, holder)) {
+            let state = Some((is_mine, holder.clone()));
+            // This runs after each change of any address, and there may be thousands.
+            if known != state || !Rc::ptr_eq(&config, &node.config()) {
+                (known, config) = (state, node.config());
+                self.set_holder(&node, holder);
                 node.notify_change();
             }
             runtime::sleep_until(deadline).or(self.changed.wait()).or(node.next_change()).await;
+        }
+    }
+
+    fn set_holder(&self, node: &Node, holder: Option<NodeId>) {
+        let outdated: Vec<IpAddr> = (node.core().addresses())
+            .filter(|it| it.settings.source == self.source && it.holder.0 != holder)
+            .map(|it| it.settings.address)
+            .collect();
+        for address in outdated {
+            node.handle_address(address, AddressInput::Holder(holder.clone()));
         }
     }
 
