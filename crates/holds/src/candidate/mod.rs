@@ -4,6 +4,7 @@ mod address;
 mod fence;
 mod link;
 mod router;
+mod sweep;
 mod ties;
 mod tokens;
 
@@ -19,6 +20,7 @@ pub use router::{Echo, EchoKind, RouterFrame};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
+use sweep::Sweep;
 use ties::Tie;
 use tokens::Tokens;
 
@@ -110,6 +112,7 @@ pub struct Candidate {
     pace: Pace,
     /// Addresses to review now, and later.
     changed: BTreeSet<IpAddr>,
+    sweep: Sweep,
     timers: BTreeSet<(Instant, IpAddr)>,
     outputs: VecDeque<CandidateOutput>,
 }
@@ -174,6 +177,7 @@ impl Candidate {
             last_heartbeat: Instant::default(),
             pace: Pace::Regular,
             changed: BTreeSet::new(),
+            sweep: Sweep::default(),
             timers: BTreeSet::new(),
             outputs: VecDeque::new(),
         }
@@ -184,6 +188,7 @@ impl Candidate {
         let could_acquire = (self.can_acquire(), self.could_break_a_tie());
         self.record_input(input, now);
         self.update_outlook(now);
+        self.changed.extend(self.sweep.take_some(&self.addresses));
         while let Some(address) = self.changed.pop_first() {
             self.review_address(address, now);
         }
@@ -207,6 +212,9 @@ impl Candidate {
     }
 
     pub fn next_deadline(&self) -> Instant {
+        if self.sweep.is_running() {
+            return Instant::default();
+        }
         let interval = self.heartbeat_interval();
         let fence = self.fence.deadline().and_then(|deadline| match self.outlook.urgency {
             Urgency::Calm => Some(deadline.until - interval),
@@ -426,7 +434,7 @@ impl Candidate {
         let outlook = Outlook { fresh, ties, has_lease, disputed, has_majority, urgency };
         if outlook != self.outlook {
             self.outlook = outlook;
-            self.changed.extend(self.addresses.keys());
+            self.sweep.restart();
         }
     }
 

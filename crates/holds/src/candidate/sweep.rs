@@ -1,0 +1,64 @@
+//! After a change of the outlook, all addresses are reviewed, but only a few at a time.
+//!
+//! Thousands at once would delay the heartbeats of a busy machine. That would change the outlook
+//! again, and the overload would never end. Nothing is unsafe meanwhile: the deadline doesn't depend
+//! on the outlook.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::Bound::{Excluded, Unbounded};
+
+/// After this many addresses, the caller gets a turn.
+const REVIEWS_PER_INPUT: usize = 64;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Sweep {
+    /// The last address that was reviewed, in the middle of a pass.
+    position: Option<IpAddr>,
+    /// How many passes have to end, including the current one.
+    passes: u8,
+}
+
+impl Sweep {
+    /// A pass that has begun ends first, so that the last addresses get their turn, too.
+    pub fn restart(&mut self) {
+        self.passes = if self.position.is_some() { 2 } else { 1 };
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.passes > 0
+    }
+
+    /// Returns the next addresses to review.
+    pub fn take_some<T>(&mut self, all: &BTreeMap<IpAddr, T>) -> Vec<IpAddr> {
+        if !self.is_running() {
+            return Vec::new();
+        }
+        let mut rest = all.range((self.position.map_or(Unbounded, Excluded), Unbounded));
+        let some: Vec<IpAddr> = rest.by_ref().take(REVIEWS_PER_INPUT).map(|(id, _)| *id).collect();
+        self.position = rest.next().and(some.last().copied());
+        self.passes -= u8::from(self.position.is_none());
+        some
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_address_is_reviewed_after_the_last_change_and_none_waits_for_that() {
+        let all: BTreeMap<IpAddr, ()> = (0..200).map(|n| ([10, 0, 0, n].into(), ())).collect();
+        let (mut sweep, mut during, mut after) = (Sweep::default(), Vec::new(), Vec::new());
+        for _ in 0..5 {
+            sweep.restart();
+            during.extend(sweep.take_some(&all));
+        }
+        assert_eq!(during.len(), all.len() + REVIEWS_PER_INPUT);
+        sweep.restart();
+        while sweep.is_running() {
+            after.extend(sweep.take_some(&all));
+        }
+        assert!(all.keys().all(|id| during.contains(id) && after.contains(id)));
+    }
+}
