@@ -15,6 +15,6 @@ write_files:
     defer: true
     owner: root:kube-vip
     permissions: "0640"
-    content: insert the output of `kube-vip keygen` here
+    content: insert the output of `kube-vip sample secret` here
 runcmd:
   - curl -fsSL URL/install.sh | sh

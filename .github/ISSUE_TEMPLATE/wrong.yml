@@ -22,5 +22,5 @@ body:
   id: machine
   attributes:
     label: Machine and system
-    placeholder: Raspberry Pi 4, Debian 12, kube-vip 0.1.0 (kube-vip version)
+    placeholder: Raspberry Pi 4, Debian 12, kube-vip 0.1.0 (kube-vip --version)
   validations: {required: true}

@@ -3,7 +3,7 @@
 use super::net::{VIP4, VIP6};
 use super::process::{alive, children};
 use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, wait_for, wait_until};
-use kube_vip_status::NodeStatus;
+use kube_vip_status::{NodeRole, NodeStatus};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
@@ -331,7 +331,7 @@ impl Node {
 
     /// Returns `leader`, `follower`, `candidate`, `quiet` or `single` from its status.
     #[track_caller]
-    pub fn role(&self) -> String {
+    pub fn role(&self) -> NodeRole {
         self.wait_status().role
     }
 
@@ -440,8 +440,9 @@ impl Cluster {
                 && v.leader == views[0].leader
                 && stays(v)
         };
-        let takes_part =
-            |v: &NodeStatus| v.leader.is_some() && v.role != "quiet" && v.role != "joining";
+        let takes_part = |v: &NodeStatus| {
+            v.leader.is_some() && v.role != NodeRole::Quiet && v.role != NodeRole::Joining
+        };
         let index = self.nodes.iter().position(|node| node.id() == holder)?;
         let heard =
             views.iter().all(|v| v.peers.iter().all(|p| p.problem.is_none() || !self.runs(&p.id)));

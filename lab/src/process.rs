@@ -44,11 +44,10 @@ impl Process {
         &self.log
     }
 
-    /// Returns everything printed so far by this process and earlier ones of the same name. Long
-    /// records of the log are one line again.
+    /// Returns everything printed so far by this process and earlier ones of the same name.
     pub fn output(&self) -> String {
         let output = std::fs::read(&self.log).unwrap_or_default();
-        String::from_utf8_lossy(&output).replace("\n    ", " ")
+        String::from_utf8_lossy(&output).into_owned()
     }
 
     /// Waits until a line that contains `pattern` is printed, and returns the line.

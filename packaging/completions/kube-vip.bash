@@ -1,29 +1,31 @@
 # Completions of kube-vip; written by a test: BLESS=1 scripts/test completions
 _kube_vip() {
-    local words='sample check allow start status handover drill cordon uncordon drain reload node recover cleanup up join witness keygen import version'
+    local words='up join start status check reload handover drill cordon uncordon node allow sample import'
     case "${COMP_WORDS[*]:1:COMP_CWORD-1} " in
-    'sample config '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
-    'sample manifest '*) words='--image --config --daemonset --rbac --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
-    'sample '*) words='config manifest' ;;
-    'check '*) words='--config --here --router --help' ;;
-    'allow '*) words='--help' ;;
-    'start '*) words='--config --disableVIP --singleNode --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'up '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'join '*) words='--witness --help' ;;
+    'start '*) words='--config --log --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
     'status '*) words='--config --json --holder --ready --help' ;;
+    'check '*) words='--config --here --router --help' ;;
+    'reload '*) words='--config --discard --help' ;;
     'handover '*) words='--config --to --help' ;;
     'drill '*) words='--config --port --help' ;;
     'cordon '*) words='--config --force --help' ;;
     'uncordon '*) words='--config --help' ;;
-    'drain '*) words='--config --help' ;;
-    'reload '*) words='--config --discard --help' ;;
-    'node '*) words='--config --help' ;;
-    'recover '*) words='--config --help' ;;
-    'cleanup '*) words='--config --help' ;;
-    'up '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
-    'join '*) words='--help' ;;
-    'witness '*) words='--help' ;;
-    'keygen '*) words='--help' ;;
+    'node list '*) words='--config --help' ;;
+    'node add '*) words='--config --help' ;;
+    'node remove '*) words='--config --help' ;;
+    'node replace '*) words='--config --help' ;;
+    'node recover '*) words='--config --help' ;;
+    'node drain '*) words='--config --help' ;;
+    'node cleanup '*) words='--config --help' ;;
+    'node '*) words='list add remove replace recover drain cleanup' ;;
+    'allow '*) words='--help' ;;
+    'sample config '*) words='--help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'sample manifest '*) words='--image --config --daemonset --rbac --help --peers --localPeer --remotePeers --interface --vip --prefer --follow --hooks --unit --redirect --spread --drainTimeout --loadBalancers --addPeersAsBackends --timing --router --kubeconfig --election --kubernetesLease --peerPort --services --singleNode --stateDir --page --secretFile --user --lbName --lbType --lbPort --lbBindToVip --lbVip --lbBackendPort --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
+    'sample secret '*) words='--help' ;;
+    'sample '*) words='config manifest secret' ;;
     'import '*) words='--help' ;;
-    'version '*) words='--help' ;;
     esac
     mapfile -t COMPREPLY < <(compgen -W "$words" -- "${COMP_WORDS[COMP_CWORD]}")
 }

@@ -54,9 +54,7 @@ pub enum AllowError {
     Config(#[from] ConfigError),
     #[error("{}", .0.explain("this machine"))]
     Unit(#[from] UnitError),
-    #[error(
-        "a `unit` needs polkit 0.106 or newer. Install it, e.g. with `sudo apt install polkitd`"
-    )]
+    #[error("`runs` needs polkit 0.106 or newer. Install it, e.g. with `sudo apt install polkitd`")]
     NoPolkit,
     #[error(
         "the daemon itself must not run as root. Write `user: {SERVICE_USER}` at the top level of {DEFAULT_CONFIG_PATH}, on all nodes"
@@ -65,7 +63,7 @@ pub enum AllowError {
     #[error("other users can change {}, and so could replace a program. Run {}. If it is only data in an argument, move the command into a script", quote_path(&.0.path), .0.advice())]
     Replaceable(OpenPlace),
     #[error(
-        "{0} is a slice, a scope or a unit without a lasting file. Whoever may start it could become root. In `unit`, name a service that has a unit file, and only such parts"
+        "{0} is a slice, a scope or a unit without a lasting file. Whoever may start it could become root. In `runs`, name a service that has a unit file, and only such parts"
     )]
     NoUnitFile(String),
     #[error("the command {0} is too long to review. If you wrote it, move it into a script")]
@@ -171,7 +169,7 @@ fn render_question(list: &[String]) -> String {
 fn confirm(list: &[String]) -> Result<(), AllowError> {
     if list.is_empty() {
         print(
-            "The configuration has no `unit` and no program with a `user`, so kube-vip needs no permission.",
+            "The configuration has no `runs` and no program with a `user`, so kube-vip needs no permission.",
         );
         return Ok(());
     }

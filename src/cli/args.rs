@@ -1,8 +1,4 @@
-//! Commands and flags, as argh parses them.
-//!
-//! argh only supports lower-case flags. [`super::flags`] translates between them and the documented
-//! spelling: `--disableVIP` and `--disable-vip` become `--disablevip`, and help texts show the
-//! former.
+//! Commands and flags, as argh parses them. [`super::flags`] adds the spellings that argh lacks.
 
 use argh::FromArgs;
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, parse_node_id};
@@ -26,27 +22,20 @@ pub struct CliArgs {
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand)]
 pub enum CliCommand {
-    Sample(SampleArgs),
-    Check(CheckArgs),
-    Allow(AllowArgs),
+    Up(UpArgs),
+    Join(JoinArgs),
     Start(StartArgs),
     Status(StatusArgs),
-
+    Check(CheckArgs),
+    Reload(ReloadArgs),
     HandOver(HandOverArgs),
     Drill(DrillArgs),
     Cordon(CordonArgs),
     Uncordon(UncordonArgs),
-    Drain(DrainArgs),
-    Reload(ReloadArgs),
     Node(NodeArgs),
-    Recover(RecoverArgs),
-    Cleanup(CleanupArgs),
-    Up(UpArgs),
-    Join(JoinArgs),
-    Witness(WitnessArgs),
-    Keygen(KeygenArgs),
+    Allow(AllowArgs),
+    Sample(SampleArgs),
     Import(ImportArgs),
-    Version(VersionArgs),
 }
 
 /// Defines a command that asks or changes the running node. It gets the flag `-c` in addition to its
@@ -64,7 +53,7 @@ macro_rules! control_command {
     };
 }
 
-/// print a configuration or a Kubernetes Pod to edit
+/// print a configuration, a manifest for Kubernetes, or a new secret
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "sample")]
 pub struct SampleArgs {
@@ -77,6 +66,7 @@ pub struct SampleArgs {
 pub enum SampleCommand {
     Config(SampleConfigArgs),
     Manifest(SampleManifestArgs),
+    Secret(SampleSecretArgs),
 }
 
 /// print a configuration that explains every key. Flags and environment variables set values in it
@@ -93,11 +83,12 @@ pub struct SampleConfigArgs {
     pub set: Vec<String>,
 }
 
-/// print a Kubernetes static Pod that runs kube-vip
+/// print a manifest that runs kube-vip in Kubernetes: a static Pod, or a DaemonSet
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(
-    note = "In the program for Kubernetes: instead of -c, you can use all flags of `sample config`. `kube-vip kubeadm init` and `kube-vip kubeadm join` do the same as this command. All flags of the Go program's `kube-vip manifest` work, too.",
-    example = "{command_name} --vip 192.168.0.100 --interface eth0 > /etc/kubernetes/manifests/kube-vip.yaml"
+    note = "In the program for Kubernetes: instead of -c, you can use all flags of `sample config`.",
+    example = "An address for the API servers, before `kubeadm init`:\n{command_name} --vip 192.168.0.100 --follow kube-apiserver > /etc/kubernetes/manifests/kube-vip.yaml",
+    example = "Addresses for Services:\n{command_name} --daemonset --services 192.168.0.200-192.168.0.250 | kubectl apply -f -"
 )]
 #[argh(subcommand, name = "manifest")]
 pub struct SampleManifestArgs {
@@ -118,6 +109,15 @@ pub struct SampleManifestArgs {
     pub set: Vec<String>,
 }
 
+/// create a random secret, which all nodes of a cluster share. Copy the file to all of them
+#[derive(FromArgs, Debug, PartialEq)]
+#[argh(subcommand, name = "secret")]
+pub struct SampleSecretArgs {
+    /// the new file, e.g. /etc/kube-vip/secret. Default: print the secret
+    #[argh(positional)]
+    pub file: Option<PathBuf>,
+}
+
 /// find all problems in a configuration. Changes nothing
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "check")]
@@ -133,7 +133,7 @@ pub struct CheckArgs {
     pub router: bool,
 }
 
-/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage its `unit`, and run programs as their `user`. Shows that list, and asks first
+/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `runs`, and run programs as their `user`. Shows that list, and asks first
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "allow")]
 pub struct AllowArgs {}
@@ -146,15 +146,12 @@ pub struct AllowArgs {}
     note = "You can also use all flags and environment variables of `sample config`, in addition to a configuration or instead of it. They take precedence."
 )]
 pub struct StartArgs {
-    /// the configuration. Default: /etc/kube-vip/config.yaml
-    #[argh(option, short = 'c', default = "PathBuf::new()", arg_name = "file")]
-    pub config: PathBuf,
+    /// the configuration. Default: /etc/kube-vip/config.yaml, unless the flags are enough without it
+    #[argh(option, short = 'c', arg_name = "file")]
+    pub config: Option<PathBuf>,
     /// never hold an address, only run the load balancers
-    #[argh(switch, short = 'd', long = "disablevip")]
-    pub disable_vip: bool,
-    /// this is the only node. It takes the addresses immediately
-    #[argh(switch, short = 's', long = "singlenode")]
-    pub single_node: bool,
+    #[argh(switch, hidden_help)]
+    pub never_hold: bool,
     /// how much to log: 1 errors, 3 warnings, 4 information, 5 debug, 6 everything. Default: 4
     #[argh(option, default = "4", arg_name = "n", from_str_fn(parse_log_level))]
     pub log: u8,
@@ -175,13 +172,7 @@ pub fn collect_overrides(set: &[String]) -> Vec<KeyOverride> {
 impl StartArgs {
     /// Returns the settings that take precedence over the file.
     pub fn overrides(&self) -> ConfigOverrides {
-        let alone = self
-            .single_node
-            .then(|| KeyOverride { source: "--singleNode".to_owned(), value: "true".to_owned() });
-        ConfigOverrides {
-            disable_vip: self.disable_vip,
-            values: collect_overrides(&self.set).into_iter().chain(alone).collect(),
-        }
+        ConfigOverrides { disable_vip: self.never_hold, values: collect_overrides(&self.set) }
     }
 
     /// Converts `--log` to a level of the `log` crate. The numbers are those of logrus, which the Go
@@ -272,29 +263,81 @@ control_command! {
     }
 }
 
+/// list, add, remove or replace nodes, and repair, drain or clean up this one
+#[derive(FromArgs, Debug, PartialEq)]
+#[argh(subcommand, name = "node")]
+pub struct NodeArgs {
+    #[argh(subcommand)]
+    pub what: NodeCommand,
+}
+
+#[derive(FromArgs, Debug, PartialEq)]
+#[argh(subcommand)]
+pub enum NodeCommand {
+    List(ListArgs),
+    Add(AddArgs),
+    Remove(RemoveArgs),
+    Replace(ReplaceArgs),
+    Recover(RecoverArgs),
+    Drain(DrainArgs),
+    Cleanup(CleanupArgs),
+}
+
+control_command! {
+    /// list the nodes, and which of them vote
+    #[argh(subcommand, name = "list")]
+    ListArgs {}
+}
+
+control_command! {
+    /// add a node to the configuration of all nodes
+    #[argh(subcommand, name = "add", example = "{command_name} server4:192.168.0.4")]
+    AddArgs {
+        /// the node as ID:ADDRESS, or as ID:ADDRESS:witness if it only votes
+        #[argh(positional)]
+        pub node: String,
+    }
+}
+
+control_command! {
+    /// remove a node from the configuration of all nodes
+    #[argh(subcommand, name = "remove")]
+    RemoveArgs {
+        /// id of the node
+        #[argh(positional)]
+        pub node: String,
+    }
+}
+
+control_command! {
+    /// let another machine take the place of a node
+    #[argh(subcommand, name = "replace")]
+    ReplaceArgs {
+        /// id of the node, or ID:ADDRESS if the new machine has another address
+        #[argh(positional)]
+        pub node: String,
+    }
+}
+
+control_command! {
+    /// with two nodes: go on alone. You promise that the other one is off, not only cut off. Otherwise: repair the cluster if `status` says that the nodes can't agree
+    #[argh(subcommand, name = "recover")]
+    RecoverArgs {}
+}
+
 control_command! {
     /// with `spread`: give new clients to the other nodes until a restart or `uncordon`, and wait for open connections. systemd runs this before a shutdown
     #[argh(subcommand, name = "drain")]
     DrainArgs {}
 }
 
-control_command! {
-    /// list the nodes, or add, remove or replace one in the configuration of all nodes
-    #[argh(subcommand, name = "node", example = "{command_name} add server4:192.168.0.4")]
-    NodeArgs {
-        /// list, add, remove or replace
-        #[argh(positional, arg_name = "command")]
-        pub what: String,
-        /// the node, as ID:ADDRESS, or ID:ADDRESS:witness if it only votes. To remove it, the ID is enough
-        #[argh(positional)]
-        pub node: Option<String>,
-    }
-}
-
-control_command! {
-    /// with two machines: go on alone. You promise that the other one is off, not only cut off. Otherwise: repair the cluster if `status` says that the nodes can't agree
-    #[argh(subcommand, name = "recover")]
-    RecoverArgs {}
+/// remove addresses and rules that an earlier run left on this machine, and nothing else. systemd runs this after a stop
+#[derive(FromArgs, Debug, PartialEq)]
+#[argh(subcommand, name = "cleanup")]
+pub struct CleanupArgs {
+    /// the configuration of that run. Default: /etc/kube-vip/config.yaml
+    #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
+    pub config: PathBuf,
 }
 
 /// apply this machine's changed configuration on all nodes, without closing connections
@@ -307,15 +350,6 @@ pub struct ReloadArgs {
     /// undo the changes on this machine: restore the configuration that all nodes use
     #[argh(switch)]
     pub discard: bool,
-}
-
-/// remove addresses that an earlier run of kube-vip left on this machine, and nothing else
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(subcommand, name = "cleanup")]
-pub struct CleanupArgs {
-    /// the configuration of that run. Default: /etc/kube-vip/config.yaml
-    #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
-    pub config: PathBuf,
 }
 
 /// set up the first machine. Prints the command for the other machines, waits for them, and starts
@@ -338,34 +372,15 @@ pub struct UpArgs {
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "join")]
 pub struct JoinArgs {
+    /// this node only votes, and never gets an address. Without the systemd unit, e.g. in a container, it runs in the foreground, and any user may run it
+    #[argh(switch)]
+    pub witness: bool,
     /// address of that machine
     #[argh(positional)]
     pub node: String,
     /// file with the secret. Default: type the secret
     #[argh(positional)]
     pub secret: Option<PathBuf>,
-}
-
-/// like `join`, for a machine that only votes and never gets an address. Without the systemd unit,
-/// e.g. in a container, it runs in the foreground, and any user may run it
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(subcommand, name = "witness")]
-pub struct WitnessArgs {
-    /// address of the first machine, or of any running node
-    #[argh(positional)]
-    pub node: String,
-    /// file with the secret. Default: type the secret
-    #[argh(positional)]
-    pub secret: Option<PathBuf>,
-}
-
-/// create the secret that all nodes of a cluster share. Copy the file to all of them
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(subcommand, name = "keygen")]
-pub struct KeygenArgs {
-    /// the new file, e.g. /etc/kube-vip/secret. Default: print the secret
-    #[argh(positional)]
-    pub file: Option<PathBuf>,
 }
 
 /// convert a configuration of keepalived, HAProxy or nginx, and list what can't be converted
@@ -376,11 +391,6 @@ pub struct ImportArgs {
     #[argh(positional)]
     pub files: Vec<PathBuf>,
 }
-
-/// print the version, commit and target
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(subcommand, name = "version")]
-pub struct VersionArgs {}
 
 fn parse_address(text: &str) -> Result<IpAddr, String> {
     text.parse().map_err(|_| format!("{text:?} is not an IP address. To choose a node, use --to"))

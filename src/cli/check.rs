@@ -137,7 +137,7 @@ fn check_units(
     for unit in config.units() {
         let login = user.filter(|_| capabilities::can_change_user());
         match node::inspect_unit(unit, login.and_then(|user| capabilities::find_login(user).ok())) {
-            Err(why) => problems.push(format!("unit: {}", why.explain(HERE))),
+            Err(why) => problems.push(format!("runs: {}", why.explain(HERE))),
             Ok(UnitFacts { enabled, forbidden_part, .. }) => {
                 forbidden_part.iter().for_each(|why| print_warning(&why.explain(HERE)));
                 for name in enabled {

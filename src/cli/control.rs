@@ -1,7 +1,7 @@
 //! Commands that ask or change the running node over its control socket: `status`, `handover`,
-//! `cordon`, `uncordon`, `drain`, `recover`, `reload` and `node`.
+//! `cordon`, `uncordon`, `reload` and `node`.
 
-use super::args::{DEFAULT_CONFIG_PATH, NodeArgs, ReloadArgs, StatusArgs};
+use super::args::{DEFAULT_CONFIG_PATH, ReloadArgs, StatusArgs, default_config_path};
 use super::{
     Failure, ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, setup,
@@ -159,22 +159,11 @@ pub fn reload(args: &ReloadArgs) -> ProgramExit {
     }
 }
 
-/// `node`: lists the nodes, or adds, removes or replaces one.
-pub fn manage_nodes(args: &NodeArgs) -> ProgramExit {
-    let words: Vec<&str> = [&args.what].into_iter().chain(&args.node).map(String::as_str).collect();
-    match &words.join(" ")[..] {
-        "list" => send_command(args.config.clone(), ControlCommand::ListNodes),
-        change => print_result(change_nodes(
-            args.config.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG_PATH)),
-            change,
-        )),
-    }
-}
-
 /// Changes the nodes in the file, then has all nodes use it. Returns what was done, and what the
 /// user should do next.
-fn change_nodes(file: &Path, text: &str) -> Result<String, Failure> {
-    let change = NodeChange::parse(text)?;
+pub fn change_nodes(file: Option<PathBuf>, verb: &str, node: String) -> Result<String, Failure> {
+    let file = &file.unwrap_or_else(default_config_path);
+    let change = NodeChange::parse(&format!("{verb} {node}"))?;
     preflight::act_as_writer(file)?;
     let resolved = load_config(file)?;
     let (config, id) = (&resolved.config, change.node_id());
@@ -182,7 +171,7 @@ fn change_nodes(file: &Path, text: &str) -> Result<String, Failure> {
         NodeChange::Add(node) => node.witness,
         _ => config.remotes.iter().any(|node| node.id == id && node.witness),
     };
-    let next_step = match (&change, if is_witness { "witness" } else { "join" }) {
+    let next_step = match (&change, if is_witness { "join --witness" } else { "join" }) {
         (NodeChange::Remove(_), _) => format!("You can switch {id} off now."),
         (_, command) => format!(
             "Now run this on the new machine: sudo kube-vip {command} {}",

@@ -1,7 +1,7 @@
-//! Commands that print or create files: `sample`, `import` and `keygen`.
+//! Commands that print or create files: `sample` and `import`.
 
-use super::args::{KeygenArgs, SampleConfigArgs, SampleManifestArgs, collect_overrides};
-use super::go_program::ADMIN_KUBECONFIG;
+use super::allow::SERVICE_USER;
+use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, collect_overrides};
 use super::{ProgramExit, print, print_failure, print_problems, print_usage_error};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::KeyOverride;
@@ -25,8 +25,8 @@ const IMAGE: &str = match option_env!("KUBE_VIP_IMAGE") {
     Some(name) => name,
     None => "localhost/kube-vip",
 };
-/// The user of the systemd unit.
-const SERVICE_USER: &str = "kube-vip";
+/// Where `kubeadm` puts the cluster's credentials.
+pub const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 
 /// `sample config`: prints a configuration to edit. Problems with the values from flags go to
 /// standard error.
@@ -166,8 +166,8 @@ pub fn import_config(files: &[PathBuf]) -> ProgramExit {
     }
 }
 
-/// `keygen`: prints a new secret, or writes it to a new file.
-pub fn create_secret(args: &KeygenArgs) -> ProgramExit {
+/// `sample secret`: prints a new secret, or writes it to a new file.
+pub fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
     let secret = match ClusterSecret::random() {
         Ok(secret) => secret,
         Err(reason) => return print_failure(&reason),
@@ -179,7 +179,7 @@ pub fn create_secret(args: &KeygenArgs) -> ProgramExit {
             "Created {name}. Copy it to the same place on all nodes, then run `sudo kube-vip reload` on one of them."
         )),
         Err(e) if e.kind() == ErrorKind::AlreadyExists => print_failure(&format!(
-            "{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip keygen >> {name}`"
+            "{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip sample secret >> {name}`"
         )),
         Err(e) => print_failure(&format!("can't write {name}: {e}")),
     }

@@ -1,18 +1,14 @@
 //! Translates between the documented flags and those that argh supports.
 //!
-//! - Case and dashes don't matter in long flags (`--disableVIP`, `--disable-vip`).
-//! - `--flag=value`, `-c=FILE`, `-cFILE` and `-ds` work as in the Go program of 2020. A switch may
-//!   have `=true` or `=false`.
+//! - Case and dashes don't matter in long flags (`--drainTimeout`, `--drain-timeout`).
+//! - `--flag=value`, `-c=FILE` and `-cFILE` work. A switch may have `=true` or `=false`.
 //! - Flags for keys of the configuration become `--set NAME=VALUE`.
 
+use super::Failure;
 use super::args::CliArgs;
-use super::{Failure, go_program};
 use argh::FromArgs;
 use kube_vip_common::text::find_nearest;
 use kube_vip_config as config;
-
-/// Flags whose documented spelling has capital letters. argh only supports lower case.
-const CAMEL_CASE_FLAGS: [&str; 2] = ["disableVIP", "singleNode"];
 
 /// Translates the arguments (without the program's name) for argh.
 ///
@@ -20,28 +16,6 @@ const CAMEL_CASE_FLAGS: [&str; 2] = ["disableVIP", "singleNode"];
 /// A flag for a key of the configuration has no value.
 pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, Failure> {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    match words[..] {
-        ["--version" | "-v" | "-V"] => return Ok(vec!["version".to_owned()]),
-        ["help", ..] => return normalize_args(&[&args[1..], &["--help".to_owned()]].concat()),
-        ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_kubernetes::ENABLED => {
-            return Err(config::BUILT_WITHOUT_KUBERNETES.into());
-        }
-        // Commands of the Go program that print manifests.
-        ["kubeadm", "init" | "join", ..] | ["manifest", "pod" | "daemonset" | "rbac", ..]
-            if kube_vip_kubernetes::ENABLED =>
-        {
-            let sample_args = ["sample".to_owned(), "manifest".to_owned()];
-            let kind = args[1..2].iter().filter(|kind| *kind == "daemonset" || *kind == "rbac");
-            let kind = kind.map(|kind| format!("--{kind}"));
-            let other_args = go_program::translate_manifest_args(&args[2..])?;
-            let args: Vec<String> = sample_args.into_iter().chain(kind).chain(other_args).collect();
-            return normalize_args(&args);
-        }
-        ["kubeadm" | "manifest"] | ["kubeadm" | "manifest", "--help" | "-h"] => {
-            return Ok(["sample", "manifest", "--help"].map(str::to_owned).to_vec());
-        }
-        _ => {}
-    }
     let has_key_flags = accepts_key_flags(&words);
     let (mut out, mut rest) = (Vec::new(), args.iter());
     while let Some(arg) = rest.next() {
@@ -53,7 +27,7 @@ pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, Failure> {
                 None => push_flag(format!("--{}", fold_flag_name(name)), value, &mut out),
             }
         } else if arg.starts_with('-') && arg.len() > 1 {
-            expand_short_flags(&arg[1..], has_key_flags, &mut out);
+            expand_short_flags(&arg[1..], &mut out);
         } else {
             out.push(arg.clone());
         }
@@ -62,7 +36,7 @@ pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, Failure> {
 }
 
 /// Returns true if the command accepts keys of the configuration as flags.
-fn accepts_key_flags(words: &[&str]) -> bool {
+pub(super) fn accepts_key_flags(words: &[&str]) -> bool {
     matches!(words, ["start" | "up", ..] | ["sample", "config" | "manifest", ..])
 }
 
@@ -75,22 +49,18 @@ fn push_flag(flag: String, value: Option<&str>, out: &mut Vec<String>) {
     }
 }
 
-/// Expands one-letter flags, such as `-ds` or `-cFILE`.
-///
-/// `-l` is ignored if `has_key_flags` is true: it was `startAsLeader` in 2020, and has no effect.
-fn expand_short_flags(letters: &str, has_key_flags: bool, out: &mut Vec<String>) {
+/// Expands one-letter flags, such as `-cFILE`. Several may follow one dash.
+fn expand_short_flags(letters: &str, out: &mut Vec<String>) {
     let mut letters = letters.chars();
     while let Some(letter) = letters.next() {
-        if letter == 'l' && has_key_flags {
-            continue;
-        }
         let rest = letters.as_str();
         let value = rest.strip_prefix('=').or((letter == 'c' && !rest.is_empty()).then_some(rest));
-        push_flag(
-            if letter == 'h' { "--help".to_owned() } else { format!("-{letter}") },
-            value,
-            out,
-        );
+        let flag = match letter {
+            'h' => "--help".to_owned(),
+            'V' => "--version".to_owned(),
+            _ => format!("-{letter}"),
+        };
+        push_flag(flag, value, out);
         if value.is_some() {
             return;
         }
@@ -138,7 +108,7 @@ pub(super) fn explain_error(args: &[&str], message: &str) -> String {
     let help_args: Vec<&str> = command.chain(["--help"]).collect();
     let help = CliArgs::from_args(&["kube-vip"], &help_args)
         .err()
-        .map(|exit| restore_flag_case(&exit.output))
+        .map(|exit| exit.output)
         .unwrap_or_default();
     match (unknown, message.strip_prefix("Required positional arguments not provided:")) {
         (Some(unknown), _) => explain_unknown_word(unknown, args, &help),
@@ -146,7 +116,7 @@ pub(super) fn explain_error(args: &[&str], message: &str) -> String {
             let first = missing.split_whitespace().next().unwrap_or("word");
             format!("missing argument: {first}. {}", help.lines().next().unwrap_or_default())
         }
-        _ => restore_flag_case(message),
+        _ => message.to_owned(),
     }
 }
 
@@ -182,16 +152,6 @@ fn list_help_names(help: &str, section: &str) -> Vec<String> {
         .collect()
 }
 
-/// Replaces lower-case flags in argh's texts with their documented spelling. The length stays the
-/// same, so columns do, too.
-pub(super) fn restore_flag_case(text: &str) -> String {
-    let mut out = text.to_owned();
-    for name in CAMEL_CASE_FLAGS {
-        out = out.replace(&format!("--{}", fold_flag_name(name)), &format!("--{name}"));
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -210,53 +170,17 @@ mod tests {
     #[test]
     fn all_spellings_lead_to_one() {
         for (line, want) in [
-            ("start -c f --disableVIP", "start -c f --disablevip"),
-            ("start -c=f --disable-vip", "start -c f --disablevip"),
-            ("start --config=f --DISABLEVIP=true", "start --config f --disablevip"),
-            ("start -cf -dsl --log=5", "start -c f -d -s --log 5"),
-            ("-V", "version"),
-            ("--version", "version"),
-            ("start --help", "start --help"),
-            ("help start", "start --help"),
+            ("start -c=f --LOG=5", "start -c f --log 5"),
+            ("join --witness=true 10.0.0.1", "join --witness 10.0.0.1"),
             ("check --here=false", "check"),
-            ("start -dc f", "start -d -c f"),
             ("sample config --arp --lbBindToVip=false", "sample config --set lbBindToVip=false"),
-            ("sample config --arp false --vip -x", "sample config --set vip=-x"),
             ("start --vip 10.0.0.9 --Prefer=a,b", "start --set vip=10.0.0.9 --set prefer=a,b"),
             ("check -h", "check --help"),
             ("handover -cf --TO=b", "handover -c f --to b"),
             ("cordon", "cordon"),
-            ("help", "--help"),
             ("reload -c f", "reload -c f"),
         ] {
             assert_eq!(run(line).as_deref(), Ok(want), "{line}");
-        }
-    }
-
-    #[cfg(feature = "kubernetes")]
-    #[test]
-    fn kubeadm_prints_a_static_pod() {
-        let line = "kubeadm init --interface eth0 --vip 10.0.0.9 --leaderElection --startAsLeader";
-        assert_eq!(
-            run(line).as_deref(),
-            Ok(
-                "sample manifest --set vip=10.0.0.9 --set follow=kube-apiserver --set interface=eth0"
-            )
-        );
-        assert_eq!(
-            run("manifest daemonset --image x --inCluster --vip=::9").as_deref(),
-            Ok("sample manifest --daemonset --set vip=::9 --set follow=kube-apiserver --image x")
-        );
-        assert_eq!(run("manifest rbac").as_deref(), Ok("sample manifest --rbac"));
-        assert_eq!(run("manifest").as_deref(), Ok("sample manifest --help"));
-    }
-
-    #[cfg(not(feature = "kubernetes"))]
-    #[test]
-    fn kubeadm_needs_kubernetes_support() {
-        for line in ["kubeadm init --interface eth0 --vip 10.0.0.9", "manager", "manifest pod"] {
-            let reason = run(line).expect_err("no Kubernetes here");
-            assert!(reason.contains("`kube-vip-kubernetes` of a release"), "{reason}");
         }
     }
 
@@ -265,18 +189,18 @@ mod tests {
         for (line, expected) in [
             ("strat -c f", "unknown command strat; did you mean start?"),
             ("sample confg", "did you mean config?"),
-            ("dance", "there are sample, check"),
-            ("start --disableVPI", "did you mean --disableVIP?"),
+            ("dance", "there are up, join, start"),
+            ("node drian", "did you mean drain?"),
             ("start --intreface eth0", "did you mean --interface?"),
             ("uncordon -x", "unknown flag -x; there are --config, --help"),
             ("start --vip", "--vip needs a value"),
             ("start -c", "No value provided for option '-c'"),
             ("check config.yaml", "to choose a file, use -c config.yaml"),
-            ("version extra", "unexpected argument \"extra\""),
+            ("allow extra", "unexpected argument \"extra\""),
             ("handover 10.0.0.9 n2 -c f", "unexpected argument \"n2\""),
             ("cordon -c f --to b", "unknown flag --to"),
             ("sample", "One of the following subcommands must be present:"),
-            ("node", "missing argument: command. Usage: kube-vip node"),
+            ("node add", "missing argument: node. Usage: kube-vip node add"),
             ("start -é", "unknown flag -é"),
         ] {
             let message = run(line).expect_err(line);

@@ -1,12 +1,11 @@
 //! Writes the log to standard error. It never blocks the program and never ends it.
 //!
-//! Long records are broken between words, so that they can be read on any screen.
+//! A record is one line, so that grep finds all of it.
 //!
 //! If the reader hangs (a full pipe), heartbeats must go on. If the reader is gone (a closed pipe),
 //! the daemon must keep running, whereas `eprintln!` would panic. Lines that can't be written are
 //! counted, and the count is logged as soon as writing works again.
 
-use kube_vip_common::text::wrap_line;
 use kube_vip_sys::clock::{format_utc, wall_time};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -15,10 +14,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A pipe accepts a write of up to PIPE_BUF bytes completely or not at all (pipe(7)).
 const MAX_LOG_RECORD_BYTES: usize = 4096;
-/// Maximum length of a line in characters. A longer word isn't broken.
-const MAX_LOG_LINE_CHARS: usize = 200;
-/// Number of spaces before the further lines of a record.
-const LOG_INDENT: usize = 4;
 
 struct Logger {
     /// True if journald reads the log. It adds the time itself, and reads the level from `<N>` at
@@ -76,12 +71,11 @@ impl Log for Logger {
 
 impl Logger {
     fn format_record(&self, level: Level, text: &str) -> String {
-        let (mark, start) = match self.is_journal {
-            true => (format!("<{}>", syslog_severity(level)), String::new()),
-            false => (String::new(), format!("{} {level:<5} ", format_utc(wall_time()))),
+        let mut record = match self.is_journal {
+            true => format!("<{}>", syslog_severity(level)),
+            false => format!("{} {level:<5} ", format_utc(wall_time())),
         };
-        let lines = wrap_line(&(start + text), MAX_LOG_LINE_CHARS, LOG_INDENT);
-        let mut record = mark.clone() + &lines.replace('\n', &format!("\n{mark}"));
+        record.push_str(&text.replace('\n', " "));
         if record.len() >= MAX_LOG_RECORD_BYTES {
             let mut ends = (0..MAX_LOG_RECORD_BYTES - 4).rev();
             record.truncate(ends.find(|n| record.is_char_boundary(*n)).unwrap_or(0));
@@ -138,15 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn long_records_are_broken_between_words() {
-        let text = "a few words ".repeat(50);
+    fn a_record_is_one_line() {
+        let words = "a few words ".repeat(50);
         for is_journal in [false, true] {
             let logger = Logger { is_journal, lost_lines: AtomicU32::new(0) };
-            let record = logger.format_record(Level::Warn, text.trim_end());
-            assert!(record.lines().all(|line| line.chars().count() <= 203), "{record}");
-            let next = if is_journal { "\n<4>    " } else { "\n    " };
-            assert_eq!(record.matches(next).count(), 3, "{record}");
-            assert!(record.replace(next, " ").contains(text.trim_end()), "nothing is missing");
+            let record = logger.format_record(Level::Warn, &format!("{words}and\nmore"));
+            assert!(record.ends_with(&format!("{words}and more\n")), "{record}");
         }
     }
 }

@@ -5,15 +5,15 @@ mod args; // commands and flags, as argh parses them
 mod check; // `check`
 mod control; // commands that ask or change the running node, such as `status` and `reload`
 mod drill; // `drill`
-mod files; // commands that print or create files, such as `sample` and `keygen`
+mod files; // commands that print or create files: `sample` and `import`
 mod flags; // translates between the documented flags and those that argh supports
-mod go_program; // runs with the settings of the Go program of the same name
 mod logger; // writes the log
-mod setup; // `up`, `join` and `witness`
-mod start; // `start` and `cleanup`
+mod old; // translates all command lines that the help doesn't show
+mod setup; // `up` and `join`
+mod start; // `start` and `node cleanup`
 
 use argh::FromArgs;
-use args::{CleanupArgs, CliArgs, CliCommand, SampleCommand, StartArgs};
+use args::{CleanupArgs, CliArgs, CliCommand, NodeCommand, SampleCommand, StartArgs};
 use control::send_command;
 use kube_vip_config::{
     self as config, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig,
@@ -36,38 +36,34 @@ First steps, as root:
        kube-vip join 192.168.0.1
 
 Or write the configuration yourself, the same for all machines:
-  1. kube-vip sample config > config.yaml   then edit peers and vip
+  1. kube-vip sample config > config.yaml   then edit nodes and vip
   2. kube-vip check -c config.yaml --here   finds problems
   3. kube-vip start -c config.yaml          runs this node, as root
   4. kube-vip status                        shows where the address is
 
 Commands:
-  up                set up the first machine
-  join              set up another machine
-  witness           set up a machine that only votes and never gets the address
-  status            show where each address is, or why nobody has it
-  handover          move an address to another node
-  drill             test the setup: move each address through all nodes and back
-  cordon            move all addresses away from a node, e.g. for maintenance
-  uncordon          let that node have addresses again
-  drain             let this node's clients finish, as before a shutdown
-  reload            apply the changed configuration on all nodes
-  node              list, add, remove or replace nodes
-  recover           go on without the other machine, or repair the cluster
-  start             run this node
-  check             find problems in a configuration
-  allow             let kube-vip manage its `unit`, or run programs as root
-  cleanup           remove addresses that an earlier run left on this machine
-  sample config     print a configuration that explains every key
-  sample manifest   print a Kubernetes static Pod
-  import            convert a configuration of keepalived, HAProxy or nginx
-  keygen            create the secret that all nodes of a cluster share
-  version           print the version (also --version, -v, -V)
+  up         set up the first machine
+  join       set up another machine; with --witness, one that only votes
+  start      run this node
+  status     show where each address is, or why nobody has it
+  check      find problems in a configuration
+  reload     apply the changed configuration on all nodes
+  handover   move an address to another node
+  drill      test the setup: move each address through all nodes and back
+  cordon     move all addresses away from a node, e.g. for maintenance
+  uncordon   let that node have addresses again
+  node       list, add, remove or replace nodes; recover, drain, cleanup
+  allow      let kube-vip manage the unit in `runs`, or run programs as root
+  sample     print a config, a manifest for Kubernetes, or a new secret
+  import     convert a configuration of keepalived, HAProxy or nginx
 
+In Kubernetes, begin with `kube-vip sample manifest --help`.
 `kube-vip COMMAND --help` explains a command and its flags.
+`kube-vip --version` prints the version.
 
-Exit codes: 0 success, 2 nobody has an address, 64 wrong command line,
-77 missing privileges, 78 invalid configuration, 1 anything else.";
+Exit codes: 0 success, 2 clients get no answer, 3 something needs attention,
+64 wrong command line, 77 missing privileges, 78 invalid configuration,
+1 anything else.";
 
 /// Runs the command named in argv.
 pub fn main() -> ExitCode {
@@ -77,12 +73,10 @@ pub fn main() -> ExitCode {
 fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
     let args: Result<Vec<String>, _> = args.map(std::ffi::OsString::into_string).collect();
     let Ok(args) = args else { return print_usage_error("an argument is not valid UTF-8") };
-    if kube_vip_kubernetes::ENABLED
-        && let Some("manager" | "service") = args.first().map(String::as_str)
-    {
-        return go_program::run_manager(&args[1..]);
+    if let Some(exit) = old::run_manager(&args) {
+        return exit;
     }
-    let args = match flags::normalize_args(&args) {
+    let args = match old::translate(&args) {
         Ok(args) => args,
         Err(Failure(reason)) => return print_usage_error(&reason),
     };
@@ -92,6 +86,7 @@ fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
             ProgramExit::Usage
         }
         Some("--help") => print(HELP_TEXT),
+        Some("--version") => print(&version()),
         Some(_) => parse_and_run(&args),
     }
 }
@@ -100,9 +95,7 @@ fn parse_and_run(args: &[String]) -> ProgramExit {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match CliArgs::from_args(&["kube-vip"], &words) {
         Ok(top) => run_command(top.command),
-        Err(exit) if exit.status.is_ok() => {
-            print(flags::restore_flag_case(&exit.output).trim_end())
-        }
+        Err(exit) if exit.status.is_ok() => print(exit.output.trim_end()),
         Err(exit) => print_usage_error(flags::explain_error(&words, &exit.output).trim_end()),
     }
 }
@@ -122,15 +115,12 @@ fn run_command(command: CliCommand) -> ProgramExit {
         CliCommand::Uncordon(args) => {
             send_command(args.config, ControlCommand::Uncordon { node: args.node })
         }
-        CliCommand::Drain(args) => send_command(args.config, ControlCommand::Drain),
         // The service manager runs it with the keeper's capabilities.
         CliCommand::Reload(args) => match kube_vip_sys::capabilities::leave_network_to_keeper() {
             Ok(()) => control::reload(&args),
             Err(e) => print_failure(&e),
         },
-        CliCommand::Node(args) => control::manage_nodes(&args),
-        CliCommand::Recover(args) => send_command(args.config, ControlCommand::Recover),
-        CliCommand::Cleanup(args) => start::clean_up(&args),
+        CliCommand::Node(node) => run_node_command(node.what),
         CliCommand::Check(args) => check::run(&args),
         CliCommand::Allow(_) => {
             allow::run().map_or_else(|why| print_failure(&why), |()| ProgramExit::Success)
@@ -138,13 +128,24 @@ fn run_command(command: CliCommand) -> ProgramExit {
         CliCommand::Sample(sample) => match sample.what {
             SampleCommand::Config(args) => files::print_config(&args),
             SampleCommand::Manifest(args) => files::print_manifest(&args),
+            SampleCommand::Secret(args) => files::create_secret(&args),
         },
         CliCommand::Up(args) => setup::run_up(&args),
-        CliCommand::Join(args) => setup::run_join(&args.node, args.secret.as_deref(), false),
-        CliCommand::Witness(args) => setup::run_witness(&args.node, args.secret.as_deref()),
-        CliCommand::Keygen(args) => files::create_secret(&args),
+        CliCommand::Join(args) => setup::run_join(&args),
         CliCommand::Import(args) => files::import_config(&args.files),
-        CliCommand::Version(_) => print(&version()),
+    }
+}
+
+fn run_node_command(command: NodeCommand) -> ProgramExit {
+    let change = |file, verb, node| print_result(control::change_nodes(file, verb, node));
+    match command {
+        NodeCommand::List(args) => send_command(args.config, ControlCommand::ListNodes),
+        NodeCommand::Add(args) => change(args.config, "add", args.node),
+        NodeCommand::Remove(args) => change(args.config, "remove", args.node),
+        NodeCommand::Replace(args) => change(args.config, "replace", args.node),
+        NodeCommand::Recover(args) => send_command(args.config, ControlCommand::Recover),
+        NodeCommand::Drain(args) => send_command(args.config, ControlCommand::Drain),
+        NodeCommand::Cleanup(args) => start::clean_up(&args),
     }
 }
 

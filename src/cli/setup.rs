@@ -1,6 +1,6 @@
-//! `up`, `join` and `witness`: set up a cluster with one command per machine.
+//! `up` and `join`: set up a cluster with one command per machine.
 
-use super::args::{DEFAULT_CONFIG_PATH, StartArgs, UpArgs, collect_overrides};
+use super::args::{DEFAULT_CONFIG_PATH, JoinArgs, StartArgs, UpArgs, collect_overrides};
 use super::{
     Failure, ProgramExit, files, print, print_failure, print_problems, print_usage_error, start,
 };
@@ -26,7 +26,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The port that nodes use for each other, unless the configuration says otherwise.
-const DEFAULT_PEER_PORT: u16 = 10000;
+const DEFAULT_NODE_PORT: u16 = 10000;
 /// A running node tries to connect many times a second, `join` only once.
 const RUNNING_NODE_ATTEMPTS: u32 = 5;
 /// How long to wait until all nodes are connected and the address has a holder.
@@ -139,7 +139,7 @@ fn read_or_create_secret() -> Result<ClusterSecret, Failure> {
 
 fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
     print(&format!(
-        "Run this on each other machine:\n  sudo kube-vip join {address}\nOr this, on a machine that only votes and never gets the address, such as a NAS:\n  kube-vip witness {address}\n\
+        "Run this on each other machine:\n  sudo kube-vip join {address}\nOr this, on a machine that only votes and never gets the address, such as a NAS:\n  kube-vip join --witness {address}\n\
          Both ask for this secret:\n  {}",
         secret.to_hex()
     ))
@@ -154,8 +154,8 @@ fn set_up_with_joining_nodes(
     let secret = read_or_create_secret()?;
     // Written at once: if this command is interrupted and typed again, the secret stays the same.
     install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))?;
-    let listener = TcpListener::bind((own_address, DEFAULT_PEER_PORT)).map_err(|e| {
-        format!("can't listen on {own_address}:{DEFAULT_PEER_PORT} for the other machines: {e}")
+    let listener = TcpListener::bind((own_address, DEFAULT_NODE_PORT)).map_err(|e| {
+        format!("can't listen on {own_address}:{DEFAULT_NODE_PORT} for the other machines: {e}")
     })?;
     tcp::limit_packet_size(&listener);
     let join_listener = JoinListener { listener, secret: secret.clone() };
@@ -270,7 +270,11 @@ fn wait_for_joining_nodes(
 }
 
 /// `join`: gets the configuration from a running node or from `up`, and starts kube-vip.
-pub fn run_join(node: &str, file: Option<&Path>, witness: bool) -> ProgramExit {
+pub fn run_join(args: &JoinArgs) -> ProgramExit {
+    let (node, file, witness) = (&args.node, args.secret.as_deref(), args.witness);
+    if witness && !has_systemd_unit() {
+        return run_witness(node, file);
+    }
     let result = check_config_writable().and_then(|()| fetch_config(node, file, witness)).and_then(
         |(text, secret)| {
             put_old_config_aside(&text)?;
@@ -280,12 +284,8 @@ pub fn run_join(node: &str, file: Option<&Path>, witness: bool) -> ProgramExit {
     result.map_or_else(Failure::print, |node| node.print_result())
 }
 
-/// `witness`: sets up a machine that only votes. Without the systemd unit, kube-vip runs in the
-/// foreground, and its files are in the user's own directory.
-pub fn run_witness(node: &str, file: Option<&Path>) -> ProgramExit {
-    if has_systemd_unit() {
-        return run_join(node, file, true);
-    }
+/// Runs a node that only votes in the foreground, with its files in the user's own directory.
+fn run_witness(node: &str, file: Option<&Path>) -> ProgramExit {
     let Some(home) = host::user_state_directory() else {
         return print_failure("can't find a directory for kube-vip's files. Set $HOME");
     };
@@ -314,7 +314,7 @@ pub fn run_witness(node: &str, file: Option<&Path>) -> ProgramExit {
         Ok(()) => {}
     }
     let set = vec![format!("secretFile={}", secret.display())];
-    start::run(&StartArgs { config, disable_vip: false, single_node: false, log: 4, set })
+    start::run(&StartArgs { config: Some(config), never_hold: false, log: 4, set })
 }
 
 /// Gets the configuration from `node`. Returns it with the cluster's secret.
@@ -324,7 +324,7 @@ fn fetch_config(
     witness: bool,
 ) -> Result<(String, ClusterSecret), Failure> {
     let node = node.parse().or_else(|_| {
-        node.parse().map(|address: IpAddr| SocketAddr::new(address, DEFAULT_PEER_PORT))
+        node.parse().map(|address: IpAddr| SocketAddr::new(address, DEFAULT_NODE_PORT))
     });
     let node = node
         .map_err(|_| "write the IP address of a machine that is already set up, e.g. `kube-vip join 192.168.0.1`")?;

@@ -1,4 +1,4 @@
-//! `start` runs this node; `cleanup` removes what an earlier run left behind.
+//! `start` runs this node; `node cleanup` removes what an earlier run left behind.
 //!
 //! This process becomes the keeper, and its child the daemon. The daemon's user may be able to change
 //! the configuration file, so no process reads it while it has the keeper's capabilities.
@@ -39,13 +39,12 @@ use std::path::{Path, PathBuf};
 pub fn run(args: &StartArgs) -> ProgramExit {
     let threads = process::count_threads().unwrap_or(1);
     let overrides = args.overrides();
-    let uses_default = args.config.as_os_str().is_empty() && overrides.values.is_empty();
-    let file = if uses_default { Path::new(DEFAULT_CONFIG_PATH) } else { args.config.as_path() };
-    if uses_default && !file.exists() && LastConfig::find(file).is_none() {
+    let default = Path::new(DEFAULT_CONFIG_PATH);
+    let Some(file) = args.config.as_deref().or_else(|| choose_file(default, &overrides)) else {
         return print_usage_error(&format!(
             "{DEFAULT_CONFIG_PATH} doesn't exist. Choose a configuration with `kube-vip start -c config.yaml`; `kube-vip sample config > config.yaml` creates one"
         ));
-    }
+    };
     if let Err(Failure(reason)) = become_writer(file, &overrides) {
         eprintln!("kube-vip: {reason}");
         return ProgramExit::BadConfig;
@@ -56,6 +55,16 @@ pub fn run(args: &StartArgs) -> ProgramExit {
         error!("{reason}");
         exit
     })
+}
+
+/// Returns the file for a command without `-c`, or `None` if there is no configuration at all. The
+/// path is empty if flags and variables are the whole configuration.
+fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a Path> {
+    let no_file = (!overrides.values.is_empty()).then_some(Path::new(""));
+    if no_file.is_some_and(|name| config::check_text(name, "", overrides).is_ok()) {
+        return no_file;
+    }
+    (default.exists() || LastConfig::find(default).is_some()).then_some(default).or(no_file)
 }
 
 /// Returns the result of `read`, which may read the configuration file. Unless this is root with a
@@ -378,7 +387,7 @@ pub fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
     }
 }
 
-/// `cleanup`: removes shared addresses that an earlier run left on this machine, with their firewall
+/// `node cleanup`: removes shared addresses that an earlier run left on this machine, with their firewall
 /// rules, and kills their units.
 pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
     if let Err(reason) = preflight::act_as_writer(&args.config) {
@@ -443,4 +452,28 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
         lines.push(format!("nothing to do: {vips} isn't on this machine"));
     }
     print(&lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::args::collect_overrides;
+
+    #[test]
+    fn the_default_file_is_read_unless_the_flags_are_enough() {
+        let existing = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/configs/config.yaml"));
+        let (missing, no_file) = (Path::new("/nonexistent/config.yaml"), Path::new(""));
+        for (default, flags, expected) in [
+            (existing, "", Some(existing)),
+            (existing, "timing=wifi", Some(existing)),
+            (existing, "vip=10.0.0.9 peers=a:10.0.0.1,b:10.0.0.2,c:10.0.0.3", Some(no_file)),
+            (missing, "timing=wifi", Some(no_file)),
+            (missing, "", None),
+        ] {
+            let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+            let values = collect_overrides(&flags);
+            let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
+            assert_eq!(choose_file(default, &overrides), expected, "{flags:?}");
+        }
+    }
 }

@@ -287,7 +287,7 @@ impl Scene {
     fn shut_down(&mut self, n: usize) {
         let machine = &mut self.machines[n];
         if let Some(node) = &machine.node {
-            node.run_command(&["drain"]);
+            node.run_command(&["node", "drain"]);
             machine.service.stop();
             node.stop(Signal::SIGTERM);
         } else {

@@ -5,6 +5,7 @@ use super::machine::Machine;
 use super::options::Options;
 use super::transfer::Servers;
 use super::view::View;
+use kube_vip_status::NodeRole;
 use lab::net::VIP4;
 use lab::{Host, Lab, process, secs, wait_for, wait_until};
 use std::io::ErrorKind;
@@ -127,7 +128,7 @@ impl TestRun {
                 (Some(why), _) => format!("no kernel fence: {why}"),
                 (None, _) => "no kernel fence".to_owned(),
             };
-            note(&format!("kube-vip status on {}: {}, {what}", status.id, status.role));
+            note(&format!("kube-vip status on {}: {:?}, {what}", status.id, status.role));
             if address.fenced != wanted {
                 self.faults.push(format!("{}: {what}", status.id));
             }
@@ -247,7 +248,7 @@ impl TestRun {
                 self.boards.iter_mut().filter(|b| b.is_on()).map(Board::status).collect();
             let Some(views) = views.into_iter().collect::<Option<Vec<_>>>() else { return false };
             views.iter().all(|v| {
-                ["leader", "follower"].contains(&v.role.as_str())
+                matches!(v.role, NodeRole::Leader | NodeRole::Follower)
                     && v.leader == views[0].leader
                     && v.peers.iter().all(|p| p.problem.is_none())
             })

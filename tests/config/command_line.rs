@@ -4,7 +4,7 @@ use super::{kube_vip, output_of, run};
 
 #[test]
 fn version_shows_target_and_commit() {
-    let (code, line, errors) = run(&["version"]);
+    let (code, line, errors) = run(&["--version"]);
     assert_eq!((code, errors.as_str()), (0, ""));
     let details = line.strip_prefix(concat!("kube-vip ", env!("CARGO_PKG_VERSION"), " ("));
     let details = details.and_then(|rest| rest.strip_suffix(")\n")).expect(&line);
@@ -12,7 +12,7 @@ fn version_shows_target_and_commit() {
     let (commit, target) = details.split_once(", ").unwrap_or(("", details));
     assert!(commit.trim_end_matches("-dirty").chars().all(|c| c.is_ascii_hexdigit()), "{line}");
     assert!(target.starts_with(std::env::consts::ARCH) && target.contains("-linux-"), "{line}");
-    for flag in ["--version", "-V"] {
+    for flag in ["version", "-v", "-V"] {
         assert_eq!(run(&[flag]).1, line);
     }
 }
@@ -32,11 +32,11 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("strat", "did you mean start?"),
         ("start", "kube-vip start -c config.yaml"),
         ("start -c f --log many", "write a number"),
-        ("start -c f --disbleVIP", "did you mean --disableVIP?"),
+        ("join --witnes 10.0.0.1", "did you mean --witness?"),
         ("start -c f -c g", "duplicate"),
         ("check config.yaml", "-c config.yaml"),
         ("sample", "manifest"),
-        ("version extra", "unexpected argument"),
+        ("allow extra", "unexpected argument"),
         ("sample config --localPeer server1", "id:address"),
     ] {
         let (code, out, err) = run(&line.split_whitespace().collect::<Vec<_>>());
@@ -47,16 +47,26 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("--help", "First steps"),
         ("-h", "First steps"),
         ("help", "First steps"),
-        ("start --help", "-d, --disableVIP"),
+        ("node --help", "recover"),
         ("sample config --help", "--lbBindToVip"),
-        ("version", "kube-vip 0."),
-        ("--version", "kube-vip 0."),
-        ("-v", "kube-vip 0."),
-        ("-V", "kube-vip 0."),
     ] {
         let (code, out, err) = run(&line.split_whitespace().collect::<Vec<_>>());
         assert_eq!((code, err.as_str()), (0, ""), "{line}: {err}");
         assert!(out.contains(says), "{line}: {out}");
+    }
+}
+
+#[test]
+fn the_help_names_each_command_and_where_to_begin_in_kubernetes() {
+    let help = run(&["--help"]).1;
+    let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let shown: Vec<&str> = lines.map_while(|line| line.split_whitespace().next()).collect();
+    let error = run(&["zzzzzzzz"]).2;
+    assert!(error.contains(&format!("there are {}\n", shown.join(", "))), "{shown:?}: {error}");
+    assert!(help.contains("In Kubernetes, begin with `kube-vip sample manifest --help`"), "{help}");
+    let manifest = run(&["sample", "manifest", "--help"]).1;
+    for example in ["sample manifest --vip", "sample manifest --daemonset"] {
+        assert!(manifest.contains(example), "{manifest}");
     }
 }
 

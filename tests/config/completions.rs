@@ -53,11 +53,7 @@ fn table() -> Vec<(String, String)> {
 #[test]
 fn completions_know_every_command_and_flag() {
     let (commands, table) = (listed_names(&[], "zzzzzzzz").join(" "), table());
-    assert!(
-        table.len() > 20
-            && table.iter().all(|(path, words)| !words.is_empty() || path == "version "),
-        "{table:?}"
-    );
+    assert!(table.len() > 20 && table.iter().all(|(_, words)| !words.is_empty()), "{table:?}");
     let cases = |case: &dyn Fn(&str, &str) -> String| {
         table.iter().map(|(path, words)| case(path, words)).collect::<String>()
     };

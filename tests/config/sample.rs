@@ -297,6 +297,12 @@ fn a_static_pod_with_flags_is_checked() {
             code == 0 && pod.contains("type: DirectoryOrCreate}") && !pod.contains("admin.conf"),
             "{pod}"
         );
+        let (_, daemonset, _) = run(&["sample", "manifest", "--daemonset", "--vip", "10.0.0.9"]);
+        let image = |text: &str| {
+            text.lines().find_map(|line| line.trim().strip_prefix("image: ")).map(str::to_owned)
+        };
+        assert_eq!(image(&daemonset), image(&pod));
+        assert!(image(&pod).is_some_and(|name| name.contains('/')), "no name of Docker Hub");
         let (code, _, err) = run(&["sample", "manifest", "--vip", "10.0.0"]);
         assert!(code == 78 && err.contains("--vip"), "{err}");
     });

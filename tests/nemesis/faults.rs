@@ -393,7 +393,7 @@ fn replace(world: &World, old: &Machine) {
         old.power_off();
         world.state().edited.remove(&old.id);
         if world.router.is_some() {
-            insist(world, &["recover"], |_| false);
+            insist(world, &["node", "recover"], |_| false);
         }
         let new = world.add_machine(Some(&old.id));
         join(world, "replace", &new);

@@ -167,7 +167,7 @@ impl Machine {
             }
             std::thread::sleep(ms(20));
         }
-        let _ = self.command(&["cleanup"]); // the unit ignores its result, too
+        let _ = self.command(&["node", "cleanup"]); // the unit ignores its result, too
     }
 
     pub fn power_off(&self) {

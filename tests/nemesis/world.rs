@@ -110,7 +110,7 @@ impl World {
     }
 
     fn start_cluster(&self) {
-        let keygen = self.server.run(kube_vip().args(["keygen", SECRET]));
+        let keygen = self.server.run(kube_vip().args(["sample", "secret", SECRET]));
         assert!(keygen.status.success(), "{keygen:?}");
         lab::sh(&format!("touch {TOKENS}; chmod 666 {TOKENS}")); // hooks have no privileges
         let members = self.members();

@@ -1,6 +1,7 @@
 //! The VIP on its interface: announced with the right bytes, restored when somebody removes it,
 //! never taken from another machine, never left behind.
 
+use kube_vip_status::NodeRole;
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, unsolicited_na};
 use lab::{
@@ -40,7 +41,7 @@ fn the_address_is_added_as_documented() {
             "nothing ends the VIP if both processes die: {shown}"
         );
         let status = node.wait_status();
-        assert_eq!((status.role.as_str(), status.term), ("single", 0));
+        assert_eq!((status.role, status.term), (NodeRole::Single, 0));
         wait_until("status says held", SOON, || node.held());
         assert!(node.stop(Signal::SIGTERM).success());
         assert!(!node.has_vip(), "the VIP stayed behind");
@@ -125,7 +126,7 @@ fn a_vip_added_by_hand_is_reported_and_left_alone() {
                 (now != before || node.status().is_some_and(|s| s.addresses[0].held)).then_some(now)
             });
             node.stop(Signal::SIGTERM);
-            host.run(lab::node::kube_vip().arg("cleanup").arg("-c").arg(node.file()));
+            host.run(lab::node::kube_vip().args(["node", "cleanup"]).arg("-c").arg(node.file()));
             assert_eq!(
                 host.show(VIP4),
                 before,
@@ -243,14 +244,16 @@ fn cleanup_removes_only_our_addresses() {
         host.sh("ip addr add 10.99.0.200/32 dev eth0");
         node.kill_both();
         assert!(node.has_vip(), "nothing was left to clean");
-        let out = host.run(lab::node::kube_vip().arg("cleanup").arg("-c").arg(node.file()));
+        let out =
+            host.run(lab::node::kube_vip().args(["node", "cleanup"]).arg("-c").arg(node.file()));
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
         assert!(!node.has_vip(), "cleanup left the VIP");
         assert!(
             host.has([10, 99, 0, 200]) && host.has(host.ip4()),
             "cleanup took a foreign address"
         );
-        let again = host.run(lab::node::kube_vip().arg("cleanup").arg("-c").arg(node.file()));
+        let again =
+            host.run(lab::node::kube_vip().args(["node", "cleanup"]).arg("-c").arg(node.file()));
         assert!(again.status.success(), "cleaning twice is no error");
     });
 }

@@ -1,6 +1,7 @@
 //! Three nodes elect one holder. Whatever stops it, another one takes over, and the LAN never sees
 //! two.
 
+use kube_vip_status::NodeRole;
 use lab::process::alive;
 use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -25,7 +26,7 @@ fn three_nodes_elect_one_holder() {
             let status = node.wait_status();
             assert_eq!(
                 status.role,
-                if node.id() == leader { "leader" } else { "follower" },
+                if node.id() == leader { NodeRole::Leader } else { NodeRole::Follower },
                 "{}",
                 node.id()
             );

@@ -1,7 +1,7 @@
 //! Backends that die, fail and come back, and backends with host names: what clients notice, and
 //! what the status shows.
 
-use kube_vip_status::BackendStatus;
+use kube_vip_status::{BackendState, BackendStatus};
 use lab::net::VIP4;
 use lab::{
     Backend, Cluster, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, ms, never_within,
@@ -53,8 +53,8 @@ fn state_of(node: &Node, backend: impl Display) -> Option<BackendStatus> {
 
 /// Waits until the status shows this state for a backend.
 #[track_caller]
-fn wait_state(node: &Node, backend: impl Display, state: &str) -> BackendStatus {
-    wait_for(&format!("{} says that {backend} is {state}", node.id()), secs(20), || {
+fn wait_state(node: &Node, backend: impl Display, state: BackendState) -> BackendStatus {
+    wait_for(&format!("{} says that {backend} is {state:?}", node.id()), secs(20), || {
         state_of(node, &backend).filter(|b| b.state == state)
     })
 }
@@ -92,18 +92,18 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
         let mut backends: Vec<Backend> =
             hosts.iter().map(|host| Backend::start(host, 80, Kind::Name)).collect();
         let node = single(&host, |c| web(c, &yaml(&backends), TCP));
-        backends.iter().for_each(|b| drop(wait_state(&node, b.address(), "up")));
+        backends.iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
         assert_eq!(visits(&client, 9), seen(&[("b1", 3), ("b2", 3), ("b3", 3)]));
 
         let dying = backends.remove(1);
         let address = dying.address();
         dying.kill(&hosts[1]);
-        let down = wait_state(&node, address, "down");
+        let down = wait_state(&node, address, BackendState::Down);
         assert_eq!(down.why.as_deref(), Some("connect: Connection refused"));
         let failed = down.failed;
         assert_eq!(visits(&client, 20), seen(&[("b1", 10), ("b3", 10)]));
         assert_eq!(
-            wait_state(&node, address, "down").failed,
+            wait_state(&node, address, BackendState::Down).failed,
             failed,
             "no client's connect was spent on it"
         );
@@ -112,7 +112,7 @@ fn a_dead_backend_leaves_and_comes_back_without_an_error_in_between() {
         assert!(table.contains("down [connect: Connection refused]"), "{table}");
 
         backends.push(Backend::start(&hosts[1], 80, Kind::Name));
-        wait_state(&node, address, "up");
+        wait_state(&node, address, BackendState::Up);
         assert_eq!(visits(&client, 9), seen(&[("b1", 3), ("b2", 3), ("b3", 3)]));
         let told = |what: &str| {
             node.log()
@@ -132,7 +132,7 @@ fn a_backend_that_fails_its_http_checks_leaves_and_no_client_notices() {
         let backends =
             ["b1", "b2", "b3"].map(|name| Backend::start(&lab.host(name), 8080, Kind::Web));
         let node = single(&host, |c| web(c, &yaml(&backends), HTTP));
-        backends.iter().for_each(|b| drop(wait_state(&node, b.address(), "up")));
+        backends.iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             let visitor = scope.spawn(|| {
@@ -151,7 +151,10 @@ fn a_backend_that_fails_its_http_checks_leaves_and_no_client_notices() {
                 wait_until("clients come", secs(20), || all() >= from + n);
             };
             one.set_health(503);
-            assert_eq!(wait_state(&node, one.address(), "down").why.as_deref(), Some("status 503"));
+            assert_eq!(
+                wait_state(&node, one.address(), BackendState::Down).why.as_deref(),
+                Some("status 503")
+            );
             more(2); // requests that were under way when it was marked as down
             let before = one.served();
             more(30);
@@ -162,7 +165,7 @@ fn a_backend_that_fails_its_http_checks_leaves_and_no_client_notices() {
                     .is_some_and(|b| b.why.as_deref() == Some("status 500"))
             });
             one.set_health(204);
-            wait_state(&node, one.address(), "up");
+            wait_state(&node, one.address(), BackendState::Up);
             wait_until("it gets clients again", secs(20), || one.served() > before);
             stop.store(true, Ordering::SeqCst);
             assert!(visitor.join().expect("no client noticed") > 30);
@@ -183,7 +186,7 @@ fn clients_of_an_old_primary_reconnect_and_reach_the_new_one() {
         let node = single(&host, |c| web(c, &yaml(&databases), &check));
         let [old, new] = databases.each_ref().map(Backend::address);
         managers[1].set_health(503);
-        wait_state(&node, new, "down");
+        wait_state(&node, new, BackendState::Down);
         let connect = || {
             let vip = SocketAddr::from((VIP4, 80));
             let mut stream = client.enter(|| TcpStream::connect(vip)).expect("the VIP serves");
@@ -197,7 +200,7 @@ fn clients_of_an_old_primary_reconnect_and_reach_the_new_one() {
         managers[1].set_health(200);
         let end = stream.read(&mut [0]).map_err(|e| e.kind());
         assert_eq!(end, Err(std::io::ErrorKind::ConnectionReset));
-        wait_state(&node, new, "up");
+        wait_state(&node, new, BackendState::Up);
         let _stream = connect();
         assert_eq!(databases.each_ref().map(Backend::accepted), [1, 1]);
         node.wait_for_log(&format!("closing 1 open connections to {old}"), secs(5));
@@ -230,8 +233,8 @@ fn a_tls_check_needs_a_tls_server() {
             [servers[0].1, servers[1].1, other.address()].map(|address| format!("\"{address}\""));
         let host = lab.host("n1");
         let node = single(&host, |c| web(c, &backends, &TCP.replace("true", "true, tls: true")));
-        servers.iter().for_each(|(_, address)| drop(wait_state(&node, address, "up")));
-        let why = wait_state(&node, other.address(), "down").why;
+        servers.iter().for_each(|(_, address)| drop(wait_state(&node, address, BackendState::Up)));
+        let why = wait_state(&node, other.address(), BackendState::Down).why;
         assert_eq!(why.as_deref(), Some("not TLS: \"b3\""));
     });
 }
@@ -245,14 +248,17 @@ fn a_reload_changes_the_checks() {
         let backends = ["b1", "b2"].map(|name| Backend::start(&lab.host(name), 8080, Kind::Web));
         let node = single(&host, |c| web(c, &yaml(&backends), HTTP));
         let two = &backends[1];
-        backends.iter().for_each(|b| drop(wait_state(&node, b.address(), "up")));
+        backends.iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
         let run = |words: &[&str]| {
             let (ok, _, error) = node.run_command(words);
             assert!(ok, "{words:?}: {error}");
         };
         let address = two.address().to_string();
         two.set_health(503);
-        assert_eq!(wait_state(&node, &address, "down").why.as_deref(), Some("status 503"));
+        assert_eq!(
+            wait_state(&node, &address, BackendState::Down).why.as_deref(),
+            Some("status 503")
+        );
 
         // First the checks use another path, which works; then checks are switched off.
         let reload = |check: &str| {
@@ -263,12 +269,12 @@ fn a_reload_changes_the_checks() {
             run(&["reload"]);
         };
         reload(&HTTP.replace("/healthz", "/"));
-        wait_state(&node, &address, "up");
+        wait_state(&node, &address, BackendState::Up);
         reload(HTTP);
-        wait_state(&node, &address, "down");
+        wait_state(&node, &address, BackendState::Down);
         let served = two.served();
         reload("tcp");
-        wait_state(&node, &address, "up");
+        wait_state(&node, &address, BackendState::Up);
         assert_eq!(two.served(), served, "a connect is enough");
     });
 }
@@ -297,14 +303,14 @@ fn backends_with_the_same_address_follow_their_own_checks() {
                 "{{name: other, type: tcp, port: 81, healthCheck: {other}, backends: [{yaml}]}}"
             ));
         });
-        let states = || -> Option<Vec<String>> {
+        let states = || -> Option<Vec<&str>> {
             Some(
                 node.status()?
                     .machine
                     .balancers
                     .into_iter()
                     .flat_map(|b| b.backends)
-                    .map(|b| b.state)
+                    .map(|b| b.state.name())
                     .collect(),
             )
         };
@@ -347,7 +353,7 @@ fn local_resource_shortages_mark_no_backend_as_down() {
         let host = lab.host("n1");
         let backend = Backend::start(&lab.host("b1"), 8080, Kind::Web);
         let node = single(&host, |c| web(c, &[backend.yaml()], HTTP));
-        wait_state(&node, backend.address(), "up");
+        wait_state(&node, backend.address(), BackendState::Up);
         let limit =
             |soft: u32| lab::sh(&format!("prlimit --pid {} --nofile={soft}:", node.daemon_pid()));
         limit(3);
@@ -358,7 +364,7 @@ fn local_resource_shortages_mark_no_backend_as_down() {
         limit(1024);
         let asked = backend.accepted();
         wait_until("checks go on", secs(20), || backend.accepted() > asked + 2);
-        assert_eq!(wait_state(&node, backend.address(), "up").failed, 0);
+        assert_eq!(wait_state(&node, backend.address(), BackendState::Up).failed, 0);
         assert!(
             !node.log().contains("is down")
                 && node.log().matches("can't run health checks").count() == 1,
@@ -380,18 +386,18 @@ fn a_new_holder_knows_which_backends_are_dead() {
         let address = SocketAddr::from((dead.ip4(), 80));
         for node in &cluster.nodes {
             assert_eq!(
-                wait_state(node, address, "down").why.as_deref(),
+                wait_state(node, address, BackendState::Down).why.as_deref(),
                 Some("connect: Connection refused"),
                 "{}",
                 node.id()
             );
-            wait_state(node, alive.address(), "up");
+            wait_state(node, alive.address(), BackendState::Up);
         }
         cluster.nodes[holder].kill_both();
         let next = cluster.wait_holder_other_than(holder);
         wait_until("the VIP serves", secs(20), || visit(&cluster.client, "").is_ok());
         assert_eq!(visits(&cluster.client, 10), seen(&[("b1", 10)]));
-        let failed = wait_state(&cluster.nodes[next], address, "down").failed;
+        let failed = wait_state(&cluster.nodes[next], address, BackendState::Down).failed;
         assert_eq!(failed, 0, "its clients never had to find out");
     });
 }
@@ -406,12 +412,12 @@ fn a_host_name_is_resolved_and_a_changed_answer_moves_connections() {
         let [one, two, three] = hosts.each_ref().map(Host::ip4);
         let dns = Dns::start(&server, &[two, one]);
         let node = single(&host, |c| web(c, &["{address: api.lan, port: 80}".into()], TCP));
-        backends[..2].iter().for_each(|b| drop(wait_state(&node, b.address(), "up")));
+        backends[..2].iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
         assert_eq!(visits(&client, 10), seen(&[("b1", 5), ("b2", 5)]));
         node.wait_for_log(&format!("resolved api.lan to {one}, {two}"), secs(10));
 
         dns.set(Some(&[three, two]));
-        wait_state(&node, backends[2].address(), "up");
+        wait_state(&node, backends[2].address(), BackendState::Up);
         node.wait_for_log(
             &format!("resolved api.lan to {two}, {three} (was {one}, {two})"),
             secs(20),
@@ -443,7 +449,7 @@ fn a_name_is_resolved_although_the_dns_server_ignores_ipv6() {
         let backend = Backend::start(&server, 80, Kind::Name);
         Dns::start(&lab.host("dns"), &[server.ip4()]).ignore_ipv6();
         let node = single(&host, |c| web(c, &["{address: api.lan, port: 80}".into()], TCP));
-        wait_state(&node, backend.address(), "up");
+        wait_state(&node, backend.address(), BackendState::Up);
     });
 }
 

@@ -16,7 +16,7 @@ use std::process::Command;
 
 pub fn keygen(host: &Host, name: &str) -> PathBuf {
     let file = Path::new(LAB_DIR).join(name);
-    let made = || host.run(kube_vip().arg("keygen").arg(&file));
+    let made = || host.run(kube_vip().args(["sample", "secret"]).arg(&file));
     assert!(made().status.success());
     assert!(!made().status.success(), "it overwrites no secret");
     let mode = host.sh(&format!("stat -c %a {}", file.display()));
@@ -401,7 +401,8 @@ fn the_first_machine_waits_for_others_with_the_secret() {
         assert!(late.status.success(), "{late:?}");
         nas.signal(Signal::SIGTERM);
         assert!(nas.wait_exit(secs(10)).success());
-        let again = hosts[2].spawn("nas2", &without_privileges(&["witness", "10.99.0.99"]));
+        let again =
+            hosts[2].spawn("nas2", &without_privileges(&["join", "--witness", "10.99.0.99"]));
         again.wait_for_log("Using the configuration of the last run", secs(20));
         again.wait_for_log("never on this node: it is a witness", secs(10));
     });

@@ -245,9 +245,11 @@ fn recover_helps_nodes_that_can_not_agree() {
             write_config(node.id(), &NodeConfig::member(&node.host, &left, false).yaml());
             node.restart();
         }
-        let recover = |node: &Node| node.run_command(&["recover"]);
+        let recover = |node: &Node| node.run_command(&["node", "recover"]);
         wait_until("the one without a log refuses", secs(30), || {
-            recover(&cluster.nodes[1]).2.contains("run `kube-vip recover` on a node that has one")
+            recover(&cluster.nodes[1])
+                .2
+                .contains("run `kube-vip node recover` on a node that has one")
         });
         wait_until("nobody leads, or holds", secs(10), || {
             cluster.holders().is_empty() && cluster.nodes[0].wait_status().leader.is_none()

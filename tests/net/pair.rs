@@ -256,7 +256,7 @@ fn assert_refused(name: &str, prepare: impl Fn(&Host), extra: &str, words: &str)
         let holder = pair.wait_vote(|vote| {
             vote.node.is_some() && vote.problem.as_ref().is_some_and(|why| why.contains(words))
         });
-        assert!(pair.status(holder).contains("would wait for `sudo kube-vip recover`"));
+        assert!(pair.status(holder).contains("would wait for `sudo kube-vip node recover`"));
         pair.assert_stays(holder, || pair.power_off(1 - holder));
     });
 }
@@ -345,20 +345,20 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
         let watch = ArpWatch::start(&cluster.client, VIP4);
         let holder = wait_vote(&cluster, |vote| vote.node.is_some());
         let (old, new) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
-        assert!(!new.run_command(&["recover"]).0, "both run");
+        assert!(!new.run_command(&["node", "recover"]).0, "both run");
         old.host.power_off();
         old.wait_exit(PATIENCE);
         never_within("the spare takes over unasked", A_WHILE, || new.has_vip().then_some(()));
         let (_, status, _) = new.run_command(&["status"]);
-        assert!(status.contains("kube-vip recover"), "{status}");
+        assert!(status.contains("kube-vip node recover"), "{status}");
         let state = new.state_dir().display().to_string();
         new.host.sh(&format!("mv {state} {state}.away; touch {state}"));
-        let (has_worked, _, why) = new.run_command(&["recover"]);
+        let (has_worked, _, why) = new.run_command(&["node", "recover"]);
         assert!(!has_worked && why.contains("couldn't write"), "{why}");
         new.host.sh(&format!("rm {state}; mv {state}.away {state}"));
         // On a slow machine, the decision may reach the disk after the command has ended.
         wait_until("the disk works again", PATIENCE, || {
-            new.has_vip() || new.run_command(&["recover"]).1.contains("You have promised")
+            new.has_vip() || new.run_command(&["node", "recover"]).1.contains("You have promised")
         });
         watch.wait_answer_by(&new.host, PATIENCE);
         old.host.power_on();
@@ -381,7 +381,9 @@ fn two_machines_that_have_both_gone_on_alone_become_a_pair_again() {
             pair.wait_vote(|vote| vote.node.is_some());
             pair.split(true);
             for node in &pair.cluster.nodes {
-                wait_until("it goes on alone", PATIENCE, || node.run_command(&["recover"]).0);
+                wait_until("it goes on alone", PATIENCE, || {
+                    node.run_command(&["node", "recover"]).0
+                });
             }
             wait_until("the promise was broken", PATIENCE, || pair.cluster.holders().len() == 2);
             pair.split(false);
@@ -442,8 +444,8 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
         pair.add_routes(&host);
         let replace = ["node", "replace", &format!("{id}:{}", host.ip4())];
         let (has_worked, _, why) = pair.node(spare).run_command(&replace);
-        assert!(!has_worked && why.contains("kube-vip recover"), "{why}");
-        pair.assert_stays(spare, || drop(run(pair.node(spare), &["recover"])));
+        assert!(!has_worked && why.contains("kube-vip node recover"), "{why}");
+        pair.assert_stays(spare, || drop(run(pair.node(spare), &["node", "recover"])));
         run(pair.node(spare), &replace);
         std::fs::remove_dir_all(pair.node(holder).state_dir()).expect("the old disk");
         let file =

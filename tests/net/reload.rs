@@ -237,7 +237,7 @@ fn health_checks_follow_reloads() {
         let rig = Rig::web(&Lab::new());
         let states = || {
             let status = rig.node.wait_status();
-            status.machine.balancers[0].backends.iter().map(|b| b.state.clone()).collect::<Vec<_>>()
+            status.machine.balancers[0].backends.iter().map(|b| b.state.name()).collect::<Vec<_>>()
         };
         let check = |port: u16| {
             rig.write(|c, names, _| {

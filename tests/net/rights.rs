@@ -133,7 +133,9 @@ fn commands_of_root_act_as_the_writer_of_the_file() {
             chmod 755 bin/systemctl");
         attacker_writes(&config, "unit: ssh");
         host.run(
-            kube_vip().args(["cleanup", "-c", FILE]).env("PATH", "/run/lab/bin:/usr/bin:/bin"),
+            kube_vip()
+                .args(["node", "cleanup", "-c", FILE])
+                .env("PATH", "/run/lab/bin:/usr/bin:/bin"),
         );
         assert_eq!(sh("sort -u /run/lab/said/users"), "65534\n");
 

@@ -204,7 +204,7 @@ fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
         VIPS.into_iter().for_each(|vip| load.add(client, (vip, PORT), 8, ms(700)));
         let rebooted = cluster.wait_settled();
         let node = &nodes[rebooted];
-        assert!(run(node, &["drain"]).contains("has no clients any more"));
+        assert!(run(node, &["node", "drain"]).contains("has no clients any more"));
         services[rebooted].stop();
         assert!(node.stop(Signal::SIGTERM).success());
         forget_connections(&node.host);
@@ -279,7 +279,7 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
         let _sessions: Vec<_> = (0..4).map(|_| open_sessions(client, 3)).collect();
         // The rules of n1 stay as they are while it drains, and then those of n2 while it does.
         for (n, node) in nodes[..2].iter().enumerate() {
-            assert!(node.run_command(&["drain"]).2.contains("still has connections"));
+            assert!(node.run_command(&["node", "drain"]).2.contains("still has connections"));
             node.signal_daemon(Signal::SIGSTOP);
             if n == 0 {
                 node.host.sh(&format!("nft list ruleset > {LAB_DIR}/rules"));
@@ -424,7 +424,7 @@ E"
             let tables = || cordoned.host.sh("nft list tables").matches("kube-vip").count();
             cordoned.stop(Signal::SIGTERM);
             assert_eq!(tables(), 2, "they outlive their process");
-            run(cordoned, &["cleanup"]);
+            run(cordoned, &["node", "cleanup"]);
             assert_eq!(tables(), 0);
         },
     );
@@ -546,7 +546,7 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
         let has_n3 = || run(&nodes[0], &["status"]).contains("n3 (0 %");
         wait_until("n3 gets no more packets", secs(20), || !has_n3());
 
-        run(&nodes[0], &["drain"]);
+        run(&nodes[0], &["node", "drain"]);
         assert!(run(&nodes[0], &["status"]).contains("it was drained"));
         wait_shares(&cluster, &[0, 100, 0]);
         services[1].1 = None;

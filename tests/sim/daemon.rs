@@ -81,7 +81,7 @@ impl Daemon {
         let leader = status.leader.as_deref().unwrap_or("none");
         let cordoned = if status.cordoned { ", cordoned" } else { "" };
         format!(
-            "{} (term {}, leader {leader}, links {}{cordoned})",
+            "{:?} (term {}, leader {leader}, links {}{cordoned})",
             status.role,
             status.term,
             links.concat()

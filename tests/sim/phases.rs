@@ -11,7 +11,7 @@ use super::net::NetworkFault;
 use super::setup::Plan;
 use super::world::World;
 use kube_vip_holds::NodeId;
-use kube_vip_status::NodeStatus;
+use kube_vip_status::{NodeRole, NodeStatus};
 use std::collections::BTreeSet;
 
 /// How often the current phase is checked.
@@ -277,7 +277,7 @@ impl World {
         }
     }
 
-    /// Runs `kube-vip recover` where `status` recommends it. One node after the other, because only
+    /// Runs `kube-vip node recover` where `status` recommends it. One node after the other, because only
     /// one has the newest log.
     fn recover_stuck(&mut self) {
         let is_stuck = |node: &usize| {
@@ -320,11 +320,11 @@ impl World {
             if status.stuck {
                 return Some(format!("{name} is stuck"));
             }
-            if !matches!(status.role.as_str(), "leader" | "follower")
+            if !matches!(status.role, NodeRole::Leader | NodeRole::Follower)
                 || !status.disk_ok
                 || status.leader.is_none()
             {
-                return Some(format!("{name} is {} under {:?}", status.role, status.leader));
+                return Some(format!("{name} is {:?} under {:?}", status.role, status.leader));
             }
             if *leader.get_or_insert(status.leader.clone()) != status.leader {
                 return Some(format!("{name} has another leader"));

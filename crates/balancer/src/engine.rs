@@ -3,14 +3,14 @@
 use super::connection::{CONN_MUST_RESET, CONN_QUEUED, ConnectionSide, ForwardedConnection};
 use super::forwarder_handle::{AddressHoldChange, ForwarderInbox};
 use super::listener::{BalancerListener, ClosedSocket, ListenSocket};
-use super::pool::{BackendState, PoolBackend, ResolvedHosts};
+use super::pool::{PoolBackend, ResolvedHosts};
 use super::slab::{Slab, SlabKey};
 use super::transfer::ScratchBuffers;
 use super::udp_sessions::{SESSION_TOKEN_KIND, UdpSessionTable};
 use super::{ForwarderLimits, ListenError};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{BackendConfig, BalancePolicy};
-use kube_vip_status::{BackendStatus, BalancerStatus};
+use kube_vip_status::{BackendState, BackendStatus, BalancerStatus};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{MAX_EVENTS_PER_WAIT, ReadyEvent};
 use kube_vip_sys::process;
@@ -306,12 +306,12 @@ impl ForwardingEngine {
     /// Returns the status of a backend whose host name has no addresses.
     fn unresolved_status(&self, backend: &BackendConfig) -> Option<BackendStatus> {
         let reason = match self.host_addresses.get(backend.target.host()?) {
-            Some(result) => result.as_ref().err()?,
-            None => "no answer yet",
+            Some(result) => result.as_ref().err()?.to_string(),
+            None => "no answer yet".to_owned(),
         };
         Some(BackendStatus {
             address: backend.target.to_string(),
-            state: BackendState::Down.to_string(),
+            state: BackendState::Down,
             why: Some(format!("can't look up its name: {reason}")),
             weight: backend.weight,
             backup: backend.backup,
@@ -333,7 +333,7 @@ fn backend_status(backend: &PoolBackend) -> BackendStatus {
     BackendStatus {
         address: backend.address.to_string(),
         host: backend.target.host().map(str::to_string),
-        state: backend.state().to_string(),
+        state: backend.state(),
         why: backend.down_reason.clone(),
         weight: backend.weight,
         backup: backend.backup,

@@ -1,9 +1,10 @@
 //! A balancer's listening sockets, its backends and its counters.
 
 use super::ForwarderLimits;
-use super::pool::{BackendChange, BackendPool, BackendState};
+use super::pool::{BackendChange, BackendPool};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{BalancerConfig, BindAddress, ListenKey};
+use kube_vip_status::BackendState;
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::{tcp, udp};
@@ -127,16 +128,17 @@ impl BalancerListener {
         for BackendChange { address, host, state, reason, up_count } in changes {
             let host = host.map(|host| format!(" ({host})")).unwrap_or_default();
             let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+            let name = state.name();
             match (state, up_count) {
                 (BackendState::Up, _) => {
                     log::info!("balancer {balancer}: backend {address}{host} is up")
                 }
                 (_, 0) => log::warn!(
-                    "balancer {balancer}: backend {address}{host} is {state}{reason}; \
+                    "balancer {balancer}: backend {address}{host} is {name}{reason}; \
                      all backends are down now"
                 ),
                 _ => log::info!(
-                    "balancer {balancer}: backend {address}{host} is {state}{reason}; \
+                    "balancer {balancer}: backend {address}{host} is {name}{reason}; \
                      new connections go to the other backends"
                 ),
             }

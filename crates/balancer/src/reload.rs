@@ -11,6 +11,7 @@ use super::pool::{PoolBackend, PoolChanges};
 use super::{CheckedBackend, ForwarderConfig, udp_sessions};
 use kube_vip_config::BalancerConfig;
 use kube_vip_sys::tcp;
+use std::io;
 use std::net::IpAddr;
 
 /// File descriptors reserved for the rest of the process: raft, control socket, files, standard
@@ -264,12 +265,10 @@ impl ForwardingEngine {
     }
 
     /// Replaces the addresses of a host name. Each address is a backend of its own.
-    pub fn on_name_resolved(&mut self, host: &str, addresses: Result<Vec<IpAddr>, String>) {
+    pub fn on_name_resolved(&mut self, host: &str, addresses: io::Result<Vec<IpAddr>>) {
         // After an error, the last known addresses stay.
-        if self
-            .host_addresses
-            .get(host)
-            .is_some_and(|old| *old == addresses || addresses.is_err() && old.is_ok())
+        if let Some(Ok(old)) = self.host_addresses.get(host)
+            && !addresses.as_ref().is_ok_and(|new| new != old)
         {
             return;
         }

@@ -27,7 +27,7 @@ const MAX_ADDRESSES_PER_NAME: usize = 64;
 
 /// Called with a host name and its addresses when they change. They are sorted, without duplicates
 /// and never empty. Also called when lookups begin to fail.
-pub type ResolveCallback = Rc<dyn Fn(&str, Result<Vec<IpAddr>, String>)>;
+pub type ResolveCallback = Rc<dyn Fn(&str, io::Result<Vec<IpAddr>>)>;
 /// Looks up a host name. May block.
 pub type LookupFn = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>;
 
@@ -96,7 +96,7 @@ impl NameLookup {
                     };
                     log::warn!("can't resolve {host}: {reason}; {fallback}");
                     failing = true;
-                    (self.on_change)(&host, Err(reason.to_string()));
+                    (self.on_change)(&host, Err(reason));
                 }
                 _ => {}
             }

@@ -36,7 +36,7 @@ pub struct ClusterSecrets {
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     #[error(
-        "{0} does not exist: copy it from another node, or create it with `kube-vip keygen {0}` if this is the first node"
+        "{0} does not exist: copy it from another node, or create it with `kube-vip sample secret {0}` if this is the first node"
     )]
     Missing(PathBuf),
     #[error(
@@ -46,10 +46,10 @@ pub enum SecretError {
     #[error(transparent)]
     Unreadable(#[from] OsError),
     #[error(
-        "line {line} of {name} is not a secret (64 hex digits): create one with `kube-vip keygen`"
+        "line {line} of {name} is not a secret (64 hex digits): create one with `kube-vip sample secret`"
     )]
     Invalid { name: String, line: usize },
-    #[error("{name} is empty: create a secret with `kube-vip keygen`")]
+    #[error("{name} is empty: create a secret with `kube-vip sample secret`")]
     Empty { name: String },
     #[error("{name} has {count} secrets, but {MAX_SECRETS} is the maximum: remove old ones")]
     TooMany { name: String, count: usize },

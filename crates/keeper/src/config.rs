@@ -26,7 +26,7 @@ pub struct KeeperConfig {
     pub max_hold: Duration,
     /// File for the ownership record, which only kernels before 5.18 need.
     pub state_file: PathBuf,
-    /// `None` with `singleNode`.
+    /// `None` on a single node.
     pub peers: Option<Peers>,
     /// The first reload will add the addresses of Kubernetes Services.
     pub has_services: bool,

@@ -1,4 +1,4 @@
-//! The error that prevents the keeper or `kube-vip cleanup` from starting.
+//! The error that prevents the keeper or `kube-vip node cleanup` from starting.
 
 use std::fmt;
 use std::io;

@@ -342,7 +342,7 @@ impl Daemon {
         self.systemd_notifier.extend_timeout(limit + STOP_TIMEOUT);
         if runtime::timeout(limit, pair::wait_until_settled(&self.node)).await.is_err() {
             warn!(
-                "the other node hasn't got the third vote. It may need this one, or `kube-vip recover`"
+                "the other node hasn't got the third vote. It may need this one, or `kube-vip node recover`"
             );
         }
     }

@@ -59,7 +59,7 @@ pub enum CommandError {
     Stopping(NodeId),
     #[error("not finished within {} s: see `kube-vip status`", .0.as_secs())]
     TimedOut(Duration),
-    #[error("this node has no cluster: its configuration lists no other nodes in `peers`")]
+    #[error("this node has no cluster: its configuration lists no other nodes in `nodes`")]
     NoCluster,
     /// With the explanation of `status`.
     #[error("the nodes can't agree on anything now: {0}")]
@@ -111,7 +111,7 @@ pub enum HandoverError {
     Silent(NodeId),
     #[error(
         "`--to` doesn't work with a Kubernetes Lease, because the first node that asks gets the \
-         address: omit it, or list the nodes in `peers`"
+         address: omit it, or list the nodes in `nodes`"
     )]
     LeaseHasNoChoice,
     #[error("no node holds {0}")]

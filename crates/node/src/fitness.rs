@@ -25,7 +25,7 @@ pub enum Obstacle {
     InUse,
     /// It belongs to a Kubernetes Service, and this node has too many addresses.
     Full,
-    /// This node has just started, and the node on which the `unit` ran last may be about to.
+    /// This node has just started, and the node on which the unit ran last may be about to.
     LastHolder,
     Witness,
     Cordoned,

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! [`Node`] is the driver of that. What is a sequence rather than a state, such as a reload, a
-//! command or the life of a `unit`, is an async function that sends inputs and waits for changes.
+//! command or the life of a unit, is an async function that sends inputs and waits for changes.
 
 // Decisions.
 mod address; // the life of one address on this node

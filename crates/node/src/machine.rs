@@ -13,7 +13,7 @@ use kube_vip_config::VipConfig;
 use kube_vip_holds::{Fitness, Instant};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::picture::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
-use kube_vip_status::{BalancerStatus, explanation};
+use kube_vip_status::{BackendState, BalancerStatus, explanation};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use std::cell::RefCell;
@@ -74,8 +74,10 @@ pub async fn refresh(node: &Node) {
             && config.balancers.iter().any(|b| b.name == it.name && b.health_checks.is_empty())
     };
     for backend in balancers.iter_mut().filter(is_blind).flat_map(|it| &mut it.backends) {
-        if backend.state == "up" || backend.state == "down" && backend.failed > 0 {
-            (backend.state, backend.why) = (String::new(), None);
+        if backend.state == BackendState::Up
+            || backend.state == BackendState::Down && backend.failed > 0
+        {
+            (backend.state, backend.why) = (BackendState::Unknown, None);
         }
     }
     node.services.balancers.replace(balancers);

@@ -14,7 +14,7 @@ use kube_vip_holds::{Bidder, Instant, NodeId, fingerprint};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::explanation::{self, format_elapsed};
 use kube_vip_status::picture::{self, Impact, MachineStatus, ObstacleStatus};
-use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeStatus};
+use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeRole, NodeStatus};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::now;
 use std::net::IpAddr;
@@ -29,7 +29,7 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
     let mut status = NodeStatus {
         id: node.me.to_string(),
         at: wall_time().as_secs(),
-        role: "single".to_string(),
+        role: NodeRole::Single,
         majority: has_majority(node),
         disk_ok: true,
         witness: config.witness,
@@ -46,7 +46,7 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
         add_cluster(&mut status, node, cluster);
     } else if let Some(holder) = node.leases.first_holder() {
         // With a Kubernetes Lease, its holder counts as the leader.
-        status.role = if holder == node.me { "leader" } else { "follower" }.to_string();
+        status.role = if holder == node.me { NodeRole::Leader } else { NodeRole::Follower };
         status.leader = Some(holder.to_string());
     }
     let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
@@ -116,7 +116,7 @@ pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
 
 /// Returns true if the node waits for the log of its peers, or for a vote that it should get.
 fn is_joining(cluster: &Cluster) -> bool {
-    cluster.consensus.raft_status().role == "learner"
+    cluster.consensus.raft_status().role == NodeRole::Joining
         && cluster.reports.borrow().values().any(|(report, _)| report.has_log)
         && !cluster.consensus.is_permanent_learner()
 }
@@ -139,13 +139,12 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     let members = cluster.consensus.members();
     let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
     status.role = if is_joining(cluster) {
-        "joining"
+        NodeRole::Joining
     } else if is_quiet {
-        "quiet"
+        NodeRole::Quiet
     } else {
         raft.role
-    }
-    .to_string();
+    };
     status.term = raft.term;
     // After a restart, raft names the last leader, even if nobody follows that one.
     let has_leader = status.majority && cluster.consensus.has_leader();

@@ -3,9 +3,9 @@
 //! Only the daemon's event loop sends these reports. If it hangs, the
 //! reports stop, and systemd's watchdog restarts the daemon.
 
-use kube_vip_status::NodeStatus;
 use kube_vip_status::alarm::HolderAlarm;
 use kube_vip_status::explanation;
+use kube_vip_status::{NodeRole, NodeStatus};
 use kube_vip_sys::clock::{Instant, monotonic_usec, now};
 use kube_vip_sys::service_manager::ServiceManager;
 use log::log;
@@ -29,9 +29,9 @@ fn is_settled(node: &NodeStatus) -> bool {
     let is_held = node.addresses.iter().any(|address| address.held);
     let can_hold = node.addresses.iter().any(|address| address.fit);
     let goes_on_alone = is_held && !node.majority;
-    node.leader.is_some() && node.role != "quiet"
+    node.leader.is_some() && node.role != NodeRole::Quiet
         || goes_on_alone
-        || node.role == "single" && (is_held || !can_hold)
+        || node.role == NodeRole::Single && (is_held || !can_hold)
 }
 
 /// What was reported so far.
@@ -193,9 +193,9 @@ mod tests {
 
     #[test]
     fn a_single_node_is_settled_when_it_holds_an_address_or_can_not() {
-        let mut s = NodeStatus { role: "single".into(), ..node() };
+        let mut s = NodeStatus { role: NodeRole::Single, ..node() };
         assert!(!is_settled(&s) && !is_settled(&node()) && is_settled(&led_by("n2")));
-        assert!(!is_settled(&NodeStatus { role: "quiet".into(), ..led_by("n2") }));
+        assert!(!is_settled(&NodeStatus { role: NodeRole::Quiet, ..led_by("n2") }));
         s.addresses[0].fit = false;
         assert!(is_settled(&s));
         (s.addresses[0].fit, s.addresses[0].held) = (true, true);

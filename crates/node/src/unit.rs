@@ -1,4 +1,4 @@
-//! `unit`: a systemd unit that runs only on the node with the address.
+//! `runs`: a systemd unit that runs only on the node with the address.
 //!
 //! ```text
 //! kill ─▶ wait for the address ─▶ get its fencing token ─▶ start ─▶ watch ─▶ stop or kill ─┐
@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The [`Stage`] of its address says when it should run, and the [`Supervisor`] decides what to do.
-//! If this process is killed, systemd runs `kube-vip cleanup`, which kills the unit.
+//! If this process is killed, systemd runs `kube-vip node cleanup`, which kills the unit.
 
 use crate::address::{AddressInput, Stage};
 use crate::fitness::{Obstacle, Scope};

@@ -66,7 +66,7 @@ impl UnitError {
         };
         let remedy = match self {
             _ if self.is_denied() => "run `sudo kube-vip allow`".to_owned(),
-            Self::Unusable(..) => "install or repair it, or correct the name in `unit`".to_owned(),
+            Self::Unusable(..) => "install or repair it, or correct the name in `runs`".to_owned(),
             Self::EmptyShell { unit, service } => {
                 format!("write `unit: {service}`, or add `PartOf={unit}` to that unit")
             }

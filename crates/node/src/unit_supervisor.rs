@@ -1,4 +1,4 @@
-//! Decides when a `unit` starts, when it stops, and whether it works on this node. Pure.
+//! Decides when a unit starts, when it stops, and whether it works on this node. Pure.
 //!
 //! ```text
 //! Off ─▶ Starting ─▶ Up ◀─▶ Down

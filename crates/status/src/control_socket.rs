@@ -432,10 +432,10 @@ mod tests {
             })
             .await;
             assert!(shown.is_ok_and(|(text, code)| text.contains("\nnode      a\n") && code == 0));
-            ends.send(Err(Refusal::new("no peer is ready")))
+            ends.send(Err(Refusal::new("no node is ready")))
                 .await
                 .expect("the command waits for it");
-            assert_eq!(result.await, Err(Refusal::new("no peer is ready").into()));
+            assert_eq!(result.await, Err(Refusal::new("no node is ready").into()));
             let other = path.clone();
             let cordoned = smol::unblock(move || {
                 send_command(&other, ControlCommand::Cordon { node: None, force: false })
@@ -481,10 +481,29 @@ mod tests {
         ));
         let which = Err(Refusal::new("choose one of these addresses: 10.0.0.1, 10.0.0.2, fd00::3"));
         assert_eq!((handler("10.0.0.4"), find_holder(&s, None)), (which.clone(), which));
-        assert_eq!(
-            render_query(&s, &StatusQuery::Everything, OutputFormat::Table).map(|(_, code)| code),
-            Ok(EXIT_NO_ANSWER)
-        );
+        for format in [OutputFormat::Table, OutputFormat::Json] {
+            let result = render_query(&s, &StatusQuery::Everything, format);
+            assert_eq!(result.map(|(_, code)| code), Ok(EXIT_NO_ANSWER), "{format:?}");
+        }
+    }
+
+    #[test]
+    fn the_status_of_ten_thousand_addresses_arrives_whole() {
+        let addresses = vec![AddressStatus::default(); 10_000];
+        let status = NodeStatus { addresses, ..NodeStatus::default() };
+        let answer = render_query(&status, &StatusQuery::Everything, OutputFormat::Json);
+        let bytes = protocol::encode_message(&answer);
+        let path = std::env::temp_dir().join(format!("kube-vip-large-{}.sock", std::process::id()));
+        let socket = bind(&path).expect("a socket in the temporary directory");
+        std::thread::spawn(move || {
+            let (mut stream, _) = socket.listener.accept()?;
+            stream.read_to_end(&mut Vec::new())?;
+            stream.write_all(&bytes)
+        });
+        let received = query_status(&path, StatusQuery::Everything, OutputFormat::Json);
+        remove(&path);
+        let length = |(text, _): (String, u8)| text.len();
+        assert_eq!(received.map(length), Ok(answer.map(length).expect("JSON")));
     }
 
     #[test]

@@ -4,14 +4,14 @@
 use crate::outlook::list_obstacles;
 use crate::picture::MachineStatus;
 use crate::protocol::{DrillPlan, Refusal};
-use crate::{AddressStatus, LeaseStatus, NodeStatus, ServerStatus, pair};
+use crate::{AddressStatus, LeaseStatus, NodeRole, NodeStatus, ServerStatus, pair};
 use kube_vip_common::text::{join_all, join_first, join_with};
 
 /// A start and a takeover are shorter than this many seconds.
 pub(crate) const SETTLING_SECS: u64 = 5;
 
 /// What to do if the nodes can't agree on changes any more.
-pub const STUCK_ADVICE: &str = "most nodes are connected, but this one hasn't had a leader for a minute, so `handover` and `cordon` don't work. Run `sudo kube-vip recover` \
+pub const STUCK_ADVICE: &str = "most nodes are connected, but this one hasn't had a leader for a minute, so `handover` and `cordon` don't work. Run `sudo kube-vip node recover` \
                          on this node";
 
 /// Describes that the configuration file can't be used. `problem` has one or more lines.
@@ -113,7 +113,7 @@ pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
             peer.problem.as_deref().unwrap_or_default()
         ));
     }
-    (s.role == "joining").then(|| {
+    (s.role == NodeRole::Joining).then(|| {
         "this node has no vote yet, so it doesn't know who has the address. It gets one when the configurations of most nodes list it: check that with `kube-vip node list` on another node"
             .to_owned()
     })
@@ -124,10 +124,12 @@ pub fn explain_not_ready(s: &NodeStatus) -> Option<String> {
     if s.addresses.iter().any(|a| a.lease == Some(LeaseStatus::NoApiServer)) {
         return Some("it can't read the Lease".to_owned());
     }
-    match &s.role[..] {
-        "quiet" | "joining" => Some("it has just started".to_owned()),
+    match s.role {
+        NodeRole::Quiet | NodeRole::Joining => Some("it has just started".to_owned()),
         // Without that port, the role only says who has the Lease.
-        "single" | "leader" | "follower" if !s.majority && s.voters.is_empty() => {
+        NodeRole::Single | NodeRole::Leader | NodeRole::Follower
+            if !s.majority && s.voters.is_empty() =>
+        {
             Some("it has no port for other nodes".to_owned())
         }
         // A cluster that replaces a Lease is only founded when the last old Pod has ended.
@@ -168,7 +170,7 @@ fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
         };
     }
     match &a.wanted_on {
-        _ if s.role == "quiet" => {
+        _ if s.role == NodeRole::Quiet => {
             "The nodes have just started. They wait for a few seconds, because another node may still have it from before".to_owned()
         }
         _ if !s.machines().any(|machine| machine.can_hold(&a.address)) => {

@@ -24,16 +24,14 @@ pub struct NodeStatus {
     pub id: String,
     /// Time of this snapshot, in seconds since 1970.
     pub at: u64,
-    /// `leader`, `follower`, `candidate`, `quiet`, `single` or `joining`. A joining node has no
-    /// vote yet.
-    pub role: String,
-    /// Current raft term; 0 with `singleNode`.
+    pub role: NodeRole,
+    /// Current raft term; 0 on a single node.
     pub term: u64,
     /// The leader of the replicated log. `None` without a majority.
     pub leader: Option<String>,
     /// True if more than half of the nodes are connected, including this one.
     pub majority: bool,
-    /// True if this node hasn't had a leader for a minute despite a majority. `kube-vip recover`
+    /// True if this node hasn't had a leader for a minute despite a majority. `kube-vip node recover`
     /// fixes that.
     pub stuck: bool,
     /// The nodes that have a vote. Empty until the nodes have agreed on them.
@@ -73,6 +71,23 @@ pub struct NodeStatus {
     pub machine: MachineStatus,
     /// The other machines, sorted by name.
     pub peers: Vec<MachineStatus>,
+}
+
+/// The part that a node has in the cluster's decisions. With a Lease, the holder is the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum NodeRole {
+    Leader,
+    Follower,
+    Candidate,
+    /// It has just started, and doesn't vote until its earlier grants have expired.
+    Quiet,
+    /// It has no vote yet.
+    Joining,
+    /// There are no other nodes.
+    Single,
+    #[default]
+    Stopped,
 }
 
 /// A shared address, as this node knows it.
@@ -242,9 +257,7 @@ pub struct BackendStatus {
     pub address: String,
     /// The host name in the configuration, if it isn't an address.
     pub host: Option<String>,
-    /// `up`, `down` (checks or the last connection failed), `draining` (no new connections), or
-    /// empty if unknown.
-    pub state: String,
+    pub state: BackendState,
     pub why: Option<String>,
     /// Its share of the connections, relative to the other backends.
     pub weight: u16,
@@ -257,9 +270,46 @@ pub struct BackendStatus {
     pub failed: u64,
 }
 
+/// The state of a backend. Nodes send it to each other by its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "&str")]
+pub enum BackendState {
+    Up,
+    /// Health checks fail, or the last connect failed.
+    Down,
+    /// Removed from the configuration. Open connections continue.
+    Draining,
+    #[default]
+    Unknown,
+}
+
+impl BackendState {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Down => "down",
+            Self::Draining => "draining",
+            Self::Unknown => "",
+        }
+    }
+}
+
+impl From<BackendState> for &str {
+    fn from(state: BackendState) -> Self {
+        state.name()
+    }
+}
+
+impl From<String> for BackendState {
+    fn from(name: String) -> Self {
+        let known = [Self::Up, Self::Down, Self::Draining];
+        known.into_iter().find(|state| state.name() == name).unwrap_or_default()
+    }
+}
+
 impl BackendStatus {
     /// Returns true if it may get new connections.
     pub fn takes_clients(&self) -> bool {
-        self.weight > 0 && (self.state == "up" || self.state.is_empty())
+        self.weight > 0 && matches!(self.state, BackendState::Up | BackendState::Unknown)
     }
 }

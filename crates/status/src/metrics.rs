@@ -2,7 +2,7 @@
 //! conventions of OpenMetrics.
 
 use crate::picture::{Health, MachineStatus};
-use crate::{AddressStatus, NodeStatus};
+use crate::{AddressStatus, BackendState, NodeStatus};
 use std::fmt::Write;
 
 /// One metric per line: name and description. [`render_metrics`] lists the values in the same
@@ -86,8 +86,10 @@ pub fn render_metrics(s: &NodeStatus) -> String {
             let labels = format!("{name},{}", format_label("backend", &m.address));
             if backends.iter().all(|(known, _)| *known != labels) {
                 // Without this check, a backend that is listed twice would be two series.
-                backends
-                    .push((labels, vec![(m.state == "up").into(), m.open, m.connected, m.failed]));
+                backends.push((
+                    labels,
+                    vec![(m.state == BackendState::Up).into(), m.open, m.connected, m.failed],
+                ));
             }
         }
         balancers.push((name, vec![b.open, b.accepted, b.bytes_in, b.bytes_out, b.no_backend]));
@@ -145,7 +147,7 @@ mod tests {
     fn all() -> String {
         let backend = |address: &str| BackendStatus {
             address: address.into(),
-            state: "up".into(),
+            state: BackendState::Up,
             ..Default::default()
         };
         let backends = ["10.0.0.7:80", "10.0.0.8:80", "10.0.0.7:80"].map(backend).to_vec();

@@ -202,7 +202,7 @@ fn explain_too_few(s: &NodeStatus) -> String {
             format!("{} is already missing", other.id)
         }
         ([], [other]) if s.voters.len() == 1 => format!(
-            "{} has no vote. A node in `peers` gets one within seconds; otherwise, add a third node",
+            "{} has no vote. A node in `nodes` gets one within seconds; otherwise, add a third node",
             other.id
         ),
         ([], waiting) if s.voters.len() + waiting.len() < 3 => {

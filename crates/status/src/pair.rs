@@ -2,11 +2,10 @@
 
 use crate::explanation::format_elapsed;
 use crate::picture::MachineStatus;
-use crate::{AddressStatus, NodeStatus, ThirdVoteStatus};
+use crate::{AddressStatus, NodeRole, NodeStatus, ThirdVoteStatus};
 use kube_vip_common::text::join_first;
 
-pub const RECOVER_ADVICE: &str =
-    "Start it; or if you are sure that it is off, run `sudo kube-vip recover` here to go on alone";
+pub const RECOVER_ADVICE: &str = "Start it; or if you are sure that it is off, run `sudo kube-vip node recover` here to go on alone";
 
 /// Returns the other node of a pair.
 pub fn partner(s: &NodeStatus) -> Option<&MachineStatus> {
@@ -51,7 +50,7 @@ pub fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> Option<String> {
         (Some(obstacle), _) if could_take => {
             format!("{other} doesn't answer, and this node can't have it: {obstacle}")
         }
-        _ if could_take && s.role == "quiet" => {
+        _ if could_take && s.role == NodeRole::Quiet => {
             "This node has just started, and takes it in a moment".to_owned()
         }
         (_, Some(router)) => format!(
@@ -78,8 +77,9 @@ pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
             }
             (None, Some(node)) => {
                 let other = if *node == s.id { &peer.id } else { &s.id };
-                let reason =
-                    format!("no router votes, so {other} would wait for `sudo kube-vip recover`");
+                let reason = format!(
+                    "no router votes, so {other} would wait for `sudo kube-vip node recover`"
+                );
                 (node.clone(), reason)
             }
         };

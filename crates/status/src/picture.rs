@@ -5,7 +5,7 @@
 //! have the same rows, and [`judge`] draws the same conclusions from them everywhere.
 
 use crate::outlook::{self, Bids};
-use crate::{AddressStatus, BackendStatus, BalancerStatus, NodeStatus, explanation};
+use crate::{AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, explanation};
 use kube_vip_common::text::join_first;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,7 +194,7 @@ impl MachineStatus {
         let BalancerStatus { name, backends, .. } = balancers
             .find(|it| !it.backends.iter().any(|it| it.takes_clients() && !is_lost(it)))?;
         let describe = |backend: &BackendStatus| {
-            let state = backend.why.as_ref().unwrap_or(&backend.state);
+            let state = backend.why.as_deref().unwrap_or(backend.state.name());
             let state = match backend.weight {
                 _ if is_lost(backend) => "on that machine",
                 0 => "weight 0",
@@ -212,7 +212,7 @@ impl MachineStatus {
             || self.file.is_some()
             || self.obstacles.values().any(ObstacleStatus::is_fault)
             || self.problems.iter().any(|problem| problem.severity != Severity::Note)
-            || backends.any(|backend| backend.state == "down")
+            || backends.any(|backend| backend.state == BackendState::Down)
     }
 }
 

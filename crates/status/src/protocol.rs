@@ -150,8 +150,8 @@ impl ControlCommand {
             Self::Uncordon { node } => format!("uncordon{}", optional_word(" ", node)),
             Self::Reload { .. } => "reload".to_owned(),
             Self::ListNodes => "node list".to_owned(),
-            Self::Recover => "recover".to_owned(),
-            Self::Drain => "drain".to_owned(),
+            Self::Recover => "node recover".to_owned(),
+            Self::Drain => "node drain".to_owned(),
             Self::AskAsClient { .. } => "drill".to_owned(),
         };
         words.replace(char::is_control, " ")

@@ -2,7 +2,9 @@
 
 use crate::explanation::{self, format_elapsed};
 use crate::picture::{DrainStatus, Impact, MachineStatus, ObstacleStatus, Severity};
-use crate::{AddressStatus, BackendStatus, BalancerStatus, NodeStatus, outlook, pair};
+use crate::{
+    AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, outlook, pair,
+};
 use kube_vip_common::text::{join_first, to_printable, wrap_line};
 use std::fmt::{Display, Write};
 
@@ -181,12 +183,12 @@ impl TableText {
         // Writing to a String can't fail.
         let _ = b.host.iter().try_for_each(|host| write!(text, " ({host})"));
         text.push_str("  ");
-        if !b.state.is_empty() {
+        if b.state != BackendState::Unknown {
             let reason = b.why.as_ref().map(|reason| format!(" [{reason}]")).unwrap_or_default();
             let weight =
                 if b.weight == 1 { String::new() } else { format!(", weight {}", b.weight) };
             let backup = if b.backup { ", backup" } else { "" };
-            let _ = write!(text, "{}{reason}{weight}{backup}: ", b.state);
+            let _ = write!(text, "{}{reason}{weight}{backup}: ", b.state.name());
         }
         let _ = write!(text, "{} open, {} connected, {} failed", b.open, b.connected, b.failed);
         self.add_line("  backend", text);
@@ -203,7 +205,7 @@ mod tests {
     fn backend(address: &str) -> BackendStatus {
         BackendStatus {
             address: address.into(),
-            state: "up".into(),
+            state: BackendState::Up,
             weight: 1,
             open: 2,
             ..Default::default()
@@ -218,7 +220,7 @@ mod tests {
     fn renders_a_cluster() {
         let mut s = healthy("abc");
         let failing = BackendStatus {
-            state: "down".into(),
+            state: BackendState::Down,
             why: Some("status 500".into()),
             host: Some("b.lan".into()),
             weight: 3,

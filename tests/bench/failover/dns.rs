@@ -5,6 +5,7 @@
 use super::scene::{Scene, until};
 use super::table::span;
 use super::timeline::{longest_gap, spread};
+use kube_vip_status::NodeRole;
 use lab::net::VIP4;
 use lab::node::kube_vip;
 use lab::{Host, LAB_DIR, Node, NodeConfig, Process, ms, secs};
@@ -222,7 +223,7 @@ impl Pair {
             Pair::Ours(nodes) => nodes[..2].iter().all(|node| {
                 node.status().is_some_and(|s| {
                     s.leader.is_some()
-                        && s.role != "quiet"
+                        && s.role != NodeRole::Quiet
                         && s.addresses[0].service_problem.is_none()
                 })
             }),

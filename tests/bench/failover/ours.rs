@@ -3,7 +3,7 @@
 use super::contest::{Contestant, Kind, Setting};
 use super::fault::Fault;
 use super::scene::{Scene, steady, until};
-use kube_vip_status::NodeStatus;
+use kube_vip_status::{NodeRole, NodeStatus};
 use lab::node::kube_vip;
 use lab::process::{alive, children};
 use lab::{Node, NodeConfig, ms, secs};
@@ -61,7 +61,7 @@ impl Ours {
                 .all(|p| p.problem.is_none() && p.last_contact_ms.is_some_and(|ms| ms < 1500))
         };
         let index = self.nodes.iter().position(|n| n.id() == holder)?;
-        (views.iter().all(|v| agree(v) && heard(v) && v.role != "quiet")
+        (views.iter().all(|v| agree(v) && heard(v) && v.role != NodeRole::Quiet)
             && scene.holders() == [index])
         .then_some(index)
     }
@@ -90,7 +90,7 @@ impl Contestant for Ours {
         }
         for node in std::mem::take(&mut self.nodes) {
             let _ = until("a killed node is gone", secs(5), || node.ended().then_some(()));
-            let _ = node.host.run(kube_vip().arg("cleanup").arg("-c").arg(node.file()));
+            let _ = node.host.run(kube_vip().args(["node", "cleanup"]).arg("-c").arg(node.file()));
             let _ = std::fs::remove_dir_all(node.state_dir());
         }
         let _ =

@@ -4,6 +4,7 @@
 use super::contest::Setting;
 use super::keepalived::{self, Keepalived};
 use super::scene::until;
+use kube_vip_status::NodeRole;
 use lab::net::{VIP4, mac_text};
 use lab::process::children;
 use lab::{ArpWatch, Host, Lab, Node, NodeConfig, Process, ms, secs, sh};
@@ -173,7 +174,10 @@ impl Stage {
             Program::Ours(node) => node.status().is_some_and(|s| {
                 let has_router =
                     s.addresses[0].third_vote.as_ref().is_some_and(|it| it.router.is_some());
-                has_router && s.majority && s.role != "quiet" && s.addresses[0].holder.is_some()
+                has_router
+                    && s.majority
+                    && s.role != NodeRole::Quiet
+                    && s.addresses[0].holder.is_some()
             }),
             Program::Theirs(_) => true,
         };

@@ -209,7 +209,7 @@ impl HealthCheckTask {
         let HealthCheck { rise, fall, .. } = self.probes[0].check;
         let failure = match outcome {
             ProbeOutcome::Good => None,
-            ProbeOutcome::Bad(reason) => Some(reason),
+            ProbeOutcome::Bad(reason) | ProbeOutcome::Refused(reason) => Some(reason),
             ProbeOutcome::Inconclusive(reason) => {
                 if context.shortage_log.should_log(now(), ()) {
                     log::warn!(

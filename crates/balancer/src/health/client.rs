@@ -105,14 +105,13 @@ impl ClientPort {
         let check = HealthCheck { kind: self.kind.clone(), timeout, ..HealthCheck::default() };
         let to = (host, self.number).into();
         let probe = HealthProbe { check, to, fallback_to: None, proxy_version: None };
-        let (ProbeOutcome::Bad(reason) | ProbeOutcome::Inconclusive(reason)) =
-            probe.run_probe().await
-        else {
-            return Ok(());
-        };
-        match reason.contains("Connection refused") {
-            true if self.has_no_service() => Ok(()),
-            is_refused => Err(NoAnswer { is_refused, reason }),
+        match probe.run_probe().await {
+            ProbeOutcome::Good => Ok(()),
+            ProbeOutcome::Refused(_) if self.has_no_service() => Ok(()),
+            ProbeOutcome::Refused(reason) => Err(NoAnswer { is_refused: true, reason }),
+            ProbeOutcome::Bad(reason) | ProbeOutcome::Inconclusive(reason) => {
+                Err(NoAnswer { is_refused: false, reason })
+            }
         }
     }
 }

@@ -39,7 +39,9 @@ pub fn probe_services_once(config: &Config) -> Vec<String> {
                 continue;
             }
             probe.check.timeout = probe.check.timeout.min(Duration::from_secs(1));
-            if let Ok(ProbeOutcome::Bad(reason)) = reactor::block_on(probe.run_probe()) {
+            if let Ok(ProbeOutcome::Bad(reason) | ProbeOutcome::Refused(reason)) =
+                reactor::block_on(probe.run_probe())
+            {
                 let address = vip.address;
                 problems
                     .push(format!("{address}: follow: {key} fails on this machine now: {reason}"));
@@ -87,6 +89,6 @@ mod tests {
         };
         assert_eq!(run_probe(), ProbeOutcome::Good);
         drop(listener);
-        assert_eq!(run_probe(), ProbeOutcome::Bad("connect: Connection refused".into()));
+        assert_eq!(run_probe(), ProbeOutcome::Refused("connect: Connection refused".into()));
     }
 }

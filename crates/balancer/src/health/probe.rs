@@ -35,6 +35,8 @@ pub(super) enum ProbeOutcome {
     Good,
     /// The service doesn't work, for this reason.
     Bad(String),
+    /// The same, and the reason is that the machine answers, but nothing listens at the port.
+    Refused(String),
     /// The check couldn't run, because this machine lacks descriptors, memory or ports. That says
     /// nothing about the service.
     Inconclusive(String),
@@ -109,7 +111,11 @@ impl HealthProbe {
                 ProbeOutcome::Inconclusive(error_text(&e))
             }
             Some(Err(e)) => {
-                ProbeOutcome::Bad(format!("{}: {}", progress.stage.get(), error_text(&e)))
+                let reason = format!("{}: {}", progress.stage.get(), error_text(&e));
+                match e.kind() {
+                    io::ErrorKind::ConnectionRefused => ProbeOutcome::Refused(reason),
+                    _ => ProbeOutcome::Bad(reason),
+                }
             }
             None => {
                 let response = progress.response.take();

@@ -39,7 +39,7 @@ pub fn judge_response(
     kind: &HealthCheckKind,
     response: &[u8],
     is_complete: bool,
-) -> Option<Result<(), String>> {
+) -> Option<CheckVerdict> {
     let is_complete = is_complete || response.len() >= MAX_RESPONSE_BYTES;
     let verdict = match kind {
         _ if response.is_empty() => None,

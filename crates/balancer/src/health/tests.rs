@@ -101,6 +101,10 @@ fn probe(address: SocketAddr, check: &HealthCheck) -> ProbeOutcome {
     reactor::block_on(probe.run_probe()).expect("epoll works")
 }
 
+fn refused() -> ProbeOutcome {
+    ProbeOutcome::Refused("connect: Connection refused".into())
+}
+
 fn bad(reason: &str) -> ProbeOutcome {
     ProbeOutcome::Bad(reason.into())
 }
@@ -160,8 +164,8 @@ fn a_check_returns_what_is_wrong() {
     assert_eq!(probe(server_with(""), &http), bad("closed without an answer"));
     assert_eq!(probe(server_with("hello\n"), &http), bad("not HTTP: \"hello\""));
     let (refuses, _socket) = reserve_address();
-    assert_eq!(probe(refuses, &http), bad("connect: Connection refused"));
-    assert_eq!(probe(refuses, &tcp()), bad("connect: Connection refused"));
+    assert_eq!(probe(refuses, &http), refused());
+    assert_eq!(probe(refuses, &tcp()), refused());
     let resets = server(|stream| {
         socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("option")
     });
@@ -169,7 +173,7 @@ fn a_check_returns_what_is_wrong() {
     let elsewhere = HealthCheck { port: Some(refuses.port()), ..http };
     assert_eq!(
         probe(server_with("HTTP/1.1 200 OK\r\n\r\nok"), &elsewhere),
-        bad("connect: Connection refused"),
+        refused(),
         "the check's own port is used"
     );
 }

@@ -2,8 +2,8 @@
 
 use super::policy;
 use kube_vip_config::{BackendConfig, BackendTarget};
+use kube_vip_status::BackendState;
 use kube_vip_sys::clock::Instant;
-use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -15,26 +15,6 @@ pub const UDP_BACKOFF: Duration = Duration::from_secs(5);
 /// How often failed connects may log that a backend is down, because its state may change with
 /// every client.
 pub const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A backend's state in the log and in the status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BackendState {
-    Up,
-    /// Health checks fail, or the last connect failed.
-    Down,
-    /// Removed from the configuration. Open connections continue.
-    Draining,
-}
-
-impl fmt::Display for BackendState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            BackendState::Up => "up",
-            BackendState::Down => "down",
-            BackendState::Draining => "draining",
-        })
-    }
-}
 
 /// One address of a configured backend.
 ///

@@ -5,10 +5,11 @@ use super::backend::PoolBackend;
 use super::{BackendPool, NO_BACKEND_SLOT};
 use kube_vip_config::{BackendConfig, BackendTarget, BalancerConfig};
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 /// The latest addresses of host names, or why a name has none.
-pub type ResolvedHosts = BTreeMap<String, Result<Vec<IpAddr>, String>>;
+pub type ResolvedHosts = BTreeMap<String, io::Result<Vec<IpAddr>>>;
 
 /// The differences between the old and the new configuration of a pool.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -126,7 +127,8 @@ fn list_backend_addresses<'a>(
         match &backend.target {
             BackendTarget::Address(address) => addresses.push((*address, backend)),
             BackendTarget::Name { host, port } => {
-                let mut ips = hosts.get(host).cloned().and_then(Result::ok).unwrap_or_default();
+                let mut ips: Vec<IpAddr> =
+                    hosts.get(host).into_iter().flatten().flatten().copied().collect();
                 ips.sort_unstable(); // name servers rotate the order
                 ips.dedup();
                 addresses.extend(ips.into_iter().map(|ip| (SocketAddr::new(ip, *port), backend)));

@@ -25,7 +25,8 @@ mod random_walk;
 #[cfg(test)]
 mod tests;
 
-pub use backend::{BackendState, PoolBackend};
+pub use backend::PoolBackend;
+use kube_vip_status::BackendState;
 pub use merge::{PoolChanges, ResolvedHosts};
 pub use policy::hash_client;
 

@@ -47,7 +47,7 @@ fn a_backup_takes_over_and_gives_back() {
     rig.ask(move |c| c.engine().on_health_result(&member("b", main), false, "status 500"));
     let s = rig.counters();
     assert_eq!(
-        (s.backends[0].state.as_str(), s.backends[0].why.as_deref()),
+        (s.backends[0].state.name(), s.backends[0].why.as_deref()),
         ("down", Some("status 500"))
     );
     assert_eq!((response(&rig), response(&rig)), ("s".into(), "s".into()));

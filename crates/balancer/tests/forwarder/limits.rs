@@ -250,10 +250,6 @@ fn a_backend_of_a_disabled_address_family_is_down() {
             assert_eq!(read_one(&mut c), Some(b'x'), "the other one serves");
         }
         let s = rig.counters();
-        assert_eq!(
-            (s.backends[0].state.as_str(), s.backends[0].failed > 0),
-            ("down", true),
-            "{s:?}"
-        );
+        assert_eq!((s.backends[0].state.name(), s.backends[0].failed > 0), ("down", true), "{s:?}");
     });
 }

@@ -2,6 +2,7 @@
 use super::rig::*;
 use kube_vip_balancer::Forwarder;
 use kube_vip_config::{BalancePolicy, BalancerConfig, BindAddress, HealthCheck, HealthCheckKind};
+use kube_vip_status::BackendState;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6, TcpListener, UdpSocket};
@@ -129,7 +130,7 @@ fn another_backend_answers_what_a_dead_one_refuses() {
     }
     let s = rig.counters();
     assert_eq!(
-        (s.backends[0].state.as_str(), s.backends[0].open, s.backends[1].open),
+        (s.backends[0].state.name(), s.backends[0].open, s.backends[1].open),
         ("down", 0, 4),
         "{s:?}"
     );
@@ -285,7 +286,7 @@ fn a_backend_that_is_switched_off_loses_its_sessions() {
             let backends = [off.parse().expect("an address"), letter_backend('b')];
             let rig = Rig::with(spec(vec![udp(BindAddress::All, &backends)]));
             assert_eq!(ask(&client(VIP, rig.ports[0]), b"x"), ('b', b"x".to_vec()), "{off}");
-            assert_eq!(rig.counters().backends[0].state, "down");
+            assert_eq!(rig.counters().backends[0].state, BackendState::Down);
         }
     });
 }

@@ -88,7 +88,7 @@ pub enum WriteError {
     NoRoom,
 }
 
-/// `kube-vip recover` has changed nothing on the disk.
+/// `kube-vip node recover` has changed nothing on the disk.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum RecoveryError {
     #[error("this node can't report its own state")]
@@ -96,17 +96,17 @@ pub enum RecoveryError {
     #[error("nothing to recover: this node and most others follow the same leader")]
     NotNeeded,
     #[error(
-        "{answering} of {all} nodes answer and have the same `peers` in their configuration, but \
-         more than half are needed: start more nodes, or correct their `peers`"
+        "{answering} of {all} nodes answer and have the same `nodes` in their configuration, but \
+         more than half are needed: start more nodes, or correct their `nodes`"
     )]
     NoMajority { answering: usize, all: usize },
-    #[error("this node has no log: run `kube-vip recover` on a node that has one")]
+    #[error("this node has no log: run `kube-vip node recover` on a node that has one")]
     NoLog,
-    #[error("{0} has a newer log than this node: run `kube-vip recover` there")]
+    #[error("{0} has a newer log than this node: run `kube-vip node recover` there")]
     NewerLog(NodeId),
     #[error(
         "the members were {}, and the configuration has too many other nodes: two nodes could hold \
-         the same address. Set `peers` to these members on each node, recover, then change one \
+         the same address. Set `nodes` to these members on each node, recover, then change one \
          node at a time",
         kube_vip_common::text::join_all(.0)
     )]

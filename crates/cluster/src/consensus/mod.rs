@@ -17,7 +17,7 @@ mod membership; // creates and updates the list of members
 mod membership_rules; // decides how that list changes (pure)
 mod raft_client; // sends openraft's requests to the other members
 mod raft_supervisor; // runs openraft and restarts it
-mod recovery; // `kube-vip recover`
+mod recovery; // `kube-vip node recover`
 pub mod runtime; // tasks, timers and channels for openraft
 pub mod store; // the state directory on disk
 pub mod types; // commands, requests and openraft's types
@@ -32,6 +32,7 @@ pub use types::{
 };
 
 use kube_vip_holds::{EntryId, Members, NodeId};
+use kube_vip_status::NodeRole;
 use kube_vip_sys::runtime::{LocalFuture, now, sleep, spawn};
 use raft_supervisor::RaftSupervisor;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +77,7 @@ pub trait ConsensusTransport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
     /// `leader`, `follower`, `candidate`, `learner` (without a vote) or `stopped`.
-    pub role: &'static str,
+    pub role: NodeRole,
     pub term: u64,
     pub leader: Option<NodeId>,
     /// True if the vote and the log can be written to the disk.
@@ -87,7 +88,7 @@ pub struct RaftStatus {
 impl RaftStatus {
     /// Returns the term in which this node is the leader, or 0 if it isn't.
     pub fn leading_term(&self) -> u64 {
-        if self.role == "leader" { self.term } else { 0 }
+        if self.role == NodeRole::Leader { self.term } else { 0 }
     }
 }
 
@@ -245,7 +246,7 @@ impl Consensus {
         self.0.is_stuck()
     }
 
-    /// Does what `kube-vip recover` orders, and returns a description of it.
+    /// Does what `kube-vip node recover` orders, and returns a description of it.
     ///
     /// # Errors
     /// Why it isn't possible, and what to do instead.

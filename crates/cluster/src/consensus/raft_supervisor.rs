@@ -14,6 +14,7 @@ use super::types::{
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
 use super::{StorageError, WriteError};
+use kube_vip_status::NodeRole;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::Notify;
 use kube_vip_sys::runtime::{self, now};
@@ -288,7 +289,7 @@ impl RaftSupervisor {
         let metrics = self.metrics().filter(|m| m.running_state.is_ok());
         let saved = self.client.store.saved().vote.as_ref().map_or(0, |vote| vote.leader_id.term);
         RaftStatus {
-            role: metrics.as_ref().map_or("stopped", |m| role_name(m.state)),
+            role: metrics.as_ref().map_or(NodeRole::Stopped, |m| to_role(m.state)),
             term: metrics.as_ref().map_or(saved, |m| m.current_term),
             leader: metrics
                 .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
@@ -502,13 +503,13 @@ fn answer_outvoted(request: &RaftRequest, own: Option<&Vote>) -> Option<Consensu
     }
 }
 
-fn role_name(state: ServerState) -> &'static str {
+fn to_role(state: ServerState) -> NodeRole {
     match state {
-        ServerState::Leader => "leader",
-        ServerState::Candidate => "candidate",
-        ServerState::Follower => "follower",
-        ServerState::Learner => "learner",
-        ServerState::Shutdown => "stopped",
+        ServerState::Leader => NodeRole::Leader,
+        ServerState::Candidate => NodeRole::Candidate,
+        ServerState::Follower => NodeRole::Follower,
+        ServerState::Learner => NodeRole::Joining,
+        ServerState::Shutdown => NodeRole::Stopped,
     }
 }
 

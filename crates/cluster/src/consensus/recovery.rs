@@ -1,4 +1,4 @@
-//! `kube-vip recover`: lets the members agree again after disks were lost or restored from a
+//! `kube-vip node recover`: lets the members agree again after disks were lost or restored from a
 //! backup, or after the list of members changed at a bad moment. It never runs on its own.
 //!
 //! Meanwhile each address stays on one node, because every member grants it to one node only,
@@ -134,7 +134,7 @@ impl RaftSupervisor {
         )
     }
 
-    /// Does what `kube-vip recover` orders, and returns a description of it.
+    /// Does what `kube-vip node recover` orders, and returns a description of it.
     pub async fn recover(&self) -> Result<String, RecoveryError> {
         let (action, list) =
             (self.find_recovery_action().await?, self.client.store.newest_membership());
@@ -152,7 +152,7 @@ impl RaftSupervisor {
                 return Err(RecoveryError::Overtaken);
             }
             "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
-             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip recover` again to copy their log"
+             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip node recover` again to copy their log"
         };
         warn!("recover: {description}");
         self.restart(action);

@@ -34,7 +34,7 @@ const DATAGRAM_PAUSE: Duration = Duration::from_millis(1);
 /// Longer datagrams are cut. A heartbeat has less than 200 bytes.
 const MAX_DATAGRAM_BYTES: usize = 512;
 
-/// Accepts connections from peers forever.
+/// Accepts connections from other nodes forever.
 pub async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTransport>) {
     for count in (1..=MAX_ACCEPT_BURST).cycle() {
         match transport.accept().await {
@@ -46,9 +46,9 @@ pub async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTrans
                 }
             }
             Err(e) => {
-                debug!("can't accept a peer's connection: {e}");
+                debug!("can't accept a node's connection: {e}");
                 if network.own_error_log.should_log(now(), "accept") {
-                    warn!("can't accept connections from peers: {e} (trying again)");
+                    warn!("can't accept connections from other nodes: {e} (trying again)");
                 }
                 sleep(ACCEPT_ERROR_PAUSE).await;
             }
@@ -135,7 +135,7 @@ pub async fn receive_datagrams(network: Rc<PeerNetwork>, transport: Rc<impl Peer
             Err(e) => {
                 // for example an ICMP error from a peer that isn't listening
                 if network.own_error_log.should_log(now(), "datagrams") {
-                    warn!("can't receive datagrams from peers: {e} (trying again)");
+                    warn!("can't receive datagrams from other nodes: {e} (trying again)");
                 }
                 burst = MAX_DATAGRAM_BURST;
             }

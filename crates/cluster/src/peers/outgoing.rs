@@ -69,7 +69,7 @@ async fn keep_connected(
                 // Nodes that find each other don't learn everything at the same moment.
                 let is_new = backoff < max_backoff && !settings.are_members_listed;
                 if !is_new && peer.error_log.should_log(now(), why.to_string()) {
-                    warn!("peer {id}: can't connect to {address}: {why} (trying again)");
+                    warn!("node {id}: can't connect to {address}: {why} (trying again)");
                 }
                 peer.problem.replace(why);
             }

@@ -103,7 +103,7 @@ impl RemotePeer {
         }
         let is_news = !self.disconnect(network, "replaced by a newer connection");
         let level = if self.was_brief.get() { Level::Debug } else { Level::Info };
-        log!(if is_news { level } else { Level::Debug }, "peer {id}: connected to {address}");
+        log!(if is_news { level } else { Level::Debug }, "node {id}: connected to {address}");
         self.connection.replace(Some(new.clone()));
         self.record_contact();
         network.handler.on_event(id, PeerEvent::Connected);
@@ -113,7 +113,7 @@ impl RemotePeer {
             self.disconnect(network, "it has ended");
             self.was_brief.set(now() < new.opened_at + NEW_CONNECTION_TIME);
             let level = if self.was_brief.get() { level } else { Level::Info };
-            log!(level, "peer {id}: connection to {address} lost: {why}");
+            log!(level, "node {id}: connection to {address} lost: {why}");
             self.problem.replace(why);
         }
     }

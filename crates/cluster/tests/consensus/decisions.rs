@@ -4,6 +4,7 @@ use crate::cluster::three;
 use crate::world::{ADDRESS, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
 use kube_vip_cluster::consensus::{ClusterCommand, ConfigChange};
+use kube_vip_status::NodeRole;
 use std::time::Duration;
 
 fn config_text(world: &World, name: &str) -> Option<String> {
@@ -126,7 +127,9 @@ fn a_node_whose_disk_is_full_learns_decisions_and_sends_commands() {
 
                 lab::sh(&format!("rm {disk}/fill"));
                 write(&mut world, "b", hand_over(ADDRESS, "d"));
-                world.until("it follows again", |w| w.agree(full).raft_status().role == "follower");
+                world.until("it follows again", |w| {
+                    w.agree(full).raft_status().role == NodeRole::Follower
+                });
                 world.until_handed_to("abcd", "d");
                 world.kill(full);
                 lab::sh(&format!("umount -l {disk}"));

@@ -1,5 +1,5 @@
 //! Configurations, member lists and disks that change at a bad moment: what the members solve
-//! themselves, and what needs `kube-vip recover`.
+//! themselves, and what needs `kube-vip node recover`.
 
 use crate::world::{World, hand_over, id, ids};
 use kube_vip_sys::runtime;
@@ -35,7 +35,7 @@ fn begin(names: &str) -> World {
     world
 }
 
-/// Runs `kube-vip recover` on a member.
+/// Runs `kube-vip node recover` on a member.
 fn recover(world: &mut World, name: &str) -> Result<String, String> {
     let agree = world.agree(name);
     world.on(&id(name), async move { agree.recover().await }).map_err(|e| e.to_string())
@@ -104,7 +104,7 @@ fn a_disk_is_lost_while_three_members_become_two() {
     assert!(
         recover(&mut world, lost)
             .unwrap_err()
-            .contains("run `kube-vip recover` on a node that has one")
+            .contains("run `kube-vip node recover` on a node that has one")
     );
     recover_from(&mut world, "ab", stays);
     agree_on(&mut world, "ab", "ab");

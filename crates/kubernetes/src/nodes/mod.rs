@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! data:
-//!   secret: the nodes' secret, as in the file of `kube-vip keygen`
+//!   secret: the nodes' secret, as in the file of `kube-vip sample secret`
 //!   founding: 5be3a1c09f7d2e46               a random number for the log that the nodes share
 //!   voters: 12 n1,n2,n3                      a copy of its voters, with the index of their entry
 //!   node.n1: 10.0.0.1:10000 node=n1 member   one for each node, which writes it itself

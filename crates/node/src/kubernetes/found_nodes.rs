@@ -47,7 +47,7 @@ impl Daemon {
         }
         let open = || PeerSockets::open(self.config.local.address);
         let sockets =
-            self.node.off_parts.start("the port for other nodes (`peerPort`)", open).await;
+            self.node.off_parts.start("the port for other nodes (`clusterPort`)", open).await;
         let lock = self.command_lock.lock().await; // the configuration must not change meanwhile
         if let Err(e) = cluster::join(&self.node, sockets).await {
             return self.node.finish(Err(e.into()));

@@ -259,7 +259,7 @@ impl Daemon {
         let port = self.config.local.address.port();
         if self.config.has_cluster() && self.node.cluster().is_none() {
             return (now() >= self.started + FIRST_CONTACT_TIME).then(|| {
-                format!("kube-vip can't use port {port}, so this node has no addresses of Services. Choose another `peerPort`")
+                format!("kube-vip can't use port {port}, so this node has no addresses of Services. Choose another `clusterPort`")
             });
         }
         let silent = self.node.peers().into_iter().filter(|peer| peer.last_contact.is_none());

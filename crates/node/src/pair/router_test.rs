@@ -42,7 +42,7 @@ enum Refusal {
     #[error("the configuration has `router: false`")]
     Off,
     #[error(
-        "it has a `unit`, and anybody could forge a router's answers. `router: true` accepts that"
+        "it has `runs`, and anybody could forge a router's answers. `router: true` accepts that"
     )]
     Unit,
     #[error("a router votes for at most {MAX_ADDRESSES} addresses")]

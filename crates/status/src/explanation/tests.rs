@@ -1,4 +1,5 @@
 use super::*;
+use crate::NodeRole;
 use crate::picture::Impact;
 use crate::picture::tests::{healthy, judged, obstruct, row, stop};
 
@@ -75,7 +76,7 @@ fn nodes_without_a_vote_or_connection_raise_no_alarm() {
     assert!(first_line(&s).starts_with(NOBODY), "the other nodes are a majority");
 
     let mut s = without_holder("abc", "");
-    s.role = "joining".into();
+    s.role = NodeRole::Joining;
     s.addresses[0].last_claim = Some("02:99:00:00:00:07".into());
     for text in [first_line(&s), summarize_addresses(&s)] {
         assert!(text.starts_with("10.0.0.100: this node has no vote yet"), "{text}");

@@ -71,7 +71,7 @@ fn text(s: &NodeStatus) -> String {
 fn balance(s: &mut NodeStatus, backends: &[(&str, &str)]) {
     let backend = |(address, state): &(&str, &str)| BackendStatus {
         address: (*address).into(),
-        state: (*state).into(),
+        state: state.to_string().into(),
         weight: 1,
         ..BackendStatus::default()
     };

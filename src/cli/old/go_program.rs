@@ -4,7 +4,8 @@
 //! They are translated into flags of `start`. [`SETTINGS`] lists them all, for this module, the log
 //! and `docs/from-go-kube-vip.md`.
 
-use super::{Failure, ProgramExit, print_failure, print_usage_error};
+use crate::cli::files::ADMIN_KUBECONFIG;
+use crate::cli::{Failure, ProgramExit, print_failure, print_usage_error};
 use kube_vip_common::secret::SECRET_ENV_VAR;
 use kube_vip_config as config;
 use kube_vip_kubernetes::api::{
@@ -21,8 +22,6 @@ use std::process::Command;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Where `kubeadm` and the Go program's static Pods have the cluster's credentials.
-pub(super) const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
 /// How long to wait for an API server, and then before the next attempt.
 const API_TIMEOUT: Duration = Duration::from_secs(2);

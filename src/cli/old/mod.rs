@@ -1,0 +1,153 @@
+//! Translates command lines of earlier builds, of 2020 and of the Go program into those of
+//! [`super::args`]. No other part of the command line knows of them.
+
+mod go_program; // the flags and environment variables of the Go program of the same name
+
+use super::{Failure, ProgramExit, flags};
+use kube_vip_config as config;
+
+/// Commands that have moved, and where they are now.
+const MOVED_COMMANDS: [(&str, [&str; 2]); 5] = [
+    ("witness", ["join", "--witness"]),
+    ("keygen", ["sample", "secret"]),
+    ("recover", ["node", "recover"]),
+    ("drain", ["node", "drain"]),
+    ("cleanup", ["node", "cleanup"]),
+];
+
+/// If this is the command of a Pod of the Go program, replaces this process by the `start` that
+/// means the same. Returns the exit code if that fails.
+pub(super) fn run_manager(args: &[String]) -> Option<ProgramExit> {
+    let (command, args) = args.split_first()?;
+    (kube_vip_kubernetes::ENABLED && matches!(command.as_str(), "manager" | "service"))
+        .then(|| go_program::run_manager(args))
+}
+
+/// Returns the arguments for argh, whichever spelling they have.
+///
+/// # Errors
+/// A flag has no value, or this program can't do what the Go program would.
+pub(super) fn translate(args: &[String]) -> Result<Vec<String>, Failure> {
+    let args = flags::normalize_args(&translate_command(args)?)?;
+    Ok(translate_flags(&as_words(&args)))
+}
+
+fn translate_command(args: &[String]) -> Result<Vec<String>, Failure> {
+    Ok(match as_words(args)[..] {
+        ["help", ..] => translate_command(&[&args[1..], &to_args(&["--help"])].concat())?,
+        ["version" | "-v"] => to_args(&["--version"]),
+        ["version", "--help" | "-h"] => to_args(&["--help"]),
+        ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_kubernetes::ENABLED => {
+            return Err(config::BUILT_WITHOUT_KUBERNETES.into());
+        }
+        ["kubeadm", "init" | "join", ..] | ["manifest", "pod", ..] => manifest(&[], &args[2..])?,
+        ["manifest", "daemonset", ..] => manifest(&["--daemonset"], &args[2..])?,
+        ["manifest", "rbac", ..] => manifest(&["--rbac"], &args[2..])?,
+        ["kubeadm" | "manifest"] | ["kubeadm" | "manifest", "--help" | "-h"] => {
+            manifest(&["--help"], &[])?
+        }
+        [command, ..] => match MOVED_COMMANDS.iter().find(|(old, _)| *old == command) {
+            Some((_, new)) => [&to_args(new)[..], &args[1..]].concat(),
+            None => args.to_vec(),
+        },
+        [] => Vec::new(),
+    })
+}
+
+/// Returns the `sample manifest` that has these `flags`, and the effect of the Go program's.
+fn manifest(flags: &[&str], go_flags: &[String]) -> Result<Vec<String>, Failure> {
+    let others = go_program::translate_manifest_args(go_flags)?;
+    Ok([to_args(&["sample", "manifest"]), to_args(flags), others].concat())
+}
+
+/// Translates flags that [`flags::normalize_args`] has separated from each other.
+fn translate_flags(words: &[&str]) -> Vec<String> {
+    if let ["node", flag @ ("-c" | "--config"), file, command, rest @ ..] = words {
+        return to_args(&[&["node", command, flag, file][..], rest].concat());
+    }
+    let is_start = words.first() == Some(&"start");
+    let translate = |word| match word {
+        "-d" | "--disablevip" if is_start => vec!["--never-hold"],
+        "-s" if is_start => vec!["--set", "singleNode=true"],
+        "-l" if flags::accepts_key_flags(words) => Vec::new(), // `startAsLeader` has no effect
+        word => vec![word],
+    };
+    words.iter().copied().flat_map(translate).map(str::to_owned).collect()
+}
+
+fn as_words(args: &[String]) -> Vec<&str> {
+    args.iter().map(String::as_str).collect()
+}
+
+fn to_args(words: &[&str]) -> Vec<String> {
+    words.iter().copied().map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::args::CliArgs;
+    use argh::FromArgs;
+
+    fn run(line: &str) -> Result<String, String> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let args = translate(&to_args(&words)).map_err(|failure| failure.0)?;
+        match CliArgs::from_args(&["kube-vip"], &as_words(&args)) {
+            Err(exit) if exit.status.is_err() && args != ["--version"] => Err(exit.output),
+            _ => Ok(args.join(" ")),
+        }
+    }
+
+    #[test]
+    fn old_command_lines_become_new_ones() {
+        for (line, want) in [
+            ("version", "--version"),
+            ("-v", "--version"),
+            ("witness 10.0.0.1 file", "join --witness 10.0.0.1 file"),
+            ("keygen file", "sample secret file"),
+            ("recover", "node recover"),
+            ("drain -c f", "node drain -c f"),
+            ("cleanup --config=f", "node cleanup --config f"),
+            ("node -cf add a:10.0.0.1", "node add -c f a:10.0.0.1"),
+            ("help", "--help"),
+            ("help keygen", "sample secret --help"),
+            ("start -c f --disableVIP", "start -c f --never-hold"),
+            ("start -c=f --disable-vip", "start -c f --never-hold"),
+            ("start --DISABLEVIP=true", "start --never-hold"),
+            ("start -d=false", "start"),
+            ("start -dc f", "start --never-hold -c f"),
+            ("start -dsl --log=5", "start --never-hold --set singleNode=true --log 5"),
+            ("start --singleNode", "start --set singleNode=true"),
+            ("sample config -l --arp false --vip -s", "sample config --set vip=-s"),
+        ] {
+            assert_eq!(run(line).as_deref(), Ok(want), "{line}");
+        }
+    }
+
+    #[cfg(feature = "kubernetes")]
+    #[test]
+    fn kubeadm_prints_a_static_pod() {
+        let line = "kubeadm init --interface eth0 --vip 10.0.0.9 --leaderElection --startAsLeader";
+        assert_eq!(
+            run(line).as_deref(),
+            Ok(
+                "sample manifest --set vip=10.0.0.9 --set follow=kube-apiserver --set interface=eth0"
+            )
+        );
+        assert_eq!(
+            run("manifest daemonset --image x --inCluster --vip=::9").as_deref(),
+            Ok("sample manifest --daemonset --set vip=::9 --set follow=kube-apiserver --image x")
+        );
+        assert_eq!(run("manifest rbac").as_deref(), Ok("sample manifest --rbac"));
+        assert_eq!(run("manifest").as_deref(), Ok("sample manifest --help"));
+    }
+
+    #[cfg(not(feature = "kubernetes"))]
+    #[test]
+    fn kubeadm_needs_kubernetes_support() {
+        for line in ["kubeadm init --interface eth0 --vip 10.0.0.9", "manager", "manifest pod"] {
+            let reason = run(line).expect_err("no Kubernetes here");
+            assert!(reason.contains("`kube-vip-kubernetes` of a release"), "{reason}");
+        }
+    }
+}
