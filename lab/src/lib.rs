@@ -282,7 +282,10 @@ fn slowness() -> u32 {
 }
 
 /// Tests that may be skipped in CI, each with the reason.
-const MAY_SKIP_IN_CI: &[(&str, &str)] = &[];
+const MAY_SKIP_IN_CI: &[(&str, &str)] = &[(
+    "timed_nodes_are_upgraded_and_rolled_back_one_after_the_other",
+    "the long step `upgrade` builds the earlier program, and runs it",
+)];
 
 /// Reports that this test, or a part of it, can't run on this machine, and why. scripts/test shows
 /// these lines at the end.

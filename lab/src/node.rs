@@ -7,7 +7,7 @@ use kube_vip_status::{NodeRole, NodeStatus};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -152,7 +152,11 @@ pub fn binary() -> OsString {
 
 /// Returns a command that runs [`binary`].
 pub fn kube_vip() -> Command {
-    let mut command = Command::new(binary());
+    command_for(&binary())
+}
+
+fn command_for(program: &OsStr) -> Command {
+    let mut command = Command::new(program);
     command.envs(kubernetes::environment());
     command
 }
@@ -163,6 +167,7 @@ pub struct Node {
     pub config: NodeConfig,
     file: PathBuf,
     flags: Vec<String>,
+    program: RefCell<OsString>,
     keeper: RefCell<Process>,
 }
 
@@ -174,19 +179,36 @@ impl Node {
 
     /// Like [`Self::start`], with additional flags.
     pub fn start_with(host: &Host, config: &NodeConfig, flags: &[&str]) -> Node {
-        Self::launch_file(host, config, write_config(&config.id, &config.yaml()), flags)
+        Self::launch_file(&binary(), host, config, write_config(&config.id, &config.yaml()), flags)
     }
 
     /// Starts the program with an existing file. `config` must match the file, because the test
     /// reads details of the node from it.
     pub fn start_file(host: &Host, config: &NodeConfig, file: &Path) -> Node {
-        Self::launch_file(host, config, file.to_owned(), &[])
+        Self::start_program(&binary(), host, config, file)
     }
 
-    fn launch_file(host: &Host, config: &NodeConfig, file: PathBuf, flags: &[&str]) -> Node {
+    /// Like [`Self::start_file`], with another build.
+    pub fn start_program(program: &OsStr, host: &Host, config: &NodeConfig, file: &Path) -> Node {
+        Self::launch_file(program, host, config, file.to_owned(), &[])
+    }
+
+    fn launch_file(
+        program: &OsStr,
+        host: &Host,
+        config: &NodeConfig,
+        file: PathBuf,
+        flags: &[&str],
+    ) -> Node {
         let flags: Vec<String> = flags.iter().map(|f| (*f).to_owned()).collect();
-        let keeper = RefCell::new(launch(kube_vip(), host, &config.id, &file, &flags));
-        Node { host: host.clone(), config: config.clone(), file, flags, keeper }
+        let keeper = RefCell::new(launch(command_for(program), host, &config.id, &file, &flags));
+        let program = RefCell::new(program.to_owned());
+        Node { host: host.clone(), config: config.clone(), file, flags, program, keeper }
+    }
+
+    /// Uses another build for commands and restarts.
+    pub fn install(&self, program: &OsStr) {
+        self.program.replace(program.to_owned());
     }
 
     /// Returns the id of the node.
@@ -213,7 +235,7 @@ impl Node {
 
     /// Returns a command that runs the program as this node.
     fn kube_vip(&self) -> Command {
-        let mut command = kube_vip();
+        let mut command = command_for(&self.program.borrow());
         command.env("NODE_NAME", self.id()); // as in the Pod, where it is part of default paths
         command
     }
@@ -329,7 +351,7 @@ impl Node {
         self.wait_status().term
     }
 
-    /// Returns `leader`, `follower`, `candidate`, `quiet` or `single` from its status.
+    /// Returns the role from its status.
     #[track_caller]
     pub fn role(&self) -> NodeRole {
         self.wait_status().role

@@ -49,3 +49,4 @@ mod tables; // the host's own firewall beside the keeper's tables
 mod truth; // any node reports where an address is, and why
 mod udp; // UDP through an address that moves
 mod unit; // the systemd unit
+mod upgrade; // nodes with different builds

@@ -16,8 +16,8 @@
 //! The lengths let a program skip fields and variants that it doesn't know. If fields are missing at
 //! the end of a struct, those with `#[serde(default)]` get their default.
 //!
-//! So from the first release on, types that nodes send or store may only grow: append fields with
-//! `#[serde(default)]`, and put new variants just before `Unknown`. Never change, move or remove any.
+//! So types that nodes send or store may only grow: append fields with `#[serde(default)]`, and put
+//! new variants just before `Unknown`. Never change, move or remove any. `frozen/samples` checks that.
 
 use serde::de::{self, DeserializeSeed, IntoDeserializer, Visitor};
 use serde::{Deserialize, Serialize, ser};
@@ -37,18 +37,6 @@ pub fn encode(value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
     let mut encoder = Encoder(Vec::with_capacity(256));
     value.serialize(&mut encoder)?;
     Ok(encoder.0)
-}
-
-/// Encodes a value in place of the content of `buffer`. Allocates memory only if that is too small.
-///
-/// # Errors
-/// The same as [`encode`].
-pub fn encode_into<'a>(value: &impl Serialize, buffer: &'a mut Vec<u8>) -> Result<&'a [u8]> {
-    buffer.clear();
-    let mut encoder = Encoder(std::mem::take(buffer));
-    let result = value.serialize(&mut encoder);
-    *buffer = encoder.0;
-    result.map(|()| buffer.as_slice())
 }
 
 /// Decodes a value that takes up all of `bytes`.
@@ -597,12 +585,11 @@ mod tests {
     }
 
     #[test]
-    fn signed_numbers_survive_in_a_reused_buffer() {
-        let mut buffer = Vec::new();
+    fn signed_numbers_survive() {
         for value in [i32::MIN, -1, 0, 1, i32::MAX] {
-            assert_eq!(decode(encode_into(&value, &mut buffer).unwrap()), Ok(value));
+            assert_eq!(decode(&encode(&value).unwrap()), Ok(value));
         }
-        assert_eq!(encode_into(&[-1, 1], &mut buffer), Ok([1, 2].as_slice()));
+        assert_eq!(encode(&[-1, 1]), Ok(vec![1, 2]));
     }
 
     #[test]

@@ -405,4 +405,20 @@ mod tests {
             assert_eq!(claimant(&NA[..cut], V6, OTHER), None);
         }
     }
+
+    #[test]
+    fn hellos_and_the_exit_notice_are_frozen() {
+        let write = |it: &LanHello| build_hello(MAC, it).expect("it fits").as_bytes().to_vec();
+        let (me, run) = (NodeId::new("n1").expect("a name"), RunId([1, 2]));
+        let other = NodeId::new("n2").expect("a name");
+        let hello = LanHello::new(&me, run, Instant::NEVER, [(&other, true)].into_iter());
+        let read = |frame: &[u8]| parse_hello(frame).filter(|hello| hello.is_from(&me, run));
+        frozen::check_bytes("hello", [hello], write, read);
+        frozen::check_type::<LanHello>("hello-content");
+
+        use kube_vip_common::exit_notice::ExitSecret;
+        let secret = ExitSecret([7; 32]);
+        let write = |_: &RunId| secret.notice().to_vec();
+        frozen::check_bytes("exit-notice", [secret.run()], write, ExitSecret::parse_notice);
+    }
 }

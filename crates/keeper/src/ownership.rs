@@ -143,4 +143,12 @@ mod tests {
         let have_owners = releases.map(|release| parse_release(release) >= KERNEL_WITH_OWNERS);
         assert_eq!(have_owners, [true, true, false, false, false]);
     }
+
+    #[test]
+    fn the_record_is_frozen() {
+        let any = frozen::variants::<InterfaceAddress>().remove(0);
+        let place =
+            &InterfaceAddress { address: [10, 0, 0, 9].into(), interface: "eth0".into(), ..any };
+        frozen::check_constant("ownership", OwnershipRecord::line(place, "boot").as_bytes());
+    }
 }

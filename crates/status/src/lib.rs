@@ -313,3 +313,16 @@ impl BackendStatus {
         self.weight > 0 && matches!(self.state, BackendState::Up | BackendState::Unknown)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Generated samples of a report only have a name that no state has.
+    #[test]
+    fn the_names_of_states_are_frozen() {
+        use BackendState as State;
+        let states = frozen::all![State::Up, State::Down, State::Draining, State::Unknown];
+        frozen::check_values("backend-states", states);
+    }
+}

@@ -186,4 +186,12 @@ mod tests {
             assert_eq!(decode_message::<ControlRequest>(bad), None, "{bad:?}");
         }
     }
+
+    /// After an upgrade, new commands talk to the old daemon until it is restarted.
+    #[test]
+    fn messages_are_frozen() {
+        frozen::check_type::<ControlRequest>("control-requests");
+        frozen::check_type::<QueryResult>("control-answers");
+        frozen::check_type::<PlanResult>("control-drill-plans");
+    }
 }

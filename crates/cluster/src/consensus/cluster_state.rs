@@ -29,6 +29,7 @@ pub struct ClusterState {
     /// The nodes that serve an address together.
     pub spread: SpreadState,
     /// Fingerprints of the configurations that the nodes have had, the oldest first.
+    #[serde(default)]
     pub known_texts: Vec<u64>,
 }
 

@@ -520,4 +520,10 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn the_fingerprint_of_nodes_is_frozen() {
+        let nodes = ["n2", "n1"].map(|name| NodeId::new(name).expect("a name"));
+        frozen::check_constant("fingerprint-of-nodes", &node_set_fingerprint(nodes).to_be_bytes());
+    }
 }

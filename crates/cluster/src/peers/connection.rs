@@ -269,3 +269,31 @@ pub async fn with_timeout<T>(
 ) -> Result<T, ConnectionError> {
     runtime::timeout(limit, work).await.unwrap_or(Err(ConnectionError::TimedOut(limit)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_handshake_and_all_signatures_are_frozen() {
+        use crate::peers::authentication::{choose_secret, offer_secrets};
+        use crate::peers::frame::{PREAMBLE, make_frame};
+        let (secret, a, b) = (ClusterSecret::new([7; 32]), [1; 32], [2; 32]);
+        let secrets = [secret.clone()];
+        let offer = offer_secrets(&secrets, &a, &b);
+        let key = choose_secret(&secrets, &a, &offer).expect("the same").expect("a secret");
+        let (sending, receiving) = key.authenticators(b"hello");
+        let mut bytes = [&PREAMBLE[..], &a, &make_frame(None, &offer)].concat();
+        bytes.extend(make_frame(Some(key.sign_hello(b"hello")), b"hello"));
+        for side in [&receiving, &sending, &receiving] {
+            bytes.extend(make_frame(Some(side.sign_frame(b"frame")), b"frame"));
+        }
+        frozen::check_constant("handshake", &bytes);
+
+        let keys = Rc::new(ChannelKeys { secret, sending, receiving });
+        let connection = PeerConnection::new(RunId([1, 2]), true, Some(keys));
+        let me = NodeId::new("n1").expect("a name");
+        let datagram = connection.seal_datagram(&me, &PeerMessage::History(Vec::new()));
+        frozen::check_constant("datagram", &datagram.expect("it can be encoded"));
+    }
+}

@@ -199,4 +199,11 @@ mod tests {
         let text = first(b"GET / HTTP").unwrap_err().to_string();
         assert_eq!(text, "it is not kube-vip (it sent \"GET / HT\")");
     }
+
+    #[test]
+    fn frames_are_frozen() {
+        let write = |body: &FrameBody| encode(body.clone());
+        let read = |bytes: &[u8]| take(&mut bytes.to_vec()).ok()??.pop();
+        frozen::check_bytes("frames", frozen::variants(), write, read);
+    }
 }

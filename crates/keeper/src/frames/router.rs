@@ -106,4 +106,19 @@ mod tests {
             assert!((0..bytes.len()).all(|len| parse_router_reply(&bytes[..len]).is_none()));
         }
     }
+
+    /// Each node reads the router's replies to the pings of the other one.
+    #[test]
+    fn pings_are_frozen() {
+        let write = |(address, echo): &(IpAddr, Echo)| {
+            let router = Router { address: *address, mac: [1; 6], lease: Default::default() };
+            let frame = build_for_router(RouterFrame::Echo(*echo), [2; 6], [*address; 2], router);
+            let mut bytes = frame.expect("it fits").as_bytes().to_vec();
+            let (_, reply_type, start) = layout(address.is_ipv6());
+            bytes[start] = reply_type;
+            bytes
+        };
+        let read = |frame: &[u8]| parse_router_reply(frame).map(|it| (it.address, it.echo));
+        frozen::check_bytes("router-pings", frozen::variants(), write, read);
+    }
 }

@@ -258,4 +258,26 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn leases_are_frozen() {
+        let notes = [AddressNote::Present, AddressNote::Incomplete].into_iter();
+        let notes = notes.chain(frozen::variants().into_iter().map(AddressNote::Left));
+        let records = notes.map(|addresses| {
+            // A new variant doesn't compile here. Add it above.
+            let (AddressNote::Present | AddressNote::Incomplete | AddressNote::Left(_)) = addresses;
+            LeaseRecord {
+                holder: Some("n1_7".into()),
+                duration: Duration::from_secs(15),
+                renewed_at: "2026-12-17T17:00:00.123456Z".into(),
+                acquired_at: "2026-12-17T16:00:00.000001Z".into(),
+                transitions: 3,
+                addresses,
+            }
+        });
+        let write = |record: &LeaseRecord| lease_json("plndr-cp-lock", Some(12), record);
+        let read =
+            |text: &str| Some(serde_json::from_str::<LeaseObject>(text).ok()?.into_record()?.1);
+        frozen::check_text("lease", records.chain([LeaseRecord::default()]), write, read);
+    }
 }

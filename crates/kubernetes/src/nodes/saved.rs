@@ -14,8 +14,15 @@ const OWNER_FILE: &str = "cluster";
 impl FoundNodes {
     /// Returns what was saved last. It is empty if there is no such file, or only an invalid one.
     pub fn read(state_dir: &Path) -> Self {
-        let text = std::fs::read(state_dir.join(FILE_NAME)).unwrap_or_default();
-        serde_json::from_slice(&text).map(|data| Self::parse(&data)).unwrap_or_default()
+        Self::from_json(&std::fs::read_to_string(state_dir.join(FILE_NAME)).unwrap_or_default())
+    }
+
+    fn from_json(text: &str) -> Self {
+        serde_json::from_str(text).map(|data| Self::parse(&data)).unwrap_or_default()
+    }
+
+    fn to_json(&self) -> String {
+        serde_json::to_string(&self.to_data()).unwrap_or_default() // it only has texts
     }
 
     /// Saves the nodes, so that this one can restart without an API server. Only its owner can read
@@ -25,8 +32,8 @@ impl FoundNodes {
     /// The file can't be written.
     pub fn save(&self, state_dir: &Path) -> Result<(), OsError> {
         let path = state_dir.join(FILE_NAME);
-        let json = serde_json::to_vec(&self.to_data()).unwrap_or_default(); // it only has texts
-        file::replace_private_file(&path, &json).map_err(|e| OsError::for_file("write", &path, e))
+        file::replace_private_file(&path, self.to_json().as_bytes())
+            .map_err(|e| OsError::for_file("write", &path, e))
     }
 }
 
@@ -62,12 +69,45 @@ impl StateOwner {
     /// Returns a line with a fingerprint for each certificate.
     fn read_authorities(&self) -> Option<String> {
         let roots = ApiAccess::read(&self.source, false).ok()?.roots;
-        let lines =
-            roots.iter().map(|root| format!("{:016x}\n", fingerprint(root.iter().copied())));
-        Some(lines.collect())
+        Some(roots.iter().map(|root| authority_line(root)).collect())
     }
+}
+
+fn authority_line(certificate: &[u8]) -> String {
+    format!("{:016x}\n", fingerprint(certificate.iter().copied()))
 }
 
 fn read_owner(state_dir: &Path) -> String {
     std::fs::read_to_string(state_dir.join(OWNER_FILE)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use crate::nodes::{FoundNode, LogState, Voters};
+    use kube_vip_common::secret::ClusterSecret;
+
+    /// The file `nodes` has the same texts as the Secret.
+    #[test]
+    fn the_secret_and_the_files_are_frozen() {
+        let samples = frozen::all![LogState::Never, LogState::Kept, LogState::Lost].map(|log| {
+            let node = FoundNode {
+                address: ([10, 0, 0, 1], 10000).into(),
+                node_name: (log != LogState::Never).then(|| "n1.lan".to_owned()),
+                is_preferred: log == LogState::Kept,
+                log,
+                has_left: log == LogState::Lost,
+            };
+            FoundNodes {
+                nodes: [("n1".to_owned(), node)].into(),
+                founding: Some(0xabc),
+                voters: Voters { index: 12, names: ["n1", "n2"].map(str::to_owned).into() },
+                secrets: vec![ClusterSecret::new([1; 32]), ClusterSecret::new([2; 32])],
+            }
+        });
+        let read = |text: &str| Some(FoundNodes::from_json(text));
+        frozen::check_text("state-nodes", samples, FoundNodes::to_json, read);
+        frozen::check_constant("state-cluster", authority_line(b"certificate").as_bytes());
+    }
 }

@@ -79,6 +79,12 @@ fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
     }
     let allowed = parse_ranges(config.services.as_deref());
     let text = std::fs::read_to_string(path).unwrap_or_default();
+    let mut addresses = parse_service_list(&text);
+    addresses.retain(|address, _| allowed.iter().any(|range| range.contains(*address)));
+    addresses
+}
+
+fn parse_service_list(text: &str) -> ServiceAddresses {
     let parse_line = |line: &str| {
         let mut words = line.split(' ');
         let (address, word) = (words.next()?.parse().ok()?, words.next()?);
@@ -86,8 +92,7 @@ fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
         let spread = words.filter_map(SpreadPort::parse).collect();
         Some((address, ServiceAddress { obstacle, spread }))
     };
-    let is_allowed = |address: IpAddr| allowed.iter().any(|range| range.contains(address));
-    text.lines().filter_map(parse_line).filter(|(address, _)| is_allowed(*address)).collect()
+    text.lines().filter_map(parse_line).collect()
 }
 
 /// For the keeper: returns the addresses of Services that the configuration allows.
@@ -387,5 +392,23 @@ impl Daemon {
         let (is_allocator, core) = (self.is_service_allocator(), self.node.core());
         let known = core.addresses().filter(|it| is_allocator || it.held_since().is_some());
         known.filter_map(|it| Some((it.settings.address, it.tally.stranger?))).gather()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_of_services_is_frozen() {
+        use ServiceObstacle as It;
+        let obstacles = frozen::all![It::NodeExcluded, It::NodeNotReady, It::EndingPod, It::NoPod];
+        let spread = [false, true].map(|is_udp| SpreadPort { port: 53, is_udp }).to_vec();
+        let lists = obstacles.map(Some).into_iter().chain([None]).map(|obstacle| {
+            let address = ServiceAddress { obstacle, spread: spread.clone() };
+            ServiceAddresses::from([(IpAddr::from([10, 0, 0, 9]), address)])
+        });
+        let read = |text: &str| Some(parse_service_list(text));
+        frozen::check_text("state-services", lists, format_service_list, read);
     }
 }

@@ -33,7 +33,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 const MAX_PROVED_ROUTERS: usize = 8;
 
-type Saved = (Vec<(IpAddr, Agreement)>, Vec<Router>);
+pub type Saved = (Vec<(IpAddr, Agreement)>, Vec<Router>);
 
 #[derive(Default)]
 pub struct Pair {

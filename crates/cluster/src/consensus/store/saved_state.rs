@@ -415,4 +415,11 @@ mod tests {
         );
         assert_eq!(SavedRaftState::decode(&saved.encode()), Ok(saved));
     }
+
+    #[test]
+    fn the_file_is_frozen() {
+        frozen::check_type::<SavedRaftState>("state-agreed-content");
+        let read = |file: &[u8]| SavedRaftState::decode(file).ok();
+        frozen::check_bytes("state-agreed", [saved(3, 2)], SavedRaftState::encode, read);
+    }
 }

@@ -1,0 +1,136 @@
+//! A cluster in which some nodes run an earlier build, as during an upgrade. `.ci/run upgrade` builds
+//! that one, and names it in `$KUBE_VIP_EARLIER_BIN`.
+
+use super::keys::keygen;
+use lab::net::VIP4;
+use lab::node::{binary, write_config};
+use lab::{
+    ArpWatch, Backend, Cluster, Kind, Lab, Node, NodeConfig, Prober, STEADY, isolated_for, secs,
+    skip, wait_until,
+};
+use nix::sys::signal::Signal;
+use std::ffi::OsStr;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// A move that nobody has announced takes longer: the others wait for the lease of [`STEADY`].
+const LONGEST_GAP: Duration = Duration::from_secs(1);
+
+#[test]
+fn timed_nodes_are_upgraded_and_rolled_back_one_after_the_other() {
+    let Some(earlier) = std::env::var_os("KUBE_VIP_EARLIER_BIN") else {
+        return skip("there is no earlier build: run `.ci/run upgrade`");
+    };
+    isolated_for(secs(300), "timed_nodes_are_upgraded_and_rolled_back_one_after_the_other", || {
+        let lab = Lab::new();
+        let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
+        let cluster = start_cluster(&lab, &backend, &earlier);
+        let watch = ArpWatch::start(&cluster.client, VIP4);
+        let client = Prober::tcp(&cluster.client, SocketAddr::from((VIP4, 80)));
+        client.wait_answer(secs(10));
+        for program in [&binary(), &earlier] {
+            for index in 0..cluster.nodes.len() {
+                replace_program(&cluster, index, program);
+                work_together(&cluster, index);
+                client.wait_answer(secs(10));
+            }
+        }
+        let gap = client.longest_outage();
+        println!("{} connections, longest gap {gap:?}", client.probes().len());
+        assert!(gap < LONGEST_GAP, "no answer for {gap:?}:\n{}", watch.story());
+        for program in [&binary(), &earlier] {
+            replace_all_at_once(&cluster, program);
+        }
+        watch.assert_one_holder();
+    });
+}
+
+/// Starts three nodes with a secret. Their file has the spellings that the earlier build knows.
+fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
+    let (hosts, client) = (["n1", "n2", "n3"].map(|name| lab.host(name)), lab.host("client"));
+    let nodes = hosts.each_ref().map(|host| format!("{}:{}", host.name(), host.ip4()));
+    let text = format!(
+        "peers: {nodes:?}\nvip: {VIP4}\ninterface: eth0\ntiming: {STEADY}\nsecretFile: {}\n\
+         loadBalancers: [{{name: web, port: 80, bindToVip: true, backends: [\"{}\"]}}]\n",
+        keygen(&client, "secret").display(),
+        backend.address(),
+    );
+    let nodes = hosts.iter().map(|host| {
+        let config = NodeConfig::member(host, &hosts, false);
+        Node::start_program(program, host, &config, &write_config(host.name(), &text))
+    });
+    let cluster = Cluster { nodes: nodes.collect(), client, vip: VIP4.into() };
+    cluster.wait_settled();
+    cluster
+}
+
+#[track_caller]
+fn run(node: &Node, words: &[&str]) {
+    let (has_worked, _, why) = node.run_command(words);
+    assert!(has_worked, "{words:?} on {}: {why}", node.id());
+}
+
+/// Replaces the program of a node while that has the address.
+fn replace_program(cluster: &Cluster, index: usize, program: &OsStr) {
+    let node = &cluster.nodes[index];
+    // Until the restart, commands and daemon are of different builds.
+    node.install(program);
+    move_address(cluster, index);
+    change_file(cluster, node);
+    assert!(node.stop(Signal::SIGTERM).success());
+    node.restart();
+    cluster.wait_settled();
+}
+
+/// Lets a node that has just got its program vote, hold the address, follow the log and crash.
+fn work_together(cluster: &Cluster, index: usize) {
+    let (node, other) = (&cluster.nodes[index], &cluster.nodes[(index + 1) % 3]);
+    for command in ["cordon", "uncordon"] {
+        run(other, &[command, node.id()]);
+        wait_until("the node follows the log", secs(10), || {
+            node.wait_status().cordoned == (command == "cordon")
+        });
+    }
+    change_file(cluster, node);
+    move_address(cluster, index);
+    node.signal_daemon(Signal::SIGKILL); // its keeper tells the others
+    node.wait_exit(secs(10));
+    cluster.wait_holder_other_than(index);
+    node.restart();
+    cluster.wait_settled();
+    wait_until("each node understands the reports of the others", secs(20), || {
+        cluster.nodes.iter().all(|node| node.wait_status().outlook.is_some_and(|it| it.is_safe))
+    });
+}
+
+fn move_address(cluster: &Cluster, to: usize) {
+    let node = &cluster.nodes[to];
+    if cluster.wait_settled() != to {
+        run(node, &["handover", "--to", node.id()]);
+    }
+    assert_eq!(cluster.wait_settled(), to);
+}
+
+fn change_file(cluster: &Cluster, node: &Node) {
+    let read = |node: &Node| std::fs::read_to_string(node.file()).expect("its configuration");
+    let text = read(node) + "# one more line\n";
+    write_config(node.id(), &text);
+    run(node, &["reload"]);
+    wait_until("all nodes have the file", secs(10), || {
+        cluster.nodes.iter().all(|node| read(node) == text)
+    });
+}
+
+/// A node that can't read its state copies that of the others. Here there are no others.
+fn replace_all_at_once(cluster: &Cluster, program: &OsStr) {
+    let cordoned = &cluster.nodes[0];
+    run(cordoned, &["cordon"]);
+    for node in &cluster.nodes {
+        assert!(node.stop(Signal::SIGTERM).success());
+        node.install(program);
+    }
+    cluster.nodes.iter().for_each(Node::restart);
+    cluster.wait_settled();
+    assert!(cordoned.wait_status().cordoned, "the nodes remember what they have decided");
+    run(cordoned, &["uncordon"]);
+}
