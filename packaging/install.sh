@@ -85,7 +85,7 @@ uninstall() {
         systemctl disable --quiet --now kube-vip kube-vip-drain || fail "can't stop the service"
     fi
     # The rules for `spread` outlive the service.
-    $program cleanup -c $config >/dev/null 2>&1 || true
+    $program node cleanup -c $config >/dev/null 2>&1 || true
     rm -rf /etc/systemd/system/kube-vip.service /etc/systemd/system/kube-vip.service.d /etc/systemd/system/kube-vip-drain.service \
         /etc/polkit-1/rules.d/50-kube-vip.rules /run/kube-vip
     cd /usr/local
