@@ -71,34 +71,13 @@ pub fn find_nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) ->
             .filter(|c| !matches!(c, '-' | '_'))
             .flat_map(char::to_lowercase)
             .take(64)
-            .collect::<Vec<_>>()
+            .collect::<String>()
     };
     let wanted = fold(word);
-    let distances = known.into_iter().map(|k| (edit_distance(&wanted, &fold(k)), k));
+    // Swapping two neighbouring letters counts as one change.
+    let distances = known.into_iter().map(|k| (strsim::osa_distance(&wanted, &fold(k)), k));
     let (distance, nearest) = distances.min_by_key(|(d, _)| *d)?;
     (distance <= 1 + wanted.len() / 4).then_some(nearest)
-}
-
-/// Damerau–Levenshtein distance (optimal string alignment): swapping two neighbouring letters
-/// counts as one change.
-fn edit_distance(a: &[char], b: &[char]) -> usize {
-    let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];
-    for (i, row) in rows.iter_mut().enumerate() {
-        row[0] = i;
-    }
-    rows[0] = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        for j in 1..=b.len() {
-            let differs = usize::from(a[i - 1] != b[j - 1]);
-            let mut best =
-                (rows[i - 1][j] + 1).min(rows[i][j - 1] + 1).min(rows[i - 1][j - 1] + differs);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                best = best.min(rows[i - 2][j - 2] + 1);
-            }
-            rows[i][j] = best;
-        }
-    }
-    rows[a.len()][b.len()]
 }
 
 #[cfg(test)]

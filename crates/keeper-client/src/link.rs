@@ -201,7 +201,7 @@ impl KeeperClient for KeeperLink {
 
 fn list_host_addresses() -> io::Result<BTreeSet<IpAddr>> {
     let all = Route::open()?.all_addresses()?;
-    Ok(all.into_iter().map(|found| found.network.address).gather())
+    Ok(all.into_iter().map(|found| found.network.addr()).gather())
 }
 
 #[cfg(test)]

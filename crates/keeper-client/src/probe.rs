@@ -33,7 +33,7 @@ pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -
 
 /// Returns true if any interface of this host has the address. Needs no privileges.
 pub fn is_address_present(address: IpAddr) -> io::Result<bool> {
-    Ok(Route::open()?.addresses(address.is_ipv6())?.iter().any(|it| it.network.address == address))
+    Ok(Route::open()?.addresses(address.is_ipv6())?.iter().any(|it| it.network.addr() == address))
 }
 
 /// Returns the first other host that answers for an address within `PROBE_TIMEOUT`.

@@ -1,7 +1,7 @@
 //! For `check --here`: finds out whether this machine could serve an address together with others.
 
 use crate::probe::{find_owner, is_address_present};
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_common::spread::{ALL_SLOTS, Server, SpreadPort};
 use kube_vip_keeper::InterfaceAddress;
 use kube_vip_keeper::frames::build_ping;
@@ -25,9 +25,9 @@ pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> V
     let InterfaceAddress { address, interface, spread, .. } = place.clone();
     let interfaces = host::list_interfaces().unwrap_or_default();
     let mut networks = interfaces.iter().filter(|i| i.name == interface).flat_map(|i| &i.networks);
-    let own = networks.rfind(|own| own.address != address && own.contains(address));
+    let own = networks.rfind(|own| own.addr() != address && own.contains(&address));
     // Other checks report a missing network.
-    let Some(own) = own.map(|own| own.address) else { return Vec::new() };
+    let Some(own) = own.map(|own| own.addr()) else { return Vec::new() };
     let mut warnings = Vec::new();
     let mut warn = |text: String| warnings.push(format!("spread of {address}: {text}"));
     let closed_port = |host: IpAddr| {
@@ -55,7 +55,7 @@ pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> V
         ));
     }
     // If the nodes talk over another interface, their addresses on this one are unknown.
-    let has_me = |i: &host::HostInterface| i.networks.iter().any(|own| own.address == me);
+    let has_me = |i: &host::HostInterface| i.networks.iter().any(|own| own.addr() == me);
     if !interfaces.iter().any(|i| i.name == interface && has_me(i)) {
         return warnings;
     }
@@ -92,10 +92,10 @@ pub fn describe_spread_refusal(errno: u32) -> String {
 /// Returns a table with every kind of rule that `spread` needs.
 fn sample_table(place: &InterfaceAddress, own: IpAddr) -> Table {
     let InterfaceAddress { address, interface, spread, redirect, .. } = place.clone();
-    let own = IpNetwork::single(own);
+    let own = IpNet::from(own);
     let served =
         ServedAddress { address, spread, redirect, own: Some(own), interfaces: vec![interface] };
-    let (node, address) = (Default::default(), own.address);
+    let (node, address) = (Default::default(), own.addr());
     let other = Server {
         node,
         address,
@@ -113,7 +113,7 @@ fn sample_table(place: &InterfaceAddress, own: IpAddr) -> Table {
 fn is_filtered(unused: IpAddr, own: IpAddr, peer: IpAddr) -> io::Result<bool> {
     let (sender, replies) = open_probe_sockets(own, PING_MAGIC)?;
     // The end of the target in an ARP request or a neighbour solicitation.
-    let (ethertype, offset) = if own.is_ipv4() { (0x0806, 38) } else { (0x86dd, 74) };
+    let (ethertype, offset) = if own.addr().is_ipv4() { (0x0806, 38) } else { (0x86dd, 74) };
     let end = octets(unused).last_chunk().copied().unwrap_or_default();
     let questions = FrameListener::open_for_protocol(ethertype, offset, end)?;
     for source in [own, unused] {

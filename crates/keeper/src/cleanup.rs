@@ -89,7 +89,7 @@ fn ownership_rules(
 /// Removes addresses of earlier runs, and verifies that they are gone. Returns them, and those of
 /// other programs.
 fn remove_old_addresses(route: &mut Route, ours: &Rules) -> io::Result<[Vec<String>; 2]> {
-    let is_ours = |a: &HostAddress| ours.get(&a.network.address).map(|rule| rule.is_ours(a));
+    let is_ours = |a: &HostAddress| ours.get(&a.network.addr()).map(|rule| rule.is_ours(a));
     let (mut removed, mut foreign) = (Vec::new(), Vec::new());
     for a in route.all_addresses()? {
         match is_ours(&a) {
@@ -134,7 +134,7 @@ fn remove_dead_tables(
 pub(crate) fn remove_abandoned_addresses(route: &mut Route) -> nix::Result<bool> {
     let mut abandoned = route.all_addresses()?;
     abandoned.retain(|a| {
-        ownership::looks_like_ours(a) && locks::lock_address(a.network.address).is_ok()
+        ownership::looks_like_ours(a) && locks::lock_address(a.network.addr()).is_ok()
     });
     for a in abandoned.iter().filter(|a| a.proto == Some(OUR_ADDRESS_PROTO)) {
         let _ = route.remove_alone(a); // the next list shows the result

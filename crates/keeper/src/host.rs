@@ -3,7 +3,7 @@
 use crate::frames::MacAddress;
 use crate::kernel::route::{HostAddress, Link};
 use crate::ownership::OwnershipRule;
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local, is_single_address};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -41,7 +41,7 @@ pub struct Situation {
     /// Another interface has it too: `lo` for direct routing, or `kube-ipvs0`.
     pub has_copy: bool,
     /// This node's own address on the interface: if possible in the same network, and permanent.
-    pub own: Option<IpNetwork>,
+    pub own: Option<IpNet>,
 }
 
 impl Host {
@@ -51,9 +51,9 @@ impl Host {
         let mut addresses = Addresses { all, ..Addresses::default() };
         for &(position, it) in addresses.all.iter().filter(|(_, it)| it.is_usable_source()) {
             addresses.sources.entry(it.interface_index).or_default().push((position, it));
-            addresses.networks.extend(Some(it).filter(|it| !it.network.is_single_address()));
+            addresses.networks.extend(Some(it).filter(|it| !is_single_address(it.network)));
         }
-        addresses.all.sort_unstable_by_key(|(position, it)| (it.network.address, *position));
+        addresses.all.sort_unstable_by_key(|(position, it)| (it.network.addr(), *position));
         self.addresses[usize::from(is_ipv6)] = addresses;
     }
 
@@ -69,14 +69,14 @@ impl Host {
 
     /// Returns an interface whose network contains an address, if possible one that is up.
     pub fn link_near(&self, address: IpAddr) -> Option<&Link> {
-        let near = self.family(address).networks.iter().filter(|it| it.network.contains(address));
+        let near = self.family(address).networks.iter().filter(|it| it.network.contains(&address));
         near.filter_map(|it| self.links.get(&it.interface_index)).min_by_key(|link| !link.up)
     }
 
     /// Returns the name of an interface, and of all others in the network of its `own` address.
-    pub fn names_in_network(&self, index: u32, own: IpNetwork) -> Vec<String> {
-        let networks = self.family(own.address).networks.iter();
-        let same = networks.filter(|it| it.network.without_host_bits() == own.without_host_bits());
+    pub fn names_in_network(&self, index: u32, own: IpNet) -> Vec<String> {
+        let networks = self.family(own.addr()).networks.iter();
+        let same = networks.filter(|it| it.network.trunc() == own.trunc());
         let indexes = [index].into_iter().chain(same.map(|it| it.interface_index));
         indexes.filter_map(|index| Some(self.links.get(&index)?.name.clone())).collect()
     }
@@ -88,14 +88,14 @@ impl Host {
     pub fn situation(&self, rule: OwnershipRule) -> Situation {
         let (vip, addresses) = (rule.vip, self.family(rule.vip));
         let sources = addresses.sources.get(&rule.interface_index).into_iter().flatten();
-        let sources = sources.filter(|(_, it)| it.network.address != vip);
-        let suitability = |it: &HostAddress| (it.network.contains(vip), it.is_permanent());
+        let sources = sources.filter(|(_, it)| it.network.addr() != vip);
+        let suitability = |it: &HostAddress| (it.network.contains(&vip), it.is_permanent());
         let best = sources.clone().rev().max_by_key(|(_, it)| suitability(it));
         let mut found = Situation { own: best.map(|(_, it)| it.network), ..Situation::default() };
         for &(position, it) in addresses.find(vip) {
             if rule.is_ours(&it) {
                 let depends_on_ours = |other: &HostAddress| {
-                    other.network.without_host_bits() == it.network.without_host_bits()
+                    other.network.trunc() == it.network.trunc()
                 };
                 let mut later = sources.clone().filter(|(other, _)| *other > position);
                 // No address can get behind the secondary ones of another network.
@@ -108,13 +108,13 @@ impl Host {
                 found.has_secondaries = later.any(|(_, other)| depends_on_ours(other));
             } else if it.interface_index == rule.interface_index {
                 found.foreign = true;
-            } else if !it.network.is_ipv6_link_local() {
+            } else if !is_ipv6_link_local(it.network.addr()) {
                 let is_near = |other: &HostAddress| {
-                    other.interface_index == it.interface_index && other.network.contains(vip)
+                    other.interface_index == it.interface_index && other.network.contains(&vip)
                 };
                 found.has_copy = true;
                 found.foreign |=
-                    !it.network.is_single_address() || addresses.networks.iter().any(is_near);
+                    !is_single_address(it.network) || addresses.networks.iter().any(is_near);
             }
         }
         found
@@ -127,8 +127,8 @@ impl Host {
 
 impl Addresses {
     fn find(&self, address: IpAddr) -> &[(usize, HostAddress)] {
-        let start = self.all.partition_point(|(_, it)| it.network.address < address);
-        let end = self.all.partition_point(|(_, it)| it.network.address <= address);
+        let start = self.all.partition_point(|(_, it)| it.network.addr() < address);
+        let end = self.all.partition_point(|(_, it)| it.network.addr() <= address);
         &self.all[start..end]
     }
 }
@@ -145,7 +145,7 @@ mod tests {
         let parse = |text: &&str| {
             let words: Vec<&str> = text.trim_start_matches('*').split([' ', '/']).collect();
             let (address, prefix_len) = (words[1].parse().ok()?, words[2].parse().ok()?);
-            let network = IpNetwork { address, prefix_len };
+            let network = IpNet::new(address, prefix_len).ok()?;
             let ours = HostAddress::ours(words[0].parse().ok()?, network, Duration::from_secs(2));
             let (valid_seconds, preferred_seconds) = (INFINITE_LIFETIME, INFINITE_LIFETIME);
             let is_secondary = words.len() > 3;

@@ -1,6 +1,7 @@
 //! Decides which addresses of this host belong to kube-vip. It never touches an address without
 //! proof that kube-vip added it.
 
+use kube_vip_common::ip_network::{is_single_address};
 use crate::config::InterfaceAddress;
 use crate::decisions::ADDRESS_LIFETIME;
 use crate::kernel::route::{HostAddress, OUR_ADDRESS_PROTO};
@@ -29,13 +30,13 @@ impl OwnershipRule {
     /// interface. Only valid for a process that has the VIP's lock.
     pub fn is_ours(&self, a: &HostAddress) -> bool {
         let is_marked = match a.proto {
-            Some(OUR_ADDRESS_PROTO) => a.network.is_single_address() || looks_like_ours(a),
+            Some(OUR_ADDRESS_PROTO) => is_single_address(a.network) || looks_like_ours(a),
             Some(_) => false,
             None => {
                 self.has_record && a.interface_index == self.interface_index && looks_like_ours(a)
             }
         };
-        a.network.address == self.vip && is_marked
+        a.network.addr() == self.vip && is_marked
     }
 }
 
@@ -95,14 +96,14 @@ fn parse_release(release: &str) -> (u32, u32) {
 mod tests {
     use super::*;
     use crate::kernel::route::INFINITE_LIFETIME;
-    use kube_vip_common::ip_network::IpNetwork;
+    use kube_vip_common::ip_network::IpNet;
     use std::net::Ipv4Addr;
 
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
     const ME: OwnershipRule = OwnershipRule { vip: VIP, interface_index: 3, has_record: false };
 
     fn ours(address: IpAddr, prefix_len: u8) -> HostAddress {
-        HostAddress::ours(3, IpNetwork { address, prefix_len }, ADDRESS_LIFETIME)
+        HostAddress::ours(3, IpNet::new_assert(address, prefix_len), ADDRESS_LIFETIME)
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub mod spread; // lets all nodes serve the ports that `spread` names
 use crate::kernel::nft::Table;
 use crate::kernel::nft::syntax::{TCP, UDP};
 use crate::messages::SpreadOrders;
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
 use std::net::IpAddr;
 
@@ -28,7 +28,7 @@ pub struct ServedAddress {
     pub spread: SpreadPorts,
     pub redirect: Vec<SpreadPort>,
     /// This node's own address on the same interface, at which its services answer.
-    pub own: Option<IpNetwork>,
+    pub own: Option<IpNet>,
     /// The kernel's names for the interfaces in that network. A Raspberry Pi often has two, and both
     /// answer ARP requests for all its addresses.
     pub interfaces: Vec<String>,

@@ -183,29 +183,15 @@ fn parse_request_path(head: &str) -> Result<&str, (&'static str, &'static str)> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base64::prelude::{BASE64_STANDARD, Engine};
     use sha2::{Digest, Sha256};
-
-    /// Encodes bytes like browsers do.
-    fn base64(bytes: &[u8]) -> String {
-        const LETTERS: &[u8; 64] =
-            b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-        let four = |three: &[u8]| {
-            let bits = three.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte))
-                << (8 * (3 - three.len()));
-            let length = three.len();
-            (0..4).map(move |n| {
-                if n > length { '=' } else { LETTERS[(bits >> (18 - 6 * n) & 63) as usize].into() }
-            })
-        };
-        bytes.chunks(3).flat_map(four).collect()
-    }
 
     #[test]
     fn the_page_may_only_run_its_own_script() {
         for tag in ["script", "style"] {
             let (_, rest) = PAGE_HTML.split_once(&format!("<{tag}>")).expect("it has one");
             let (text, rest) = rest.split_once(&format!("</{tag}>")).expect("it ends");
-            let source = format!("{tag}-src 'sha256-{}'", base64(&Sha256::digest(text)));
+            let source = format!("{tag}-src 'sha256-{}'", BASE64_STANDARD.encode(Sha256::digest(text)));
             assert!(
                 CONTENT_SECURITY_POLICY.contains(&source) && !rest.contains(&format!("<{tag}")),
                 "CONTENT_SECURITY_POLICY must contain {source}"

@@ -44,36 +44,7 @@ pub fn wall_time() -> Duration {
 
 /// Formats a time since 1970 like `2026-11-22T18:36:58.123Z`.
 pub fn format_utc(since_1970: Duration) -> String {
-    let (days, s) = (since_1970.as_secs() / 86400, since_1970.as_secs() % 86400);
-    let (year, month, day) = date_from_days(days);
-    format!(
-        "{year}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:03}Z",
-        s / 3600,
-        s / 60 % 60,
-        s % 60,
-        since_1970.subsec_millis()
-    )
-}
-
-/// Returns year, month and day of a day that is counted from 1970-01-01.
-fn date_from_days(days: u64) -> (u64, u64, u64) {
-    let leap = |year: u64| {
-        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-    };
-    let (mut year, mut left) = (1970, days);
-    while left >= 365 + u64::from(leap(year)) {
-        left -= 365 + u64::from(leap(year));
-        year += 1;
-    }
-    let mut month = 1;
-    for length in [31, 28 + u64::from(leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30] {
-        if left < length {
-            break;
-        }
-        left -= length;
-        month += 1;
-    }
-    (year, month, left + 1)
+    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since_1970).to_string()
 }
 
 /// Returns microseconds on CLOCK_MONOTONIC, which service managers use (sd_notify(3)).

@@ -1,7 +1,7 @@
 //! This machine: its network interfaces, its name and its directories.
 
 use super::netlink::{self, Netlink, Protocol, Request};
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet, is_single_address};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
@@ -18,7 +18,7 @@ pub struct HostInterface {
     pub name: String,
     pub up: bool,
     /// The interface's addresses, each with the prefix length of its network.
-    pub networks: Vec<IpNetwork>,
+    pub networks: Vec<IpNet>,
     /// The kernel answers ARP requests for addresses behind other interfaces (`proxy_arp`). Set by
     /// [`HostInterface::read_settings`].
     pub proxy_arp: bool,
@@ -39,8 +39,8 @@ impl HostInterface {
     /// Returns the interface's own address in the network of `address`. An address with the prefix
     /// length 32 or 128 isn't in a network, so a copy of a shared address doesn't count.
     fn own_address_near(&self, address: IpAddr) -> Option<IpAddr> {
-        let is_near = |n: &&IpNetwork| !n.is_single_address() && n.contains(address);
-        self.networks.iter().find(is_near).map(|network| network.address)
+        let is_near = |n: &&IpNet| !is_single_address(**n) && n.contains(&address);
+        self.networks.iter().find(is_near).map(|network| network.addr())
     }
 
     /// Reads the interface's settings for ARP and IPv6. For ARP, the larger value of `all` and the
@@ -86,15 +86,8 @@ pub fn list_interfaces() -> Option<Vec<HostInterface>> {
     let mut interfaces: Vec<HostInterface> = Vec::new();
     for entry in getifaddrs().ok()? {
         let (name, up) = (entry.interface_name, entry.flags.contains(InterfaceFlags::IFF_UP));
-        let prefix = entry.netmask.and_then(ip).map(|mask| match mask {
-            IpAddr::V4(mask) => mask.to_bits().count_ones() as u8,
-            IpAddr::V6(mask) => mask.to_bits().count_ones() as u8,
-        });
-        let network = entry
-            .address
-            .and_then(ip)
-            .zip(prefix)
-            .map(|(address, prefix)| IpNetwork { address, prefix_len: prefix });
+        let network = entry.address.and_then(ip).zip(entry.netmask.and_then(ip));
+        let network = network.and_then(|(address, mask)| IpNet::with_netmask(address, mask).ok());
         match interfaces.iter_mut().find(|known| known.name == name) {
             Some(known) => known.networks.extend(network),
             None => interfaces.push(HostInterface {
@@ -114,7 +107,7 @@ pub fn list_addresses() -> Vec<IpAddr> {
         .into_iter()
         .flatten()
         .flat_map(|i| i.networks)
-        .map(|network| network.address)
+        .map(|network| network.addr())
         .collect()
 }
 
@@ -144,7 +137,7 @@ pub(crate) fn parse_listener(line: &str) -> Option<SocketAddr> {
 /// Returns this machine's own addresses in the network of a shared one.
 pub fn own_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
     let networks = list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
-    networks.filter(|n| n.address != vip && n.contains(vip)).map(|n| n.address).collect()
+    networks.filter(|n| n.addr() != vip && n.contains(&vip)).map(|n| n.addr()).collect()
 }
 
 /// Returns the interface whose network contains `address`, if possible one that is turned on.

@@ -7,7 +7,7 @@ use crate::schema::file::{AddressKeys, FileKeys, NodeKeys};
 use crate::schema::section::ConfigEntry;
 use crate::schema::values::BalancerProtocol;
 use crate::types::{FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig};
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{is_ipv6_link_local, is_single_address};
 use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use std::net::IpAddr;
@@ -148,10 +148,11 @@ fn check_vip(
         "address",
         "write the address to share",
     );
-    let network @ IpNetwork { address, .. } = vip.network?;
+    let network = vip.network?;
+    let address = network.addr();
     let has_interface = !(vip.interface.is_empty() && file_keys.interface.is_empty())
         || nodes.iter().any(|node| !node.interface.is_empty());
-    if network.is_ipv6_link_local() && !has_interface {
+    if is_ipv6_link_local(address) && !has_interface {
         let text = format!("{address} is link-local, so it fits every interface. Set `interface`");
         diagnostics.add_problem(&vip.location, "address", text);
     }
@@ -197,7 +198,7 @@ fn check_vip(
     }
     Some(VipConfig {
         address,
-        prefix_len: (!network.is_single_address()).then_some(network.prefix_len),
+        prefix_len: (!is_single_address(network)).then_some(network.prefix_len()),
         interface: vip.interface.clone(),
         prefer: chooser.map_or(&file_keys.prefer, |chooser| &chooser.prefer).clone(),
         group: first.filter(|_| !vip.group.is_empty()),

@@ -3,7 +3,7 @@
 //! prevent the latter.
 
 use crate::{Diagnostics, ResolvedConfig, VipConfig};
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{is_ipv6_link_local};
 use kube_vip_common::text::join_first;
 use kube_vip_sys::host::HostInterface;
 use std::net::IpAddr;
@@ -22,10 +22,10 @@ pub(super) fn warn_unreachable_vips(
             continue;
         };
         interface.networks.retain(|own| {
-            own.is_ipv4() == vip.address.is_ipv4()
-                && !vips.iter().any(|vip| vip.address == own.address)
+            own.addr().is_ipv4() == vip.address.is_ipv4()
+                && !vips.iter().any(|vip| vip.address == own.addr())
         });
-        if vip.prefix_len.is_some() || IpNetwork::single(vip.address).is_ipv6_link_local() {
+        if vip.prefix_len.is_some() || is_ipv6_link_local(vip.address) {
             continue;
         }
 
@@ -36,8 +36,8 @@ pub(super) fn warn_unreachable_vips(
             );
             diagnostics.add_warning(&resolved.location, "vip", text);
         } else if !interface.networks.is_empty() && !interface.is_in_network_of(vip.address) {
-            let own_addresses: Vec<&IpAddr> =
-                interface.networks.iter().map(|own| &own.address).collect();
+            let own_addresses: Vec<IpAddr> =
+                interface.networks.iter().map(|own| own.addr()).collect();
             let text = format!(
                 "{} is not in the network of {}, whose addresses are {}. Other machines can't reach it, unless a router has a route to it. Choose an unused address \
                  of that network",
@@ -95,10 +95,10 @@ fn find_arp_conflict(vip: &VipConfig, interface: &HostInterface) -> Option<Strin
 mod tests {
     use super::*;
     use crate::{ConfigOverrides, check_text};
-    use kube_vip_common::ip_network::IpNetwork;
+    use kube_vip_common::ip_network::IpNet;
 
     fn interface(name: &str, own: [u8; 4]) -> HostInterface {
-        let networks = vec![IpNetwork { address: own.into(), prefix_len: 24 }];
+        let networks = vec![IpNet::new_assert(own.into(), 24)];
         HostInterface { name: name.into(), up: true, networks, ..HostInterface::default() }
     }
 
@@ -143,7 +143,7 @@ mod tests {
     fn warns_if_the_address_is_in_another_network() {
         let mut eth0 = interface("eth0", [10, 0, 0, 1]);
         // The interface holds the shared address at the moment.
-        eth0.networks.push(IpNetwork { address: [10, 0, 7, 100].into(), prefix_len: 32 });
+        eth0.networks.push(IpNet::new_assert([10, 0, 7, 100].into(), 32));
         let warned = warnings_for("10.0.7.100", &[eth0]);
         assert!(
             warned.len() == 1

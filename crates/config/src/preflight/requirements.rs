@@ -75,7 +75,7 @@ fn find_interface_problem(vip: &VipConfig, interfaces: &[HostInterface]) -> Opti
     match interfaces.iter().find(|i| i.name == *name) {
         None if name.is_empty() => {
             let own: Vec<IpAddr> =
-                interfaces.iter().flat_map(|i| &i.networks).map(|own| own.address).collect();
+                interfaces.iter().flat_map(|i| &i.networks).map(|own| own.addr()).collect();
             Some(format!(
                 "{address} is not in a network of this machine, whose addresses are {}. Choose an unused address of the same network, or set `interface`",
                 join_first(&own, ", ")
@@ -108,7 +108,7 @@ fn check_own_address(
         return;
     };
     let own_addresses: Vec<IpAddr> =
-        interfaces.iter().flat_map(|i| &i.networks).map(|network| network.address).collect();
+        interfaces.iter().flat_map(|i| &i.networks).map(|network| network.addr()).collect();
     let wanted = resolved.config.local.address.ip();
     if !own_addresses.contains(&wanted) && !wanted.is_loopback() {
         let addresses = join_first(&own_addresses, ", ");
@@ -204,7 +204,7 @@ fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &
 mod tests {
     use super::*;
     use crate::ConfigOverrides;
-    use kube_vip_common::ip_network::IpNetwork;
+    use kube_vip_common::ip_network::IpNet;
     use kube_vip_common::secret::ClusterSecret;
     use kube_vip_sys::host::HostInterface;
     use std::path::Path;
@@ -227,7 +227,7 @@ loadBalancers:
 
     fn suitable_machine() -> MachineFacts {
         let interface = |name: &str, own: [u8; 4]| {
-            let networks = vec![IpNetwork { address: own.into(), prefix_len: 24 }];
+            let networks = vec![IpNet::new_assert(own.into(), 24)];
             HostInterface {
                 name: name.into(),
                 up: true,
@@ -284,7 +284,7 @@ loadBalancers:
     fn problems_name_the_line_and_possible_values() {
         let mut facts = suitable_machine();
         let eth0 = &mut facts.interfaces.as_mut().expect("known")[0];
-        (eth0.name, eth0.networks[0].address) = ("ens3".into(), [10, 0, 0, 4].into());
+        (eth0.name, eth0.networks[0]) = ("ens3".into(), "10.0.0.4/24".parse().expect("valid"));
         assert_starts(
             &messages(&facts),
             &[

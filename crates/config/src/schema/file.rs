@@ -7,7 +7,7 @@ use super::section::ConfigEntry;
 use super::{hosts, validators};
 use crate::InvalidValue;
 use crate::types::{Config, Hooks, LeaseTiming, PreferredNodes, RouterChoice};
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::find_nearest;
 use std::net::IpAddr;
@@ -146,7 +146,7 @@ impl ConfigSection for NodeKeys {
 /// One shared address.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressKeys {
-    pub(crate) network: Option<IpNetwork>,
+    pub(crate) network: Option<IpNet>,
     pub(crate) interface: String,
     pub(crate) prefer: PreferredNodes,
     pub(crate) group: String,
@@ -159,7 +159,7 @@ pub(crate) struct AddressKeys {
 
 impl AddressKeys {
     pub(crate) fn address(&self) -> Option<IpAddr> {
-        self.network.map(|network| network.address)
+        self.network.map(|network| network.addr())
     }
 }
 

@@ -2,7 +2,7 @@
 //! value.
 
 use crate::InvalidValue;
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local};
 use kube_vip_common::url::HttpUrl;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -128,24 +128,24 @@ fn looks_like_name(text: &str) -> bool {
 }
 
 /// Parses a shared address, with or without the prefix length of its network.
-pub fn parse_vip(text: &str) -> Result<IpNetwork, InvalidValue> {
+pub fn parse_vip(text: &str) -> Result<IpNet, InvalidValue> {
     let (host, prefix) =
         text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
-    let single = IpNetwork::single(parse_address(host)?);
-    if !single.is_ipv6_link_local() {
-        check_unicast(single.address)?;
+    let address = parse_address(host)?;
+    if !is_ipv6_link_local(address) {
+        check_unicast(address)?;
     }
-    if single.address.is_loopback() {
+    if address.is_loopback() {
         return Err("is a loopback address, which no other machine can reach. Choose an unused address of your network".into());
     }
-    let Some(prefix) = prefix else { return Ok(single) };
-    let prefix_len = prefix.parse().ok().filter(|len| (1..=single.prefix_len).contains(len));
-    let prefix_len = prefix_len.ok_or(format!(
+    let Some(prefix) = prefix else { return Ok(address.into()) };
+    let prefix_len = prefix.parse().ok().filter(|len| *len > 0);
+    let network = prefix_len.and_then(|len| IpNet::new(address, len).ok()).ok_or(format!(
         "has an invalid prefix length. Write a number from 1 to {}, or only the address",
-        single.prefix_len
+        IpNet::from(address).prefix_len()
     ))?;
-    let network = IpNetwork { prefix_len, ..single };
-    if network.is_ipv4() && prefix_len < 31 && network.ends().contains(&network.address) {
+    let is_end = [network.network(), network.broadcast()].contains(&address);
+    if address.is_ipv4() && network.prefix_len() < 31 && is_end {
         return Err("is the first or last address of its network, which no machine can have. Choose another one".into());
     }
     Ok(network)

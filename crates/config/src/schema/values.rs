@@ -8,7 +8,7 @@ use super::validators::{self, parse_duration, parse_status_range};
 use crate::InvalidValue;
 use crate::diagnostics::Diagnostics;
 use crate::types::{BalancePolicy, PreferredNodes, ProxyVersion, RouterChoice};
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::{find_nearest, join_all};
 use kube_vip_yaml::{YamlNode, YamlValue};
@@ -106,7 +106,7 @@ impl ConfigValue for RouterChoice {
 }
 
 /// A shared address.
-impl ConfigValue for Option<IpNetwork> {
+impl ConfigValue for Option<IpNet> {
     fn set_from_text(&mut self, text: &str, _: &KeyInfo) -> Result<(), InvalidValue> {
         *self = Some(hosts::parse_vip(text)?);
         Ok(())

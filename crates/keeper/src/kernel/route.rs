@@ -2,7 +2,7 @@
 
 use super::{family_of, octets, parse_octets};
 use crate::frames::MacAddress;
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local, is_single_address};
 use kube_vip_sys::host;
 use kube_vip_sys::netlink::{
     Message, Netlink, Protocol, Request, attribute, find, parse_attributes, read_text, read_u16,
@@ -56,7 +56,7 @@ pub enum AddressChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostAddress {
     pub interface_index: u32,
-    pub network: IpNetwork,
+    pub network: IpNet,
     /// The kernel adds a route to the network.
     pub has_route: bool,
     /// An earlier IPv4 address of the interface is in the same network. Such addresses come last.
@@ -71,7 +71,7 @@ pub struct HostAddress {
 
 impl HostAddress {
     /// Returns an address as this program adds it. `lifetime` is cut to whole seconds.
-    pub fn ours(interface_index: u32, network: IpNetwork, lifetime: Duration) -> Self {
+    pub fn ours(interface_index: u32, network: IpNet, lifetime: Duration) -> Self {
         Self {
             interface_index,
             network,
@@ -90,7 +90,7 @@ impl HostAddress {
 
     /// Returns true if programs on this host use the address as their source by default.
     pub fn is_usable_source(&self) -> bool {
-        self.preferred_seconds > 0 && !self.network.is_ipv6_link_local()
+        self.preferred_seconds > 0 && !is_ipv6_link_local(self.network.addr())
     }
 }
 
@@ -159,8 +159,8 @@ impl Route {
     /// others with it, unless `promote_secondaries` is on. So it is on for that moment.
     pub fn remove_alone(&mut self, address: &HostAddress) -> nix::Result<()> {
         let HostAddress { network, interface_index, .. } = *address;
-        if network.address.is_ipv6()
-            || network.is_single_address()
+        if network.addr().is_ipv6()
+            || is_single_address(network)
             || host::promotes_secondaries(interface_index)
         {
             return self.change(AddressChange::Remove, address);
@@ -182,7 +182,7 @@ impl Route {
 
     /// Returns true if this process may change addresses. It tries a change that can't succeed.
     pub fn can_change(&mut self) -> bool {
-        let network = IpNetwork::single(Ipv4Addr::LOCALHOST.into());
+        let network = IpNet::from(IpAddr::from(Ipv4Addr::LOCALHOST));
         let nowhere = HostAddress::ours(0, network, Duration::ZERO);
         !matches!(self.change(AddressChange::Remove, &nowhere), Err(Errno::EPERM | Errno::EACCES))
     }
@@ -193,7 +193,7 @@ impl Route {
         body[0] = family_of(FAR_ADDRESSES[usize::from(is_ipv6)]);
         let request = Request { kind: libc::RTM_GETADDR, flags: NLM_F_DUMP, body };
         let mut all = self.0.list(request, parse_address)?;
-        all.retain(|it| it.network.address.is_ipv6() == is_ipv6); // a kernel without IPv6 lists all
+        all.retain(|it| it.network.addr().is_ipv6() == is_ipv6); // a kernel without IPv6 lists all
         Ok(all)
     }
 
@@ -209,7 +209,7 @@ impl Route {
 
     /// Returns the default router on an interface, for packets from an address of this host.
     pub fn router(&mut self, index: u32, source: IpAddr) -> Option<IpAddr> {
-        let (bits, index) = (IpNetwork::single(source).prefix_len, index.to_ne_bytes());
+        let (bits, index) = (IpNet::from(source).prefix_len(), index.to_ne_bytes());
         let mut body = vec![family_of(source), bits, bits];
         body.resize(ROUTE_HEADER_LEN, 0);
         body.extend(attribute(RTA_DST, &octets(FAR_ADDRESSES[usize::from(source.is_ipv6())])));
@@ -232,7 +232,7 @@ fn change_request(change: AddressChange, address: &HostAddress) -> Request {
         AddressChange::Renew => (libc::RTM_NEWADDR, libc::NLM_F_REPLACE),
         AddressChange::Remove => (libc::RTM_DELADDR, 0),
     };
-    let IpNetwork { address: ip, prefix_len } = address.network;
+    let (ip, prefix_len) = (address.network.addr(), address.network.prefix_len());
     let mut body = vec![family_of(ip), prefix_len, 0, 0];
     body.extend(address.interface_index.to_ne_bytes());
     body.extend([IFA_LOCAL, IFA_ADDRESS].map(|kind| attribute(kind, &octets(ip))).concat());
@@ -255,7 +255,7 @@ fn parse_address(Message { body, .. }: Message<'_>) -> Option<HostAddress> {
     let number = |kind, at| read_u32(get(kind)?, at);
     Some(HostAddress {
         interface_index: read_u32(body, 4)?,
-        network: IpNetwork { address, prefix_len: body[1] },
+        network: IpNet::new(address, body[1]).ok()?,
         has_route: number(IFA_FLAGS, 0).is_none_or(|flags| flags & IFA_F_NOPREFIXROUTE == 0),
         is_secondary: address.is_ipv4() && body[2] & IFA_F_SECONDARY != 0,
         proto: get(IFA_PROTO).and_then(|value| value.first().copied()),

@@ -1,7 +1,7 @@
 //! Lists and closes the TCP connections of this host (sock_diag(7), linux/inet_diag.h).
 
 use super::{family_of, octets, parse_octets};
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_sys::netlink::{Message, Netlink, Protocol, Request, attribute, read_u16};
 use libc::{AF_INET, AF_INET6, NLM_F_ACK, NLM_F_DUMP};
 use nix::errno::Errno;
@@ -83,7 +83,7 @@ fn build_filter(addresses: &[IpAddr]) -> Vec<u8> {
         |code, yes: usize, no: usize| [[code, yes as u8], (no as u16).to_ne_bytes()].concat();
     addresses.iter().fold(Vec::new(), |rest, &address| {
         // A struct inet_diag_hostcond, for any port.
-        let head = [family_of(address), IpNetwork::single(address).prefix_len, 0, 0];
+        let head = [family_of(address), IpNet::from(address).prefix_len(), 0, 0];
         let condition = [&head[..], &(-1i32).to_ne_bytes(), &octets(address)].concat();
         let len = 4 + condition.len();
         let mut program = [instruction(INET_DIAG_BC_S_COND, len, len + 4), condition].concat();

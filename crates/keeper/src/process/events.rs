@@ -1,6 +1,7 @@
 //! Waits for events and handles them: changes of addresses and interfaces, results of the worker,
 //! orders from the daemon, and signals.
 
+use kube_vip_common::ip_network::{is_single_address};
 use super::Keeper;
 use crate::decisions::KeeperInput;
 use crate::kernel::route::{HostAddress, Link, RouteEvent};
@@ -126,7 +127,7 @@ impl Keeper {
     }
 
     fn on_address_changed(&mut self, changed: &HostAddress, exists: bool) {
-        let address = changed.network.address;
+        let address = changed.network.addr();
         if let Some(row) = self.find_row(address).map(|row| &mut self.rows[row]) {
             let is_own_renewal = exists
                 && row.decisions.is_holding()
@@ -143,7 +144,7 @@ impl Keeper {
         self.host.needs_addresses[usize::from(address.is_ipv6())] |= Some(address)
             == self.own_address()
             || changed.is_usable_source()
-                && (!changed.network.is_single_address()
+                && (!is_single_address(changed.network)
                     || link.is_some_and(|it| self.has_rows(it)));
     }
 

@@ -40,7 +40,7 @@ impl Keeper {
         }
         if let (Some(sockets), Some(mac), Some(own)) = (&self.frames, row.mac, row.situation.own)
             && let Some(frame) =
-                frames::build_for_router(frame, mac, [address, own.address], router)
+                frames::build_for_router(frame, mac, [address, own.addr()], router)
         {
             let _ = sockets.sender.send(row.ownership.interface_index, frame.as_bytes());
         }

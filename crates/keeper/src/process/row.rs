@@ -8,7 +8,7 @@ use crate::kernel::route::{AddressChange, HostAddress, Link, Route};
 use crate::ownership::OwnershipRule;
 use crate::rules::ServedAddress;
 use crate::rules::resets::EndingConnections;
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
 use kube_vip_sys::clock;
 use std::net::IpAddr;
@@ -76,19 +76,19 @@ impl AddressRow {
     /// Returns the address as it should be. Usually it is in no network, and changes no route.
     fn wanted(&self) -> HostAddress {
         let InterfaceAddress { address, prefix_len, ref spread, .. } = self.place;
-        let own = self.situation.own.filter(|own| own.contains(address));
-        let needs_secondary = |own: IpNetwork| {
-            matches!(own.address, IpAddr::V4(own) if !own.is_link_local()) && has_own_nat(spread)
+        let own = self.situation.own.filter(|own| own.contains(&address));
+        let needs_secondary = |own: IpNet| {
+            matches!(own.addr(), IpAddr::V4(own) if !own.is_link_local()) && has_own_nat(spread)
         };
         let (prefix_len, has_route) = match (own, prefix_len) {
             // Only then do programs on this node use the own address as their source when they
             // connect to the shared one, so that their connections survive a move.
-            (Some(own), _) if needs_secondary(own) => (own.prefix_len, false),
+            (Some(own), _) if needs_secondary(own) => (own.prefix_len(), false),
             (None, Some(prefix_len)) => (prefix_len, true),
-            _ => (IpNetwork::single(address).prefix_len, false),
+            _ => (IpNet::from(address).prefix_len(), false),
         };
-        let (network, lifetime) =
-            (IpNetwork { address, prefix_len }, self.decisions.address_lifetime());
+        let network = IpNet::new(address, prefix_len).unwrap_or(address.into());
+        let lifetime = self.decisions.address_lifetime();
         HostAddress {
             has_route,
             ..HostAddress::ours(self.ownership.interface_index, network, lifetime)
@@ -135,7 +135,7 @@ impl AddressRow {
         EndingConnections {
             address: self.place.address,
             is_present: self.decisions.has_address(),
-            redirected_to: own.map(|own| own.address),
+            redirected_to: own.map(|own| own.addr()),
             lasting_ports: lasting.map(|port| port.port).collect(),
         }
     }

@@ -32,8 +32,8 @@ fn table(name: &str, ip: &Ip, addresses: &[ServedAddress]) -> Option<Table> {
         let Some(own) = served.own else { continue };
         for port in &served.redirect {
             let key = concat(&[&served.address, &protocol_of(*port), &port.port]);
-            elements.insert(key, Some(octets(own.address)));
-            own_addresses.insert(own.address);
+            elements.insert(key, Some(octets(own.addr())));
+            own_addresses.insert(own.addr());
         }
     }
     if elements.is_empty() {

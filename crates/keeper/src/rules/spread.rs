@@ -13,7 +13,7 @@ use super::{SPREAD_SUFFIX, ServedAddress, protocol_of, table_name};
 use crate::kernel::nft::syntax::*;
 use crate::kernel::nft::{Chain, Set, Table, TableId};
 use crate::messages::SpreadOrders;
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_common::spread::{HASH_SEED, SLOT_COUNT, Server, SlotTable, Slots, SpreadPort};
 use libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_PRE_ROUTING};
 use std::net::IpAddr;
@@ -49,8 +49,8 @@ pub fn table_id(address: IpAddr) -> TableId {
 
 /// Returns the addresses that packets may be passed on to. DHCPv6 gives addresses without the prefix
 /// of their network.
-pub fn neighbours(own: IpNetwork) -> IpNetwork {
-    IpNetwork { prefix_len: own.prefix_len.min(64), ..own }
+pub fn neighbours(own: IpNet) -> IpNet {
+    IpNet::new(own.addr(), own.prefix_len().min(64)).unwrap_or(own)
 }
 
 /// Requires that the packet looks like a probe.
@@ -65,7 +65,7 @@ pub fn table(served: &ServedAddress, orders: &SpreadOrders) -> Option<Table> {
     let slots = orders.state.table(address);
     let servers = slots.into_iter().flat_map(|slots| &slots.servers);
     // The daemon names the servers. It must not have packets sent anywhere else.
-    let others = servers.filter(|it| it.node != orders.me && neighbours(own).contains(it.address));
+    let others = servers.filter(|it| it.node != orders.me && neighbours(own).contains(&it.address));
     let (shared, has_service) =
         (slots.map_or(0, SlotTable::shared_slots), orders.with_service.contains(&address));
     Some(build_table(served, own, others.collect(), shared, has_service))
@@ -74,7 +74,7 @@ pub fn table(served: &ServedAddress, orders: &SpreadOrders) -> Option<Table> {
 /// `others` are the other servers, and `shared` the slots that several nodes receive.
 pub fn build_table(
     served: &ServedAddress,
-    own: IpNetwork,
+    own: IpNet,
     others: Vec<&Server>,
     shared: Slots,
     has_service: bool,
@@ -112,14 +112,15 @@ pub fn build_table(
 struct Rules<'a> {
     ip: &'static Ip,
     address: IpAddr,
-    own: IpNetwork,
+    own: IpNet,
     others: Vec<&'a Server>,
 }
 
 impl Rules<'_> {
     /// Returns probes, and finds the packets for the next three chains.
     fn arriving(&self, ports: &[SpreadPort]) -> Chain {
-        let (ip, [first, last]) = (self.ip, neighbours(self.own).ends());
+        let (ip, network) = (self.ip, neighbours(self.own));
+        let (first, last) = (network.network(), network.broadcast());
         let mut chain = Chain::hooked("arriving", "filter", NF_INET_PRE_ROUTING, RAW_PRIORITY);
         chain.rule(&[
             self.is_our_probe(),
@@ -248,7 +249,7 @@ impl Rules<'_> {
             let mut first = Chain::hooked(first, "nat", hook, NAT_PRIORITIES[0]);
             let mut second = Chain::hooked(second, "nat", hook, NAT_PRIORITIES[1]);
             if has_service || hook == NF_INET_PRE_ROUTING {
-                let to_own = ip.daddr.set(constant(own.address));
+                let to_own = ip.daddr.set(constant(own.addr()));
                 first.rule(&[ip.daddr.is(address), to_ports(), from.clone(), to_own]);
                 second.rule(&[
                     ip.ct_original_daddr.is(address),
@@ -256,7 +257,7 @@ impl Rules<'_> {
                     from.clone(),
                     // With IPv6, the kernel's own checksum is wrong until the address is back.
                     ip.daddr.set(constant(address)),
-                    dnat_to(ip, constant(own.address)),
+                    dnat_to(ip, constant(own.addr())),
                 ]);
             }
             [first, second]
@@ -273,7 +274,7 @@ impl Rules<'_> {
             .and(ip.ct_original_daddr.is(address))
             .and(in_set(&[META_L4PROTO, TH_SPORT], "ports"));
         let mut out = Chain::hooked("replying", "route", NF_INET_LOCAL_OUT, AFTER_NAT_PRIORITY);
-        out.rule(&[ip.daddr.is(address), is_reply.clone(), ip.daddr.set(constant(own.address))]);
+        out.rule(&[ip.daddr.is(address), is_reply.clone(), ip.daddr.set(constant(own.addr()))]);
         let mut back =
             Chain::hooked("replied", "filter", NF_INET_LOCAL_IN, BEFORE_FIREWALL_PRIORITY);
         back.rule(&[is_reply, ip.daddr.set(constant(address))]);

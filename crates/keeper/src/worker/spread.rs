@@ -73,7 +73,7 @@ impl SpreadWatch {
             let result = table_result(address);
             SpreadResult {
                 address,
-                own_address: own.filter(|_| result == Some(Ok(()))).map(|own| own.address),
+                own_address: own.filter(|_| result == Some(Ok(()))).map(|own| own.addr()),
                 errno: result.map_or(0, errno_of) as u32,
                 busy: self.busy.get(&address).map(|(busy, _)| *busy),
             }
@@ -112,10 +112,10 @@ impl SpreadWatch {
                 }
                 self.probed.insert(address, last.remove(&address).unwrap_or_default());
                 if let Some((sender, _)) =
-                    sockets.as_ref().filter(|_| neighbours(own).contains(address))
+                    sockets.as_ref().filter(|_| neighbours(own).contains(&address))
                 {
                     let content = [&PROBE_MAGIC[..], &octets(address)].concat();
-                    let probe = build_ping(served.address, own.address, FOR_OWNER, &content);
+                    let probe = build_ping(served.address, own.addr(), FOR_OWNER, &content);
                     let _ = sender.send(address, &probe); // like one that gets lost
                 }
             }

@@ -1,6 +1,6 @@
 //! One address: its hold, its interface and its announcements.
 
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_keeper::kernel::route::{AddressChange, HostAddress, Route};
 use kube_vip_keeper::{
     self as keeper, FromKeeper, HoldId, HoldSource, Keeper, KeeperConfig, KeeperOpenErrorKind,
@@ -373,7 +373,7 @@ fn clear_errors_before_anything_is_touched() {
 fn add_leftover(address: &str, interface: &str) {
     let index = InterfaceQuery::open().and_then(|i| i.get(interface)).expect("an interface").index;
     let address = address.parse().expect("an address");
-    let left = HostAddress::ours(index, IpNetwork::single(address), Duration::MAX);
+    let left = HostAddress::ours(index, IpNet::from(address), Duration::MAX);
     Route::open().and_then(|mut route| route.change(AddressChange::Add, &left)).expect("netlink");
     wait_for("the left-over", || present(&address.to_string()));
 }

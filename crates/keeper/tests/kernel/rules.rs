@@ -1,7 +1,7 @@
 //! What `nft list ruleset` prints for each kind of table is in the folder `rules`. `BLESS=1` writes
 //! those files.
 
-use kube_vip_common::ip_network::IpNetwork;
+use kube_vip_common::ip_network::{IpNet};
 use kube_vip_common::spread::{Server, SpreadPort, SpreadPorts, slot_of};
 use kube_vip_keeper::HoldSource;
 use kube_vip_keeper::decisions::FenceEntry;
@@ -25,8 +25,8 @@ fn ip(is_ipv6: bool, number: u8) -> IpAddr {
     }
 }
 
-fn own(is_ipv6: bool) -> IpNetwork {
-    IpNetwork { address: ip(is_ipv6, 1), prefix_len: if is_ipv6 { 64 } else { 24 } }
+fn own(is_ipv6: bool) -> IpNet {
+    IpNet::new_assert(ip(is_ipv6, 1), if is_ipv6 { 64 } else { 24 })
 }
 
 fn served(is_ipv6: bool) -> ServedAddress {

@@ -3,6 +3,7 @@
 //! They are read again for each connection, because tokens and certificates on disk are replaced
 //! while kube-vip runs.
 
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use super::tls::{Certificate, PrivateKey, parse_certificates, parse_private_key};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::url::HttpUrl;
@@ -226,26 +227,8 @@ fn read_data_or_file(
 /// Decodes base64 (RFC 4648 §4) and ignores line ends. Returns `None` if the text is something
 /// else.
 pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
-    let (mut bits, mut bit_count, mut bytes) = (0u32, 0, Vec::with_capacity(text.len() / 4 * 3));
-    for digit in
-        text.trim_end_matches(['=', '\n']).bytes().filter(|byte| !byte.is_ascii_whitespace())
-    {
-        let value = match digit {
-            b'A'..=b'Z' => digit - b'A',
-            b'a'..=b'z' => digit - b'a' + 26,
-            b'0'..=b'9' => digit - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        };
-        bits = bits << 6 | u32::from(value);
-        bit_count += 6;
-        if bit_count >= 8 {
-            bit_count -= 8;
-            bytes.push((bits >> bit_count) as u8);
-        }
-    }
-    Some(bytes)
+    let digits: String = text.split_ascii_whitespace().collect();
+    BASE64_STANDARD_NO_PAD.decode(digits.trim_end_matches('=')).ok()
 }
 
 fn get_value<'a>(node: &'a YamlNode, key: &str) -> Option<&'a YamlNode> {

@@ -2,7 +2,7 @@
 
 use super::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};
 use kube_vip_holds::{NodeId, Reason};
-use kube_vip_sys::clock::{Instant, format_utc};
+use kube_vip_sys::clock::Instant;
 use std::time::Duration;
 
 /// Writes whose answers were lost, at most: a later one can only have been sent once an earlier one
@@ -450,5 +450,5 @@ pub fn node_of(identity: &str) -> Option<NodeId> {
 
 /// As Kubernetes writes instants: with microseconds, and never otherwise.
 fn format_timestamp(since: Duration) -> String {
-    format!("{}{:03}Z", format_utc(since).trim_end_matches('Z'), since.subsec_micros() % 1000)
+    humantime::format_rfc3339_micros(std::time::UNIX_EPOCH + since).to_string()
 }

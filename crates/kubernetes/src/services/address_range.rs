@@ -1,5 +1,6 @@
 //! Ranges of IP addresses.
 
+use kube_vip_common::ip_network::{IpNet, is_single_address};
 use kube_vip_sys::host;
 use std::net::IpAddr;
 
@@ -39,17 +40,12 @@ impl AddressRange {
             let is_valid = first.is_ipv4() == last.is_ipv4() && first <= last;
             return is_valid.then_some(Self { first, last, requested_only: false });
         }
-        let (base, length) = text.split_once('/').unwrap_or((text, ""));
-        let base = address(base)?;
-        let bits = if base.is_ipv4() { 32 } else { 128 };
-        let length: u32 = if text.contains('/') { length.parse().ok()? } else { bits };
-        let host_bits = u128::MAX.checked_shr(128 - bits.checked_sub(length)?).unwrap_or(0);
-        let range = Self { first: base, last: base, requested_only: false };
-        Some(Self {
-            first: range.address_at(to_number(base) & !host_bits),
-            last: range.address_at(to_number(base) | host_bits),
-            ..range
-        })
+        let network = text.parse().ok().or_else(|| address(text).map(IpNet::from))?;
+        Some(Self::of_network(network))
+    }
+
+    fn of_network(network: IpNet) -> Self {
+        Self { first: network.network(), last: network.broadcast(), requested_only: false }
     }
 
     /// Like [`parse_pools`], without the names.
@@ -96,8 +92,8 @@ impl AddressRange {
 /// Returns the networks that this machine's interfaces are in, except loopback.
 fn local_networks() -> Vec<AddressRange> {
     let networks = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
-    let shared = networks.filter(|n| !n.is_single_address() && !n.address.is_loopback());
-    let ranges = shared.filter_map(|network| AddressRange::parse(&network.to_string()));
+    let shared = networks.filter(|n| !is_single_address(*n) && !n.addr().is_loopback());
+    let ranges = shared.map(AddressRange::of_network);
     ranges.map(|range| AddressRange { requested_only: true, ..range }).collect()
 }
 
@@ -144,11 +140,11 @@ mod tests {
     #[test]
     fn requested_addresses_can_be_in_any_network_of_this_machine() {
         let own = host::list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
-        let own: Vec<_> = own.filter(|n| !n.is_single_address()).collect();
+        let own: Vec<_> = own.filter(|n| !is_single_address(*n)).collect();
         let ranges = AddressRange::parse_list("requested").expect("a known word");
         for network in own {
-            let is_allowed = ranges.iter().any(|range| range.contains(network.address));
-            assert_eq!(is_allowed, !network.address.is_loopback(), "{network}");
+            let is_allowed = ranges.iter().any(|range| range.contains(network.addr()));
+            assert_eq!(is_allowed, !network.addr().is_loopback(), "{network}");
         }
         assert_eq!(ranges.iter().copied().flat_map(AddressRange::addresses).next(), None);
     }
