@@ -1,4 +1,4 @@
-//! What becomes of each statement, as rows. The pages in `docs` are generated from them.
+//! What becomes of each statement, as rows.
 
 /// What becomes of a statement. The most serious comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,12 +22,12 @@ pub struct Row {
     pub statement: &'static str,
     /// Applies unless the reader decides otherwise.
     pub fate: Fate,
-    /// What becomes of it, as one or two sentences that the page and the messages show.
+    /// What becomes of it, in one or two sentences. Empty if a reader translates it.
     pub text: &'static str,
 }
 
-pub const fn translated(section: &'static str, statement: &'static str, text: &'static str) -> Row {
-    Row { section, statement, fate: Fate::Translated, text }
+pub const fn translated(section: &'static str, statement: &'static str) -> Row {
+    Row { section, statement, fate: Fate::Translated, text: "" }
 }
 
 pub const fn changed(section: &'static str, statement: &'static str, text: &'static str) -> Row {

@@ -1,6 +1,5 @@
 //! What must survive a conversion: the meaning of the old file, and every statement that has none here.
 
-pub(crate) mod pages;
 mod scripts;
 
 use crate::source::SourceFile;
@@ -289,7 +288,6 @@ const SAMPLE: &str = include_str!("../tests/keepalived.conf");
 
 #[test]
 fn the_table_is_true() {
-    pages::check_page("from-keepalived.md", &[(keepalived::ROWS, keepalived::SECTIONS)]);
     let (_, summary) = import(SAMPLE);
     for line in summary.lines() {
         assert!(!line.contains("It is unknown") && !line.contains("It has no effect"), "{line}");

@@ -15,8 +15,6 @@ mod rows; // what becomes of each statement
 mod tests;
 
 pub(crate) use rows::ROWS;
-#[cfg(test)]
-pub(crate) use rows::SECTIONS;
 
 use crate::output::Config;
 use crate::replaced::OldBalancer;

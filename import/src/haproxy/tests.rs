@@ -1,7 +1,7 @@
 //! What must survive the conversion of haproxy.cfg.
 
-use crate::tests::{assert_has, import_all, import_random, pages, section};
-use crate::{haproxy, nginx, table};
+use crate::tests::{assert_has, import_all, import_random, section};
+use crate::{haproxy, table};
 
 #[track_caller]
 fn import(text: &str) -> (String, String) {
@@ -376,8 +376,6 @@ const SAMPLE: &str = include_str!("../../tests/haproxy.cfg");
 
 #[test]
 fn the_table_is_true() {
-    let tables = [(haproxy::ROWS, haproxy::SECTIONS), (nginx::ROWS, nginx::SECTIONS)];
-    pages::check_page("from-haproxy.md", &tables);
     let (_, summary) = import(SAMPLE);
     for line in summary.lines() {
         assert!(

@@ -25,8 +25,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 pub use rows::ROWS;
-#[cfg(test)]
-pub use rows::SECTIONS;
 
 /// Maximum number of machines that one file may describe with `@name` lines.
 const MAX_HOSTS: usize = 16;

@@ -6,8 +6,6 @@ mod rows; // what becomes of each statement
 mod tests;
 
 pub(crate) use rows::ROWS;
-#[cfg(test)]
-pub(crate) use rows::SECTIONS;
 
 use crate::output::{Backend, Balancer, Check, Config, Pace};
 use crate::replaced::OldBalancer;
