@@ -1,25 +1,22 @@
 # A balancer with health checks and a backup server, and one for DNS. This is for a single node, so
-# that you can try it; in a cluster, use `peers` instead of `singleNode`.
+# that you can try it; in a cluster, list all its `nodes`.
 # docs/configuration.md explains all keys.
-singleNode: true
+nodes: [server1]
 vip: 192.168.0.100
 
 loadBalancers:
   - name: web
-    port: 80
-    bindToVip: true
+    listen: vip:80
     balance: leastConnections
     healthCheck: {http: /healthz}
     # Sends the client's address to the servers. They must be configured to expect it.
     sendProxy: v2
     backends:
-      - {address: 192.168.0.70, port: 8080}
-      - {address: 192.168.0.71, port: 8080, weight: 2, maxConnections: 500}
-      - {address: web.example, port: 8080}
-      - {address: 192.168.0.72, port: 8080, backup: true}
+      - 192.168.0.70:8080
+      - {address: 192.168.0.71:8080, weight: 2, maxConnections: 500}
+      - web.example:8080
+      - {address: 192.168.0.72:8080, backup: true}
   - name: dns
-    type: udp
-    port: 53
-    bindToVip: true
+    listen: vip:53/udp
     healthCheck: dns
     backends: [192.168.0.73, 192.168.0.74]

@@ -1,5 +1,5 @@
 #cloud-config
-# Use the same file for each machine: it finds itself in `peers` by its own address. Replace URL
+# Use the same file for each machine: it finds itself in `nodes` by its own address. Replace URL
 # with the address of the release. This only sets the machines up; to change the configuration later,
 # see docs/operations.md#one-file-for-all-nodes.
 groups: [kube-vip]
@@ -9,7 +9,7 @@ write_files:
     owner: root:kube-vip
     permissions: "0640"
     content: |
-      peers: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]
+      nodes: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]
       vip: 192.168.0.100
   - path: /etc/kube-vip/secret
     defer: true

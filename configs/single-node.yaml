@@ -1,8 +1,7 @@
 # A single node: it takes the address without asking other nodes.
-singleNode: true
+nodes: [server1]
 vip: 192.168.0.100
 loadBalancers:
   - name: web
-    port: 80
-    bindToVip: true
+    listen: vip:80
     backends: [192.168.0.70:8080, 192.168.0.71:8080]

@@ -1,4 +1,4 @@
-# The control plane's address. A Lease decides who has it. With only one machine, add `singleNode: true`.
+# The control plane's address. A Lease decides who has it. With only one machine, add `nodes: [single]`.
 vip: 192.168.0.100
 # The address is on a node whose API server works.
 follow: kube-apiserver

@@ -18,7 +18,7 @@ spec:
       # Enough time to hand the addresses over.
       terminationGracePeriodSeconds: 45
       # All nodes can have addresses of Services. `follow` in config.yaml keeps the control plane's address
-      # on nodes with an API server. For Services, the nodes need TCP and UDP port 10000 (`peerPort`) for each other.
+      # on nodes with an API server. For Services, the nodes need TCP and UDP port 10000 (`clusterPort`) for each other.
       tolerations: [{operator: Exists}]
       containers:
         - name: kube-vip

@@ -58,9 +58,11 @@ const OTHERS: &[(&[&str], &str)] = &[
     (&["vrrp-group"], ROUTER),
     (&["interface ", "vrrp "], ROUTER),
     (&["interface ", "standby "], ROUTER),
-    (&["peers:"], "looks like a configuration of kube-vip. `kube-vip check -c FILE` checks it"),
+    (&["nodes:", "vip:"], OWN_FILE),
+    (&["peers:"], OWN_FILE),
 ];
 
+const OWN_FILE: &str = "looks like a configuration of kube-vip. `kube-vip check -c FILE` checks it";
 const PACEMAKER: &str = "is a configuration of Pacemaker or Corosync. Write the address of its IPaddr2 resource under `vip`, and the services that run beside it under `follow` (`kube-vip sample config` prints a file to edit)";
 const ROUTER: &str = "configures VRRP on a router, which kube-vip doesn't speak. Let the router keep that address, and choose another one for the machines that run kube-vip (`kube-vip sample config` prints a file to edit)";
 

@@ -48,7 +48,7 @@ pub fn parse_listen(text: &str) -> Result<Listen, String> {
             Ok(address) => Some(address).filter(|address| !address.is_unspecified()),
             Err(_) => {
                 return Err(format!(
-                    "{host:?} is not an IP address. Write it under `vip` of the load balancer."
+                    "{host:?} is not an IP address. Write the address in `listen` of the load balancer."
                 ));
             }
         },

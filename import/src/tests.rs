@@ -18,7 +18,7 @@ pub(crate) fn import_all(files: &[(&str, &str)]) -> (String, String) {
         .collect();
     let made = convert(&files).expect("the program knows this kind of file");
     // The missing parts are there as comments.
-    let complete = made.config.replace("\n#peers", "\npeers").replace("\n#- {id", "\n- {id");
+    let complete = made.config.replace("\n#nodes", "\nnodes").replace("\n#- {id", "\n- {id");
     let complete = complete.replace("\n#vip", "\nvip");
     let checked = check_text(Path::new("made"), &complete, &ConfigOverrides::default());
     if let Err(problems) = checked {
@@ -257,9 +257,9 @@ fn load_balancers_keep_servers_and_checks() {
         "virtual_server_group G {\n10.0.0.100-101 53\nfwmark 3\n}\nvirtual_server group G {\nprotocol UDP\nlb_kind DR\nreal_server 10.0.1.1 53 {\n}\n}
         virtual_server fwmark 7 {\nreal_server 10.0.1.1 53 {\n}\n}",
     );
-    assert_has(&config, &["  vip: 10.0.0.100\n", "  vip: 10.0.0.101\n", "  type: udp\n"]);
+    assert_has(&config, &["listen: \"10.0.0.100:53/udp\"", "listen: \"10.0.0.101:53/udp\""]);
     let usual = "virtual_server 10.0.0.100 80 {\nreal_server 10.0.1.1 80 {\nTCP_CHECK {\n}\n}\n}";
-    assert_has(&import(usual).0, &["interval: 60s"]);
+    assert_has(&import(usual).0, &["interval: 1m"]);
     assert_has(&summary, &["fwmark 3", "fwmark 7", "loopback"]);
 }
 

@@ -90,7 +90,7 @@ impl Backend {
 
     /// Returns a flow-style YAML entry for `backends`.
     pub fn yaml(&self) -> String {
-        format!("{{address: \"{}\", port: {}}}", self.address.ip(), self.address.port())
+        format!("{{address: \"{}\"}}", self.address)
     }
 
     /// Returns the number of connections accepted so far.

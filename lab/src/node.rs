@@ -34,7 +34,6 @@ pub struct NodeConfig {
     pub interface: String,
     /// Flow-style entries of `vip`, used instead of the single address.
     pub vips: Vec<String>,
-    pub single: bool,
     /// Writes a separate file with `localPeer` for this node, the format of 2020. Otherwise all
     /// nodes share the same file.
     pub own_file: bool,
@@ -48,7 +47,7 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
-    /// Configures a node on its own (`singleNode`) on `host`, with IPv4.
+    /// Configures a node on its own on `host`, with IPv4.
     pub fn single(host: &Host) -> NodeConfig {
         NodeConfig {
             id: host.name().to_owned(),
@@ -58,8 +57,7 @@ impl NodeConfig {
             vip: VIP4.into(),
             interface: "eth0".to_owned(),
             vips: Vec::new(),
-            single: true,
-            own_file: true,
+            own_file: false,
             witness: false,
             timing: STEADY.to_owned(),
             balancers: Vec::new(),
@@ -75,33 +73,30 @@ impl NodeConfig {
             address: address(host),
             peers: others.map(|h| (h.name().to_owned(), address(h), RAFT_PORT)).collect(),
             vip: if v6 { VIP6.into() } else { VIP4.into() },
-            single: false,
-            own_file: false,
             ..NodeConfig::single(host)
         }
     }
 
     /// Adds a TCP balancer. `backends` are flow-style entries (see `Backend::yaml`).
     pub fn balancer(&mut self, name: &str, port: u16, bind_to_vip: bool, backends: &[String]) {
-        let backends = backends.join(", ");
+        let (backends, host) = (backends.join(", "), if bind_to_vip { "vip:" } else { "" });
         self.balancers
-            .push(format!("{{name: {name}, type: tcp, port: {port}, bindToVip: {bind_to_vip}, backends: [{backends}]}}"));
+            .push(format!("{{name: {name}, listen: {host}{port}, backends: [{backends}]}}"));
     }
 
     /// Returns the text of the configuration file.
     pub fn yaml(&self) -> String {
         let peer = |id: &str, ip: &IpAddr, port: u16| {
             let witness = if self.witness && id == self.id { ", witness: true" } else { "" };
-            format!("{{id: {id}, address: \"{ip}\", port: {port}{witness}}}")
+            format!("{{id: {id}, address: \"{}\"{witness}}}", std::net::SocketAddr::new(*ip, port))
         };
         let mut nodes = self.peers.clone();
-        let mut text = if self.own_file {
-            let remotes = if nodes.is_empty() { "" } else { "remotePeers:\n" };
-            format!("localPeer: {}\n{remotes}", peer(&self.id, &self.address, self.port))
+        let mut text = if self.own_file && !nodes.is_empty() {
+            format!("localPeer: {}\nremotePeers:\n", peer(&self.id, &self.address, self.port))
         } else {
             nodes.push((self.id.clone(), self.address, self.port));
             nodes.sort();
-            "peers:\n".to_owned()
+            "nodes:\n".to_owned()
         };
         for (id, ip, port) in &nodes {
             let _ = writeln!(text, "- {}", peer(id, ip, *port));
@@ -114,7 +109,7 @@ impl NodeConfig {
         if !self.interface.is_empty() {
             let _ = writeln!(text, "interface: {}", self.interface);
         }
-        let _ = writeln!(text, "singleNode: {}\ntiming: {}", self.single, self.timing);
+        let _ = writeln!(text, "timing: {}", self.timing);
         if !self.balancers.is_empty() {
             text += "loadBalancers:\n";
         }

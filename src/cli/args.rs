@@ -74,8 +74,8 @@ pub enum SampleCommand {
 #[argh(
     subcommand,
     name = "config",
-    note = "Every key of the configuration is also a flag, e.g. --vip ADDRESS, --peers ID:ADDRESS,ID:ADDRESS, --timing wifi.\nFlags for the first load balancer start with lb, e.g. --lbPort 80, --lbBindToVip, --lbBackends ADDRESS:PORT,ADDRESS:PORT.\n\nThese environment variables are used if the flag is missing: vip_interface vip_address vip_singlenode vip_addpeerstolb\nvip_localpeer vip_peers lb_name lb_type lb_bindtovip lb_port lb_backendport lb_backends",
-    example = "For three nodes, with the same file on each:\n{command_name} --interface eth0 --vip 10.0.0.100 --peers a:10.0.0.1,b:10.0.0.2,c:10.0.0.3 > config.yaml"
+    note = "Every top-level key of the configuration is also a flag, e.g. --vip ADDRESS, --nodes ID:ADDRESS,ID:ADDRESS, --timing wifi.\nFlags for the first load balancer start with lb, e.g. --lbListen vip:80, --lbBackends ADDRESS:PORT,ADDRESS:PORT.",
+    example = "For three nodes, with the same file on each:\n{command_name} --interface eth0 --vip 10.0.0.100 --nodes a:10.0.0.1,b:10.0.0.2,c:10.0.0.3 > config.yaml"
 )]
 pub struct SampleConfigArgs {
     /// KEY=VALUE, made from the flags of `sample config`
@@ -357,9 +357,9 @@ pub struct ReloadArgs {
 #[argh(
     subcommand,
     name = "up",
-    note = "You can use all flags of `sample config`. With --peers, which lists all machines, it doesn't wait for the others.",
+    note = "You can use all flags of `sample config`. With --nodes, which lists all machines, it doesn't wait for the others.",
     example = "{command_name} --vip 192.168.0.100",
-    example = "{command_name} --vip 192.168.0.100 --peers pi1:192.168.0.1,pi2:192.168.0.2,nas:192.168.0.3:witness"
+    example = "{command_name} --vip 192.168.0.100 --nodes pi1:192.168.0.1,pi2:192.168.0.2,nas:192.168.0.3:witness"
 )]
 pub struct UpArgs {
     /// KEY=VALUE, made from the flags of `sample config`

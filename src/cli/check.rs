@@ -12,10 +12,6 @@ use kube_vip_keeper_client::{check_router, check_spread, describe_conflict};
 use kube_vip_node::{self as node, UnitFacts};
 use kube_vip_sys::{capabilities, host};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
-
-/// The lease of `timing: lan`, for a test without a configuration.
-const DEFAULT_LEASE: Duration = Duration::from_millis(250);
 
 /// Checks the file, and with `--here` also whether this machine can run it.
 pub fn run(args: &CheckArgs) -> ProgramExit {
@@ -55,7 +51,7 @@ fn check_routers(args: &CheckArgs) -> Result<String, Failure> {
             None,
         ));
     }
-    let lease = config.map_or(DEFAULT_LEASE, |config| config.timing.lease);
+    let lease = config.map_or(config::LeaseTiming::LAN.lease, |config| config.timing.lease);
     let (mut lines, mut can_vote) = (Vec::new(), true);
     for (own, named) in places {
         let (line, is_good) = check_router(own, named, lease)
@@ -70,7 +66,7 @@ fn check_routers(args: &CheckArgs) -> Result<String, Failure> {
 fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     let print_warning = |text: &str| eprintln!("{}: warning: {text}", args.config.display());
     let checked = config::check_file(&args.config, &ConfigOverrides::default())?;
-    checked.warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    checked.warnings.iter().chain(&checked.hints).for_each(|line| eprintln!("{line}"));
     if !args.here {
         return Ok(Some(checked.summarize()));
     }

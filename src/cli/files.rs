@@ -31,10 +31,7 @@ pub const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 /// `sample config`: prints a configuration to edit. Problems with the values from flags go to
 /// standard error.
 pub fn print_config(args: &SampleConfigArgs) -> ProgramExit {
-    let text = match config::render_sample(&collect_overrides(&args.set)) {
-        Ok(text) => text,
-        Err(reason) => return print_usage_error(&reason.to_string()),
-    };
+    let text = config::render_sample(&collect_overrides(&args.set));
     match (
         print(text.trim_end()),
         config::check_text(Path::new("sample"), &text, &ConfigOverrides::default()),
@@ -89,18 +86,20 @@ fn render_pod(
 
 /// Prints a manifest in which kube-vip is configured by flags instead of a file.
 fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) -> ProgramExit {
-    let is_set = |name: &str| {
-        flags
-            .iter()
-            .any(|flag| flag.split_once('=').is_some_and(|(key, _)| key.eq_ignore_ascii_case(name)))
+    // The Pod doesn't get the environment variables of this process.
+    let overrides = |flags: &[String]| {
+        let mut values = collect_overrides(flags);
+        values.retain(|item| item.source.starts_with("--"));
+        values
     };
+    let given = overrides(flags);
+    let is_set = |name: &str| given.iter().any(|item| item.sets(name));
     let mut flags = flags.to_vec();
 
-    if is_set("peers") && !is_set("timing") {
+    if is_set("nodes") && !is_set("timing") {
         flags.push("timing=pod".to_owned());
     }
-    if !is_daemonset && !["peers", "localPeer", "singleNode", "kubeconfig"].into_iter().any(is_set)
-    {
+    if !is_daemonset && !is_set("nodes") && !is_set("kubeconfig") {
         flags.push(format!("kubeconfig={ADMIN_KUBECONFIG}"));
     }
     let quoted_flags = flags.iter().map(|flag| config::quote_yaml(&format!("--{flag}")));
@@ -121,11 +120,9 @@ fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) 
         render_pod(image, &args, &directory, directory_type, ", readOnly: true")
     };
     let exit = print(manifest.trim_end());
-    // The Pod doesn't get the environment variables of this process.
-    let mut values = collect_overrides(&flags);
-    values.retain(|item| item.source.starts_with("--"));
+    let mut values = overrides(&flags);
     if is_daemonset {
-        // It has a service account instead. Without either, the configuration would need `peers`.
+        // It has a service account instead. Without either, the configuration would need `nodes`.
         let (source, value) = ("--kubeconfig".to_owned(), ADMIN_KUBECONFIG.to_owned());
         values.push(KeyOverride { source, value });
     }

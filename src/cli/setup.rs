@@ -9,7 +9,7 @@ use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
-use kube_vip_config::{self as config, ConfigOverrides, KeyOverride};
+use kube_vip_config::{self as config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride};
 use kube_vip_holds::NodeId;
 use kube_vip_keeper_client::describe_conflict;
 use kube_vip_status::control_socket::{self, query_status};
@@ -25,8 +25,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// The port that nodes use for each other, unless the configuration says otherwise.
-const DEFAULT_NODE_PORT: u16 = 10000;
 /// A running node tries to connect many times a second, `join` only once.
 const RUNNING_NODE_ATTEMPTS: u32 = 5;
 /// How long to wait until all nodes are connected and the address has a holder.
@@ -44,24 +42,21 @@ const SYSTEMD_UNIT_DIRS: [&str; 3] =
 /// starts kube-vip.
 pub fn run_up(args: &UpArgs) -> ProgramExit {
     let mut overrides = collect_overrides(&args.set);
-    let find_value = |name: &str| {
-        overrides
-            .iter()
-            .rfind(|overrides| overrides.source == name)
-            .map(|overrides| overrides.value.clone())
-    };
-    let Some(vip) = find_value("--vip") else {
+    let find_value =
+        |name: &str| overrides.iter().rfind(|item| item.source.starts_with('-') && item.sets(name));
+    let Some(vip) = find_value("vip").map(|item| item.value.clone()) else {
         return print_usage_error(
             "the address to share is missing. Use an unused one of your network, e.g. `kube-vip up --vip 192.168.0.100`",
         );
     };
-    let has_peers = find_value("--peers").is_some();
+    let has_nodes = find_value("nodes").is_some();
     // With a balancer or `spread`, the user has said how clients are served.
-    let is_decided = ["--redirect", "--spread", "--lbPort"].iter().any(|f| find_value(f).is_some());
+    let is_decided =
+        ["redirect", "spread", "loadBalancers", "lbListen"].iter().any(|f| find_value(f).is_some());
     if !is_decided && !Path::new(DEFAULT_CONFIG_PATH).exists() {
         overrides.extend(redirect_for_name_server(&vip));
     }
-    if !has_peers {
+    if !has_nodes {
         if Path::new(DEFAULT_CONFIG_PATH).exists() {
             return print_failure(&format!(
                 "this machine is already set up: {DEFAULT_CONFIG_PATH} exists. `kube-vip status` shows its state"
@@ -84,7 +79,7 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
             .map_or_else(Failure::print, |()| ProgramExit::Success);
     }
     let set_up = || -> Result<_, Failure> {
-        let (text, secret) = (config::render_sample(&overrides)?, read_or_create_secret()?);
+        let (text, secret) = (config::render_file(&overrides), read_or_create_secret()?);
         Ok((install_and_start(&text, &secret)?, secret))
     };
     match set_up() {
@@ -177,8 +172,8 @@ fn set_up_with_joining_nodes(
             if node.witness { ":witness" } else { "" }
         );
     }
-    overrides.push(KeyOverride { source: "--peers".to_owned(), value: peers });
-    let text = config::render_sample(&overrides)?;
+    overrides.push(KeyOverride { source: "--nodes".to_owned(), value: peers });
+    let text = config::render_file(&overrides);
     // The other machines get it first, because a node that starts alone has to wait for them.
     let failures: Vec<String> = joining_nodes
         .into_iter()
@@ -258,7 +253,7 @@ fn wait_for_joining_nodes(
             match (nodes.is_empty(), read) {
                 (true, 0) => {
                     return Err(
-                        "no other machine is there. If they can't, list all machines with --peers"
+                        "no other machine is there. If they can't, list all machines with --nodes"
                             .into(),
                     );
                 }

@@ -5,7 +5,7 @@ use kube_vip_config::{
 };
 use std::path::Path;
 
-const NODES: &str = "peers: [{id: pi1, address: 10.0.0.1}, {id: pi2, address: 10.0.0.2}, {id: small, address: 10.0.0.3, witness: true}]\n";
+const NODES: &str = "nodes: [{id: pi1, address: 10.0.0.1}, {id: pi2, address: 10.0.0.2}, {id: small, address: 10.0.0.3, witness: true}]\n";
 
 /// Returns the configuration of the first node, and the warnings.
 fn load(text: &str) -> Result<(Config, Vec<String>), String> {
@@ -85,14 +85,14 @@ fn invalid_addresses_are_refused() {
     let many: Vec<String> = (0..257).map(|n| format!("10.1.{}.{}", n / 256, n % 256)).collect();
     let many = format!("vip: [{}]", many.join(", "));
     for (more, says) in [
-        ("vip: []", "f:3: vip: is empty. List at least one address"),
+        ("vip: []", "f:3: vip: is empty; write the address to share"),
         (
             "vip: [10.0.0.9, 10.0.0.9]",
-            "f:3: vip[1]: 10.0.0.9 is already on line 3. Remove one of the two",
+            "f:3: vip[1]: 10.0.0.9 is already in vip[0] (line 3). Remove one of the two",
         ),
         (
             "vip: [{address: 10.0.0.2}]",
-            "f:3: vip[0].address: 10.0.0.2 is the own address of peers[1] (line 1)",
+            "f:3: vip[0].address: 10.0.0.2 is the own address of nodes[1] (line 1)",
         ),
         ("vip: [{prefer: pi1}]", "f:3: vip[0].address: missing; write the address to share"),
         (
@@ -123,24 +123,24 @@ fn invalid_addresses_are_refused() {
 fn a_balancer_listens_on_all_of_them_or_on_one() {
     let text = |one: &str, other: &str| {
         format!(
-            "{NODES}interface: eth0\nvip: [10.0.0.9, 10.0.0.10]\nloadBalancers:\n- {{port: 53, {one}, backends: 10.0.0.7}}\n- {{port: 53, {other}, backends: 10.0.0.8}}\n"
+            "{NODES}interface: eth0\nvip: [10.0.0.9, 10.0.0.10]\nloadBalancers:\n- {{listen: {one}:53, backends: 10.0.0.7}}\n- {{listen: {other}:53, backends: 10.0.0.8}}\n"
         )
     };
-    let (config, _) = load(&text("vip: 10.0.0.9", "vip: 10.0.0.10")).expect("each has its own");
+    let (config, _) = load(&text("10.0.0.9", "10.0.0.10")).expect("each has its own");
     let binds: Vec<BindAddress> = config.balancers.iter().map(|b| b.bind).collect();
     assert_eq!(
         binds,
         ["10.0.0.9", "10.0.0.10"].map(|ip| BindAddress::Vip(ip.parse().expect("an address")))
     );
     assert_eq!(config.balancers[1].name, "port-53-53");
-    let told = load(&text("vip: 10.0.0.9", "bindToVip: true")).expect_err("both on the first");
+    let told = load(&text("10.0.0.9", "vip")).expect_err("both on the first");
     assert!(
         told.contains(
-            "f:6: loadBalancers[1].port: 53 is already used by loadBalancers[0] (line 5)"
+            "f:6: loadBalancers[1].listen: port 53 is already used by loadBalancers[0] (line 5)"
         ),
         "{told}"
     );
-    let told = load(&text("vip: 10.0.0.9", "vip: 10.0.0.11")).expect_err("nobody's");
+    let told = load(&text("10.0.0.9", "10.0.0.11")).expect_err("nobody's");
     assert!(
         told.contains("10.0.0.11 is not a shared address. Choose one of 10.0.0.9, 10.0.0.10"),
         "{told}"
@@ -232,4 +232,23 @@ fn http_is_forwarded_as_tcp() {
         let (config, _) = load(&text).unwrap_or_else(|why| panic!("{backends}: {why}"));
         assert_eq!(config.balancers[0].backends[0].target.to_string(), target);
     }
+}
+
+#[test]
+fn spread_only_conflicts_with_a_balancer_of_the_same_protocol() {
+    let text = |listen| {
+        format!(
+            "{NODES}vip: 10.0.0.9\nspread: [53/udp]\nloadBalancers: {{listen: {listen}, backends: a}}"
+        )
+    };
+    assert_eq!(load(&text("vip:53")).err(), None);
+    let error = load(&text("vip:53/udp")).expect_err("the same port");
+    assert!(error.starts_with("f:3: spread: port 53/udp belongs to a load balancer"), "{error}");
+}
+
+#[test]
+fn a_group_outside_an_address_is_refused() {
+    let error =
+        load(&format!("{NODES}vip: [10.0.0.9, 10.0.0.10]\ngroup: router")).expect_err("group");
+    assert!(error.starts_with("f:3: group: unknown key; it is a key of an address"), "{error}");
 }

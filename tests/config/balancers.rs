@@ -7,14 +7,14 @@ use kube_vip_config::{
 use std::path::Path;
 use std::time::Duration;
 
-const BACKENDS: &str = "backends: [{address: 10.0.0.7, port: 1, maxConnections: 9}]";
+const BACKENDS: &str = "backends: [{address: 10.0.0.7:1, maxConnections: 9}]";
 
 /// Returns a file with one balancer. `more` are lines of the balancer, `top` lines at the beginning
 /// of the file.
 fn file(top: &str, more: &str) -> String {
     let lines: String = more.lines().map(|line| format!("  {line}\n")).collect();
     format!(
-        "vip: 10.0.0.9\ninterface: eth0\nsingleNode: true\n{top}loadBalancers:\n- port: 80\n  bindToVip: true\n{lines}"
+        "vip: 10.0.0.9\ninterface: eth0\nnodes: [a]\n{top}loadBalancers:\n- listen: vip:80\n{lines}"
     )
 }
 
@@ -54,15 +54,13 @@ fn missing_keys_have_defaults() {
 fn every_key_of_a_balancer_is_read() {
     let all = sound(
         "name: web
-type: TCP
-backendPort: 8080
 balance: LEASTconnections
 sendProxy: V2
 connectTimeout: 1s
 idleTimeout: 2h
 backends:
-- {address: 10.0.0.7, weight: 256}
-- {address: Web1.LAN, port: 81, backup: true, maxConnections: 7, weight: 0}
+- {address: 10.0.0.7:8080, weight: 256}
+- {address: Web1.LAN:81, backup: true, maxConnections: 7, weight: 0}
 healthCheck: {http: http://web.lan/healthz, status: 200-299, text: ok, port: 8081, interval: 5s, timeout: 500ms, rise: 1, fall: 5}",
     );
     assert_eq!(all.balance, BalancePolicy::LeastConnections);
@@ -159,14 +157,14 @@ fn the_earlier_spelling_of_a_check_means_the_same() {
 
 #[test]
 fn udp_has_its_own_port_checks_and_timeouts() {
-    let udp = sound("type: udp\nhealthCheck: dns");
+    let text = file("", &format!("{BACKENDS}\nhealthCheck: dns")).replace("vip:80", "vip:80/udp");
+    let udp = load(&text).expect("valid").0.balancers.remove(0);
+    let error = load(&format!("{text}  sendProxy: v1")).expect_err("sendProxy");
+    assert_eq!(error, "f:8: loadBalancers[0].sendProxy: works with TCP only. Remove it");
     assert_eq!((udp.udp, udp.name.as_str(), udp.timeouts.idle), (true, "udp-80", ms(120_000)));
     assert_eq!(udp.health_checks[0].kind, HealthCheckKind::Dns("localhost".into()));
 
-    let dns = format!(
-        "{}  {BACKENDS}\n- {{port: 80, type: udp, bindToVip: true, {BACKENDS}}}\n",
-        file("", "")
-    );
+    let dns = format!("{}  {BACKENDS}\n- {{listen: vip:80/udp, {BACKENDS}}}\n", file("", ""));
     let names: Vec<String> =
         load(&dns).expect("one port of each").0.balancers.into_iter().map(|b| b.name).collect();
     assert_eq!(names, ["port-80", "udp-80"]);
@@ -222,39 +220,32 @@ fn limits_themselves_are_valid() {
     }
 }
 
-/// Lines of a balancer and the expected error. They begin on line 8, after the backends on line 7.
+/// Lines of a balancer and the expected error. They begin on line 7, after the backends on line 6.
 const BAD: &[(&str, &str)] = &[
     (
         "balance: leastConnection",
-        "f:8: loadBalancers[0].balance: leastConnection is not one of roundRobin, leastConnections, sourceHash; did you mean leastConnections?",
+        "f:7: loadBalancers[0].balance: leastConnection is not one of roundRobin, leastConnections, sourceHash; did you mean leastConnections?",
     ),
     (
         "balance: maglev",
-        "f:8: loadBalancers[0].balance: maglev is not one of roundRobin, leastConnections, sourceHash. How to choose a backend: roundRobin (each in turn), leastConnections (the one with the fewest open connections) or sourceHash (a client always gets the same one)",
+        "f:7: loadBalancers[0].balance: maglev is not one of roundRobin, leastConnections, sourceHash",
     ),
-    ("balanse: sourceHash", "f:8: loadBalancers[0].balanse: unknown key; did you mean `balance`?"),
-    (
-        "sendProxy: true",
-        "f:8: loadBalancers[0].sendProxy: true is not one of v1, v2. Send the client's address to the backends in a PROXY protocol header: v1 (text) or v2 (binary). The backends must expect that header",
-    ),
-    (
-        "connectTimeout: 301s",
-        "is longer than 5m: the kernel gives up sooner. Allowed: 100ms to 5m (default: 2s)",
-    ),
+    ("balanse: sourceHash", "f:7: loadBalancers[0].balanse: unknown key; did you mean `balance`?"),
+    ("sendProxy: true", "f:7: loadBalancers[0].sendProxy: true is not one of v1, v2"),
+    ("connectTimeout: 301s", "is longer than 5m: the kernel gives up sooner. Allowed: 100ms to 5m"),
     (
         "idleTimeout: 0s",
-        "is shorter than 1s: connections that only pause would be closed. Allowed: 1s to 30d (default: 1h)",
+        "is shorter than 1s: connections that only pause would be closed. Allowed: 1s to 30days",
     ),
-    ("idleTimeout: 31d", "31d is longer than 30 days"),
-    ("healthCheck: off", "f:8: loadBalancers[0].healthCheck: off doesn't say what to check. Write"),
+    ("idleTimeout: 31d", "31d is longer than 30days"),
+    ("healthCheck: off", "f:7: loadBalancers[0].healthCheck: off doesn't say what to check. Write"),
     ("healthCheck: [tcp]", "is a list, but must have these keys: dns, tcp, http, unit, command,"),
     ("healthCheck: {port: 81}", "healthCheck: doesn't say what to check. Add dns, tcp, http"),
     ("healthCheck: {htp: /}", "unknown key; did you mean `http`?"),
     ("healthCheck: {tcp: true, status: 200}", "healthCheck.status: works only with http. Use that"),
-    ("type: udp\nsendProxy: v1", "f:9: loadBalancers[0].sendProxy: works with TCP only. Remove it"),
     (
         "healthCheck: {dns: a..b}",
-        "f:8: loadBalancers[0].healthCheck.dns: a..b has two dots in a row",
+        "f:7: loadBalancers[0].healthCheck.dns: a..b has two dots in a row",
     ),
     ("healthCheck: {http: healthz}", "healthz is neither a path nor a URL. Write e.g. /healthz"),
     (
@@ -284,40 +275,36 @@ const BAD: &[(&str, &str)] = &[
     ),
     (
         "healthCheck: {tcp: true, rise: 0}",
-        "healthCheck.rise: 0 is less than 1: at least one check is needed. Allowed: 1 to 100 (default: 2)",
+        "healthCheck.rise: 0 is less than 1: at least one check is needed. Allowed: 1 to 100",
     ),
     (
         "healthCheck: {tcp: true, fall: 101}",
         "101 is more than 100: it would take too long to react. Allowed: 1 to 100",
     ),
     (
-        "backends: [{address: 10.0.0.300, port: 1}]",
-        "f:7: loadBalancers[0].backends[0].address: 10.0.0.300 is not an IP address. Write it like 192.168.0.10 (four numbers up to 255, without leading zeros) or 2001:db8::10",
+        "backends: [{address: 10.0.0.300}]",
+        "f:6: loadBalancers[0].backends[0].address: 10.0.0.300 is not an IP address. Write it like 192.168.0.10 (four numbers up to 255, without leading zeros) or 2001:db8::10",
     ),
-    ("backends: [{address: 10.0.0, port: 1}]", "10.0.0 is not an IP address"),
+    ("backends: [{address: 10.0.0}]", "10.0.0 is not an IP address"),
     (
-        "backends: [{address: web.1, port: 1}]",
+        "backends: [{address: web.1}]",
         "web.1 ends in a number, which only IP addresses do. Write a name like web1.lan, or an address like 192.168.0.10",
     ),
     (
-        "backends: [{address: web-, port: 1}]",
+        "backends: [{address: web-}]",
         "web- has a part that starts or ends with '-', which isn't allowed in host names",
     ),
     (
-        "backends: [{address: web:80, port: 81}]",
-        "81 contradicts port 80 in the address. Remove one of them",
-    ),
-    (
         "backends: ftp://web",
-        "f:7: loadBalancers[0].backends: ftp://web is a URL, but not http or https. Write address and port instead",
+        "f:6: loadBalancers[0].backends: ftp://web is a URL, but not http or https. Write host:port",
     ),
     (
-        "backends: [{address: fe80::1%eth0, port: 1}]",
+        "backends: [{address: fe80::1%eth0}]",
         "has a zone (the part after %), which isn't supported. Use an address that isn't link-local",
     ),
     (
         "backends: [{address: a, weight: 257}]",
-        "f:7: loadBalancers[0].backends[0].weight: 257 is more than 256: only the ratio between the weights matters. Allowed: 0 to 256 (default: 1)",
+        "f:6: loadBalancers[0].backends[0].weight: 257 is more than 256: only the ratio between the weights matters. Allowed: 0 to 256",
     ),
     (
         "backends: [{address: a, weight: -1}]",
@@ -338,17 +325,14 @@ fn errors_say_why_a_value_is_invalid_and_how_to_fix_it() {
 
 #[test]
 fn all_problems_of_a_balancer_are_reported_at_once() {
-    let told = with("balance: x1\nsendProxy: x\nhealthCheck: {tcp: x, rise: x, http: x}\nidleTimeout: x\nbackends: [{address: x.1, weight: x, backup: x, port: x}]")
+    let told = with("balance: x1\nsendProxy: x\nhealthCheck: {tcp: x, rise: x, http: x}\nidleTimeout: x\nbackends: [{address: x.1, weight: x, backup: x, maxConnections: x}]")
         .expect_err("all wrong");
     assert_eq!(told.lines().count(), 10, "{told}");
 }
 
 #[test]
 fn a_balancer_on_all_addresses_can_not_use_its_own_machine() {
-    let text = |host: &str| {
-        file("", &format!("backends: [{{address: {host}, port: 80}}]"))
-            .replace("  bindToVip: true\n", "")
-    };
+    let text = |host: &str| file("", &format!("backends: [{host}:80]")).replace("vip:80", "80");
     for host in ["localhost", "LOCALHOST.", "x.localhost"] {
         assert!(
             load(&text(host)).expect_err(host).contains("is the load balancer itself"),

@@ -37,7 +37,6 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("check config.yaml", "-c config.yaml"),
         ("sample", "manifest"),
         ("allow extra", "unexpected argument"),
-        ("sample config --localPeer server1", "id:address"),
     ] {
         let (code, out, err) = run(&line.split_whitespace().collect::<Vec<_>>());
         assert_eq!((code, out.as_str()), (64, ""), "{line}: {err}");
@@ -48,7 +47,7 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("-h", "First steps"),
         ("help", "First steps"),
         ("node --help", "recover"),
-        ("sample config --help", "--lbBindToVip"),
+        ("sample config --help", "--lbListen"),
     ] {
         let (code, out, err) = run(&line.split_whitespace().collect::<Vec<_>>());
         assert_eq!((code, err.as_str()), (0, ""), "{line}: {err}");

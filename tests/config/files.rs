@@ -63,7 +63,7 @@ fn windows_line_ends_and_a_byte_order_mark_change_nothing() {
 
 #[test]
 fn one_file_for_all_nodes_finds_the_local_one_by_its_address() {
-    let text = "vip: 10.0.0.9\ninterface: eth0\npeers:\n- {id: a, address: 10.0.0.1, port: 1}\n- {id: b, address: 10.0.0.2, port: 1}\n- {id: c, address: 10.0.0.3, port: 1}\n";
+    let text = "vip: 10.0.0.9\ninterface: eth0\nnodes:\n- {id: a, address: 10.0.0.1}\n- {id: b, address: 10.0.0.2}\n- {id: c, address: 10.0.0.3}\n";
     let b = load(text, &["127.0.0.1", "10.0.0.2"]).expect("b");
     assert_eq!(b.local.id, "b");
     let others: Vec<&str> = b.remotes.iter().map(|p| p.id.as_str()).collect();
@@ -75,13 +75,13 @@ fn one_file_for_all_nodes_finds_the_local_one_by_its_address() {
     assert_eq!(
         load(text, &["127.0.0.1", "10.0.0.4"]),
         Err(
-            "f:4: peers: none of these nodes has an address of this machine. Correct its entry, or add a node with one of its addresses: 127.0.0.1, 10.0.0.4"
+            "f:3: nodes: none of these nodes has an address of this machine. Correct its entry, or add a node with one of its addresses: 127.0.0.1, 10.0.0.4"
                 .into()
         )
     );
     let several = load(text, &["10.0.0.1", "10.0.0.3"]).expect_err("two of them");
     assert!(
-        several.starts_with("f:4: peers: this machine has the addresses of several nodes: a, c."),
+        several.starts_with("f:3: nodes: this machine has the addresses of several nodes: a, c."),
         "{several}"
     );
 }
@@ -107,7 +107,7 @@ fn probable_mistakes_are_warnings() {
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(
         warnings[0]
-            .starts_with("f:2: warning: remotePeers: the cluster has 4 nodes. 1 of them may fail"),
+            .starts_with("f:1: warning: remotePeers: the cluster has 4 nodes. 1 of them may fail"),
         "{warnings:?}"
     );
 }
@@ -118,9 +118,42 @@ fn peers_as_backends_of_a_node_without_address_are_no_backends() {
     assert!(
         load(text, &[])
             .expect_err("no backend")
-            .starts_with("f:7: loadBalancers[0].backends: missing")
+            .starts_with("f:7: loadBalancers[0].backends: is empty")
     );
     let config = load(&text.replace("{id: a}", "{id: a, address: 10.0.0.1}"), &[]).expect("sound");
     let address: std::net::SocketAddr = "10.0.0.1:81".parse().expect("an address");
     assert_eq!(config.balancers[0].backends, [address.into()]);
+}
+
+#[test]
+fn a_command_that_expects_a_shell_gets_a_warning() {
+    for (command, is_suspect) in [
+        ("/bin/a -x=1 b", false),
+        ("[sh, -c, \"a 'b c' || d\"]", false),
+        ("logger 'two words'", true),
+        ("/bin/a || /bin/b", true),
+        ("/bin/a > /tmp/b", true),
+    ] {
+        for key in ["hooks:\n  gained", "follow:\n  command"] {
+            let text = format!("nodes: a\nvip: 10.0.0.9\n{key}: {command}");
+            let checked = check_text(Path::new("f"), &text, &ConfigOverrides::default());
+            let warnings = checked.expect(command).warnings.concat();
+            assert_eq!(warnings.contains("no shell runs this command"), is_suspect, "{text}");
+        }
+    }
+}
+
+#[cfg(feature = "kubernetes")]
+#[test]
+fn services_can_be_a_list() {
+    let services = |value| load(&format!("nodes: a\nservices: {value}"), &[]).map(|it| it.services);
+    let expected = Ok(Some("10.0.0.200,a=10.0.1.0/28 requested".to_owned()));
+    assert_eq!(services("[10.0.0.200, a=10.0.1.0/28 requested]"), expected);
+    assert_eq!(services("10.0.0.200, a=10.0.1.0/28 requested"), expected);
+    for invalid in ["[]", "''", "[10.0.0.200, requested]", "[10.0.0.200, x]"] {
+        assert!(
+            services(invalid).is_err_and(|error| error.starts_with("f:2: services")),
+            "{invalid}"
+        );
+    }
 }

@@ -22,7 +22,7 @@ fn check_here_reports_differences_from_this_machine() {
 /// Checks a file with the lines in `more`. It doesn't need the network: the node is alone and uses
 /// the loopback interface.
 fn check_here(name: &str, more: &str) -> (i32, String, String) {
-    check_here_as(name, "singleNode: true", more)
+    check_here_as(name, "nodes: [single]", more)
 }
 
 /// Like [`check_here`], with these lines about the nodes.
@@ -40,13 +40,13 @@ fn check_here_as(name: &str, nodes: &str, more: &str) -> (i32, String, String) {
 fn check_here_finds_a_taken_port_of_the_vip() {
     let other = std::net::TcpListener::bind(("0.0.0.0", 0)).expect("a listener");
     let port = other.local_addr().expect("bound").port();
-    let balancer = format!(
-        "loadBalancers:\n- {{port: {port}, bindToVip: true, backends: [{{address: 10.0.0.7, port: 1}}]}}\n"
-    );
+    let balancer = format!("loadBalancers:\n- {{listen: vip:{port}, backends: [10.0.0.7:1]}}\n");
     let (code, _, err) = check_here("port", &balancer);
     assert_ne!(code, 78, "everything else works: {err}");
     assert!(
-        err.contains(&format!(".yaml:5: warning: loadBalancers[0].port: {port} is already in use")),
+        err.contains(&format!(
+            ".yaml:5: warning: loadBalancers[0].listen: {port} is already in use"
+        )),
         "{err}"
     );
     drop(other);
@@ -137,7 +137,7 @@ fn check_here_verifies_the_users_of_hooks() {
 
 #[test]
 fn a_machine_without_the_unit_is_not_ready() {
-    let (code, out, err) = check_here("unit", "unit: no-such-service\n");
+    let (code, out, err) = check_here("unit", "runs: no-such-service\n");
     assert!(code == 77 || code == 78 && err.contains(".yaml: unit: "), "{out}{err}");
 }
 
@@ -148,7 +148,7 @@ fn a_state_directory_that_cannot_be_made_is_reported() {
     let more = format!("stateDir: {}/state\n", file.display());
     let (code, _, err) = check_here_as(
         "state",
-        "peers: [{id: a, address: 127.0.0.1}, {id: b, address: 10.0.0.2}]",
+        "nodes: [{id: a, address: 127.0.0.1}, {id: b, address: 10.0.0.2}]",
         &more,
     );
     std::fs::remove_file(&file).expect("removed");

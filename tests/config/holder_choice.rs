@@ -3,7 +3,7 @@
 use kube_vip_config::{ConfigOverrides, HolderChoice, KeyOverride, VoterNames, check_text};
 use std::path::Path;
 
-const PEERS: &str = "peers: [{id: a, address: 10.0.0.1}, {id: b, address: 10.0.0.2}]\n";
+const NODES: &str = "nodes: [{id: a, address: 10.0.0.1}, {id: b, address: 10.0.0.2}]\n";
 const LOCAL_AND_REMOTE: &str =
     "localPeer: {id: a, address: 10.0.0.1}\nremotePeers: [{id: b, address: 10.0.0.2}]\n";
 const KUBECONFIG: &str = "kubeconfig: /etc/kubernetes/admin.conf\n";
@@ -33,8 +33,8 @@ fn choice(text: &str, settings: &[(&str, &str)]) -> Result<HolderChoice, String>
 fn a_lease_is_refused_together_with_any_other_way_to_choose() {
     for kubeconfig in ["", KUBECONFIG] {
         for (nodes, single_node) in [
-            (PEERS, "false"),
-            (PEERS, "true"),
+            (NODES, "false"),
+            (NODES, "true"),
             (LOCAL_AND_REMOTE, "false"),
             (LOCAL_AND_REMOTE, "true"),
             ("localPeer: {id: a, address: 10.0.0.1}\n", "false"),
@@ -53,11 +53,12 @@ fn only_single_node_takes_the_address_without_asking() {
     let with_kubernetes = |choice| cfg!(feature = "kubernetes").then_some(choice);
     let found = HolderChoice::FoundNodes(VoterNames::default());
     for (text, election, single_node, expected) in [
-        (PEERS, "nodes", "false", Some(HolderChoice::ListedNodes)),
-        (PEERS, "nodes", "true", None),
+        (NODES, "nodes", "false", Some(HolderChoice::ListedNodes)),
+        (NODES, "nodes", "true", None),
         (LOCAL_AND_REMOTE, "nodes", "false", Some(HolderChoice::ListedNodes)),
-        (&format!("{PEERS}{KUBECONFIG}"), "nodes", "false", Some(HolderChoice::ListedNodes)),
+        (&format!("{NODES}{KUBECONFIG}"), "nodes", "false", Some(HolderChoice::ListedNodes)),
         ("", "nodes", "true", Some(HolderChoice::SingleNode)),
+        ("nodes: [a]\n", "nodes", "false", Some(HolderChoice::SingleNode)),
         (KUBECONFIG, "nodes", "true", Some(HolderChoice::SingleNode)),
         (KUBECONFIG, "nodes", "false", with_kubernetes(HolderChoice::Lease)),
         (&format!("{KUBECONFIG}services: 10.0.0.200\n"), "nodes", "false", with_kubernetes(found)),

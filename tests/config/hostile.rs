@@ -29,7 +29,7 @@ impl Rng {
     }
 }
 
-const WORDS: [&str; 35] = [
+const WORDS: [&str; 38] = [
     "\n",
     ": ",
     "- ",
@@ -64,6 +64,9 @@ const WORDS: [&str; 35] = [
     "? ",
     "%YAML 1.2\n",
     "peers",
+    "nodes",
+    "listen",
+    "vip:80/udp",
     "192.168.0.100",
 ];
 

@@ -11,6 +11,7 @@ mod here; // `check --here`
 mod holder_choice; // the keys that say who chooses the holder
 mod hostile; // files that no person would write
 mod imported; // files of other programs
+mod old_spellings; // keys and flags that have other names now
 mod sample; // `sample`, flags and environment variables
 mod witnesses; // nodes that only vote, and keys without effect // help, version and error messages
 

@@ -11,7 +11,7 @@ fn the_sample_passes_check_and_reads_back_as_given() {
     let config = load(&plain, &["192.168.0.1"]).expect("the sample as printed is sound");
     assert_eq!((config.remotes.len(), config.vips.len(), config.balancers.len()), (2, 1, 0));
     let effective = plain.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).count();
-    assert_eq!(effective, 5, "peers and vip:\n{plain}");
+    assert_eq!(effective, 5, "nodes and vip:\n{plain}");
 
     let flags = [
         ["--interface", "br0"],
@@ -132,7 +132,7 @@ fn flags_and_environment_override_or_replace_the_file() {
             "192.168.0.2",
             "f: --vip: 192.168.0.2 is the own address of remotePeers[0] (line 2)",
         ),
-        ("vip_peers", "x:192.168.0.75", "is the own address of remotePeers (vip_peers)"),
+        ("vip_peers", "x:192.168.0.75", "is the own address of vip_peers"),
     ] {
         let told = judged(&OLD.concat(), &[(by, text)]).expect_err(text);
         assert!(told.contains(says), "{told}\nshould contain\n{says}");
@@ -156,7 +156,7 @@ fn flags_and_environment_override_or_replace_the_file() {
     );
     assert_eq!(told, [says], "a flag was typed just now, a variable may be forgotten");
     let (code, _, err) = run(&["start", "--vip", "10.0.0.9"]);
-    assert!(code == 78 && err.contains("kube-vip: peers: missing"), "{err}");
+    assert!(code == 78 && err.contains("kube-vip: nodes: missing"), "{err}");
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn flags_override_the_file() {
         check_text(Path::new("f"), &OLD.concat(), &single).expect("the others are left out");
     let warning = draft.warnings.first().map(ToString::to_string).unwrap_or_default();
     assert!(
-        warning.starts_with("f:2: warning: remotePeers: has no effect, because singleNode is true"),
+        warning.starts_with("f:1: warning: remotePeers: has no effect, because singleNode is true"),
         "{warning}"
     );
 }
@@ -189,7 +189,7 @@ fn flags_override_the_file() {
 #[test]
 fn a_sample_with_impossible_values_says_so() {
     for (flag, says) in [
-        ("--vip=192.168.0.1", "is the own address of peers[0]"),
+        ("--vip=192.168.0.1", "is the own address of nodes[0]"),
         ("--lbPort=70000", "port: 70000 is more than 65535"),
         ("--addPeersAsBackends=maybe", "addPeersAsBackends: maybe is neither true nor false"),
         ("--lbBackends=10.0.0.1:web", "is not an IP address"),
@@ -290,7 +290,7 @@ fn a_static_pod_with_flags_is_checked() {
             "10.0.0.9",
             "--interface",
             "eth0",
-            "--peers",
+            "--nodes",
             "a:10.0.0.1,b:10.0.0.2,c:10.0.0.3",
         ]);
         assert!(
@@ -306,4 +306,24 @@ fn a_static_pod_with_flags_is_checked() {
         let (code, _, err) = run(&["sample", "manifest", "--vip", "10.0.0"]);
         assert!(code == 78 && err.contains("--vip"), "{err}");
     });
+}
+
+#[test]
+fn the_file_of_up_has_only_what_was_given() {
+    let flags = [("--vip", "192.168.0.100"), ("--nodes", "pi1:192.168.0.1,pi2:192.168.0.2")];
+    let text = kube_vip_config::render_file(&overrides(&flags).values);
+    assert_eq!(
+        text.split_once('\n').expect("a comment comes first").1,
+        "nodes:\n- {id: pi1, address: 192.168.0.1}\n- {id: pi2, address: 192.168.0.2}\nvip: 192.168.0.100\n"
+    );
+}
+
+#[test]
+fn a_flag_can_have_keys_of_its_own() {
+    let flags = ["sample", "config", "--follow", "{tcp: 443}", "--hooks={gained: [/a, 'b, c']}"];
+    let (code, text, err) = run(&flags);
+    assert_eq!((code, err.as_str()), (0, ""), "{text}");
+    let vip = load(&text, &["192.168.0.1"]).expect("sound").vips.remove(0);
+    assert_eq!(vip.follow.expect("follow").checks[0].1.port, Some(443));
+    assert_eq!(vip.hooks.gained, ["/a", "b, c"]);
 }

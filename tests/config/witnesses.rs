@@ -8,7 +8,7 @@ use std::path::Path;
 fn a_witness_is_marked_in_its_own_entry() {
     let text = |witness| {
         format!(
-            "vip: 10.0.0.9\ninterface: eth0\npeers:\n- {{id: a, address: 10.0.0.1, port: 1}}\n- {{id: b, address: 10.0.0.2, port: 1, witness: {witness}}}\n"
+            "vip: 10.0.0.9\ninterface: eth0\nnodes:\n- {{id: a, address: 10.0.0.1}}\n- {{id: b, address: 10.0.0.2, witness: {witness}}}\n"
         )
     };
     assert!(load(&text(true), &["10.0.0.2"]).expect("sound").witness);
@@ -43,6 +43,6 @@ singleNode: true
     assert!(
         refused
             .expect_err("a witness alone")
-            .starts_with("f:3: localPeer.witness: is true, and so is singleNode")
+            .starts_with("f:3: localPeer.witness: is true for all nodes")
     );
 }

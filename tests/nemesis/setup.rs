@@ -57,7 +57,7 @@ pub fn all_addresses() -> impl Iterator<Item = IpAddr> {
 
 /// Returns the file with which all nodes start.
 pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr) -> String {
-    let mut text = format!("{REVISION}0\npeers:\n");
+    let mut text = format!("{REVISION}0\nnodes:\n");
     for (id, ip) in peers {
         let witness = plan.witness.as_ref() == Some(id);
         text += &format!("- {{id: {id}, address: {ip}, witness: {witness}}}\n");
@@ -77,7 +77,10 @@ pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr
     text += &timing(plan.lease);
     text += &format!("drainTimeout: 1s\nsecretFile: {SECRET}\n");
     text += &format!("hooks: {{gained: [/bin/sh, -c, '{hook}']}}\nloadBalancers:\n");
-    text + &format!("- {{port: {port}, vip: {ip}, healthCheck: tcp, backends: ['{backend}']}}\n")
+    text + &format!(
+        "- {{listen: '{}', healthCheck: tcp, backends: ['{backend}']}}\n",
+        SocketAddr::from((ip, port))
+    )
 }
 
 fn timing(lease: Duration) -> String {

@@ -21,9 +21,9 @@ const HTTP: &str = "{http: /healthz, interval: 200ms, timeout: 200ms, rise: 2, f
 /// Adds a balancer on VIP:80 with a health check. `backends` are in YAML.
 fn web(config: &mut NodeConfig, backends: &[String], check: &str) {
     let backends = backends.join(", ");
-    config
-        .balancers
-        .push(format!("{{name: web, type: tcp, port: 80, bindToVip: true, healthCheck: {check}, backends: [{backends}]}}"));
+    config.balancers.push(format!(
+        "{{name: web, listen: vip:80, healthCheck: {check}, backends: [{backends}]}}"
+    ));
 }
 
 fn yaml(backends: &[Backend]) -> Vec<String> {
@@ -292,15 +292,11 @@ fn backends_with_the_same_address_follow_their_own_checks() {
         let node = single(&host, |c| {
             // No check may time out, even in an emulator on a busy machine.
             let check = HTTP.replace("200ms", "500ms");
-            web(
-                c,
-                &["{address: a.lan, port: 80}".into(), "{address: b.lan, port: 80}".into()],
-                &check,
-            );
+            web(c, &["a.lan:80".into(), "b.lan:80".into()], &check);
             let other = check.replace("/healthz", "http://c.lan/healthz");
             let yaml = backend.yaml();
             c.balancers.push(format!(
-                "{{name: other, type: tcp, port: 81, healthCheck: {other}, backends: [{yaml}]}}"
+                "{{name: other, listen: 81, healthCheck: {other}, backends: [{yaml}]}}"
             ));
         });
         let states = || -> Option<Vec<&str>> {
@@ -411,7 +407,7 @@ fn a_host_name_is_resolved_and_a_changed_answer_moves_connections() {
         let backends = hosts.each_ref().map(|host| Backend::start(host, 80, Kind::Name));
         let [one, two, three] = hosts.each_ref().map(Host::ip4);
         let dns = Dns::start(&server, &[two, one]);
-        let node = single(&host, |c| web(c, &["{address: api.lan, port: 80}".into()], TCP));
+        let node = single(&host, |c| web(c, &["api.lan:80".into()], TCP));
         backends[..2].iter().for_each(|b| drop(wait_state(&node, b.address(), BackendState::Up)));
         assert_eq!(visits(&client, 10), seen(&[("b1", 5), ("b2", 5)]));
         node.wait_for_log(&format!("resolved api.lan to {one}, {two}"), secs(10));
@@ -448,7 +444,7 @@ fn a_name_is_resolved_although_the_dns_server_ignores_ipv6() {
         let (host, server) = (lab.host("n1"), lab.host("b1"));
         let backend = Backend::start(&server, 80, Kind::Name);
         Dns::start(&lab.host("dns"), &[server.ip4()]).ignore_ipv6();
-        let node = single(&host, |c| web(c, &["{address: api.lan, port: 80}".into()], TCP));
+        let node = single(&host, |c| web(c, &["api.lan:80".into()], TCP));
         wait_state(&node, backend.address(), BackendState::Up);
     });
 }
@@ -462,11 +458,7 @@ fn a_silent_dns_server_blocks_nothing() {
         let backend = Backend::start(&lab.host("b1"), 80, Kind::Name);
         let dns = Dns::start(&server, &[]);
         dns.set(None);
-        let backends = [
-            backend.yaml(),
-            "{address: a.lan, port: 80}".into(),
-            "{address: b.lan, port: 80}".into(),
-        ];
+        let backends = [backend.yaml(), "a.lan:80".into(), "b.lan:80".into()];
         let cluster = Cluster::start_with(&lab, 2, false, |c| web(c, &backends, TCP));
         let holder = cluster.wait_settled();
         wait_until("names are asked for", secs(20), || dns.asked() > 2);

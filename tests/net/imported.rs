@@ -28,14 +28,14 @@ fn start(lab: &Lab, machines: &[Host], files: &[&str]) -> Cluster {
     let names: Vec<String> = files.iter().map(|name| format!("{FILES}/{name}")).collect();
     let made = kube_vip_import::convert_files(&names).unwrap_or_else(|why| panic!("{why}"));
     // The suggested addresses end like those of the machines in this network.
-    let text = made.config.replace("#peers:", "peers:").replace("#- {id: ", "- {id: ");
+    let text = made.config.replace("#nodes:", "nodes:").replace("#- {id: ", "- {id: ");
     let text = text.replace("#vip: ", "vip: ").replace("192.168.0.", "10.99.0.");
     let third =
         machines.get(2).map(Host::ip4).filter(|ip| !text.contains(&format!("address: {ip}}}")));
     let third = third.map(|ip| {
         format!("- {{id: third, address: {ip}, witness: {}}}\n", machines[2].name() == "witness")
     });
-    let text = text.replace("peers:\n", &format!("peers:\n{}", third.unwrap_or_default()));
+    let text = text.replace("nodes:\n", &format!("nodes:\n{}", third.unwrap_or_default()));
     println!("{text}\n{}", made.summary);
     let file = write_config("converted", &format!("{text}timing: {STEADY}\n"));
     let start = |host: &Host| Node::start_file(host, &NodeConfig::single(host), &file);

@@ -141,7 +141,7 @@ fn any_user_may_run_a_witness() {
         let hosts = ["n1", "n2", "n3"].map(|name| lab.host(name));
         let config = |host: &Host| {
             let mut config = NodeConfig::member(host, &hosts, false);
-            config.balancer("web", 80, false, &["{address: 10.99.0.77, port: 80}".to_owned()]);
+            config.balancer("web", 80, false, &["10.99.0.77:80".to_owned()]);
             config
         };
         let mut third = config(&hosts[2]);
@@ -220,7 +220,7 @@ fn up_redirects_only_a_name_server_that_needs_it() {
             crate::local::echo(&host, ([0; 4], port).into());
             let (vip, peers) =
                 (lab::net::VIP4.to_string(), format!("a:{},b:10.99.0.98,c:10.99.0.99", host.ip4()));
-            let out = host.run(&with_own_etc(&host, &["up", "--vip", &vip, "--peers", &peers]));
+            let out = host.run(&with_own_etc(&host, &["up", "--vip", &vip, "--nodes", &peers]));
             assert!(out.status.success(), "{out:?}");
             let file = std::fs::read_to_string(etc_of(&host).join("kube-vip/config.yaml"));
             file.expect("a file")
@@ -258,7 +258,7 @@ fn one_command_on_each_machine_is_enough() {
         };
 
         let (done, out, err) =
-            run(&hosts[0], &["up", "--vip", &vip.to_string(), "--peers", &peers]);
+            run(&hosts[0], &["up", "--vip", &vip.to_string(), "--nodes", &peers]);
         assert!(done && err.is_empty(), "{out}{err}");
         let mut running = vec![started(&hosts[0])];
         running[0].wait_for_log("INFO", secs(10));
@@ -292,7 +292,7 @@ fn one_command_on_each_machine_is_enough() {
         running[holder].wait_for_log("this node had a secret, and finds none now", secs(10));
         running[1 - holder].signal(Signal::SIGTERM);
         wait_until("it holds again", secs(20), || has(&hosts[holder]));
-        let (done, _, err) = run(&hosts[0], &["up", "--vip", "10.99.0.101", "--peers", &peers]);
+        let (done, _, err) = run(&hosts[0], &["up", "--vip", "10.99.0.101", "--nodes", &peers]);
         assert!(
             !done
                 && err.contains("/etc/kube-vip/config.yaml already exists with different content"),

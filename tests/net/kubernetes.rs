@@ -239,7 +239,7 @@ fn the_control_plane_needs_nothing_but_its_api() {
         let watch = ArpWatch::start(&lab.host("client"), VIP4);
         let _webmin = Backend::start(&cluster.hosts[0], 10001, Kind::Name);
         cluster.hosts[1].sh("nft 'table inet wall { chain c { type filter hook input priority 0; th dport 10001 drop; }; chain o { type filter hook output priority 0; th dport 10001 drop; }; }'");
-        let nodes = cluster.pods(SERVICES, "peerPort: 10001\nkubernetesLease: 6s\n");
+        let nodes = cluster.pods(SERVICES, "clusterPort: 10001\nkubernetesLease: 6s\n");
         let old = wait_holder(&nodes);
         for text in ["can't use port 10001", "open TCP and UDP port 10001"] {
             wait_until(text, MOVE, || cluster.kubectl_ok("get events").contains(text));

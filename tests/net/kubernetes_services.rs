@@ -29,7 +29,7 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
     isolated_for(secs(300), "services_get_addresses_and_keep_them_without_an_api_server", || {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
-        let nodes = cluster.pods("10.99.0.200-10.99.0.209", "singleNode: true\n");
+        let nodes = cluster.pods("10.99.0.200-10.99.0.209", "nodes: [single]\n");
         let node = &nodes[0];
         let is_told = |text: &str| {
             wait_until(text, MOVE, || cluster.kubectl_ok("get events -A").contains(text));
@@ -96,12 +96,12 @@ fn helm_installs_and_upgrades_the_chart() {
         };
         assert!(helm("").contains("set config.services"));
         let said = helm(
-            "--set config.services=10.99.0.200,config.peerPort=10001,image=mine:1,nodeSelector.edge=a",
+            "--set config.services=10.99.0.200,config.clusterPort=10001,image=mine:1,nodeSelector.edge=a",
         );
         assert!(said.contains("deployed"), "{said}");
         assert_eq!(
             get("configmap", r".data.config\.yaml"),
-            "peerPort: 10001\nservices: 10.99.0.200"
+            "clusterPort: 10001\nservices: 10.99.0.200"
         );
         assert_eq!(get("daemonset", "..containers[0].image"), "mine:1");
         assert_eq!(get("daemonset", "..nodeSelector.edge"), "a");

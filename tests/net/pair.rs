@@ -229,10 +229,7 @@ fn with_one_machine_a_balancer_serves_even_after_a_restart() {
     isolated("with_one_machine_a_balancer_serves_even_after_a_restart", || {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
-        let extra = format!(
-            "loadBalancers: [{{port: 80, bindToVip: true, backends: [{}]}}]",
-            backend.yaml()
-        );
+        let extra = format!("loadBalancers: [{{listen: vip:80, backends: [{}]}}]", backend.yaml());
         let Some((pair, holder, spare)) = Pair::with_router(&lab, false, &extra) else { return };
         let is_served = || {
             connect(&pair.cluster.client, VIP4, 80)

@@ -216,9 +216,7 @@ fn a_reload_from_addresses_to_host_names_loses_no_connection() {
         wait_until("the first two are met", secs(20), || {
             stream.count("b1") > 5 && stream.count("b2") > 5
         });
-        rig.write(|c, _, _| {
-            c.balancer("web", 80, true, &["{address: web.example, port: 8080}".into()])
-        });
+        rig.write(|c, _, _| c.balancer("web", 80, true, &["web.example:8080".into()]));
         rig.run_ok(&["reload"]);
         let before = stream.count("b1") + stream.count("b2");
         wait_until("the one that the name stands for is met", secs(20), || stream.count("b3") > 5);
@@ -241,10 +239,12 @@ fn health_checks_follow_reloads() {
         };
         let check = |port: u16| {
             rig.write(|c, names, _| {
-                let check = format!("{{tcp: {port}, interval: 100ms, timeout: 100ms, rise: 1, fall: 1}}");
+                let check =
+                    format!("{{tcp: {port}, interval: 100ms, timeout: 100ms, rise: 1, fall: 1}}");
                 let backends = names[..2].join(", ");
-                c.balancers
-                    .push(format!("{{name: web, port: 80, bindToVip: true, healthCheck: {check}, backends: [{backends}]}}"));
+                c.balancers.push(format!(
+                    "{{name: web, listen: vip:80, healthCheck: {check}, backends: [{backends}]}}"
+                ));
             });
             rig.run_ok(&["reload"])
         };
@@ -273,7 +273,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
         rig.write(|c, names, _| {
             c.balancer("web", 80, true, &names[2..]);
             c.balancers.push(
-                "{name: more, port: 0, balance: leastConn, backends: [{address: 10.0.0.300}]}"
+                "{name: more, listen: 0, balance: leastConn, backends: [{address: 10.0.0.300}]}"
                     .into(),
             );
         });

@@ -131,7 +131,7 @@ fn commands_of_root_act_as_the_writer_of_the_file() {
         // The units that `cleanup` kills are named in the file.
         sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\nid -u >>/run/lab/said/users; exit 1' >bin/systemctl
             chmod 755 bin/systemctl");
-        attacker_writes(&config, "unit: ssh");
+        attacker_writes(&config, "runs: ssh");
         host.run(
             kube_vip()
                 .args(["node", "cleanup", "-c", FILE])
@@ -141,7 +141,7 @@ fn commands_of_root_act_as_the_writer_of_the_file() {
 
         // `node add` writes where the link leads.
         let peers =
-            format!("vip: 10.99.0.100\npeers: [\"n1:{}\", \"n2:10.99.0.77\"]\n", host.ip4());
+            format!("vip: 10.99.0.100\nnodes: [\"n1:{}\", \"n2:10.99.0.77\"]\n", host.ip4());
         std::fs::write("/run/lab/private/other.yaml", peers).expect("writable");
         attacker("ln -sf ../private/other.yaml etc/config.yaml");
         let out = host.run(kube_vip().args(["node", "add", "n3:10.99.0.78", "-c", FILE]));

@@ -16,7 +16,7 @@ fn text(hosts: &[Host], more: &str) -> String {
         format!("- {{id: {}, address: {}, port: {RAFT_PORT}}}\n", host.name(), host.ip4())
     });
     format!(
-        "# ours\npeers:\n{}interface: eth0\ntiming: {STEADY}\n{more}",
+        "# ours\nnodes:\n{}interface: eth0\ntiming: {STEADY}\n{more}",
         nodes.collect::<String>()
     )
 }
@@ -98,7 +98,7 @@ fn one_reload_changes_all_nodes_and_loses_no_connection() {
         let server = lab.host("server");
         let backend = Backend::start(&server, 8080, Kind::Name);
         let web = format!(
-            "loadBalancers:\n- {{name: web, port: 80, bindToVip: true, backends: [{}]}}\n",
+            "loadBalancers:\n- {{name: web, listen: vip:80, backends: [{}]}}\n",
             backend.yaml()
         );
         let net = Net::start(&lab, &format!("vip: {VIP}\n{web}"));
@@ -271,7 +271,7 @@ fn if_one_node_objects_nothing_changes() {
         net.run_ok(0, &["reload"]);
         // The same applies to a program that checks backends.
         let check = "healthCheck: {command: /bin/false}";
-        let balancer = format!("{{port: 9000, {check}, backends: [{}]}}", backend.yaml());
+        let balancer = format!("{{listen: 9000, {check}, backends: [{}]}}", backend.yaml());
         net.write(
             1,
             &format!("vip: {VIP}\nhooks: {{gained: /bin/true}}\nloadBalancers: [{balancer}]\n"),
@@ -282,7 +282,7 @@ fn if_one_node_objects_nothing_changes() {
         // it.
         let _taken = Backend::start(&net.hosts[2], 9000, Kind::Name);
         let web = format!(
-            "loadBalancers:\n- {{name: web, port: 9000, backends: [{}]}}\n",
+            "loadBalancers:\n- {{name: web, listen: 9000, backends: [{}]}}\n",
             backend.yaml()
         );
         let newer = net.write(1, &format!("vip: {VIP}\nhooks: {{gained: /bin/true}}\n{web}"));

@@ -152,7 +152,7 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
         let lab = Lab::new();
         let mut nodes = prepare_nodes(&lab, false);
         for (_, config) in &mut nodes {
-            config.balancer("web", 80, true, &["{address: 10.99.0.250, port: 80}".to_owned()]);
+            config.balancer("web", 80, true, &["10.99.0.250:80".to_owned()]);
         }
         let listen = |host: &Host| host.enter(|| TcpListener::bind(("0.0.0.0", 80))).expect("free");
         let others: Vec<TcpListener> = nodes[..2].iter().map(|(host, _)| listen(host)).collect();

@@ -16,9 +16,9 @@ fn cluster(lab: &Lab, port: u16, servers: &[Host], more: &str) -> Cluster {
     let backends: Vec<String> = servers.iter().map(|host| host.ip4().to_string()).collect();
     let backends = backends.join(", ");
     Cluster::start_with(lab, 3, false, |config| {
-        config.balancers.push(format!(
-            "{{type: udp, port: {port}, bindToVip: true, backends: [{backends}], {more}}}"
-        ));
+        config
+            .balancers
+            .push(format!("{{listen: vip:{port}/udp, backends: [{backends}], {more}}}"));
     })
 }
 

@@ -132,7 +132,7 @@ fn three_nodes_work_with_only_the_units_privileges() {
             .iter()
             .map(|host| {
                 let mut config = NodeConfig::member(host, &hosts, false);
-                config.balancer("low", 80, false, &["{address: 10.99.0.1, port: 9}".into()]);
+                config.balancer("low", 80, false, &["10.99.0.1:9".into()]);
                 write_config(&config.id, &config.yaml())
             })
             .collect();

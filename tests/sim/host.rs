@@ -102,7 +102,7 @@ impl Host {
         let (heartbeat, lease) = (setup.heartbeat_ms * times, setup.lease_ms * times);
         let mut text =
             format!("interface: eth0\ntiming: {{heartbeat: {heartbeat}ms, lease: {lease}ms}}\n");
-        let _ = writeln!(text, "stateDir: {}\npeers:", self.disk.path.display());
+        let _ = writeln!(text, "stateDir: {}\nnodes:", self.disk.path.display());
         for n in 0..setup.nodes {
             let _ =
                 writeln!(text, "- {{id: server{}, address: {}, port: 10000}}", n + 1, address(n));
@@ -119,7 +119,7 @@ impl Host {
             let prefer = prefer
                 .map_or(String::new(), |first| format!(", prefer: [{}]", ids(first).join(", ")));
             let group = if setup.is_grouped(vip) { ", group: router" } else { "" };
-            let unit = if setup.units { format!(", unit: '{vip}'") } else { String::new() };
+            let unit = if setup.units { format!(", runs: '{vip}'") } else { String::new() };
             let _ = writeln!(text, "- {{address: '{address}'{prefer}{group}{unit}}}");
         }
         let draft = check_text(&self.root.join("config.yaml"), &text, &ConfigOverrides::default())

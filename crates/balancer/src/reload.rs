@@ -144,7 +144,7 @@ impl ForwardingEngine {
         };
         self.sockets.iter().flatten().any(conflicts).then(|| {
             format!(
-                "balancer {name}: bindToVip of port {port} can't change while running; \
+                "balancer {name}: the addresses of port {port} can't change while running; \
                  restart kube-vip or choose another port"
             )
         })

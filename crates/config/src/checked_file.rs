@@ -1,17 +1,18 @@
 //! Turns the text of a file into a [`CheckedFile`], and that into this node's [`Config`].
 
 use super::checks::balancers::BalancerChecker;
-use super::checks::nodes::LocalNodeRule;
 use super::checks::{nodes, vips};
-use super::diagnostics::{ConfigError, ConfigProblem, ConfigWarning, Diagnostics, SectionLocation};
+use super::diagnostics::{
+    ConfigError, ConfigProblem, ConfigWarning, Diagnostics, SectionLocation, format_lines,
+};
 use super::schema::file::{FileKeys, NodeKeys};
-
-use super::schema::section::ConfigEntry;
+use super::schema::section::Section;
+use super::tree::{Entry, Place, Value};
 use super::types::{
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, HolderChoice, RUNTIME_DIR, STATE_ROOT,
     VipConfig,
 };
-use super::{file, overrides};
+use super::{file, old, overrides};
 use kube_vip_common::text::{join_all, join_first};
 use kube_vip_sys::host;
 use kube_vip_yaml as yaml;
@@ -22,9 +23,10 @@ use std::path::Path;
 #[derive(Clone, Debug, Default)]
 pub struct CheckedFile {
     pub warnings: Vec<ConfigWarning>,
+    /// How to write what the file has in an old spelling.
+    pub hints: Vec<String>,
     fingerprint: u64,
-    pub(super) nodes: Vec<ConfigEntry<NodeKeys>>,
-    local: LocalNodeRule,
+    pub(super) nodes: Vec<Section<NodeKeys>>,
     location: SectionLocation,
     balancer_locations: Vec<SectionLocation>,
     /// `interface` of the file: for addresses and nodes without their own.
@@ -56,78 +58,58 @@ pub fn check_text(
     text: &str,
     overrides: &ConfigOverrides,
 ) -> Result<CheckedFile, ConfigError> {
-    let (mut diagnostics, mut checked) = (Diagnostics::default(), CheckedFile::default());
-    let foreign_file = file::explain_foreign_file(text)
-        .map(|explanation| ConfigProblem::new(None, "", explanation));
-    match foreign_file.map_or_else(|| yaml::parse(text).map_err(ConfigProblem::from), Err) {
-        Err(problem) => diagnostics.problems.push(problem),
-        Ok(mut root) => {
-            diagnostics.warnings.extend(overrides::apply_overrides(&mut root, &overrides.values));
-            let mut file_keys = ConfigEntry::<FileKeys>::default();
-            if root.value == yaml::YamlValue::Null {
-                diagnostics.add_problem_on_line(
-                    0,
-                    "",
-                    "the file is empty. `kube-vip sample config` prints a configuration to edit",
-                );
-            } else if file_keys.read_root(&root, &mut diagnostics) {
-                checked = check_keys(file_keys, &mut diagnostics);
-            }
-        }
+    let refuse = |problem| ConfigError::new(file, vec![problem]);
+    if let Some(explanation) = file::explain_foreign_file(text) {
+        return Err(refuse(ConfigProblem::new(None, "", explanation)));
     }
-    checked.warnings = overrides::render_diagnostics(diagnostics, file, &overrides.values)?;
-    checked.fingerprint = file::text_fingerprint(text);
-    checked.common = Config {
+    let yaml = yaml::parse(text).map_err(|error| refuse(error.into()))?;
+    let (mut root, mut diagnostics) =
+        (Entry::from_yaml(yaml, Place::default(), true), Diagnostics::default());
+    overrides::apply(&mut root, &overrides.values, &mut diagnostics);
+    if matches!(root.value, Value::Empty) {
+        let text = "the file is empty. `kube-vip sample config` prints a configuration to edit";
+        return Err(refuse(ConfigProblem::new(None, "", text)));
+    }
+    let first_is_local = old::translate(&mut root, &mut diagnostics);
+    let keys = Section::read(&root, &mut diagnostics);
+    let checked = keys.map(|keys| check_keys(keys, &mut diagnostics)).unwrap_or_default();
+    let hints = format_lines(std::mem::take(&mut diagnostics.hints), file, "note");
+    let common = Config {
         file: file.to_owned(),
         text: text.into(),
-        is_shared: matches!(checked.local, LocalNodeRule::ByAddress),
+        is_shared: checked.nodes.len() > 1 && !first_is_local,
         overrides: overrides.clone(),
         disable_vip: overrides.disable_vip,
         ..checked.common
     };
-    Ok(checked)
+    let (warnings, fingerprint) = (diagnostics.finish(file)?, file::text_fingerprint(text));
+    Ok(CheckedFile { warnings, hints, fingerprint, common, ..checked })
 }
 
 /// Runs all checks that don't depend on this machine.
-fn check_keys(mut file_keys: ConfigEntry<FileKeys>, diagnostics: &mut Diagnostics) -> CheckedFile {
-    file_keys.config.holder_choice = nodes::check_holder_choice(&file_keys, diagnostics);
-    let (nodes, local) = match file_keys.config.holder_choice {
+fn check_keys(mut file: Section<FileKeys>, diagnostics: &mut Diagnostics) -> CheckedFile {
+    file.config.services = vips::check_services(&file, diagnostics);
+    file.config.holder_choice = nodes::check_holder_choice(&file, diagnostics);
+    match file.config.holder_choice {
         HolderChoice::ListedNodes | HolderChoice::SingleNode => {
-            nodes::check_nodes(&file_keys, diagnostics)
+            nodes::check_nodes(&file, diagnostics)
         }
         HolderChoice::FoundNodes(_) | HolderChoice::Lease => {
-            nodes::check_kubernetes(&mut file_keys, diagnostics);
-            (Vec::new(), LocalNodeRule::Unnamed)
+            nodes::check_kubernetes(&mut file, diagnostics)
         }
-    };
-    let vips = vips::check_vips(&file_keys, &nodes, diagnostics);
-    let balancers =
-        BalancerChecker { file_keys: &file_keys, nodes: &nodes, vips: &vips, diagnostics }
-            .check_all();
-    nodes::check_timing(&file_keys.timing, diagnostics);
-    warn_ignored_keys(diagnostics);
-    let common = Config { timing: *file_keys.timing, vips, balancers, ..file_keys.config.clone() };
-    let balancer_locations =
-        file_keys.balancers.iter().map(|balancer| balancer.location.clone()).collect();
+    }
+    let vips = vips::check_vips(&file, diagnostics);
+    let balancers = BalancerChecker { file: &file, diagnostics }.check_all();
+    let timing = file.timing.as_ref().and_then(|keys| nodes::check_timing(keys, diagnostics));
+    let timing = timing.unwrap_or(file.config.timing);
     CheckedFile {
-        nodes,
-        local,
-        location: file_keys.location.clone(),
-        balancer_locations,
-        interface: file_keys.interface.clone(),
-        common,
+        nodes: file.nodes.clone(),
+        location: file.location.clone(),
+        balancer_locations: file.balancers.iter().map(|it| it.location.clone()).collect(),
+        interface: file.settings.interface.clone(),
+        common: Config { timing, vips, balancers, ..file.config.clone() },
         ..CheckedFile::default()
     }
-}
-
-/// Warns about keys of the Go program that have no effect here.
-fn warn_ignored_keys(diagnostics: &mut Diagnostics) {
-    let Some((line, _)) = diagnostics.ignored_keys.first() else { return };
-    let names: Vec<&str> = diagnostics.ignored_keys.iter().map(|(_, name)| name.as_str()).collect();
-    let (verb, object) = if names.len() == 1 { ("has", "it") } else { ("have", "them") };
-    let text = format!("{} {verb} no effect any more. Remove {object}", names.join(", "));
-    let warning = ConfigProblem::new(Some(*line), "", text);
-    diagnostics.warnings.push(warning);
 }
 
 impl CheckedFile {
@@ -143,7 +125,7 @@ impl CheckedFile {
     /// moment.
     pub(super) fn resolve_node(&self, id: &str) -> Result<ResolvedConfig, ConfigError> {
         let node = self.nodes.iter().find(|node| node.id == id);
-        let address = node.and_then(|node| node.address);
+        let address = node.and_then(|node| node.ip());
         self.resolve_with_addresses(address.as_slice())
     }
 
@@ -161,14 +143,14 @@ impl CheckedFile {
 
     /// Finds out which node a machine is, and returns its configuration.
     ///
-    /// `own_addresses` are the addresses of the machine. They only matter if the file has `peers`.
+    /// `own_addresses` are the addresses of the machine. They only matter if the file is shared.
     ///
     /// `state_directory` is systemd's `$STATE_DIRECTORY`. The state goes into a sub-directory named
     /// after the node's id, unless the directory itself has that name. With
     /// `StateDirectory=kube-vip`, that is the default directory.
     ///
     /// # Errors
-    /// None or several of `peers` are this machine.
+    /// None or several of its nodes are this machine.
     pub fn resolve(
         &self,
         own_addresses: &[IpAddr],
@@ -199,7 +181,7 @@ impl CheckedFile {
         let others = self.nodes.iter().enumerate().filter(|(n, _)| Some(*n) != index);
         config.remotes = others.map(|(_, node)| ClusterNode::from(&**node)).collect();
         let id = &config.local.id;
-        if self.location.key_line("stateDir").is_none() {
+        if !self.location.has("stateDir") {
             config.state_dir = match state_directory {
                 Some(dir) if dir.file_name().is_some_and(|name| name == id.as_str()) => {
                     dir.to_owned()
@@ -220,14 +202,11 @@ impl CheckedFile {
     }
 
     fn find_local_node(&self, own_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
-        match self.local {
-            LocalNodeRule::Unnamed => return Ok(None),
-            LocalNodeRule::First => return Ok(Some(0)),
-            LocalNodeRule::ByAddress => {}
+        if !self.common.is_shared {
+            return Ok(self.nodes.first().map(|_| 0));
         }
-        let is_local = |n: &usize| {
-            self.nodes[*n].address.is_some_and(|address| own_addresses.contains(&address))
-        };
+        let is_local =
+            |n: &usize| self.nodes[*n].ip().is_some_and(|address| own_addresses.contains(&address));
         let matches: Vec<usize> = (0..self.nodes.len()).filter(is_local).collect();
         let text = match matches[..] {
             [index] => return Ok(Some(index)),
@@ -239,12 +218,12 @@ impl CheckedFile {
             }
             _ => {
                 format!(
-                    "this machine has the addresses of several nodes: {}. Each node needs its own machine; for several on one machine, use localPeer and remotePeers",
+                    "this machine has the addresses of several nodes: {}. Each node needs its own machine",
                     join_all(matches.iter().map(|n| &self.nodes[*n].id))
                 )
             }
         };
-        Err(ConfigProblem::new(self.location.key_line("peers"), "peers", text))
+        Err(ConfigProblem::at(&self.location.place_of("nodes"), text))
     }
 
     /// Returns all programs that nodes with this file run, each with its user.
@@ -269,8 +248,8 @@ impl CheckedFile {
         let nodes: Vec<&str> = self.nodes.iter().map(|n| n.id.as_str()).collect();
         let nodes = match self.common.holder_choice {
             HolderChoice::FoundNodes(_) | HolderChoice::Lease => "nodes from Kubernetes".to_owned(),
-            HolderChoice::SingleNode if nodes.is_empty() => "one node".to_owned(),
-            HolderChoice::SingleNode | HolderChoice::ListedNodes => {
+            HolderChoice::SingleNode => format!("one node, {}", nodes.join(", ")),
+            HolderChoice::ListedNodes => {
                 format!("nodes {}", nodes.join(", "))
             }
         };
@@ -313,19 +292,8 @@ impl ResolvedConfig {
         if !host::can_write(&config.control_socket) {
             config.control_socket = home.join("control.sock");
         }
-        if location.key_line("stateDir").is_none() && !host::can_write(&config.state_dir) {
+        if !location.has("stateDir") && !host::can_write(&config.state_dir) {
             config.state_dir = home;
         }
-    }
-
-    /// Formats the warnings of checks that run later, like those of this machine.
-    ///
-    /// # Errors
-    /// All problems.
-    pub(crate) fn render_diagnostics(
-        &self,
-        diagnostics: Diagnostics,
-    ) -> Result<Vec<ConfigWarning>, ConfigError> {
-        overrides::render_diagnostics(diagnostics, &self.config.file, &self.config.overrides.values)
     }
 }

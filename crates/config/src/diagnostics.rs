@@ -1,5 +1,6 @@
 //! Problems and warnings about a configuration, and the location of each section.
 
+use crate::tree::Place;
 use kube_vip_yaml::YamlError;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ pub struct ConfigProblem {
     pub line: Option<u32>,
     /// Column, starting at 1. Only set for syntax errors.
     pub column: Option<u32>,
-    /// Path of the key, e.g. `loadBalancers[0].backends[1].port`. Empty for syntax errors.
+    /// Path of the key, e.g. `loadBalancers[0].backends[1]`. Empty for syntax errors.
     pub key: String,
     /// The value, what is wrong with it, and how to fix it.
     pub text: String,
@@ -57,6 +58,10 @@ impl ConfigProblem {
         Self { line, column: None, key: key.into(), text: text.into(), is_missing_privilege: false }
     }
 
+    pub(crate) fn at(place: &Place, text: impl Into<String>) -> Self {
+        Self::new(place.line, &*place.path, text)
+    }
+
     /// Creates a syntax error. 0 means that the line or column isn't known.
     pub(crate) fn syntax(line: u32, column: u32, text: impl Into<String>) -> Self {
         let known = |n: u32| (n > 0).then_some(n);
@@ -64,7 +69,7 @@ impl ConfigProblem {
     }
 
     /// Formats the problem as `file:line:column: severity: key: text`.
-    pub(crate) fn format_line(&self, file: &Path, severity: &str) -> String {
+    fn format_line(&self, file: &Path, severity: &str) -> String {
         let name = if file.as_os_str().is_empty() { Path::new("kube-vip") } else { file };
         let position =
             [self.line, self.column].into_iter().flatten().map(|number| format!("{number}:"));
@@ -84,7 +89,7 @@ pub struct ConfigError {
 }
 
 /// Sorts by line, with those that have no line at the end.
-pub(crate) fn sort_by_place(problems: &mut [ConfigProblem]) {
+fn sort_by_place(problems: &mut [ConfigProblem]) {
     problems.sort_by_key(|p| (p.line.unwrap_or(u32::MAX), p.column));
 }
 
@@ -128,37 +133,25 @@ const MAX_CONFIG_PROBLEMS: usize = 1000;
 /// Where a section is in the file, and which keys it has.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SectionLocation {
-    pub(crate) path: String,
-    /// 0 for the top level, and for sections that aren't from the file.
-    pub(crate) line: u32,
-    /// True if the section was written in its short form, without keys.
-    pub(crate) is_shorthand: bool,
-    /// The keys in the file: name, line, and true if the value is valid. Invalid values were
+    pub(crate) place: Place,
+    /// The keys in the file: name, place, and true if the value is valid. Invalid values were
     /// already reported, so nothing else reports these keys as missing.
-    pub(crate) keys: Vec<(&'static str, u32, bool)>,
+    pub(crate) keys: Vec<(&'static str, Place, bool)>,
 }
 
 impl SectionLocation {
-    /// Returns the path of a key, or of the section itself if `name` is empty.
-    pub(crate) fn key_path(&self, name: &str) -> String {
-        match (self.path.as_str(), self.is_shorthand) {
-            ("", _) => name.to_owned(),
-            (path, is_shorthand) if is_shorthand || name.is_empty() => path.to_owned(),
-            (path, _) => format!("{path}.{name}"),
-        }
+    /// Returns where a key is. A missing one is on the section's line.
+    pub(crate) fn place_of(&self, name: &str) -> Place {
+        let found = self.keys.iter().find(|(key, ..)| *key == name);
+        found.map_or_else(|| self.place.of_key(name), |(_, place, _)| place.clone())
     }
 
-    /// Returns the line of a key, if the file has it.
-    pub(crate) fn key_line(&self, name: &str) -> Option<u32> {
-        self.keys.iter().find(|(key, ..)| *key == name).map(|(_, line, _)| *line)
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.keys.iter().any(|(key, ..)| *key == name)
     }
 
-    /// Returns the line of a key, if the file has it with a valid value.
-    pub(crate) fn valid_key_line(&self, name: &str) -> Option<u32> {
-        self.keys
-            .iter()
-            .find(|(key, _, is_valid)| *key == name && *is_valid)
-            .map(|(_, line, _)| *line)
+    pub(crate) fn has_valid(&self, name: &str) -> bool {
+        self.keys.iter().any(|(key, _, is_valid)| *key == name && *is_valid)
     }
 }
 
@@ -167,8 +160,8 @@ impl SectionLocation {
 pub(crate) struct Diagnostics {
     pub(crate) problems: Vec<ConfigProblem>,
     pub(crate) warnings: Vec<ConfigProblem>,
-    /// Keys from 2020 that no longer have an effect.
-    pub(crate) ignored_keys: Vec<(u32, String)>,
+    /// How to write something that has an old spelling.
+    pub(crate) hints: Vec<ConfigProblem>,
 }
 
 impl Diagnostics {
@@ -177,30 +170,20 @@ impl Diagnostics {
         self.problems.len() >= MAX_CONFIG_PROBLEMS
     }
 
-    /// Adds a problem. Line 0 means the whole file.
-    pub(crate) fn add_problem_on_line(
-        &mut self,
-        line: u32,
-        key: impl Into<String>,
-        text: impl Into<String>,
-    ) {
-        if !self.is_full() {
-            self.problems.push(ConfigProblem::new((line > 0).then_some(line), key, text));
+    pub(crate) fn add_problem_at(&mut self, place: &Place, text: impl Into<String>) {
+        let problem = ConfigProblem::at(place, text);
+        if !self.is_full() && self.problems.last() != Some(&problem) {
+            self.problems.push(problem);
         }
     }
 
-    /// Adds a problem with a key. If the section doesn't have the key, it is on the section's line.
     pub(crate) fn add_problem(
         &mut self,
         location: &SectionLocation,
         key: &str,
         text: impl Into<String>,
     ) {
-        self.add_problem_on_line(
-            location.key_line(key).unwrap_or(location.line),
-            location.key_path(key),
-            text,
-        );
+        self.add_problem_at(&location.place_of(key), text);
     }
 
     /// Adds a problem that is caused by a missing privilege.
@@ -211,45 +194,69 @@ impl Diagnostics {
         });
     }
 
-    /// Adds a warning about a key.
+    pub(crate) fn add_warning_at(&mut self, place: &Place, text: impl Into<String>) {
+        if self.warnings.len() < MAX_CONFIG_PROBLEMS {
+            self.warnings.push(ConfigProblem::at(place, text));
+        }
+    }
+
     pub(crate) fn add_warning(
         &mut self,
         location: &SectionLocation,
         key: &str,
         text: impl Into<String>,
     ) {
-        if self.warnings.len() < MAX_CONFIG_PROBLEMS {
-            let line = location.key_line(key).unwrap_or(location.line);
-            self.warnings.push(ConfigProblem::new(
-                (line > 0).then_some(line),
-                location.key_path(key),
-                text,
-            ));
+        self.add_warning_at(&location.place_of(key), text);
+    }
+
+    /// Adds a hint, unless the same one was given for another place.
+    pub(crate) fn add_hint(&mut self, place: &Place, text: &str) {
+        if self.hints.len() < MAX_PRINTED_PROBLEMS && self.hints.iter().all(|it| it.text != text) {
+            self.hints.push(ConfigProblem::at(place, text));
         }
     }
 
     /// Adds a problem if a key is missing. `advice` says what to write.
     pub(crate) fn require_key(&mut self, location: &SectionLocation, key: &str, advice: &str) {
-        if location.key_line(key).is_none() {
+        if !location.has(key) {
             self.add_problem(location, key, format!("missing; {advice}"));
         }
     }
 
-    /// Adds the same problem if `is_missing` is true, unless the value was already reported as
-    /// invalid.
-    pub(crate) fn add_missing_if(
+    /// Like [`Self::require_key`] for a list, which also counts as missing if it is empty.
+    pub(crate) fn require_items<T>(
         &mut self,
-        is_missing: bool,
+        items: &[T],
         location: &SectionLocation,
         key: &str,
         advice: &str,
     ) {
-        if is_missing
-            && (location.key_line(key).is_none() || location.valid_key_line(key).is_some())
-        {
-            self.add_problem(location, key, format!("missing; {advice}"));
+        self.require_key(location, key, advice);
+        if items.is_empty() && location.has_valid(key) {
+            self.add_problem(location, key, format!("is empty; {advice}"));
         }
     }
+
+    /// Formats the warnings.
+    ///
+    /// # Errors
+    /// All problems.
+    pub(crate) fn finish(self, file: &Path) -> Result<Vec<ConfigWarning>, ConfigError> {
+        match self.problems.is_empty() {
+            true => Ok(format_lines(self.warnings, file, "warning")),
+            false => Err(ConfigError::new(file, self.problems)),
+        }
+    }
+}
+
+/// Formats one line for each, in the order of the file.
+pub(crate) fn format_lines(
+    mut all: Vec<ConfigProblem>,
+    file: &Path,
+    severity: &str,
+) -> Vec<String> {
+    sort_by_place(&mut all);
+    all.iter().map(|problem| problem.format_line(file, severity)).collect()
 }
 
 #[cfg(test)]

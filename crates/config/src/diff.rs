@@ -28,7 +28,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
         ("kubernetesLease", old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
         (
-            "who chooses the holder (singleNode, election, or whether nodes are listed)",
+            "who chooses the holder (one node or several, election, or whether nodes are listed)",
             discriminant(&old.holder_choice) != discriminant(&new.holder_choice),
         ),
         ("stateDir", old.state_dir != new.state_dir),
@@ -75,11 +75,11 @@ mod tests {
 
     const FILE: &str = "vip: 10.0.0.9
 interface: eth0
-peers:
-- {id: a, address: 10.0.0.1, port: 1}
-- {id: b, address: 10.0.0.2, port: 1}
+nodes:
+- {id: a, address: 10.0.0.1}
+- {id: b, address: 10.0.0.2}
 loadBalancers:
-- {name: web, port: 80, bindToVip: true, backends: [{address: 10.0.0.7, port: 1}, {address: 10.0.0.8, port: 1}]}
+- {name: web, listen: vip:80, backends: [10.0.0.7, 10.0.0.8]}
 ";
 
     fn config(text: &str) -> Config {
@@ -109,20 +109,12 @@ loadBalancers:
             ("", "", Ok("")),
             ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("addresses")),
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("addresses")),
-            ("{id: b, address: 10.0.0.2,", "{id: b, address: 10.0.0.3,", Ok("nodes")),
-            (
-                "{address: 10.0.0.8, port: 1}",
-                "{address: 10.0.0.8, port: 1, weight: 3}",
-                Ok("loadBalancers"),
-            ),
+            ("10.0.0.2", "10.0.0.3", Ok("nodes")),
+            ("10.0.0.8", "{address: 10.0.0.8, weight: 3}", Ok("loadBalancers")),
             ("{id: b,", "{id: b, weight: 2,", Ok("weight")),
             ("interface: eth0", "interface: eth1", Err("interface")),
             ("interface: eth0", "interface: eth0\nstateDir: /x\nuser: x", Err("stateDir, user")),
-            (
-                "{id: a, address: 10.0.0.1, port: 1}",
-                "{id: a, address: 10.0.0.1, port: 2}",
-                Err("this node's own entry"),
-            ),
+            ("10.0.0.1", "10.0.0.1:2", Err("this node's own entry")),
             (
                 "interface: eth0",
                 "interface: eth0\nhooks: {lost: x, user: root}",

@@ -1,7 +1,7 @@
 //! Reads and checks the configuration.
 //!
 //! ```text
-//! text ─ yaml ─▶ tree ─ schema ─▶ values ─ checks ─▶ CheckedFile ─ resolve ─▶ this node's Config
+//! text, flags ─▶ tree ─ old, schema ─▶ values ─ checks ─▶ CheckedFile ─ resolve ─▶ this node's Config
 //! ```
 //!
 //! All problems are reported together, each with its line and how to fix it. A [`CheckedFile`] is
@@ -16,11 +16,13 @@ mod file; // reads and writes the file
 mod found_nodes; // nodes that find each other through a Kubernetes cluster
 mod last_config; // the last configuration that worked
 mod node_change; // adds, removes or replaces a node in the text of the file
+mod old; // translates old spellings
 mod overrides; // values from command-line flags and environment variables
 pub mod preflight; // checks whether this machine can run a configuration
-mod sample; // `kube-vip sample config`
+mod sample; // writes a file with the values of flags
 mod schema; // all keys, with their descriptions
 pub mod socket_path; // where the control socket of a running node is
+mod tree; // the values as the user wrote them, with their places
 mod types; // the checked configuration, as the rest of the program uses it
 
 pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
@@ -30,15 +32,16 @@ pub(crate) use diagnostics::{Diagnostics, SectionLocation};
 pub use file::{NotWritable, check_writable, write_file};
 pub use last_config::LastConfig;
 pub use node_change::{NodeChange, SeveralChanges};
-pub use overrides::{find_flag, key_flags, read_environment};
-pub use sample::{quote_yaml, render_sample};
+pub use old::flags::read_environment;
+pub use overrides::{find_flag, key_flags};
+pub use sample::{quote_yaml, render_file, render_sample};
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
-    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, FollowConfig, HealthCheck,
-    HealthCheckKind, HolderChoice, Hooks, KeyOverride, LeaseTiming, ListenKey, MAX_LEASE,
-    PreferredNodes, ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT, VipConfig,
-    VoterNames,
+    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, FollowConfig,
+    HealthCheck, HealthCheckKind, HolderChoice, Hooks, KeyOverride, LeaseTiming, ListenKey,
+    MAX_LEASE, PreferredNodes, ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT,
+    VipConfig, VoterNames,
 };
 
 use std::path::Path;
@@ -46,9 +49,11 @@ use std::path::Path;
 /// Checks of single values, for programs that write a configuration. An error message continues a
 /// sentence that starts with the value.
 pub mod values {
+    pub use crate::schema::balancer::Listen;
     pub use crate::schema::hosts::{parse_host_address, parse_host_name, parse_vip};
+    pub use crate::schema::limits::{self, format_duration};
     pub use crate::schema::validators::{
-        check_account, check_http_target, check_interface, check_text, check_unit, format_duration,
+        check_account, check_http_target, check_interface, check_text, check_unit,
         parse_status_range,
     };
 }

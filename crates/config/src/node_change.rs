@@ -7,11 +7,10 @@ use super::diagnostics::Diagnostics;
 use super::parse_node_id;
 use super::sample::quote_yaml;
 use super::schema::file::NodeKeys;
+use super::schema::section::Section;
+use super::tree::Entry;
+use super::types::{ClusterNode, ConfigOverrides, DEFAULT_NODE_PORT};
 use crate::InvalidValue;
-
-use super::schema::section::ConfigEntry;
-use super::types::{ClusterNode, ConfigOverrides};
-use kube_vip_yaml as yaml;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::path::Path;
@@ -39,7 +38,7 @@ impl NodeChange {
         match text.split_once(' ') {
             Some(("add", node)) => Ok(Self::Add(parse_node(node)?)),
             Some(("replace", node)) if node.contains(':') => {
-                parse_node(node).map(|peer| Self::Replace(peer.id, Some(peer.address.ip())))
+                parse_node(node).map(|node| Self::Replace(node.id, Some(node.address.ip())))
             }
             Some((verb @ ("remove" | "replace"), id)) => {
                 let id = parse_node_id(id).map_err(|reason| format!("{id:?} {reason}"))?;
@@ -121,6 +120,9 @@ impl NodeChange {
         if wanted == list_nodes(&old) {
             return Ok(text.to_owned());
         }
+        if wanted.len() < 2 {
+            return Err("a cluster needs at least two nodes. To go on with one, stop the other, leave only this one in the file, and restart kube-vip".into());
+        }
         let unsupported = || {
             format!(
                 "can't edit {}: each node must start on its own line. Edit the file yourself",
@@ -137,7 +139,7 @@ impl NodeChange {
             .nodes
             .iter()
             .rfind(|node| matches!(self, Self::Add(_)) || node.id == self.node_id())?;
-        let range = find_node_lines(&lines, node.location.line)?;
+        let range = find_node_lines(&lines, node.location.place.line?)?;
         match self {
             Self::Add(new) => {
                 let last = &mut lines[range.end - 1];
@@ -147,7 +149,7 @@ impl NodeChange {
             }
             Self::Remove(_) => drop(lines.drain(range)),
             Self::Replace(_, address) => {
-                let (from, to) = (node.address?.to_string(), (*address)?.to_string());
+                let (from, to) = (node.ip()?.to_string(), (*address)?.to_string());
                 let line = lines[range].iter_mut().find(|line| line.contains(&from))?;
                 *line = line.replacen(&from, &to, 1);
             }
@@ -157,17 +159,15 @@ impl NodeChange {
 }
 
 fn parse_node(text: &str) -> Result<ClusterNode, InvalidValue> {
-    let (mut node, mut diagnostics) = (ConfigEntry::<NodeKeys>::default(), Diagnostics::default());
-    let yaml_node = yaml::YamlNode { value: yaml::YamlValue::Scalar(text.to_owned()), line: 0 };
-    node.read_root(&yaml_node, &mut diagnostics);
-    diagnostics
-        .problems
-        .first()
-        .map_or_else(
-            || Ok(ClusterNode::from(&*node)),
-            |problem| Err(format!("{text}: {}", problem.text)),
-        )
-        .map_err(Into::into)
+    let mut diagnostics = Diagnostics::default();
+    let node = Section::<NodeKeys>::read(&Entry::default().with_text(text), &mut diagnostics);
+    match (diagnostics.problems.first(), node.filter(|node| node.address.is_some())) {
+        (None, Some(node)) => Ok(ClusterNode::from(&*node)),
+        (Some(problem), _) => Err(format!("{text}: {}", problem.text).into()),
+        (None, None) => {
+            Err(format!("{text} is not a node. Write id:address, e.g. server1:192.168.0.1").into())
+        }
+    }
 }
 
 fn list_nodes(checked: &CheckedFile) -> Vec<ClusterNode> {
@@ -176,17 +176,12 @@ fn list_nodes(checked: &CheckedFile) -> Vec<ClusterNode> {
 
 /// Formats a node as a line of the file.
 fn format_node(node: &ClusterNode) -> String {
-    let port = if node.address.port() == 10000 {
-        String::new()
-    } else {
-        format!(", port: {}", node.address.port())
+    let address = match node.address.port() {
+        DEFAULT_NODE_PORT => node.address.ip().to_string(),
+        _ => node.address.to_string(),
     };
     let witness = if node.witness { ", witness: true" } else { "" };
-    format!(
-        "- {{id: {}, address: {}{port}{witness}}}",
-        quote_yaml(&node.id),
-        quote_yaml(&node.address.ip().to_string())
-    )
+    format!("- {{id: {}, address: {}{witness}}}", quote_yaml(&node.id), quote_yaml(&address))
 }
 
 /// Returns the lines of the list entry that starts on `line`, without comments after it.
@@ -212,7 +207,7 @@ mod tests {
 
     #[test]
     fn only_the_line_of_the_node_changes() {
-        let text = "vip: 10.0.0.9 # ours\npeers:\n  # the first\n  - {id: a, address: 10.0.0.1}\n  - id: b # in the attic\n\n    address: 10.0.0.2\n  # old\n  - c:10.0.0.3\n\n# the rest\ninterface: eth0";
+        let text = "vip: 10.0.0.9 # ours\nnodes:\n  # the first\n  - {id: a, address: 10.0.0.1}\n  - id: b # in the attic\n\n    address: 10.0.0.2\n  # old\n  - c:10.0.0.3\n\n# the rest\ninterface: eth0";
         for (change, from, to) in [
             ("add d:10.0.0.4", "c:10.0.0.3\n", "c:10.0.0.3\n  - {id: d, address: 10.0.0.4}\n"),
             (
@@ -227,20 +222,23 @@ mod tests {
             ("replace b:10.0.0.7", "10.0.0.2", "10.0.0.7"),
             ("replace c:10.0.0.7", "10.0.0.3", "10.0.0.7"),
         ] {
-            assert_eq!(edit(text, change), Ok(text.replacen(from, to, 1)), "{change}");
+            let old = text.replace("nodes:", "peers:").replace("0.0.1}", "0.0.1, port: 10000}");
+            for text in [text, &old] {
+                assert_eq!(edit(text, change), Ok(text.replacen(from, to, 1)), "{change}");
+            }
         }
         let old =
             "vip: 10.0.0.9\ninterface: eth0\nlocalPeer: a:10.0.0.1\nremotePeers:\n- b:10.0.0.2";
         assert_eq!(
             edit(old, "add c:10.0.0.3:7"),
-            Ok(format!("{old}\n- {{id: c, address: 10.0.0.3, port: 7}}\n"))
+            Ok(format!("{old}\n- {{id: c, address: 10.0.0.3:7}}\n"))
         );
     }
 
     #[test]
     fn invalid_changes_are_refused() {
-        let text = "vip: 10.0.0.9\ninterface: eth0\npeers:\n- a:10.0.0.1\n- b:10.0.0.2\n";
-        let flow = "vip: 10.0.0.9\ninterface: eth0\npeers: [a:10.0.0.1, b:10.0.0.2]\n";
+        let text = "vip: 10.0.0.9\ninterface: eth0\nnodes:\n- a:10.0.0.1\n- b:10.0.0.2\n";
+        let flow = "vip: 10.0.0.9\ninterface: eth0\nnodes: [a:10.0.0.1, b:10.0.0.2]\n";
         for (text, change, expected) in [
             (text, "add a:10.0.0.3", "a is also the id"),
             (text, "add c:10.0.0.2", "10.0.0.2 is also the address"),

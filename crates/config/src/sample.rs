@@ -1,121 +1,142 @@
-//! Renders `kube-vip sample config`: a configuration to edit, with an explanation of each key.
-//!
-//! Required keys come first. The others follow with their defaults, commented out.
+//! Writes a configuration file with the values of flags.
 
-use super::overrides::{OverridableKey, find_key, overridable_keys};
-use super::schema::file::NodeKeys;
-use super::schema::key::ConfigSection;
-use super::types::KeyOverride;
-use crate::InvalidValue;
-use kube_vip_common::text::join_all;
-use std::fmt::Write;
+use crate::diagnostics::Diagnostics;
+use crate::schema::balancer::BalancerKeys;
+use crate::schema::file::{FileKeys, NodeKeys};
+use crate::schema::key::{Key, Shape};
+use crate::schema::section::{Keys, expanded};
+use crate::tree::{Entry, Value};
+use crate::types::KeyOverride;
+use crate::{old, overrides};
+use kube_vip_common::spread::SpreadPort;
+use kube_vip_common::text::{join_all, wrap_line};
 
+const FILE_HEADER: &str =
+    "# `kube-vip sample config` explains every key. After a change, type `sudo kube-vip reload`.\n";
 const SAMPLE_HEADER: &str = "\
 # Configuration of kube-vip, the same on all nodes. After a change on one node, type `sudo kube-vip reload` there.
 #   kube-vip check -c config.yaml --here    finds every problem, with its line
 #   kube-vip start -c config.yaml           runs this node
-# All nodes also need the same secret: create it with `kube-vip keygen /etc/kube-vip/secret`, then copy that file.
+# All nodes also need the same secret: `kube-vip sample secret /etc/kube-vip/secret` creates it; copy that file.
 ";
-const EXAMPLE_PEERS: &str = "server1:192.168.0.1,server2:192.168.0.2,server3:192.168.0.3";
-const EXAMPLE_BALANCER: &str = "
-# Load balancers for TCP and UDP. This example listens on the shared address.
-#loadBalancers:
-#- port: 80
-#  bindToVip: true
-#  backends: [192.168.0.70:8080, 192.168.0.71:8080]
-";
-const OPTIONAL_KEYS_HEADER: &str = "
-# All other keys, with their defaults.
-";
+/// For required keys without a flag.
+const EXAMPLES: [(&str, &str); 2] = [
+    ("nodes", "server1:192.168.0.1,server2:192.168.0.2,server3:192.168.0.3"),
+    ("vip", "192.168.0.100"),
+];
+const EXAMPLE_BALANCER: &str =
+    "\n#- listen: vip:80\n#  backends: [192.168.0.70:8080, 192.168.0.71:8080]";
 
-/// Renders a configuration with the given values. Required keys without one get an example.
-///
-/// # Errors
-/// One of the values isn't a node.
-pub fn render_sample(overrides: &[KeyOverride]) -> Result<String, InvalidValue> {
-    let keys: Vec<(OverridableKey, &KeyOverride)> =
-        overrides.iter().filter_map(|item| Some((find_key(&item.source)?, item))).collect();
-    let find_override = |name: &str, is_balancer_key: bool| {
-        keys.iter()
-            .rfind(|(key, _)| (key.info.name(), key.is_balancer_key) == (name, is_balancer_key))
-            .map(|(_, item)| item)
-    };
-    let is_set = |name: &str| find_override(name, false).is_some_and(|item| item.value != "false");
-    let example = |name: &str| match name {
-        "peers" if !["localPeer", "remotePeers", "singleNode"].into_iter().any(is_set) => {
-            Some(EXAMPLE_PEERS)
-        }
-        "vip" => Some("192.168.0.100"),
-        _ => None,
-    };
-    let (mut text, mut balancer, mut optional_keys) =
-        (SAMPLE_HEADER.to_owned(), String::new(), OPTIONAL_KEYS_HEADER.to_owned());
-    for key in overridable_keys() {
-        let name = key.info.name();
-        let override_item = find_override(name, key.is_balancer_key);
-        let source = override_item.map_or(name, |item| &item.source);
-        match override_item
-            .map(|item| item.value.as_str())
-            .or_else(|| example(name).filter(|_| !key.is_balancer_key))
-        {
-            Some(value) if key.is_balancer_key => {
-                let indent = if balancer.is_empty() { "\nloadBalancers:\n- " } else { "  " };
-                let _ =
-                    writeln!(balancer, "{indent}{name}: {}", format_value(name, value, source)?);
-            }
-            Some(value) => {
-                write_comment(&mut text, key.info.description());
-                let _ = writeln!(text, "{name}: {}", format_value(name, value, source)?);
-            }
-            None if key.is_balancer_key || key.info.is_legacy || name == "loadBalancers" => {}
-            None => {
-                write_comment(&mut optional_keys, key.info.description());
-                let _ = writeln!(optional_keys, "#{name}: {}", key.info.default_value());
-            }
-        }
-    }
-    let balancer = if balancer.is_empty() { EXAMPLE_BALANCER } else { &balancer };
-    let names = overridable_keys().filter(|key| key.is_balancer_key).map(|key| key.info.name());
-    text += balancer;
-    write_comment(&mut text, &format!("A load balancer can have these keys: {}", join_all(names)));
-    text += &optional_keys;
-    Ok(text.lines().map(|line| format!("{}\n", line.trim_end())).collect())
+/// Renders a file with nothing but the given values.
+pub fn render_file(overrides: &[KeyOverride]) -> String {
+    let root = collect(overrides);
+    let lines = root.keys().iter().map(|(name, entry)| format_key(name, entry));
+    lines.fold(FILE_HEADER.to_owned(), |text, line| text + &line)
 }
 
-/// Writes a comment of several lines.
-fn write_comment(text: &mut String, comment: &str) {
-    let mut width = usize::MAX;
-    for word in comment.split(' ') {
-        if width.saturating_add(word.len()) > 118 {
-            text.push_str("\n#");
-            width = 1;
-        }
-        let _ = write!(text, " {word}");
-        width += 1 + word.chars().count();
+/// Renders a file to edit, with an explanation of each key. The given values come first, and the
+/// other keys follow as comments.
+pub fn render_sample(overrides: &[KeyOverride]) -> String {
+    let missing = EXAMPLES
+        .iter()
+        .filter(|(name, _)| !overrides.iter().any(|it| it.sets(name) && it.value != "false"));
+    let examples = missing.map(|(name, value)| KeyOverride {
+        source: format!("--{name}"),
+        value: (*value).to_owned(),
+    });
+    let root = collect(&examples.chain(overrides.iter().cloned()).collect::<Vec<_>>());
+    let mut file = FileKeys::default();
+    let keys = file.keys();
+    let mut text = SAMPLE_HEADER.to_owned();
+    for (name, entry) in root.keys() {
+        text += &keys.iter().find(|key| key.name == name).map(explain).unwrap_or_default();
+        text += &format_key(name, entry);
     }
-    text.push('\n');
+    text += "\n# All other keys, with their defaults.\n";
+    for key in keys.iter().filter(|key| root.get(key.name).is_none()) {
+        let line = match key.name {
+            "loadBalancers" => format!("#{}:{EXAMPLE_BALANCER}", key.name),
+            _ => format!("#{}: {}", key.name, key.field.default),
+        };
+        text += &format!("{}{}\n", explain(key), line.trim_end());
+    }
+    text
 }
 
-/// Formats a value for the file. Lists of nodes get one line per node. `source` names the value in
-/// errors.
-fn format_value(name: &str, value: &str, source: &str) -> Result<String, InvalidValue> {
-    let parts = || value.split(',').map(str::trim).filter(|part| !part.is_empty());
-    let format_node = |text: &str| {
-        let keys = NodeKeys::parse_shorthand(text)
-            .map_err(|reason| format!("{source} {text:?} {reason}"))?;
-        let keys: Vec<String> =
-            keys.iter().map(|(key, value)| format!("{key}: {}", quote_yaml(value))).collect();
-        Ok::<_, String>(format!("{{{}}}", keys.join(", ")))
+/// Returns the values as a file in the order of the keys, and if possible in today's spelling.
+fn collect(overrides: &[KeyOverride]) -> Entry {
+    let (mut root, mut diagnostics) = (Entry::default(), Diagnostics::default());
+    overrides::apply(&mut root, overrides, &mut diagnostics);
+    let mut translated = root.clone();
+    old::translate(&mut translated, &mut diagnostics);
+    // Invalid values stay as they are, so that a check of the file finds them.
+    if diagnostics.problems.is_empty() && !old::needs_old_keys(&root) {
+        root = translated;
+    }
+    sort_keys(&mut root, &FileKeys::default().keys());
+    for balancer in root.get_mut("loadBalancers").map(Entry::items_mut).unwrap_or_default() {
+        sort_keys(balancer, &BalancerKeys::default().keys());
+    }
+    root
+}
+
+/// Also turns the values of lists into lists, except a single shared address.
+fn sort_keys(section: &mut Entry, keys: &[Key<'_>]) {
+    let Some(entries) = section.keys_mut() else { return };
+    entries.sort_by_key(|(name, _)| keys.iter().position(|key| key.name == name));
+    for (name, entry) in entries {
+        let is_list = keys.iter().any(|key| key.name == name && key.field.shape == Shape::List);
+        let items = entry.items();
+        if is_list && (name != "vip" || items.len() != 1) {
+            entry.value = Value::List(items);
+        }
+    }
+}
+
+/// Returns the comment above a key.
+fn explain(key: &Key<'_>) -> String {
+    let more = match key.name {
+        "loadBalancers" => {
+            format!(
+                ". Their keys: {}",
+                join_all(BalancerKeys::default().keys().iter().map(|key| key.name))
+            )
+        }
+        _ if key.field.allowed.is_empty() => String::new(),
+        _ => format!(". Allowed: {}", key.field.allowed),
     };
-    match name {
-        "localPeer" => format_node(value).map_err(Into::into),
-        "peers" | "remotePeers" => {
-            parts().map(|part| Ok(format!("\n- {}", format_node(part)?))).collect()
-        }
-        _ if name == "redirect" || !matches!(name, "name" | "services") && value.contains(',') => {
-            Ok(format!("[{}]", parts().map(quote_yaml).collect::<Vec<_>>().join(", ")))
-        }
-        _ => Ok(quote_yaml(value)),
+    format!("\n# {}\n", wrap_line(&format!("{}{more}", key.meaning), 116, 0).replace('\n', "\n# "))
+}
+
+/// Formats a key of the top level. Each node gets a line, and each key of a load balancer.
+fn format_key(name: &str, entry: &Entry) -> String {
+    let format_node = |node: &Entry| match node.text().map(NodeKeys::expand) {
+        Some(Ok(keys)) => format!("\n- {}", format_value(&expanded(node, keys))),
+        _ => format!("\n- {}", format_value(node)),
+    };
+    let format_balancer = |balancer: &Entry| match balancer.keys() {
+        [] => format!("\n- {}", format_value(balancer)),
+        keys => format!("\n- {}", keys.iter().map(format_pair).collect::<Vec<_>>().join("\n  ")),
+    };
+    let value: String = match name {
+        _ if old::lists_nodes(name) => entry.items().iter().map(format_node).collect(),
+        "loadBalancers" => entry.items().iter().map(format_balancer).collect(),
+        _ => format!(" {}", format_value(entry)),
+    };
+    format!("{name}:{value}\n")
+}
+
+fn format_pair((name, entry): &(String, Entry)) -> String {
+    format!("{}: {}", quote_yaml(name), format_value(entry))
+}
+
+/// Formats a value on one line.
+fn format_value(entry: &Entry) -> String {
+    match &entry.value {
+        Value::Empty | Value::Refused => "null".to_owned(),
+        Value::Text(text) => quote_yaml(text),
+        Value::List(items) => format!("[{}]", join_all(items.iter().map(format_value))),
+        Value::Map(keys) => format!("{{{}}}", join_all(keys.iter().map(format_pair))),
     }
 }
 
@@ -123,7 +144,7 @@ fn format_value(name: &str, value: &str, source: &str) -> Result<String, Invalid
 pub fn quote_yaml(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
     let (start, port) = text.rsplit_once(':').unwrap_or((text, "1"));
-    let port = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
+    let port = SpreadPort::parse(port).is_some();
     if !text.is_empty()
         && start.starts_with(|c: char| c.is_ascii_alphanumeric())
         && start.chars().all(is_plain)

@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The TCP and UDP port on which nodes talk to each other, unless the file names another one.
+pub const DEFAULT_NODE_PORT: u16 = 10000;
 /// Directory of the control sockets. Created if it is missing.
 pub const RUNTIME_DIR: &str = "/run/kube-vip";
 /// Contains the default state directory of each node, which has the node's id as its name.
@@ -25,7 +27,7 @@ pub struct ConfigOverrides {
     pub values: Vec<KeyOverride>,
 }
 
-/// A value for a key, and the flag or variable it comes from, e.g. `--lbPort` or `lb_port`.
+/// A value for a key, and the flag or variable it comes from, e.g. `--vip` or `vip_address`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyOverride {
     pub source: String,
@@ -41,14 +43,13 @@ pub struct Config {
     pub text: Arc<str>,
     /// Why the file can't be used. This is then the last configuration that worked.
     pub file_problem: Option<String>,
-    /// True if the file lists all nodes in `peers`, so that it can be the same on all of them.
+    /// True if the file can be the same on several nodes, because it doesn't say which one this is.
     pub is_shared: bool,
     /// Settings from flags of `start`.
     pub overrides: ConfigOverrides,
     /// Who decides which node has an address.
     pub holder_choice: HolderChoice,
-    /// This node. With `singleNode` and no name in the file, it has a default id and an
-    /// unspecified address.
+    /// This node. A single node may have an unspecified address.
     pub local: ClusterNode,
     /// The other nodes. Empty without a [cluster](Self::has_cluster), and as long as this node has
     /// found no other one.
@@ -102,7 +103,7 @@ pub enum HolderChoice {
     FoundNodes(VoterNames),
     /// Leases in a Kubernetes cluster: one for the addresses of the file, and one for Services.
     Lease,
-    /// Nobody: the file says that this is the only node, so it takes the addresses immediately.
+    /// Nobody: the file lists only one node, so it takes the addresses immediately.
     SingleNode,
 }
 
@@ -158,7 +159,7 @@ pub struct PreferredNodes(pub Vec<String>);
 
 /// Programs, with their arguments, that run when a node gets or loses the address. Empty if there
 /// is none.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hooks {
     /// Runs before the node gets the address.
     pub gaining: Vec<String>,
@@ -174,6 +175,13 @@ pub struct Hooks {
     pub user: Option<String>,
     /// A program that takes longer is ended.
     pub timeout: Duration,
+}
+
+impl Default for Hooks {
+    fn default() -> Self {
+        let [gaining, gained, losing, lost, unable] = Default::default();
+        Self { gaining, gained, losing, lost, unable, user: None, timeout: Duration::from_secs(2) }
+    }
 }
 
 /// A program in the configuration, and the section that names it.
@@ -302,15 +310,14 @@ pub struct ClusterNode {
     /// Unique name of the node in the cluster, 1–64 bytes.
     pub id: String,
     pub address: SocketAddr,
-    /// True if the node only votes and never holds an address. Only known for this node, and for
-    /// nodes in `peers`.
+    /// True if the node only votes and never holds an address. Only known for this node, and if the
+    /// file is shared.
     pub witness: bool,
 }
 
-/// The node of a file with `singleNode` and without a name.
 impl Default for ClusterNode {
     fn default() -> Self {
-        Self { id: "single".to_owned(), address: SocketAddr::from(([0; 4], 0)), witness: false }
+        Self { id: String::new(), address: SocketAddr::from(([0; 4], 0)), witness: false }
     }
 }
 
@@ -327,6 +334,19 @@ pub struct LeaseTiming {
 }
 
 impl LeaseTiming {
+    pub const LAN: Self = Self::from_millis(50, 250);
+    pub(crate) const POD: Self = Self::from_millis(150, 900);
+    pub(crate) const PRESETS: [(&str, Self); 4] = [
+        ("fast", Self::from_millis(15, 60)),
+        ("lan", Self::LAN),
+        ("pod", Self::POD),
+        ("wifi", Self::from_millis(500, 3000)),
+    ];
+
+    const fn from_millis(heartbeat: u64, lease: u64) -> Self {
+        Self { heartbeat: Duration::from_millis(heartbeat), lease: Duration::from_millis(lease) }
+    }
+
     /// Returns how long a node may hold an address after it sent an acknowledged heartbeat.
     ///
     /// One fifth of the lease allows for clocks that run up to 10 % fast or slow. 10 ms are for
@@ -345,7 +365,7 @@ pub struct BalancerConfig {
     pub udp: bool,
     pub port: u16,
     pub bind: BindAddress,
-    /// The backends: at least one, including those of `addPeersAsBackends`.
+    /// At least one.
     pub backends: Vec<BackendConfig>,
     pub balance: BalancePolicy,
     /// A backend works if all of these succeed. They have the same timing. Without any, only failed
@@ -364,7 +384,7 @@ pub enum BindAddress {
     /// All addresses of every node, always.
     #[default]
     All,
-    /// All shared addresses (`bindToVip: true`), while the node holds them.
+    /// All shared addresses, while the node holds them.
     Vips,
     /// One of the shared addresses.
     Vip(IpAddr),
@@ -474,7 +494,7 @@ pub enum ProxyVersion {
 }
 
 /// How long a balancer waits. It checks once a second, so timeouts may end up to 1 s late.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BalancerTimeouts {
     /// For a backend to accept a connection. Then the next one is tried.
     pub connect: Duration,
@@ -482,11 +502,22 @@ pub struct BalancerTimeouts {
     pub idle: Duration,
 }
 
+impl Default for BalancerTimeouts {
+    fn default() -> Self {
+        Self { connect: Duration::from_secs(2), idle: Duration::from_secs(3600) }
+    }
+}
+
 /// Port, address and protocol (true for UDP) of a balancer. As long as they stay the same, so do
 /// its sockets.
 pub type ListenKey = (u16, BindAddress, bool);
 
 impl BalancerConfig {
+    /// A balancer with these settings and the defaults of all others.
+    pub fn new(name: String, port: u16, bind: BindAddress, backends: Vec<BackendConfig>) -> Self {
+        Self { name, port, bind, backends, ..Self::default() }
+    }
+
     pub const fn listen_key(&self) -> ListenKey {
         (self.port, self.bind, self.udp)
     }

@@ -1,7 +1,7 @@
 //! For `check --here`: finds out whether this machine could serve an address together with others.
 
 use crate::probe::{find_owner, is_address_present};
-use kube_vip_common::ip_network::{IpNet};
+use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::spread::{ALL_SLOTS, Server, SpreadPort};
 use kube_vip_keeper::InterfaceAddress;
 use kube_vip_keeper::frames::build_ping;
@@ -113,7 +113,7 @@ fn sample_table(place: &InterfaceAddress, own: IpAddr) -> Table {
 fn is_filtered(unused: IpAddr, own: IpAddr, peer: IpAddr) -> io::Result<bool> {
     let (sender, replies) = open_probe_sockets(own, PING_MAGIC)?;
     // The end of the target in an ARP request or a neighbour solicitation.
-    let (ethertype, offset) = if own.addr().is_ipv4() { (0x0806, 38) } else { (0x86dd, 74) };
+    let (ethertype, offset) = if own.is_ipv4() { (0x0806, 38) } else { (0x86dd, 74) };
     let end = octets(unused).last_chunk().copied().unwrap_or_default();
     let questions = FrameListener::open_for_protocol(ethertype, offset, end)?;
     for source in [own, unused] {

@@ -133,9 +133,8 @@ fn remove_dead_tables(
 /// until they are gone. If the kernel doesn't store owners, only their lifetime ends them.
 pub(crate) fn remove_abandoned_addresses(route: &mut Route) -> nix::Result<bool> {
     let mut abandoned = route.all_addresses()?;
-    abandoned.retain(|a| {
-        ownership::looks_like_ours(a) && locks::lock_address(a.network.addr()).is_ok()
-    });
+    abandoned
+        .retain(|a| ownership::looks_like_ours(a) && locks::lock_address(a.network.addr()).is_ok());
     for a in abandoned.iter().filter(|a| a.proto == Some(OUR_ADDRESS_PROTO)) {
         let _ = route.remove_alone(a); // the next list shows the result
     }

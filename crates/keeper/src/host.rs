@@ -94,9 +94,8 @@ impl Host {
         let mut found = Situation { own: best.map(|(_, it)| it.network), ..Situation::default() };
         for &(position, it) in addresses.find(vip) {
             if rule.is_ours(&it) {
-                let depends_on_ours = |other: &HostAddress| {
-                    other.network.trunc() == it.network.trunc()
-                };
+                let depends_on_ours =
+                    |other: &HostAddress| other.network.trunc() == it.network.trunc();
                 let mut later = sources.clone().filter(|(other, _)| *other > position);
                 // No address can get behind the secondary ones of another network.
                 let can_pass = |first: &HostAddress| !first.is_secondary || depends_on_ours(first);

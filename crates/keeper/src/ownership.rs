@@ -1,10 +1,10 @@
 //! Decides which addresses of this host belong to kube-vip. It never touches an address without
 //! proof that kube-vip added it.
 
-use kube_vip_common::ip_network::{is_single_address};
 use crate::config::InterfaceAddress;
 use crate::decisions::ADDRESS_LIFETIME;
 use crate::kernel::route::{HostAddress, OUR_ADDRESS_PROTO};
+use kube_vip_common::ip_network::is_single_address;
 use kube_vip_sys::host;
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -13,7 +13,7 @@ pub mod spread; // lets all nodes serve the ports that `spread` names
 use crate::kernel::nft::Table;
 use crate::kernel::nft::syntax::{TCP, UDP};
 use crate::messages::SpreadOrders;
-use kube_vip_common::ip_network::{IpNet};
+use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
 use std::net::IpAddr;
 

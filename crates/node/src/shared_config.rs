@@ -91,7 +91,7 @@ impl Daemon {
             others += &format!("; {id} gets it when it is connected");
         }
         for id in with_own_file {
-            others += &format!("; {id} has a file of its own (`localPeer`): change it there");
+            others += &format!("; {id} has a file of its own: change it there");
         }
         let changes = if changes.is_empty() { "no key has changed" } else { &changes };
         Ok(format!("{file} was applied on {}{others}: {changes}", join_all(&updated)))
@@ -115,7 +115,7 @@ impl Daemon {
     }
 
     /// Returns the log if all nodes share one file. Files of the Go program are different on each node, because
-    /// they name it in `localPeer`.
+    /// they say which node this is.
     pub(super) fn consensus_if_shared(&self) -> Option<&Consensus> {
         self.node
             .cluster()

@@ -191,7 +191,8 @@ mod tests {
         for tag in ["script", "style"] {
             let (_, rest) = PAGE_HTML.split_once(&format!("<{tag}>")).expect("it has one");
             let (text, rest) = rest.split_once(&format!("</{tag}>")).expect("it ends");
-            let source = format!("{tag}-src 'sha256-{}'", BASE64_STANDARD.encode(Sha256::digest(text)));
+            let source =
+                format!("{tag}-src 'sha256-{}'", BASE64_STANDARD.encode(Sha256::digest(text)));
             assert!(
                 CONTENT_SECURITY_POLICY.contains(&source) && !rest.contains(&format!("<{tag}")),
                 "CONTENT_SECURITY_POLICY must contain {source}"

@@ -12,7 +12,7 @@ use crate::table::{self, Fate};
 use std::time::Duration;
 
 /// HAProxy's default is no timeout, and this is our longest.
-const NO_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
+const NO_TIMEOUT: Duration = kube_vip_config::values::limits::IDLE_TIMEOUT.max;
 /// Statements that only have an effect in a `frontend`, or only in a `backend`.
 const ONE_SIDED: &[&str] = &[
     "balance",

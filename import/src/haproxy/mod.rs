@@ -71,7 +71,7 @@ fn read_nodes(section: &Statement, config: &mut Config) {
                 line.done();
                 config.add_node(address, Some(line.word(1).to_owned()));
             }
-            _ => line.not_needed("The nodes in `peers` only need a name and an address."),
+            _ => line.not_needed("The entries of `nodes` only need a name and an address."),
         }
     }
 }

@@ -183,7 +183,7 @@ fn sections_inherit_from_defaults() {
     assert_has(
         &config,
         &[
-            "- name: one\n  port: 81\n  balance: leastConnections\n  healthCheck: {http: /up, interval: 3s, timeout: 3s}\n  connectTimeout: 4s\n  idleTimeout: 2h\n  backends:\n  - 10.0.1.1\n  - \"10.0.1.2:80\"\n",
+            "- name: one\n  listen: 81\n  balance: leastConnections\n  healthCheck: {http: /up, interval: 3s, timeout: 3s}\n  connectTimeout: 4s\n  idleTimeout: 2h\n  backends:\n  - 10.0.1.1\n  - \"10.0.1.2:80\"\n",
             "  healthCheck: {tcp: true, interval: 5s}\n",
             "idleTimeout: 3h",
         ],
@@ -265,16 +265,16 @@ fn each_address_and_port_has_its_servers() {
     assert_has(
         &config,
         &[
-            "- name: old\n  port: 80\n  vip: 10.0.0.100\n",
+            "- name: old\n  listen: \"10.0.0.100:80\"\n",
             "  - \"10.0.1.1:1080\"\n",
-            "- name: new-80\n  port: 80\n  vip: 10.0.0.101\n",
+            "- name: new-80\n  listen: \"10.0.0.101:80\"\n",
             "- name: new-8000-10.0.0.101\n",
             "- name: new-8001\n",
-            "- name: new-53\n  port: 53\n",
+            "- name: new-53\n  listen: 53\n",
             "  - web1.example\n  - {address: \"10.0.1.2:81\", backup: true}\n",
         ],
     );
-    assert_eq!(config.matches("  port: 53\n").count(), 1, "{config}");
+    assert_eq!(config.matches("  listen: 53\n").count(), 1, "{config}");
     let node = "vrrp_instance A {\nunicast_src_ip 10.0.0.1\nvirtual_ipaddress {\n10.0.0.100\n}\n}";
     let own = "listen a\nbind 10.0.0.1:80\nserver s 10.0.1.1";
     let (config, _) = import_all(&[("keepalived.conf", node), ("haproxy.cfg", own)]);

@@ -156,10 +156,10 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
             && entry.name().contains('/')
             && (device.is_some() && device != interface
                 || own.is_some_and(|own| {
-                    own.is_ipv4() == address.is_ipv4() && !network.contains(own)
+                    own.is_ipv4() == address.is_ipv4() && !network.contains(&own)
                 }))
         {
-            vip.prefix_len = Some(network.prefix_len);
+            vip.prefix_len = Some(network.prefix_len());
         }
         vips.push(vip);
     }
@@ -179,7 +179,7 @@ fn read_neighbours(instance: &Statement, machine: usize) -> Neighbours<'_> {
         }
         None => {
             entry.impossible(
-                "This isn't an IP address. Write the machine's own address under `peers`.",
+                "This isn't an IP address. Write the machine's own address under `nodes`.",
             );
             None
         }

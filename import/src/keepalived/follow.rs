@@ -41,7 +41,8 @@ pub fn read(
             statement
                 .changed(format!("It isn't checked any more: kube-vip replaces {}.", old.name));
         } else if vips.iter().any(is_own_unit) {
-            statement.changed("It needs no `follow`: the address moves if its `unit` fails.");
+            statement
+                .changed("It needs no `follow`: the address moves if the unit in `runs` fails.");
         } else {
             return true;
         }

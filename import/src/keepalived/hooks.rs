@@ -7,9 +7,10 @@ use super::addresses::Instance;
 use super::default_user;
 use super::programs::{self, base_name, to_program};
 use super::statements::{Quotes, split_words};
-use crate::output::{Hooks, SECOND, Vip};
+use crate::output::{Hooks, Vip};
 use crate::replaced::OldBalancer;
 use crate::source::Statement;
+use kube_vip_config::values::limits::HOOK_TIMEOUT;
 
 /// Programs got the priority as their last argument. It is the same for all machines now.
 const PRIORITY: &str = "100";
@@ -79,9 +80,9 @@ pub fn read(
             Some(name) if is_replaced(name) => program
                 .statement
                 .changed(format!("It doesn't run any more: kube-vip replaces {name}.")),
-            Some(name) if unit.as_deref() == Some(name) => program
-                .statement
-                .changed(format!("`unit: {name}` runs the service only where the address is.")),
+            Some(name) if unit.as_deref() == Some(name) => program.statement.changed(format!(
+                "With `runs: {name}`, the service runs only where the address is."
+            )),
             _ => return true,
         }
         false
@@ -116,7 +117,7 @@ pub fn read(
         programs::explain_program(statement, command, [&program.user, &user], instance.own);
     }
     // keepalived had no limit. This is our longest.
-    let timeout = (!used.is_empty()).then_some(SECOND * 60);
+    let timeout = (!used.is_empty()).then_some(HOOK_TIMEOUT.max);
     (Hooks { gained, lost, unable, user, timeout }, unit)
 }
 

@@ -106,7 +106,7 @@ pub fn preferred_nodes(candidates: &[Candidate<'_>], nodes: &[IpAddr]) -> Vec<Ip
             return vec![*other];
         }
         _ => explain(
-            "The address stays where it is. To let it return to the machine with the highest priority, write `prefer: NODE` with its name from `peers`.",
+            "The address stays where it is. To let it return to the machine with the highest priority, write `prefer: NODE` with its name from `nodes`.",
         ),
     }
     Vec::new()

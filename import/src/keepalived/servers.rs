@@ -48,7 +48,7 @@ pub fn read(statements: &[Statement]) -> Vec<Balancer> {
 fn read_listeners(server: &Statement, statements: &[Statement]) -> Vec<(IpAddr, u16)> {
     let port = |text: &str| text.parse().ok().filter(|port| *port > 0);
     match server.word(1) {
-        "fwmark" => server.impossible("A firewall mark doesn't say which port to listen on. Write `port` and `backends` under `loadBalancers`."),
+        "fwmark" => server.impossible("A firewall mark doesn't say which port to listen on. Write `listen` and `backends` under `loadBalancers`."),
         "group" => match named(statements, "virtual_server_group", server.word(2)) {
             Some(group) => {
                 group.done();

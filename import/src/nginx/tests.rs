@@ -19,13 +19,13 @@ fn streams_become_load_balancers() {
     assert_has(
         &config,
         &[
-            "- name: masters\n  port: 6443\n  balance: leastConnections\n  healthCheck: {tcp: 6444, interval: 10s, timeout: 3s, rise: 2, fall: 3}\n  sendProxy: v1\n  connectTimeout: 4s\n  idleTimeout: 1h\n",
+            "- name: masters\n  listen: 6443\n  balance: leastConnections\n  healthCheck: {tcp: 6444, interval: 10s, timeout: 3s, rise: 2, fall: 3}\n  sendProxy: v1\n  connectTimeout: 4s\n  idleTimeout: 1h\n",
             "  - {address: \"10.0.1.1:6443\", weight: 3, maxConnections: 100}\n  - {address: \"10.0.1.2:6443\", backup: true}\n  - {address: \"10.0.1.3:6443\", weight: 0}\n",
-            "- name: names\n  type: udp\n  port: 53\n  balance: sourceHash\n",
+            "- name: names\n  listen: 53/udp\n  balance: sourceHash\n",
             "#- name: port-443\n",
         ],
     );
-    assert_eq!(config.matches("port: 6443\n").count(), 1, "{config}");
+    assert_eq!(config.matches("listen: 6443\n").count(), 1, "{config}");
     assert_has(
         &summary,
         &[

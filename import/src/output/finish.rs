@@ -1,13 +1,12 @@
 //! Corrects what the daemon would refuse, and connects the parts that came from different files.
 
 use super::limits::{check_interface, fit, remove_invalid};
-use super::{Backend, Balancer, Check, Config, HOUR, Node, SECOND, UNKNOWN_ADDRESS, Vip};
-use kube_vip_config::{MAX_VIPS, parse_node_id, values};
+use super::{Backend, Balancer, Check, Config, Node, UNKNOWN_ADDRESS, Vip};
+use kube_vip_config::values::{self, limits};
+use kube_vip_config::{DEFAULT_NODE_PORT, MAX_VIPS, parse_node_id};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// The port on which nodes talk to each other.
-const NODE_PORT: u16 = 10000;
 const DNS_PORT: u16 = 53;
 /// Words in the names of units and programs that show a name server. Those of dnsmasq, Pi-hole and BIND
 /// are missing, because they answer from the right address.
@@ -44,7 +43,7 @@ impl Config {
             self.notes.add("Some programs have their own `user`. Type `sudo kube-vip allow` on each machine to permit that. If they need no privileges, remove every `user` instead.");
         }
         if self.vips.iter().any(|vip| vip.unit.is_some()) {
-            self.notes.add("Type `sudo kube-vip allow` on each machine, so that kube-vip may start and stop the `unit`.");
+            self.notes.add("Type `sudo kube-vip allow` on each machine, so that kube-vip may start and stop the unit in `runs`.");
         }
     }
 
@@ -170,7 +169,7 @@ impl Balancer {
                 self.port
             )),
             Some(ip) if nodes.iter().any(|node| node.address == ip) => Some(format!(
-                "{ip} is the own address of one machine. To listen on all addresses of all machines, remove `vip` here"
+                "{ip} is the own address of one machine. To listen on all addresses of all machines, write only the port in `listen`"
             )),
             Some(ip) if !vips.iter().any(|vip| vip.address == ip) => {
                 Some(format!("{ip} isn't a shared address. To use this, add {ip} to `vip`"))
@@ -186,14 +185,14 @@ impl Balancer {
     /// Corrects all values that the daemon would refuse.
     fn finish_keys(&mut self) {
         let notes = &self.notes;
-        fit(&mut self.connect_timeout, [SECOND / 10, SECOND * 300], "connectTimeout", notes);
-        fit(&mut self.idle_timeout, [SECOND, HOUR * 720], "idleTimeout", notes);
+        fit(&mut self.connect_timeout, &limits::CONNECT_TIMEOUT, "connectTimeout", notes);
+        fit(&mut self.idle_timeout, &limits::IDLE_TIMEOUT, "idleTimeout", notes);
         if self.udp && self.send_proxy.take().is_some() {
             notes.add("Left out `sendProxy`: it works with TCP only.");
         }
         self.backends.retain_mut(|backend| {
-            fit(&mut backend.weight, [0, 256], "weight", notes);
-            fit(&mut backend.max_connections, [1, 1_000_000], "maxConnections", notes);
+            fit(&mut backend.weight, &limits::BACKEND_WEIGHT, "weight", notes);
+            fit(&mut backend.max_connections, &limits::CONNECTIONS, "maxConnections", notes);
             let check_host = |host: &str| match host.parse::<IpAddr>() {
                 Ok(_) => values::parse_host_address(host).map(drop),
                 Err(_) => values::parse_host_name(host).map(drop),
@@ -245,7 +244,7 @@ impl Balancer {
         };
         let has_own_server =
             self.backends.iter().any(|backend| is_same_port(backend) && is_on_node(backend));
-        self.only_vips = own.is_none() && (port == NODE_PORT || has_own_server);
+        self.only_vips = own.is_none() && (port == DEFAULT_NODE_PORT || has_own_server);
         if has_own_server {
             self.notes.add(format!("Its servers on the machines themselves also use port {port}. There, they must listen on the machine's own address only, not on all addresses."));
         } else if self.only_vips {

@@ -1,20 +1,25 @@
 //! What happens to single values that the daemon would refuse.
 
 use super::yaml::{ToValue, format_value};
-use super::{Check, HOUR, Pace, SECOND};
+use super::{Check, Pace};
 use crate::outcome::Notes;
 use kube_vip_config::InvalidValue;
 use kube_vip_config::values;
+use kube_vip_config::values::limits::{self, Limits};
+
+fn clamp<T: Ord, L: Copy + Into<T>>(value: Option<T>, limits: &Limits<L>) -> Option<T> {
+    value.map(|value| value.clamp(limits.min.into(), limits.max.into()))
+}
 
 /// Moves a value into a range, and reports that.
-pub fn fit<T: Ord + Copy + ToValue>(
+pub fn fit<T: Ord + Copy + ToValue, L: Copy + Into<T>>(
     value: &mut Option<T>,
-    [min, max]: [T; 2],
+    limits: &Limits<L>,
     key: &str,
     notes: &Notes,
 ) {
     let old = *value;
-    *value = old.map(|old| old.clamp(min, max));
+    *value = clamp(old, limits);
     if *value != old {
         let [new, old] = [*value, old].map(|value| format_value(&value));
         notes.add(format!("{key} is {new} now. It was {old}, which isn't possible."));
@@ -42,9 +47,9 @@ pub fn check_interface(name: &str) -> Result<(), InvalidValue> {
 impl Pace {
     /// Moves all values into their ranges.
     pub fn fit(&mut self) {
-        self.interval = self.interval.map(|time| time.clamp(SECOND / 10, HOUR));
-        self.timeout = self.timeout.map(|time| time.clamp(SECOND / 100, HOUR));
-        [self.rise, self.fall] = [self.rise, self.fall].map(|n| n.map(|n| n.clamp(1, 100)));
+        self.interval = clamp(self.interval, &limits::CHECK_INTERVAL);
+        self.timeout = clamp(self.timeout, &limits::CHECK_TIMEOUT);
+        [self.rise, self.fall] = [self.rise, self.fall].map(|n| clamp(n, &limits::CHECK_COUNT));
     }
 }
 

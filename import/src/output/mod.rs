@@ -13,7 +13,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 pub const SECOND: Duration = Duration::from_secs(1);
-const HOUR: Duration = Duration::from_secs(3600);
 
 /// A configuration of kube-vip. All files that are converted together add to the same one.
 #[derive(Debug, Default)]

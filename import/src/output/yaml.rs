@@ -2,7 +2,8 @@
 
 use super::{Backend, Balancer, Check, Config, Follow, Hooks, Pace, UNKNOWN_ADDRESS, Vip};
 use crate::outcome::Notes;
-use kube_vip_config::values::format_duration;
+use kube_vip_config::BindAddress;
+use kube_vip_config::values::{Listen, format_duration};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -175,6 +176,13 @@ impl ToValue for Backend {
     }
 }
 
+impl Balancer {
+    fn listen(&self) -> Listen {
+        let on_any = if self.only_vips { BindAddress::Vips } else { BindAddress::All };
+        Listen::new(self.address.map_or(on_any, BindAddress::Vip), self.port, self.udp)
+    }
+}
+
 impl ToValue for Check {
     fn value(&self) -> Option<Value> {
         if *self == Check::new("tcp") {
@@ -301,7 +309,7 @@ impl Config {
         page.line("");
         page.comments(&self.node_notes);
         // One node alone isn't a group, and the others can't be guessed.
-        page.line(if self.nodes.is_empty() { "#peers:" } else { "peers:" });
+        page.line(if self.nodes.is_empty() { "#nodes:" } else { "nodes:" });
         for node in &self.nodes {
             let keys = map(&[
                 ("id", &node.id),
@@ -331,7 +339,7 @@ impl Config {
             return;
         }
         if self.vips.iter().any(|vip| vip.unit.is_some()) {
-            page.fill_in("whether the router may be the third vote, although a `unit` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
+            page.fill_in("whether the router may be the third vote, although the unit in `runs` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
             page.line("#router: true");
         } else {
             page.comment("Their default router is the third vote. If they are the routers, name any host: `router: ADDRESS`");
@@ -350,7 +358,7 @@ impl Config {
             keys.extend(map(&[
                 ("follow", follow),
                 ("hooks", hooks),
-                ("unit", &vip.unit),
+                ("runs", &vip.unit),
                 ("redirect", &vip.redirect),
             ]));
             keys
@@ -395,10 +403,7 @@ impl Config {
         for balancer in &self.balancers {
             let mut keys = map(&[
                 ("name", &balancer.name),
-                ("type", &balancer.udp.then_some("udp")),
-                ("port", &balancer.port),
-                ("vip", &balancer.address),
-                ("bindToVip", &balancer.only_vips),
+                ("listen", &balancer.listen().to_string()),
                 ("balance", &balancer.balance),
                 ("healthCheck", &balancer.check),
                 ("sendProxy", &balancer.send_proxy),

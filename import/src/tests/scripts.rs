@@ -149,7 +149,7 @@ fn checks_keep_their_pace_and_user() {
         ("interval 20", "user: root, interval: 20s, timeout: 20s, rise: 1, fall: 1"),
         (
             "interval 10\ntimeout 2.5\nfall 4\nrise 3\nuser nobody nogroup",
-            "user: nobody, interval: 10s, timeout: 2500ms, rise: 3, fall: 4",
+            "user: nobody, interval: 10s, timeout: 2s500ms, rise: 3, fall: 4",
         ),
     ] {
         let (config, summary) = import(&file(1, &[&format!("script /bin/ask\n{lines}")], ""));
@@ -219,7 +219,7 @@ fn an_address_does_not_follow_its_own_unit() {
     let hooks = "notify_master \"systemctl start a\"\nnotify_backup \"systemctl stop a\"";
     let (config, summary) = import(&file(1, &["script \"pidof a\""], hooks));
     assert_has(&summary, &["`sudo kube-vip allow`"]);
-    assert!(config.contains("\nunit: a\n") && follow(&config).is_empty(), "{config}");
+    assert!(config.contains("\nruns: a\n") && follow(&config).is_empty(), "{config}");
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn programs_run_when_they_ran_before() {
             "gained: [/bin/sh, -c, \"/bin/tell 'it is here' me; /bin/any INSTANCE ONE MASTER 100\"]",
             "lost: [/bin/any, INSTANCE, ONE, BACKUP, 100]",
             "unable: [/bin/sh, -c, \"/bin/broken; /bin/any INSTANCE ONE FAULT 100\"]",
-            "user: nobody\n  timeout: 60s",
+            "user: nobody\n  timeout: 1m",
         ],
     );
     assert_has(&summary, &["notify /bin/any", "notify_fault /bin/broken"]);
@@ -268,9 +268,9 @@ fn programs_run_when_they_ran_before() {
     let other = "vrrp_instance TWO {\nvirtual_ipaddress {\n10.0.0.101\n}\nnotify_master \"systemctl start dhcpd\"\nnotify_backup \"systemctl stop dhcpd\"\n}";
     let (config, summary) =
         import(&(other.replace("TWO", "ONE").replace(".101", ".100") + "\n" + other));
-    assert_eq!(config.matches("  unit: dhcpd\n").count(), 1, "{config}");
+    assert_eq!(config.matches("  runs: dhcpd\n").count(), 1, "{config}");
     assert_has(&config, &["gained: [systemctl, start, dhcpd]", "lost: [systemctl, stop, dhcpd]"]);
-    assert_eq!(summary.matches("`unit: dhcpd` runs").count(), 2, "{summary}");
+    assert_eq!(summary.matches("`runs: dhcpd`, the service").count(), 2, "{summary}");
     let (_, summary) = instance("notify_master /root/tell");
     assert_has(&summary, &["hides home directories"]);
     let (config, summary) = instance("notify_backup /bin/one\nnotify_stop /bin/two");

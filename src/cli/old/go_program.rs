@@ -175,8 +175,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
         add("services", if is_true("svc_enable") { "requested" } else { services });
     }
     if let Some(port) = get("lb_port").filter(|port| is_true("lb_enable") && *port != api_port) {
-        add("lbPort", port);
-        add("lbBindToVip", "true");
+        add("lbListen", &format!("vip:{port}"));
         add("lbBackends", &format!("127.0.0.1:{api_port}"));
     }
     if let Some(seconds) = get("vip_leaseduration").filter(|text| *text != "0") {
@@ -324,7 +323,7 @@ mod tests {
             ),
             (
                 "--controlplane --enableLoadBalancer --lbPort 8443 --prometheusHTTPServer :2112",
-                "--lbPort=8443 --lbBindToVip=true --lbBackends=127.0.0.1:6443 --page=2112",
+                "--lbListen=vip:8443 --lbBackends=127.0.0.1:6443 --page=2112",
             ),
             (
                 "--enableLoadBalancer --lbPort 6443 --namespace kube-system --leaseName=plndr-cp-lock",

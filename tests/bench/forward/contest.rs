@@ -177,11 +177,11 @@ fn command(who: Program) -> Result<Command, String> {
 /// Returns one configuration for all measurements.
 fn ours() -> String {
     format!(
-        "localPeer: {{id: n1, address: {FORWARDER}, port: 10000}}\nvip: {VIP}\ninterface: eth0\nsingleNode: true\n\
+        "nodes: [n1:{FORWARDER}]\nvip: {VIP}\ninterface: eth0\n\
          loadBalancers:\n\
-         - {{name: tcp, port: {PORT}, bindToVip: true, backends: [\"{SERVER}\"]}}\n\
-         - {{name: udp, type: udp, port: {PORT}, bindToVip: true, backends: [\"{SERVER}\"]}}\n\
-         - {{name: dns, type: udp, port: {DNS_PORT}, bindToVip: true, backends: [\"{SERVER}\"]}}\n"
+         - {{name: tcp, listen: vip:{PORT}, backends: [\"{SERVER}\"]}}\n\
+         - {{name: udp, listen: vip:{PORT}/udp, backends: [\"{SERVER}\"]}}\n\
+         - {{name: dns, listen: vip:{DNS_PORT}/udp, backends: [\"{SERVER}\"]}}\n"
     )
 }
 

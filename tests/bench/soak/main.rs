@@ -369,7 +369,7 @@ fn balancers(servers: &[Arc<Server>], number: u64) -> Vec<String> {
     let policy = ["roundRobin", "leastConnections", "sourceHash"][(number % 3) as usize];
     let entry = |name: &str, port: u16| {
         format!(
-            "{{name: {name}, type: tcp, port: {port}, bindToVip: true, balance: {policy}, backends: [{}]}}",
+            "{{name: {name}, listen: vip:{port}, balance: {policy}, backends: [{}]}}",
             backends.join(", ")
         )
     };

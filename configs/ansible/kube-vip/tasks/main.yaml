@@ -6,7 +6,7 @@
 #       - role: kube-vip
 #         kube_vip_url: https://…           # the address of the release
 #         kube_vip_secret: "{{ … }}"        # `kube-vip sample secret` prints one
-#         kube_vip_config: {vip: 192.168.0.100, peers: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]}
+#         kube_vip_config: {vip: 192.168.0.100, nodes: ["pi1:192.168.0.1", "pi2:192.168.0.2", "pi3:192.168.0.3"]}
 - name: Install the program and its systemd unit
   ansible.builtin.shell: curl -fsSL {{ kube_vip_url }}/install.sh | KUBE_VIP_URL={{ kube_vip_url }} sh
   args: {creates: /usr/local/bin/kube-vip}

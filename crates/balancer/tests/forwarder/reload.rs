@@ -101,7 +101,7 @@ fn a_port_that_only_changes_its_address_needs_a_restart() {
     });
     let problem = problem.expect_err("the wildcard has the port");
     assert!(
-        problem.contains(&format!("bindToVip of port {port} can't change while running")),
+        problem.contains(&format!("the addresses of port {port} can't change while running")),
         "{problem}"
     );
     echoes(&mut rig.connect());

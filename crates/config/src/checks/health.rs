@@ -1,29 +1,29 @@
 //! Builds the checks of `follow` and `healthCheck`.
 
 use crate::diagnostics::Diagnostics;
-use crate::schema::check::CheckKeys;
-use crate::schema::section::ConfigEntry;
+use crate::schema::check::{CheckKeys, DEFAULT_RISE, DEFAULT_STATUS};
+use crate::schema::section::Section;
 use crate::types::{FollowConfig, HealthCheck, HealthCheckKind};
 use kube_vip_common::url::HttpUrl;
 use std::time::Duration;
 
 /// Keys that only work with certain types of checks, and how to name these in an error. Here, `tls`
 /// stands for tcp with `tls`, and `tcp` only for tcp without it.
-const KEYS_BY_TYPE: [(&str, &str, &str); 6] = [
-    ("port", "dns http command", "dns, http or command"),
-    ("status", "http", "http"),
-    ("tls", "tcp tls", "tcp"),
-    ("send", "tcp", "tcp, and without `tls`"),
-    ("text", "tcp http", "http, or with tcp and without `tls`"),
-    ("user", "command", "command"),
+const KEYS_BY_TYPE: [(&str, &[&str], &str); 6] = [
+    ("port", &["dns", "http", "command"], "dns, http or command"),
+    ("status", &["http"], "http"),
+    ("tls", &["tcp", "tls"], "tcp"),
+    ("send", &["tcp"], "tcp, and without `tls`"),
+    ("text", &["tcp", "http"], "http, or with tcp and without `tls`"),
+    ("user", &["command"], "command"),
 ];
 
 /// Checks `healthCheck` of a load balancer.
 pub(super) fn build_backend_checks(
-    entry: &ConfigEntry<CheckKeys>,
+    entry: &Section<CheckKeys>,
     diagnostics: &mut Diagnostics,
 ) -> Vec<HealthCheck> {
-    for key in ["unit", "strict"].into_iter().filter(|key| entry.location.key_line(key).is_some()) {
+    for key in ["unit", "strict"].into_iter().filter(|key| entry.location.has(key)) {
         diagnostics.add_problem(&entry.location, key, "works only in `follow`. Remove it");
     }
     // Every node checks every backend, over the network. So these checks are rarer and more patient.
@@ -33,7 +33,7 @@ pub(super) fn build_backend_checks(
 
 /// Checks `follow`, of the file or of an address.
 pub(super) fn build_follow(
-    entry: &ConfigEntry<CheckKeys>,
+    entry: &Section<CheckKeys>,
     diagnostics: &mut Diagnostics,
 ) -> FollowConfig {
     if entry.tcp.as_ref().is_some_and(|port| port.0.is_none()) {
@@ -59,14 +59,14 @@ pub(super) fn build_follow(
 
 /// Returns each check of the section: its key, what it does, and its port if the file names one.
 fn list_checks(
-    entry: &ConfigEntry<CheckKeys>,
+    entry: &Section<CheckKeys>,
     diagnostics: &mut Diagnostics,
 ) -> impl Iterator<Item = (&'static str, HealthCheckKind, Option<u16>)> + use<> {
     check_keys(entry, diagnostics);
     // If both types of checks could use `text`, it belongs to `send`, or else to http.
     let (expected, text) = match entry.http.is_none() || !entry.send.is_empty() {
-        true => (entry.text.0.clone(), Vec::new()),
-        false => (Vec::new(), entry.text.0.clone()),
+        true => (entry.text.clone(), Vec::new()),
+        false => (Vec::new(), entry.text.clone()),
     };
     let tcp = match expected.is_empty() {
         _ if entry.tls.is_on => HealthCheckKind::Tls(entry.tls.host.clone()),
@@ -79,7 +79,7 @@ fn list_checks(
             path: url.map_or(target, |url| url.path).to_owned(),
             host: url.map(|url| url.authority.to_owned()).filter(|host| !host.is_empty()),
             uses_tls: url.is_some_and(|url| url.is_https),
-            status: entry.status,
+            status: entry.status.unwrap_or(DEFAULT_STATUS),
             text,
         };
         let named = url.filter(|url| url.authority.ends_with(&format!(":{}", url.port)));
@@ -100,35 +100,31 @@ fn list_checks(
 }
 
 /// Reports keys that don't belong to any of the checks, and keys that are missing.
-fn check_keys(entry: &ConfigEntry<CheckKeys>, diagnostics: &mut Diagnostics) {
+fn check_keys(entry: &Section<CheckKeys>, diagnostics: &mut Diagnostics) {
     let location = &entry.location;
-    let has_key = |name: &str| location.key_line(name).is_some();
+    let has_key = |name: &str| location.has(name);
     if !["dns", "tcp", "http", "unit", "command"].into_iter().any(has_key) {
         let text = "doesn't say what to check. Add dns, tcp, http, unit or command";
-        return diagnostics.add_problem(location, "", text);
+        return diagnostics.add_problem_at(&location.place, text);
     }
     let has_type = |name: &str| match name {
         "tls" | "tcp" => has_key("tcp") && entry.tls.is_on == (name == "tls"),
         _ => has_key(name),
     };
     for (key, types, type_text) in KEYS_BY_TYPE {
-        if has_key(key) && !types.split(' ').any(has_type) {
+        if has_key(key) && !types.iter().copied().any(has_type) {
             let text = format!("works only with {type_text}. Use that, or remove this key");
             diagnostics.add_problem(location, key, text);
         }
     }
-    diagnostics.add_missing_if(
-        has_type("command") && entry.command.is_empty(),
-        location,
-        "command",
-        "write the program to run, e.g. `command: /usr/local/bin/check`",
-    );
-    diagnostics.add_missing_if(
-        has_type("tcp") && !entry.send.is_empty() && entry.text.0.is_empty(),
-        location,
-        "text",
-        "write the text that must come back after `send`",
-    );
+    if has_key("command") {
+        let advice = "write the program to run, e.g. `command: /usr/local/bin/check`";
+        diagnostics.require_items(&entry.command, location, "command", advice);
+    }
+    if has_type("tcp") && !entry.send.is_empty() {
+        let advice = "write the text that must come back after `send`";
+        diagnostics.require_items(&entry.text, location, "text", advice);
+    }
 }
 
 impl CheckKeys {
@@ -145,7 +141,7 @@ impl CheckKeys {
             port,
             interval: self.interval.unwrap_or(Duration::from_millis(interval)),
             timeout: self.timeout.unwrap_or(Duration::from_millis(timeout)),
-            rise: self.rise,
+            rise: self.rise.unwrap_or(DEFAULT_RISE),
             fall: self.fall.unwrap_or(fall),
         }
     }

@@ -3,7 +3,7 @@
 //! prevent the latter.
 
 use crate::{Diagnostics, ResolvedConfig, VipConfig};
-use kube_vip_common::ip_network::{is_ipv6_link_local};
+use kube_vip_common::ip_network::is_ipv6_link_local;
 use kube_vip_common::text::join_first;
 use kube_vip_sys::host::HostInterface;
 use std::net::IpAddr;

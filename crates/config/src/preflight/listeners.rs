@@ -132,7 +132,7 @@ fn advise(obstacle: Obstacle, port: SpreadPort, vip: &VipConfig) -> Option<Strin
 fn advise_nonlocal_bind(port: SpreadPort, vip: &VipConfig) -> Option<String> {
     let family = if vip.address.is_ipv4() { "ipv4" } else { "ipv6" };
     let setting = host::read_number(&format!("sys/net/{family}/ip_nonlocal_bind"));
-    // A `unit` only starts where the address is.
+    // What the address `runs` only starts where the address is.
     (vip.unit.is_none() && setting == Some(0)).then(|| {
         format!(
             "the service on port {port} listens only on {}. To let it start while another machine has that address, write `net.{family}.ip_nonlocal_bind = 1` into /etc/sysctl.d/kube-vip.conf on all machines, and run `sysctl --system`",

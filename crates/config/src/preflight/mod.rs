@@ -42,7 +42,7 @@ pub fn check_machine(
     let facts = gather_facts(&resolved, running, &mut diagnostics);
     let named = with_kernel_names(&resolved);
     requirements::check_requirements(&named, &facts, running, &mut diagnostics);
-    resolved.warnings.extend(resolved.render_diagnostics(diagnostics)?);
+    resolved.warnings.extend(diagnostics.finish(&resolved.config.file)?);
     resolved.config.secrets = facts.secrets.all;
     Ok(resolved)
 }
@@ -55,7 +55,7 @@ pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
         &host::list_interfaces().unwrap_or_default(),
         &mut diagnostics,
     );
-    resolved.render_diagnostics(diagnostics).unwrap_or_default()
+    diagnostics.finish(&resolved.config.file).unwrap_or_default()
 }
 
 /// Replaces alternative names of interfaces with those that the kernel lists.

@@ -57,10 +57,10 @@ fn list_ports(resolved: &ResolvedConfig) -> Vec<PortCheck<'_>> {
     all.extend(match config.holder_choice {
         HolderChoice::ListedNodes => Some(PortCheck {
             is_essential: true,
-            ..new_check(config.local.address, &resolved.local_location, "port")
+            ..new_check(config.local.address, &resolved.local_location, "address")
         }),
         HolderChoice::FoundNodes(_) => {
-            Some(new_check(config.local.address, &resolved.location, "peerPort"))
+            Some(new_check(config.local.address, &resolved.location, "clusterPort"))
         }
         HolderChoice::Lease | HolderChoice::SingleNode => None,
     });
@@ -72,7 +72,7 @@ fn list_ports(resolved: &ResolvedConfig) -> Vec<PortCheck<'_>> {
         let (advice, addresses) = match balancer.bind {
             // IPv4 is enough to find out, and also works if IPv6 is turned off.
             BindAddress::All => (
-                "choose another port, or set bindToVip: true",
+                "choose another port, or listen on the shared addresses only (`listen: vip:PORT`)",
                 vec![IpAddr::V4(Ipv4Addr::UNSPECIFIED)],
             ),
             BindAddress::Vips => {
@@ -85,7 +85,7 @@ fn list_ports(resolved: &ResolvedConfig) -> Vec<PortCheck<'_>> {
             udp,
             is_shared,
             advice,
-            ..new_check((ip, balancer.port).into(), location, "port")
+            ..new_check((ip, balancer.port).into(), location, "listen")
         }));
     }
     all
@@ -118,11 +118,11 @@ mod tests {
         let [node_port, web_port] =
             [&node, &web].map(|listener| listener.local_addr().expect("bound").port());
         let text = format!(
-            "vip: 10.0.0.9\ninterface: eth0\nlocalPeer: {{id: a, address: 127.0.0.1, port: {node_port}}}\n\
-             remotePeers: [b:10.0.0.2, c:10.0.0.3]\nloadBalancers:\n- {{port: {web_port}, backends: [10.0.0.7:1]}}\n"
+            "vip: 10.0.0.9\ninterface: eth0\nnodes: [a:127.0.0.1:{node_port},\n \
+             b:10.0.0.2, c:10.0.0.3]\nloadBalancers:\n- {{listen: {web_port}, backends: [10.0.0.7:1]}}\n"
         );
         let resolved = read(Path::new("f"), &text, &ConfigOverrides::default())
-            .and_then(|checked| checked.resolve(&[], None));
+            .and_then(|checked| checked.resolve(&[[127, 0, 0, 1].into()], None));
         let mut diagnostics = Diagnostics::default();
         check_ports(&resolved.expect("sound"), &mut diagnostics);
         let all: Vec<String> = diagnostics
@@ -133,18 +133,18 @@ mod tests {
             .collect();
         assert_eq!((all.len(), diagnostics.warnings.len()), (2, 1), "{all:?}");
         assert!(
-            all[0].starts_with(&format!("Some(3) localPeer.port: {node_port} is already in use")),
+            all[0].starts_with(&format!("Some(3) nodes[0]: {node_port} is already in use")),
             "{all:?}"
         );
         assert!(all[0].ends_with("Stop that program, or choose another port"), "{all:?}");
         assert!(
             all[1].starts_with(&format!(
-                "Some(6) loadBalancers[0].port: {web_port} is already in use"
+                "Some(6) loadBalancers[0].listen: {web_port} is already in use"
             )),
             "{all:?}"
         );
         assert!(
-            all[1].ends_with("Stop that program, choose another port, or set bindToVip: true"),
+            all[1].ends_with("Stop that program, choose another port, or listen on the shared addresses only (`listen: vip:PORT`)"),
             "{all:?}"
         );
     }

@@ -215,8 +215,8 @@ stateDir: /var/lib/x
 localPeer: {id: a, address: 10.0.0.1, port: 10000}
 remotePeers: [{id: b, address: 10.0.0.2, port: 1}, {id: c, address: 10.0.0.3, port: 1}]
 loadBalancers:
-- {port: 80, bindToVip: true, backends: [{address: 10.0.0.7, port: 1}]}
-- {port: 8080, backends: [{address: 10.0.0.7, port: 1}]}
+- {listen: vip:80, backends: [10.0.0.7:1]}
+- {listen: 8080, backends: [10.0.0.7:1]}
 ";
 
     fn resolve(text: &str, overrides: ConfigOverrides) -> ResolvedConfig {

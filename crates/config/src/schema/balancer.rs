@@ -1,95 +1,120 @@
-//! The keys of a load balancer and its backends. See [`super::key`].
+//! The keys of a load balancer and its backends.
 
 use super::check::CheckKeys;
 use super::hosts::{self, ServerAddress};
-use super::key::{ConfigSection, KeyValues, SchemaKey, ValueBounds, define_key, key_info};
-use super::section::ConfigEntry;
-use super::values::BalancerProtocol;
+use super::key::{Key, any_text, choice, duration, key, number, parsed, section, sections, switch};
+use super::limits;
+use super::section::{KeyValues, Keys, Section};
 use crate::InvalidValue;
-use crate::types::{BackendConfig, BalancerConfig, BindAddress};
+use crate::types::{BalancePolicy, BalancerConfig, BindAddress, ProxyVersion};
+use kube_vip_common::spread::SpreadPort;
+use std::fmt;
 use std::net::IpAddr;
 
-pub(crate) const PORT_BOUNDS: ValueBounds =
-    ["1 there is no such port", "65535 there is no such port"];
-/// 0 means that the port isn't set.
-const OPTIONAL_PORT_BOUNDS: ValueBounds = ["0 there is no such port", PORT_BOUNDS[1]];
-pub(crate) const CONNECTION_BOUNDS: ValueBounds = [
-    "1 no client could connect. For no limit, remove the key",
-    "1000000 this machine can't open that many",
+const POLICIES: &[(&str, BalancePolicy)] = &[
+    ("roundRobin", BalancePolicy::RoundRobin),
+    ("leastConnections", BalancePolicy::LeastConnections),
+    ("sourceHash", BalancePolicy::SourceHash),
 ];
+const PROXY_VERSIONS: &[(&str, Option<ProxyVersion>)] =
+    &[("v1", Some(ProxyVersion::V1)), ("v2", Some(ProxyVersion::V2))];
+
+/// The value of `listen`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listen {
+    pub bind: BindAddress,
+    pub port: SpreadPort,
+}
+
+impl Listen {
+    pub const fn new(bind: BindAddress, port: u16, is_udp: bool) -> Self {
+        Self { bind, port: SpreadPort { port, is_udp } }
+    }
+
+    /// Parses `80`, `vip:80` or `192.168.0.100:80`, each with `/udp` if it isn't TCP.
+    pub(crate) fn parse(text: &str) -> Result<Self, InvalidValue> {
+        const ADVICE: &str = "is not a place to listen. Write a port from 1 to 65535, e.g. 80, 53/udp, vip:80 (on the shared addresses) or 192.168.0.100:80 (on one of them)";
+        let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
+        let bind = match host.trim_matches(['[', ']']) {
+            "" => BindAddress::All,
+            "vip" => BindAddress::Vips,
+            host => BindAddress::Vip(hosts::parse_host_address(host).map_err(|_| ADVICE)?),
+        };
+        Ok(Self { bind, port: SpreadPort::parse(port).ok_or(ADVICE)? })
+    }
+}
+
+impl fmt::Display for Listen {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.bind {
+            BindAddress::All => write!(f, "{}", self.port),
+            BindAddress::Vips => write!(f, "vip:{}", self.port),
+            BindAddress::Vip(IpAddr::V4(address)) => write!(f, "{address}:{}", self.port),
+            BindAddress::Vip(IpAddr::V6(address)) => write!(f, "[{address}]:{}", self.port),
+        }
+    }
+}
 
 /// One entry of `loadBalancers`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BalancerKeys {
     /// Keys that the program uses as they are in the file.
     pub(crate) config: BalancerConfig,
-    pub(crate) protocol: BalancerProtocol,
-    pub(crate) bind_to_vip: bool,
-    pub(crate) vip: Option<IpAddr>,
-    pub(crate) backend_port: u16,
-    pub(crate) backends: Vec<ConfigEntry<BackendKeys>>,
-    pub(crate) health_check: Option<ConfigEntry<CheckKeys>>,
+    pub(crate) listen: Option<Listen>,
+    pub(crate) backends: Vec<Section<BackendKeys>>,
+    pub(crate) health_check: Option<Section<CheckKeys>>,
 }
 
-impl ConfigSection for BalancerKeys {
+impl Keys for BalancerKeys {
     #[rustfmt::skip]
-    const KEYS: &'static [SchemaKey<Self>] = &[
-        define_key(|b| &mut b.config.name, key_info("name: # Name in the log and in `kube-vip status`. Default: made from the port, e.g. port-80").legacy_name("lb_name")),
-        define_key(|b| &mut b.protocol, key_info("type: tcp # tcp or udp. http is the same as tcp: connections are forwarded unchanged").one_of("tcp http udp").legacy_name("lb_type")),
-        define_key(|b| &mut b.config.port, key_info("port: # The port that clients connect to").within(&PORT_BOUNDS).legacy_name("lb_port")),
-        define_key(|b| &mut b.bind_to_vip, key_info("bindToVip: false # true: listen only on the shared addresses, while this node has them. false: listen on all addresses of every node, always")
-            .legacy_name("lb_bindtovip")),
-        define_key(|b| &mut b.vip, key_info("vip: # Listen only on this shared address").checked_by(|text| hosts::parse_vip(text).map(drop))),
-        define_key(|b| &mut b.backend_port, key_info("backendPort: 0 # Port of the backends that don't have their own. 0: the same as port").within(&OPTIONAL_PORT_BOUNDS).legacy_name("lb_backendport")),
-        define_key(|b| &mut b.backends, key_info("backends: # The servers that get the connections").legacy_name("lb_backends")),
-        define_key(|b| &mut b.config.balance, key_info("balance: roundRobin # How to choose a backend: roundRobin (each in turn), leastConnections (the one with the fewest open connections) or sourceHash (a client always gets the same one)")
-            .one_of("roundRobin leastConnections sourceHash")),
-        define_key(|b| &mut b.health_check, key_info("healthCheck: # How to check that the backends work, written like follow, e.g. tcp or {http: /healthz}. Without it, a backend counts as down only after a client couldn't be connected to it")),
-        define_key(|b| &mut b.config.close_when_down, key_info("closeWhenDown: false # true: when healthCheck takes a backend down, or it is removed, its open connections are reset. So the clients of a database reconnect, and reach the new primary. A backup never has clients at the same time as the other backends")),
-        define_key(|b| &mut b.config.send_proxy, key_info("sendProxy: # Send the client's address to the backends in a PROXY protocol header: v1 (text) or v2 (binary). The backends must expect that header")
-            .one_of("v1 v2")),
-        define_key(|b| &mut b.config.timeouts.connect, key_info("connectTimeout: 2s # How long to wait until a backend accepts a connection, before trying the next one")
-            .within(&["100ms one lost packet causes a longer delay", "5m the kernel gives up sooner"])),
-        define_key(|b| &mut b.config.timeouts.idle, key_info("idleTimeout: 1h # Close connections after this time without any data. With udp, the default is 2m")
-            .within(&["1s connections that only pause would be closed", "30d TCP keepalive finds dead connections within minutes anyway"])),
-    ];
+    fn keys(&mut self) -> Vec<Key<'_>> {
+        let config = &mut self.config;
+        vec![
+            key("name", any_text(&mut config.name), "Name in the log and in `kube-vip status`. Default: like port-80"),
+            key("listen", parsed(&mut self.listen, Listen::parse), "`80`: this port on all addresses of every node, always. `vip:80`: on the shared addresses, while the node has them. `192.168.0.100:80`: on this shared address only. For UDP, add `/udp`"),
+            key("backends", sections(&mut self.backends), "The servers that get the connections"),
+            key("balance", choice(&mut config.balance, POLICIES), "roundRobin (each backend in turn), leastConnections, or sourceHash (a client always gets the same one)"),
+            key("healthCheck", section(&mut self.health_check), "How to check the backends, e.g. tcp or {http: /healthz}. Without it, a backend is down only after a client couldn't be connected to it"),
+            key("closeWhenDown", switch(&mut config.close_when_down), "true: reset the connections of a backend that healthCheck takes down, or that is removed, so that the clients of a database reach the new primary. A backup never has clients at the same time as the others"),
+            key("sendProxy", choice(&mut config.send_proxy, PROXY_VERSIONS), "v1 or v2: send the client's address in a PROXY protocol header. The backends must expect it"),
+            key("connectTimeout", duration(&mut config.timeouts.connect, &limits::CONNECT_TIMEOUT), "How long to wait for a backend before trying the next one"),
+            key("idleTimeout", duration(&mut config.timeouts.idle, &limits::IDLE_TIMEOUT), "Close connections after this time without data. With UDP, the default is 2m"),
+        ]
+    }
 
-    fn parse_shorthand(_: &str) -> Result<KeyValues, InvalidValue> {
-        Err("is not a load balancer. Write its keys, each on its own line; port and backends are required".into())
+    fn expand(_: &str) -> Result<KeyValues, InvalidValue> {
+        Err("is not a load balancer. Write e.g. {listen: vip:80, backends: [192.168.0.70:8080]}"
+            .into())
     }
 }
 
-impl BalancerConfig {
-    /// A balancer with these settings and the defaults of all others.
-    pub fn new(name: String, port: u16, bind: BindAddress, backends: Vec<BackendConfig>) -> Self {
-        let defaults = ConfigEntry::<BalancerKeys>::default();
-        Self { name, port, bind, backends, ..defaults.config.clone() }
-    }
-}
-
-#[derive(Clone, Debug, Default)]
+/// One entry of `backends`.
+#[derive(Clone, Debug)]
 pub(crate) struct BackendKeys {
     pub(crate) address: Option<ServerAddress>,
-    pub(crate) url: Option<ServerAddress>,
-    pub(crate) port: u16,
     pub(crate) weight: u16,
     pub(crate) backup: bool,
     pub(crate) max_connections: Option<u32>,
 }
 
-impl ConfigSection for BackendKeys {
-    #[rustfmt::skip]
-    const KEYS: &'static [SchemaKey<Self>] = &[
-        define_key(|b| &mut b.address, key_info("address: # IP address or host name, optionally with a port. If a name has several addresses, all of them are used")),
-        define_key(|b| &mut b.port, key_info("port: 0 # Port of the backend. 0: the load balancer's backendPort").within(&OPTIONAL_PORT_BOUNDS)),
-        define_key(|b| &mut b.url, key_info("url: # Replaces address and port in configurations from 2020, e.g. http://192.168.0.70:8080").legacy_name("rawURL")),
-        define_key(|b| &mut b.weight, key_info("weight: 1 # Share of the connections: a backend with weight 2 gets twice as many as one with weight 1. 0: no new connections")
-            .within(&["0 0 already means no new connections", "256 only the ratio between the weights matters"])),
-        define_key(|b| &mut b.backup, key_info("backup: false # true: gets connections only while no other backend can take any")),
-        define_key(|b| &mut b.max_connections, key_info("maxConnections: # Maximum number of open connections. When all backends have reached theirs, new clients wait. If a host name has several addresses, each of them can have this many").within(&CONNECTION_BOUNDS)),
-    ];
+impl Default for BackendKeys {
+    fn default() -> Self {
+        Self { address: None, weight: 1, backup: false, max_connections: None }
+    }
+}
 
-    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue> {
+impl Keys for BackendKeys {
+    #[rustfmt::skip]
+    fn keys(&mut self) -> Vec<Key<'_>> {
+        vec![
+            key("address", parsed(&mut self.address, hosts::parse_server), "IP address or host name, optionally with a port (default: that of listen). All addresses of a name are used"),
+            key("weight", number(&mut self.weight, &limits::BACKEND_WEIGHT), "The backend's share of the connections. 0: no new ones"),
+            key("backup", switch(&mut self.backup), "true: gets connections only while no other backend can take any"),
+            key("maxConnections", number(&mut self.max_connections, &limits::CONNECTIONS), "For each address of the backend. When all backends are full, new clients wait"),
+        ]
+    }
+
+    fn expand(text: &str) -> Result<KeyValues, InvalidValue> {
         Ok(vec![("address", text.to_owned())])
     }
 }

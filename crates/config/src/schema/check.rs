@@ -1,16 +1,13 @@
-//! The keys of a check, in `follow` and in `healthCheck`. See [`super::key`].
+//! The keys of a check, in `follow` and in `healthCheck`.
 
-use super::balancer::PORT_BOUNDS;
-use super::key::{ConfigSection, KeyValues, SchemaKey, ValueBounds, define_key, key_info};
-use super::values::{PortOrOwn, TextList, TlsChoice};
-use super::{hosts, validators};
+use super::key::{Key, any_text, command, duration, key, number, parsed, switch, text, texts};
+use super::section::{KeyValues, Keys};
+use super::{hosts, limits, validators};
 use crate::InvalidValue;
-use kube_vip_yaml::{YamlNode, YamlValue};
 use std::time::Duration;
 
-const MAX_INTERVAL: &str = "1h clients would notice a failure long before";
-const COUNT_BOUNDS: ValueBounds =
-    ["1 at least one check is needed", "100 it would take too long to react"];
+pub(crate) const DEFAULT_STATUS: (u16, u16) = (200, 399);
+pub(crate) const DEFAULT_RISE: u32 = 2;
 
 /// How to check a service: one that an address follows, or a backend.
 #[derive(Clone, Debug, Default)]
@@ -23,39 +20,70 @@ pub(crate) struct CheckKeys {
     pub(crate) port: Option<u16>,
     pub(crate) tls: TlsChoice,
     pub(crate) send: String,
-    pub(crate) text: TextList,
-    pub(crate) status: (u16, u16),
+    pub(crate) text: Vec<String>,
+    pub(crate) status: Option<(u16, u16)>,
     pub(crate) user: Option<String>,
     pub(crate) interval: Option<Duration>,
     pub(crate) timeout: Option<Duration>,
-    pub(crate) rise: u32,
+    pub(crate) rise: Option<u32>,
     pub(crate) fall: Option<u32>,
     pub(crate) strict: bool,
 }
 
-impl ConfigSection for CheckKeys {
+/// A port, or `true` for the one that the service has anyway.
+#[derive(Clone, Debug)]
+pub(crate) struct PortOrOwn(pub(crate) Option<u16>);
+
+impl PortOrOwn {
+    fn parse(text: &str) -> Result<Self, InvalidValue> {
+        (text != "true").then(|| limits::PORT.parse_number(text)).transpose().map(Self)
+    }
+}
+
+/// `true`, `false`, or the host name that a TLS handshake asks for.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TlsChoice {
+    pub(crate) is_on: bool,
+    pub(crate) host: Option<String>,
+}
+
+impl TlsChoice {
+    fn parse(text: &str) -> Result<Self, InvalidValue> {
+        match validators::parse_switch(text) {
+            Ok(is_on) => Ok(Self { is_on, host: None }),
+            Err(_) => {
+                hosts::parse_server(text).map(|_| Self { is_on: true, host: Some(text.into()) })
+            }
+        }
+    }
+}
+
+impl Keys for CheckKeys {
     #[rustfmt::skip]
-    const KEYS: &'static [SchemaKey<Self>] = &[
-        define_key(|c| &mut c.dns, key_info("dns: # The server must answer a query for this name. Every answer except SERVFAIL and REFUSED is good").checked_by(|text| hosts::parse_host_name(text).map(drop))),
-        define_key(|c| &mut c.tcp, key_info("tcp: # This port must accept connections. true: the backend's own port").within(&PORT_BOUNDS)),
-        define_key(|c| &mut c.http, key_info("http: # The server must answer a request for this path or URL, e.g. /healthz or http://web.example/healthz. The host of a URL is only sent in the Host header. https works in kube-vip-kubernetes only, and accepts any certificate").checked_by(validators::check_http_target)),
-        define_key(|c| &mut c.unit, key_info("unit: # Only in follow: this systemd unit must be active, e.g. nginx")),
-        define_key(|c| &mut c.command, key_info("command: # This program, with its arguments, must exit with code 0. It runs without privileges, unless user is set. It finds a backend's address and port in KUBE_VIP_BACKEND and KUBE_VIP_BACKEND_PORT")),
-        define_key(|c| &mut c.port, key_info("port: # With dns, http or command: the port to check. Default: the one in the URL, or the backend's, or the usual one of the protocol").within(&PORT_BOUNDS)),
-        define_key(|c| &mut c.tls, key_info("tls: false # With tcp: true, or the host name to ask for. The port must answer the beginning of a TLS handshake. Any certificate is accepted")),
-        define_key(|c| &mut c.send, key_info("send: # With tcp: send this text. `text` must come back. In YAML's double quotes, \\r\\n is the end of a line").checked_by(validators::check_text)),
-        define_key(|c| &mut c.text, key_info("text: # With tcp: text that the server must send. With http: text that the first 64 KiB of the response must contain. The texts of a list must come in this order").checked_by(validators::check_text)),
-        define_key(|c| &mut c.status, key_info("status: 200-399 # With http: the status codes that are good, one code or a range")),
-        define_key(|c| &mut c.user, key_info("user: # Run command as this user (name or number), with all its permissions. Works only if root starts kube-vip").checked_by(validators::check_account)),
-        define_key(|c| &mut c.interval, key_info("interval: # Time between two checks, ± 10 %. Default: 2s for backends, unit and command, otherwise 500ms").within(&["100ms the checks themselves would cause too much load", MAX_INTERVAL])),
-        define_key(|c| &mut c.timeout, key_info("timeout: # How long a check may take. Default: 1s, but in follow 500ms for tcp and 800ms for dns").within(&["10ms a service that is only busy would count as failed", MAX_INTERVAL])),
-        define_key(|c| &mut c.rise, key_info("rise: 2 # After this many successful checks in a row, the service works again").within(&COUNT_BOUNDS)),
-        define_key(|c| &mut c.fall, key_info("fall: # After this many failed checks in a row, the service has failed. Default: 3 for backends, 2 in follow").within(&COUNT_BOUNDS)),
-        define_key(|c| &mut c.strict, key_info("strict: false # Only in follow: what happens if the service works on no node. false: the address stays where it is. true: no node has it. With a Kubernetes Lease, it is always true")),
-    ];
+    fn keys(&mut self) -> Vec<Key<'_>> {
+        let (first, last) = DEFAULT_STATUS;
+        vec![
+            key("dns", text(&mut self.dns, |text| hosts::parse_host_name(text).map(drop)), "The server must answer a query for this name, with anything but SERVFAIL and REFUSED"),
+            key("tcp", parsed(&mut self.tcp, PortOrOwn::parse), "This port must accept connections. true: the backend's own"),
+            key("http", text(&mut self.http, validators::check_http_target), "The server must answer a request for this path or URL. The host of a URL only goes into the Host header. https needs kube-vip-kubernetes, and accepts any certificate"),
+            key("unit", any_text(&mut self.unit), "Only in follow: this systemd unit must be active"),
+            key("command", command(&mut self.command), "This program must exit with code 0. It finds a backend in KUBE_VIP_BACKEND and KUBE_VIP_BACKEND_PORT"),
+            key("port", number(&mut self.port, &limits::PORT), "With dns, http or command. Default: that of the URL, the backend or the protocol"),
+            key("tls", parsed(&mut self.tls, TlsChoice::parse), "With tcp: true, or the host name to ask for. The port must begin a TLS handshake"),
+            key("send", text(&mut self.send, validators::check_text), "With tcp: send this text, e.g. \"PING\\r\\n\". `text` must come back"),
+            key("text", texts(&mut self.text, validators::check_text), "With tcp or http: the response (of http, its first 64 KiB) must contain this text, or these texts in order"),
+            key("status", parsed(&mut self.status, validators::parse_status_range).with_default(Some(format!("{first}-{last}"))), "With http: the good status code, or a range"),
+            key("user", text(&mut self.user, validators::check_account), "Run command as this user, not without privileges. Works only if root starts kube-vip"),
+            key("interval", duration(&mut self.interval, &limits::CHECK_INTERVAL), "Time between two checks. Default: 2s for backends, unit and command, otherwise 500ms"),
+            key("timeout", duration(&mut self.timeout, &limits::CHECK_TIMEOUT), "How long a check may take. Default: 1s, but in follow 500ms for tcp and 800ms for dns"),
+            key("rise", number(&mut self.rise, &limits::CHECK_COUNT).with_default(Some(DEFAULT_RISE.to_string())), "After this many successes in a row, the service works again"),
+            key("fall", number(&mut self.fall, &limits::CHECK_COUNT), "After this many failures in a row, it has failed. Default: 3 for backends, 2 in follow"),
+            key("strict", switch(&mut self.strict), "Only in follow. true: if the service works on no node, none has the address. Always true with a Kubernetes Lease"),
+        ]
+    }
 
     /// Parses `tcp`, `http`, `dns`, `kube-apiserver` or `kube-apiserver:PORT`.
-    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue> {
+    fn expand(text: &str) -> Result<KeyValues, InvalidValue> {
         let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
         // An API server without its database can't do anything about it. Other errors than 5xx are
         // fine: k3s refuses this request, and a busy server answers 429. One that has ended refuses
@@ -74,38 +102,5 @@ impl ConfigSection for CheckKeys {
             _ => &[("tcp", port), ("tls", "true"), ("timeout", "3s")],
         };
         Ok(keys.iter().map(|(key, value)| (*key, (*value).to_owned())).collect())
-    }
-
-    /// Translates the earlier spelling, e.g. `{type: http, path: /up}` to `{http: /up}`.
-    fn translate_earlier_keys(entries: &mut Vec<(YamlNode, YamlNode)>) {
-        let line = entries.first().map_or(0, |(key, _)| key.line);
-        let mut rest = entries.clone();
-        let mut take = |name: &str| {
-            let is_it = |key: &YamlNode| matches!(&key.value, YamlValue::Scalar(key) if key.eq_ignore_ascii_case(name));
-            let index = rest.iter().position(|(key, _)| is_it(key))?;
-            let YamlValue::Scalar(text) = rest[index].1.value.clone() else { return None };
-            rest.remove(index);
-            Some(text)
-        };
-        let keys = match &*take("type").unwrap_or_default().to_ascii_lowercase() {
-            "tcp" => {
-                let tls = take("tls").map(|tls| ("tls", take("host").unwrap_or(tls)));
-                [Some(("tcp", take("port").unwrap_or("true".into()))), tls]
-            }
-            "http" => {
-                let scheme = if take("tls").is_some_and(|tls| tls == "true") { "s" } else { "" };
-                let (host, path) = (take("host").unwrap_or_default(), take("path"));
-                let target = match path.unwrap_or("/".into()) {
-                    path if path.starts_with('/') => format!("http{scheme}://{host}{path}"),
-                    invalid => invalid,
-                };
-                [Some(("http", target)), None]
-            }
-            "dns" => [Some(("dns", take("host").unwrap_or("localhost".into()))), None],
-            "command" => [None, None],
-            _ => return,
-        };
-        rest.extend(super::section::scalar_entries(keys.into_iter().flatten().collect(), line));
-        *entries = rest;
     }
 }

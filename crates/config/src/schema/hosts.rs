@@ -1,10 +1,12 @@
 //! Parses IP addresses and host names. Each error message continues a sentence that starts with the
 //! value.
 
-use crate::InvalidValue;
+use super::limits;
+use crate::{BackendTarget, DEFAULT_NODE_PORT, InvalidValue};
 use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local};
+use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::url::HttpUrl;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Parses an IP address that a machine can have: no multicast, broadcast or link-local address.
 pub fn parse_host_address(text: &str) -> Result<IpAddr, InvalidValue> {
@@ -19,48 +21,75 @@ pub(crate) enum ServerHost {
     Name(String),
 }
 
-/// A server in one value: a host, optionally with a port, or a URL.
+/// A host, optionally with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServerAddress {
     pub(crate) host: ServerHost,
     pub(crate) port: Option<u16>,
-    /// The path of a URL.
-    pub(crate) path: Option<String>,
 }
 
-/// Parses `10.0.0.7`, `web.lan:8080`, `[2001:db8::7]:80` or `http://web.lan/healthz`.
+impl ServerAddress {
+    pub(crate) fn target(&self, default_port: u16) -> BackendTarget {
+        let port = self.port.unwrap_or(default_port);
+        match &self.host {
+            ServerHost::Address(ip) => BackendTarget::Address(SocketAddr::new(*ip, port)),
+            ServerHost::Name(host) => BackendTarget::Name { host: host.clone(), port },
+        }
+    }
+}
+
+/// Parses `10.0.0.7`, `web.lan:8080` or `[2001:db8::7]:80`. Port 0 is like none.
 pub(crate) fn parse_server(text: &str) -> Result<ServerAddress, InvalidValue> {
-    if !text.contains("://") {
-        let (host, port) = parse_host_port(text)?;
-        return Ok(ServerAddress { host, port, path: None });
-    }
-    let url = HttpUrl::parse(text)
-        .ok_or("is a URL, but not http or https. Write address and port instead")?;
-    let (host, port) =
-        parse_host_port(url.authority).map_err(|why| format!("has a host name that {why}"))?;
-    Ok(ServerAddress { host, port: port.or(Some(url.port)), path: Some(url.path.to_owned()) })
+    let (host, port) = split_port(text);
+    let host = match looks_like_name(host) {
+        true => ServerHost::Name(parse_host_name(host)?),
+        false => ServerHost::Address(parse_host_address(host)?),
+    };
+    Ok(ServerAddress { host, port: port.filter(|port| *port > 0) })
 }
 
-fn parse_host_port(text: &str) -> Result<(ServerHost, Option<u16>), InvalidValue> {
-    if let Ok(address) = text.parse::<SocketAddr>() {
-        return Ok((
-            ServerHost::Address(parse_host_address(&address.ip().to_string())?),
-            Some(address.port()),
-        ));
-    }
-    let (name, port) = match text.split_once(':').map(|(name, port)| (name, port.parse())) {
-        Some((name, Ok(port))) if looks_like_name(name) => (name, Some(port)),
+/// Returns the server of a URL like `http://web.lan/healthz`.
+pub(crate) fn parse_url(text: &str) -> Result<ServerAddress, InvalidValue> {
+    let url = HttpUrl::parse(text).ok_or("is a URL, but not http or https. Write host:port")?;
+    let server =
+        parse_server(url.authority).map_err(|why| format!("has a host name that {why}"))?;
+    Ok(ServerAddress { port: Some(url.port).filter(|port| *port > 0), ..server })
+}
+
+/// Parses a node's own IP address, optionally with a port.
+pub(crate) fn parse_node_address(text: &str) -> Result<SocketAddr, InvalidValue> {
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) if text.parse::<IpAddr>().is_err() && !text.ends_with(']') => {
+            (host, Some(port))
+        }
         _ => (text, None),
     };
-    let host = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name);
-    Ok((
-        if looks_like_name(host) {
-            ServerHost::Name(parse_host_name(host)?)
-        } else {
-            ServerHost::Address(parse_host_address(host)?)
-        },
-        port,
-    ))
+    let address = parse_host_address(host.trim_matches(['[', ']']))?;
+    let port = port.map_or(Ok(DEFAULT_NODE_PORT), |port| limits::PORT.parse_number(port));
+    Ok(SocketAddr::new(address, port.map_err(|why| format!("has a port that {why}"))?))
+}
+
+/// Returns the host without brackets, and the port if there is a valid one.
+fn split_port(text: &str) -> (&str, Option<u16>) {
+    let split =
+        text.rsplit_once(':').and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
+    // Without brackets, the last colon may be a part of an IPv6 address.
+    let split = split.filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
+    let (host, port) = split.unwrap_or((text, None));
+    (host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host), port)
+}
+
+/// Parses a port, with `/udp` if it isn't TCP.
+pub(crate) fn parse_port(text: &str) -> Result<SpreadPort, InvalidValue> {
+    SpreadPort::parse(text).ok_or("is not a port. Write e.g. 443 or 53/udp".into())
+}
+
+/// Parses an address with a port. A port alone means all addresses of the machine.
+pub(crate) fn parse_page(text: &str) -> Result<SocketAddr, InvalidValue> {
+    let all_addresses = text.parse().map(|port: u16| (Ipv6Addr::UNSPECIFIED, port).into());
+    let address = all_addresses.or_else(|_| text.parse::<SocketAddr>()).ok();
+    let address = address.filter(|address| address.port() > 0);
+    address.ok_or("is not a port or address:port. Write e.g. 8080 or 127.0.0.1:8080".into())
 }
 
 /// Parses a host name: labels of letters, digits and dashes (RFC 1123 §2.1), at most 253 bytes
@@ -88,9 +117,7 @@ pub fn parse_host_name(text: &str) -> Result<String, InvalidValue> {
         match label.len() {
             0 => {
                 return Err(
-                    "has two dots in a row, or starts with one. Write a name like web1.lan"
-                        .to_owned()
-                        .into(),
+                    "has two dots in a row, or starts with one. Write a name like web1.lan".into(),
                 );
             }
             1..=63 => {}
@@ -103,9 +130,7 @@ pub fn parse_host_name(text: &str) -> Result<String, InvalidValue> {
         }
         if label.starts_with('-') || label.ends_with('-') {
             return Err(
-                "has a part that starts or ends with '-', which isn't allowed in host names"
-                    .to_owned()
-                    .into(),
+                "has a part that starts or ends with '-', which isn't allowed in host names".into(),
             );
         }
     }
@@ -114,8 +139,7 @@ pub fn parse_host_name(text: &str) -> Result<String, InvalidValue> {
     let digits = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
     if digits(last) || hex.is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit())) {
         return Err(
-            "ends in a number, which only IP addresses do. Write a name like web1.lan, or an address like 192.168.0.10"
-                .to_owned().into(),
+            "ends in a number, which only IP addresses do. Write a name like web1.lan, or an address like 192.168.0.10".into(),
         );
     }
     Ok(text.to_ascii_lowercase())
@@ -167,14 +191,10 @@ fn parse_address(text: &str) -> Result<IpAddr, InvalidValue> {
 /// Guesses what was meant, and returns how to fix it.
 fn explain_bad_address(text: &str) -> String {
     if text.contains("://") {
-        return "is a URL. Write the IP address here, and its port under `port`".to_owned();
+        return "is a URL. Write only the IP address".to_owned();
     }
-    if let Ok(address) = text.parse::<std::net::SocketAddr>() {
-        return format!(
-            "includes a port. Write {} here and {} under `port`",
-            address.ip(),
-            address.port()
-        );
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return format!("includes a port. Write only {}", address.ip());
     }
     if text.contains('/') {
         return "has a prefix length. Write only the address".to_owned();
@@ -220,7 +240,7 @@ mod tests {
         for (bad, expected) in [
             ("node1", "host name"),
             ("node-1.lan", "host name"),
-            ("192.168.0.1:80", "Write 192.168.0.1 here and 80 under `port`"),
+            ("192.168.0.1:80", "Write only 192.168.0.1"),
             ("192.168.000.1", "leading zeros"),
             ("192.168.0", "four numbers"),
             ("192.168.0.256", "up to 255"),
@@ -280,8 +300,6 @@ mod tests {
             (&long(6), "the maximum is 253"),
             ("web 1", "not an IP address"),
             ("bücher.example", "not an IP address"),
-            ("ftp://web", "not http or https"),
-            ("http://web-/x", "has a host name that has a part that starts or ends"),
             ("abcd::1x", "not an IP address"),
             ("fe80::1%eth0", "zone"),
             ("", "not an IP address"),
@@ -289,17 +307,14 @@ mod tests {
             let error = host(bad).expect_err(bad);
             assert!(error.to_string().contains(expected), "{bad}: {error}");
         }
-        for (text, port, path) in [
-            ("web:80", Some(80), None),
-            ("10.0.0.7:80", Some(80), None),
-            ("[2001:db8::7]:80", Some(80), None),
-            ("[2001:db8::7]", None, None),
-            ("http://web", Some(80), Some("/")),
-            ("https://web/x", Some(443), Some("/x")),
-            ("HTTP://10.0.0.7:8080/healthz?a=b", Some(8080), Some("/healthz?a=b")),
+        for (text, expected) in [
+            ("web:80", "web:80"),
+            ("10.0.0.7:0", "10.0.0.7:1"),
+            ("[2001:db8::7]:80", "[2001:db8::7]:80"),
+            ("[2001:db8::7]", "[2001:db8::7]:1"),
+            ("2001:db8::7:80", "[2001:db8::7:80]:1"),
         ] {
-            let server = parse_server(text).expect(text);
-            assert_eq!((server.port, server.path.as_deref()), (port, path), "{text}");
+            assert_eq!(parse_server(text).expect(text).target(1).to_string(), expected);
         }
     }
 

@@ -1,187 +1,190 @@
-//! Describes a key of the configuration file.
-//!
-//! Each key has one row, a [`SchemaKey`]. From the rows come the parser, suggestions for misspelled
-//! keys, command-line flags, `kube-vip sample config` and `docs/configuration.md`.
+//! A key of the configuration file, and the types of values that it can have.
 
-use super::section::read_items;
-use crate::InvalidValue;
-use crate::diagnostics::Diagnostics;
-use kube_vip_common::text::printable_value;
-use kube_vip_yaml::{YamlNode, YamlValue};
+use super::limits::Limits;
+use super::section::{Keys, Section};
+use super::validators::parse_switch;
+use crate::diagnostics::{Diagnostics, InvalidValue};
+use crate::tree::{Entry, Value};
+use kube_vip_common::text::{find_nearest, join_all};
+use std::time::Duration;
 
-/// Returns an error if the value is invalid. The message continues a sentence that starts with the
-/// value.
-type TextCheck = fn(&str) -> Result<(), InvalidValue>;
+/// Maximum length of a list. Some checks compare each entry with all others.
+const MAX_LIST_ITEMS: usize = 1000;
 
-/// Minimum and maximum. After a space: why no value beyond it makes sense.
-pub(crate) type ValueBounds = [&'static str; 2];
+/// Stores a value and returns true, or reports why it is invalid.
+type Reader<'a> = dyn FnMut(&Entry, &mut Diagnostics) -> bool + 'a;
+type TextReader<'a> = dyn FnMut(&str) -> Result<(), InvalidValue> + 'a;
+/// The error continues a sentence that starts with the text.
+type Parser<T> = fn(&str) -> Result<T, InvalidValue>;
 
-/// All that is known about a key, independent of the type of its value.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KeyInfo {
-    /// The key as a line of the file: `key: default # description`. The default may be missing.
-    definition: &'static str,
-    /// The allowed values, separated by spaces. Empty if there is no fixed list.
-    words: &'static str,
-    pub(crate) bounds: Option<&'static ValueBounds>,
-    /// An additional check of the value.
-    pub(crate) check: Option<TextCheck>,
-    /// Name of the key in 2020, in the file or in the environment.
-    pub(crate) legacy_name: &'static str,
-    /// Only needed for files from 2020; not in the sample or the documentation.
-    pub(crate) is_legacy: bool,
+pub(crate) struct Key<'a> {
+    pub(crate) name: &'static str,
+    pub(crate) field: Field<'a>,
+    pub(crate) meaning: &'static str,
 }
 
-/// A key of the section `T`, and the field that stores its value.
-pub(crate) struct SchemaKey<T: 'static> {
-    pub(crate) info: KeyInfo,
-    pub(crate) field: fn(&mut T) -> &mut dyn ConfigValue,
+pub(crate) fn key<'a>(name: &'static str, field: Field<'a>, meaning: &'static str) -> Key<'a> {
+    Key { name, field, meaning }
 }
 
-pub(crate) const fn define_key<T>(
-    field: fn(&mut T) -> &mut dyn ConfigValue,
-    info: KeyInfo,
-) -> SchemaKey<T> {
-    SchemaKey { info, field }
+/// Where the value of a key is stored. What is there at first is the default.
+pub(crate) struct Field<'a> {
+    pub(crate) read: Box<Reader<'a>>,
+    pub(crate) shape: Shape,
+    /// For people, like `allowed`. Empty if there is none.
+    pub(crate) default: String,
+    pub(crate) allowed: String,
 }
 
-/// Describes a key with a line of the file: `key: default # description`.
-pub(crate) const fn key_info(definition: &'static str) -> KeyInfo {
-    KeyInfo { definition, words: "", bounds: None, check: None, legacy_name: "", is_legacy: false }
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shape {
+    Single,
+    /// True or false. Its flag needs no value.
+    Switch,
+    List,
 }
 
-impl KeyInfo {
-    pub(crate) const fn one_of(self, words: &'static str) -> Self {
-        Self { words, ..self }
+impl<'a> Field<'a> {
+    fn new(read: Box<Reader<'a>>) -> Self {
+        Self { read, shape: Shape::Single, default: String::new(), allowed: String::new() }
     }
 
-    pub(crate) const fn within(self, bounds: &'static ValueBounds) -> Self {
-        Self { bounds: Some(bounds), ..self }
+    pub(crate) fn with_default(self, default: Option<String>) -> Self {
+        Self { default: default.unwrap_or_default(), ..self }
     }
 
-    pub(crate) const fn checked_by(self, check: TextCheck) -> Self {
-        Self { check: Some(check), ..self }
-    }
-
-    pub(crate) const fn legacy_name(self, old: &'static str) -> Self {
-        Self { legacy_name: old, ..self }
-    }
-
-    pub(crate) const fn legacy(self) -> Self {
-        Self { is_legacy: true, ..self }
-    }
-
-    fn split_definition(&self) -> (&'static str, &'static str, &'static str) {
-        let (key, description) = self.definition.split_once(" # ").unwrap_or((self.definition, ""));
-        let (name, default) = key.split_once(':').unwrap_or((key, ""));
-        (name, default.trim_start(), description)
-    }
-
-    pub(crate) fn name(&self) -> &'static str {
-        self.split_definition().0
-    }
-
-    /// The default, written like in the file; empty if there is none.
-    pub(crate) fn default_value(&self) -> &'static str {
-        self.split_definition().1
-    }
-
-    /// The meaning of the key, in one line.
-    pub(crate) fn description(&self) -> &'static str {
-        self.split_definition().2
-    }
-
-    /// The allowed values; none if there is no fixed list.
-    pub(crate) fn choices(&self) -> impl Iterator<Item = &'static str> {
-        self.words.split_whitespace()
-    }
-
-    /// Returns true if `name` is this key. Case doesn't matter: files from 2020 have `VIP` and
-    /// `LocalPeer`. `vips` is the same as `vip`, because many people write that for a list.
-    pub(crate) fn matches_name(&self, name: &str) -> bool {
-        let name = if name.eq_ignore_ascii_case("vips") { "vip" } else { name };
-        [self.name(), self.legacy_name]
-            .iter()
-            .any(|known| !name.is_empty() && known.eq_ignore_ascii_case(name))
-    }
-}
-
-/// A field that can store a value from the file.
-pub(crate) trait ConfigValue {
-    /// Parses and stores one value, which has passed [`KeyInfo::check`].
-    ///
-    /// # Errors
-    /// Why the value is invalid. The message continues a sentence that starts with the value.
-    fn set_from_text(&mut self, _text: &str, _info: &KeyInfo) -> Result<(), InvalidValue> {
-        Err("is a section with several keys".into())
-    }
-
-    /// Returns true if the value is a list, , each of whose items goes to [`Self::set_from_text`].
-    fn is_list(&self) -> bool {
-        false
-    }
-
-    /// Reads and stores the value at `node`. If it is invalid, adds the problem to `diagnostics`
-    /// and returns false.
-    fn read_node(
-        &mut self,
-        node: &YamlNode,
-        context: &KeyContext<'_>,
-        diagnostics: &mut Diagnostics,
-    ) -> bool {
-        if self.is_list() {
-            return read_items(node, context, diagnostics, &mut |node, context, diagnostics| {
-                self.read_scalar(node, context, diagnostics)
-            });
-        }
-        self.read_scalar(node, context, diagnostics)
-    }
-
-    /// Like [`Self::read_node`] for a single value, not a list or map.
-    fn read_scalar(
-        &mut self,
-        node: &YamlNode,
-        context: &KeyContext,
-        diagnostics: &mut Diagnostics,
-    ) -> bool {
-        let reason = match &node.value {
-            YamlValue::Scalar(text) => {
-                match context
-                    .info
-                    .check
-                    .map_or(Ok(()), |check| check(text))
-                    .and_then(|()| self.set_from_text(text, context.info))
-                {
-                    Ok(()) => return true,
-                    Err(reason) => format!("{} {reason}", printable_value(text)),
-                }
+    /// Reads each item with this field. The list is valid if it is empty, or if one item is.
+    fn repeated(mut self) -> Self {
+        let read = move |entry: &Entry, diagnostics: &mut Diagnostics| {
+            let items = entry.items();
+            if items.len() > MAX_LIST_ITEMS {
+                let text = format!("has {} entries; the maximum is {MAX_LIST_ITEMS}", items.len());
+                diagnostics.add_problem_at(&entry.place, text);
+                return false;
             }
-            other => format!("is {}, but must be a single value", other.kind()),
+            items.iter().fold(items.is_empty(), |any, item| (self.read)(item, diagnostics) | any)
         };
-        diagnostics.add_problem_on_line(node.line, &*context.path, reason);
-        false
+        Self { shape: Shape::List, ..Self::new(Box::new(read)) }
     }
 }
 
-/// The key that is being read: its path from the top of the file, and its description.
-pub(crate) struct KeyContext<'a> {
-    pub(crate) path: String,
-    pub(crate) info: &'a KeyInfo,
+/// A single value, which `store` parses.
+fn single<'a>(mut store: Box<TextReader<'a>>) -> Field<'a> {
+    Field::new(Box::new(move |entry, diagnostics| entry.parse(diagnostics, &mut store).is_some()))
 }
 
-/// Keys and their values, as expanded from a shorthand.
-pub(crate) type KeyValues = Vec<(&'static str, String)>;
+pub(crate) fn parsed<'a, T, F: From<T>>(
+    field: &'a mut F,
+    parse: impl Fn(&str) -> Result<T, InvalidValue> + 'a,
+) -> Field<'a> {
+    single(Box::new(move |text| parse(text).map(|value| *field = value.into())))
+}
 
-/// A map in the file with a fixed set of keys.
-pub(crate) trait ConfigSection: Clone + Default + 'static {
-    const KEYS: &'static [SchemaKey<Self>];
+/// A text that passes `check`.
+pub(crate) fn text<F: From<String>>(field: &mut F, check: Parser<()>) -> Field<'_> {
+    parsed(field, move |text| check(text).map(|()| text.to_owned()))
+}
 
-    /// Parses a short form that may replace the map, and returns the keys that it stands for.
-    ///
-    /// # Errors
-    /// Why it isn't a valid short form. The message continues a sentence that starts with `text`.
-    fn parse_shorthand(text: &str) -> Result<KeyValues, InvalidValue>;
+pub(crate) fn any_text<F: From<String>>(field: &mut F) -> Field<'_> {
+    text(field, |_| Ok(()))
+}
 
-    /// Replaces keys that the section had in earlier versions by today's.
-    fn translate_earlier_keys(_entries: &mut Vec<(YamlNode, YamlNode)>) {}
+pub(crate) fn switch(field: &mut bool) -> Field<'_> {
+    let default = field.to_string();
+    Field { shape: Shape::Switch, default, ..parsed(field, parse_switch) }
+}
+
+/// `F` is the type of the limits, or an `Option` of it if there is no default. So in [`duration`].
+pub(crate) fn number<'a, T, F>(field: &'a mut F, limits: &'static Limits<T>) -> Field<'a>
+where
+    T: Copy + Into<i64> + TryFrom<i64>,
+    F: Copy + From<T> + Into<Option<T>>,
+{
+    let default = (*field).into().map(|number: T| number.into().to_string());
+    let field = parsed(field, |text| limits.parse_number(text));
+    Field { allowed: limits.describe_numbers(), ..field.with_default(default) }
+}
+
+pub(crate) fn duration<'a, F>(field: &'a mut F, limits: &'static Limits<Duration>) -> Field<'a>
+where
+    F: Copy + From<Duration> + Into<Option<Duration>>,
+{
+    let default = (*field).into().map(super::limits::format_duration);
+    let field = parsed(field, |text| limits.parse_duration(text));
+    Field { allowed: limits.describe_durations(), ..field.with_default(default) }
+}
+
+/// One of several values that have names.
+pub(crate) fn choice<'a, T: Copy + PartialEq>(
+    field: &'a mut T,
+    choices: &'static [(&'static str, T)],
+) -> Field<'a> {
+    let default = choices.iter().find(|(_, value)| value == field);
+    let default = default.map(|(name, _)| (*name).to_owned());
+    parsed(field, |text| parse_choice(text, choices)).with_default(default)
+}
+
+pub(crate) fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, InvalidValue> {
+    let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+    Ok(choices[find_name(text, &names)?].1)
+}
+
+fn find_name(text: &str, names: &[&str]) -> Result<usize, InvalidValue> {
+    names.iter().position(|name| name.eq_ignore_ascii_case(text)).ok_or_else(|| {
+        let nearest = find_nearest(text, names.iter().copied()).filter(|name| name.len() > 2);
+        let guess = nearest.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+        format!("is not one of {}{guess}", join_all(names)).into()
+    })
+}
+
+/// A list, or values separated by commas. Leaves out those that are repeated.
+pub(crate) fn list<T: PartialEq>(field: &mut Vec<T>, parse: Parser<T>) -> Field<'_> {
+    let store = move |text: &str| {
+        let value = parse(text)?;
+        if !field.contains(&value) {
+            field.push(value);
+        }
+        Ok(())
+    };
+    single(Box::new(store)).repeated()
+}
+
+/// A list of texts, or one text that may contain commas.
+pub(crate) fn texts(field: &mut Vec<String>, check: Parser<()>) -> Field<'_> {
+    let mut item = single(Box::new(move |text| check(text).map(|()| field.push(text.to_owned()))));
+    Field::new(Box::new(move |entry, diagnostics| match &entry.value {
+        Value::List(items) => items.iter().fold(true, |all, it| (item.read)(it, diagnostics) & all),
+        _ => (item.read)(entry, diagnostics),
+    }))
+}
+
+/// A program and its arguments: a list, or one line that is split at spaces.
+pub(crate) fn command(field: &mut Vec<String>) -> Field<'_> {
+    Field::new(Box::new(move |entry, diagnostics| {
+        let Some(line) = entry.text() else {
+            return (texts(field, |_| Ok(())).read)(entry, diagnostics);
+        };
+        if let Some(sign) = line.chars().find(|c| "\"'`|&;<>$".contains(*c)) {
+            let text = format!(
+                "no shell runs this command: it is split at spaces, and {sign} is passed on like a letter. Write a list, e.g. [logger, \"two words\"] or [sh, -c, \"a || b\"]"
+            );
+            diagnostics.add_warning_at(&entry.place, text);
+        }
+        field.extend(line.split_whitespace().map(str::to_owned));
+        true
+    }))
+}
+
+pub(crate) fn section<T: Keys>(field: &mut Option<Section<T>>) -> Field<'_> {
+    Field::new(Box::new(move |entry, diagnostics| {
+        *field = Section::read(entry, diagnostics);
+        field.is_some()
+    }))
+}
+
+pub(crate) fn sections<T: Keys>(field: &mut Vec<Section<T>>) -> Field<'_> {
+    let read = move |entry: &Entry, diagnostics: &mut Diagnostics| {
+        Section::read(entry, diagnostics).map(|section| field.push(section)).is_some()
+    };
+    Field::new(Box::new(read)).repeated()
 }

@@ -1,80 +1,95 @@
-//! Generates `docs/configuration.md` from the descriptions of the keys: `BLESS=1 cargo test
-//! reference` writes it.
+//! Generates `docs/configuration.md` from the keys: `BLESS=1 cargo test reference` writes it.
 
 use super::balancer::{BackendKeys, BalancerKeys};
 use super::check::CheckKeys;
-use super::file::{AddressKeys, FileKeys, NodeKeys};
-use super::key::{ConfigSection, SchemaKey};
-use crate::types::{Hooks, LeaseTiming};
+use super::file::{AddressKeys, AddressSettings, FileKeys, NodeKeys, TimingKeys};
+use super::key::Key;
+use super::section::Keys;
+use crate::{ConfigOverrides, Hooks, KeyOverride, check_text, diff};
+use kube_vip_common::text::join_all;
 use std::fmt::Write;
+use std::path::Path;
 
-const REFERENCE_HEADER: &str = "# The configuration
+const NEED_RESTART: [&str; 8] = [
+    "clusterPort",
+    "election",
+    "interface",
+    "kubeconfig",
+    "kubernetesLease",
+    "services",
+    "stateDir",
+    "user",
+];
 
-`kube-vip sample config` prints a file to edit. `kube-vip check -c FILE` finds every problem in a file and explains how to fix it.
+const OLD_SPELLINGS: &str = "
+## Old spellings
 
-- The file is [the same on all nodes](operations.md#one-file-for-all-nodes). Edit it on one of them, then type `kube-vip reload` there: all nodes get the change. Only `interface`,
-  `kubeconfig`, `services`, `singleNode`, `stateDir`, `user` and a node's own entry in `peers` [need a restart](operations.md#one-file-for-all-nodes).
-- Durations are a whole number and a unit: `ms`, `s`, `m`, `h` or `d`.
-- Upper and lower case don't matter in names of keys. A list with one entry can be written without the list.
-- Each key is also a flag of `up`, `start` and `sample config`, e.g. `--vip 192.168.0.100`. Flags for the first load balancer start with `lb`, e.g. `--lbPort 80`.
-- Some keys can also be set by an environment variable, named in parentheses below. Flags take precedence over variables, and both over the file.
+These still work, also as flags. `kube-vip check` says what to write instead.
+
+- `peers` and `singleNode` are now `nodes`; `unit` is `runs`; `peerPort` is `clusterPort`.
+- `port`, `type`, `bindToVip` and `vip` of a load balancer are `listen`.
+- `port` of a node or backend, `url` and `backendPort` are a part of `address`.
+
+So do the files of the Go program from 2020, except that nodes need IP addresses instead of host names. They differ from node to node: `localPeer` is the node itself, and `remotePeers` are the others.
+`addPeersAsBackends: true` makes each node except witnesses a backend of every load balancer. Its variables, such as `vip_address` and `lb_port`, override the file, but not flags.
 ";
 
-const LEGACY_KEYS_TEXT: &str = "
-## Files from 2020
+fn render_header() -> String {
+    let restart = join_all(NEED_RESTART.map(|key| format!("`{key}`")));
+    format!(
+        "# The configuration
 
-Files of the Go program from 2020 still work. They differ from node to node: `localPeer` is the node itself and `remotePeers` are the others, instead of `peers`.
-With `addPeersAsBackends: true`, every node is also a backend of every load balancer, on its `backendPort`. `gratuitousARP`, `startAsLeader` and some other keys no longer have an
-effect; kube-vip warns about them.
-";
+`kube-vip sample config` prints a file to edit. `kube-vip check -c FILE` finds every problem in it.
 
-/// Renders the keys of one section as a table.
-fn render_keys<T: ConfigSection>(title: &str, text: &str) -> String {
-    let mut out = format!(
-        "\n## {title}\n\n{text}\n\n| key | default | allowed | meaning |\n|---|---|---|---|\n"
-    );
-    for SchemaKey { info, .. } in T::KEYS.iter().filter(|key| !key.info.is_legacy) {
-        let code = |text: &str| if text.is_empty() { String::new() } else { format!("`{text}`") };
-        let allowed = match info.bounds {
-            Some(bounds) => {
-                bounds.map(|bound| bound.split(' ').next().unwrap_or_default()).join(" to ")
-            }
-            None => info.choices().map(code).collect::<Vec<_>>().join(" "),
-        };
-        let variable = if info.legacy_name.contains('_') {
-            format!(" (`${}`)", info.legacy_name)
-        } else {
-            String::new()
-        };
-        let (name, default, description) =
-            (info.name(), code(info.default_value()), info.description());
-        let _ = writeln!(out, "| `{name}` | {default} | {allowed} | {description}{variable} |");
+- The file is the same on all nodes. Edit it on one, and type `kube-vip reload` there. These need a restart instead: {restart}, a node's own entry, a change between one node and several, and the first program with a `user`.
+- Durations look like `250ms`, `3s` or `1m30s`. Case doesn't matter in keys. One entry needs no list.
+- Each key of the top level is also a flag of `up`, `start` and `sample`, which overrides the file: `--follow '{{tcp: 443}}'`. Those of the first load balancer start with `lb`: `--lbListen vip:80`.
+- A command is split at spaces, without a shell. For anything else, write a list: `[sh, -c, \"a || b\"]`.
+"
+    )
+}
+
+fn render_table(title: &str, text: &str, keys: Vec<Key<'_>>) -> String {
+    let mut out = format!("\n## {title}\n\n{text}\n\n| key | default | meaning |\n|---|---|---|\n");
+    for Key { name, field, meaning } in keys {
+        let default =
+            if field.default.is_empty() { String::new() } else { format!(" `{}` ", field.default) };
+        let allowed = field.allowed.replace(" to ", "–");
+        let allowed = if allowed.is_empty() { allowed } else { format!(" ({allowed})") };
+        let _ = writeln!(out, "| `{name}` |{default}| {meaning}{allowed} |");
     }
     out
 }
 
 fn render_reference() -> String {
+    let shared: Vec<&str> = AddressSettings::default().keys().iter().map(|key| key.name).collect();
+    let mut file = FileKeys::default();
+    let mut file_keys = file.keys();
+    file_keys.retain(|key| !shared.contains(&key.name));
+    let file_text = format!(
+        "Required: `nodes` and `vip`, except in Kubernetes. Here, {} apply to [each address](#an-address) that doesn't set its own.",
+        join_all(shared.iter().map(|key| format!("`{key}`")))
+    );
     [
-        REFERENCE_HEADER.to_owned(),
-        render_keys::<FileKeys>("The file", "Required: `vip`, and `peers` or `singleNode: true`."),
-        render_keys::<NodeKeys>("A node", "In `peers`, `localPeer` and `remotePeers`. Short form: `server1:192.168.0.1`, or with a port `server1:192.168.0.1:10000`."),
-        render_keys::<AddressKeys>("An address", "In `vip`. Short form: only the address."),
-        render_keys::<CheckKeys>("A check", "In `follow`, of the file or of an address, and in `healthCheck` of a load balancer. If you set several checks, all must succeed. Short forms: `tcp` for `{tcp: true}`, `http` for `{http: /}`, `dns` for `{dns: localhost}`, and in a Kubernetes cluster `kube-apiserver`, or e.g. `kube-apiserver:16443` with its port.\n\nWith `healthCheck`, each node checks all backends. With `follow`, it checks its own services, at 127.0.0.1 or else at its own address. After `fall` failed checks, the address moves to a node whose latest checks were successful. If there is none, nothing moves: for example, if all nodes' DNS servers are slow because they depend on the same slow one."),
-        render_keys::<Hooks>("Programs that run when the address moves", "In `hooks`, of the file or of an address: programs with their arguments. They run one after another and without privileges, unless `user` is set. Their environment contains `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`; `gained` also gets `_TEXT`, a sentence that describes the move ([recipes](recipes.md#a-program-when-the-address-moves)), and `_FENCING_TOKEN`, a [number that grows with every holder](recipes.md#storage-that-refuses-an-old-holder)."),
-        render_keys::<LeaseTiming>("Timing", "In `timing`, instead of `lan`, `fast`, `pod` or `wifi`. Both keys are required."),
-        render_keys::<BalancerKeys>("A load balancer", "In `loadBalancers`. Required: `port` and a backend."),
-        render_keys::<BackendKeys>("A backend", "In `backends`. Short form: `192.168.0.70:8080`."),
-        LEGACY_KEYS_TEXT.to_owned(),
+        render_header(),
+        render_table("The file", &file_text, file_keys),
+        render_table("A node", "In `nodes`. Short form: `pi1:192.168.0.1`.", NodeKeys::default().keys()),
+        render_table("An address", "In `vip`. Short form: only the address. All keys after `group` can also be at the top level.", AddressKeys::default().keys()),
+        render_table("A check", "In `follow` and `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`, `http` (for `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.\n\nWith `healthCheck`, each node checks all backends. With `follow`, it checks its own services, at 127.0.0.1 or else at its own address. The address only moves to a node whose latest checks were successful.", CheckKeys::default().keys()),
+        render_table("Programs that run when the address moves", "In `hooks`. They run one after another, and without privileges unless `user` is set. Their environment has `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`. `gained` also gets `_TEXT`, a sentence about the move, and `_FENCING_TOKEN`, a number that grows with every holder.", Hooks::default().keys()),
+        render_table("Timing", "In `timing`. Both keys are required.", TimingKeys::default().keys()),
+        render_table("A load balancer", "In `loadBalancers`. Required: `listen` and `backends`.", BalancerKeys::default().keys()),
+        render_table("A backend", "In `backends`. Short form: only the address, e.g. `web1` or `192.168.0.70:8080`.", BackendKeys::default().keys()),
+        OLD_SPELLINGS.to_owned(),
     ]
     .concat()
 }
 
 #[test]
 fn the_reference_is_up_to_date() {
-    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     let wanted = render_reference();
     if std::env::var_os("BLESS").is_some() {
-        std::fs::create_dir_all(file.parent().expect("docs")).expect("the directory");
         std::fs::write(&file, &wanted).expect("the reference can be written");
     }
     let found = std::fs::read_to_string(&file).unwrap_or_default();
@@ -84,30 +99,38 @@ fn the_reference_is_up_to_date() {
     );
 }
 
-/// Defaults and bounds are texts in the schema: the keys must accept them.
+/// Also shows that each key works as a flag.
 #[test]
-fn defaults_and_bounds_are_valid() {
-    fn check_section<T: ConfigSection>() {
-        let mut entry = super::section::ConfigEntry::<T>::default();
-        for key in T::KEYS.iter().filter(|key| !key.info.default_value().is_empty()) {
-            let info = &key.info;
-            for bound in
-                info.bounds.into_iter().flatten().filter_map(|bound| bound.split(' ').next())
-            {
-                assert_eq!(
-                    (key.field)(&mut entry).set_from_text(bound, info),
-                    Ok(()),
-                    "{}: {bound}",
-                    info.name()
-                );
-            }
-        }
+fn exactly_the_listed_keys_need_a_restart() {
+    const LISTED: &str = "nodes: [a:10.0.0.1, b:10.0.0.2]\nvip: 10.0.0.9\ninterface: eth0";
+    const FOUND: &str = "kubeconfig: /a\nservices: 10.0.0.200";
+    let load = |text: &str, values: Vec<KeyOverride>| {
+        let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
+        let checked =
+            check_text(Path::new("f"), text, &overrides).unwrap_or_else(|e| panic!("{e}"));
+        checked.resolve(&[[10, 0, 0, 1].into()], None).expect("it is a").config
+    };
+    for key in FileKeys::default().keys() {
+        let (text, value) = match key.name {
+            "nodes" => (LISTED, "[{id: a, address: 10.0.0.1}, b:10.0.0.3]"),
+            "vip" | "router" => (LISTED, "10.0.0.8"),
+            "prefer" | "interface" | "runs" | "user" => (LISTED, "b"),
+            "follow" => (LISTED, "{tcp: 443}"),
+            "hooks" => (LISTED, "{gained: [/bin/echo, a b]}"),
+            "redirect" | "spread" | "page" => (LISTED, "80"),
+            "loadBalancers" => (LISTED, "{listen: vip:80, backends: web}"),
+            "drainTimeout" | "kubernetesLease" => (LISTED, "7s"),
+            "timing" => (LISTED, "wifi"),
+            "secretFile" | "stateDir" | "kubeconfig" => (LISTED, "/b"),
+            _ if !kube_vip_kubernetes::ENABLED => continue,
+            "services" => (FOUND, "[10.0.0.200, 10.0.0.202]"),
+            "election" => (FOUND, "lease"),
+            "clusterPort" => (FOUND, "7"),
+            name => panic!("add an example for {name}"),
+        };
+        let flag = KeyOverride { source: format!("--{}", key.name), value: value.to_owned() };
+        let changes = diff::list_changes(&load(text, Vec::new()), &load(text, vec![flag]));
+        assert_ne!(changes, Ok(String::new()), "{}", key.name);
+        assert_eq!(changes.is_err(), NEED_RESTART.contains(&key.name), "{}", key.name);
     }
-    check_section::<FileKeys>();
-    check_section::<NodeKeys>();
-    check_section::<AddressKeys>();
-    check_section::<CheckKeys>();
-    check_section::<Hooks>();
-    check_section::<BalancerKeys>();
-    check_section::<BackendKeys>();
 }

@@ -1,12 +1,12 @@
-//! Checks and parses single values: durations, names, paths. Each error message continues a
+//! Checks and parses single values: names, texts, paths. Each error message continues a
 //! sentence that starts with the value.
 
 use super::hosts;
-use crate::InvalidValue;
+use crate::{InvalidValue, RouterChoice};
 use kube_vip_common::url::HttpUrl;
 use kube_vip_holds::NodeId;
-use std::path::Path;
-use std::time::Duration;
+use kube_vip_kubernetes::services::AddressRange;
+use std::path::{Path, PathBuf};
 
 /// Some servers refuse longer paths.
 const MAX_HTTP_PATH_BYTES: usize = 1024;
@@ -40,33 +40,26 @@ pub fn check_interface(text: &str) -> Result<(), InvalidValue> {
     Ok(())
 }
 
-/// Parses a duration such as `50ms`, `3s`, `1m`, `2h` or `7d`; at most 30 days.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
-    let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(split);
-    let millis = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        "" if !digits.is_empty() => {
-            return Err(format!("has no unit. Write {digits}ms or {digits}s").into());
-        }
-        _ => {
-            return Err("is not a duration. Write a whole number and a unit, e.g. 50ms, 3s or 1m"
-                .to_owned()
-                .into());
-        }
-    };
-    let number: u64 =
-        digits.parse().map_err(|_| "is not a duration. Write it like 50ms or 3s".to_owned())?;
-    let millis = number.checked_mul(millis).filter(|ms| *ms <= 30 * 86_400_000);
-    millis.map(Duration::from_millis).ok_or_else(|| "is longer than 30 days".into())
+/// Also accepts the other spellings of YAML 1.1 and of Go.
+pub(crate) fn parse_switch(text: &str) -> Result<bool, InvalidValue> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "y" | "t" | "1" => Ok(true),
+        "false" | "no" | "off" | "n" | "f" | "0" => Ok(false),
+        _ => Err("is neither true nor false".into()),
+    }
+}
+
+pub(crate) fn parse_router(text: &str) -> Result<RouterChoice, InvalidValue> {
+    match (parse_switch(text), text.parse()) {
+        (Ok(true), _) => Ok(RouterChoice::On),
+        (Ok(false), _) => Ok(RouterChoice::Off),
+        (_, Ok(host)) => Ok(RouterChoice::Named(host)),
+        _ => Err("is neither true, false nor the IP address of a host".into()),
+    }
 }
 
 /// Accepts only absolute paths without `..`.
-pub(crate) fn check_path(text: &str) -> Result<(), InvalidValue> {
+pub(crate) fn parse_path(text: &str) -> Result<PathBuf, InvalidValue> {
     let path = Path::new(text);
     if text.contains('\0') || !path.is_absolute() {
         return Err("must be an absolute path, starting with /".into());
@@ -74,7 +67,7 @@ pub(crate) fn check_path(text: &str) -> Result<(), InvalidValue> {
     if path.components().any(|c| c == std::path::Component::ParentDir) {
         return Err("contains `..`. Write the path without it".into());
     }
-    Ok(())
+    Ok(path.to_owned())
 }
 
 /// Checks the name or number of a user or group.
@@ -110,7 +103,7 @@ pub fn check_unit(text: &str) -> Result<(), InvalidValue> {
 pub fn check_http_target(text: &str) -> Result<(), InvalidValue> {
     match HttpUrl::parse(text) {
         Some(url) if url.is_https && !kube_vip_kubernetes::ENABLED => Err(HTTPS_ADVICE)?,
-        Some(url) if !url.authority.is_empty() => drop(hosts::parse_server(text)?),
+        Some(url) if !url.authority.is_empty() => drop(hosts::parse_url(text)?),
         None if !text.starts_with('/') => {
             Err("is neither a path nor a URL. Write e.g. /healthz or http://web.example/healthz")?
         }
@@ -143,9 +136,10 @@ pub fn parse_status_range(text: &str) -> Result<(u16, u16), InvalidValue> {
         (Some(first), Some(last)) => {
             Err(format!("ends before it starts. Write {last}-{first}").into())
         }
-        _ => Err("is not an HTTP status code. Write one from 100 to 599, or a range like 200-399"
-            .to_owned()
-            .into()),
+        _ => {
+            Err("is not an HTTP status code. Write one from 100 to 599, or a range like 200-399"
+                .into())
+        }
     }
 }
 
@@ -160,70 +154,20 @@ pub fn check_text(text: &str) -> Result<(), InvalidValue> {
     }
 }
 
-/// Checks a list of address ranges.
-pub(crate) fn check_ranges(text: &str) -> Result<(), InvalidValue> {
+/// Checks one entry of `services`.
+pub(crate) fn parse_pool(text: &str) -> Result<String, InvalidValue> {
     if !kube_vip_kubernetes::ENABLED {
         return Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}").into());
     }
-    match kube_vip_kubernetes::services::AddressRange::parse_list(text)
-        .map_err(|e| e.to_string())?[..]
-    {
-        // This machine may have no network yet.
-        [] if text != "requested" => {
-            Err("contains no address. Write e.g. 10.0.0.200-10.0.0.250".into())
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Formats a duration like in the configuration.
-pub fn format_duration(duration: Duration) -> String {
-    match duration.as_millis() {
-        0 => "0s".to_owned(),
-        ms if !ms.is_multiple_of(1000) => format!("{ms}ms"),
-        ms if ms.is_multiple_of(86_400_000) => format!("{}d", ms / 86_400_000),
-        ms if ms.is_multiple_of(3_600_000) => format!("{}h", ms / 3_600_000),
-        ms if ms.is_multiple_of(60_000) && ms > 60_000 => format!("{}m", ms / 60_000),
-        ms => format!("{}s", ms / 1000),
+    match AddressRange::parse_list(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err("is not a range of addresses. Write it like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200".into()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations() {
-        for (text, ms) in [
-            ("50ms", 50),
-            ("3s", 3000),
-            ("1m", 60_000),
-            ("0ms", 0),
-            ("2h", 7_200_000),
-            ("30d", 2_592_000_000),
-        ] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)));
-            assert_eq!(
-                parse_duration(&format_duration(Duration::from_millis(ms))),
-                Ok(Duration::from_millis(ms))
-            );
-        }
-        for bad in [
-            "",
-            "50",
-            "ms",
-            "1.5s",
-            "5w",
-            "721h",
-            "31d",
-            "-1s",
-            "99999999999999999999ms",
-            "18446744073709551615m",
-            "5 s",
-        ] {
-            assert!(parse_duration(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn names() {

@@ -1,7 +1,7 @@
 //! Lists and closes the TCP connections of this host (sock_diag(7), linux/inet_diag.h).
 
 use super::{family_of, octets, parse_octets};
-use kube_vip_common::ip_network::{IpNet};
+use kube_vip_common::ip_network::IpNet;
 use kube_vip_sys::netlink::{Message, Netlink, Protocol, Request, attribute, read_u16};
 use libc::{AF_INET, AF_INET6, NLM_F_ACK, NLM_F_DUMP};
 use nix::errno::Errno;

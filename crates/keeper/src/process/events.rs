@@ -1,7 +1,6 @@
 //! Waits for events and handles them: changes of addresses and interfaces, results of the worker,
 //! orders from the daemon, and signals.
 
-use kube_vip_common::ip_network::{is_single_address};
 use super::Keeper;
 use crate::decisions::KeeperInput;
 use crate::kernel::route::{HostAddress, Link, RouteEvent};
@@ -10,6 +9,7 @@ use crate::messages::{
 };
 use crate::worker::Outcome;
 use kube_vip_common::gather::Gather;
+use kube_vip_common::ip_network::is_single_address;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{self, PollInterest};
 use kube_vip_sys::process;

@@ -39,8 +39,7 @@ impl Keeper {
             *listener = frames::listen_for_router(address).ok();
         }
         if let (Some(sockets), Some(mac), Some(own)) = (&self.frames, row.mac, row.situation.own)
-            && let Some(frame) =
-                frames::build_for_router(frame, mac, [address, own.addr()], router)
+            && let Some(frame) = frames::build_for_router(frame, mac, [address, own.addr()], router)
         {
             let _ = sockets.sender.send(row.ownership.interface_index, frame.as_bytes());
         }

@@ -8,7 +8,7 @@ use crate::kernel::route::{AddressChange, HostAddress, Link, Route};
 use crate::ownership::OwnershipRule;
 use crate::rules::ServedAddress;
 use crate::rules::resets::EndingConnections;
-use kube_vip_common::ip_network::{IpNet};
+use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
 use kube_vip_sys::clock;
 use std::net::IpAddr;

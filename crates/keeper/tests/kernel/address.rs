@@ -1,6 +1,6 @@
 //! One address: its hold, its interface and its announcements.
 
-use kube_vip_common::ip_network::{IpNet};
+use kube_vip_common::ip_network::IpNet;
 use kube_vip_keeper::kernel::route::{AddressChange, HostAddress, Route};
 use kube_vip_keeper::{
     self as keeper, FromKeeper, HoldId, HoldSource, Keeper, KeeperConfig, KeeperOpenErrorKind,

@@ -1,7 +1,7 @@
 //! What `nft list ruleset` prints for each kind of table is in the folder `rules`. `BLESS=1` writes
 //! those files.
 
-use kube_vip_common::ip_network::{IpNet};
+use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::spread::{Server, SpreadPort, SpreadPorts, slot_of};
 use kube_vip_keeper::HoldSource;
 use kube_vip_keeper::decisions::FenceEntry;

@@ -3,8 +3,8 @@
 //! They are read again for each connection, because tokens and certificates on disk are replaced
 //! while kube-vip runs.
 
-use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use super::tls::{Certificate, PrivateKey, parse_certificates, parse_private_key};
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::url::HttpUrl;
 use kube_vip_yaml::{YamlNode, YamlValue, parse};
