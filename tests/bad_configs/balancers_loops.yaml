@@ -1,17 +1,16 @@
 vip: 192.168.0.100
 interface: eth0
-localPeer: {id: a, address: 192.168.0.1, port: 10000}
-remotePeers:
-  - {id: b, address: 192.168.0.2, port: 10000}
-  - {id: c, address: 192.168.0.3, port: 10000}
+nodes:
+  - {id: a, address: 192.168.0.1}
+  - {id: b, address: 192.168.0.2}
+  - {id: c, address: 192.168.0.3}
 loadBalancers:
-  - port: 80
-    bindToVip: true
+  - listen: vip:80
     backends:
-      - {address: 192.168.0.100, port: 80}
-      - {address: 192.168.0.1, port: 80}
-  - port: 81
+      - {address: 192.168.0.100:80}
+      - {address: 192.168.0.1:80}
+  - listen: 81
     backends:
-      - {address: 192.168.0.2, port: 81}
+      - {address: 192.168.0.2:81}
       - {address: 127.0.0.1}
-      - {address: 192.168.0.70, port: 81}
+      - {address: 192.168.0.70:81}

@@ -1,4 +1,4 @@
-peers:
+nodes:
 - {id: pi1, address: 10.0.0.1}
 - {id: pi2, address: 10.0.0.2}
 - {id: pi3, address: 10.0.0.3}

@@ -1,4 +1,4 @@
-peers:
+nodes:
 - {id: pi1, address: 192.168.0.1}
 - {id: pi2, address: 192.168.0.2}
 - {id: nas, address: 192.168.0.3, witness: true}

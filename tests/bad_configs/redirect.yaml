@@ -1,4 +1,4 @@
-peers:
+nodes:
 - {id: a, address: 192.168.0.1}
 - {id: b, address: 192.168.0.2}
 - {id: c, address: 192.168.0.3}
@@ -10,4 +10,4 @@ vip:
 - {address: 192.168.0.102, redirect: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17]}
 - {address: 192.168.0.103, redirect: 8080}
 loadBalancers:
-- {port: 8080, vip: 192.168.0.101, backends: [192.168.0.7]}
+- {listen: 192.168.0.101:8080, backends: [192.168.0.7]}

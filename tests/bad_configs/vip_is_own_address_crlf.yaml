@@ -4,4 +4,4 @@ localPeer:
   id: a
   address: 192.168.0.1
   port: 10000
-singleNode: true
+nodes: [a]
