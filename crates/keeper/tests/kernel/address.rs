@@ -372,7 +372,7 @@ fn clear_errors_before_anything_is_touched() {
 /// Adds an address as a keeper leaves it when it dies, but without a lifetime.
 fn add_leftover(address: &str, interface: &str) {
     let index = InterfaceQuery::open().and_then(|i| i.get(interface)).expect("an interface").index;
-    let address = address.parse().expect("an address");
+    let address: IpAddr = address.parse().expect("an address");
     let left = HostAddress::ours(index, IpNet::from(address), Duration::MAX);
     Route::open().and_then(|mut route| route.change(AddressChange::Add, &left)).expect("netlink");
     wait_for("the left-over", || present(&address.to_string()));
