@@ -138,7 +138,7 @@ fn check_here_verifies_the_users_of_hooks() {
 #[test]
 fn a_machine_without_the_unit_is_not_ready() {
     let (code, out, err) = check_here("unit", "runs: no-such-service\n");
-    assert!(code == 77 || code == 78 && err.contains(".yaml: unit: "), "{out}{err}");
+    assert!(code == 77 || code == 78 && err.contains(".yaml: runs: "), "{out}{err}");
 }
 
 #[test]

@@ -263,7 +263,7 @@ fn programs_run_when_they_ran_before() {
     let (config, _) = instance(
         "notify_master \"/bin/systemctl start dhcpd\"\nnotify_backup \"/bin/systemctl stop dhcpd\"\nnotify_fault \"/bin/systemctl stop dhcpd\"",
     );
-    assert_has(&config, &["\nunit: dhcpd\n"]);
+    assert_has(&config, &["\nruns: dhcpd\n"]);
     assert!(!config.contains("hooks"), "{config}");
     let other = "vrrp_instance TWO {\nvirtual_ipaddress {\n10.0.0.101\n}\nnotify_master \"systemctl start dhcpd\"\nnotify_backup \"systemctl stop dhcpd\"\n}";
     let (config, summary) =
