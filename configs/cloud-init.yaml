@@ -1,7 +1,7 @@
 #cloud-config
 # Use the same file for each machine: it finds itself in `nodes` by its own address. Replace URL
 # with the address of the release. This only sets the machines up; to change the configuration later,
-# see docs/operations.md#one-file-for-all-nodes.
+# see docs/operations.md#change-the-configuration.
 groups: [kube-vip]
 write_files:
   - path: /etc/kube-vip/config.yaml

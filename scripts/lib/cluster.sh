@@ -56,14 +56,14 @@ inside() {
 story() {
     local begun=$SECONDS
     settings >kubeadm.yaml
-    typed n1 'kube-vip kubeadm'
+    typed n1 'kube-vip sample manifest --vip'
     on n1 kubeadm init --config "$work/kubeadm.yaml" --upload-certs --ignore-preflight-errors=all --skip-phases=addon/coredns >init.log 2>&1 || die "kubeadm init: $(tail -n 20 init.log; on n1 sh -c 'tail -n 20 /var/log/pods/*kube-vip*/*/*')"
     printf 'kubeadm init took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
     within 'the address is there' api_answers
     add_server n2
     printf 'kubeadm join by the address took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
     join_cluster n3
-    typed n1 'kube-vip manifest'
+    typed n1 'kube-vip sample manifest --daemonset'
     typed n1 'kubectl'
     within 'the Service answers' service_answers
     printf 'the Service answers after %d s\n' $((SECONDS - begun))
@@ -103,7 +103,7 @@ replace_servers() {
 
 add_server() {
     machine "$1"
-    typed "$1" 'kube-vip kubeadm'
+    typed "$1" 'kube-vip sample manifest --vip'
     join_cluster "$1" --control-plane --certificate-key "$key" --apiserver-advertise-address "192.168.0.${1#n}"
 }
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # `scripts/test docs`: checks the pages. Compares commands and flags in sentences with the program's help, checks
-# configurations, and follows links. `scripts/test booted` types the commands that the pages show.
+# configurations and the length, and follows links. `scripts/test booted` types the commands that the pages show.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/lib/common.sh"
 cd "$here"
-pages=(README.md CONTRIBUTING.md SECURITY.md docs/*.md configs/*.md cross/*.md)
+pages=(README.md CONTRIBUTING.md SECURITY.md docs/*.md cross/*.md)
 
 # Checks that commands, flags, scripts and source files in sentences exist.
 mentioned() {
@@ -21,10 +21,15 @@ mentioned() {
     done
 }
 
-# Checks complete configurations in the pages.
+# Checks the configurations in the pages, after adding the keys that every file needs. Old spellings count as mistakes.
 configurations() {
+    local file
     awk -v to="$work/config" '/^ *```/ { n += (inside = /yaml/ && !inside); next } inside { print >(to "-" n) }' "${pages[@]}"
-    for file in $(grep -l '^ *vip:' "$work"/config-*); do "$KUBE_VIP_BIN" check -c "$file" >/dev/null 2>"$file.said" || cat "$file.said" "$file"; done
+    for file in "$work"/config-*; do
+        grep -q '^nodes:' "$file" || echo 'nodes: [pi1:192.168.0.1, pi2:192.168.0.2]' >>"$file"
+        grep -q '^vip:' "$file" || echo 'vip: 192.168.0.100' >>"$file"
+        "$KUBE_VIP_BIN" check -c "$file" 2>&1 >/dev/null || true
+    done
 }
 
 # Checks that the files and headings in links exist.
@@ -43,11 +48,18 @@ links() {
     done
 }
 
+# Nobody reads more than this. To add something, replace something.
+length() {
+    local words limit=17000
+    words=$(cat README.md docs/*.md | LC_ALL=C.UTF-8 wc -w)
+    ((words <= limit)) || echo "README.md and docs/ have $words words, and the limit is $limit"
+}
+
 started=$SECONDS
 KUBE_VIP_BIN=$(realpath "${KUBE_VIP_BIN:-${CARGO_TARGET_DIR:-target}/debug/kube-vip}")
 [[ -x $KUBE_VIP_BIN ]] || die "$KUBE_VIP_BIN doesn't exist" 'build it with cargo build, or set $KUBE_VIP_BIN to another program'
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-problems=$(mentioned; configurations; links)
+problems=$(mentioned; configurations; links; length)
 [[ ! $problems ]] || die 'the documentation is wrong' "$problems"
 printf '%s%d pages are correct%s (%d s)\n' "$green" "${#pages[@]}" "$plain" $((SECONDS - started))

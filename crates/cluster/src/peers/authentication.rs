@@ -1,5 +1,5 @@
 //! Proves that both ends of a connection know the cluster's secret, and that nobody changed a
-//! frame. Pure. docs/keys.md explains what this protects.
+//! frame. Pure. docs/how-it-stays-safe.md explains what this protects.
 //!
 //! ```text
 //! caller ── preamble, random number a ──────────▶ called node
