@@ -2,7 +2,7 @@
 # this file, and the same configuration and secret. Create these two on one machine, enter your
 # addresses, and copy /etc/kube-vip to the others:
 #   docker run --rm localhost/kube-vip:0.1.0 sample config >/etc/kube-vip/config.yaml
-#   docker run --rm localhost/kube-vip:0.1.0 keygen >/etc/kube-vip/secret
+#   docker run --rm localhost/kube-vip:0.1.0 sample secret >/etc/kube-vip/secret
 # Then give it to the container's user on each machine:
 #   chown -R 65534 /etc/kube-vip && chmod 600 /etc/kube-vip/secret
 # `docker compose exec kube-vip /kube-vip status` shows where the address is. To change the

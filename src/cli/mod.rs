@@ -15,9 +15,7 @@ mod start; // `start` and `node cleanup`
 use argh::FromArgs;
 use args::{CleanupArgs, CliArgs, CliCommand, NodeCommand, SampleCommand, StartArgs};
 use control::send_command;
-use kube_vip_config::{
-    self as config, ConfigError, ConfigOverrides, KeyOverride, LastConfig, ResolvedConfig,
-};
+use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
 use kube_vip_status::protocol::ControlCommand;
 use std::fmt::Display;
 use std::path::Path;
@@ -150,15 +148,9 @@ fn run_node_command(command: NodeCommand) -> ProgramExit {
 }
 
 /// Reads a node's configuration.
-///
-/// If it is invalid, it may still be valid for a node that was started with `-s` (`--singleNode`).
 fn load_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
-    let single_node = ConfigOverrides {
-        values: vec![KeyOverride { source: "--singleNode".to_owned(), value: "true".to_owned() }],
-        ..ConfigOverrides::default()
-    };
     config::load(file, &ConfigOverrides::default())
-        .or_else(|problems| config::load(file, &single_node).map_err(|_| problems))
+        .or_else(|problems| old::load_as_single_node(file).ok_or(problems))
 }
 
 /// Returns the configuration with which the node runs. If the file is invalid, that is the last one

@@ -466,7 +466,7 @@ mod tests {
         for (default, flags, expected) in [
             (existing, "", Some(existing)),
             (existing, "timing=wifi", Some(existing)),
-            (existing, "vip=10.0.0.9 peers=a:10.0.0.1,b:10.0.0.2,c:10.0.0.3", Some(no_file)),
+            (existing, "vip=10.0.0.9 nodes=a:10.0.0.1,b:10.0.0.2,c:10.0.0.3", Some(no_file)),
             (missing, "timing=wifi", Some(no_file)),
             (missing, "", None),
         ] {

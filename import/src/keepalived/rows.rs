@@ -47,7 +47,7 @@ pub const ROWS: &[Row] = &[
     translated("vrrp_instance", "notify_fault"),
     translated("vrrp_instance", "notify_stop"),
     translated("vrrp_instance", "notify"),
-    changed("vrrp_instance", "authentication, auth_hmac", "There is no password now. A secret protects the nodes from others in the network: create it with `kube-vip keygen /etc/kube-vip/secret`, and copy that file to all nodes."),
+    changed("vrrp_instance", "authentication, auth_hmac", "There is no password now. A secret protects the nodes from others in the network: create it with `kube-vip sample secret /etc/kube-vip/secret`, and copy that file to all nodes."),
     not_needed("vrrp_instance", "virtual_router_id", "`nodes` lists the machines that belong together."),
     not_needed("vrrp_instance", "advert_int, down_timer_adverts", "The nodes notice a failure within 250 ms. On unreliable networks, use `timing: wifi`."),
     not_needed("vrrp_instance", "preempt", "`prefer` decides that."),

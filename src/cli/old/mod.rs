@@ -4,7 +4,8 @@
 mod go_program; // the flags and environment variables of the Go program of the same name
 
 use super::{Failure, ProgramExit, flags};
-use kube_vip_config as config;
+use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, ResolvedConfig};
+use std::path::Path;
 
 /// Commands that have moved, and where they are now.
 const MOVED_COMMANDS: [(&str, [&str; 2]); 5] = [
@@ -73,6 +74,12 @@ fn translate_flags(words: &[&str]) -> Vec<String> {
         word => vec![word],
     };
     words.iter().copied().flat_map(translate).map(str::to_owned).collect()
+}
+
+/// Reads a file that is only valid for a node that was started with `-s`.
+pub(super) fn load_as_single_node(file: &Path) -> Option<ResolvedConfig> {
+    let values = vec![KeyOverride { source: "--singleNode".to_owned(), value: "true".to_owned() }];
+    config::load(file, &ConfigOverrides { values, ..ConfigOverrides::default() }).ok()
 }
 
 fn as_words(args: &[String]) -> Vec<&str> {

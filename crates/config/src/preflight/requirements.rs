@@ -192,7 +192,7 @@ fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &
         diagnostics.add_warning(&resolved.location, "secretFile", text);
     } else if all.is_empty() {
         let text = format!(
-            "the nodes have no secret, so any machine could pretend to be one. Run `sudo kube-vip keygen {}`, copy that file to all nodes, then run \
+            "the nodes have no secret, so any machine could pretend to be one. Run `sudo kube-vip sample secret {}`, copy that file to all nodes, then run \
              `sudo kube-vip reload`",
             secret::DEFAULT_SECRET_PATH
         );
@@ -317,7 +317,7 @@ loadBalancers:
     #[test]
     fn warns_if_the_secret_is_missing_or_readable_by_everybody() {
         let mut facts = MachineFacts { secrets: ClusterSecrets::default(), ..suitable_machine() };
-        assert!(messages(&facts)[0].contains("`sudo kube-vip keygen /etc/kube-vip/secret`"));
+        assert!(messages(&facts)[0].contains("`sudo kube-vip sample secret /etc/kube-vip/secret`"));
         let mut alone = resolve(FILE, ConfigOverrides::default());
         alone.config.holder_choice = crate::HolderChoice::SingleNode;
         assert_eq!(check(&alone, &facts).warnings, []);
