@@ -291,7 +291,7 @@ const MAY_SKIP_IN_CI: &[(&str, &str)] = &[(
 /// these lines at the end.
 ///
 /// # Panics
-/// In CI (`$CI` is set), unless [`MAY_SKIP_IN_CI`] names the test.
+/// In CI (`$CI` is set), unless `MAY_SKIP_IN_CI` names the test.
 pub fn skip(why: &str) {
     let test = std::env::var(TEST_NAME_VARIABLE)
         .ok()

@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 /// that addresses `follow` run there too.
 ///
 /// No method blocks: each puts a message into a bounded queue and wakes the forwarder. An `async`
-/// method completes when the reply arrives, and must be awaited in the [`reactor`](kube_vip_sys::reactor)
+/// method completes when the reply arrives, and must be awaited in the [`reactor`]
 /// of the calling thread. If its future is dropped, the forwarder still does the work, except for
 /// [`ForwarderHandle::apply_config`].
 ///

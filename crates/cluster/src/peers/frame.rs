@@ -7,7 +7,7 @@
 //! After that, both send frames:
 //! - length of the rest: `u32`, big endian
 //! - tag: 16 bytes, only if the nodes have a secret
-//! - payload: a list of [`FrameBody`], in an [encoding](kube_vip_common::encoding) that lets nodes
+//! - payload: a list of [`FrameBody`], in an [encoding] that lets nodes
 //!   of different releases understand each other
 //!
 //! A datagram has the fingerprint of its sender's name (`u64`, big endian), a tag, and a

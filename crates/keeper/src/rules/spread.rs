@@ -19,12 +19,12 @@ use libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_PRE_ROU
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Hop limits with which packets arrive at a server. All from here down to [`LOWEST_MARK`] are
+/// Hop limits with which packets arrive at a server. All from here down to `LOWEST_MARK` are
 /// marks: hosts begin with 64, 128 or 255, rarely with a few more.
 pub const FOR_OWNER: u8 = 171;
 const COPY: u8 = 170;
 const LOWEST_MARK: u8 = 160;
-/// The hop limit of a probe on its way back. A router would return it with [`COPY`].
+/// The hop limit of a probe on its way back. A router would return it with `COPY`.
 pub const RETURNED_PROBE: u8 = 199;
 /// Identifier and sequence number of the ICMP echo requests that are probes.
 pub const PROBE_MAGIC: [u8; 4] = *b"kvip";

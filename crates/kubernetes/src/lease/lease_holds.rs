@@ -316,6 +316,6 @@ pub enum WatchEvent {
     Changed(FoundLease),
     /// Changes are no longer seen.
     Lost,
-    /// The answer to [`LeaseRequest::Get`] or [`LeaseRequest::Put`].
+    /// The answer to [`LeaseRequest::Get`] or [`LeaseRequest::Write`].
     Response(LeaseResponse),
 }

@@ -1,7 +1,7 @@
-//! Channels, a mutex and a notification for the tasks of one thread.
+//! Channels and a mutex for the tasks of one thread.
 //!
-//! Except for [`Notify`], they implement the traits that openraft expects of its runtime. They read
-//! no clock, so a simulation always repeats exactly.
+//! They implement the traits that openraft expects of its runtime. They read no clock, so a
+//! simulation always repeats exactly.
 
 use event_listener::Event;
 use futures_channel::oneshot;
