@@ -1,8 +1,8 @@
 //! Converts configurations of keepalived, HAProxy and nginx to one of kube-vip.
 //!
-//! A reader for each program turns its statements into our configuration ([`output::Config`]). Each
-//! statement gets a [`table::Fate`], so that none is lost in silence. What becomes of which
-//! statement is in a [`table`].
+//! A reader for each program turns its statements into our configuration (`output::Config`). Each
+//! statement gets a `table::Fate`, so that none is lost in silence. What becomes of which
+//! statement is in a `table`.
 //!
 //! A message must be true for the file that is written. So each part is decided once, after the parts
 //! that it depends on, and only then are its statements told what became of them.
