@@ -299,7 +299,9 @@ fn peers_can_be_backends_and_ports_have_a_default() {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, false, |c| {
             c.extra.push("addPeersAsBackends: true".into());
-            c.balancers.push("{name: api, type: TCP, listen: vip:80, backendPort: 6443}".into());
+            c.balancers.push(
+                "{name: api, type: TCP, port: 80, bindToVip: true, backendPort: 6443}".into(),
+            );
         });
         let _servers: Vec<Backend> =
             cluster.nodes.iter().map(|n| Backend::start(&n.host, 6443, Kind::Name)).collect();

@@ -279,7 +279,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
         });
         let (code, error) = rig.run_err(&["reload"]);
         let problems = [
-            "n1.yaml:8: loadBalancers[1].port: 0 is less than 1",
+            "n1.yaml:8: loadBalancers[1].listen: 0 is not a place to listen",
             "n1.yaml:8: loadBalancers[1].balance: leastConn is not one of",
         ];
         assert!(
