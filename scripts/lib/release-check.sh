@@ -36,6 +36,7 @@ inside() {
     python3 -m http.server --bind 192.168.0.200 --directory "$release" 8000 >"$home/web.log" 2>&1 &
     for name in "${nodes[@]}"; do box "$name" "${name#pi}" "$home/debian"; done
     for name in "${nodes[@]}"; do wait_for "$name has booted" 120 box_is_up "$name"; done
+    wait_for 'the release is served' 60 on pi1 curl -fs -o /dev/null "$from/install.sh"
     for way in installer package image; do
         "by_$way"
         wait_for 'one holds the address' 60 one_holds
