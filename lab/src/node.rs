@@ -101,6 +101,9 @@ impl NodeConfig {
         for (id, ip, port) in &nodes {
             let _ = writeln!(text, "- {}", peer(id, ip, *port));
         }
+        if self.peers.is_empty() {
+            text += "singleNode: true\n"; // it keeps its own address that way
+        }
         if self.vips.is_empty() {
             let _ = writeln!(text, "vip: \"{}\"", self.vip);
         } else {

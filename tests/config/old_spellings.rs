@@ -23,7 +23,7 @@ fn old_keys_of_the_file_and_of_nodes_mean_the_same() {
             "nodes: [a:10.0.0.1, {id: b, address: '[fd00::2]:7'}]",
         ),
         ("singleNode: true", "nodes: [single]"),
-        ("singleNode: true\npeers: [a:10.0.0.5]", "nodes: a:10.0.0.5"),
+        ("singleNode: true\npeers: [a]", "nodes: a"),
         ("singleNode: true\nlocalPeer: {id: a, port: 10000}", "nodes: {id: a}"),
         ("nodes: a\nunit: db\nfollow: {unit: web}", "nodes: a\nruns: db\nfollow: {unit: web}"),
         ("nodes: a\npeerPort: 7", "nodes: a\nclusterPort: 7"),
@@ -100,6 +100,7 @@ fn a_flag_replaces_a_key_in_the_other_spelling() {
 fn errors_name_the_key_as_it_was_written() {
     for (text, expected) in [
         ("peers:\n- a:10.0.0.1\n- {id: b, address: 10.0.0.2, port: 0}", "f:4: peers[1].port: 0 is"),
+        ("nodes: [a:10.0.0.1]", "f:2: nodes: must list at least two nodes"),
         ("peers: [a:10.0.0.1]", "f:2: peers: must list at least two nodes"),
         ("localPeer: a:10.0.0.1\nremotePeers:\n- b:pi2", "f:4: remotePeers[0]: pi2 is a host name"),
         ("singleNode: true\nUnit: a b", "f:3: Unit: \"a b\" is not a systemd unit"),

@@ -177,7 +177,7 @@ fn command(who: Program) -> Result<Command, String> {
 /// Returns one configuration for all measurements.
 fn ours() -> String {
     format!(
-        "nodes: [n1:{FORWARDER}]\nvip: {VIP}\ninterface: eth0\n\
+        "nodes: [n1]\nvip: {VIP}\ninterface: eth0\n\
          loadBalancers:\n\
          - {{name: tcp, listen: vip:{PORT}, backends: [\"{SERVER}\"]}}\n\
          - {{name: udp, listen: vip:{PORT}/udp, backends: [\"{SERVER}\"]}}\n\

@@ -45,7 +45,7 @@ pub(crate) fn translate(root: &mut Entry, diagnostics: &mut Diagnostics) -> bool
     let mut ignored = Vec::new();
     remove_ignored(root, &mut ignored);
     warn_ignored(ignored, diagnostics);
-    nodes::check_peers(root, diagnostics);
+    nodes::check_lone_node(root, diagnostics);
     translate_settings(root, diagnostics);
     for address in items_of(root, "vip") {
         translate_settings(address, diagnostics);

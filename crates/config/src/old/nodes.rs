@@ -12,14 +12,18 @@ use std::net::{IpAddr, SocketAddr};
 /// The id of a single node whose file names none.
 const SINGLE_ID: &str = "single";
 
-/// Refuses `peers` with only one entry: unlike `nodes`, it doesn't say that there is no other node.
-pub(super) fn check_peers(root: &Entry, diagnostics: &mut Diagnostics) {
+/// Refuses a list of one node that may only lack the others: that node would take the address without
+/// asking them. A single node has no address, or `singleNode`.
+pub(super) fn check_lone_node(root: &Entry, diagnostics: &mut Diagnostics) {
     let switch = root.keys().iter().find(|(name, _)| super::is_key(name, "singleNode"));
     let is_single =
         switch.and_then(|(_, it)| it.text()).is_some_and(|it| parse_switch(it) == Ok(true));
-    if let Some(peers) = root.get("peers").filter(|peers| peers.items().len() == 1 && !is_single) {
-        let text = "must list at least two nodes. List all of them; if this is the only one, call the list `nodes`";
-        diagnostics.add_problem_at(&peers.place, text);
+    let Some(list) = root.get("peers").or(root.get("nodes")).filter(|_| !is_single) else { return };
+    let items = list.items();
+    let is_cut = root.get("peers").is_some() || read_nodes(&items).any(|it| it.address.is_some());
+    if items.len() == 1 && is_cut {
+        let text = "must list at least two nodes. List all of them; if this is the only one, write only its id, e.g. `nodes: [single]`";
+        diagnostics.add_problem_at(&list.place, text);
     }
 }
 
@@ -75,7 +79,7 @@ fn join_local_and_remotes(
             "needs localPeer with this node's id and address. Or list all nodes in `nodes` instead";
         diagnostics.add_problem_at(&place, text);
     } else if others.is_empty() {
-        let text = "there is no other node. List them in remotePeers; if this is the only one, write it in `nodes` instead";
+        let text = "there is no other node. List them in remotePeers; if this is the only one, write only its id in `nodes` instead";
         diagnostics.add_problem_at(&place, text);
     }
     for node in read_nodes(&others).filter(|node| node.witness) {

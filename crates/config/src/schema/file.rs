@@ -127,7 +127,7 @@ impl Keys for NodeKeys {
     fn keys(&mut self) -> Vec<Key<'_>> {
         vec![
             key("id", text(&mut self.id, validators::check_id), "A unique name"),
-            key("address", parsed(&mut self.address, hosts::parse_node_address), "The node's own IP address, optionally with the TCP and UDP port that the others connect to (default: 10000). A single node needs none"),
+            key("address", parsed(&mut self.address, hosts::parse_node_address), "The node's own IP address, optionally with the TCP and UDP port that the others connect to (default: 10000). A single node has none"),
             key("witness", switch(&mut self.witness), "true: the node only votes and never gets the address. It needs no root"),
             key("weight", number(&mut self.weight, &limits::NODE_WEIGHT), "With spread: the node's share of the clients"),
             key("interface", text(&mut self.interface, validators::check_interface), "Replaces `interface` of the file on this node"),
