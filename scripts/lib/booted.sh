@@ -609,11 +609,12 @@ tutorial() {
 
 # Checks that each command in an indented block of the pages was typed. Other tests cover the exceptions: those for
 # Kubernetes (scripts/test cluster), for containers (scripts/release --check) and for a witness (tests/net/keys.rs).
+# .ci/run runs the demo and the tests.
 all_typed() {
     local missing
     missing=$(
         sed -nE 's/  +#.*//; s/^ {4,}(\$ )?(sudo )?((kube-vip|scripts\/|systemctl|apt|ufw|firewall-cmd|cat|rm)\b.*)/\3/p' "$here"/{README.md,docs/*.md} |
-            grep -vE 'sample manifest|kube-apiserver|kube-vip-daemonset|--witness' | grep -vxFf "$box_home/commands"
+            grep -vE 'sample manifest|kube-apiserver|kube-vip-daemonset|--witness|^scripts/(demo|test)$' | grep -vxFf "$box_home/commands"
     ) || true
     [[ ! $missing ]] || die 'the pages show commands that this test has not typed' "$missing"
     ok 'the commands of the pages were typed'
