@@ -107,7 +107,7 @@ fn helm_installs_and_upgrades_the_chart() {
         assert_eq!(get("daemonset", "..nodeSelector.edge"), "a");
         assert_eq!(get("daemonset", "..requests.cpu"), "100m");
         helm("--reuse-values --set config.vip=10.99.0.100");
-        assert!(get("configmap", r".data.config\.yaml").starts_with("follow: kube-apiserver"));
+        assert!(get("configmap", r".data.config\.yaml").contains("\nfollow: kube-apiserver\n"));
         assert_eq!(get("daemonset", ".metadata.generation"), "2", "the Pods are replaced");
     });
 }

@@ -279,8 +279,8 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
         });
         let (code, error) = rig.run_err(&["reload"]);
         let problems = [
-            "n1.yaml:8: loadBalancers[1].listen: 0 is not a place to listen",
-            "n1.yaml:8: loadBalancers[1].balance: leastConn is not one of",
+            "n1.yaml:9: loadBalancers[1].listen: 0 is not a place to listen",
+            "n1.yaml:9: loadBalancers[1].balance: leastConn is not one of",
         ];
         assert!(
             code == 78 && error.lines().count() == 3 && problems.iter().all(|p| error.contains(p)),
