@@ -185,6 +185,7 @@ impl Daemon {
 
     /// Writes a new text to this node's file and applies it. If that fails, restores the old text.
     pub(super) async fn replace_file(&self, new: &str, old: &str) -> Result<(), ReloadError> {
+        let _lock = self.file_lock.lock().await;
         self.write_file(new).await?;
         let applied = self.reload(None).await;
         if applied.is_err() {

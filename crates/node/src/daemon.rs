@@ -139,6 +139,8 @@ pub struct Daemon {
     pub adopted: RefCell<Option<AdoptedConfig>>,
     /// Held by a command that changes something, so that only one runs at a time.
     pub command_lock: Mutex<()>,
+    /// Held while the file is replaced. The log does that too, while a command waits for it.
+    pub file_lock: Mutex<()>,
     pub stopping: Cell<bool>,
     pub service_addresses: RefCell<ServiceAddresses>,
     pub registration: Registration,
@@ -192,6 +194,7 @@ impl Daemon {
             has_terminal: process::has_terminal(),
             adopted: RefCell::default(),
             command_lock: Mutex::new(()),
+            file_lock: Mutex::new(()),
             stopping: Cell::new(false),
             service_addresses: RefCell::default(),
             registration: Registration::default(),
