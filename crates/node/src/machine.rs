@@ -100,7 +100,7 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
         address: config.local.address.to_string(),
         last_contact_ms: Some(0),
         connected: Some(present.map(|peer| peer.id.to_string()).gather()),
-        quiet: node.core().is_quiet(),
+        quiet: node.core().is_quiet() || crate::ports::are_unknown(node),
         obstacles: config.vips.iter().filter_map(obstacle).gather(),
         problems: list_problems(node),
         balancers: node.services.balancers.borrow().clone(),

@@ -21,6 +21,8 @@ use std::time::Duration;
 
 /// Pause between two rounds of questions.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a node of a pair looks whether its first round can begin.
+const FIRST_ROUND_POLL: Duration = Duration::from_millis(300);
 /// How long to wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A port is only closed if this many questions in a row get no answer. Packets get lost.
@@ -35,11 +37,36 @@ fn own_vips(config: &Config) -> impl Iterator<Item = &VipConfig> {
     config.vips.iter().filter(|vip| !vip.spread.is_service)
 }
 
+/// Returns true if this node of a pair has ports to ask at, and hasn't done that since its start.
+fn lacks_first_round(node: &Node, cluster: &Cluster) -> bool {
+    let config = node.config();
+    !cluster.has_asked_ports.get()
+        && config.remotes.len() == 1
+        && own_vips(&config).any(|vip| !ClientPort::list(&config, vip).is_empty())
+}
+
+fn knows_a_running_peer(cluster: &Cluster) -> bool {
+    cluster.reports.borrow().values().any(|(report, _)| report.machine.connected.is_some())
+}
+
+/// Returns true while nobody knows whether the ports of the other node of a pair are open. Only
+/// this node can find that out, and `status` must promise nothing before.
+pub fn are_unknown(node: &Node) -> bool {
+    node.cluster().is_some_and(|it| lacks_first_round(node, it) && knows_a_running_peer(it))
+}
+
 /// Asks at the ports of the other machines, again and again.
 pub async fn keep_asking(node: Rc<Node>) {
     let cluster = node.wait_for(|| node.cluster().cloned()).await;
     loop {
-        runtime::sleep_between(now() + ROUND_INTERVAL, now() + ROUND_INTERVAL * 6 / 5).await;
+        if lacks_first_round(&node, &cluster) {
+            runtime::sleep(FIRST_ROUND_POLL).await;
+            if node.core().is_quiet() || !knows_a_running_peer(&cluster) {
+                continue;
+            }
+        } else {
+            runtime::sleep_between(now() + ROUND_INTERVAL, now() + ROUND_INTERVAL * 6 / 5).await;
+        }
         let ask = |(machine, host, port): (NodeId, IpAddr, ClientPort)| {
             runtime::spawn(async move {
                 let answer = match ask_patiently(&port, host).await {
@@ -66,6 +93,7 @@ pub async fn keep_asking(node: Rc<Node>) {
                 && node.core().address(finding.host).is_none_or(|it| it.holder.1 < started)
         });
         cluster.port_findings.replace(findings);
+        cluster.has_asked_ports.set(true);
     }
 }
 
