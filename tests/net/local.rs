@@ -257,14 +257,13 @@ fn check_here_names_the_settings_that_services_need() {
         let advice = || {
             let (good, _, err) = node.run_command(&["check", "--here"]);
             assert!(good, "{err}");
-            err
+            err.replace("note: singleNode", "") // the lab's file has this old key
         };
         let name_server = dnsmasq(&host);
         wait_answer(&client, (VIP4, 53), QUESTION);
         let _web = listen(&host, ([0; 4], 80));
         let _local = listen(&host, (Ipv4Addr::LOCALHOST, 25));
-        // The lab's file has one old key.
-        assert!(!advice().replace("note: singleNode", "").contains("note:"), "{}", advice());
+        assert!(!advice().contains("note:"), "{}", advice());
         drop(name_server);
 
         let Some(_name_server) = unbound(&host) else { return };
