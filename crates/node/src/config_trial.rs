@@ -148,7 +148,7 @@ impl Daemon {
     }
 
     /// Stores the configuration that the members agreed on in this node's file, and applies it.
-    /// That needs a node that `is_behind`: it is new, or its file has an earlier configuration.
+    /// A different file is only replaced if the node `is_behind`: it is new, or has an earlier version.
     async fn adopt_config(
         &self,
         agreed: &SharedConfig,

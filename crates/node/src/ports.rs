@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// Pause between two rounds of questions.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a node of a pair looks whether its first round can begin.
+/// How often a node of a pair checks whether its first round can begin.
 const FIRST_ROUND_POLL: Duration = Duration::from_millis(300);
 /// How long to wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);

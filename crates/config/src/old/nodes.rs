@@ -12,8 +12,8 @@ use std::net::{IpAddr, SocketAddr};
 /// The id of a single node whose file names none.
 const SINGLE_ID: &str = "single";
 
-/// Refuses a list of one node that may only lack the others: that node would take the address without
-/// asking them. A single node has no address, or `singleNode`.
+/// Refuses a list of one node with an address. The other nodes were probably forgotten, and this one
+/// would take the shared address without asking them. `singleNode` says that it is meant.
 pub(super) fn check_lone_node(root: &Entry, diagnostics: &mut Diagnostics) {
     let switch = root.keys().iter().find(|(name, _)| super::is_key(name, "singleNode"));
     let is_single =
