@@ -6,11 +6,13 @@ use kube_vip_balancer::{
 };
 use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress, HealthCheck};
 use kube_vip_status::BalancerStatus;
+use kube_vip_sys::epoll::{self, PollInterest};
 use kube_vip_sys::reactor;
 use smol::future::poll_once;
-use socket2::SockRef;
+use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsFd;
 use std::pin::pin;
 use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
@@ -129,9 +131,7 @@ impl Rig {
     }
 
     pub fn connect(&self) -> TcpStream {
-        with_timeouts(
-            TcpStream::connect(("127.0.0.1", self.ports[0])).expect("the forwarder listens"),
-        )
+        connect_to(VIP, self.ports[0])
     }
 
     /// Blocks the forwarder's thread until the returned guard is dropped, like SIGSTOP.
@@ -160,6 +160,18 @@ impl Rig {
             thread::sleep(Duration::from_millis(2));
         }
     }
+}
+
+/// Opens a connection. If it is reset at once, the first read or write says so, never this function.
+pub fn connect_to(ip: IpAddr, port: u16) -> TcpStream {
+    let to = SocketAddr::new(ip, port);
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM, None).expect("a socket");
+    socket.set_nonblocking(true).expect("option");
+    let pending = socket.connect(&to.into()).expect_err("it doesn't wait");
+    assert_eq!(pending.raw_os_error(), Some(nix::libc::EINPROGRESS), "{pending}");
+    epoll::wait_ready([Some((socket.as_fd(), PollInterest::Write))]).expect("poll works");
+    socket.set_nonblocking(false).expect("option");
+    with_timeouts(socket.into())
 }
 
 /// Sets timeouts, so that no test hangs forever in a read or write.

@@ -88,15 +88,16 @@ fn each_address_has_its_own_clients() {
     s.config.vips = vec![one, two];
     let rig = Rig::with(s);
     let everywhere = rig.ports[1];
-    let connect =
-        |ip: IpAddr, port| with_timeouts(TcpStream::connect((ip, port)).expect("it listens"));
     let served =
         |mut c: &TcpStream| c.write_all(b"x").and_then(|()| c.read_exact(&mut [0])).is_ok();
-    assert!(!served(&connect(one, port)) && !served(&connect(two, port)));
+    assert!(!served(&connect_to(one, port)) && !served(&connect_to(two, port)));
     rig.control.start_serving(one);
-    assert!(served(&connect(one, port)) && !served(&connect(two, port)), "the other is elsewhere");
+    assert!(
+        served(&connect_to(one, port)) && !served(&connect_to(two, port)),
+        "the other is elsewhere"
+    );
     rig.control.start_serving(two);
-    let clients = [one, two].map(|ip| [connect(ip, port), connect(ip, everywhere)]);
+    let clients = [one, two].map(|ip| [connect_to(ip, port), connect_to(ip, everywhere)]);
     assert!(clients.iter().flatten().all(served));
     reactor::block_on(rig.control.stop_serving(one)).expect("epoll works");
     assert!(!clients[0].iter().any(served) && clients[1].iter().all(served));
@@ -106,8 +107,10 @@ fn each_address_has_its_own_clients() {
         .expect("epoll works")
         .expect("another address");
     rig.control.start_serving(third);
-    assert!(clients[1].iter().all(served) && served(&connect(third, port)));
-    let refused = |ip| TcpStream::connect((ip, port)).is_err();
+    assert!(clients[1].iter().all(served) && served(&connect_to(third, port)));
+    let refused = |ip| {
+        TcpStream::connect((ip, port)).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
+    };
     let end = Instant::now() + LONG;
     while !refused(one) {
         assert!(Instant::now() < end, "nobody listens where nothing floats any more");
