@@ -4,8 +4,7 @@
 use crate::address::{effort, id};
 use crate::fence::{SLACK, outlives_a_hold, sleep_until, start_keeper_with};
 use kube_vip_keeper::{
-    FromKeeper, HoldSource, KeeperConfig, KeeperOrder, KeeperReport, MAX_NODE_ADDRESSES,
-    RemovalReason,
+    FromKeeper, HoldSource, KeeperConfig, KeeperOrder, KeeperReport, RemovalReason,
 };
 use kube_vip_sys::clock;
 use lab::keeper_process::{self, HOLD, KeeperProcess, interface_address, ms};
@@ -124,7 +123,11 @@ fn expect_each(k: &mut KeeperProcess, count: usize, wanted: fn(&KeeperReport) ->
     position
 }
 
-/// With the timing of the preset `lan`, and more messages than the sockets take at once.
+/// More messages than the sockets take at once, and work for several holds. The kernel's effort grows
+/// with the square of this number, so many more would test how fast this machine is.
+const MANY_ADDRESSES: usize = 2000;
+
+/// With the timing of the preset `lan`.
 #[test]
 fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses() {
     isolated(
@@ -137,7 +140,7 @@ fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses(
                 0 => IpAddr::from([0xfd0a, 0, 0, 0, 0, 0, 0, n as u16]),
                 _ => IpAddr::from((0x0a0a_0000 + n as u32).to_be_bytes()),
             };
-            let services: Vec<IpAddr> = (2..MAX_NODE_ADDRESSES).map(service).collect();
+            let services: Vec<IpAddr> = (2..MANY_ADDRESSES).map(service).collect();
             let all = [VIP, OTHER].into_iter().chain(services.iter().copied());
             let mut places: Vec<_> =
                 all.map(|address| interface_address("eth0", address)).collect();
