@@ -287,6 +287,20 @@ fn a_router_that_limits_pings_does_not_vote() {
 }
 
 #[test]
+fn a_router_is_not_called_slow_because_of_one_disturbance() {
+    isolated("a_router_is_not_called_slow_because_of_one_disturbance", || {
+        let Some(nft) = find_program("nft", "nftables") else { return };
+        let rule = "type filter hook input priority 0; icmp type echo-request numgen inc mod 1000000 8-15 drop;";
+        let prepare = |router: &Host| {
+            router.sh(&format!("{} 'table inet t {{ chain c {{ {rule} }}; }}'", nft.display()));
+        };
+        let Some(pair) = Pair::start(&Lab::new(), false, prepare, "") else { return };
+        let log = pair.node(pair.wait_vote(|vote| vote.router.is_some())).log();
+        assert!(!log.contains("answers only"), "{log}");
+    });
+}
+
+#[test]
 fn a_router_that_is_turned_off_in_the_file_does_not_vote() {
     let name = "a_router_that_is_turned_off_in_the_file_does_not_vote";
     assert_refused(name, |_| {}, "router: false", "`router: false`");

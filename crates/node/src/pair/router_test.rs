@@ -28,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of unanswered reads in a row after which a router counts as silent.
 const ATTEMPTS: usize = 4;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Number of failed trials in a row after which a router counts as slow. One also fails if a node or
+/// its cable has trouble meanwhile, and then the router's vote may be needed soon.
+const TRIALS: usize = 2;
 /// Number of pings that a node sends from its own address during a test.
 const OWN_PINGS: u32 = 3;
 /// How long the last reply may take.
@@ -157,15 +160,19 @@ async fn test(
         Ok(_) => {}
     }
     let (count, interval) = (router.trial_reads(share), router.read_interval() / share);
-    Some(count_replies(node, partner, RouterReads { count, interval, ..reads }).await?.and_then(
-        |answered| {
-            if !Router::passes_trial(answered, count) {
-                return Err(RouterProblem::Slow(router.address, answered, count).into());
-            }
+    let mut answered = 0;
+    for _ in 0..TRIALS {
+        answered =
+            match count_replies(node, partner, RouterReads { count, interval, ..reads }).await? {
+                Ok(answered) => answered,
+                Err(why) => return Some(Err(why)),
+            };
+        if Router::passes_trial(answered, count) {
             measured.push((router, share));
-            Ok(router)
-        },
-    ))
+            return Some(Ok(router));
+        }
+    }
+    Some(Err(RouterProblem::Slow(router.address, answered, count).into()))
 }
 
 fn may_use_router(vip: &VipConfig) -> Result<(), Refusal> {
