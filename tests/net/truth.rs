@@ -322,6 +322,25 @@ fn status_and_drill_find_a_firewall_that_only_the_spare_has() {
 }
 
 #[test]
+fn after_a_start_status_promises_nothing_before_it_knows_the_ports() {
+    isolated("after_a_start_status_promises_nothing_before_it_knows_the_ports", || {
+        let (cluster, _services) = start_with_service();
+        cluster.nodes[..2].iter().for_each(Node::kill_both);
+        cluster.nodes[2].stop(Signal::SIGKILL); // a witness is a single process
+        for asker in [&cluster.nodes[0], &cluster.nodes[2]] {
+            let rule = format!("ipproto tcp sport 443 to {} blackhole", asker.host.ip4());
+            cluster.nodes[1].host.sh(&format!("ip rule add {rule}"));
+        }
+        cluster.nodes.iter().for_each(Node::restart);
+        wait_until("status names the firewall", LONG, || {
+            let (code, status) = output_of(&cluster.nodes[0], &["status"]);
+            assert_ne!(code, 0, "{status}");
+            status.contains("other machines can't reach its TCP port 443")
+        });
+    });
+}
+
+#[test]
 fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
     isolated("history_names_a_failed_service_and_counts_from_its_first_failed_check", || {
         let (cluster, mut services) = start_with_service();

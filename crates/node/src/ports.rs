@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// Pause between two rounds of questions.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a node of a pair checks whether its first round can begin.
+/// How often a node checks whether its first round can begin.
 const FIRST_ROUND_POLL: Duration = Duration::from_millis(300);
 /// How long to wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
@@ -37,11 +37,11 @@ fn own_vips(config: &Config) -> impl Iterator<Item = &VipConfig> {
     config.vips.iter().filter(|vip| !vip.spread.is_service)
 }
 
-/// Returns true if this node of a pair has ports to ask at, and hasn't done that since its start.
+/// Returns true if this node has ports to ask at, and hasn't done that since its start.
 fn lacks_first_round(node: &Node, cluster: &Cluster) -> bool {
     let config = node.config();
     !cluster.has_asked_ports.get()
-        && config.remotes.len() == 1
+        && !config.remotes.is_empty()
         && own_vips(&config).any(|vip| !ClientPort::list(&config, vip).is_empty())
 }
 
@@ -49,8 +49,8 @@ fn knows_a_running_peer(cluster: &Cluster) -> bool {
     cluster.reports.borrow().values().any(|(report, _)| report.machine.connected.is_some())
 }
 
-/// Returns true while nobody knows whether the ports of the other node of a pair are open. Only
-/// this node can find that out, and `status` must promise nothing before.
+/// Returns true while this node doesn't know whether the ports of the others are open. It may be
+/// the only one that can find that out, and `status` must promise nothing before.
 pub fn are_unknown(node: &Node) -> bool {
     node.cluster().is_some_and(|it| lacks_first_round(node, it) && knows_a_running_peer(it))
 }
