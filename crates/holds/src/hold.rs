@@ -16,7 +16,7 @@ pub enum HoldInput {
     Added(IpAddr),
     /// An acquired address is certainly gone, whether or not it was released. Reported once.
     ///
-    /// It is acquired again at once, unless the offer has become [`Fitness::Unable`] before.
+    /// It may be acquired again at once, unless the offer has become [`Fitness::Unable`] before.
     Removed(IpAddr),
 }
 
@@ -33,7 +33,7 @@ pub enum HoldEvent {
     Release(IpAddr, Release),
 }
 
-/// When all addresses from one source have to stop answering.
+/// When all addresses from one source have to go. The source allows for the time to remove them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Deadline {
     pub until: Instant,

@@ -39,12 +39,16 @@
 //! calls `poll_output` until it returns `None`, and passes `Timeout` at `next_deadline`. Every node
 //! runs both, and connects its own two like any other pair. Safety also needs this:
 //!
+//! - Messages are authentic, and all nodes begin with the same [`Members`].
+//! - The clock is at most 10 % fast or slow, and goes on while the machine is suspended.
+//! - What was saved is never replaced by an older copy.
 //! - The addresses of an earlier process are gone before a [`Candidate`] starts.
-//! - All addresses stop answering at the [`Deadline`], even if this process doesn't run any more.
+//! - All addresses stop answering within [`Timing::removal_time`] after the [`Deadline`], even if
+//!   this process doesn't run any more.
 //! - Nothing from a connection is delivered after a newer one to the same node has begun.
 //! - [`VoterInput::Exited`] is only reported when all addresses of that process are gone.
 //! - The [`Members`] change as described there.
-//! - Frames for a router leave in order with all others that claim the address.
+//! - A router gets a node's frames once, and in order with all its others that claim the address.
 #![forbid(unsafe_code)]
 
 mod candidate;

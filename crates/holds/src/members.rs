@@ -17,7 +17,8 @@ pub struct EntryId {
 ///
 /// Only one voter may join or leave at a time. The next change has to wait until a majority of the
 /// new list has stored it, and then for the longest lease. A third voter is first listed under
-/// `others`, which is such a change too: it takes the tie-breaker away.
+/// `others`, which is such a change too: it takes the tie-breaker away. A pair only becomes a single
+/// node if both have stored that, or if the other one is off for good.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Members {
     /// The entry that contains the list. `None` for the first list of a cluster.

@@ -65,8 +65,8 @@ pub struct Statement {
 /// One node's side of the agreements on all addresses.
 ///
 /// The caller asks [`Self::revise`] for changes, writes them to the disk, and then calls
-/// [`Self::use_saved`]. It passes the terms in force to its [`Candidate`](crate::Candidate) before
-/// it sends [`Self::statements`].
+/// [`Self::use_saved`]. It passes the terms in force to its [`Candidate`](crate::Candidate) at once,
+/// because the wait for the end of older holds begins then.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct Agreements(Vec<Saved>);
 

@@ -46,7 +46,8 @@ pub enum CandidateInput {
     /// The terms that are in force for an address.
     Terms(IpAddr, Option<Terms>),
     /// Until then this node has the tie-breaker of all addresses, which is a lease from outside. Both
-    /// nodes of a pair must use the same one, and no [`Terms`].
+    /// nodes of a pair must use the same one, and no [`Terms`]. The other node must not get it before
+    /// [`Timing::removal_time`] has passed, too.
     Lease(Instant),
     /// The router's reply to a ping about the first address. The last one is its asker's own.
     Echo(IpAddr, Echo, IpAddr),

@@ -1,8 +1,8 @@
 //! After a change of the outlook, all addresses are reviewed, but only a few at a time.
 //!
 //! Thousands at once would delay the heartbeats of a busy machine. That would change the outlook
-//! again, and the overload would never end. Nothing is unsafe meanwhile: the deadline doesn't depend
-//! on the outlook.
+//! again, and the overload would never end. Nothing is unsafe meanwhile: the deadline follows the
+//! grants, whether or not an address was reviewed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
