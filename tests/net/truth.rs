@@ -292,6 +292,18 @@ fn all_nodes_show_a_dead_service_on_the_spare_and_on_the_holder() {
 }
 
 #[test]
+fn all_nodes_show_a_frozen_keeper_on_the_spare() {
+    isolated("all_nodes_show_a_frozen_keeper_on_the_spare", || {
+        let (cluster, _services) = start_with_service();
+        cluster.nodes[1].signal(Signal::SIGSTOP);
+        wait_until_all_say(&cluster, 3, "its keeper process doesn't respond");
+        wait_until_all_say(&cluster, 3, "WARNING: if n1 fails");
+        cluster.nodes[1].signal(Signal::SIGCONT);
+        wait_until_all_say(&cluster, 0, "This cluster survives the loss of any one machine");
+    });
+}
+
+#[test]
 fn status_and_drill_find_a_firewall_that_only_the_spare_has() {
     isolated("status_and_drill_find_a_firewall_that_only_the_spare_has", || {
         let (cluster, _services) = start_with_service();

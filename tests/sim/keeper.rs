@@ -381,6 +381,7 @@ impl Keeper {
                 }
                 ToKeeper::SayHello { lan, hello } => return Some(KeeperRequest::Hello(lan, hello)),
                 ToKeeper::Router(..) => {}
+                ToKeeper::Ping => self.process.queue_report(FromKeeper::Pong),
                 ToKeeper::DelayStop(delay) => self.process.delay_exit(delay),
                 ToKeeper::Reload => self.process.queue_report(FromKeeper::Reloaded(Ok(()))),
             }

@@ -460,6 +460,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         FromKeeper::OwnAddressClaimed { .. } => return ("keeper heard a copy of this node", 0),
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),
         FromKeeper::Hello { .. } | FromKeeper::HellosLost => return ("keeper heard a hello", 0),
+        FromKeeper::Pong => return ("keeper answers a ping", QUIET),
         FromKeeper::Router(_) => return ("keeper heard a router", 0),
         FromKeeper::Fence { errno } => {
             return ("keeper tells of the fence", u64::from(errno.unsigned_abs()));

@@ -59,6 +59,8 @@ pub enum ToKeeper {
     DelayStop(Duration),
     /// Send a frame about a shared address to the router of a pair.
     Router(IpAddr, Router, RouterFrame),
+    /// The reply is [`FromKeeper::Pong`].
+    Ping,
 }
 
 /// An order for one address.
@@ -118,6 +120,8 @@ pub enum FromKeeper {
     HellosLost,
     /// It has arrived on the interface of its address, for this node's MAC address.
     Router(RouterReply),
+    /// Reply to [`ToKeeper::Ping`].
+    Pong,
 }
 
 /// A change of one address.

@@ -116,6 +116,7 @@ impl Cluster {
             runtime::sleep_between(now() + pause, now() + pause * 6 / 5).await;
             pause = (pause * 2).min(REPORT_INTERVAL[1]);
             let (asked_at, config) = (now(), node.config());
+            node.ping_keeper();
             self.update_reports(&node).await;
             let in_use = node.core().voter().map(Voter::longest_lease).unwrap_or_default();
             self.consensus.set_longest_lease(in_use.max(settings::longest_lease(&config)));

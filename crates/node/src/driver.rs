@@ -23,7 +23,7 @@ use kube_vip_cluster::peers::{
 };
 use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
-use kube_vip_holds::{Limits, Members, NodeId, RunId};
+use kube_vip_holds::{Instant, Limits, Members, NodeId, RunId};
 use kube_vip_keeper::{FromKeeper, KeeperReloadError, KeeperReport, MAX_NODE_ADDRESSES, ToKeeper};
 use kube_vip_keeper_client::KeeperClient;
 use kube_vip_sys::clock::wall_time;
@@ -41,8 +41,8 @@ use std::time::Duration;
 const LIMITS_FILE_NAME: &str = "limits";
 /// Pause between attempts to write it.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the keeper may take to read the configuration file.
-const KEEPER_RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the keeper may take to answer a ping, or to read the configuration file.
+const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this many outputs or reports, other tasks get a turn.
 const EFFECTS_PER_TURN: usize = 32;
 
@@ -84,6 +84,8 @@ pub struct Node {
     pub(crate) loop_delay: RefCell<LoopDelay>,
     /// The keeper's reply after it has read the configuration file again.
     keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
+    /// When the first ping since the keeper's last answer was sent.
+    keeper_pinged_at: Cell<Option<Instant>>,
     /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.
     end: Cell<Option<Result<(), NodeError>>>,
 }
@@ -130,6 +132,7 @@ impl Node {
             off_parts: OffParts::default(),
             loop_delay: RefCell::default(),
             keeper_reloaded: Cell::new(None),
+            keeper_pinged_at: Cell::new(None),
             end: Cell::new(None),
         });
         node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
@@ -193,7 +196,7 @@ impl Node {
             self.keeper_reloaded.set(None);
             self.send_to_keeper(ToKeeper::Reload);
             let reply = self.wait_for(|| self.keeper_reloaded.take());
-            let reply = runtime::timeout(KEEPER_RELOAD_TIMEOUT, reply).await;
+            let reply = runtime::timeout(KEEPER_REPLY_TIMEOUT, reply).await;
             reply.map_err(|_| ReloadError::SilentKeeper)??;
         }
         self.use_config(new);
@@ -321,6 +324,18 @@ impl Node {
         }
     }
 
+    /// A spare has no orders for its keeper, so nothing else would show that it is frozen.
+    pub(crate) fn ping_keeper(&self) {
+        if self.parts.keeper.is_some() {
+            self.keeper_pinged_at.update(|at| at.or(Some(now())));
+            self.send_to_keeper(ToKeeper::Ping);
+        }
+    }
+
+    pub(crate) fn is_keeper_silent(&self) -> bool {
+        self.keeper_pinged_at.get().is_some_and(|at| now() >= at + KEEPER_REPLY_TIMEOUT)
+    }
+
     /// The loop: carries out the core's outputs, and gives it its timeouts.
     async fn drive(self: Rc<Self>) {
         let (mut log, mut version) = (AddressLog::default(), 0);
@@ -426,6 +441,7 @@ impl Node {
                 Ok(FromKeeper::Hello { lan, hello }) => lan::on_hello(&self, lan, hello),
                 Ok(FromKeeper::HellosLost) => lan::on_hellos_lost(&self),
                 Ok(FromKeeper::Router(reply)) => self.pair.on_reply(&self, reply),
+                Ok(FromKeeper::Pong) => self.keeper_pinged_at.set(None),
                 Ok(FromKeeper::Stopping) => self.finish(Ok(())),
                 Ok(FromKeeper::Reloaded(result)) => {
                     self.keeper_reloaded.set(Some(result));

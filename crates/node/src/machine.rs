@@ -119,7 +119,9 @@ pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
     let own = local.held_since().and_then(|_| failing()).or_else(|| core.obstacle(local));
     // A unit that restarts doesn't lower the bid.
     let own = own.or_else(|| unit::find_problem(node, address).map(|_| Obstacle::Unit));
-    if let Some(obstacle) = own {
+    // Nor does a keeper that is only late: new bids would add to an overload.
+    let is_frozen = local.held_since().is_none() && node.is_keeper_silent();
+    if let Some(obstacle) = is_frozen.then_some(Obstacle::FrozenKeeper).or(own) {
         let mut status = describe_obstacle(node, address, obstacle);
         // A spare may get a Pod when the holder's is gone. That is up to Kubernetes.
         if obstacle == Obstacle::NoPod && local.held_since().is_some() {

@@ -235,6 +235,7 @@ impl Keeper {
                 return self.send_to_router(address, router, frame);
             }
             ToKeeper::DelayStop(delay) => return self.lifecycle.delay_exit(delay),
+            ToKeeper::Ping => return self.lifecycle.queue_report(FromKeeper::Pong),
         };
         let report = match (self.find_row(address), order) {
             (Some(row), KeeperOrder::Hold { hold, source }) => {
