@@ -68,7 +68,7 @@ impl UnitError {
             _ if self.is_denied() => "run `sudo kube-vip allow`".to_owned(),
             Self::Unusable(..) => "install or repair it, or correct the name in `runs`".to_owned(),
             Self::EmptyShell { unit, service } => {
-                format!("write `unit: {service}`, or add `PartOf={unit}` to that unit")
+                format!("write `runs: {service}`, or add `PartOf={unit}` to that unit")
             }
             Self::Failed { name, all } => repair(name, &format!("reset-failed {all}")),
             Self::Ended(name) | Self::KeepsRestarting(name) | Self::CantStart(name, _) => {
@@ -430,9 +430,9 @@ mod tests {
     fn a_shell_that_can_stop_nothing_is_refused() {
         let server = "db.service;WantedBy=app.service multi-user.target";
         let defect = graph(&["app.service;Type=oneshot;Wants=db.service", server]).find_defect();
-        assert!(defect.is_some_and(|it| it.explain("n1").contains("`unit: db.service`")));
+        assert!(defect.is_some_and(|it| it.explain("n1").contains("`runs: db.service`")));
         let defect = graph(&["app.target;Wants=db.target"]).find_defect();
-        assert!(defect.is_some_and(|it| it.explain("n1").contains("`unit: db.target`")));
+        assert!(defect.is_some_and(|it| it.explain("n1").contains("`runs: db.target`")));
         let stops_itself = "app.service;Type=oneshot;ExecStop={ path=/bin/x };Wants=db.service";
         assert_eq!(graph(&[stops_itself, server]).find_defect(), None);
     }
