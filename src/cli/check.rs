@@ -11,6 +11,7 @@ use kube_vip_config::{
 use kube_vip_keeper_client::{check_router, check_spread, describe_conflict};
 use kube_vip_node::{self as node, UnitFacts};
 use kube_vip_sys::{capabilities, host};
+use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 /// Checks the file, and with `--here` also whether this machine can run it.
@@ -29,7 +30,7 @@ pub fn run(args: &CheckArgs) -> ProgramExit {
             exit
         }
         Ok(None) => ProgramExit::BadConfig,
-        Ok(Some(summary)) => print(&format!("{}: no problems. {summary}", args.config.display())),
+        Ok(Some(summary)) => print(&format!("{}: {summary}", args.config.display())),
     }
 }
 
@@ -64,11 +65,15 @@ fn check_routers(args: &CheckArgs) -> Result<String, Failure> {
 
 /// Returns a summary, or `None` after it has printed why systemd wouldn't do its part.
 fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
-    let print_warning = |text: &str| eprintln!("{}: warning: {text}", args.config.display());
+    let has_warned = Cell::new(false);
+    let print_warning = |text: &str| {
+        has_warned.set(true);
+        eprintln!("{}: warning: {text}", args.config.display());
+    };
     let checked = config::check_file(&args.config, &ConfigOverrides::default())?;
     checked.warnings.iter().chain(&checked.hints).for_each(|line| eprintln!("{line}"));
     if !args.here {
-        return Ok(Some(checked.summarize()));
+        return Ok(Some(format!("no problems. {}", checked.summarize())));
     }
     let mut resolved = checked.resolve_here()?;
     let is_service = args.config == default_config_path() && setup::has_systemd_unit();
@@ -116,7 +121,12 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     }
     let problems = check_units(&config, writer, &print_warning);
     problems.iter().for_each(|problem| eprintln!("{}: {problem}", args.config.display()));
-    let summary = format!("{}; this machine is {} and ready", checked.summarize(), config.local.id);
+    let (contents, id) = (checked.summarize(), &config.local.id);
+    let summary = if has_warned.get() || warnings.len() > checked.warnings.len() {
+        format!("{contents}; this machine is {id} and can start, but see the warnings above")
+    } else {
+        format!("no problems. {contents}; this machine is {id} and ready")
+    };
     Ok(problems.is_empty().then_some(summary))
 }
 

@@ -252,3 +252,24 @@ fn a_group_outside_an_address_is_refused() {
         load(&format!("{NODES}vip: [10.0.0.9, 10.0.0.10]\ngroup: router")).expect_err("group");
     assert!(error.starts_with("f:3: group: unknown key; it is a key of an address"), "{error}");
 }
+
+#[test]
+fn the_configuration_shows_which_ports_are_for_clients() {
+    use kube_vip_balancer::health::{ClientPort, PortUse::*};
+    let balancer = "loadBalancers: [{listen: 'vip:80', backends: ['10.0.0.7:81']}]";
+    for (keys, expected) in [
+        ("spread: [53/udp]\nfollow: {dns: a}", &[(53, Spread)][..]),
+        ("spread: [53, 53/udp]\nfollow: {dns: a}", &[(53, Spread), (53, Spread)]),
+        (&format!("{balancer}\nfollow: {{dns: a}}"), &[(80, Balancer), (53, Followed)]),
+        (&format!("{balancer}\nfollow: {{tcp: 81}}"), &[(80, Balancer), (81, Checked)]),
+        ("follow: {http: 'http://localhost:81/'}", &[(81, Checked)]),
+        ("follow: {http: 'http://localhost:81/'}\nredirect: [81]", &[(81, Followed)]),
+        ("runs: postgresql\nredirect: [5432]", &[]),
+    ] {
+        let text = format!("nodes: ['a:10.0.0.1', 'b:10.0.0.2']\nvip: 10.0.0.100\n{keys}\n");
+        let config = crate::load(&text, &["10.0.0.1"]).expect("a valid file");
+        let ports = ClientPort::list(&config, &config.vips[0]);
+        let found: Vec<_> = ports.iter().map(|port| (port.number, port.usage)).collect();
+        assert_eq!(found, expected, "{keys}");
+    }
+}

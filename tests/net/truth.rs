@@ -3,7 +3,7 @@
 use kube_vip_status::{MoveStatus, NodeStatus};
 
 use lab::node::kube_vip;
-use lab::{Cluster, Lab, Node, Prober, isolated, secs, wait_for, wait_until};
+use lab::{Cluster, Lab, Node, NodeConfig, Prober, isolated, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::net::TcpListener;
 
@@ -330,6 +330,50 @@ fn status_and_drill_find_a_firewall_that_only_the_spare_has() {
         );
         let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
         assert!(!has_worked && why.contains("n2 can't serve 10.99.0.100"), "{why}");
+    });
+}
+
+#[test]
+fn status_finds_a_closed_port_in_redirect() {
+    if lab::emulator_has_no_nftables() {
+        return;
+    }
+    isolated("status_finds_a_closed_port_in_redirect", || {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            config.extra.push("redirect: [80]\nprefer: n1".to_owned());
+        });
+        let listen = |Node { host, .. }: &Node| host.enter(|| TcpListener::bind((host.ip4(), 80)));
+        let _services: Vec<_> = cluster.nodes.iter().map(listen).collect();
+        wait_until_all_say(&cluster, 0, "10.99.0.100 has been on n1");
+        cluster.nodes[1].host.sh("ip rule add ipproto tcp sport 80 blackhole");
+        wait_until_all_say(&cluster, 3, "other machines can't reach its TCP port 80");
+    });
+}
+
+#[test]
+fn a_drill_fails_if_the_only_backend_is_switched_off() {
+    isolated("a_drill_fails_if_the_only_backend_is_switched_off", || {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            config.balancer("web", 80, true, &["10.99.0.77:81".to_owned()]);
+        });
+        wait_until_all_say(&cluster, 0, "This cluster survives");
+        let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
+        assert!(!has_worked && why.contains("the balancer finds no backend"), "{why}");
+    });
+}
+
+#[test]
+fn check_does_not_call_a_machine_ready_whose_service_fails() {
+    isolated("check_does_not_call_a_machine_ready_whose_service_fails", || {
+        let host = Lab::new().host("n1");
+        let service = host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
+        let extra = vec!["follow: {tcp: 443}".to_owned()];
+        let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
+        wait_until("it has the address", LONG, || node.has_vip());
+        let check = || node.run_command(&["check", "--here"]);
+        assert!(check().1.contains("n1 and ready"), "{:?}", check());
+        drop(service);
+        assert!(check().1.contains("but see the warnings above"), "{:?}", check());
     });
 }
 

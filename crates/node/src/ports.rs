@@ -11,9 +11,10 @@ use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PortAnswer, PortFinding,
 };
 use kube_vip_cluster::peers::PeerView;
-use kube_vip_config::{Config, VipConfig};
+use kube_vip_config::{BalancerConfig, Config, VipConfig};
 use kube_vip_holds::NodeId;
 use kube_vip_status::NodeStatus;
+use kube_vip_status::control_socket::DRILL_TIMEOUT;
 use kube_vip_sys::runtime::{self, now};
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -27,8 +28,6 @@ const FIRST_ROUND_POLL: Duration = Duration::from_millis(300);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A port is only closed if this many questions in a row get no answer. Packets get lost.
 const ATTEMPTS: u32 = 3;
-/// How long a peer may take to ask at all ports of an address.
-const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of ports in a round.
 const MAX_PORTS: usize = 32;
 
@@ -229,11 +228,17 @@ pub async fn ask_as_client(node: &Node, address: IpAddr, chosen: Option<u16>) ->
         if let Err(why) = ask_patiently(&port, address).await {
             return Some(format!("{port} ({why})"));
         }
-        if port.usage == PortUse::Balancer
-            && !port.is_udp()
-            && let Err(e) = visit_balancer((address, port.number).into(), ANSWER_TIMEOUT).await
-        {
-            return Some(format!("{port} (the balancer finds no backend: {e})"));
+    }
+    let is_asked = |it: &&BalancerConfig| {
+        !it.udp && it.bind.includes(address) && chosen.is_none_or(|port| port == it.port)
+    };
+    let start_visit = |it: BalancerConfig| {
+        (it.port, runtime::spawn(async move { visit_balancer(&it, address).await }))
+    };
+    let balancers = config.balancers.iter().filter(is_asked).cloned();
+    for (port, visit) in balancers.map(start_visit).collect::<Vec<_>>() {
+        if let Ok(Err(e)) = visit.await {
+            return Some(format!("TCP port {port} (the balancer finds no backend: {e})"));
         }
     }
     None

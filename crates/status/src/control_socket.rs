@@ -41,6 +41,9 @@ const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 /// previous configuration.
 pub const CONFIG_TRIAL_DURATION: Duration = Duration::from_secs(30);
 
+/// How long a node may take to ask at all ports of an address.
+pub const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Number of clients that can be served at the same time, each by one [`serve_clients`]. Others
 /// wait in the socket's backlog.
 pub const MAX_CONTROL_CLIENTS: usize = 4;
@@ -55,13 +58,12 @@ pub trait ControlHandler {
 /// Returns how long a command may take: a move of an address, and if that fails an election. After
 /// a reload, all nodes may have to return to the previous configuration.
 pub fn command_timeout(command: &ControlCommand, lease: Duration) -> Duration {
-    COMMAND_TIMEOUT
-        + lease * 3
-        + if matches!(command, ControlCommand::Reload { .. }) {
-            CONFIG_TRIAL_DURATION
-        } else {
-            Duration::ZERO
-        }
+    let work = match command {
+        ControlCommand::Reload { .. } => CONFIG_TRIAL_DURATION,
+        ControlCommand::AskAsClient { .. } => DRILL_TIMEOUT,
+        _ => Duration::ZERO,
+    };
+    COMMAND_TIMEOUT + lease * 3 + work
 }
 
 /// The daemon's control socket.

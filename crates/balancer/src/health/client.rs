@@ -1,7 +1,9 @@
 //! Asks at the ports of a shared address as a client would.
 
 use super::probe::{HealthProbe, ProbeOutcome};
-use kube_vip_config::{Config, HealthCheck, HealthCheckKind, VipConfig};
+use crate::engine::SWEEP_INTERVAL;
+use kube_vip_common::spread::SpreadPort;
+use kube_vip_config::{BalancerConfig, Config, HealthCheck, HealthCheckKind, VipConfig};
 use kube_vip_sys::reactor::{self, AsyncFd};
 use smol::io::AsyncReadExt;
 use socket2::{Domain, Socket, Type};
@@ -12,13 +14,17 @@ use std::time::Duration;
 /// The port of the discard protocol. Usually nothing listens there, so the machine that has the
 /// address refuses the connection, which proves that it is reachable.
 const DISCARD_PORT: u16 = 9;
+/// How long a balancer may need to reset a client when it has no backend left to try.
+const RESET_TIME: Duration = Duration::from_millis(700);
+/// No visit to a balancer takes longer, however many backends it has to try.
+const LONGEST_VISIT: Duration = Duration::from_secs(20);
 
 /// Where the configuration names a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortUse {
     Spread,
     Balancer,
-    /// In `follow`, and nothing else shows where clients ask.
+    /// In `redirect`, or in `follow` and probably for clients.
     Followed,
     /// In `follow`, but it may only be there for checks.
     Checked,
@@ -57,20 +63,35 @@ impl ClientPort {
             ports.extend(kind.map(|kind| Self { kind, ..tcp(balancer.port, PortUse::Balancer) }));
         }
         let has_others = !ports.is_empty();
-        for (_, check) in vip.follow.iter().flat_map(|follow| &follow.checks) {
-            let Some(number) = check.port else { continue };
-            let is_private =
-                matches!(check.kind, HealthCheckKind::Http { .. }) && ![80, 443].contains(&number);
-            let usage = if has_others || is_private { PortUse::Checked } else { PortUse::Followed };
-            let mut port = tcp(number, usage);
-            if let HealthCheckKind::Dns(_) = check.kind {
-                port.kind = check.kind.clone();
-            }
+        // A service that starts with the address doesn't answer on a spare.
+        let runs_everywhere =
+            vip.unit.is_none() && vip.hooks.gaining.is_empty() && vip.hooks.gained.is_empty();
+        let redirected = vip.redirect.iter().filter(|port| runs_everywhere && !port.is_udp);
+        let checks = vip.follow.iter().flat_map(|follow| &follow.checks);
+        let followed = checks.filter_map(|(_, check)| Self::for_check(vip, check, has_others));
+        for port in redirected.map(|port| tcp(port.port, PortUse::Followed)).chain(followed) {
             if !ports.iter().any(|it| (it.number, it.is_udp()) == (port.number, port.is_udp())) {
                 ports.push(port);
             }
         }
         ports
+    }
+
+    /// Returns the port of a check in `follow`. `has_others`: clients are known to use other ports.
+    fn for_check(vip: &VipConfig, check: &HealthCheck, has_others: bool) -> Option<Self> {
+        let (number, is_udp) = (check.port?, matches!(check.kind, HealthCheckKind::Dns(_)));
+        let port = SpreadPort { port: number, is_udp };
+        let usage = match (&check.kind, number) {
+            _ if vip.spread.ports.contains(&port) => PortUse::Spread,
+            _ if vip.redirect.contains(&port) => PortUse::Followed,
+            (HealthCheckKind::Dns(_), 53) => PortUse::Followed,
+            _ if has_others => PortUse::Checked,
+            (HealthCheckKind::Http { .. }, 80 | 443) => PortUse::Followed,
+            (HealthCheckKind::Http { .. }, _) => PortUse::Checked,
+            _ => PortUse::Followed,
+        };
+        let kind = if is_udp { check.kind.clone() } else { HealthCheckKind::Tcp };
+        Some(Self { number, usage, kind })
     }
 
     /// Returns the ports for a drill: the `chosen` one, or those that are certainly for clients, or
@@ -116,11 +137,16 @@ impl ClientPort {
     }
 }
 
-/// Opens a real connection to a balancer, so that it tries a backend.
+/// Opens a real connection to a balancer, so that it tries its backends.
 ///
 /// # Errors
-/// It resets the connection within `time`, because it has none.
-pub async fn visit_balancer(at: SocketAddr, time: Duration) -> io::Result<()> {
+/// It resets the connection, because none of them answers.
+pub async fn visit_balancer(balancer: &BalancerConfig, host: IpAddr) -> io::Result<()> {
+    let at = SocketAddr::new(host, balancer.port);
+    // A backend that is switched off is as silent as one that waits for a request.
+    let unchecked = if balancer.health_checks.is_empty() { balancer.backends.len() } else { 0 };
+    let attempt = balancer.timeouts.connect + SWEEP_INTERVAL;
+    let time = (attempt * unchecked as u32 + RESET_TIME).min(LONGEST_VISIT);
     let visit = async {
         let socket = Socket::new(Domain::for_address(at), Type::STREAM, None)?;
         let stream = AsyncFd::<TcpStream>::connect(socket, at).await?;
