@@ -330,7 +330,8 @@ impl Scene {
     fn delete_many(&self) {
         let (probers, begun) = (self.watch(), Instant::now());
         self.client.sh(&format!(
-            "cd /run/lab; curl -sSf --retry 10 -X DELETE -o /dev/null --cacert pki/ca.crt --cert admin.crt --key admin.key \
+            "cd /run/lab; curl -sSf --retry 10 --retry-all-errors -X DELETE -o /dev/null \
+             --cacert pki/ca.crt --cert admin.crt --key admin.key \
              'https://{}:6443/api/v1/namespaces/default/services?fieldSelector=metadata.name!=web,metadata.name!=kubernetes'",
             self.cluster.hosts[0].ip4()
         ));
