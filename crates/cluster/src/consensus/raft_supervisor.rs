@@ -9,7 +9,7 @@ use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
     AppendEntriesResponse, ClusterCommand, ConsensusRequest, ConsensusResponse, EntryId,
     MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse,
-    StoredMembership, Vote,
+    StoredMembership, Vote, VoteRequest,
 };
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
@@ -349,6 +349,20 @@ impl RaftSupervisor {
         })
     }
 
+    /// Returns true if a candidate may lack an entry that this node had before it lost its state.
+    ///
+    /// This node's own log can't tell, so those of the other voters take its place. It doesn't wait
+    /// for absent ones: they may be dead, and the addresses need this node's grants.
+    async fn may_lack_lost_entry(&self, candidate: &VoteRequest) -> bool {
+        if self.client.store.has_caught_up() {
+            return false;
+        }
+        let answers = self.query_members().await;
+        let configured = self.client.configured.borrow();
+        let mut voters = configured.founders().iter().filter_map(|id| answers.get(id));
+        voters.any(|voter| voter.caught_up && voter.last_entry > candidate.last_log_id)
+    }
+
     /// Returns true if this node may stand for election. Like others, it may not if it lost its
     /// state and its voters aren't the nodes in its configuration.
     fn can_lead(&self) -> bool {
@@ -424,6 +438,11 @@ impl RaftSupervisor {
     }
 
     async fn forward_to_raft(&self, from: &NodeId, request: RaftRequest) -> ConsensusResponse {
+        if let RaftRequest::Vote(candidate) | RaftRequest::PreVote(candidate) = &request
+            && self.may_lack_lost_entry(candidate).await
+        {
+            return ConsensusResponse::Refused("another voter has a newer log".to_string());
+        }
         let _turn = self.request_lock.lock().await;
         let Some(raft) = self.raft() else {
             return ConsensusResponse::Refused("it can't write to its disk".to_string());

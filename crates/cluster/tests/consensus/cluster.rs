@@ -207,6 +207,25 @@ fn a_member_without_state_can_vote_while_another_is_missing() {
     }
 }
 
+/// Which of the other two stands for election first is a matter of timing.
+#[test]
+fn a_member_without_state_elects_nobody_who_lacks_what_it_had() {
+    for lead in (0..1500).step_by(250).map(Duration::from_millis) {
+        let mut world = three();
+        world.run(Duration::from_secs(1));
+        world.kill("c");
+        world.write("a", hand_over(ADDRESS, "b")).unwrap();
+        world.until_handed_to("ab", "b");
+        world.kill("ab");
+        world.wipe("a");
+        world.start("c", "abc");
+        world.run(Duration::from_secs(10) + lead);
+        world.start("ba", "abc");
+        assert_eq!(world.until_leader().0, "b", "only b has the handover");
+        world.until_handed_to("abc", "b");
+    }
+}
+
 /// a and b would be a majority of the members in a's list. But according to b's configuration there
 /// are more members now, and those may have moved on.
 #[test]
