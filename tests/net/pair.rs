@@ -301,6 +301,22 @@ fn a_router_is_not_called_slow_because_of_one_disturbance() {
 }
 
 #[test]
+fn a_router_is_not_blamed_for_a_frozen_keeper() {
+    isolated("a_router_is_not_blamed_for_a_frozen_keeper", || {
+        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        pair.node(spare).signal(Signal::SIGSTOP);
+        wait_until("a test is long overdue", PATIENCE, || {
+            let vote = pair.node(holder).wait_status().addresses.remove(0).third_vote.unwrap();
+            assert_eq!(vote.problem, None);
+            vote.tested_secs_ago > Some(16)
+        });
+        pair.power_off(holder);
+        pair.node(spare).signal(Signal::SIGCONT);
+        pair.wait_holder(spare);
+    });
+}
+
+#[test]
 fn a_router_that_is_turned_off_in_the_file_does_not_vote() {
     let name = "a_router_that_is_turned_off_in_the_file_does_not_vote";
     assert_refused(name, |_| {}, "router: false", "`router: false`");

@@ -281,7 +281,7 @@ impl PeerHandler for Handler {
                 (ConsensusRequest::ReadRouter(reads), _)
                     if pair::partner(node).as_ref() == Some(&from) =>
                 {
-                    ConsensusResponse::RouterRead(router_test::send_reads(node, reads).await)
+                    router_test::send_reads(node, reads).await
                 }
                 (ConsensusRequest::GetReport, _) => {
                     machine::refresh(node).await;

@@ -332,6 +332,14 @@ impl Node {
         }
     }
 
+    /// Waits for `time`. Returns true if the keeper has answered a ping meanwhile.
+    pub(crate) async fn wait_with_keeper(&self, time: Duration) -> bool {
+        self.ping_keeper();
+        let pinged_at = self.keeper_pinged_at.get();
+        runtime::sleep(time).await;
+        self.keeper_pinged_at.get() != pinged_at
+    }
+
     pub(crate) fn is_keeper_silent(&self) -> bool {
         self.keeper_pinged_at.get().is_some_and(|at| now() >= at + KEEPER_REPLY_TIMEOUT)
     }

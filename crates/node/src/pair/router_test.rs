@@ -226,11 +226,10 @@ async fn count_replies(
     })
 }
 
-/// Sends the reads that the holder asks for. Returns the replies that have come back here, or
-/// `None` if this node could never count on a router.
-pub async fn send_reads(node: &Node, reads: RouterReads) -> Option<ReplyCount> {
+/// Sends the reads that the holder asks for, and reports the replies that have come back here.
+pub async fn send_reads(node: &Node, reads: RouterReads) -> ConsensusResponse {
     if node.parts.keeper.is_none() || node.core().fence_errno.is_some_and(|errno| errno != 0) {
-        return None;
+        return ConsensusResponse::RouterRead(None);
     }
     node.pair.replies.begin(reads);
     let (end, interval) =
@@ -246,6 +245,13 @@ pub async fn send_reads(node: &Node, reads: RouterReads) -> Option<ReplyCount> {
         send(EchoKind::Test);
         runtime::sleep(interval).await;
     }
-    runtime::sleep(REPLY_TIME).await;
-    Some(node.pair.replies.end(reads))
+    // Silence is only the router's fault if the keeper has sent the reads, and then listened.
+    let has_sent = node.wait_with_keeper(REPLY_TIME / 2).await;
+    let has_listened = node.wait_with_keeper(REPLY_TIME / 2).await;
+    let replies = node.pair.replies.end(reads);
+    if has_sent && has_listened {
+        ConsensusResponse::RouterRead(Some(replies))
+    } else {
+        ConsensusResponse::Refused("its keeper process is late".to_string())
+    }
 }
