@@ -318,10 +318,10 @@ fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
             router.sh(&format!("{nft} 'table inet t {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}'"));
             last();
             router.sh(&format!("{nft} delete table inet t"));
-            // A trial that has begun meanwhile still fails, and nothing shows that before its end.
-            sleep(ROUTER_TRIAL_TIME);
         }
     }
+    // A test that has begun meanwhile still fails, and nothing shows that before its end.
+    sleep(ROUTER_TRIAL_TIME);
 }
 
 /// Edits the file on this machine and reloads it. That may be refused while something is wrong.
@@ -345,6 +345,7 @@ fn insist(world: &World, words: &[&str], is_done: impl Fn(&str) -> bool) -> bool
     world.wait(world.plan.patience + secs(20), || {
         let members = world.members();
         let machine = &members[turns.next().unwrap_or_default() % members.len()];
+        world.repair_log();
         if words[0] == "node" {
             world.discard_edits();
         }

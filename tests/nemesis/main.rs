@@ -52,7 +52,7 @@ fn five_nodes_survive_random_faults() {
 
 #[test]
 fn a_pair_survives_random_faults() {
-    let Some(outcome) = run::run("suite-pair", &Plan::for_pair(1, 1)) else { return };
+    let Some(outcome) = run::run("suite-pair", &Plan::for_nodes(2, 1, 1)) else { return };
     assert!(outcome.findings.is_empty(), "{}", outcome.report());
 }
 

@@ -193,8 +193,12 @@ impl Fault {
     /// Returns true if it loses a disk or changes the members. The cluster only has to survive one
     /// of these at a time, and not together with a machine that stays away.
     pub fn is_grave(&self) -> bool {
+        self.loses_disk() || *self == Fault::Grow
+    }
+
+    pub fn loses_disk(&self) -> bool {
         use Fault::*;
-        matches!(self, Power(Disk::Wiped | Disk::Damaged) | DeleteState | Grow | Replace)
+        matches!(self, Power(Disk::Wiped | Disk::Damaged) | DeleteState | Replace)
     }
 
     /// Returns true if the machine can't hold an address while this lasts.
@@ -249,9 +253,9 @@ impl Plan {
         plan
     }
 
-    /// The same for two nodes and their router.
-    pub fn for_pair(seed: u64, rounds: usize) -> Plan {
-        let (mut rng, mut plan) = (Rng::new(seed), Plan { nodes: 2, ..Plan::default() });
+    /// The same for so many nodes. Two have a router.
+    pub fn for_nodes(nodes: usize, seed: u64, rounds: usize) -> Plan {
+        let (mut rng, mut plan) = (Rng::new(seed), Plan { nodes, ..Plan::default() });
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
         plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
         plan
@@ -484,7 +488,7 @@ fn a_plan_depends_only_on_its_seed_and_survives_as_text() {
 
 #[test]
 fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
-    let plans = (1..10).flat_map(|seed| [Plan::from_seed(seed, 30), Plan::for_pair(seed, 3)]);
+    let plans = (1..10).flat_map(|seed| [Plan::from_seed(seed, 30), Plan::for_nodes(2, seed, 3)]);
     let rounds: Vec<_> = plans.flat_map(|plan| plan.rounds).collect();
     for (words, _, fault) in FAULTS {
         assert!(rounds.iter().flatten().any(|step| step.fault == *fault), "no {words}");

@@ -18,7 +18,7 @@ const DIRECTORY: &str = "KUBE_VIP_NEMESIS_DIRECTORY";
 const USAGE: &str = "\
 usage: scripts/test nemesis [OPTION…]
   --seed N      the seed of the first plan. Default: a new one
-  --pair        two nodes, and a router that fails too
+  --nodes N     2 to 9; two have a router that fails too. Default: 3 or 5, by the seed
   --rounds N    rounds of faults in each plan. Default: 3
   --hours H     go on with the next seeds for so long, or until a check fails
   --lease MS    the lease of the nodes. Default: 1600, which suits a busy machine
@@ -33,7 +33,7 @@ struct Options {
     hours: f64,
     lease: Option<u64>,
     plan: Option<Plan>,
-    pair: bool,
+    nodes: Option<usize>,
     shrink: bool,
     print: bool,
 }
@@ -134,19 +134,25 @@ impl Options {
                 "--hours" => options.hours = value(word, words.next())?,
                 "--lease" => options.lease = Some(value(word, words.next())?),
                 "--plan" => options.plan = Some(read_plan(&value::<PathBuf>(word, words.next())?)?),
-                "--pair" => options.pair = true,
+                "--nodes" => options.nodes = Some(value(word, words.next())?),
                 "--shrink" => options.shrink = true,
                 "--print" => options.print = true,
                 _ => return Err(format!("there is no option {word}")),
             }
+        }
+        if options.nodes.is_some_and(|nodes| !(2..=9).contains(&nodes)) {
+            return Err("--nodes must be from 2 to 9".to_owned());
         }
         options.plan(options.seed).to_string().parse::<Plan>()?; // checks the lease
         Ok(options)
     }
 
     fn plan(&self, seed: u64) -> Plan {
-        let random = if self.pair { Plan::for_pair } else { Plan::from_seed };
-        let plan = self.plan.clone().unwrap_or_else(|| random(seed, self.rounds));
+        let plan = match (&self.plan, self.nodes) {
+            (Some(plan), _) => plan.clone(),
+            (None, Some(nodes)) => Plan::for_nodes(nodes, seed, self.rounds),
+            (None, None) => Plan::from_seed(seed, self.rounds),
+        };
         Plan { lease: self.lease.map_or(plan.lease, ms), ..plan }
     }
 }

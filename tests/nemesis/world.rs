@@ -56,7 +56,19 @@ pub struct State {
     pub confirmed: u32,
     /// Nodes whose file has an edit that `reload` didn't confirm.
     pub edited: BTreeSet<String>,
+    log: LogState,
     findings: Vec<Finding>,
+}
+
+/// What may have happened to the replicated log in this round.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum LogState {
+    #[default]
+    Intact,
+    /// A disk is lost, perhaps while all other nodes with the last entry are away.
+    AtRisk,
+    /// A node has discarded its log. Its file may have an edit that the others lack.
+    Recovered,
 }
 
 /// Plays the plan up to the first round in which a check fails. Call it in the lab's namespaces.
@@ -146,6 +158,8 @@ impl World {
     fn play_round(&self, steps: &[Step]) {
         let begin = self.now();
         self.state().troubles.clear();
+        let loses_disk = steps.iter().any(|step| step.fault.loses_disk());
+        self.state().log = if loses_disk { LogState::AtRisk } else { LogState::Intact };
         faults::play(self, steps);
         self.heal(self.plan.patience);
         self.judge_since(begin);
@@ -289,12 +303,36 @@ impl World {
 
     fn heal(&self, patience: Duration) {
         let has_healed = self.wait(patience, || {
+            self.repair_log();
             self.discard_edits();
             let complaints = self.complaints();
             if complaints.is_empty() { self.complaints() } else { complaints } // and it stays so
         });
         if has_healed {
             self.say("all is well");
+        }
+    }
+
+    /// Follows the advice of `status` after the loss of a disk, as an administrator would.
+    pub fn repair_log(&self) {
+        if self.state().log == LogState::Intact {
+            return;
+        }
+        let members = self.members();
+        for machine in &members {
+            let status = machine.command(&["status"]).unwrap_or_else(|text| text);
+            let status = status.split_whitespace().collect::<Vec<_>>().join(" ");
+            if status.contains("hasn't had a leader") && self.command(machine, &["node", "recover"])
+            {
+                self.state().log = LogState::Recovered;
+            }
+        }
+        let revision = |machine: &&Arc<Machine>| setup::revision(&machine.read_file());
+        if self.state().log == LogState::Recovered
+            && let Some(newest) = members.iter().max_by_key(revision)
+            && members.iter().any(|machine| revision(&machine) < revision(&newest))
+        {
+            self.command(newest, &["reload"]);
         }
     }
 
