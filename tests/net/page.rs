@@ -110,6 +110,10 @@ fn a_reload_starts_moves_and_ends_the_page() {
             assert!(has_worked, "{why}");
             wait_until(&format!("`{line}` is in force"), LONG, || [80, 81].map(is_open) == open);
         }
+        let _other = host.enter(|| TcpListener::bind(("0.0.0.0", 82))).expect("free");
+        std::fs::write(node.file(), node.config.yaml() + "page: 82").expect("writable");
+        let (has_worked, _, why) = node.run_command(&["reload"]);
+        assert!(!has_worked && why.contains("page: 82 is already in use"), "{why}");
     });
 }
 

@@ -128,9 +128,11 @@ fn gather_facts(
         .map_err(|reason| diagnostics.add_problem(&resolved.location, "secretFile", reason))
         .unwrap_or_default();
     let daemon_ids = user_ids.unwrap_or((geteuid(), getegid()));
-    if running.is_none() {
-        // A running node uses its directories and ports already. They can't change without a
-        // restart, and the balancer checks its new ports when it opens them.
+    if let Some(running) = running {
+        // Its directories and its own port can't change without a restart, and the balancer checks
+        // its new ports when it opens them.
+        ports::check_new_page(resolved, running, diagnostics);
+    } else {
         files::check_directories(resolved, daemon_ids, diagnostics);
         ports::check_ports(resolved, diagnostics);
     }

@@ -1,7 +1,7 @@
 //! Checks whether the daemon can use its ports, by opening each for a moment.
 
 use crate::HolderChoice;
-use crate::{BindAddress, Diagnostics, ResolvedConfig, SectionLocation, socket_path};
+use crate::{BindAddress, Config, Diagnostics, ResolvedConfig, SectionLocation, socket_path};
 use kube_vip_sys::{tcp, udp};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -27,18 +27,29 @@ pub(super) fn check_ports(resolved: &ResolvedConfig, diagnostics: &mut Diagnosti
     if socket_path::connect(&resolved.config.control_socket).is_ok() {
         return;
     }
-    for PortCheck { address, udp, location, key, advice, is_essential, .. } in
-        list_ports(resolved).into_iter().filter(PortCheck::is_taken)
-    {
-        let (number, kind) = (address.port(), if udp { 'u' } else { 't' });
-        let hint = format!("`sudo ss -l{kind}np 'sport = :{number}'` shows which one");
-        let text = format!(
-            "{number} is already in use by another program; {hint}. Stop that program, {advice}"
-        );
-        match is_essential {
-            true => diagnostics.add_problem(location, key, text),
-            false => diagnostics.add_warning(location, key, text),
+    for port in list_ports(resolved).into_iter().filter(PortCheck::is_taken) {
+        match port.is_essential {
+            true => diagnostics.add_problem(port.location, port.key, port.describe_conflict()),
+            false => diagnostics.add_warning(port.location, port.key, port.describe_conflict()),
         }
+    }
+}
+
+/// Refuses to move the page of a `running` node to a port that another program uses.
+pub(super) fn check_new_page(
+    resolved: &ResolvedConfig,
+    running: &Config,
+    diagnostics: &mut Diagnostics,
+) {
+    let is_own = |number| {
+        running.page.is_some_and(|it| it.port() == number)
+            || running.balancers.iter().any(|it| it.port == number)
+    };
+    if let Some(port) = list_ports(resolved).into_iter().find(|port| port.key == "page")
+        && !is_own(port.address.port())
+        && port.is_taken()
+    {
+        diagnostics.add_problem(port.location, port.key, port.describe_conflict());
     }
 }
 
@@ -92,6 +103,15 @@ fn list_ports(resolved: &ResolvedConfig) -> Vec<PortCheck<'_>> {
 }
 
 impl PortCheck<'_> {
+    fn describe_conflict(&self) -> String {
+        let (number, kind) = (self.address.port(), if self.udp { 'u' } else { 't' });
+        let hint = format!("`sudo ss -l{kind}np 'sport = :{number}'` shows which one");
+        let advice = self.advice;
+        format!(
+            "{number} is already in use by another program; {hint}. Stop that program, {advice}"
+        )
+    }
+
     /// Returns true if another program uses the port. Other errors, such as a missing privilege,
     /// are reported elsewhere.
     fn is_taken(&self) -> bool {
