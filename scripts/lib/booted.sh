@@ -244,6 +244,7 @@ confined() {
         [[ $(value "$name" "$(daemon "$name")" CapPrm) == 0000000000000400 ]] || fail 'the daemon has other capabilities than NET_BIND_SERVICE'
         [[ $(on "$name" stat -c %U:%a /var/lib/kube-vip /run/kube-vip) == $'kube-vip:700\nkube-vip:750' ]] || fail 'wrong owner or mode of the directories'
     done
+    [[ $(as_user pi1 daemon kube-vip status 2>&1) == *'Try it with sudo'* ]] || fail "status doesn't tell other users to use sudo"
     on pi1 useradd -G kube-vip alice
     as_user pi1 alice kube-vip handover >/dev/null || fail "a member of the group kube-vip can't move the address"
     settled 'both processes are confined, and their group can use them'

@@ -31,7 +31,7 @@ pub fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
             .map_err(|problems| print_problems(&problems)),
         None => match &list_running_sockets()[..] {
             [socket] => Ok(socket.clone()),
-            [] => Err(print_failure(&explain_not_running())),
+            [] => Err(print_failure(&explain_no_socket())),
             sockets => {
                 let options: BTreeSet<String> =
                     sockets.iter().map(|socket| format!("-c {}", socket.display())).gather();
@@ -44,7 +44,10 @@ pub fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
     }
 }
 
-fn explain_not_running() -> String {
+fn explain_no_socket() -> String {
+    if std::fs::read_dir(RUNTIME_DIR).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
+        return format!("no permission to read {RUNTIME_DIR}. Try it with sudo");
+    }
     let advice = if !Path::new(DEFAULT_CONFIG_PATH).exists() {
         "Set up the first machine with `sudo kube-vip up --vip 192.168.0.100`, and each other one with `sudo kube-vip join ADDRESS`".to_owned()
     } else {

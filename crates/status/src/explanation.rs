@@ -99,6 +99,10 @@ pub(crate) fn explain_no_answer(s: &NodeStatus, a: &AddressStatus) -> Option<Str
 /// and what to do.
 pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
     if let Some(address) = s.lost_address.as_ref().filter(|_| !s.majority) {
+        // Network managers remove the addresses of an interface without a link.
+        if let Some(a) = s.addresses.iter().find(|a| a.link_down && !a.interface_missing) {
+            return Some(format!("{}. Another node may have the address", explain_no_link(a)));
+        }
         return Some(format!(
             "this machine has lost its own address, {address}. If all machines have new addresses (a new router), write them into the configuration on every machine, restart kube-vip on each, and run `sudo kube-vip reload` on one. Otherwise give it back, or run `sudo kube-vip node replace {}:NEW_ADDRESS` on another node, and here `sudo kube-vip join` with that node's address",
             s.id

@@ -97,6 +97,9 @@ fn explains_what_to_do_after_changes_of_the_machine() {
             && text.contains("kube-vip node replace a:"),
         "{text}"
     );
+    s.addresses[0].interface_missing = false;
+    let text = first_line(&s);
+    assert!(text.contains("no link") && !text.contains("replace"), "{text}");
 }
 
 #[test]
