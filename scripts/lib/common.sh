@@ -49,7 +49,8 @@ need() {
 need_rust() {
     [[ ! -d ${CARGO_HOME:-$HOME/.cargo}/bin ]] || PATH=${CARGO_HOME:-$HOME/.cargo}/bin:$PATH
     have cargo || die "Rust is not installed" \
-        "install one: curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal" \
+        "install it (this needs the packages curl and ca-certificates):" \
+        "curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal" \
         "then run ${0} again"
     local wanted found
     wanted=$(cargo_value rust-version)

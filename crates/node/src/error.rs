@@ -172,7 +172,8 @@ pub enum ReloadError {
     Edited { file: PathBuf, id: String },
     #[error(
         "the file runs a program that the file on {id} doesn't contain (`{command}`). A machine \
-         accepts programs only from its own administrator: copy the file to {id}, then reload again"
+         accepts programs only from its own administrator: copy the file to {id}, then reload again. \
+         A unit, or a program that runs as root, also needs `sudo kube-vip allow` on each node"
     )]
     NewProgram { id: String, command: String },
     #[error(

@@ -153,7 +153,9 @@ pub fn add_closed_ports(status: &mut NodeStatus, config: &Config, findings: &[&P
             for machine in status.peers.iter_mut().chain([&mut status.machine]) {
                 let advice = match judge_port(port.usage, vip.address, &machine.id, &findings) {
                     PortAnswer::Good => continue,
-                    PortAnswer::Refused => "Check its firewall, and where the service listens",
+                    PortAnswer::Refused => {
+                        "Check that the service runs, where it listens, and the firewall"
+                    }
                     PortAnswer::Silent => "Check its firewall",
                 };
                 let reason = format!("other machines can't reach its {port}. {advice}");

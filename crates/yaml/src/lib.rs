@@ -143,7 +143,7 @@ fn syntax_problem(text: &str, error: &ScanError) -> YamlError {
     let hint = if indentation.contains('\t') {
         "Use spaces for indentation instead of tabs"
     } else {
-        "Check this line and the one before it"
+        "Check this line and the one before it, also the spaces at the start and after each colon"
     };
     problem_at(marker, format!("is not valid YAML: {reason}. {hint}"))
 }

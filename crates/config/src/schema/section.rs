@@ -102,6 +102,9 @@ fn read_keys(
         let known = KEY_ADVICE.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
         let advice = match (known, find_nearest(name, names.iter().copied())) {
             (Some((_, advice)), _) => (*advice).to_owned(),
+            _ if name.split_once(':').is_some_and(|(key, _)| names.contains(&key)) => {
+                "put a space after the colon".to_owned()
+            }
             (None, Some(nearest)) => {
                 location.keys.push((nearest, value.place.clone(), false));
                 format!("did you mean `{nearest}`?")
