@@ -170,6 +170,11 @@ impl World {
         // Clocks differ by up to 10 %. The others receive at least every second heartbeat of a
         // holder. Leftovers of a dead holder may answer until its sessions end.
         let beats = 2 * self.setup.heartbeat_ms + 10;
+        // Addresses that reach a node together share one entry, which has their longest outage.
+        let mut longest = vec![0; self.hosts.len()];
+        for (_, to, away) in self.check.tracks.iter().filter_map(|track| track.moved) {
+            longest[to] = longest[to].max(away / MS);
+        }
         for vip in 0..self.check.tracks.len() {
             let Some((event, to, away)) = self.check.tracks[vip].moved.take() else { continue };
             let (away, newest) = (away / MS, told[0].addresses[vip].moves.last());
@@ -188,7 +193,7 @@ impl World {
                 _ => 0,
             };
             let fits = |ms: u64| {
-                ms + late + beats >= away * 9 / 10 && ms <= (away + early + beats) * 10 / 9
+                ms + late + beats >= away * 9 / 10 && ms <= (longest[to] + early + beats) * 10 / 9
             };
             let outage = newest
                 .filter(|newest| newest.to == id(to).as_str())
