@@ -117,6 +117,8 @@ struct Entry {
     offer: Option<Offer>,
     /// Since when a new fault deserves the `unable` hook. `None` during a fault.
     able_since: Option<Instant>,
+    /// The longest lease when the holder last changed. The voter forgets it with that session.
+    last_lease: Duration,
 }
 
 /// The state of all addresses on this node.
@@ -433,7 +435,14 @@ impl Core {
                 let holder = self.sessions.as_ref().and_then(|it| it.voter.holder(ip)).cloned();
                 address.handle(AddressInput::Holder(holder), now);
                 let able_since = Some(now + FIRST_CHECKS_TIME);
-                Entry { address, is_configured: true, obstacle: None, offer: None, able_since }
+                Entry {
+                    address,
+                    is_configured: true,
+                    obstacle: None,
+                    offer: None,
+                    able_since,
+                    last_lease: Duration::ZERO,
+                }
             });
             let source = entry.address.settings.source;
             (entry.address.settings, entry.is_configured) =
@@ -461,9 +470,15 @@ impl Core {
             }
             SessionOutput::Save(limits) => self.outputs.push_back(Output::Save(limits)),
             SessionOutput::Holder(address, it) => {
+                let lease = self.longest_lease();
+                self.entries.entry(address).and_modify(|entry| entry.last_lease = lease);
                 self.tell_address(address, AddressInput::Holder(it), now)
             }
         }
+    }
+
+    fn longest_lease(&self) -> Duration {
+        self.voter().map(Voter::longest_lease).unwrap_or_default()
     }
 
     fn on_hold_event(&mut self, source: HoldSource, event: HoldEvent, now: Instant) {
@@ -480,7 +495,8 @@ impl Core {
             }
             HoldEvent::Acquire(ip, departure) => {
                 self.last_hold.0 += 1;
-                let lease = self.voter().map(Voter::longest_lease).unwrap_or_default();
+                let last_lease = self.entries.get(&ip).map(|entry| entry.last_lease);
+                let lease = self.longest_lease().max(last_lease.unwrap_or_default());
                 self.tell_address(ip, AddressInput::Acquire(self.last_hold, departure, lease), now);
             }
             HoldEvent::Token(ip, token) => self.tell_address(ip, AddressInput::Token(token), now),

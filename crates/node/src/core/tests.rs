@@ -58,6 +58,8 @@ struct Scene {
     /// Another machine answers for this address.
     in_use: Option<IpAddr>,
     are_keepers_frozen: bool,
+    /// Messages from the first node to the second one are lost.
+    cuts: Vec<(usize, NodeId)>,
     probe_count: usize,
     unable_count: usize,
 }
@@ -90,6 +92,7 @@ impl Scene {
             now,
             in_use: None,
             are_keepers_frozen: false,
+            cuts: Vec::new(),
             probe_count: 0,
             unable_count: 0,
         }
@@ -127,6 +130,7 @@ impl Scene {
 
     fn carry_out(&mut self, node: usize, output: Output) {
         match output {
+            Output::Send(to, ..) if self.cuts.contains(&(node, to.clone())) => {}
             Output::Send(to, message, route) => {
                 let event = PeerEvent::Message(message, route);
                 self.tell(to.as_str().parse().unwrap(), Input::Peer(id(node), event));
@@ -197,6 +201,21 @@ fn a_takeover_does_not_wait_for_a_probe() {
     let next = scene.tell(first, link(1, false)).after(1).holder(1);
     assert!(next.is_some_and(|next| next != first), "{next:?}");
     assert_eq!(scene.probe_count, 3, "one at each start");
+}
+
+/// A node without a fence has such a lease. Its session ends earlier on one voter than on the other.
+#[test]
+fn a_takeover_from_the_only_node_with_a_long_lease_does_not_wait_for_a_probe() {
+    for order in [[1, 2], [2, 1]] {
+        let mut scene = Scene::settled(3, &[plain(1)]);
+        let first = scene.holder(1).unwrap();
+        scene.tell(first, Input::Timing([Timing { lease: ms(5000), ..TIMING }; 2])).after(10_000);
+        for step in order {
+            scene.after(300).cuts.push((first, id((first + step) % 3)));
+        }
+        assert!(scene.after(10_000).holder(1).is_some_and(|next| next != first));
+        assert_eq!(scene.probe_count, 3, "one at each start");
+    }
 }
 
 #[test]
