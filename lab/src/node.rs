@@ -20,6 +20,9 @@ pub const RAFT_PORT: u16 = 10000;
 
 /// The default timing in tests: its lease is long enough for a busy machine.
 pub const STEADY: &str = "{heartbeat: 200ms, lease: 1500ms}";
+/// For long tests that allow no move but their own. An overloaded machine stalls for a second now
+/// and then, and with [`STEADY`] a holder then has to give up its address.
+pub const LONG_LEASE: &str = "{heartbeat: 200ms, lease: 4s}";
 
 /// Configuration of one node.
 #[derive(Clone, Debug)]

@@ -1,6 +1,7 @@
 //! Hooks: programs that run when an address moves. They run in the right order, whatever they do.
 
 use lab::net::VIP4;
+use lab::node::LONG_LEASE;
 use lab::process::alive;
 use lab::{
     Backend, Cluster, Kind, LAB_DIR, Lab, Node, NodeConfig, isolated, isolated_for,
@@ -41,6 +42,7 @@ fn hooks_run_in_order_in_every_move() {
                 .map(|hook| format!("{hook}: {program}"))
                 .join(", ");
             config.extra.push(format!("hooks: {{{all}, timeout: 1s}}"));
+            config.timing = LONG_LEASE.to_owned();
         });
         let mut order = vec![cluster.wait_settled()];
         for n in 0..MOVES {

@@ -225,8 +225,9 @@ fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
         std::fs::copy(first.file(), third.file()).expect("it gets the file");
         third.restart();
         wait_for_log(&cluster.nodes, "members: n3 has a vote now");
-        cluster.wait_settled();
-        run(&["handover", "--to", "n3"]);
+        if cluster.wait_settled() != 2 {
+            run(&["handover", "--to", "n3"]);
+        }
     });
 }
 
