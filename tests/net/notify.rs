@@ -182,7 +182,7 @@ fn a_reload_is_reported_from_start_to_end() {
             .map(|h| h.line.split('=').next().unwrap_or_default())
             .collect();
         assert_eq!(heard, ["RELOADING", "MONOTONIC_USEC", "READY"]);
-        keeper.wait_for_log("was applied: addresses", secs(1));
+        keeper.wait_for_log("was applied: hooks", secs(1));
     });
 }
 

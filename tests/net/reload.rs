@@ -287,7 +287,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
             "{code}: {error}"
         );
         rig.node.signal(Signal::SIGHUP);
-        let line = rig.node.wait_for_log("nothing has changed: ", secs(10));
+        let line = rig.node.wait_for_log("the change was refused: ", secs(10));
         assert!(line.contains("ERROR") && problems.iter().all(|p| line.contains(p)), "{line}");
         as_before();
         // Changes that need a restart: the error names all of them, and nothing else is applied
@@ -301,7 +301,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
         let (code, error) = rig.run_err(&["reload"]);
         assert_eq!(code, 1, "{error}");
         assert!(
-            error.contains("nothing has changed: ")
+            error.contains("the change was refused: ")
                 && error.contains("a change of user needs a restart"),
             "{error}"
         );
@@ -315,7 +315,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
         });
         let (code, error) = rig.run_err(&["reload"]);
         assert!(
-            code == 1 && error.contains("nothing has changed: ") && error.contains("83"),
+            code == 1 && error.contains("the change was refused: ") && error.contains("83"),
             "{code}: {error}"
         );
         as_before();
@@ -363,7 +363,7 @@ fn sighup_reloads_with_and_without_a_keeper() {
         });
         rig.node.signal(Signal::SIGHUP);
         let line = rig.node.wait_for_log("was applied: ", secs(10));
-        assert!(line.contains("was applied: addresses, loadBalancers"), "{line}");
+        assert!(line.contains("was applied: vip, loadBalancers"), "{line}");
         assert_eq!(rig.met(3, 80), BTreeMap::from([("b3".to_owned(), 3)]));
         drop(open);
         assert!(!rig.node.ended() && rig.node.has_vip());

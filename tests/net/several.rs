@@ -181,7 +181,7 @@ fn addresses_come_and_go_with_a_reload() {
         config.vips[1] = "{address: 10.99.0.104, prefer: n1}".into();
         write_config("n3", &config.yaml());
         let words = run_ok(&cluster.nodes[2], &["reload"]);
-        assert!(words.contains("addresses"), "{words}");
+        assert!(words.contains(": vip"), "{words}");
         let new = Ipv4Addr::new(10, 99, 0, 104);
         wait_until("the new one is on n1 alone", MOVE, || {
             let on: Vec<bool> = cluster.nodes.iter().map(|node| node.host.has(new)).collect();

@@ -108,10 +108,7 @@ fn one_reload_changes_all_nodes_and_loses_no_connection() {
         let new = net.write(1, &format!("vip: [{VIP}, {SECOND}]\n{web}"));
         assert!(net.run_ok(1, &["status"]).contains("changes that aren't applied yet"));
         let said = net.run_ok(1, &["reload"]);
-        assert!(
-            said.contains("was applied on n1, n2, n3: ") && said.contains("addresses"),
-            "{said}"
-        );
+        assert!(said.contains("was applied on n1, n2, n3: vip"), "{said}");
         assert!((0..3).all(|node| net.file(node) == new));
         wait_until("a node has the second address", secs(20), || net.holders(SECOND).len() == 1);
         assert_eq!(net.holders(VIP), before);
@@ -287,7 +284,7 @@ fn if_one_node_objects_nothing_changes() {
         );
         let newer = net.write(1, &format!("vip: {VIP}\nhooks: {{gained: /bin/true}}\n{web}"));
         let why = net.run_err(1, &["reload"]);
-        assert!(why.contains("nothing has changed: n3: ") && why.contains("9000"), "{why}");
+        assert!(why.contains("the change was refused: n3: ") && why.contains("9000"), "{why}");
         wait_until("all have the file before", secs(20), || {
             (0..3).all(|node| net.file(node) == new)
         });
@@ -318,7 +315,10 @@ fn a_file_for_one_node_stays_as_it_is() {
         std::fs::write(net.nodes[2].file(), format!("{own}secretFile: /run/lab/mistyped\n"))
             .expect("the lab's directory is writable");
         let why = net.run_err(2, &["reload"]);
-        assert!(why.contains("nothing has changed") && why.contains("mistyped does not"), "{why}");
+        assert!(
+            why.contains("the change was refused") && why.contains("mistyped does not"),
+            "{why}"
+        );
     });
 }
 

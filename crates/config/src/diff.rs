@@ -1,6 +1,6 @@
 //! Compares the running configuration with a new one: what has changed, and does it need a restart?
 
-use super::types::Config;
+use super::types::{Config, VipConfig};
 use std::mem::discriminant;
 
 /// A running node can't apply a change.
@@ -15,15 +15,16 @@ pub struct NeedsRestart {
 /// # Errors
 /// Some of the changes need a restart.
 pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> {
-    let has_new_interface = |vip: &super::VipConfig| {
-        new.vips.iter().any(|other| {
-            let is_known = !vip.interface.is_empty() && !other.interface.is_empty();
-            other.address == vip.address && is_known && other.interface != vip.interface
-        })
-    };
+    let find_new = |vip: &VipConfig| new.vips.iter().find(|it| it.address == vip.address);
+    let kept: Vec<_> = old.vips.iter().filter_map(|vip| Some((vip, find_new(vip)?))).collect();
+    let any_vip =
+        |differs: fn(&VipConfig, &VipConfig) -> bool| kept.iter().any(|(a, b)| differs(a, b));
+    let has_new_interface = any_vip(|a, b| {
+        !a.interface.is_empty() && !b.interface.is_empty() && a.interface != b.interface
+    });
     let need_restart = [
         ("this node's own entry", old.local != new.local),
-        ("interface", old.vips.iter().any(has_new_interface)),
+        ("interface", has_new_interface),
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
         ("kubernetesLease", old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
@@ -40,13 +41,23 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
         ),
         ("timing (on all nodes at once)", !new.is_shared && old.timing != new.timing),
     ];
-    let has_other_ports = old.vips.iter().any(|vip| {
-        new.vips.iter().any(|other| other.address == vip.address && other.spread != vip.spread)
-    });
+    let entries = |config: &Config| -> Vec<_> {
+        config.vips.iter().map(|vip| (vip.address, vip.prefix_len, vip.group)).collect()
+    };
     let can_change = [
         ("nodes", old.remotes != new.remotes),
-        ("addresses", old.vips != new.vips),
-        ("spread (connections to ports that were added or removed have ended)", has_other_ports),
+        ("vip", entries(old) != entries(new)),
+        ("interface", any_vip(|a, b| a.interface != b.interface)),
+        ("prefer", any_vip(|a, b| a.prefer != b.prefer)),
+        ("follow", any_vip(|a, b| a.follow != b.follow)),
+        ("hooks", any_vip(|a, b| a.hooks != b.hooks)),
+        ("runs", any_vip(|a, b| a.unit != b.unit)),
+        ("redirect", any_vip(|a, b| a.redirect != b.redirect)),
+        ("router", any_vip(|a, b| a.router != b.router)),
+        (
+            "spread (connections to ports that were added or removed have ended)",
+            any_vip(|a, b| a.spread != b.spread),
+        ),
         ("timing", old.timing != new.timing),
         ("loadBalancers", old.balancers != new.balancers),
         ("weight", old.remotes == new.remotes && old.weights != new.weights),
@@ -107,8 +118,9 @@ loadBalancers:
         let restart_error = |keys: &str| Err(NeedsRestart { keys: keys.to_owned() });
         for (from, to, expected) in [
             ("", "", Ok("")),
-            ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("addresses")),
-            ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("addresses")),
+            ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("vip")),
+            ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("prefer")),
+            ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nfollow: {tcp: 53}\n", Ok("follow")),
             ("10.0.0.2", "10.0.0.3", Ok("nodes")),
             ("10.0.0.8", "{address: 10.0.0.8, weight: 3}", Ok("loadBalancers")),
             ("{id: b,", "{id: b, weight: 2,", Ok("weight")),

@@ -80,7 +80,7 @@ pub enum CommandError {
     Write(#[from] WriteError),
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
-    #[error("nothing has changed: {0}")]
+    #[error("the change was refused: {0}")]
     Reload(#[from] ReloadError),
 }
 
