@@ -18,7 +18,7 @@ pub const STUCK_ADVICE: &str = "most nodes are connected, but this one hasn't ha
 pub fn describe_last_config(problem: &str) -> String {
     let lines: Vec<&str> = problem.lines().collect();
     format!(
-        "this node continues with the last configuration that worked, because it can't use the file: {}. Correct that, then run `sudo kube-vip reload`",
+        "this node continues with the last configuration that worked, because it can't use the file. Correct this, then run `sudo kube-vip reload`: {}",
         join_first(&lines, "; ")
     )
 }
@@ -83,16 +83,16 @@ pub(crate) fn explain_no_answer(s: &NodeStatus, a: &AddressStatus) -> Option<Str
     let Some(holder) = a.holder.as_ref().filter(|_| s.lost_address.is_none()) else {
         return Some(explain_no_holder(s, a));
     };
-    let find_fault = |id: &String| {
-        Some(format!("it fails on {id} ({})", s.find_machine(id)?.fault(&a.address)?))
-    };
-    let mut servers = a.servers.iter().filter(|server| server.percent > 0).peekable();
-    match servers.peek() {
-        Some(_) => servers.find_map(|it| {
-            Some(format!("{}, which gets {} % of them", find_fault(&it.node)?, it.percent))
-        }),
-        None => find_fault(holder),
+    let find_fault = |id: &str| s.find_machine(id)?.fault(&a.address);
+    let servers = || a.servers.iter().filter(|server| server.percent > 0);
+    if servers().next().is_none() {
+        return Some(format!("it fails on {holder} ({})", find_fault(holder)?));
     }
+    let describe = |ServerStatus { node, percent, .. }: &ServerStatus| {
+        Some(format!("on {node} ({}), which gets {percent} % of them", find_fault(node)?))
+    };
+    let faults: Vec<String> = servers().filter_map(describe).collect();
+    (!faults.is_empty()).then(|| format!("it fails {}", join_first(&faults, "; ")))
 }
 
 /// If this node can't know who has an address, although other nodes may know it, returns the reason

@@ -38,7 +38,9 @@ impl fmt::Display for ConnectionError {
                 f.write_str(text.split(" (os error").next().unwrap_or_default())
             }
             ConnectionError::Protocol(error) => write!(f, "{error}"),
-            ConnectionError::TimedOut(limit) => write!(f, "no answer for {} ms", limit.as_millis()),
+            ConnectionError::TimedOut(limit) => {
+                write!(f, "no answer within {} ms", limit.as_millis())
+            }
             ConnectionError::Closed(why) => f.write_str(why),
         }
     }

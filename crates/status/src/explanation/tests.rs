@@ -64,6 +64,9 @@ fn the_first_line_says_if_clients_get_no_answer() {
         "10.0.0.100 has been on a for 20 s. CLIENTS GET NO ANSWER: it fails on b (port 80 is closed), \
          which gets 50 % of them"
     );
+    obstruct(&mut s, "a", Impact::Failing, "port 81 is closed");
+    let line = first_line(&s);
+    assert!(line.contains("on a (port 81") && line.contains("on b (port 80"), "{line}");
 }
 
 #[test]
