@@ -244,13 +244,18 @@ pub struct LoopDelay {
 }
 
 impl LoopDelay {
-    /// Records how late a deadline was handled, and warns if that is more than half of `margin`.
+    /// Returns true if a delay comes close to `margin`, with which a node loses its addresses.
+    pub fn is_risky(delay: Duration, margin: Duration) -> bool {
+        delay > margin / 2
+    }
+
+    /// Records how late a deadline was handled, and warns if that is risky.
     pub fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
         self.last = delay;
         if delay >= self.longest(now) {
             self.longest = (now, delay);
         }
-        if delay > margin / 2 && now >= self.next_warning {
+        if Self::is_risky(delay, margin) && now >= self.next_warning {
             self.next_warning = now + DELAY_WINDOW;
             warn!(
                 "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \

@@ -3,9 +3,10 @@
 
 use crate::address::Address;
 use crate::fitness::{Obstacle, Scope};
+use crate::log_lines::LoopDelay;
 use crate::snapshot::to_millis;
 use crate::spread::Spread;
-use crate::{Node, lan, unit};
+use crate::{Node, lan, settings, unit};
 use kube_vip_balancer::FailingService;
 use kube_vip_common::gather::Gather;
 use kube_vip_common::text::join_first;
@@ -21,8 +22,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// If the daemon reacts later than this, the machine is too busy.
-const LATE_LOOP: Duration = Duration::from_millis(20);
 /// How long another machine's claim of an address is a problem.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(600);
 /// How long to wait for the balancer's counters. If it is too busy, the last ones are shown.
@@ -197,7 +196,7 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         add(Error, "copy", text);
     }
     let delay = node.loop_delay.borrow().longest(now());
-    if delay >= LATE_LOOP && !core.is_idle() {
+    if LoopDelay::is_risky(delay, settings::hold_margin(&node.config())) && !core.is_idle() {
         let text = format!(
             "the daemon reacted up to {} ms late in the last minute, because the machine is busy",
             delay.as_millis()
