@@ -15,7 +15,7 @@ use kube_vip_cluster::consensus::{
 use kube_vip_cluster::peers::{PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport};
 use kube_vip_common::gather::Gather;
 use kube_vip_config::Config;
-use kube_vip_holds::{Instant, Members, NodeId, RunId, Voter, fingerprint};
+use kube_vip_holds::{Instant, Members, NodeId, RunId, fingerprint};
 use kube_vip_status::picture::PeerConfigStatus;
 use kube_vip_sys::runtime::{self, LocalFuture, now};
 use log::info;
@@ -118,7 +118,7 @@ impl Cluster {
             let (asked_at, config) = (now(), node.config());
             node.ping_keeper();
             self.update_reports(&node).await;
-            let in_use = node.core().voter().map(Voter::longest_lease).unwrap_or_default();
+            let in_use = node.core().longest_lease();
             self.consensus.set_longest_lease(in_use.max(settings::longest_lease(&config)));
             last_found = self.compare_addresses(&config, &last_found);
             if let Some(command) = self.find_common_config(&node.me, &config, asked_at) {

@@ -477,7 +477,8 @@ impl Core {
         }
     }
 
-    fn longest_lease(&self) -> Duration {
+    /// Returns the longest lease that this node may have acknowledged. Zero without a voter.
+    pub fn longest_lease(&self) -> Duration {
         self.voter().map(Voter::longest_lease).unwrap_or_default()
     }
 

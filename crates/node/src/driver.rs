@@ -333,7 +333,7 @@ impl Node {
     }
 
     /// Waits for `time`. Returns true if the keeper has answered a ping meanwhile.
-    pub(crate) async fn wait_with_keeper(&self, time: Duration) -> bool {
+    pub(crate) async fn is_keeper_alive_during(&self, time: Duration) -> bool {
         self.ping_keeper();
         let pinged_at = self.keeper_pinged_at.get();
         runtime::sleep(time).await;

@@ -11,7 +11,7 @@ use crate::{cluster, settings};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
 use kube_vip_config::Config;
-use kube_vip_holds::{NodeId, Voter};
+use kube_vip_holds::NodeId;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
@@ -111,7 +111,7 @@ impl Daemon {
         let (founding, voters) = consensus.log_summary();
         let voters = voters.map(|(index, ids)| Voters { index, names: names(ids) });
         let next_voters = names(consensus.members().voter_sets.pop().unwrap_or_default());
-        let in_use = self.node.core().voter().map(Voter::longest_lease).unwrap_or_default();
+        let in_use = self.node.core().longest_lease();
         let longest_lease = in_use.max(settings::longest_lease(&self.running.borrow()));
         Some(OwnLog { founding, voters, next_voters, longest_lease })
     }

@@ -14,7 +14,7 @@ use kube_vip_cluster::consensus::{
 };
 use kube_vip_config::{HolderChoice, RouterChoice, VipConfig};
 use kube_vip_holds::{
-    Agreement, Agreements, EntryId, Instant, NodeId, Router, Statement, Terms, TieBreaker, Voter,
+    Agreement, Agreements, EntryId, Instant, NodeId, Router, Statement, Terms, TieBreaker,
 };
 use kube_vip_keeper::frames::RouterReply;
 use kube_vip_status::ThirdVoteStatus;
@@ -122,7 +122,7 @@ pub async fn wait_until_settled(node: &Node) {
 
 impl Pair {
     fn use_saved(&self, node: &Node, (agreements, _): &Saved) {
-        let lease = node.core().voter().map(Voter::longest_lease).unwrap_or_default();
+        let lease = node.core().longest_lease();
         self.agreements.borrow_mut().use_saved(agreements.clone(), lease, now());
         // Before any report: it may confirm that the old terms have ended.
         self.put_in_force(node, &mut Vec::new());

@@ -246,8 +246,8 @@ pub async fn send_reads(node: &Node, reads: RouterReads) -> ConsensusResponse {
         runtime::sleep(interval).await;
     }
     // Silence is only the router's fault if the keeper has sent the reads, and then listened.
-    let has_sent = node.wait_with_keeper(REPLY_TIME / 2).await;
-    let has_listened = node.wait_with_keeper(REPLY_TIME / 2).await;
+    let has_sent = node.is_keeper_alive_during(REPLY_TIME / 2).await;
+    let has_listened = node.is_keeper_alive_during(REPLY_TIME / 2).await;
     let replies = node.pair.replies.end(reads);
     if has_sent && has_listened {
         ConsensusResponse::RouterRead(Some(replies))
