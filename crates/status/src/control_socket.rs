@@ -191,6 +191,10 @@ async fn answer_client(
 ) -> io::Result<()> {
     let mut request = Vec::new();
     with_timeout((&stream).take(MAX_CONTROL_REQUEST_BYTES).read_to_end(&mut request)).await?;
+    // The request may have waited while the daemon hung. Whoever gave up doesn't expect it to run.
+    if stream.is_hung_up() {
+        return Ok(());
+    }
     let response = match protocol::decode_message(&request) {
         Some(ControlRequest::PlanDrill(address)) => {
             protocol::encode_message(&plan_drill(&handler.node_status().await, address))
@@ -452,6 +456,21 @@ mod tests {
         });
         reactor::block_on(talk).expect("a reactor");
         std::fs::remove_file(&path).expect("removed");
+    }
+
+    #[test]
+    fn a_command_is_not_begun_after_its_client_has_given_up() {
+        for has_given_up in [false, true] {
+            let (mut client, server) = UnixStream::pair().expect("two sockets");
+            let request = protocol::encode_message(&ControlRequest::Command(ControlCommand::Drain));
+            client.write_all(&request).expect("there is room");
+            let closed = if has_given_up { Shutdown::Both } else { Shutdown::Write };
+            client.shutdown(closed).expect("it is connected");
+            let ((begun, begins), (_, end)) = (bounded(1), bounded(1));
+            let answer = async { answer_client(AsyncFd::new(server)?, &Slow { begun, end }).await };
+            let _ = reactor::block_on(answer);
+            assert_eq!(begins.is_empty(), has_given_up);
+        }
     }
 
     #[test]

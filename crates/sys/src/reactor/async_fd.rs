@@ -3,6 +3,7 @@
 
 use super::{FIRST_TASK_TOKEN, Reactor, current_reactor};
 use crate::epoll::ReadyEvent;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use smol::io::{AsyncRead, AsyncWrite};
 use socket2::{SockRef, Socket};
 use std::cell::{Cell, RefCell};
@@ -132,6 +133,14 @@ impl<T: AsFd> AsyncFd<T> {
 
     pub fn get_ref(&self) -> &T {
         &self.inner
+    }
+
+    /// Returns true if both directions are closed, e.g. because the process at the other end of a
+    /// Unix socket has ended (`POLLHUP` in poll(2)).
+    pub fn is_hung_up(&self) -> bool {
+        let mut fds = [PollFd::new(self.inner.as_fd(), PollFlags::empty())];
+        poll(&mut fds, PollTimeout::ZERO).is_ok()
+            && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLHUP))
     }
 
     /// Calls `op` if the descriptor may be readable. If it returns WouldBlock, the task is woken
