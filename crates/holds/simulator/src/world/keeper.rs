@@ -4,7 +4,10 @@
 //! later deadline even opens a closed fence.
 
 use super::{MS, OwnEvent, SECOND, Time, World, micros, number, timing};
-use kube_vip_holds::{CandidateInput, Deadline, Departure, HoldEvent, HoldInput, Reason, Release};
+use kube_vip_holds::CandidateMessage::{Bid, Hello};
+use kube_vip_holds::{
+    CandidateInput, Deadline, Departure, HoldEvent, HoldInput, Reason, Release, Stance, VoterInput,
+};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -119,7 +122,8 @@ impl World {
     fn remove_address(&mut self, node: usize, address: IpAddr) {
         let machine = &mut self.machines[node];
         if machine.kernel.addresses.remove(&address).is_some_and(|slot| slot.is_added) {
-            self.departures.insert((address, machine.node), self.now.min(machine.kernel.fence));
+            let (node, fence) = (machine.node, machine.kernel.fence);
+            self.note_departure(address, node, self.now.min(fence));
         }
     }
 
@@ -176,6 +180,27 @@ impl World {
         if let Some(old) = old.filter(|old| *old >= token) {
             self.fail(format!("token too small: {node} got {token} after {old} for {address}"));
         }
+    }
+
+    /// A voter that was frozen can't know how long a message has waited. If that says that a node
+    /// holds an address, the voter may believe that the hold has lasted until now.
+    pub(super) fn excuse_late_claims(&mut self, input: &VoterInput, due: Time) {
+        let (from, bids) = match input {
+            _ if self.now <= due + LONGEST_DELAY => return,
+            VoterInput::Message(from, Hello { bids, .. }) => (from, bids.clone()),
+            VoterInput::Message(from, Bid { address, bid: Some(bid) }) => {
+                (from, vec![(*address, *bid)])
+            }
+            _ => return,
+        };
+        for (address, _) in bids.iter().filter(|(_, bid)| bid.stance == Stance::Holding) {
+            self.note_departure(*address, number(from), self.now);
+        }
+    }
+
+    fn note_departure(&mut self, address: IpAddr, node: usize, at: Time) {
+        let latest = self.departures.entry((address, node)).or_default();
+        *latest = at.max(*latest);
     }
 
     /// The named node has had the address, and not much longer ago than it says.

@@ -107,7 +107,7 @@ pub struct World {
     pub is_tracing: bool,
     /// The last token of each address. `None` once a disk was lost, because they may repeat then.
     tokens: Option<BTreeMap<IpAddr, u64>>,
-    /// When each address has stopped answering on each node.
+    /// When each address has stopped answering on each node, as far as all voters can know.
     departures: BTreeMap<(IpAddr, usize), Time>,
     names: Vec<NodeId>,
     connections: Vec<Connection>,
