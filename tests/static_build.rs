@@ -43,6 +43,8 @@ fn the_revision_is_the_commit_and_marks_local_changes() {
     assert_eq!(output_of(&dir, "revision"), commit[..10]);
     std::fs::write(dir.join("notes.txt"), "not built").expect("writable");
     assert_eq!(output_of(&dir, "revision"), commit[..10], "what is not built does not count");
+    output_of(&dir, "git add . && git -c user.name=t -c user.email=t@example.org commit -qm notes");
+    assert_eq!(output_of(&dir, "revision"), commit[..10], "nor does a commit of it");
     std::fs::create_dir(dir.join("crates")).expect("writable");
     std::fs::write(dir.join("crates/new.rs"), "").expect("writable");
     assert_eq!(output_of(&dir, "revision"), format!("{}-dirty", &commit[..10]));

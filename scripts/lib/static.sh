@@ -6,14 +6,15 @@ known_target() {
     [[ " ${static_targets[*]} " == *" $1 "* ]] || die "unknown target '$1'" "use one of: ${static_targets[*]}"
 }
 
-# Prints the commit, with -dirty if the sources have changed. Prints nothing outside of git, e.g. in a tarball
-# that was unpacked inside another repository.
+# Prints the last commit that changed the program, with -dirty if its sources have changed since. Prints nothing outside
+# of git, e.g. in a tarball that was unpacked inside another repository.
 revision() {
     [[ $(git rev-parse --show-toplevel 2>/dev/null) == "$PWD" ]] || return 0
-    local commit
-    commit=$(git rev-parse --verify --quiet HEAD) || return 0
+    local commit sources=(src crates import patches configs/kubernetes build.rs Cargo.toml Cargo.lock .cargo
+        ':!*/tests/*' ':!crates/holds/simulator')
+    commit=$(git log -1 --format=%H -- "${sources[@]}" 2>/dev/null) || return 0
     commit=${commit:0:10}
-    [[ -z $(git status --porcelain -- src crates import patches build.rs Cargo.toml Cargo.lock .cargo) ]] || commit+=-dirty
+    [[ -z $(git status --porcelain -- "${sources[@]}") ]] || commit+=-dirty
     echo "$commit"
 }
 
