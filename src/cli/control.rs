@@ -181,12 +181,12 @@ pub fn change_nodes(file: Option<PathBuf>, verb: &str, node: String) -> Result<S
             config.local.address.ip()
         ),
     };
+    let new_text = change.edit_text(file, &config.text, &config.overrides)?;
     if matches!(change, NodeChange::Replace(_, None)) {
         return Ok(format!(
             "{id} keeps its address, so the configuration doesn't change. Switch the old machine off.\n{next_step}"
         ));
     }
-    let new_text = change.edit_text(file, &config.text, &config.overrides)?;
     if new_text != *config.text {
         config::write_file(file, &new_text)
             .map_err(|reason| format!("{reason}. Try it with sudo"))?;

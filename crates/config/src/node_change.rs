@@ -105,7 +105,7 @@ impl NodeChange {
     /// Returns the text of the file after the change. `text` must be valid.
     ///
     /// # Errors
-    /// The new text would be invalid, or the nodes aren't on lines of their own.
+    /// The node is unknown, the new text would be invalid, or the nodes aren't on lines of their own.
     pub fn edit_text(
         &self,
         file: &Path,
@@ -116,6 +116,11 @@ impl NodeChange {
             |text: &str| check_text(file, text, overrides).map_err(|problems| problems.to_string());
         let old = check(text)?;
         let mut wanted = list_nodes(&old);
+        let ids: Vec<&str> = wanted.iter().map(|node| node.id.as_str()).collect();
+        if !matches!(self, Self::Add(_)) && !ids.contains(&self.node_id()) {
+            let (file, id) = (file.display(), self.node_id());
+            return Err(format!("{file} has no node {id}. Its nodes: {}", ids.join(", ")).into());
+        }
         self.apply(&mut wanted);
         if wanted == list_nodes(&old) {
             return Ok(text.to_owned());
@@ -218,7 +223,6 @@ mod tests {
             ("add a:10.0.0.1", "", ""),
             ("remove b", "  - id: b # in the attic\n\n    address: 10.0.0.2\n", ""),
             ("remove c", "  - c:10.0.0.3\n", ""),
-            ("remove x", "", ""),
             ("replace b:10.0.0.7", "10.0.0.2", "10.0.0.7"),
             ("replace c:10.0.0.7", "10.0.0.3", "10.0.0.7"),
         ] {
@@ -248,6 +252,9 @@ mod tests {
             (text, "add c", "is not a node"),
             (text, "remove ../x", "contains '/'"),
             (text, "remove b", "at least two nodes"),
+            (text, "remove x", "f has no node x. Its nodes: a, b"),
+            (text, "replace x", "f has no node x"),
+            (text, "replace x:10.0.0.3", "f has no node x"),
             (text, "drop b", "write `list`"),
             (flow, "add c:10.0.0.3", "must start on its own line"),
         ] {
