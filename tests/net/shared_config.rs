@@ -131,6 +131,21 @@ fn the_first_file_is_an_agreed_one() {
     });
 }
 
+/// It was started with the edited file, so only the log could show that the others lack it.
+#[test]
+fn a_node_without_the_log_does_not_call_its_file_unchanged() {
+    isolated("a_node_without_the_log_does_not_call_its_file_unchanged", || {
+        let net = Net::start(&Lab::new(), &format!("vip: {VIP}\n"));
+        net.nodes.iter().for_each(Node::kill_both);
+        std::fs::remove_dir_all(net.nodes[0].state_dir()).expect("its disk");
+        net.write(0, &format!("vip: [{VIP}, {SECOND}]\n"));
+        net.nodes[0].restart();
+        net.nodes[0].wait_status();
+        let why = net.run_err(0, &["reload"]);
+        assert!(why.contains("2 are needed"), "{why}");
+    });
+}
+
 /// Changes from one preset to another and back while clients use the address.
 #[test]
 fn timed_another_timing_needs_no_restart() {

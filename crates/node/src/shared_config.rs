@@ -54,11 +54,8 @@ impl Daemon {
         let running = self.running.borrow().clone();
         let file = running.file.display();
         let new = self.read_file(checked_fingerprint).await?.config;
-        let previous_text = match &consensus.state().config {
-            Some(agreed) => agreed.text.clone(),
-            None => running.text.to_string(),
-        };
-        if *previous_text == *new.text && new.secrets == running.secrets {
+        let agreed_text = consensus.state().config.as_ref().map(|agreed| agreed.text.clone());
+        if agreed_text.as_deref() == Some(&*new.text) && new.secrets == running.secrets {
             // The other nodes have this text already, or get it from the log.
             return Ok(self.reload(checked_fingerprint).await?);
         }
@@ -74,6 +71,7 @@ impl Daemon {
         }
         crate::commands::cluster_with_majority(&self.node)?;
         let (absent, with_own_file) = self.check_on_all_nodes(network, &new).await?;
+        let previous_text = agreed_text.unwrap_or_else(|| running.text.to_string());
         let is_edited = *previous_text != *new.text;
         let change = ConfigChange { text: new.text.to_string(), previous_text };
         let id = consensus.write_with_retry(ClusterCommand::ChangeConfig(change)).await?;
