@@ -103,6 +103,8 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
     use Fault::*;
     let part = |name| Claim::Part(id.to_owned(), name);
     match fault {
+        // A node without a log refuses to start on a disk that it can't write.
+        Power(Disk::Wiped | Disk::Damaged) => vec![part("program"), part("disk")],
         Kill(_) | Freeze(_) | Starve(_) | Restart | Power(_) | TrustStatus => vec![part("program")],
         Firewall => vec![part("firewall")],
         // No fence is promised if it is deleted while the keeper can't act. See "What is not
