@@ -53,7 +53,10 @@ fn client_socket(client: &Host, to: SocketAddr) -> UdpSocket {
 
 /// Starts three nodes, and waits until all of them serve both addresses.
 fn start_servers(lab: &Lab) -> (Cluster, Vec<NameService>) {
-    let cluster = start_cluster(lab, configure);
+    start_services(start_cluster(lab, configure))
+}
+
+fn start_services(cluster: Cluster) -> (Cluster, Vec<NameService>) {
     let start = |node: &Node| {
         echo(&node.host, (Ipv6Addr::UNSPECIFIED, UDP_PORT).into());
         // Like a host with containers.
@@ -198,7 +201,11 @@ fn a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own() {
     }
     isolated_with_users("a_reboot_waits_for_clients_and_a_power_loss_only_breaks_its_own", || {
         let Some(_) = find_program("nft", "nftables") else { return };
-        let (cluster, mut services) = start_servers(&Lab::new());
+        // This drain ends with the last client, however long that takes on a busy machine.
+        let (cluster, mut services) = start_services(start_cluster(&Lab::new(), |config| {
+            configure(config);
+            config.extra.retain(|line| !line.starts_with("drainTimeout"));
+        }));
         let (nodes, client) = (&cluster.nodes, &cluster.client);
         let mut load = SessionLoad::default();
         VIPS.into_iter().for_each(|vip| load.add(client, (vip, PORT), 8, ms(700)));
