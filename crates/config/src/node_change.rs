@@ -119,7 +119,11 @@ impl NodeChange {
         let ids: Vec<&str> = wanted.iter().map(|node| node.id.as_str()).collect();
         if !matches!(self, Self::Add(_)) && !ids.contains(&self.node_id()) {
             let (file, id) = (file.display(), self.node_id());
-            return Err(format!("{file} has no node {id}. Its nodes: {}", ids.join(", ")).into());
+            return Err(format!(
+                "{file}: {id} is not a node of this cluster. Its nodes: {}",
+                ids.join(", ")
+            )
+            .into());
         }
         self.apply(&mut wanted);
         if wanted == list_nodes(&old) {
@@ -252,9 +256,9 @@ mod tests {
             (text, "add c", "is not a node"),
             (text, "remove ../x", "contains '/'"),
             (text, "remove b", "at least two nodes"),
-            (text, "remove x", "f has no node x. Its nodes: a, b"),
-            (text, "replace x", "f has no node x"),
-            (text, "replace x:10.0.0.3", "f has no node x"),
+            (text, "remove x", "f: x is not a node of this cluster. Its nodes: a, b"),
+            (text, "replace x", "f: x is not a node of this cluster"),
+            (text, "replace x:10.0.0.3", "f: x is not a node of this cluster"),
             (text, "drop b", "write `list`"),
             (flow, "add c:10.0.0.3", "must start on its own line"),
         ] {
