@@ -184,7 +184,7 @@ impl World {
 
     /// A voter that was frozen can't know how long a message has waited. If that says that a node
     /// holds an address, the voter may believe that the hold has lasted until now.
-    pub(super) fn excuse_late_claims(&mut self, input: &VoterInput, due: Time) {
+    pub(super) fn allow_for_delayed_bids(&mut self, input: &VoterInput, due: Time) {
         let (from, bids) = match input {
             _ if self.now <= due + LONGEST_DELAY => return,
             VoterInput::Message(from, Hello { bids, .. }) => (from, bids.clone()),

@@ -237,7 +237,7 @@ impl World {
         if wait == 0
             && let Some((_, input)) = self.connections[connection].up.messages.pop_front()
         {
-            self.excuse_late_claims(&input, due);
+            self.allow_for_delayed_bids(&input, due);
             let is_hello = matches!(input, VoterInput::Message(_, CandidateMessage::Hello { .. }));
             let from = self.machines[candidate].node;
             let current = self.process(voter).accepted.get(&from).copied();
