@@ -48,6 +48,7 @@ pub fn config(interface: &str, vip: IpAddr) -> KeeperConfig {
 /// Configures a keeper for several addresses, without peers.
 pub fn config_for(addresses: Vec<InterfaceAddress>) -> KeeperConfig {
     KeeperConfig {
+        text: String::new(),
         has_services: false,
         old_services: Vec::new(),
         addresses,
@@ -96,7 +97,7 @@ impl KeeperProcess {
     /// Starts a keeper. With `with_child` it gets a `sleep` process in place of the daemon.
     /// `prepare` runs first in the keeper's process.
     pub fn start(spec: &KeeperConfig, with_child: bool, prepare: impl FnOnce()) -> Self {
-        Self::start_with(spec, with_child, prepare, Box::new(|| None))
+        Self::start_with(spec, with_child, prepare, Box::new(|_| None))
     }
 
     /// Like [`Self::start`]. `read` is for reloads.

@@ -254,7 +254,8 @@ fn run_keeper(
     };
     logger::start(args.log_filter());
     let (file, overrides) = (file.to_owned(), args.overrides());
-    let read_again = Box::new(move || read_keeper_config(&file, &overrides));
+    let read_again =
+        Box::new(move |text: Option<&str>| read_keeper_config(&file, text, &overrides));
     let keeper = Keeper::open(config, secret, read_again)
         .map_err(|e| (exit_for_error(e.kind), e.to_string()))?;
     let _ = socket.write_all(&[0]); // if the daemon has ended, the keeper notices it
@@ -350,6 +351,7 @@ pub fn state_file(config: &Config) -> PathBuf {
 
 fn keeper_config(config: &Config) -> KeeperConfig {
     KeeperConfig {
+        text: config.text.to_string(),
         addresses: interface_addresses(config),
         max_hold: node::max_hold_time(config),
         state_file: state_file(config),
@@ -359,11 +361,18 @@ fn keeper_config(config: &Config) -> KeeperConfig {
     }
 }
 
-/// Reads the file for a reload of the keeper.
-fn read_keeper_config(file: &Path, overrides: &ConfigOverrides) -> Option<KeeperConfig> {
+/// Reads the configuration for a reload of the keeper: from `text`, or else from the file.
+fn read_keeper_config(
+    file: &Path,
+    text: Option<&str>,
+    overrides: &ConfigOverrides,
+) -> Option<KeeperConfig> {
     let log_error = |e| error!("can't apply the changed configuration, keeping the addresses: {e}");
-    let mut config = config::load(file, overrides).map_err(log_error).ok()?.config;
-
+    let checked = match text {
+        Some(text) => config::check_text(file, text, overrides),
+        None => config::check_file(file, overrides),
+    };
+    let mut config = checked.and_then(|it| it.resolve_here()).map_err(log_error).ok()?.config;
     config.vips.extend(node::allowed_service_vips(&config));
     Some(KeeperConfig { old_services: Vec::new(), ..keeper_config(&config) })
 }

@@ -459,29 +459,63 @@ fn a_pod_that_ends_in_order_is_not_waited_for() {
     });
 }
 
-/// The keeper reads the file for each change of addresses or nodes, so a broken one makes them fail.
+/// Registers a node that doesn't run.
+fn register_node(cluster: &Kubernetes, name: &str, address: &str) {
+    cluster.create(&format!(
+        "{{apiVersion: v1, kind: Secret, metadata: {{name: kube-vip, namespace: kube-system}},
+           stringData: {{node.{name}: \"{address}:10000\"}}}}"
+    ));
+}
+
+/// A frozen keeper makes changes wait, so that they meet, or fail.
 #[test]
-fn services_and_nodes_are_applied_again_after_an_error() {
-    isolated_for(secs(240), "services_and_nodes_are_applied_again_after_an_error", || {
+fn the_keeper_learns_every_service_and_node() {
+    isolated_for(secs(240), "the_keeper_learns_every_service_and_node", || {
+        let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 1) else { return };
+        let node = &nodes[0];
+        watch.wait_answer(secs(60));
+        let create = |name: &str| {
+            let address = format!("loadBalancerIP: {LAST},");
+            cluster.create(&service(name, &address, &cluster.hosts[0], None));
+            node.wait_for_log(&format!("default/{name}: it has {LAST}"), MOVE);
+        };
+
+        // A Service arrives while one change waits for the keeper, and another one for its turn.
+        node.signal(Signal::SIGSTOP);
+        register_node(&cluster, "n3", "10.99.0.9");
+        node.signal_daemon(Signal::SIGHUP);
+        create("b");
+        node.wait_for_log("can't use that yet", MOVE);
+        node.signal(Signal::SIGCONT);
+        wait_until("it has the new address", MOVE, || node.host.has(LAST));
+        node.wait_for_log("sending the log to n3", MOVE);
+
+        // The keeper reads of a deleted Service too late, when its address is in use again.
+        node.signal(Signal::SIGSTOP);
+        cluster.kubectl_ok("delete service b --wait=false");
+        node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
+        create("c");
+        wait_until("the address expires", MOVE, || !node.host.has(LAST));
+        node.signal(Signal::SIGCONT);
+        wait_until("it has the address again", MOVE, || node.host.has(LAST));
+    });
+}
+
+#[test]
+fn services_and_nodes_change_while_the_file_is_edited() {
+    isolated_for(secs(240), "services_and_nodes_change_while_the_file_is_edited", || {
         let Some((cluster, nodes, watch)) = start_with_service(&Lab::new(), 1) else { return };
         let node = &nodes[0];
         watch.wait_answer(secs(60));
         let yaml = std::fs::read_to_string(node.file()).expect("it has a file");
         let write = |text: &str| std::fs::write(node.file(), text).expect("it is writable");
 
-        write("[");
+        write(&yaml.replace(SERVICES, "10.99.0.210"));
         cluster.create(&service("b", "", &cluster.hosts[0], None));
-        node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
-        write(&yaml);
-        wait_until("it has the new address", MOVE, || node.host.has(LAST));
+        wait_until("it has both addresses", MOVE, || node.host.has(WEB) && node.host.has(LAST));
 
         write("[");
-        cluster.create(
-            "{apiVersion: v1, kind: Secret, metadata: {name: kube-vip, namespace: kube-system},
-              stringData: {node.n3: \"10.99.0.9:10000\"}}",
-        );
-        node.wait_for_log("can't use that yet", MOVE);
-        write(&yaml);
+        register_node(&cluster, "n3", "10.99.0.9");
         node.wait_for_log("sending the log to n3", MOVE);
     });
 }

@@ -383,6 +383,23 @@ fn sighup_reloads_with_and_without_a_keeper() {
 }
 
 #[test]
+fn a_reload_undoes_what_the_keeper_has_read_too_late() {
+    isolated("a_reload_undoes_what_the_keeper_has_read_too_late", || {
+        let rig = Rig::start(&Lab::new(), |_, _, _| {});
+        rig.node.signal(Signal::SIGSTOP);
+        rig.write(|c, _, _| c.vips = vec!["10.99.0.101".into()]);
+        let (_, why) = rig.run_err(&["reload"]);
+        assert!(why.contains("the keeper process doesn't respond"), "{why}");
+        rig.node.signal(Signal::SIGCONT);
+        rig.node.wait_for_log("reload or restart kube-vip", secs(30));
+
+        rig.write(|_, _, _| {});
+        rig.run_ok(&["reload"]);
+        wait_until("the address is back", secs(30), || rig.node.has_vip());
+    });
+}
+
+#[test]
 fn a_node_whose_terminal_goes_away_stops() {
     isolated("a_node_whose_terminal_goes_away_stops", || {
         let host = Lab::new().host("n1");

@@ -383,7 +383,9 @@ impl Keeper {
                 ToKeeper::Router(..) => {}
                 ToKeeper::Ping => self.process.queue_report(FromKeeper::Pong),
                 ToKeeper::DelayStop(delay) => self.process.delay_exit(delay),
-                ToKeeper::Reload => self.process.queue_report(FromKeeper::Reloaded(Ok(()))),
+                ToKeeper::Reload | ToKeeper::ReloadLists => {
+                    self.process.queue_report(FromKeeper::Reloaded(Ok(())))
+                }
             }
         }
         while let Some(input) = self.signals.pop_front() {

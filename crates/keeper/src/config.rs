@@ -20,6 +20,8 @@ const MAX_RESULT_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct KeeperConfig {
+    /// The text of the file that all this comes from. The keeper only passes it to [`ReadConfig`].
+    pub text: String,
     /// At most [`super::MAX_KEEPER_ADDRESSES`].
     pub addresses: Vec<InterfaceAddress>,
     /// Maximum duration of a hold.
@@ -66,9 +68,9 @@ impl KeeperConfig {
     }
 }
 
-/// Reads the configuration file for a reload, and logs the reason if that fails. It is called in a
-/// [`Reader`].
-pub type ReadConfig = Box<dyn Fn() -> Option<KeeperConfig>>;
+/// Reads the configuration for a reload, and logs the reason if that fails. If it gets a text, it uses
+/// that instead of the file. It is called in a [`Reader`].
+pub type ReadConfig = Box<dyn Fn(Option<&str>) -> Option<KeeperConfig>>;
 
 /// A process without capabilities that computes one result. It may take long, fail or crash.
 #[derive(Debug)]

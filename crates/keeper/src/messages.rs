@@ -49,6 +49,9 @@ pub enum ToKeeper {
     /// Addresses that are no longer in the file are removed. The daemon may order new ones after
     /// the reply.
     Reload,
+    /// The same, but read only the lists of Services and nodes that come from Kubernetes. The
+    /// configuration file may have changes that nobody has asked to apply.
+    ReloadLists,
     /// Broadcast this hello on an interface that has a shared address.
     SayHello {
         /// From a [`KeeperReport::Lan`].

@@ -99,6 +99,8 @@ struct Reloads {
     reader: Option<Reader>,
     /// The file has to be read again when `reader` has finished.
     must_read_again: bool,
+    /// One of the requests that have no reply yet is for the file, and not only for the lists.
+    includes_file: bool,
     has_reloaded: bool,
     /// When to try again to lock the addresses that another keeper has.
     lock_retry_at: Option<Instant>,

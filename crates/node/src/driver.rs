@@ -31,6 +31,7 @@ use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
 use log::{debug, warn};
 use smol::future::{FutureExt, yield_now};
+use smol::lock::Mutex;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -84,6 +85,8 @@ pub struct Node {
     pub(crate) loop_delay: RefCell<LoopDelay>,
     /// The keeper's reply after it has read the configuration file again.
     keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
+    /// Held while waiting for that reply: two requests at once would get only one.
+    keeper_reload_lock: Mutex<()>,
     /// When the first ping since the keeper's last answer was sent.
     keeper_pinged_at: Cell<Option<Instant>>,
     /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.
@@ -132,6 +135,7 @@ impl Node {
             off_parts: OffParts::default(),
             loop_delay: RefCell::default(),
             keeper_reloaded: Cell::new(None),
+            keeper_reload_lock: Mutex::new(()),
             keeper_pinged_at: Cell::new(None),
             end: Cell::new(None),
         });
@@ -183,22 +187,33 @@ impl Node {
         self.notify_change();
     }
 
-    /// Applies a changed configuration. The keeper reads the addresses from the file itself, because
-    /// it doesn't trust the daemon.
+    /// Returns true if the keeper must read its files again before this node can use `new`.
+    pub(crate) fn concerns_keeper(&self, new: &Config) -> bool {
+        let old = self.config();
+        (&old.vips, &old.remotes, old.timing) != (&new.vips, &new.remotes, new.timing)
+    }
+
+    /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper
+    /// reads the files itself, because it doesn't trust the daemon.
     ///
     /// # Errors
-    /// Why nothing has changed.
-    pub async fn configure(self: &Rc<Self>, new: &Config) -> Result<(), ReloadError> {
-        let old = self.config();
-        if self.parts.keeper.is_some()
-            && (&old.vips, &old.remotes, old.timing) != (&new.vips, &new.remotes, new.timing)
-        {
-            self.keeper_reloaded.set(None);
-            self.send_to_keeper(ToKeeper::Reload);
-            let reply = self.wait_for(|| self.keeper_reloaded.take());
-            let reply = runtime::timeout(KEEPER_REPLY_TIMEOUT, reply).await;
-            reply.map_err(|_| ReloadError::SilentKeeper)??;
+    /// It refuses them, or doesn't answer in time. In the second case it may still read them later.
+    pub(crate) async fn reload_keeper(&self, request: ToKeeper) -> Result<(), ReloadError> {
+        if self.parts.keeper.is_none() {
+            return Ok(());
         }
+        let _lock = self.keeper_reload_lock.lock().await;
+        self.keeper_reloaded.set(None);
+        self.send_to_keeper(request);
+        let reply = self.wait_for(|| self.keeper_reloaded.take());
+        let reply = runtime::timeout(KEEPER_REPLY_TIMEOUT, reply).await;
+        Ok(reply.map_err(|_| ReloadError::SilentKeeper)??)
+    }
+
+    /// Applies a changed configuration, which the keeper knows already. It never waits, so no other
+    /// change can come between making `new` and using it.
+    pub(crate) fn configure(self: &Rc<Self>, new: &Config) {
+        let old = self.config();
         self.use_config(new);
         if let Some(cluster) = self.cluster() {
             let peers = settings::peer_network_settings(new, self.run);
@@ -213,7 +228,6 @@ impl Node {
             cluster.network.configure(peers);
             cluster.consensus.set_configured_members(settings::configured_nodes(new));
         }
-        Ok(())
     }
 
     fn use_config(self: &Rc<Self>, new: &Config) {

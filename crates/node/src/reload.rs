@@ -4,6 +4,7 @@ use super::daemon::Daemon;
 use super::error::ReloadError;
 use kube_vip_config::preflight;
 use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff};
+use kube_vip_keeper::ToKeeper;
 use kube_vip_status::control_socket;
 use kube_vip_status::protocol::ControlCommand::Reload;
 use kube_vip_sys::programs::launcher;
@@ -79,7 +80,7 @@ impl Daemon {
             self.read_file(checked_fingerprint).await?;
         let failed = |why| ReloadError::InFile(running.file.clone(), Box::new(why));
         let changes = diff::list_changes(&running, &new).map_err(|e| failed(e.into()))?;
-        self.apply_config(new).await.map_err(failed)?;
+        self.apply_config(new, ToKeeper::Reload).await.map_err(failed)?;
         self.save_config().await;
         launcher::reload_programs();
         warnings.iter().for_each(|warning| warn!("{warning}"));
@@ -90,15 +91,23 @@ impl Daemon {
         })
     }
 
-    /// Replaces the running configuration.
-    pub(super) async fn apply_config(&self, new: Config) -> Result<(), ReloadError> {
+    /// Replaces the running configuration. `request` makes the keeper read what has changed.
+    pub(super) async fn apply_config(
+        &self,
+        new: Config,
+        request: ToKeeper,
+    ) -> Result<(), ReloadError> {
         let running = self.running.borrow().clone();
         self.balancer.apply_config((&new).into()).await?;
-        if let Err(why) = self.node.configure(&self.with_service_addresses(&new)).await {
+        // It is always asked: after an earlier timeout, it may have other addresses than the daemon.
+        if let Err(why) = self.node.reload_keeper(request).await
+            && self.node.concerns_keeper(&self.with_service_addresses(&new))
+        {
             // This works: the balancer used the same ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
             return Err(why);
         }
+        self.node.configure(&self.with_service_addresses(&new));
         if running.secrets != new.secrets {
             info!("the nodes' secrets have changed: there are {} now", new.secrets.len());
         }

@@ -229,7 +229,8 @@ impl Keeper {
     fn handle_message(&mut self, message: ToKeeper) {
         let (address, order) = match message {
             ToKeeper::Address(address, order) => (address, order),
-            ToKeeper::Reload => return self.start_reload(),
+            ToKeeper::Reload => return self.start_reload(true),
+            ToKeeper::ReloadLists => return self.start_reload(false),
             ToKeeper::SayHello { lan, hello } => return self.say_hello(lan, &hello),
             ToKeeper::Router(address, router, frame) => {
                 return self.send_to_router(address, router, frame);

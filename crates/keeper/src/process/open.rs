@@ -83,6 +83,7 @@ impl Keeper {
                     read_config,
                     reader: None,
                     must_read_again: false,
+                    includes_file: false,
                     has_reloaded: false,
                     lock_retry_at,
                 },

@@ -17,11 +17,15 @@ use std::time::Duration;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Keeper {
-    /// Starts to read the file. If it is being read already, it is read once more afterwards.
-    pub(super) fn start_reload(&mut self) {
+    /// Starts to read the configuration. If it is being read already, it is read once more afterwards.
+    pub(super) fn start_reload(&mut self, includes_file: bool) {
         self.reloads.must_read_again = self.reloads.reader.is_some();
-        if !self.reloads.must_read_again {
-            let reader = Reader::start(None, &self.reloads.read_config);
+        if self.reloads.must_read_again {
+            self.reloads.includes_file |= includes_file;
+        } else {
+            self.reloads.includes_file = includes_file;
+            let text = (!includes_file).then_some(&self.config.text[..]);
+            let reader = Reader::start(None, || (self.reloads.read_config)(text));
             self.reloads.reader = reader.and_then(Reader::without_waiting).ok();
         }
         if self.reloads.reader.is_none() {
@@ -36,7 +40,7 @@ impl Keeper {
         };
         self.reloads.reader = None;
         if self.reloads.must_read_again {
-            return self.start_reload();
+            return self.start_reload(self.reloads.includes_file);
         }
         let result =
             config.ok_or(KeeperReloadError::InvalidFile).and_then(|it| self.apply_config(it));
@@ -50,6 +54,7 @@ impl Keeper {
             return Err(KeeperReloadError::InvalidFile);
         }
         self.lock_new_addresses(&config.addresses)?;
+        self.config.text = config.text;
         (self.config.addresses, self.config.max_hold) = (config.addresses, config.max_hold);
         self.deadlines.update(|deadlines| deadlines.set_max_hold(config.max_hold));
         self.rows.iter_mut().for_each(|row| row.decisions.set_max_hold(config.max_hold));

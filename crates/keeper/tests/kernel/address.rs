@@ -350,7 +350,7 @@ fn clear_errors_before_anything_is_touched() {
         network();
         capabilities::keep_only_capabilities(&[capabilities::CAP_NET_RAW])
             .expect("dropping is allowed");
-        let e = Keeper::open(spec(VIP), keeper_process::exit_secret(), Box::new(|| None))
+        let e = Keeper::open(spec(VIP), keeper_process::exit_secret(), Box::new(|_| None))
             .err()
             .expect("no NET_ADMIN");
         assert!(

@@ -188,7 +188,7 @@ fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
 
 /// Starts a keeper of the addresses `first`. Each reload reads a new list from `file`.
 fn reloading_keeper(first: &[InterfaceAddress], file: &'static str) -> KeeperProcess {
-    let read = move || {
+    let read = move |_: Option<&str>| {
         let text = std::fs::read_to_string(file).ok()?;
         let place = |line: &str| {
             let (address, interface) = line.split_once(' ').expect("two words");

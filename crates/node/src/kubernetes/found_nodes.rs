@@ -169,7 +169,7 @@ impl Daemon {
         let founding = |config: &Config| config.voter_names()?.founding;
         let is_anew = founding(&running).zip(founding(&new)).is_some_and(|(old, new)| old != new);
         let has_same_nodes = new.remotes == running.remotes;
-        let result = self.apply_config(new).await;
+        let result = self.apply_config(new, ToKeeper::ReloadLists).await;
         match &result {
             Ok(()) if is_anew => warn!(
                 "no majority of the voters could return, so the cluster was founded anew: {text}"

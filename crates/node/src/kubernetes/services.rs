@@ -15,8 +15,8 @@ use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_common::text::{join_first, join_with};
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
-use kube_vip_keeper::MAX_NODE_ADDRESSES;
 use kube_vip_keeper::frames::{MacAddress, format_mac};
+use kube_vip_keeper::{MAX_NODE_ADDRESSES, ToKeeper};
 use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
@@ -25,8 +25,8 @@ use kube_vip_kubernetes::services::controller::{
 };
 use kube_vip_kubernetes::services::{MAX_SERVICE_ADDRESSES, ServiceAddress, ServiceAddresses};
 use kube_vip_kubernetes::services::{ServiceObstacle, parse_pools, parse_ranges};
-use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
+use kube_vip_sys::{file, host};
 use log::{error, info};
 use smol::future::FutureExt;
 use std::collections::BTreeMap;
@@ -167,8 +167,10 @@ impl Daemon {
         // Until an API server answers, the addresses stay as they were before a restart.
         let config = self.config.clone();
         let read = move || read_service_list(&config, &saved_list_path(&config));
-        if let Ok(saved) = runtime::run_blocking(read).await {
-            self.set_service_addresses(&saved).await;
+        let saved = runtime::run_blocking(read).await.unwrap_or_default();
+        let mut failed = None;
+        if !saved.is_empty() && !self.set_service_addresses(&saved).await {
+            failed = Some(saved.clone());
         }
         let start = || {
             start_service_thread(ServiceControllerSettings {
@@ -176,37 +178,40 @@ impl Daemon {
                 floating: self.config.vips.iter().map(|vip| vip.address).collect(),
                 allowed: parse_pools(self.config.services.as_deref().unwrap_or_default())
                     .unwrap_or_default(),
-                saved: self.service_addresses.borrow().clone(),
+                saved: saved.clone(),
             })
             .map_err(NodeError::ApiThread)
         };
         let (outbox, mut inbox) = self.node.off_parts.start("`services`", start).await;
         runtime::spawn(self.clone().update_service_controller(outbox));
-        let mut failed = None;
         while let Some(newest) =
-            receive_or_retry(&mut inbox, failed).await.and_then(|mut all| all.pop())
+            receive_or_retry(&mut inbox, failed.clone()).await.and_then(|mut all| all.pop())
         {
-            failed = (!self.set_service_addresses(&newest).await).then_some(newest);
+            if *self.service_addresses.borrow() == newest && failed.is_none() {
+                continue;
+            }
+            self.set_service_obstacles(&newest);
+            let (copy, text) = (saved_list_path(&self.config), format_service_list(&newest));
+            let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
+            // After an error, nobody knows which addresses the keeper has.
+            if *self.service_addresses.borrow() != newest || failed.is_some() {
+                failed = (!self.set_service_addresses(&newest).await).then_some(newest);
+            }
         }
     }
 
-    /// Writes the addresses to the keeper's file and applies them. Returns false after an error.
-    async fn set_service_addresses(&self, addresses: &ServiceAddresses) -> bool {
-        let old = self.service_addresses.replace(addresses.clone());
-        let text = format_service_list(addresses);
-
-        if old.keys().eq(addresses.keys())
-            && old.values().zip(addresses.values()).all(|(old, new)| old.spread == new.spread)
-        {
-            self.report_service_fitness();
-            if old != *addresses {
-                let copy = saved_list_path(&self.config);
-                let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
-            }
-            return true;
+    /// Updates the obstacles of the addresses that are in use. That needs no keeper.
+    fn set_service_obstacles(&self, newest: &ServiceAddresses) {
+        for (address, known) in self.service_addresses.borrow_mut().iter_mut() {
+            known.obstacle = newest.get(address).map_or(known.obstacle, |it| it.obstacle);
         }
+        self.report_service_fitness();
+    }
+
+    /// Applies the addresses and logs the result. Returns false after an error.
+    async fn set_service_addresses(&self, addresses: &ServiceAddresses) -> bool {
         let _lock = self.command_lock.lock().await;
-        let (count, result) = (addresses.len(), self.apply_service_addresses(text).await);
+        let (count, result) = (addresses.len(), self.apply_service_addresses(addresses).await);
         let max = max_service_addresses(&self.config);
         match &result {
             Ok(()) if count > max => {
@@ -218,24 +223,28 @@ impl Daemon {
                 let ending = if count == 1 { "" } else { "es" };
                 info!("Kubernetes Services now have {count} address{ending}")
             }
-            Err(why) => {
-                error!("can't apply the addresses of Kubernetes Services: {why}");
-                self.service_addresses.replace(old);
-            }
+            Err(why) => error!("can't apply the addresses of Kubernetes Services: {why}"),
         }
         result.is_ok()
     }
 
-    async fn apply_service_addresses(&self, text: String) -> Result<(), ReloadError> {
-        let (path, copy) = (service_list_path(&self.config), saved_list_path(&self.config));
+    /// The keeper learns the addresses first. Until then, no other part of the daemon sees them.
+    async fn apply_service_addresses(
+        &self,
+        addresses: &ServiceAddresses,
+    ) -> Result<(), ReloadError> {
+        let (path, text) = (service_list_path(&self.config), format_service_list(addresses));
         let write = move || {
-            let _ = std::fs::write(copy, &text); // only needed without an API server
-            std::fs::write(&path, text).map_err(|e| OsError::for_file("write", &path, e))
+            // The keeper may be reading it for another change.
+            file::replace_file(&path, text.as_bytes())
+                .map_err(|e| OsError::for_file("write", &path, e))
         };
         runtime::run_blocking(write).await??;
-        let running = self.running.borrow().clone();
+        self.node.reload_keeper(ToKeeper::ReloadLists).await?;
+        self.service_addresses.replace(addresses.clone());
         self.report_service_fitness(); // first, so that no bid is too good
-        self.node.configure(&self.with_service_addresses(&running)).await
+        self.node.configure(&self.with_service_addresses(&self.running.borrow()));
+        Ok(())
     }
 
     /// Returns the addresses that other nodes should have, each with the reason.
