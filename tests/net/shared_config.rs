@@ -382,9 +382,13 @@ fn nodes_without_a_majority_return_to_the_previous_file() {
         let reload = net.hosts[0].spawn("reload", &reload);
         wait_until("both use the new file", secs(5), || net.file(1) == new);
         net.hosts[0].unplug();
+        wait_until("it was applied", secs(20), || net.nodes[1].wait_status().addresses.len() == 2);
+        let edited = net.write(1, &format!("vip: {SECOND}\n"));
         reload.wait_for_log("couldn't reach a majority", secs(50));
         assert_eq!(net.file(0), old);
         wait_until("the other node's own trial has ended", secs(20), || net.file(1) == old);
+        let copy = std::fs::read_to_string(net.nodes[1].file().with_extension("edited"));
+        assert_eq!(copy.ok(), Some(edited), "an edit during the trial isn't lost");
         net.hosts[0].plug();
         net.nodes[2].restart();
         net.wait_all(&[0, 1, 2]);

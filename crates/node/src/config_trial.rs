@@ -12,10 +12,12 @@ use kube_vip_cluster::consensus::cluster_state::SharedConfig;
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, Objection,
 };
+use kube_vip_common::os_error::OsError;
 use kube_vip_config as config;
 use kube_vip_holds::EntryId;
 use kube_vip_status::control_socket::CONFIG_TRIAL_DURATION;
 use kube_vip_sys::clock::Instant;
+use kube_vip_sys::file;
 use kube_vip_sys::runtime::{self, now};
 use log::{info, warn};
 use smol::future::FutureExt;
@@ -213,7 +215,7 @@ impl Daemon {
                     CONFIG_TRIAL_DURATION.as_secs()
                 );
                 warn!("{why}");
-                match self.replace_file(previous_text, &config.text).await {
+                match self.return_to_previous(previous_text, &config.text).await {
                     Ok(()) => Err(Objection(why)),
                     Err(e) => Err(Objection(format!(
                         "this node can't reach a majority, and can't return to the previous \
@@ -227,6 +229,21 @@ impl Daemon {
         if let Some(adopted) = adopted {
             self.set_adopted(AdoptedConfig { result, is_on_trial: false, ..adopted });
         }
+    }
+
+    /// If somebody has edited the file during the trial, keeps a copy of it.
+    async fn return_to_previous(&self, previous: &str, on_trial: &str) -> Result<(), ReloadError> {
+        let own_text = self.read_own_text().await.unwrap_or_else(|_| on_trial.to_owned());
+        if own_text != on_trial && own_text != previous {
+            let (copy, text) = (self.config.file.with_extension("edited"), own_text.clone());
+            warn!("the file was edited meanwhile. That text goes to {}", copy.display());
+            let save = move || {
+                file::replace_private_file(&copy, text.as_bytes())
+                    .map_err(|e| OsError::for_file("write", &copy, e))
+            };
+            runtime::run_blocking(save).await??;
+        }
+        self.replace_file(previous, &own_text).await
     }
 
     /// While this node is the raft leader, ends the trials of new configurations.
