@@ -1,38 +1,49 @@
 //! Replaces files atomically: after a crash, a file has its old content or its new one.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
 /// Writes a new file beside the old one and renames it. The new content survives a power failure as
 /// soon as this returns.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, 0o666, None) // less the umask
+    replace(path, bytes, 0o666, &|_| Ok(())) // less the umask
 }
 
 /// Like [`replace_file`]. Only the owner can read the file.
 pub fn replace_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, 0o600, None)
+    replace(path, bytes, 0o600, &|_| Ok(()))
+}
+
+/// Like [`replace_file`]. Everybody can read the file, whatever the umask is.
+pub fn replace_public_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace(path, bytes, 0o600, &|file| file.set_permissions(Permissions::from_mode(0o644)))
 }
 
 /// Like [`replace_file`], but keeps the file's permissions and group, and replaces the target of a symbolic
 /// link instead of the link.
 pub fn replace_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let path = path.canonicalize()?;
-    replace(&path, bytes, 0o600, Some(path.metadata()?))
+    let old = path.metadata()?;
+    replace(&path, bytes, 0o600, &|file| {
+        // Only root and members of the group may set it. For others, the directory decides.
+        let _ = fchown(file, None, Some(old.gid()));
+        file.set_permissions(old.permissions())
+    })
 }
 
-/// The new file gets the permissions and group of `like`, or else `mode`.
-fn replace(path: &Path, bytes: &[u8], mode: u32, like: Option<Metadata>) -> io::Result<()> {
+/// The new file is created with `mode`, and passed to `prepare` while it is still empty.
+fn replace(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    prepare: &dyn Fn(&File) -> io::Result<()>,
+) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = fs::remove_file(&new); // a crash may have left one that belongs to another user
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
-    if let Some(like) = like {
-        // Only root and members of the group may set it. For others, the directory decides.
-        let _ = fchown(&file, None, Some(like.gid()));
-        file.set_permissions(like.permissions())?;
-    }
+    prepare(&file)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&new, path).inspect_err(|_| drop(fs::remove_file(&new)))?;

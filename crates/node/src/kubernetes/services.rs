@@ -235,8 +235,8 @@ impl Daemon {
     ) -> Result<(), ReloadError> {
         let (path, text) = (service_list_path(&self.config), format_service_list(addresses));
         let write = move || {
-            // The keeper may be reading it for another change.
-            file::replace_file(&path, text.as_bytes())
+            // The keeper may be another user, and may be reading it for another change.
+            file::replace_public_file(&path, text.as_bytes())
                 .map_err(|e| OsError::for_file("write", &path, e))
         };
         runtime::run_blocking(write).await??;
