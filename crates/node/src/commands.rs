@@ -127,12 +127,9 @@ impl Daemon {
         let started = now();
         let to = to.map(|id| self.find_node_id(id));
         // All addresses of a Lease move together.
-        let first = self
-            .config
-            .vips
-            .first()
-            .filter(|_| !self.config.has_cluster() && self.config.has_lease());
-        let address = self.choose_address(address.or(first.map(|vip| vip.address)))?;
+        let first = self.running.borrow().vips.first().map(|vip| vip.address);
+        let first = first.filter(|_| !self.config.has_cluster() && self.config.has_lease());
+        let address = self.choose_address(address.or(first))?;
         let holder = match (is_leased(&self.node, address), to) {
             (false, to) => hand_over(&self.node, address, to.transpose()?.as_ref()).await?,
             (true, None) => self.node.leases.hand_over(&self.node, address).await?,

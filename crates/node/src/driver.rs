@@ -190,7 +190,8 @@ impl Node {
     /// Returns true if the keeper must read its files again before this node can use `new`.
     pub(crate) fn concerns_keeper(&self, new: &Config) -> bool {
         let old = self.config();
-        (&old.vips, &old.remotes, old.timing) != (&new.vips, &new.remotes, new.timing)
+        (&old.vips, &old.interface, &old.remotes, old.timing)
+            != (&new.vips, &new.interface, &new.remotes, new.timing)
     }
 
     /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper
@@ -232,6 +233,7 @@ impl Node {
 
     fn use_config(self: &Rc<Self>, new: &Config) {
         let old = self.config.replace(Rc::new(new.clone()));
+        self.hooks.configure(&new.vips);
         self.handle(Input::Obstacle(Obstacle::Witness, new.witness));
         self.handle(Input::Timing(settings::timing(new)));
         self.update_wishes();

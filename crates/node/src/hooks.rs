@@ -24,7 +24,12 @@ const HOOK_GRACE_TIME: Duration = Duration::from_millis(100);
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct HookQueues(RefCell<BTreeMap<IpAddr, HookCounts>>);
+pub struct HookQueues {
+    /// The last entry of each address in the file. It outlasts a reload that removes the address,
+    /// because `lost` runs after that.
+    vips: RefCell<BTreeMap<IpAddr, VipConfig>>,
+    counts: RefCell<BTreeMap<IpAddr, HookCounts>>,
+}
 
 /// The programs of one address.
 #[derive(Clone, Copy, Default)]
@@ -35,17 +40,24 @@ struct HookCounts {
 }
 
 impl HookQueues {
+    /// Takes the programs from a new configuration.
+    pub fn configure(&self, vips: &[VipConfig]) {
+        for vip in vips.iter().filter(|vip| !vip.spread.is_service) {
+            self.vips.borrow_mut().insert(vip.address, vip.clone());
+        }
+    }
+
     /// Returns true if no program is running or queued.
     pub fn is_idle(&self) -> bool {
-        self.0.borrow().values().all(|counts| counts.queued == counts.finished)
+        self.counts.borrow().values().all(|counts| counts.queued == counts.finished)
     }
 
     pub fn failure_count(&self, address: IpAddr) -> u64 {
-        self.0.borrow().get(&address).map_or(0, |counts| counts.failed)
+        self.counts.borrow().get(&address).map_or(0, |counts| counts.failed)
     }
 
     fn update(&self, address: IpAddr, change: impl FnOnce(&mut HookCounts)) -> HookCounts {
-        let mut all = self.0.borrow_mut();
+        let mut all = self.counts.borrow_mut();
         let counts = all.entry(address).or_default();
         change(counts);
         *counts
@@ -70,9 +82,8 @@ impl Hook {
 
 /// Queues the program for this hook. [`AddressInput::HookEnded`] follows when it has ended.
 pub fn queue(node: &Rc<Node>, address: IpAddr, hook: Hook, hold: &Hold) {
-    let config = node.config();
-    let vip = config.vips.iter().find(|vip| vip.address == address);
-    let Some(vip) = vip.filter(|vip| !hook.command(&vip.hooks).is_empty()) else {
+    let vips = node.hooks.vips.borrow();
+    let Some(vip) = vips.get(&address).filter(|vip| !hook.command(&vip.hooks).is_empty()) else {
         return node.handle_address(address, AddressInput::HookEnded(hook, hold.id));
     };
     let program = ProgramSpec {
