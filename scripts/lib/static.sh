@@ -32,7 +32,7 @@ libraries_from_source() {
     arm-*) cpu=generic+v6+strict_align+vfp2-d32 ;;
     *) die "rustup can't install $1" ;;
     esac
-    printf '%scompiling the libraries for %s instead%s\n' "$dim" "$1" "$plain" >&2
+    printf '%scompiling the libraries for %s instead, in the build directory from-source%s\n' "$dim" "$1" "$plain" >&2
     [[ -d $(rustc --print sysroot)/lib/rustlib/src ]] || rustup component add rust-src
     zig=$(realpath -m "${CARGO_TARGET_DIR:-target}/zig")
     export KUBE_VIP_MUSL=$zig/$1
@@ -48,6 +48,8 @@ libraries_from_source() {
         touch "$KUBE_VIP_MUSL"/crt{begin,end}.o # rustc links them, but only C++ needs what is in them
     fi
     export RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std,panic_abort
+    # Macros are compiled again whenever RUSTC_BOOTSTRAP changes, and then everything for all other targets.
+    export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/from-source
     export "CARGO_TARGET_$(tr a-z- A-Z_ <<<"$1")_RUSTFLAGS=-Clink-self-contained=yes -Lnative=$KUBE_VIP_MUSL"
 }
 
