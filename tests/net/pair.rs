@@ -277,6 +277,32 @@ fn a_router_that_ignores_pings_does_not_vote() {
 }
 
 #[test]
+fn the_third_vote_does_not_change_until_a_restarted_spare_votes() {
+    isolated("the_third_vote_does_not_change_until_a_restarted_spare_votes", || {
+        let ignore_pings = |router: &Host, value: u8| {
+            router.sh(&format!("echo {value} > /proc/sys/net/ipv4/icmp_echo_ignore_all"));
+        };
+        let Some(pair) = Pair::start(&Lab::new(), false, |it| ignore_pings(it, 1), "") else {
+            return;
+        };
+        let holder = pair.wait_vote(|vote| vote.node.is_some());
+        let spare = pair.node(1 - holder);
+
+        // The spare can't save the new terms, so they are still proposed when it restarts.
+        let obstacle = spare.state_dir().join("pair.new");
+        std::fs::create_dir(&obstacle).expect("the lab's directory is writable");
+        ignore_pings(&pair.router, 0);
+        pair.node(holder).wait_for_log("has passed its test", PATIENCE);
+        pair.assert_stays(holder, || {
+            spare.stop(Signal::SIGTERM);
+            std::fs::remove_dir(&obstacle).expect("it is empty");
+            spare.restart();
+            pair.wait_vote(|vote| vote.router.is_some());
+        });
+    });
+}
+
+#[test]
 fn a_router_that_limits_pings_does_not_vote() {
     let Some(nft) = find_program("nft", "nftables") else { return };
     let rule = "type filter hook input priority 0; icmp type echo-request limit rate over 1/second burst 2 packets drop;";

@@ -185,11 +185,13 @@ impl Pair {
         let (agreements, theirs, version) =
             (self.agreements.borrow(), self.theirs.borrow(), members_version(node));
         let theirs = theirs.as_ref().filter(|it| it.members == version);
+        // While the terms change, the holder needs the vote of this node.
+        let proposals = theirs.filter(|_| !node.core().is_quiet()).map(|it| &it.proposals);
         let revise = |vip: &VipConfig| {
             let statement =
                 theirs.and_then(|it| it.statements.iter().find(|it| it.address == vip.address));
-            let proposal = theirs
-                .and_then(|it| it.proposals.iter().find(|(address, _)| *address == vip.address));
+            let proposal =
+                proposals.and_then(|it| it.iter().find(|(address, _)| *address == vip.address));
             let proposal = proposal.map(|(_, proposal)| proposal.clone());
             Some((vip.address, agreements.revise(vip.address, statement, &version, proposal)?))
         };
