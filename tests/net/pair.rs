@@ -327,6 +327,28 @@ fn a_router_is_not_called_slow_because_of_one_disturbance() {
 }
 
 #[test]
+fn a_router_is_not_called_silent_because_of_one_lost_arp_request() {
+    isolated("a_router_is_not_called_silent_because_of_one_lost_arp_request", || {
+        let Some(nft) = find_program("nft", "nftables") else { return };
+        let Some((pair, holder, _)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        let (node, router) = (pair.node(holder), pair.router.ip4());
+        let rule = format!(
+            "type filter hook ingress device eth0 priority 0; \
+             arp saddr ip {} arp daddr ip {router} numgen inc mod 1000000 0 drop;",
+            node.host.ip4()
+        );
+        pair.router.sh(&format!("{} 'table netdev t {{ chain c {{ {rule} }}; }}'", nft.display()));
+        node.host.sh(&format!("ip neigh flush to {router}"));
+        run(node, &["reload"]); // it looks for the router again
+        wait_until("the kernel has asked again", PATIENCE, || {
+            node.host.sh(&format!("ip neigh show to {router}")).contains("lladdr")
+        });
+        let log = node.log();
+        assert!(!log.contains("doesn't answer pings"), "{log}");
+    });
+}
+
+#[test]
 fn a_router_is_not_blamed_for_a_frozen_keeper() {
     isolated("a_router_is_not_blamed_for_a_frozen_keeper", || {
         let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };

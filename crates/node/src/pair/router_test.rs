@@ -25,7 +25,7 @@ const MAX_ADDRESSES: usize = 8;
 const TEST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between two checks whether a test is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of unanswered reads in a row after which a router counts as silent.
+/// Number of unanswered questions in a row after which a router counts as silent.
 const ATTEMPTS: usize = 4;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Number of failed trials in a row after which a router counts as slow. One also fails if a node or
@@ -132,14 +132,10 @@ async fn test(
     let router = match (check_settings(node, vip), known) {
         (Err(why), _) => return Some(Err(why)),
         (Ok(()), Some(router)) => router,
-        (Ok(()), None) => {
-            let (vip, lease) = (vip.clone(), node.config().timing.lease);
-            let find = move || find_router(&vip.interface, vip.address, vip.router.named(), lease);
-            match runtime::run_blocking(find).await.ok()? {
-                Ok(router) => router,
-                Err(why) => return Some(Err(why.into())),
-            }
-        }
+        (Ok(()), None) => match look_for_router(node, vip).await? {
+            Ok(router) => router,
+            Err(why) => return Some(Err(why.into())),
+        },
     };
     let reads =
         RouterReads { address: vip.address, router, number: 0, count: 1, interval: Duration::ZERO };
@@ -173,6 +169,21 @@ async fn test(
         }
     }
     Some(Err(RouterProblem::Slow(router.address, answered, count).into()))
+}
+
+/// One lost frame must not cost the router its vote.
+async fn look_for_router(node: &Node, vip: &VipConfig) -> Option<Result<Router, RouterProblem>> {
+    let mut found = None;
+    for _ in 0..ATTEMPTS {
+        let (vip, lease) = (vip.clone(), node.config().timing.lease);
+        let find = move || find_router(&vip.interface, vip.address, vip.router.named(), lease);
+        found = runtime::run_blocking(find).await.ok();
+        if !matches!(found, Some(Err(RouterProblem::Silent(_)))) {
+            break;
+        }
+        runtime::sleep(RETRY_PAUSE).await;
+    }
+    found
 }
 
 fn may_use_router(vip: &VipConfig) -> Result<(), Refusal> {
