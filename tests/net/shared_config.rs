@@ -334,6 +334,13 @@ fn a_file_for_one_node_stays_as_it_is() {
             why.contains("the change was refused") && why.contains("mistyped does not"),
             "{why}"
         );
+
+        // With the shared file, it follows the others without a restart.
+        net.write(2, &format!("vip: [{VIP}, {SECOND}]\n"));
+        net.run_ok(2, &["reload"]);
+        let last = net.write(0, &format!("vip: {SECOND}\n"));
+        net.run_ok(0, &["reload"]);
+        wait_until("it has the next file", secs(20), || net.file(2) == last);
     });
 }
 

@@ -32,10 +32,6 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
             "who chooses the holder (one node or several, election, or whether nodes are listed)",
             discriminant(&old.holder_choice) != discriminant(&new.holder_choice),
         ),
-        (
-            "whether the file is for all nodes or only for this one",
-            old.holder_choice == new.holder_choice && old.is_shared != new.is_shared,
-        ),
         ("stateDir", old.state_dir != new.state_dir),
         ("user", old.user != new.user),
         // Such programs need a process that is started before kube-vip drops its privileges.
@@ -130,11 +126,6 @@ loadBalancers:
             ("{id: b,", "{id: b, weight: 2,", Ok("weight")),
             ("interface: eth0", "interface: eth1", Err("interface")),
             ("interface: eth0", "interface: eth0\nstateDir: /x\nuser: x", Err("stateDir, user")),
-            (
-                "nodes:\n- {id: a, address: 10.0.0.1}",
-                "localPeer: {id: a, address: 10.0.0.1}\nremotePeers:",
-                Err("whether the file is for all nodes or only for this one"),
-            ),
             ("10.0.0.1", "10.0.0.1:2", Err("this node's own entry")),
             (
                 "interface: eth0",

@@ -74,7 +74,9 @@ impl Daemon {
     /// Applies each new configuration in the log. Returns to the previous one if this node can't
     /// reach a majority with the new one.
     pub(super) async fn follow_config(self: Rc<Self>) {
-        let Some(consensus) = self.consensus_if_shared() else { return };
+        // A reload can turn a file for one node into a shared one, and back.
+        let wait_until_shared = || self.node.wait_for(|| self.consensus_if_shared());
+        let consensus = wait_until_shared().await;
         let had_path = self.config.state_dir.join(HAD_CONFIG_FILE_NAME);
         let mut had: Option<EntryId> = stored::read(&had_path);
         if let Some(config) = &consensus.state().config
@@ -88,6 +90,7 @@ impl Daemon {
             });
         }
         loop {
+            wait_until_shared().await;
             let (changed, state) = (self.node.next_change(), consensus.state());
             let newest = &state.config;
             if let Some(config) = newest.as_ref().filter(|config| self.needs_adoption(config)) {

@@ -112,6 +112,7 @@ impl Daemon {
             info!("the nodes' secrets have changed: there are {} now", new.secrets.len());
         }
         *self.running.borrow_mut() = Rc::new(new);
+        self.node.notify_change();
         Ok(())
     }
 
