@@ -107,7 +107,7 @@ fn both_ends_notice(method: ClosingMethod) {
                 redirected_to: Some(own),
                 lasting_ports: Vec::new(),
             };
-            closer.close_all(&[ending], &mut nft);
+            closer.close_all(&[ending], &mut nft, secs(10));
         }
     });
     over.into_iter().for_each(NewsConnection::wait_end);
@@ -156,12 +156,13 @@ fn start_with_balancers() -> Cluster {
     })
 }
 
+/// The move doesn't wait longer for that than `MAX_CLOSING_TIME`.
 #[test]
-fn a_planned_move_ends_balanced_connections_on_which_the_client_only_receives() {
+fn timed_a_planned_move_ends_connections_on_which_the_client_only_receives() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("a_planned_move_ends_balanced_connections_on_which_the_client_only_receives", || {
+    isolated("timed_a_planned_move_ends_connections_on_which_the_client_only_receives", || {
         let cluster = start_with_balancers();
         let before = cluster.wait_settled();
         let connections = open_both(&cluster, before);

@@ -121,7 +121,8 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
             let backend = Backend::start(&server, 8080, Kind::Name);
             let cluster = Cluster::start_with(&lab, 3, false, |config| {
                 config.balancer("web", 80, false, &[backend.yaml()]);
-                let losing = format!("[sh, -c, 'touch {LAB_DIR}/losing-$KUBE_VIP_NODE; sleep 1']");
+                let marker = format!("{LAB_DIR}/losing-$KUBE_VIP_NODE");
+                let losing = format!("[sh, -c, 'touch {marker}; sleep 1; rm {marker}']");
                 config.extra.push(format!("hooks: {{gaining: [sleep, '0.5'], losing: {losing}}}"));
             });
             let from = cluster.wait_settled();
@@ -145,19 +146,14 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
             wait_until("the new holder serves", secs(10), || serves().is_ok());
             cluster.nodes[to].signal(Signal::SIGTERM);
             let marker = format!("{LAB_DIR}/losing-{}", cluster.nodes[to].id());
-            wait_until("its program runs", secs(10), || {
-                std::fs::exists(&marker).expect("readable")
-            });
+            let is_running = || std::fs::exists(&marker).expect("readable");
+            wait_until("its program runs", secs(10), is_running);
+            // After the program, clients are reset, and then the address is removed.
             let mut served = 0;
-            while cluster.nodes[to].has_vip() {
+            while is_running() {
                 match serves() {
                     Ok(name) => served += usize::from(name == "server\n"),
-                    Err(why) => {
-                        assert!(
-                            !cluster.nodes[to].has_vip(),
-                            "{why} after {served} answers, and the address is still there"
-                        )
-                    }
+                    Err(why) => assert!(!is_running(), "{why} after {served} answers"),
                 }
             }
             assert!(served > 0, "the address was gone at once, so this shows nothing");

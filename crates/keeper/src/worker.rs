@@ -8,7 +8,7 @@ pub mod closing;
 pub mod spread;
 mod tables;
 
-use crate::decisions::{FenceEntry, PerSource};
+use crate::decisions::{FenceEntry, MAX_CLOSING_TIME, PerSource};
 use crate::kernel::nft::{Table, TableId};
 use crate::locks::SharedLocks;
 use crate::messages::{SpreadOrders, receive_spread_message};
@@ -174,7 +174,7 @@ impl Worker {
 
     fn close(&mut self, ending: &[EndingConnections]) {
         if let Some(closer) = &mut self.closer {
-            closer.close_all(ending, &mut self.tables.nft);
+            closer.close_all(ending, &mut self.tables.nft, MAX_CLOSING_TIME);
         }
         self.outcomes.push(Outcome::Closed(ending.iter().map(|it| it.address).collect()));
     }

@@ -3,7 +3,6 @@
 //! Both the client and the local service notice it. A client that only receives would otherwise
 //! wait forever: it sends nothing that the next holder could reject.
 
-use crate::decisions::MAX_CLOSING_TIME;
 use crate::frames::build_stray_segments;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::nft::{Nft, TableId, Transaction};
@@ -60,10 +59,10 @@ impl ConnectionCloser {
         Ok(Self { sockets, conntrack: Conntrack::open().ok(), senders, queued: Vec::new() })
     }
 
-    /// Closes the connections, until there are none or [`MAX_CLOSING_TIME`] has passed. Listening
+    /// Closes the connections, until there are none or the time `limit` has passed. Listening
     /// sockets stay open. Errors are ignored: the addresses move in any case.
-    pub fn close_all(&mut self, ending: &[EndingConnections], nft: &mut Nft) {
-        let end = clock::now() + MAX_CLOSING_TIME;
+    pub fn close_all(&mut self, ending: &[EndingConnections], nft: &mut Nft, limit: Duration) {
+        let end = clock::now() + limit;
         let possible = ending.iter().filter(|it| it.is_present || self.senders.is_none());
         let ending: BTreeMap<IpAddr, &EndingConnections> =
             possible.map(|it| (it.address, it)).gather();
