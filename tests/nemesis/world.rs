@@ -4,8 +4,9 @@
 use crate::faults;
 use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::machine::Machine;
-use crate::plan::{Plan, Step};
+use crate::plan::{Edit, Fault, Plan, Step};
 use crate::setup::{self, ADDRESSES, ROUTERS, SECRET, TOKENS, v4, v6};
+use kube_vip_status::{AddressStatus, NodeStatus};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
 use serde_json::Value;
@@ -162,7 +163,31 @@ impl World {
         self.state().log = if loses_disk { LogState::AtRisk } else { LogState::Intact };
         faults::play(self, steps);
         self.heal(self.plan.patience);
+        if self.router.is_some() && steps.iter().any(|it| it.fault == Fault::Reload(Edit::Timing)) {
+            self.wait_for_router_tests();
+            self.heal(self.plan.patience);
+        }
         self.judge_since(begin);
+    }
+
+    /// With a new timing, the terms of an address change after its next test. That needs both nodes.
+    fn wait_for_router_tests(&self) {
+        let (machine, begin) = (&self.members()[0], Instant::now());
+        self.wait(self.plan.patience, || {
+            let waited = begin.elapsed().as_secs();
+            let is_tested = |it: &AddressStatus| {
+                it.third_vote
+                    .as_ref()
+                    .and_then(|it| it.tested_secs_ago)
+                    .is_some_and(|ago| ago < waited)
+            };
+            let json = machine.command(&["status", "--json"]).unwrap_or_default();
+            let is_done = serde_json::from_str::<NodeStatus>(&json)
+                .is_ok_and(|it| it.addresses.iter().all(is_tested));
+            Vec::from_iter(
+                (!is_done).then(|| Check::Status.fails("the router wasn't tested again")),
+            )
+        });
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
