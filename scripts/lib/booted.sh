@@ -277,7 +277,9 @@ forwarded() {
 
 replaced() {
     unplug pi3
-    nodes=(pi1 pi2 new)
+    nodes=(pi1 pi2)
+    wait_for 'another node has the address' 30 one_holds
+    nodes+=(new)
     boot new
     install_package new
     typed pi1 'kube-vip node replace pi3:192.168.0.13'
