@@ -412,8 +412,8 @@ fn on_both(lab: &Lab, backend: &Backend) -> Cluster {
 }
 
 #[test]
-fn a_cordon_resets_only_connections_that_need_the_vip() {
-    isolated("a_cordon_resets_only_connections_that_need_the_vip", || {
+fn timed_a_cordon_resets_only_connections_that_need_the_vip() {
+    isolated("timed_a_cordon_resets_only_connections_that_need_the_vip", || {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Echo);
         let cluster = on_both(&lab, &backend);

@@ -20,6 +20,8 @@ fn send_news(host: &Host, at: IpAddr) -> JoinHandle<ErrorKind> {
 
 /// A client only receives. When the address moves, both it and the service notice at once that the
 /// connection is over. `at` returns where the service on a node listens.
+///
+/// The move waits for that no longer than `MAX_CLOSING_TIME`, so these are tests about time.
 fn a_move_ends_connections(v6: bool, at: impl Fn(&Host) -> IpAddr) {
     let cluster = Cluster::start_with(&Lab::new(), 3, v6, |_| {});
     let before = cluster.wait_settled();
@@ -37,32 +39,32 @@ fn a_move_ends_connections(v6: bool, at: impl Fn(&Host) -> IpAddr) {
 }
 
 #[test]
-fn a_move_ends_connections_on_which_the_client_only_receives() {
+fn timed_a_move_ends_connections_on_which_the_client_only_receives() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("a_move_ends_connections_on_which_the_client_only_receives", || {
+    isolated("timed_a_move_ends_connections_on_which_the_client_only_receives", || {
         a_move_ends_connections(false, |_| [0; 4].into())
     });
 }
 
 /// The socket of an IPv4 connection is then an IPv6 socket.
 #[test]
-fn a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6() {
+fn timed_a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6", || {
+    isolated("timed_a_move_ends_ipv4_connections_to_a_service_that_listens_on_ipv6", || {
         a_move_ends_connections(false, |_| [0u8; 16].into())
     });
 }
 
 #[test]
-fn a_move_ends_ipv6_connections() {
+fn timed_a_move_ends_ipv6_connections() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("a_move_ends_ipv6_connections", || {
+    isolated("timed_a_move_ends_ipv6_connections", || {
         a_move_ends_connections(true, |_| [0u8; 16].into())
     });
 }

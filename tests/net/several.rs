@@ -247,11 +247,11 @@ fn one_address_can_be_moved_and_any_node_knows_all_holders() {
 
 /// The keeper searches the connections of many addresses together, and removes them in several turns.
 #[test]
-fn a_node_with_many_addresses_stops_and_ends_their_connections() {
+fn timed_a_node_with_many_addresses_stops_and_ends_their_connections() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("a_node_with_many_addresses_stops_and_ends_their_connections", || {
+    isolated("timed_a_node_with_many_addresses_stops_and_ends_their_connections", || {
         let addresses: Vec<Ipv4Addr> = (100..250).map(|n| Ipv4Addr::new(10, 99, 0, n)).collect();
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.vips =
