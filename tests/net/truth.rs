@@ -377,22 +377,44 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
     });
 }
 
+fn restart_with_firewall_on_the_spare(cluster: &Cluster) {
+    cluster.nodes[..2].iter().for_each(Node::kill_both);
+    cluster.nodes[2].stop(Signal::SIGKILL); // a witness is a single process
+    for asker in [&cluster.nodes[0], &cluster.nodes[2]] {
+        let rule = format!("ipproto tcp sport 443 to {} blackhole", asker.host.ip4());
+        cluster.nodes[1].host.sh(&format!("ip rule add {rule}"));
+    }
+    cluster.nodes.iter().for_each(Node::restart);
+}
+
+fn expect_no_promise_before_the_firewall_is_found(node: &Node) {
+    wait_until("status names the firewall", LONG, || {
+        let (code, status) = output_of(node, &["status"]);
+        assert_ne!(code, 0, "{status}");
+        status.contains("other machines can't reach its TCP port 443")
+    });
+}
+
 #[test]
 fn after_a_start_status_promises_nothing_before_it_knows_the_ports() {
     isolated("after_a_start_status_promises_nothing_before_it_knows_the_ports", || {
         let (cluster, _services) = start_with_service();
-        cluster.nodes[..2].iter().for_each(Node::kill_both);
-        cluster.nodes[2].stop(Signal::SIGKILL); // a witness is a single process
-        for asker in [&cluster.nodes[0], &cluster.nodes[2]] {
-            let rule = format!("ipproto tcp sport 443 to {} blackhole", asker.host.ip4());
-            cluster.nodes[1].host.sh(&format!("ip rule add {rule}"));
-        }
-        cluster.nodes.iter().for_each(Node::restart);
-        wait_until("status names the firewall", LONG, || {
-            let (code, status) = output_of(&cluster.nodes[0], &["status"]);
-            assert_ne!(code, 0, "{status}");
-            status.contains("other machines can't reach its TCP port 443")
-        });
+        restart_with_firewall_on_the_spare(&cluster);
+        expect_no_promise_before_the_firewall_is_found(&cluster.nodes[0]);
+    });
+}
+
+/// The spare itself only knows of its firewall from the others.
+#[test]
+fn status_promises_nothing_before_it_knows_the_ports_of_a_late_service() {
+    isolated("status_promises_nothing_before_it_knows_the_ports_of_a_late_service", || {
+        let (cluster, mut services) = start_with_service();
+        let spare = &cluster.nodes[1];
+        services.pop();
+        restart_with_firewall_on_the_spare(&cluster);
+        wait_until_all_say(&cluster, 3, "get no answer: it fails on n2");
+        let _service = spare.host.enter(|| TcpListener::bind(("0.0.0.0", 443))).expect("free");
+        expect_no_promise_before_the_firewall_is_found(spare);
     });
 }
 

@@ -19,7 +19,7 @@ use kube_vip_holds::{Instant, Members, NodeId, RunId, fingerprint};
 use kube_vip_status::picture::PeerConfigStatus;
 use kube_vip_sys::runtime::{self, LocalFuture, now};
 use log::info;
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::rc::{Rc, Weak};
@@ -44,8 +44,6 @@ pub struct Cluster {
     pub reports: RefCell<BTreeMap<NodeId, (NodeReport, Instant)>>,
     /// What this node has found at the ports of the others.
     pub port_findings: RefCell<Vec<PortFinding>>,
-    /// A round of questions at the ports has ended since the start.
-    pub has_asked_ports: Cell<bool>,
     /// The peers that don't have the same configuration as this node.
     pub config_differences: RefCell<BTreeMap<NodeId, PeerConfigStatus>>,
 }
@@ -72,7 +70,6 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
         spread: SpreadWork::default(),
         reports: RefCell::default(),
         port_findings: RefCell::default(),
-        has_asked_ports: Cell::new(false),
         config_differences: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);

@@ -99,12 +99,13 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
         address: config.local.address.to_string(),
         last_contact_ms: Some(0),
         connected: Some(present.map(|peer| peer.id.to_string()).gather()),
-        quiet: node.core().is_quiet() || crate::ports::are_unknown(node),
+        quiet: node.core().is_quiet(),
         obstacles: config.vips.iter().filter_map(obstacle).gather(),
         problems: list_problems(node),
         balancers: node.services.balancers.borrow().clone(),
         own_backends: list_own_backends(&node.services.balancers.borrow()),
         drain: Spread::of(node).and_then(|spread| spread.drain_status()),
+        untried: crate::ports::list_untried(node),
         ..MachineStatus::default()
     }
 }

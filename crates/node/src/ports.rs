@@ -12,7 +12,7 @@ use kube_vip_cluster::consensus::{
 };
 use kube_vip_cluster::peers::PeerView;
 use kube_vip_config::{BalancerConfig, Config, VipConfig};
-use kube_vip_holds::NodeId;
+use kube_vip_holds::{Bidder, Fitness, NodeId};
 use kube_vip_status::NodeStatus;
 use kube_vip_status::control_socket::DRILL_TIMEOUT;
 use kube_vip_sys::runtime::{self, now};
@@ -22,8 +22,8 @@ use std::time::Duration;
 
 /// Pause between two rounds of questions.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a node checks whether its first round can begin.
-const FIRST_ROUND_POLL: Duration = Duration::from_millis(300);
+/// Shortest and longest pause before a node looks for open questions.
+const POLL_INTERVAL: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
 /// How long to wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A port is only closed if this many questions in a row get no answer. Packets get lost.
@@ -31,84 +31,111 @@ const ATTEMPTS: u32 = 3;
 /// Maximum number of ports in a round.
 const MAX_PORTS: usize = 32;
 
+/// A port at which a peer must answer if it is to serve a shared address.
+struct Question {
+    address: IpAddr,
+    machine: NodeId,
+    /// The peer's own address, or the shared one.
+    host: IpAddr,
+    port: ClientPort,
+}
+
 /// The ports of Kubernetes Services belong to kube-proxy.
 fn own_vips(config: &Config) -> impl Iterator<Item = &VipConfig> {
     config.vips.iter().filter(|vip| !vip.spread.is_service)
 }
 
-/// Returns true if this node has ports to ask at, and hasn't done that since its start.
-fn lacks_first_round(node: &Node, cluster: &Cluster) -> bool {
-    let config = node.config();
-    !cluster.has_asked_ports.get()
-        && !config.remotes.is_empty()
-        && own_vips(&config).any(|vip| !ClientPort::list(&config, vip).is_empty())
+/// Returns the peers and shared addresses with a port that this node hasn't tried. It may be the
+/// only one that can find it closed, so `status` must promise nothing before.
+pub fn list_untried(node: &Node) -> Vec<(String, String)> {
+    let questions = node.cluster().map_or(Vec::new(), |it| list_open_questions(node, it));
+    questions.iter().map(|it| (it.machine.to_string(), it.address.to_string())).collect()
 }
 
-fn knows_a_running_peer(cluster: &Cluster) -> bool {
-    cluster.reports.borrow().values().any(|(report, _)| report.machine.connected.is_some())
-}
-
-/// Returns true while this node doesn't know whether the ports of the others are open. It may be
-/// the only one that can find that out, and `status` must promise nothing before.
-pub fn are_unknown(node: &Node) -> bool {
-    node.cluster().is_some_and(|it| lacks_first_round(node, it) && knows_a_running_peer(it))
-}
-
-/// Asks at the ports of the other machines, again and again.
+/// Asks at the ports of the other machines, again and again. Open questions don't wait for a round.
 pub async fn keep_asking(node: Rc<Node>) {
     let cluster = node.wait_for(|| node.cluster().cloned()).await;
+    node.wait_for(|| (!node.core().is_quiet()).then_some(())).await;
+    let mut next_round = now();
     loop {
-        if lacks_first_round(&node, &cluster) {
-            runtime::sleep(FIRST_ROUND_POLL).await;
-            if node.core().is_quiet() || !knows_a_running_peer(&cluster) {
-                continue;
-            }
+        runtime::sleep_between(now() + POLL_INTERVAL[0], now() + POLL_INTERVAL[1]).await;
+        if now() < next_round {
+            let findings = ask_all(&node, &cluster, list_open_questions(&node, &cluster)).await;
+            cluster.port_findings.borrow_mut().extend(findings);
         } else {
-            runtime::sleep_between(now() + ROUND_INTERVAL, now() + ROUND_INTERVAL * 6 / 5).await;
+            let findings = ask_all(&node, &cluster, list_questions(&node, &cluster)).await;
+            cluster.port_findings.replace(findings);
+            next_round = now() + ROUND_INTERVAL;
         }
-        let ask = |(machine, host, port): (NodeId, IpAddr, ClientPort)| {
-            runtime::spawn(async move {
-                let answer = match ask_patiently(&port, host).await {
-                    Ok(()) => PortAnswer::Good,
-                    Err(e) if e.is_refused => PortAnswer::Refused,
-                    Err(_) => PortAnswer::Silent,
-                };
-                PortFinding { machine, host, port: (port.number, port.is_udp()), answer }
-            })
-        };
-        let (started, mut findings) = (now(), Vec::new());
-        for question in list_questions(&node, &cluster).into_iter().map(ask).collect::<Vec<_>>() {
-            findings.extend(question.await.ok());
-        }
-        // Silence means nothing if the machine was away meanwhile, or the address has moved.
-        let peers = node.peers();
-        findings.retain(|finding| {
-            let was_there = |peer: &PeerView| {
-                peer.id == finding.machine
-                    && peer.present_since.is_some_and(|since| since < started)
-                    && (finding.answer != PortAnswer::Silent || peer.last_contact > Some(started))
-            };
-            peers.iter().any(was_there)
-                && node.core().address(finding.host).is_none_or(|it| it.holder.1 < started)
-        });
-        cluster.port_findings.replace(findings);
-        cluster.has_asked_ports.set(true);
     }
 }
 
-/// Returns where to ask: at each peer that could serve an address, and at the address itself
-/// if a peer holds it. Each entry has the peer, its IP address and the port.
-fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(NodeId, IpAddr, ClientPort)> {
-    let (config, peers, reports) = (node.config(), node.peers(), cluster.reports.borrow());
+/// Returns true if the peer says that it could serve the address. A report can be some seconds
+/// older than a bid, but only the report shows that a holder's unit is still starting.
+fn could_serve(node: &Node, cluster: &Cluster, question: &Question) -> bool {
+    let Question { address, machine, host, .. } = question;
+    let (reports, key) = (cluster.reports.borrow(), address.to_string());
+    let is_fit = |it: &Bidder| it.node == machine && it.bid.fitness == Fitness::Fit;
+    reports.get(machine).is_some_and(|(it, _)| !it.machine.obstacles.contains_key(&key))
+        || host != address && node.core().bidders(*address).iter().any(is_fit)
+}
+
+/// Asks the peers that could serve, all at once. Returns the answers that mean something.
+async fn ask_all(node: &Node, cluster: &Cluster, questions: Vec<Question>) -> Vec<PortFinding> {
+    let mut distinct = Vec::new();
+    for question in questions.into_iter().filter(|it| could_serve(node, cluster, it)) {
+        let place = (question.machine, question.host, question.port);
+        if !distinct.contains(&place) {
+            distinct.push(place);
+        }
+    }
+    let ask = |(machine, host, port): (NodeId, IpAddr, ClientPort)| {
+        runtime::spawn(async move {
+            let answer = match ask_patiently(&port, host).await {
+                Ok(()) => PortAnswer::Good,
+                Err(e) if e.is_refused => PortAnswer::Refused,
+                Err(_) => PortAnswer::Silent,
+            };
+            PortFinding { machine, host, port: (port.number, port.is_udp()), answer }
+        })
+    };
+    let (started, mut findings) = (now(), Vec::new());
+    for question in distinct.into_iter().map(ask).collect::<Vec<_>>() {
+        findings.extend(question.await.ok());
+    }
+    // Silence means nothing if the machine was away meanwhile, or the address has moved.
+    let peers = node.peers();
+    findings.retain(|finding| {
+        let was_there = |peer: &PeerView| {
+            peer.id == finding.machine
+                && peer.present_since.is_some_and(|since| since < started)
+                && (finding.answer != PortAnswer::Silent || peer.last_contact > Some(started))
+        };
+        peers.iter().any(was_there)
+            && node.core().address(finding.host).is_none_or(|it| it.holder.1 < started)
+    });
+    findings
+}
+
+/// Returns the questions at the peers' own addresses that have no answer yet. A shared address
+/// waits for the next round, because its service may still be starting after a move.
+fn list_open_questions(node: &Node, cluster: &Cluster) -> Vec<Question> {
+    let (mut questions, findings) = (list_questions(node, cluster), cluster.port_findings.borrow());
+    questions.retain(|Question { address, host, port, .. }| {
+        let place = (*host, (port.number, port.is_udp()));
+        host != address && !findings.iter().any(|it| (it.host, it.port) == place)
+    });
+    questions
+}
+
+/// Returns where to ask: at each peer, and at a shared address itself if a peer holds it.
+fn list_questions(node: &Node, cluster: &Cluster) -> Vec<Question> {
+    let (config, peers) = (node.config(), node.peers());
     let ports = own_vips(&config)
         .flat_map(|vip| ClientPort::list(&config, vip).into_iter().map(|port| (vip.address, port)));
     let (state, mut questions) = (cluster.consensus.state(), Vec::new());
     for (address, port) in ports.take(MAX_PORTS) {
-        let could_serve = |id: &NodeId| {
-            let key = address.to_string();
-            reports.get(id).is_some_and(|(it, _)| !it.machine.obstacles.contains_key(&key))
-        };
-        let machines = peers.iter().filter(|it| it.present_since.is_some() && could_serve(&it.id));
+        let machines = peers.iter().filter(|it| it.present_since.is_some());
         let find_host = |peer: &PeerView| match port.usage {
             // The nodes may talk to each other in another network.
             PortUse::Spread => Some(state.spread.table(address)?.server(&peer.id)?.address),
@@ -118,11 +145,9 @@ fn list_questions(node: &Node, cluster: &Cluster) -> Vec<(NodeId, IpAddr, Client
         // With `spread`, such a question wouldn't leave this machine.
         let is_asked = matches!(port.usage, PortUse::Balancer | PortUse::Followed);
         let holder = node.core().address(address).and_then(|it| it.holder.0.clone());
-        let shared = holder.filter(|id| is_asked && could_serve(id)).map(|id| (id, address));
-        for question in machines.chain(shared).map(|(id, host)| (id, host, port.clone())) {
-            if !questions.contains(&question) {
-                questions.push(question);
-            }
+        let shared = holder.filter(|id| is_asked && *id != node.me).map(|id| (id, address));
+        for (machine, host) in machines.chain(shared) {
+            questions.push(Question { address, machine, host, port: port.clone() });
         }
     }
     questions

@@ -46,6 +46,9 @@ pub struct MachineStatus {
     pub own_backends: Vec<String>,
     /// With `spread`: set while it takes no new clients, but still has some.
     pub drain: Option<DrainStatus>,
+    /// A node and a shared address for each port of that node that this one hasn't tried.
+    #[serde(default)]
+    pub untried: Vec<(String, String)>,
 }
 
 /// Why a machine can't serve an address.
