@@ -364,10 +364,11 @@ impl SourceState {
     }
 
     /// The kernel got a relative time, so it ends the timer later if the transaction `took` long. A
-    /// renewal may have come after it.
+    /// renewal may have come after it, and made the timer shorter or longer.
     fn on_timer_started(&mut self, until: Instant, took: Duration) {
+        let earliest = self.timer.map_or(until, |renewed| renewed.earliest.min(until));
         let latest = self.timer.map_or(until + took, |renewed| renewed.latest.max(until + took));
-        (self.timer, self.needs_start) = (Some(TimerEnd { earliest: until, latest }), false);
+        (self.timer, self.needs_start) = (Some(TimerEnd { earliest, latest }), false);
     }
 
     /// A look at the deadline itself would be too late, because the fence has closed by then.

@@ -231,3 +231,32 @@ fn a_late_renewal_is_found_before_the_fence_closes() {
         assert!(w.fence.is_open(look + Duration::from_millis(10)), "renewed at {renewed_at} ms");
     }
 }
+
+/// The hold for an IPv6 address arrives when the kernel has started the timer for an IPv4 address,
+/// but the result of that transaction is still on its way.
+#[test]
+fn a_timer_that_a_renewal_has_shortened_during_its_start_is_renewed_in_time() {
+    let (source, mut deadlines) = (HoldSource::Sessions, Deadlines::new(Duration::from_secs(60)));
+    let look = |deadlines: &mut Deadlines, now, timer: &mut Option<Instant>| {
+        let deadline = kube_vip_holds::Deadline { until: at(1900), is_fenced: true };
+        deadlines.follow(source, deadline, HoldId(0), now);
+        deadlines.renew(source, now, |renewal| {
+            *timer = timer.map(|_| now + RENEWAL_TIMEOUTS[renewal.step]);
+            timer.map(|end| TimerEnd { earliest: end, latest: end })
+        });
+    };
+    deadlines.start_transaction(false, |_| true, at(0));
+    deadlines.finish_transaction(Some(0), at(0));
+
+    deadlines.begin_hold(source, HoldId(1), false);
+    look(&mut deadlines, at(1), &mut None);
+    let transaction = deadlines.start_transaction(true, |_| true, at(1)).expect("no timer runs");
+    let mut timer = transaction.timers[source as usize];
+    deadlines.begin_hold(source, HoldId(2), true);
+    look(&mut deadlines, at(2), &mut timer);
+    deadlines.finish_transaction(Some(0), at(3));
+    look(&mut deadlines, at(3), &mut timer);
+
+    let next_look = deadlines.next_look().expect("it has holds");
+    assert!(Some(next_look) < timer, "it looks at {next_look:?}, but the timer ends at {timer:?}");
+}
