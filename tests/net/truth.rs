@@ -419,6 +419,40 @@ fn status_promises_nothing_before_it_knows_the_ports_of_a_late_service() {
 }
 
 #[test]
+fn status_promises_nothing_before_it_knows_that_all_nodes_have_a_firewall() {
+    isolated("status_promises_nothing_before_it_knows_that_all_nodes_have_a_firewall", || {
+        let (cluster, services) = start_with_service();
+        drop(services);
+        let holder = &cluster.nodes[0];
+        for asker in &cluster.nodes[1..] {
+            let rule = format!("ipproto tcp sport 443 to {} blackhole", asker.host.ip4());
+            holder.host.sh(&format!("ip rule add {rule}"));
+        }
+        restart_with_firewall_on_the_spare(&cluster);
+        wait_until_all_say(&cluster, 2, "CLIENTS GET NO ANSWER");
+        let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
+        let _services: Vec<_> = cluster.nodes[..2].iter().map(listen).collect();
+        expect_no_promise_before_the_firewall_is_found(holder);
+    });
+}
+
+#[test]
+fn status_finds_a_port_that_is_rejected_at_once() {
+    isolated("status_finds_a_port_that_is_rejected_at_once", || {
+        let (cluster, _services) = start_with_service();
+        let rule = format!("ipproto tcp dport 443 to {} prohibit", cluster.nodes[1].host.ip4());
+        for asker in [&cluster.nodes[0], &cluster.nodes[2]] {
+            asker.host.sh(&format!("ip rule add {rule}"));
+        }
+        wait_until("status names the firewall", LONG, || {
+            let (_, status) = output_of(&cluster.nodes[0], &["status"]);
+            assert!(!status.contains("haven't been tried"), "{status}");
+            status.contains("other machines can't reach its TCP port 443")
+        });
+    });
+}
+
+#[test]
 fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
     isolated("history_names_a_failed_service_and_counts_from_its_first_failed_check", || {
         let (cluster, mut services) = start_with_service();

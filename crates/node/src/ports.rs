@@ -117,13 +117,15 @@ async fn ask_all(node: &Node, cluster: &Cluster, questions: Vec<Question>) -> Ve
     findings
 }
 
-/// Returns the questions at the peers' own addresses that have no answer yet. A shared address
-/// waits for the next round, because its service may still be starting after a move.
+/// Returns the questions that have no answer yet. A shared address waits for the next round,
+/// because its service may still be starting after a move, unless its holder's own port is silent.
 fn list_open_questions(node: &Node, cluster: &Cluster) -> Vec<Question> {
     let (mut questions, findings) = (list_questions(node, cluster), cluster.port_findings.borrow());
-    questions.retain(|Question { address, host, port, .. }| {
-        let place = (*host, (port.number, port.is_udp()));
-        host != address && !findings.iter().any(|it| (it.host, it.port) == place)
+    questions.retain(|Question { address, machine, host, port }| {
+        let port = (port.number, port.is_udp());
+        let known = || findings.iter().filter(|it| it.machine == *machine && it.port == port);
+        !known().any(|it| it.host == *host)
+            && (host != address || known().any(|it| it.answer == PortAnswer::Silent))
     });
     questions
 }
@@ -153,10 +155,12 @@ fn list_questions(node: &Node, cluster: &Cluster) -> Vec<Question> {
     questions
 }
 
+/// An error such as "no route" comes at once. The pauses give the peer time to show that it is there.
 async fn ask_patiently(port: &ClientPort, host: IpAddr) -> Result<(), NoAnswer> {
     for _ in 1..ATTEMPTS {
+        let next_attempt = now() + ANSWER_TIMEOUT;
         match port.ask(host, ANSWER_TIMEOUT).await {
-            Err(e) if !e.is_refused => {}
+            Err(e) if !e.is_refused => runtime::sleep_until(next_attempt).await,
             result => return result,
         }
     }
