@@ -137,16 +137,20 @@ impl ClusterState {
         }
     }
 
-    /// Starts the trial of a new configuration.
+    /// Starts the trial of a new configuration. If it fails, the nodes return to the last one that
+    /// they have kept. The node that asks may not have known that one.
     fn start_config_trial(&mut self, id: EntryId, file: ConfigChange) {
         self.remember_text(&file.previous_text);
         self.remember_text(&file.text);
-        let last_failed = self.config.take().and_then(|config| config.last_failed);
+        let (kept_text, last_failed) = match self.config.take() {
+            Some(config) => (config.previous_text.unwrap_or(config.text), config.last_failed),
+            None => (file.previous_text, None),
+        };
         self.config = Some(SharedConfig {
             id,
             text: file.text,
             is_ordered: true,
-            previous_text: Some(file.previous_text),
+            previous_text: Some(kept_text),
             last_failed,
         });
     }
@@ -267,5 +271,11 @@ mod tests {
         assert_eq!(apply(5, file("bad", "new")), shown(5, "bad", Some("new"), None));
         assert_eq!(apply(6, end(5, Some("b can't"))), shown(6, "new", None, Some(5)));
         assert_eq!(apply(7, file("good", "new")), shown(7, "good", Some("new"), Some(5)));
+        apply(8, end(7, None));
+        assert_eq!(
+            apply(9, file("late", "new")),
+            shown(9, "late", Some("good"), Some(5)),
+            "a change that had to wait must not undo the one before it if it fails"
+        );
     }
 }

@@ -122,7 +122,7 @@ pub enum ClusterCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigChange {
     pub text: String,
-    /// The previous configuration. All nodes return to it if they can't work with the new one.
+    /// The previous configuration, to return to if the log has none yet.
     pub previous_text: String,
 }
 
