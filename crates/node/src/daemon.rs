@@ -37,7 +37,6 @@ use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// How long the daemon may take to stop. After this time, the kernel has removed all addresses,
@@ -130,9 +129,9 @@ pub struct Daemon {
 
     pub systemd_notifier: Rc<SystemdNotifier>,
     pub sighup: Notify,
-    /// A thread is reading the configuration file. If the disk hangs, it may belong to an earlier
-    /// reload.
-    pub is_reading_file: Arc<AtomicBool>,
+    /// Held by the thread that reads the configuration file. If the disk hangs, that may belong to
+    /// an earlier reload.
+    pub read_lock: Arc<Mutex<()>>,
     /// The process was started from a terminal.
     pub has_terminal: bool,
     /// The newest configuration in the log, and whether this node could apply it.
@@ -190,7 +189,7 @@ impl Daemon {
 
             systemd_notifier,
             sighup: Notify::default(),
-            is_reading_file: Arc::default(),
+            read_lock: Arc::default(),
             has_terminal: process::has_terminal(),
             adopted: RefCell::default(),
             command_lock: Mutex::new(()),

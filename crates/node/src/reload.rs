@@ -15,11 +15,12 @@ use std::fs::File;
 use std::io::ErrorKind;
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How often to check whether a file that could not be used at the start can be used again.
 const FILE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long to wait for another reader of the file: a command and the log may need it at once.
+const READ_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of problems in one log line.
 const MAX_LOGGED_LINES: usize = 5;
 
@@ -51,15 +52,12 @@ impl Daemon {
         checked_fingerprint: Option<u64>,
     ) -> Result<ResolvedConfig, ReloadError> {
         let (file, running) = (&self.config.file, Config::clone(&self.running.borrow()));
-        if self.is_reading_file.swap(true, Ordering::Relaxed) {
-            // Writing votes to the disk needs the same few threads. They must not all hang here.
-            return Err(ReloadError::StillReading(file.clone()));
-        }
-        let is_reading_file = self.is_reading_file.clone();
+        // Writing votes to the disk needs the same few threads. They must not all hang here.
+        let lock = runtime::timeout(READ_LOCK_TIMEOUT, self.read_lock.lock_arc()).await;
+        let lock = lock.map_err(|_| ReloadError::StillReading(file.clone()))?;
         let load = move || {
-            let loaded = load_config(&running);
-            is_reading_file.store(false, Ordering::Relaxed);
-            loaded
+            let _lock = lock;
+            load_config(&running)
         };
         let loaded = runtime::run_blocking(load).await??;
         if checked_fingerprint.is_some_and(|checked| checked != loaded.fingerprint) {
