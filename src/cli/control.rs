@@ -187,15 +187,20 @@ pub fn change_nodes(file: Option<PathBuf>, verb: &str, node: String) -> Result<S
             "{id} keeps its address, so the configuration doesn't change. Switch the old machine off.\n{next_step}"
         ));
     }
-    if new_text != *config.text {
+    let is_edited = new_text != *config.text;
+    if is_edited {
         config::write_file(file, &new_text)
             .map_err(|reason| format!("{reason}. Try it with sudo"))?;
     }
-    let reload = ControlCommand::Reload { fingerprint: None, discard: false };
+    // The daemon writes the file too, whenever the nodes try or undo a change.
+    let fingerprint = Some(config::text_fingerprint(&new_text));
+    let reload = ControlCommand::Reload { fingerprint, discard: false };
     match control_socket::send_command(&config.control_socket, reload) {
         Ok(result) => Ok(format!("{result}\n{next_step}")),
         Err(reason) => {
-            config::write_file(file, &config.text)?;
+            if is_edited && std::fs::read_to_string(file).is_ok_and(|text| text == new_text) {
+                config::write_file(file, &config.text)?;
+            }
             Err(reason.into())
         }
     }

@@ -3,7 +3,8 @@
 use lab::backend::Kind;
 use lab::node::{RAFT_PORT, write_config};
 use lab::{
-    Backend, Host, Lab, Node, NodeConfig, Prober, STEADY, isolated, secs, wait_for, wait_until,
+    Backend, Host, Lab, Node, NodeConfig, Prober, Process, STEADY, isolated, secs, wait_for,
+    wait_until,
 };
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -74,6 +75,13 @@ impl Net {
     fn holders(&self, address: impl Into<IpAddr>) -> Vec<usize> {
         let address = address.into();
         (0..3).filter(|n| self.hosts[*n].has(address)).collect()
+    }
+
+    /// Starts a command without waiting for it. `name` is that of its log.
+    fn spawn(&self, node: usize, name: &str, words: &[&str]) -> Process {
+        let mut command = lab::node::kube_vip();
+        command.args(words).arg("-c").arg(self.nodes[node].file());
+        self.hosts[node].spawn(name, &command)
     }
 
     #[track_caller]
@@ -384,9 +392,7 @@ fn nodes_without_a_majority_return_to_the_previous_file() {
         net.wait_all(&[0, 1]);
         let old = net.file(1);
         let new = net.write(0, &format!("vip: [{VIP}, {SECOND}]\n"));
-        let mut reload = lab::node::kube_vip();
-        reload.args(["reload", "-c"]).arg(net.nodes[0].file());
-        let reload = net.hosts[0].spawn("reload", &reload);
+        let reload = net.spawn(0, "reload", &["reload"]);
         wait_until("both use the new file", secs(5), || net.file(1) == new);
         net.hosts[0].unplug();
         wait_until("it was applied", secs(20), || net.nodes[1].wait_status().addresses.len() == 2);
@@ -403,6 +409,24 @@ fn nodes_without_a_majority_return_to_the_previous_file() {
     });
 }
 
+/// The second node's file has the change already, but only on trial.
+#[test]
+fn a_repeated_command_does_not_confirm_a_change_that_is_undone() {
+    isolated("a_repeated_command_does_not_confirm_a_change_that_is_undone", || {
+        let lab = Lab::new();
+        let net = Net::start(&lab, &format!("vip: {VIP}\n"));
+        net.nodes[2].kill_both(); // so that the trial takes a few seconds
+        net.wait_all(&[0, 1]);
+        let (old, words) = (net.file(1), ["node", "add", "n4:10.99.0.44"]);
+        let _add = net.spawn(0, "add", &words);
+        wait_until("both have the new file", secs(20), || net.file(1) != old);
+        net.hosts[0].unplug();
+        let why = net.run_err(1, &words);
+        assert!(why.contains("returned to the previous configuration"), "{why}");
+        assert_eq!(net.file(1), old);
+    });
+}
+
 #[test]
 fn a_power_cut_in_the_middle_leaves_one_file() {
     isolated("a_power_cut_in_the_middle_leaves_one_file", || {
@@ -415,9 +439,7 @@ fn a_power_cut_in_the_middle_leaves_one_file() {
                 format!("vip: {VIP}\n")
             };
             net.write(0, &vips);
-            let mut reload = lab::node::kube_vip();
-            reload.args(["reload", "-c"]).arg(net.nodes[0].file());
-            let reload = net.hosts[0].spawn(&format!("reload{round}"), &reload);
+            let reload = net.spawn(0, &format!("reload{round}"), &["reload"]);
             // the moment of the power cut
             std::thread::sleep(std::time::Duration::from_millis(20 * round));
             net.nodes.iter().for_each(Node::kill_both);

@@ -29,7 +29,7 @@ pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
 pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
 pub(crate) use diagnostics::{Diagnostics, SectionLocation};
-pub use file::{NotWritable, check_writable, write_file};
+pub use file::{NotWritable, check_writable, text_fingerprint, write_file};
 pub use last_config::LastConfig;
 pub use node_change::{NodeChange, SeveralChanges};
 pub use old::flags::read_environment;

@@ -140,7 +140,7 @@ pub enum ReloadError {
     #[error(
         "the running node uses {0}, whose text differs from the file that was just checked. \
          Specify that file with `-c`. If it is mounted into a container and was replaced, restart \
-         the container"
+         the container. If another change was under way, try again"
     )]
     OtherText(PathBuf),
     #[error("{0} is longer than {max} KiB", max = MAX_CONFIG_BYTES >> 10)]

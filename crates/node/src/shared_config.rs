@@ -54,9 +54,15 @@ impl Daemon {
         let running = self.running.borrow().clone();
         let file = running.file.display();
         let new = self.read_file(checked_fingerprint).await?.config;
-        let agreed_text = consensus.state().config.as_ref().map(|agreed| agreed.text.clone());
-        if agreed_text.as_deref() == Some(&*new.text) && new.secrets == running.secrets {
-            // The other nodes have this text already, or get it from the log.
+        let state = consensus.state();
+        if let Some(newest) = &state.config
+            && *newest.text == *new.text
+            && new.secrets == running.secrets
+        {
+            // The other nodes have this text already, or get it from the log. They may not keep it.
+            if let Some(previous_text) = &newest.previous_text {
+                self.wait_until_kept(consensus, &newest.id, &new.text, previous_text).await?;
+            }
             return Ok(self.reload(checked_fingerprint).await?);
         }
         if new.text.len() > MAX_CONFIG_BYTES {
@@ -71,18 +77,11 @@ impl Daemon {
         }
         crate::commands::cluster_with_majority(&self.node)?;
         let (absent, with_own_file) = self.check_on_all_nodes(network, &new).await?;
-        let previous_text = agreed_text.unwrap_or_else(|| running.text.to_string());
-        let is_edited = *previous_text != *new.text;
-        let change = ConfigChange { text: new.text.to_string(), previous_text };
+        let previous_text = state.config.as_ref().map_or(&*running.text, |newest| &newest.text);
+        let change =
+            ConfigChange { text: new.text.to_string(), previous_text: previous_text.to_owned() };
         let id = consensus.write_with_retry(ClusterCommand::ChangeConfig(change)).await?;
-        if let Err(Objection(why)) = self.wait_for_trial_end(consensus, &id).await {
-            // By now, this node's file has the previous text again.
-            let (path, text) = (running.file.with_extension("rejected"), new.text.clone());
-            let save = move || file::replace_file(&path, text.as_bytes()).ok().map(|()| path);
-            let copy =
-                if is_edited { runtime::run_blocking(save).await.ok().flatten() } else { None };
-            return Err(ReloadError::FailedTrial { why, copy }.into());
-        }
+        self.wait_until_kept(consensus, &id, &new.text, previous_text).await?;
         let updated = &(&common_node_names(&running, &new) - &absent) - &with_own_file;
         let mut others = String::new();
         for id in absent {
@@ -163,10 +162,27 @@ impl Daemon {
         }
     }
 
-    /// Waits until the nodes keep the new configuration.
+    /// Waits until the nodes keep the text of a log entry.
     ///
     /// # Errors
-    /// Why they return to the previous one.
+    /// Why they don't. It then leaves this node's file too, so a copy is saved.
+    async fn wait_until_kept(
+        &self,
+        consensus: &Consensus,
+        id: &EntryId,
+        text: &str,
+        previous_text: &str,
+    ) -> Result<(), ReloadError> {
+        let Err(Objection(why)) = self.wait_for_trial_end(consensus, id).await else {
+            return Ok(());
+        };
+        let is_edited = text != previous_text;
+        let (path, text) = (self.config.file.with_extension("rejected"), text.to_owned());
+        let save = move || file::replace_file(&path, text.as_bytes()).ok().map(|()| path);
+        let copy = if is_edited { runtime::run_blocking(save).await.ok().flatten() } else { None };
+        Err(ReloadError::FailedTrial { why, copy })
+    }
+
     async fn wait_for_trial_end(
         &self,
         consensus: &Consensus,
