@@ -330,14 +330,14 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> O
         if Instant::now() > end {
             panic!("waited {limit:?} in vain until {what}");
         }
-        pause_after_poll(asked);
+        pause_after_poll(asked, patient(ms(100)));
     }
 }
 
 /// Many conditions start programs. Polling those without a rest would use a whole core, and starve
 /// the nodes of this test and of others.
-fn pause_after_poll(asked: Instant) {
-    std::thread::sleep((asked.elapsed() * 4).clamp(ms(5), ms(100)));
+fn pause_after_poll(asked: Instant, longest: Duration) {
+    std::thread::sleep((asked.elapsed() * 4).clamp(ms(5), longest));
 }
 
 /// Polls `condition` until it returns true, like [`wait_for`].
@@ -360,7 +360,7 @@ pub fn never_within<T: std::fmt::Debug>(
         if let Some(seen) = condition() {
             panic!("{what}: {seen:?}");
         }
-        pause_after_poll(asked);
+        pause_after_poll(asked, ms(100));
     }
 }
 
