@@ -154,6 +154,28 @@ fn a_node_without_the_log_does_not_call_its_file_unchanged() {
     });
 }
 
+/// Its file is the newest one in its own log.
+#[test]
+fn a_node_that_is_behind_neither_confirms_its_file_nor_undoes_a_newer_one() {
+    isolated("a_node_that_is_behind_neither_confirms_its_file_nor_undoes_a_newer_one", || {
+        let lab = Lab::new();
+        let net = Net::start(&lab, &format!("vip: {SECOND}\n"));
+        net.write(2, &format!("vip: {VIP}\n"));
+        net.run_ok(2, &["reload"]);
+        net.hosts[2].unplug();
+        wait_until("another node leads", secs(60), || {
+            net.nodes[0].wait_status().leader.is_some_and(|leader| leader != "n3")
+        });
+        let new = net.write(0, &format!("vip: [{VIP}, {SECOND}]\n"));
+        net.run_ok(0, &["reload"]);
+        net.run_err(2, &["reload"]);
+
+        net.hosts[2].plug();
+        wait_until("it has caught up", secs(60), || net.nodes[2].run_command(&["reload"]).0);
+        assert!((0..3).all(|node| net.file(node) == new));
+    });
+}
+
 /// Changes from one preset to another and back while clients use the address.
 #[test]
 fn timed_another_timing_needs_no_restart() {
@@ -252,6 +274,9 @@ fn a_node_that_restarts_before_it_could_use_the_new_file_still_gets_it() {
         let port_in_use = Backend::start(&net.hosts[2], 9000, Kind::Name);
         late.restart();
         late.wait_for_log("doesn't use the configuration that the nodes agreed on", secs(30));
+        wait_until("it has a majority, and refuses to undo the change", secs(30), || {
+            net.run_err(2, &["reload"]).contains("the other nodes have a newer configuration")
+        });
         late.kill_both();
         port_in_use.kill(&net.hosts[2]);
         let had = || std::fs::read(late.state_dir().join("had-config")).ok();

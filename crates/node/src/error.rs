@@ -143,6 +143,11 @@ pub enum ReloadError {
          the container. If another change was under way, try again"
     )]
     OtherText(PathBuf),
+    #[error(
+        "the other nodes have a newer configuration, which {0} would undo: see what `kube-vip \
+         status` says about this file, then try again"
+    )]
+    Behind(PathBuf),
     #[error("{0} is longer than {max} KiB", max = MAX_CONFIG_BYTES >> 10)]
     TooLong(PathBuf),
     #[error(transparent)]

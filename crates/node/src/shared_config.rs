@@ -7,6 +7,7 @@
 //!
 //! This file has the part up to the log entry. The rest is in [`super::config_trial`].
 
+use super::commands::cluster_with_majority;
 use super::config_trial::AdoptedConfig;
 use super::daemon::Daemon;
 use super::error::{CommandError, ReloadError};
@@ -53,9 +54,9 @@ impl Daemon {
 
         let running = self.running.borrow().clone();
         let file = running.file.display();
+        let replaceable = self.replaceable_config();
         let new = self.read_file(checked_fingerprint).await?.config;
-        let state = consensus.state();
-        if let Some(newest) = &state.config
+        if let Some(newest) = &consensus.state().config
             && *newest.text == *new.text
             && new.secrets == running.secrets
         {
@@ -63,21 +64,32 @@ impl Daemon {
             if let Some(previous_text) = &newest.previous_text {
                 self.wait_until_kept(consensus, &newest.id, &new.text, previous_text).await?;
             }
-            return Ok(self.reload(checked_fingerprint).await?);
+            if self.confirmed_config(consensus).await?.is_some_and(|agreed| agreed.id == newest.id)
+            {
+                return Ok(self.reload(checked_fingerprint).await?);
+            }
         }
         if new.text.len() > MAX_CONFIG_BYTES {
             return Err(ReloadError::TooLong(running.file.clone()).into());
         }
         let changes = diff::list_changes(&running, &new).map_err(ReloadError::NeedsRestarts)?;
         let nodes = |config| settings::all_nodes(config).cloned().collect::<Vec<ClusterNode>>();
-        if let Some(change) =
-            NodeChange::find_change(&nodes(&running), &nodes(&new)).map_err(ReloadError::from)?
-        {
-            self.check_node_change(consensus, &change).await.map_err(ReloadError::from)?;
+        let node_change =
+            NodeChange::find_change(&nodes(&running), &nodes(&new)).map_err(ReloadError::from)?;
+        if let Some(change) = &node_change {
+            self.check_node_change(consensus, change).await.map_err(ReloadError::from)?;
         }
-        crate::commands::cluster_with_majority(&self.node)?;
+        cluster_with_majority(&self.node)?;
+        let agreed = self.confirmed_config(consensus).await?;
+        if let Some(SharedConfig { id, text, is_ordered: true, .. }) = &agreed
+            && **text != *running.text
+            && **text != *new.text
+            && (node_change.is_some() || replaceable.as_ref() != Some(id))
+        {
+            return Err(ReloadError::Behind(running.file.clone()).into());
+        }
         let (absent, with_own_file) = self.check_on_all_nodes(network, &new).await?;
-        let previous_text = state.config.as_ref().map_or(&*running.text, |newest| &newest.text);
+        let previous_text = agreed.as_ref().map_or(&*running.text, |agreed| &agreed.text);
         let change =
             ConfigChange { text: new.text.to_string(), previous_text: previous_text.to_owned() };
         let id = consensus.write_with_retry(ClusterCommand::ChangeConfig(change)).await?;
@@ -94,7 +106,27 @@ impl Daemon {
         Ok(format!("{file} was applied on {}{others}: {changes}", join_all(&updated)))
     }
 
-    /// Replaces this node's file with the configuration that the nodes agreed on.
+    /// Returns the newest configuration of the cluster. This node's own log may lack it so far.
+    async fn confirmed_config(
+        &self,
+        consensus: &Consensus,
+    ) -> Result<Option<SharedConfig>, CommandError> {
+        match consensus.confirmed_state().await {
+            Ok(state) => Ok(state.config.clone()),
+            Err(why) => Err(cluster_with_majority(&self.node).err().unwrap_or(why.into())),
+        }
+    }
+
+    /// Returns the configuration that this node's file may replace: the node has applied it, or
+    /// `status` says that an edit stands against it.
+    fn replaceable_config(&self) -> Option<EntryId> {
+        let edited = edited_file_error(&self.running.borrow()).to_string();
+        let AdoptedConfig { id, result, .. } = self.adopted.borrow().clone()?;
+        result.err().is_none_or(|Objection(why)| why == edited).then_some(id)
+    }
+
+    /// Replaces this node's file with the configuration that the nodes agreed on. That needs no
+    /// majority, because the edit may be what cuts this node off. A newer one follows from the log.
     pub(super) async fn discard_own_changes(&self) -> Result<String, ReloadError> {
         let file = self.config.file.display();
         let agreed =

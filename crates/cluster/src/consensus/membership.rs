@@ -85,6 +85,11 @@ impl RaftSupervisor {
 
     /// Asks all nodes for their state. Returns what those that answer report, including this one.
     pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
+        self.query_members_within(MEMBER_INFO_TIMEOUT).await
+    }
+
+    /// Does the same, and waits this long for the answers.
+    pub async fn query_members_within(&self, timeout: Duration) -> BTreeMap<NodeId, MemberInfo> {
         let mut ids = self.configured_ids();
         ids.extend(
             self.client
@@ -94,11 +99,8 @@ impl RaftSupervisor {
                 .flat_map(|list| list.nodes().map(|(id, _)| id.clone())),
         );
         let query = |id: &NodeId| {
-            let response = self.client.transport.send_request(
-                id,
-                ConsensusRequest::GetMemberInfo,
-                MEMBER_INFO_TIMEOUT,
-            );
+            let response =
+                self.client.transport.send_request(id, ConsensusRequest::GetMemberInfo, timeout);
             let id = id.clone();
             runtime::spawn(async move { response.await.ok().map(|response| (id, response)) })
         };

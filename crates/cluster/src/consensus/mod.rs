@@ -155,6 +155,28 @@ impl Consensus {
         self.0.client.store.decisions().state
     }
 
+    /// Returns a [`state`](Self::state) with all that was committed before the call, also if this
+    /// node has been away. A majority has each committed entry, so this waits until a majority has
+    /// no entry that the state lacks (a quorum read).
+    ///
+    /// # Errors
+    /// That hasn't happened by the time an election should be over.
+    pub async fn confirmed_state(&self) -> Result<Rc<ClusterState>, WriteError> {
+        let deadline = now() + ELECTION_TIMEOUT;
+        while now() < deadline {
+            let answers = self.0.query_members_within(ELECTION_TIMEOUT / 8).await;
+            let own = self.0.client.store.decisions();
+            let has_nothing_newer = |id: &NodeId| {
+                answers.get(id).is_some_and(|info| info.caught_up && info.last_entry <= own.last)
+            };
+            if self.members().has_majority(has_nothing_newer) {
+                return Ok(own.state);
+            }
+            sleep(ELECTION_TIMEOUT / 40).await;
+        }
+        Err(WriteError::NoLeader)
+    }
+
     /// Waits until [`members`](Self::members), [`state`](Self::state) or
     /// [`raft_status`](Self::raft_status) may have changed since the last call. Only one task may
     /// use it.

@@ -33,6 +33,24 @@ fn a_common_configuration_only_replaces_the_one_that_its_writer_knew() {
 }
 
 #[test]
+fn a_confirmed_state_has_what_was_decided_while_the_node_was_away() {
+    let mut world = three();
+    let read = |world: &mut World| {
+        let agree = world.agree("c");
+        world.on(&id("c"), async move { agree.confirmed_state().await })
+    };
+    world.run(Duration::from_secs(1));
+    world.kill("c");
+    world.write("a", ClusterCommand::CommonConfig { text: "new".into(), replaces: None }).unwrap();
+    // The others answer at once, but they have to elect a leader before c gets the entry.
+    world.kill("ab");
+    world.start("abc", "abc");
+    assert!(read(&mut world).unwrap().config.is_some(), "the state is outdated");
+    world.kill("ab");
+    assert!(read(&mut world).is_err(), "the state may be outdated");
+}
+
+#[test]
 fn the_largest_configurations_reach_a_member_that_was_away() {
     let mut world = three();
     world.kill("c");
