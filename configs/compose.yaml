@@ -3,10 +3,10 @@
 # addresses, and copy /etc/kube-vip to the others:
 #   docker run --rm localhost/kube-vip:0.1.0 sample config >/etc/kube-vip/config.yaml
 #   docker run --rm localhost/kube-vip:0.1.0 sample secret >/etc/kube-vip/secret
-# Then give it to the container's user on each machine:
-#   chown -R 65534 /etc/kube-vip && chmod 600 /etc/kube-vip/secret
+# Both stay root's. Let only the daemon's group read the secret, on each machine:
+#   chgrp 65534 /etc/kube-vip/secret && chmod 640 /etc/kube-vip/secret
 # `docker compose exec kube-vip /kube-vip status` shows where the address is. To change the
-# configuration later, edit it on any machine, then type there:
+# configuration later, edit it on each machine, and type there:
 #   docker compose exec kube-vip /kube-vip reload
 services:
   kube-vip:
@@ -19,11 +19,11 @@ services:
     cap_drop: [ALL]
     # NET_ADMIN and NET_RAW: add and announce addresses. NET_BIND_SERVICE: balancers below port 1024.
     # SYS_NICE and IPC_LOCK: real-time priority and locked memory, for heartbeats on a busy machine.
-    # The last four are dropped at the start, when root has prepared the volumes and become that user.
-    cap_add: [NET_ADMIN, NET_RAW, NET_BIND_SERVICE, SYS_NICE, IPC_LOCK, SETUID, SETGID, CHOWN, DAC_OVERRIDE]
+    # KILL: pass signals on to the daemon. The last four are dropped when the daemon has become its user.
+    cap_add: [NET_ADMIN, NET_RAW, NET_BIND_SERVICE, SYS_NICE, IPC_LOCK, KILL, SETUID, SETGID, CHOWN, DAC_OVERRIDE]
     # Enough time to hand the address over.
     stop_grace_period: 15s
-    # Mount the whole configuration directory, because `reload` replaces the file in it. The other two
+    # Mount the whole configuration directory, because editors replace the file in it. The other two
     # contain the node's state: without them, a new container waits before it votes.
-    volumes: ["/etc/kube-vip:/etc/kube-vip", "state:/var/lib/kube-vip", "run:/run/kube-vip"]
+    volumes: ["/etc/kube-vip:/etc/kube-vip:ro", "state:/var/lib/kube-vip", "run:/run/kube-vip"]
 volumes: {state: {}, run: {}}

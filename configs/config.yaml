@@ -1,4 +1,4 @@
-# Configuration of kube-vip, the same on all nodes. After a change on one node, type `sudo kube-vip reload` there.
+# Configuration of kube-vip, the same on all nodes. After a change, copy it to each, and type `sudo kube-vip reload` there.
 #   kube-vip check -c config.yaml --here    finds every problem, with its line
 #   kube-vip start -c config.yaml           runs this node
 # All nodes also need the same secret: `kube-vip sample secret /etc/kube-vip/secret` creates it; copy that file.

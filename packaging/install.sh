@@ -64,12 +64,11 @@ unpack() {
 
 set_up_service() {
     systemd-sysusers /usr/local/lib/sysusers.d/kube-vip.conf
-    # `kube-vip reload` stores the new configuration on all nodes, so the service needs write access. Files that are
-    # there already get its group, but only while nobody else can replace them by links.
+    # The service has to read files that are there already. If another user could replace them by links, they stay.
     if [ "$(stat -c %U:%a /etc/kube-vip 2>/dev/null)" = root:755 ]; then
         find /etc/kube-vip -maxdepth 1 -type f \( -name config.yaml -o -name secret \) -exec chgrp kube-vip {} + -exec chmod g+r {} +
     fi
-    [ -g /etc/kube-vip ] || install -d -g kube-vip -m 2775 /etc/kube-vip
+    [ -d /etc/kube-vip ] || install -d -m 755 /etc/kube-vip
     systemctl daemon-reload
     systemctl enable --quiet kube-vip
     if [ -e $config ] || systemctl --quiet is-active kube-vip; then

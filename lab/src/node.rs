@@ -222,6 +222,28 @@ impl Node {
         &self.file
     }
 
+    /// Edits its configuration file and runs `kube-vip reload`. Returns the output or the error.
+    pub fn reload_with(&self, edit: impl FnOnce(String) -> String) -> Result<String, String> {
+        let text = std::fs::read_to_string(&self.file).expect("it has a file");
+        std::fs::write(&self.file, edit(text)).expect("the lab's directory is writable");
+        let (is_applied, out, error) = self.run_command(&["reload"]);
+        if is_applied { Ok(out) } else { Err(error) }
+    }
+
+    /// Returns the exit code and the output of `kube-vip status`.
+    pub fn status_text(&self) -> (i32, String) {
+        let out = self.host.run(self.kube_vip().args(["status", "-c"]).arg(&self.file));
+        (out.status.code().unwrap_or(-1), String::from_utf8_lossy(&out.stdout).into_owned())
+    }
+
+    /// Waits until `kube-vip status` prints these words.
+    #[track_caller]
+    pub fn wait_status_says(&self, words: &str) {
+        wait_until(&format!("status on {} says {words:?}", self.id()), secs(60), || {
+            self.status_text().1.contains(words)
+        });
+    }
+
     /// Returns its default state directory.
     pub fn state_dir(&self) -> PathBuf {
         Path::new("/var/lib/kube-vip").join(self.id())
@@ -476,4 +498,15 @@ impl Cluster {
     fn runs(&self, id: &str) -> bool {
         self.nodes.iter().any(|node| node.id() == id && !node.ended())
     }
+}
+
+/// Returns the text of a file without the entry of a node.
+pub fn without_node(text: String, id: &str) -> String {
+    text.split_inclusive('\n').filter(|line| !line.starts_with(&format!("- {{id: {id},"))).collect()
+}
+
+/// Returns the text of a file with a node at this host, instead of any other one with that id.
+pub fn with_node(text: String, id: &str, host: &Host) -> String {
+    let entry = format!("nodes:\n- {{id: {id}, address: {}}}\n", host.ip4());
+    without_node(text, id).replace("nodes:\n", &entry)
 }

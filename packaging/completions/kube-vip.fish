@@ -14,7 +14,7 @@ function __kube_vip
         case 'check *'
             set words --config --here --router --help
         case 'reload *'
-            set words --config --discard --help
+            set words --config --help
         case 'handover *'
             set words --config --to --help
         case 'drill *'
@@ -25,12 +25,6 @@ function __kube_vip
             set words --config --help
         case 'node list *'
             set words --config --help
-        case 'node add *'
-            set words --config --help
-        case 'node remove *'
-            set words --config --help
-        case 'node replace *'
-            set words --config --help
         case 'node recover *'
             set words --config --help
         case 'node drain *'
@@ -38,7 +32,7 @@ function __kube_vip
         case 'node cleanup *'
             set words --config --help
         case 'node *'
-            set words list add remove replace recover drain cleanup
+            set words list recover drain cleanup
         case 'allow *'
             set words --help
         case 'sample config *'

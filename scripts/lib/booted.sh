@@ -108,10 +108,12 @@ block() { awk -v RS='```[a-z]*\n' -v word="$2" 'NR % 2 == 0 && index($0, word) {
 write() { on "$1" install -Dm644 /dev/stdin "$2" <<<"$3"; }
 append() { on "$1" tee -a "$config" <<<"$2" >/dev/null; }
 
-# edit NAME SCRIPT: changes the configuration with sed, and reloads it.
+reload() { typed "$1" 'kube-vip reload'; }
+
+# edit SCRIPT: changes the configuration of each node with sed, and reloads it.
 edit() {
-    on "$1" sed -i "$2" "$config"
-    typed "$1" 'kube-vip reload'
+    each on sed -i "$1" "$config"
+    each reload
 }
 
 # boot NAME…: switches machines on. They differ in their release of Debian, and in who manages their network.
@@ -179,7 +181,7 @@ keeper() { show "$1" MainPID; }
 daemon() { on "$1" cat "/proc/$(keeper "$1")/task/$(keeper "$1")/children" | tr -d ' '; }
 status_says() { [[ $(on "$1" kube-vip status 2>&1) == *"$2"* ]]; }
 check_says() { [[ $(on "$1" kube-vip check --here 2>&1) == *"$2"* ]]; }
-allow() { echo y | typed "$1" 'kube-vip allow'; }
+allow() { typed "$1" 'kube-vip allow'; }
 as_user() { on "$1" setpriv --reuid "$2" --regid "$2" --init-groups "${@:3}"; }
 not() { ! "$@"; }
 
@@ -208,7 +210,7 @@ prepared() {
     boot "${nodes[@]}"
     for name in "${nodes[@]}"; do install_by_ssh "$name" "${name#pi}"; done
     up_and_join
-    edit pi1 '$a timing: wifi'
+    edit '$a timing: wifi'
     settled 'three machines have booted'
 }
 
@@ -225,7 +227,7 @@ installed() {
     typed pi1 'kube-vip import keepalived.conf haproxy.cfg > config.yaml'
     on pi1 sh -c 'rm /etc/kube-vip/*'
     up_and_join
-    edit pi2 '$a timing: wifi'
+    edit '$a timing: wifi'
     settled 'the package, up and join, with two firewalls'
 }
 
@@ -251,10 +253,17 @@ confined() {
 }
 
 reconfigured() {
+    local at
     append pi1 'drainTimeout: 40s'
     typed pi1 'systemctl reload kube-vip'
-    on pi1 cat "$config" | on pi2 cmp - "$config" || fail 'pi2 has another configuration'
-    ok 'systemctl reload has changed the file of another machine'
+    status_says pi2 'the files of pi1 and pi2 differ in drainTimeout' || fail "status doesn't name the other file"
+    each add_ssh_user
+    on pi1 sh -c 'install -Dm600 /dev/stdin ~/.ssh/id_ed25519; echo StrictHostKeyChecking no >~/.ssh/config' <"$box_home/key"
+    for at in 2 3; do
+        typed pi1 "cat $config | ssh pi@192.168.0.$at 'sudo tee $config >/dev/null && sudo kube-vip reload'"
+    done
+    as_user pi1 kube-vip test ! -w /etc/kube-vip -a ! -w "$config" || fail 'the daemon can change the configuration'
+    settled 'a change on one machine is reported, and copied to the others'
 }
 
 # Sends enough data through the balancer that it uses splice(2), to check that the system call filter allows it.
@@ -263,7 +272,7 @@ forwarded() {
     head -c 64M /dev/urandom >"$box_home/web/file"
     python3 -m http.server --bind 192.168.0.200 --directory "$box_home/web" 8080 &>/dev/null &
     wait_for 'the backend listens' 60 curl -sf -o /dev/null http://192.168.0.200:8080/
-    edit pi1 '$a loadBalancers: [{listen: vip:80, backends: [192.168.0.200:8080]}]'
+    edit '$a loadBalancers: [{listen: vip:80, backends: [192.168.0.200:8080]}]'
     move_to pi3
     if on pi3 systemctl --quiet is-active firewalld; then
         ! curl -sf -m 3 -o /dev/null "http://$vip/" || fail 'a port that firewalld has closed is open at the shared address'
@@ -271,7 +280,7 @@ forwarded() {
     fi
     wait_for 'the balancer answers' 10 curl -sf -o /dev/null "http://$vip/"
     curl -sf -m 60 "http://$vip/file" | cmp - "$box_home/web/file" || fail 'the balancer changed the data'
-    edit pi1 '/^loadBalancers: /d'
+    edit '/^loadBalancers: /d'
     ok 'forwarded 64 MiB under the filter'
 }
 
@@ -279,10 +288,11 @@ replaced() {
     unplug pi3
     nodes=(pi1 pi2)
     wait_for 'another node has the address' 30 one_holds
+    wait_for 'its loss is noticed' 30 eval 'status_says pi1 "not seen" && status_says pi2 "not seen"'
+    edit 's/192\.168\.0\.3\b/192.168.0.13/'
     nodes+=(new)
     boot new
     install_package new
-    typed pi1 'kube-vip node replace pi3:192.168.0.13'
     on pi1 cat /etc/kube-vip/secret | typed new 'kube-vip join 192.168.0.1'
     settled 'a new machine has replaced a dead one'
 }
@@ -342,7 +352,7 @@ ExecStart=python3 -c \"from socketserver import *; from socket import gethostnam
 WantedBy=multi-user.target"
     each on systemctl --quiet enable --now name
     on pi2 ufw allow 7000 >/dev/null
-    edit pi1 '$a spread: [7000]'
+    edit '$a spread: [7000]'
     for name in "${nodes[@]:1}" pi1; do wait_for "$name serves" 30 connect_to "$name"; done
     on pi1 systemctl reboot
     wait_for 'pi1 takes no new clients' 20 status_says pi2 'pi1 (0 %, draining)'
@@ -353,7 +363,7 @@ WantedBy=multi-user.target"
     boot pi1
     wait_for 'pi1 serves again' 30 connect_to pi1
     exec {client}>&-
-    edit pi1 '/^spread: /d'
+    edit '/^spread: /d'
     ip route del "$vip"
     each on systemctl --quiet disable --now name
     settled 'a reboot has waited for a client of spread'
@@ -385,14 +395,16 @@ all_rebooted() {
 
 secret_replaced() {
     local at
-    each add_ssh_user
-    on pi1 sh -c 'install -Dm600 /dev/stdin ~/.ssh/id_ed25519; echo StrictHostKeyChecking no >~/.ssh/config' <"$box_home/key"
     on pi1 rm /etc/kube-vip/secret
     typed pi1 'kube-vip sample secret /etc/kube-vip/secret'
+    on pi2 cat /etc/kube-vip/secret | on pi1 tee -a /etc/kube-vip/secret >/dev/null
+    each add_ssh_user
     for at in $(on pi1 kube-vip node list | grep -oE '192\.168\.0\.(2|3|13)\b'); do
         typed pi1 "cat /etc/kube-vip/secret | ssh pi@$at sudo install -g kube-vip -m 640 /dev/stdin /etc/kube-vip/secret"
     done
-    typed pi1 'kube-vip reload'
+    each reload
+    each on sed -i 2d /etc/kube-vip/secret
+    each reload
     each on systemctl restart kube-vip
     settled 'a new secret'
 }
@@ -404,15 +416,12 @@ programs_as_root() {
     check_says pi1 'sudo kube-vip allow' || fail 'nothing about the missing permission'
     each allow
     grep -q 'run as root: .*add-routes' "$box_home/typed.pi1" || fail "allow doesn't show the program"
-    as_user pi1 kube-vip test ! -w /etc/kube-vip -a ! -w "$config" || fail 'the daemon can still change the configuration'
-    wait_for 'the nodes use the new file' 30 on pi1 sh -c 'kube-vip reload >/dev/null 2>&1'
     move_to pi1
     move_to pi2
     wait_for 'the hook has run as root' 10 on pi2 grep -qsx 0 /run/gained
     each on sed -i '/^user: /d; /^hooks: /d' "$config"
     each allow
     is pi1 User kube-vip || fail 'the service still starts as root'
-    wait_for 'the nodes use the old file' 30 on pi1 sh -c 'kube-vip reload >/dev/null 2>&1'
     settled 'allow lets programs run as root, and takes that back'
 }
 
@@ -427,14 +436,13 @@ ExecStop=/bin/sleep 3
 ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
     each on systemctl --quiet enable postgresql
     check_says pi1 'sudo kube-vip allow' || fail 'nothing about the missing permission'
-    ! on pi1 kube-vip allow </dev/null &>/dev/null || fail 'allowed without an answer'
     ! may_stop pi1 postgresql || fail 'kube-vip may stop PostgreSQL already'
     each allow
     wait_for 'check --here is content' 10 not check_says pi1 postgresql
     ! may_stop pi1 dnsmasq || fail 'kube-vip may stop another unit'
     while sleep 0.05; do [[ $(servers) != *$'\n'* ]] || touch "$box_home/two-servers"; done &
     watcher=$!
-    typed pi1 'kube-vip reload'
+    each reload
     service_leaves nobody 'a reload'
     holder=$(holders) token=$(service_token "$holder")
     on "$holder" kube-vip handover >/dev/null
@@ -452,7 +460,7 @@ ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
     on "$holder" systemctl kill -s KILL 'postgresql@*'
     service_leaves "$holder" 'the server was killed'
     kill "$watcher"
-    edit pi1 '/^runs: /d; /^hooks: /d'
+    edit '/^runs: /d; /^hooks: /d'
     wait_for 'the server has stopped' 30 eval '[[ ! $(servers) ]]'
     each allow
     wait_for 'the permission is taken back' 10 not may_stop pi1 postgresql
@@ -488,7 +496,7 @@ ExecStart=sh -c 'while sleep 1; do test ! -e /run/broken || exit 1; done'
 Restart=always"
     each on systemctl daemon-reload
     each allow
-    typed pi1 'kube-vip reload'
+    each reload
     wait_for 'the service runs on the holder' 30 part_is_at_holder
     each on systemctl start part
     wait_for 'it is stopped on the spares' 20 part_is_at_holder
@@ -514,7 +522,7 @@ Restart=always"
     on "$holder" rm /run/broken
     wait_for 'it is tried again' 60 eval "part_is_at_holder && ! status_says $holder 'No other node is better'"
     has_vip "$holder" || fail 'it has moved on'
-    edit pi1 '/^runs: /d; /^hooks: /d'
+    edit '/^runs: /d; /^hooks: /d'
     settled 'a service that fails everywhere is tried again on the last node'
 }
 part_is_at_holder() { one_holds && [[ $(each name_if_part) == "$(holders)" ]]; }
@@ -525,9 +533,8 @@ advice_followed() {
     on pi1 chmod 644 /etc/kube-vip/secret
     follow_advice 'kube-vip check --here' pi1
     on pi1 systemctl restart kube-vip
-    on pi2 sh -c "chown root $config; chmod go-w /etc/kube-vip"
-    append pi1 'prefer: pi1'
-    follow_advice 'kube-vip reload' pi2
+    on pi1 chmod g+w /etc/kube-vip
+    follow_advice 'kube-vip reload' pi1
     settled 'the commands that the program suggests against wrong file modes'
 }
 
@@ -577,7 +584,8 @@ as_pair() {
     install_by_ssh c 3
     start_name_server c
     typed b 'kube-vip node recover'
-    typed b 'kube-vip node replace a:192.168.0.3'
+    on b sed -i 's/192\.168\.0\.1\b/192.168.0.3/' "$config"
+    reload b
     on b cat /etc/kube-vip/secret | typed c 'kube-vip join 192.168.0.2'
     install_by_ssh c 3
     settled 'one of two machines is replaced, and upgraded by scripts/install'
@@ -594,14 +602,13 @@ start_name_server() { on "$1" sh -c 'echo address=/example.com/192.0.2.1 >/etc/d
 # The steps of docs/tutorial.md, in which a is pi1.
 tutorial() {
     move_to a
-    append b "$(block tutorial.md follow:)"
-    typed b 'kube-vip reload'
+    each append "$(block tutorial.md follow:)"
+    each reload
     on a systemctl stop dnsmasq
     wait_for 'the address leaves the dead name server' 20 one_holds_other_than a
     on a systemctl start dnsmasq
-    on b sed -i '/^vip: /d' "$config"
-    append b "$(block tutorial.md prefer: | sed 's/pi1/a/; s/pi2/b/')"
-    typed b 'kube-vip reload'
+    each append "$(block tutorial.md prefer: | sed 's/pi1/a/; s/pi2/b/')"
+    edit '/^vip: /d'
     wait_for 'the address returns' 60 has_vip a
     typed a 'kube-vip drill'
     typed a 'kube-vip cordon'

@@ -79,16 +79,16 @@ by_image() {
     for name in pi1 pi2; do
         typed "$name" "mkdir /etc/kube-vip; podman run --rm $image sample config --vip $vip --timing wifi \
             --nodes pi1:192.168.0.1,pi2:192.168.0.2,pi3:192.168.0.3:witness >/etc/kube-vip/config.yaml"
-        typed "$name" "echo $secret >/etc/kube-vip/secret; chown -R 65534 /etc/kube-vip && chmod 600 /etc/kube-vip/secret"
+        typed "$name" "echo $secret >/etc/kube-vip/secret; chgrp 65534 /etc/kube-vip/secret && chmod 640 /etc/kube-vip/secret"
         typed "$name" "cd /root && curl -fsSLO $from/compose.yaml && podman-compose up -d"
     done
     typed pi3 "podman run -d --restart always --network host --read-only --cap-drop ALL --user 65534 -e vip_secret=$secret \
         -v kube-vip:/var/lib/kube-vip $image join --witness 192.168.0.1"
     wait_for 'all three are there' 60 is_safe "${in_container[@]}"
-    [[ $(on pi1 sh -c 'for pid in $(pidof kube-vip); do grep ^Uid /proc/$pid/status; done' | cut -f2 | sort -u) == 65534 ]] ||
-        fail 'a process of the container is root'
+    [[ $(on pi1 sh -c 'for pid in $(pidof kube-vip); do grep ^Uid /proc/$pid/status; done' | cut -f2 | sort | xargs) == '0 65534' ]] ||
+        fail 'the daemon of the container is root'
     typed pi1 'echo "# changed" >>/etc/kube-vip/config.yaml'
-    wait_for 'a reload reaches all nodes' 60 on pi1 "${in_container[@]}" reload
+    wait_for 'a reload works' 60 on pi1 "${in_container[@]}" reload
     remove='podman stop --all'
 }
 

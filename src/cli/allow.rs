@@ -1,33 +1,26 @@
 //! `allow`: gives the systemd service the permissions that its configuration needs, and takes back
 //! those that it no longer needs.
-//!
-//! The daemon may write the configuration, so an attacker there could have added a unit or a program.
-//! That is why the file is read only once, and the administrator confirms what was found in it.
 
 use super::args::DEFAULT_CONFIG_PATH;
 use super::{load_config, print, setup};
 use kube_vip_common::os_error::OsError;
-use kube_vip_common::text::printable_value;
-use kube_vip_config::{Config, ConfigError, STATE_ROOT, preflight};
+use kube_vip_config::preflight::{self, UntrustedFile};
+use kube_vip_config::{Config, ConfigError, STATE_ROOT};
 use kube_vip_node::{self as node, UnitError};
 use kube_vip_sys::writers::{OpenPlace, find_open_place, quote_path};
 use kube_vip_sys::{capabilities, file};
 use nix::unistd::geteuid;
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
 /// The user and group in the systemd unit.
 pub const SERVICE_USER: &str = "kube-vip";
-const CONFIG_DIRECTORY: &str = "/etc/kube-vip";
 const RULE_DIRECTORY: &str = "/etc/polkit-1/rules.d";
 const RULE_FILE: &str = "/etc/polkit-1/rules.d/50-kube-vip.rules";
 const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/kube-vip.service.d";
 const DROP_IN_FILE: &str = "/etc/systemd/system/kube-vip.service.d/allow.conf";
-/// A longer entry could push its own beginning, or its neighbours, off the screen.
-const MAX_PROGRAM_CHARS: usize = 500;
 
 /// Starts the service as root, so that it can start programs as other users.
 const DROP_IN: &str = "\
@@ -51,6 +44,8 @@ pub enum AllowError {
     )]
     NoService,
     #[error(transparent)]
+    Untrusted(#[from] UntrustedFile),
+    #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("{}", .0.explain("this machine"))]
     Unit(#[from] UnitError),
@@ -66,10 +61,6 @@ pub enum AllowError {
         "{0} is a slice, a scope or a unit without a lasting file. Whoever may start it could become root. In `runs`, name a service that has a unit file, and only such parts"
     )]
     NoUnitFile(String),
-    #[error("the command {0} is too long to review. If you wrote it, move it into a script")]
-    LongCommand(String),
-    #[error("nothing was allowed. In a script, answer with `echo y | kube-vip allow`")]
-    Declined,
     #[error("`{0}` has failed")]
     Command(String),
     #[error(transparent)]
@@ -83,7 +74,7 @@ pub fn may_start_as_root() -> bool {
     Path::new(DROP_IN_DIRECTORY).exists()
 }
 
-/// Shows what the configuration needs, asks, and prints each change that it makes.
+/// Allows what the configuration needs, and prints each change that it makes.
 pub fn run() -> Result<(), AllowError> {
     if !geteuid().is_root() {
         return Err(AllowError::NotRoot);
@@ -91,43 +82,43 @@ pub fn run() -> Result<(), AllowError> {
     if !setup::has_systemd_unit() {
         return Err(AllowError::NoService);
     }
-    let config = load_config(Path::new(DEFAULT_CONFIG_PATH))?.config;
-    let (mut units, mut enabled, mut list) = (Vec::new(), Vec::new(), Vec::new());
+    let file = Path::new(DEFAULT_CONFIG_PATH);
+    // The service doesn't know who has typed `sudo`, so that user isn't trusted here either.
+    if let Some(place) = find_open_place(file, None) {
+        return Err(UntrustedFile::Open(place).into());
+    }
+    let config = load_config(file)?.config;
+    let (mut units, mut enabled) = (Vec::new(), Vec::new());
     for unit in config.units() {
         let facts = node::inspect_unit(unit, None)?;
         if let Some(name) = facts.without_file {
             return Err(AllowError::NoUnitFile(name));
         }
-        list.push(format!("start, stop and kill {}", facts.names.join(", ")));
-        if let Some(name) = facts.names.first().filter(|name| facts.enabled.contains(name)) {
-            list.push(format!("start {name} only with its address, and no longer at boot"));
-            enabled.push(name.clone());
-        }
+        enabled.extend(facts.names.first().filter(|name| facts.enabled.contains(name)).cloned());
         units.extend(facts.names);
     }
     if !units.is_empty() && !Path::new(RULE_DIRECTORY).exists() {
         return Err(AllowError::NoPolkit);
     }
-    let programs = describe_programs(&config)?;
-    list.extend_from_slice(&programs);
-    confirm(&list)?;
+    check_programs(&config)?;
     set_file(RULE_FILE, (!units.is_empty()).then(|| render_rule(&units)).as_deref())?;
     for unit in &enabled {
         run_command(&["systemctl", "disable", "--quiet", "--", unit])?;
     }
-    allow_programs(&config, !programs.is_empty())?;
-    print(
-        "Done. When all nodes have this file and its permissions, run `sudo kube-vip reload` on one of them.",
-    );
+    let programs = config.programs_with_user();
+    allow_programs(!programs.is_empty())?;
+    if !units.is_empty() {
+        print(&format!("kube-vip may start, stop and kill {}.", units.join(", ")));
+    }
+    for (user, command) in programs {
+        print(&format!("kube-vip may run as {user}: {command:?}"));
+    }
+    print("Done. Run `sudo kube-vip reload` to apply the configuration.");
     Ok(())
 }
 
-/// Returns a line for each program with a `user`.
-///
-/// # Errors
-/// The node wouldn't start with them, or one is too long.
-fn describe_programs(config: &Config) -> Result<Vec<String>, AllowError> {
-    let mut lines = Vec::new();
+/// Checks that the node would start with the programs that have a `user`.
+fn check_programs(config: &Config) -> Result<(), AllowError> {
     for (user, command) in config.programs_with_user() {
         if config.user.as_deref() != Some(SERVICE_USER) {
             return Err(AllowError::OtherUser);
@@ -136,47 +127,8 @@ fn describe_programs(config: &Config) -> Result<Vec<String>, AllowError> {
         if let Some(place) = preflight::find_replaceable_program(&command, &user) {
             return Err(AllowError::Replaceable(place));
         }
-        let line = describe_program(&user, &command)?;
-        if !lines.contains(&line) {
-            lines.push(line);
-        }
     }
-    Ok(lines)
-}
-
-fn describe_program(user: &str, command: &[String]) -> Result<String, AllowError> {
-    // Escaped, so that no control character can hide a part of it.
-    let line = format!("run as {user}: {command:?}");
-    if line.chars().count() > MAX_PROGRAM_CHARS {
-        return Err(AllowError::LongCommand(printable_value(&command.join(" "))));
-    }
-    Ok(line)
-}
-
-/// Numbers the entries and asks with their count, so that none can scroll away unnoticed.
-fn render_question(list: &[String]) -> String {
-    let mut text = format!("With {DEFAULT_CONFIG_PATH}, kube-vip would\n");
-    for (number, entry) in (1..).zip(list) {
-        text += &format!("  {number}. {entry}\n");
-    }
-    let what =
-        if list.len() == 1 { "it".to_owned() } else { format!("all {} entries", list.len()) };
-    format!(
-        "{text}kube-vip can change that file itself, so make sure that this is what you wrote. Allow {what}? [y/N]"
-    )
-}
-
-fn confirm(list: &[String]) -> Result<(), AllowError> {
-    if list.is_empty() {
-        print(
-            "The configuration has no `runs` and no program with a `user`, so kube-vip needs no permission.",
-        );
-        return Ok(());
-    }
-    print(&render_question(list));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    if matches!(answer.trim(), "y" | "Y" | "yes") { Ok(()) } else { Err(AllowError::Declined) }
+    Ok(())
 }
 
 /// Returns the polkit rule for exactly these units.
@@ -193,28 +145,14 @@ polkit.addRule(function(action, subject) {{
     )
 }
 
-/// Makes the service start as root, or no longer. While it does, only root can change its file.
-fn allow_programs(config: &Config, is_needed: bool) -> Result<(), AllowError> {
-    if is_needed && find_open_place(&config.file, None).is_some() {
-        run_command(&["chown", "root", CONFIG_DIRECTORY])?;
-        run_command(&["chmod", "go-w", CONFIG_DIRECTORY])?;
-        // A new file with the text that was confirmed: the daemon may still have the old one open.
-        file::replace_private_file(&config.file, config.text.as_bytes())
-            .map_err(|e| OsError::for_file("write", &config.file, e))?;
-        run_command(&["chgrp", SERVICE_USER, DEFAULT_CONFIG_PATH])?;
-        run_command(&["chmod", "640", DEFAULT_CONFIG_PATH])?;
-        print(
-            "Only root can change the configuration now. So copy each change to all nodes before you reload.",
-        );
-    }
+/// Makes the service start as root, or no longer.
+fn allow_programs(is_needed: bool) -> Result<(), AllowError> {
     if is_needed == Path::new(DROP_IN_FILE).exists() {
         return Ok(());
     }
     let state = Command::new("systemctl").args(["is-active", "kube-vip"]).output()?.stdout;
     run_command(&["systemctl", "stop", "kube-vip"])?;
-    if !is_needed {
-        run_command(&["chmod", "g+w", CONFIG_DIRECTORY])?;
-    } else if Path::new(STATE_ROOT).exists() {
+    if is_needed && Path::new(STATE_ROOT).exists() {
         // The daemon has written these copies, and systemd would make them root's.
         run_command(&["find", STATE_ROOT, "-name", "last-config", "-delete"])?;
     }
@@ -235,8 +173,7 @@ fn set_file(name: &str, text: Option<&str>) -> Result<(), OsError> {
         None => ("remove", fs::remove_file(path)),
         Some(text) => {
             let written = fs::create_dir_all(path.parent().unwrap_or(path))
-                .and_then(|()| file::replace_file(path, text.as_bytes()))
-                .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)));
+                .and_then(|()| file::replace_public_file(path, text.as_bytes()));
             ("write", written)
         }
     };
@@ -250,20 +187,5 @@ fn run_command(words: &[&str]) -> Result<(), AllowError> {
     match Command::new(words[0]).args(&words[1..]).status() {
         Ok(status) if status.success() => Ok(()),
         _ => Err(AllowError::Command(line)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nothing_can_scroll_away_unnoticed() {
-        let padded = [format!("evil{}", " ".repeat(20_000))];
-        assert!(matches!(describe_program("root", &padded), Err(AllowError::LongCommand(_))));
-        let entry = describe_program("root", &["a\n".to_owned()]).expect("short");
-        let question = render_question(&vec![entry; 90]);
-        assert!(question.contains("  90. run as root: [\"a\\n\"]\n"), "{question}");
-        assert!(question.ends_with("Allow all 90 entries? [y/N]"), "{question}");
     }
 }

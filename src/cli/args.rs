@@ -133,7 +133,7 @@ pub struct CheckArgs {
     pub router: bool,
 }
 
-/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `runs`, and run programs as their `user`. Shows that list, and asks first
+/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `runs`, and run programs as their `user`
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "allow")]
 pub struct AllowArgs {}
@@ -263,7 +263,7 @@ control_command! {
     }
 }
 
-/// list, add, remove or replace nodes, and repair, drain or clean up this one
+/// list the nodes, and repair, drain or clean up this one
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "node")]
 pub struct NodeArgs {
@@ -275,9 +275,6 @@ pub struct NodeArgs {
 #[argh(subcommand)]
 pub enum NodeCommand {
     List(ListArgs),
-    Add(AddArgs),
-    Remove(RemoveArgs),
-    Replace(ReplaceArgs),
     Recover(RecoverArgs),
     Drain(DrainArgs),
     Cleanup(CleanupArgs),
@@ -287,36 +284,6 @@ control_command! {
     /// list the nodes, and which of them vote
     #[argh(subcommand, name = "list")]
     ListArgs {}
-}
-
-control_command! {
-    /// add a node to the configuration of all nodes
-    #[argh(subcommand, name = "add", example = "{command_name} server4:192.168.0.4")]
-    AddArgs {
-        /// the node as ID:ADDRESS, or as ID:ADDRESS:witness if it only votes
-        #[argh(positional)]
-        pub node: String,
-    }
-}
-
-control_command! {
-    /// remove a node from the configuration of all nodes
-    #[argh(subcommand, name = "remove")]
-    RemoveArgs {
-        /// id of the node
-        #[argh(positional)]
-        pub node: String,
-    }
-}
-
-control_command! {
-    /// let another machine take the place of a node
-    #[argh(subcommand, name = "replace")]
-    ReplaceArgs {
-        /// id of the node, or ID:ADDRESS if the new machine has another address
-        #[argh(positional)]
-        pub node: String,
-    }
 }
 
 control_command! {
@@ -340,16 +307,13 @@ pub struct CleanupArgs {
     pub config: PathBuf,
 }
 
-/// apply this machine's changed configuration on all nodes, without closing connections
+/// apply this machine's changed configuration to this node, without closing connections
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "reload")]
 pub struct ReloadArgs {
     /// the changed configuration. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
-    /// undo the changes on this machine: restore the configuration that all nodes use
-    #[argh(switch)]
-    pub discard: bool,
 }
 
 /// set up the first machine. Prints the command for the other machines, waits for them, and starts

@@ -4,7 +4,7 @@ use super::args::{CheckArgs, default_config_path};
 use super::{Failure, ProgramExit, allow, print, print_problems, print_result, setup};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
-use kube_vip_config::preflight::{self, FileWriter};
+use kube_vip_config::preflight;
 use kube_vip_config::{
     self as config, Config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig,
 };
@@ -18,6 +18,9 @@ use std::net::{IpAddr, SocketAddr};
 pub fn run(args: &CheckArgs) -> ProgramExit {
     if args.router {
         return print_result(check_routers(args));
+    }
+    if let (true, Err(reason)) = (args.here, preflight::check_file_owner(&args.config)) {
+        return super::print_untrusted(&reason);
     }
     match check_config(args) {
         Err(problems) => {
@@ -77,13 +80,12 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     }
     let mut resolved = checked.resolve_here()?;
     let is_service = args.config == default_config_path() && setup::has_systemd_unit();
-    let writer = FileWriter::find(&args.config).ok().flatten();
     if is_service && !allow::may_start_as_root() {
         if !resolved.config.programs_with_user().is_empty() {
             print_warning(
                 "the systemd unit can't run programs as their `user`. Run `sudo kube-vip allow`",
             );
-        } else if writer.is_none() && capabilities::can_change_user() {
+        } else if capabilities::can_change_user() {
             // Root only types this command. systemd starts the node as this user.
             resolved.config.user.get_or_insert(allow::SERVICE_USER.to_owned());
         }
@@ -119,7 +121,7 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     for (n, reason) in joining::find_secret_mismatches(&others, &config.secrets) {
         print_warning(&format!("{}: {reason}", config.remotes[n].id));
     }
-    let problems = check_units(&config, writer, &print_warning);
+    let problems = check_units(&config, &print_warning);
     problems.iter().for_each(|problem| eprintln!("{}: {problem}", args.config.display()));
     let (contents, id) = (checked.summarize(), &config.local.id);
     let summary = if has_warned.get() || warnings.len() > checked.warnings.len() {
@@ -131,14 +133,9 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
 }
 
 /// Asks systemd about the units, as the user that the daemon will be. Returns the problems.
-fn check_units(
-    config: &Config,
-    writer: Option<FileWriter>,
-    print_warning: &dyn Fn(&str),
-) -> Vec<String> {
+fn check_units(config: &Config, print_warning: &dyn Fn(&str)) -> Vec<String> {
     const HERE: &str = "this machine";
-    let writer = writer.map(|writer| writer.uid.to_string());
-    let user = writer.as_deref().or(config.user.as_deref());
+    let user = config.user.as_deref();
     let mut problems = Vec::new();
     for unit in config.units() {
         let login = user.filter(|_| capabilities::can_change_user());

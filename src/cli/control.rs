@@ -1,14 +1,14 @@
 //! Commands that ask or change the running node over its control socket: `status`, `handover`,
 //! `cordon`, `uncordon`, `reload` and `node`.
 
-use super::args::{DEFAULT_CONFIG_PATH, ReloadArgs, StatusArgs, default_config_path};
+use super::args::{DEFAULT_CONFIG_PATH, ReloadArgs, StatusArgs};
 use super::{
-    Failure, ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
-    print_result, setup,
+    ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
+    print_result, print_untrusted, setup,
 };
 use kube_vip_common::gather::Gather;
 use kube_vip_config::preflight;
-use kube_vip_config::{self as config, NodeChange, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
+use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use kube_vip_status::protocol::{ControlCommand, EXIT_NO_ANSWER, OutputFormat, StatusQuery};
 use kube_vip_status::{control_socket, table};
 use std::collections::BTreeSet;
@@ -137,13 +137,10 @@ fn format_for_terminal(text: &str) -> String {
     text.lines().map(highlight_line).collect::<Vec<_>>().join("\n")
 }
 
-/// `reload`: checks the file, then has all nodes use it.
+/// `reload`: checks the file, then has this node use it.
 pub fn reload(args: &ReloadArgs) -> ProgramExit {
-    if args.discard {
-        return send_command(
-            Some(args.config.clone()),
-            ControlCommand::Reload { fingerprint: None, discard: true },
-        );
+    if let Err(reason) = preflight::check_file_owner(&args.config) {
+        return print_untrusted(&reason);
     }
     let resolved = match load_config(&args.config) {
         Ok(resolved) => resolved,
@@ -152,56 +149,12 @@ pub fn reload(args: &ReloadArgs) -> ProgramExit {
     let unreachable = preflight::find_unreachable_vips(&resolved);
     let ResolvedConfig { config, warnings, fingerprint, .. } = resolved;
     warnings.iter().chain(&unreachable).for_each(|warning| eprintln!("{warning}"));
-    let command = ControlCommand::Reload { fingerprint: Some(fingerprint), discard: false };
+    let command = ControlCommand::Reload { fingerprint: Some(fingerprint) };
     match control_socket::send_command(&config.control_socket, command) {
         Ok(text) => print(&text),
         Err(reason) if !config.control_socket.exists() => print_failure(&format!(
             "{reason}. If you changed this node's id in the file, restart kube-vip"
         )),
         Err(reason) => print_failure(&reason),
-    }
-}
-
-/// Changes the nodes in the file, then has all nodes use it. Returns what was done, and what the
-/// user should do next.
-pub fn change_nodes(file: Option<PathBuf>, verb: &str, node: String) -> Result<String, Failure> {
-    let file = &file.unwrap_or_else(default_config_path);
-    let change = NodeChange::parse(&format!("{verb} {node}"))?;
-    preflight::act_as_writer(file)?;
-    let resolved = load_config(file)?;
-    let (config, id) = (&resolved.config, change.node_id());
-    let is_witness = match &change {
-        NodeChange::Add(node) => node.witness,
-        _ => config.remotes.iter().any(|node| node.id == id && node.witness),
-    };
-    let next_step = match (&change, if is_witness { "join --witness" } else { "join" }) {
-        (NodeChange::Remove(_), _) => format!("You can switch {id} off now."),
-        (_, command) => format!(
-            "Now run this on the new machine: sudo kube-vip {command} {}",
-            config.local.address.ip()
-        ),
-    };
-    let new_text = change.edit_text(file, &config.text, &config.overrides)?;
-    if matches!(change, NodeChange::Replace(_, None)) {
-        return Ok(format!(
-            "{id} keeps its address, so the configuration doesn't change. Switch the old machine off.\n{next_step}"
-        ));
-    }
-    let is_edited = new_text != *config.text;
-    if is_edited {
-        config::write_file(file, &new_text)
-            .map_err(|reason| format!("{reason}. Try it with sudo"))?;
-    }
-    // The daemon writes the file too, whenever the nodes try or undo a change.
-    let fingerprint = Some(config::text_fingerprint(&new_text));
-    let reload = ControlCommand::Reload { fingerprint, discard: false };
-    match control_socket::send_command(&config.control_socket, reload) {
-        Ok(result) => Ok(format!("{result}\n{next_step}")),
-        Err(reason) => {
-            if is_edited && std::fs::read_to_string(file).is_ok_and(|text| text == new_text) {
-                config::write_file(file, &config.text)?;
-            }
-            Err(reason.into())
-        }
     }
 }

@@ -7,9 +7,8 @@ use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::KeyOverride;
 use kube_vip_config::{self as config, ConfigOverrides};
 use kube_vip_sys::capabilities;
-use std::fs::Permissions;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{PermissionsExt, chown, fchown};
+use std::os::unix::fs::fchown;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -173,27 +172,13 @@ pub fn create_secret(args: &SampleSecretArgs) -> ProgramExit {
     let name = file.display();
     match write_secret_file(file, &format!("{}\n", secret.to_hex())) {
         Ok(()) => print(&format!(
-            "Created {name}. Copy it to the same place on all nodes, then run `sudo kube-vip reload` on one of them."
+            "Created {name}. Copy it to the same place on all nodes, and run `sudo kube-vip reload` on each."
         )),
         Err(e) if e.kind() == ErrorKind::AlreadyExists => print_failure(&format!(
             "{name} already exists, and nodes may be using it. To add a new secret to it, run `kube-vip sample secret >> {name}`"
         )),
         Err(e) => print_failure(&format!("can't write {name}: {e}")),
     }
-}
-
-/// Creates the directory of the configuration, unless it exists. The unit's user can write to it, so
-/// that a change on one node reaches all of them.
-pub fn create_config_directory(directory: &Path) -> io::Result<()> {
-    if directory.exists() {
-        return Ok(());
-    }
-    std::fs::create_dir_all(directory)?;
-    if let Ok((_, group)) = capabilities::find_user(SERVICE_USER) {
-        chown(directory, None, Some(group.as_raw()))?;
-        std::fs::set_permissions(directory, Permissions::from_mode(0o2775))?;
-    }
-    Ok(())
 }
 
 /// Creates a file that only the owner and the group of the systemd unit can read.

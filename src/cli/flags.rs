@@ -200,7 +200,7 @@ mod tests {
             ("handover 10.0.0.9 n2 -c f", "unexpected argument \"n2\""),
             ("cordon -c f --to b", "unknown flag --to"),
             ("sample", "One of the following subcommands must be present:"),
-            ("node add", "missing argument: node. Usage: kube-vip node add"),
+            ("join", "missing argument: node. Usage: kube-vip join"),
             ("start -é", "unknown flag -é"),
         ] {
             let message = run(line).expect_err(line);

@@ -15,6 +15,7 @@ mod start; // `start` and `node cleanup`
 use argh::FromArgs;
 use args::{CleanupArgs, CliArgs, CliCommand, NodeCommand, SampleCommand, StartArgs};
 use control::send_command;
+use kube_vip_config::preflight::UntrustedFile;
 use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
 use kube_vip_status::protocol::ControlCommand;
 use std::fmt::Display;
@@ -45,12 +46,12 @@ Commands:
   start      run this node
   status     show where each address is, or why nobody has it
   check      find problems in a configuration
-  reload     apply the changed configuration on all nodes
+  reload     apply this machine's changed configuration
   handover   move an address to another node
   drill      test the setup: move each address through all nodes and back
   cordon     move all addresses away from a node, e.g. for maintenance
   uncordon   let that node have addresses again
-  node       list, add, remove or replace nodes; recover, drain, cleanup
+  node       list the nodes; recover, drain or clean up this one
   allow      let kube-vip manage the unit in `runs`, or run programs as root
   sample     print a config, a manifest for Kubernetes, or a new secret
   import     convert a configuration of keepalived, HAProxy or nginx
@@ -113,11 +114,7 @@ fn run_command(command: CliCommand) -> ProgramExit {
         CliCommand::Uncordon(args) => {
             send_command(args.config, ControlCommand::Uncordon { node: args.node })
         }
-        // The service manager runs it with the keeper's capabilities.
-        CliCommand::Reload(args) => match kube_vip_sys::capabilities::leave_network_to_keeper() {
-            Ok(()) => control::reload(&args),
-            Err(e) => print_failure(&e),
-        },
+        CliCommand::Reload(args) => control::reload(&args),
         CliCommand::Node(node) => run_node_command(node.what),
         CliCommand::Check(args) => check::run(&args),
         CliCommand::Allow(_) => {
@@ -135,12 +132,8 @@ fn run_command(command: CliCommand) -> ProgramExit {
 }
 
 fn run_node_command(command: NodeCommand) -> ProgramExit {
-    let change = |file, verb, node| print_result(control::change_nodes(file, verb, node));
     match command {
         NodeCommand::List(args) => send_command(args.config, ControlCommand::ListNodes),
-        NodeCommand::Add(args) => change(args.config, "add", args.node),
-        NodeCommand::Remove(args) => change(args.config, "remove", args.node),
-        NodeCommand::Replace(args) => change(args.config, "replace", args.node),
         NodeCommand::Recover(args) => send_command(args.config, ControlCommand::Recover),
         NodeCommand::Drain(args) => send_command(args.config, ControlCommand::Drain),
         NodeCommand::Cleanup(args) => start::clean_up(&args),
@@ -197,6 +190,11 @@ fn print_problems(problems: &ConfigError) -> ProgramExit {
     } else {
         ProgramExit::BadConfig
     }
+}
+
+fn print_untrusted(reason: &UntrustedFile) -> ProgramExit {
+    eprintln!("kube-vip: {reason}");
+    ProgramExit::BadConfig
 }
 
 fn print_usage_error(reason: &str) -> ProgramExit {

@@ -328,8 +328,10 @@ fn fetch_config(
     let (secret, was_typed) = read_secret(file, node.ip())?;
     let own_address = host::find_interface_for(node.ip())
         .map_or_else(|| "ADDRESS".to_owned(), |(_, address)| address.to_string());
-    let add_command =
-        format!("`kube-vip node add {id}:{own_address}{}`", if witness { ":witness" } else { "" });
+    let entry = format!(
+        "{{id: {id}, address: {own_address}{}}}",
+        if witness { ", witness: true" } else { "" }
+    );
     let on_accepted = || {
         print(&format!(
             "The secret is correct. When all machines are there, press Enter on {}.",
@@ -346,9 +348,12 @@ fn fetch_config(
             }
             reason => format!("can't join {node}: {reason}"),
         })?;
-    let result = config::check_text(Path::new("its file"), &text, &ConfigOverrides::default())
-        .and_then(|checked| checked.resolve_here());
-    result.map_err(|reason| format!("this machine isn't in the configuration of {node}. Run {add_command} there first ({reason})"))?;
+    let resolved = config::check_text(Path::new("its file"), &text, &ConfigOverrides::default())
+        .and_then(|checked| checked.resolve_here())
+        .map_err(|reason| format!("this machine isn't in the configuration of {node}. First add `- {entry}` to `nodes` on all running nodes, and run `sudo kube-vip reload` on each ({reason})"))?;
+    if !resolved.config.is_shared {
+        return Err(format!("the file of {node} has `localPeer`, so it only fits that machine. Write one for this machine, or list all nodes in `nodes` there").into());
+    }
     Ok((text, secret))
 }
 
@@ -487,7 +492,7 @@ fn install_file(file: &str, text: &str) -> Result<(), Failure> {
         Ok(existing) if existing.contains(text.trim()) => Ok(()),
         Ok(_) => Err(format!(
             "{file} already exists with different content. If you don't need it, remove it and try again").into()),
-        Err(_) => files::create_config_directory(Path::new("/etc/kube-vip"))
+        Err(_) => std::fs::create_dir_all("/etc/kube-vip")
             .and_then(|()| files::write_secret_file(Path::new(file), text))
             .map_err(|e| format!("can't write {file}: {e}").into()),
     }

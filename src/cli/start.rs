@@ -1,23 +1,22 @@
 //! `start` runs this node; `node cleanup` removes what an earlier run left behind.
 //!
-//! This process becomes the keeper, and its child the daemon. The daemon's user may be able to change
-//! the configuration file, so no process reads it while it has the keeper's capabilities.
+//! This process becomes the keeper, and its child the daemon.
 
 use super::args::DEFAULT_CONFIG_PATH;
 use super::{
-    CleanupArgs, Failure, ProgramExit, StartArgs, load_config, logger, print, print_failure,
-    print_problems, print_usage_error,
+    CleanupArgs, ProgramExit, StartArgs, load_config, logger, print, print_failure, print_problems,
+    print_untrusted, print_usage_error,
 };
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::text::join_all;
-use kube_vip_config::preflight::{self, FileWriter};
+use kube_vip_config::preflight;
 use kube_vip_config::{
     self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, LeaseTiming,
     ResolvedConfig, VipConfig,
 };
 use kube_vip_keeper::{
     self as keeper, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig, KeeperLinkEnd,
-    KeeperOpenErrorKind, Reader,
+    KeeperOpenErrorKind,
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts};
@@ -26,14 +25,10 @@ use kube_vip_status::explanation::describe_last_config;
 use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
 use kube_vip_sys::programs::ProgramLauncher;
 use kube_vip_sys::service_manager::ServiceManager;
-use kube_vip_sys::writers::find_open_place;
 use kube_vip_sys::{capabilities, process};
 use log::{error, info};
-use nix::unistd::{Pid, geteuid};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use std::io::{self, Read, Write};
-use std::os::unix::net::UnixStream;
+use nix::unistd::Pid;
+use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 pub fn run(args: &StartArgs) -> ProgramExit {
@@ -45,13 +40,11 @@ pub fn run(args: &StartArgs) -> ProgramExit {
             "{DEFAULT_CONFIG_PATH} doesn't exist. Choose a configuration with `kube-vip start -c config.yaml`; `kube-vip sample config > config.yaml` creates one"
         ));
     };
-    if let Err(Failure(reason)) = become_writer(file, &overrides) {
-        eprintln!("kube-vip: {reason}");
-        return ProgramExit::BadConfig;
-    }
-    preflight::remember_rights();
-    start_processes(args, file, threads).unwrap_or_else(|(exit, reason)| {
-        logger::start(args.log_filter());
+    let config = match choose_config(args, file) {
+        Ok(config) => config,
+        Err(exit) => return exit,
+    };
+    start_processes(config, threads).unwrap_or_else(|(exit, reason)| {
         error!("{reason}");
         exit
     })
@@ -67,22 +60,9 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
     (default.exists() || LastConfig::find(default).is_some()).then_some(default).or(no_file)
 }
 
-/// Returns the result of `read`, which may read the configuration file. Unless this is root with a
-/// file that only root can change, it runs without privileges, as `user` if there is one.
-fn read_safely<T: Serialize + DeserializeOwned>(
-    user: Option<&str>,
-    read: impl FnOnce() -> Option<T>,
-) -> Option<T> {
-    if user.is_none() && geteuid().is_root() {
-        return read();
-    }
-    let result = Reader::start(user, read).ok()?.result();
-    process::wait_for_child();
-    result.ok()?
-}
-
 /// Loads the configuration, and checks that this machine can run it. Prints why if it can't.
 fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
+    preflight::check_file_owner(file).map_err(|reason| print_untrusted(&reason))?;
     let overrides = args.overrides();
     let resolved = config::load(file, &overrides);
     if let Ok(ResolvedConfig { config, .. }) = &resolved
@@ -104,22 +84,6 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
         log::warn!("{warning}");
     }
     Ok(config)
-}
-
-/// If this is root and another user can change the file, becomes that user.
-fn become_writer(file: &Path, overrides: &ConfigOverrides) -> Result<(), Failure> {
-    let Some(writer) = FileWriter::find(file)? else { return Ok(()) };
-    eprintln!("kube-vip: {}", writer.explain());
-    let paths = read_safely(Some(&writer.uid.to_string()), || {
-        let config = config::load(file, overrides).ok()?.config;
-        Some((config.control_socket, config.state_dir))
-    });
-    // The directories of a node that runs stay as they are.
-    if let Some((socket, _)) = &paths {
-        control_socket::check_not_running(socket)?;
-    }
-    writer.make_directories(paths.as_ref().map(|(_, state)| state.as_path()));
-    Ok(writer.take_role()?)
 }
 
 /// Returns the last configuration that worked, if this machine can still run it.
@@ -184,51 +148,38 @@ fn log_summary(config: &Config) {
 }
 
 /// Becomes the keeper and starts the daemon. A node that never has an address is only a daemon.
-fn start_processes(
-    args: &StartArgs,
-    file: &Path,
-    threads: usize,
-) -> Result<ProgramExit, StartFailure> {
+fn start_processes(config: Config, threads: usize) -> Result<ProgramExit, StartFailure> {
     let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
-    let manager = ServiceManager::take_from_environment();
-    let can_hold = read_safely(None, || {
-        if file.metadata().is_ok_and(|meta| !meta.is_file()) {
-            return Some(true); // a pipe can only be read once
-        }
-
-        let overrides = args.overrides();
-        let last = || LastConfig::find(file)?.resolve(&overrides, "");
-        Some(config::load(file, &overrides).ok().or_else(last)?.config.can_hold())
+    let manager = ServiceManager::take_from_environment().unwrap_or_else(|reason| {
+        log::warn!("{reason}");
+        None
     });
-    if can_hold != Some(true) {
-        return run_daemon(args, file, None, &secret, manager);
+    let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
+        .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
+    preflight::make_directories(&config, uid, gid);
+    if !config.can_hold() {
+        return run_daemon(config, None, &secret, manager);
     }
     let (keeper_end, daemon_end) =
         keeper::create_link().map_err(failed_to("create a socket pair"))?;
-    let (to_daemon, to_keeper) = UnixStream::pair().map_err(failed_to("create a socket pair"))?;
+    let (wait_for_keeper, keeper_is_ready) = io::pipe().map_err(failed_to("create a pipe"))?;
     match process::fork(threads).map_err(failed_to("start the daemon process"))? {
         ForkSide::Child => {
-            drop((keeper_end, to_daemon));
-            run_daemon(args, file, Some((to_keeper, daemon_end)), &secret, manager)
+            drop((keeper_end, keeper_is_ready));
+            run_daemon(config, Some((wait_for_keeper, daemon_end)), &secret, manager)
         }
         ForkSide::Parent(pid) => {
-            drop((daemon_end, to_keeper, manager));
-            run_keeper(args, file, (to_daemon, keeper_end), &secret, pid)
+            drop((daemon_end, wait_for_keeper, manager));
+            run_keeper(config, (keeper_is_ready, keeper_end), &secret, pid)
         }
     }
 }
-
-/// Over the socket, the daemon first sends what the keeper needs from the file, and whether it will be
-/// another user. It goes on when it gets a byte back.
-type Connection = (UnixStream, KeeperLinkEnd);
 
 /// Starts the process that runs programs as their own `user`, if the configuration has any.
 fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, StartFailure> {
     let (file, overrides) = (config.file.clone(), config.overrides.clone());
     let read_programs = move || {
-        if find_open_place(&file, None).is_some() {
-            return None;
-        }
+        preflight::check_file_owner(&file).ok()?;
         let mut programs = config::load(&file, &overrides).ok()?.config.programs_with_user();
         programs
             .retain(|(user, command)| preflight::find_replaceable_program(command, user).is_none());
@@ -239,27 +190,21 @@ fn start_launcher(config: &Config) -> Result<Option<ProgramLauncher>, StartFailu
     launcher.transpose().map_err(failed_to("start the process that runs programs as their `user`"))
 }
 
+/// Sends a byte to the daemon when the addresses of an earlier run are gone.
 fn run_keeper(
-    args: &StartArgs,
-    file: &Path,
-    (mut socket, link): Connection,
+    config: Config,
+    (mut ready, link): (PipeWriter, KeeperLinkEnd),
     secret: &ExitSecret,
     pid: Pid,
 ) -> Result<ProgramExit, StartFailure> {
-    let first = socket.try_clone().and_then(|socket| Reader::from(socket).result());
-    let Ok((config, other_user)) = first else {
-        // The daemon has said why.
-        return Ok(process::wait_for_child()
-            .map_or(ProgramExit::Failed, |(_, code)| ProgramExit::from_code(code)));
-    };
-    logger::start(args.log_filter());
-    let (file, overrides) = (file.to_owned(), args.overrides());
+    let (first, other_user) = (keeper_config(&config), config.user.is_some());
+    let Config { file, overrides, .. } = config;
     let read_again =
         Box::new(move |text: Option<&str>| read_keeper_config(&file, text, &overrides));
-    let keeper = Keeper::open(config, secret, read_again)
+    let keeper = Keeper::open(first, secret, read_again)
         .map_err(|e| (exit_for_error(e.kind), e.to_string()))?;
-    let _ = socket.write_all(&[0]); // if the daemon has ended, the keeper notices it
-    drop(socket);
+    let _ = ready.write_all(&[0]); // if the daemon has ended, the keeper notices it
+    drop(ready);
     let exit = keeper.run(link, Some(DaemonProcess { pid, other_user }));
     if let Some(signal) =
         exit.daemon_exit_code.and_then(|code| code.checked_sub(128)).filter(|signal| *signal > 0)
@@ -283,39 +228,19 @@ fn run_keeper(
 }
 
 fn run_daemon(
-    args: &StartArgs,
-    file: &Path,
-    keeper: Option<Connection>,
+    config: Config,
+    keeper: Option<(PipeReader, KeeperLinkEnd)>,
     secret: &ExitSecret,
-    manager: Result<Option<ServiceManager>, impl std::fmt::Display>,
+    service_manager: Option<ServiceManager>,
 ) -> Result<ProgramExit, StartFailure> {
-    capabilities::leave_network_to_keeper().map_err(failed_to("drop capabilities"))?;
-    let config = match choose_config(args, file) {
-        Ok(config) => config,
-        Err(exit) => return Ok(exit),
-    };
-    let service_manager = manager.unwrap_or_else(|reason| {
-        log::warn!("{reason}");
-        None
-    });
-    let (uid, gid) = capabilities::find_user_ids(config.user.as_deref())
-        .map_err(|e| (ProgramExit::BadConfig, e.to_string()))?;
-    preflight::make_directories(&config, uid, gid);
     let signals = SignalReader::open(&CONTROL_SIGNALS).map_err(failed_to("open a signalfd"))?;
     let link = match keeper {
-        Some((mut socket, link)) => {
-            Reader::send_result(&socket, &(keeper_config(&config), config.user.is_some()));
-            if socket.read_exact(&mut [0]).is_err() {
+        Some((mut ready, link)) => {
+            if ready.read_exact(&mut [0]).is_err() {
                 return Ok(ProgramExit::Failed); // the keeper has said why
             }
             start_launcher(&config)?.into_iter().for_each(ProgramLauncher::install_global);
             Some(link)
-        }
-        None if config.can_hold() => {
-            return Err((
-                ProgramExit::Failed,
-                "the configuration has changed during the start. Try again".into(),
-            ));
         }
         None => None,
     };
@@ -399,34 +324,25 @@ pub fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
 /// `node cleanup`: removes shared addresses that an earlier run left on this machine, with their firewall
 /// rules, and kills their units.
 pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
-    if let Err(reason) = preflight::act_as_writer(&args.config) {
-        return print_failure(&reason);
+    if let Err(reason) = preflight::check_file_owner(&args.config) {
+        return print_untrusted(&reason);
     }
     // If the file is invalid, the last configuration that worked names the units.
-    let last = LastConfig::find(&args.config);
-    let load = || {
-        let resolve = |last: &LastConfig| {
-            preflight::act_as_writer(&last.path).ok()?;
-            last.resolve(&ConfigOverrides::default(), "")
-        };
-        let resolved = load_config(&args.config)
-            .or_else(|problems| last.as_ref().and_then(resolve).ok_or(problems));
-        resolved.map(|resolved| resolved.config)
+    let load_last = || {
+        let last = LastConfig::find(&args.config)?;
+        if !last.is_trusted() {
+            capabilities::drop_privileges(Some(&last.daemon_user()?)).ok()?;
+        }
+        last.resolve(&ConfigOverrides::default(), "")
     };
-    let places =
-        read_safely(None, || load().ok().map(|it| (interface_addresses(&it), state_file(&it))));
+    let config = match load_config(&args.config).or_else(|problems| load_last().ok_or(problems)) {
+        Ok(resolved) => resolved.config,
+        Err(problems) => return print_problems(&problems),
+    };
     // systemd sets this variable after it has stopped the program. The clients stay connected.
     let keeps_spread = std::env::var_os("SERVICE_RESULT").is_some();
     let removed =
-        places.map(|(places, file)| keeper::remove_leftovers(&places, &file, keeps_spread));
-    if let Err(e) = capabilities::leave_network_to_keeper() {
-        return print_failure(&e);
-    }
-    let (config, removed) = match (load(), removed) {
-        (Ok(config), Some(removed)) => (config, removed),
-        (Ok(_), None) => return print_failure(&"can't read the configuration without privileges"),
-        (Err(problems), _) => return print_problems(&problems),
-    };
+        keeper::remove_leftovers(&interface_addresses(&config), &state_file(&config), keeps_spread);
     let units = match &removed {
         Err(e) if e.kind == KeeperOpenErrorKind::OtherKeeper => Vec::new(),
         _ => node::kill_units(&config),

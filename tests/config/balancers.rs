@@ -188,20 +188,6 @@ fn each_type_of_check_has_its_keys() {
     assert!(sound("closeWhenDown: true\nhealthCheck: tcp").close_when_down);
 }
 
-/// A node accepts a file from another node only if it knows these programs.
-#[test]
-fn programs_of_hooks_and_checks_are_listed() {
-    let top = "hooks: {lost: /a}\nfollow: {command: /b, user: root, unit: nginx}\n";
-    let text = file(top, &format!("{BACKENDS}\nhealthCheck: {{command: /c d}}"));
-    let checked = check_text(Path::new("f"), &text, &ConfigOverrides::default()).expect("valid");
-    let program = |words: &[&str], user: Option<&str>| {
-        (words.iter().map(|word| (*word).to_owned()).collect(), user.map(str::to_owned))
-    };
-    let expected =
-        [program(&["/a"], None), program(&["/b"], Some("root")), program(&["/c", "d"], None)];
-    assert_eq!(checked.list_programs(), expected);
-}
-
 #[test]
 fn limits_themselves_are_valid() {
     for more in [

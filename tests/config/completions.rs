@@ -91,7 +91,7 @@ fn completions_know_every_command_and_flag() {
 fn bash_completes_commands_and_their_flags() {
     for (words, found) in [
         (&["kube-vip", "un"][..], "uncordon"),
-        (&["kube-vip", "reload", "--di"], "--discard"),
+        (&["kube-vip", "cordon", "--fo"], "--force"),
         (&["kube-vip", "start", "--pref"], "--prefer"),
     ] {
         let script = "source \"$0\"; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _kube_vip; echo \"${COMPREPLY[*]}\"";

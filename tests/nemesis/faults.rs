@@ -6,9 +6,9 @@ use crate::plan::{Disk, Edit, Fault, Length, RouterFault, Step, Way};
 use crate::rng::Rng;
 use crate::setup::{self, ADDRESSES};
 use crate::world::World;
+use lab::node::{with_node, without_node};
 use lab::{ms, patient, secs, sh};
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::thread::sleep;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use std::time::Duration;
 pub enum Claim {
     /// A part of the node with this name.
     Part(String, &'static str),
-    /// The configuration of the cluster.
+    /// The configuration files.
     File,
 }
 
@@ -213,7 +213,7 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
             last();
             sh(&format!("rm {disk}/filler"));
         }
-        Fault::DeleteState => drop(sh(&format!("find {disk}/lib -type f -delete || true"))),
+        Fault::DeleteState => drop(sh(&format!("find {disk}/lib -mindepth 1 -delete || true"))),
         Fault::Reload(edit) => reload(world, machine, *edit),
         Fault::Handover(n) => {
             world.command(machine, &["handover", &ADDRESSES[*n].ip.to_string()]);
@@ -221,7 +221,7 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
         Fault::Cordon => {
             world.command(machine, &["cordon"]);
             last();
-            insist(world, &["uncordon", id], |_| false);
+            insist(world, &["uncordon", id]);
         }
         Fault::Grow => grow(world, last),
         Fault::Replace => replace(world, machine),
@@ -326,67 +326,54 @@ fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
     sleep(ROUTER_TRIAL_TIME);
 }
 
-/// Edits the file on this machine and reloads it. That may be refused while something is wrong.
-pub fn reload(world: &World, machine: &Machine, edit: Edit) {
+/// Edits the file on this machine only, and reloads it. The files differ until the round has ended.
+fn reload(world: &World, machine: &Machine, edit: Edit) {
     world.state().revision += 1;
     let revision = world.state().revision;
-    let text = setup::edited(&machine.read_file(), edit, world.plan.lease, revision);
-    if machine.write_file(&text).is_err() {
-        return;
-    }
-    if world.command(machine, &["reload"]) {
-        world.state().confirmed = revision;
-    } else {
-        world.state().edited.insert(machine.id.clone());
-    }
+    world.use_file(machine, &setup::edited(&machine.read_file(), edit, world.plan.lease, revision));
 }
 
-/// Types a command on one node after the other, until it succeeds or all files show that it has.
-fn insist(world: &World, words: &[&str], is_done: impl Fn(&str) -> bool) -> bool {
+/// Types a command on one node after the other, until it succeeds.
+fn insist(world: &World, words: &[&str]) {
     let mut turns = 0..;
     world.wait(world.plan.patience + secs(20), || {
         let members = world.members();
         let machine = &members[turns.next().unwrap_or_default() % members.len()];
         world.repair_log();
-        if words[0] == "node" {
-            world.discard_edits();
-        }
-        let is_running =
-            !world.state().claims.contains(&Claim::Part(machine.id.clone(), "program"));
-        let has_worked = is_running && world.command(machine, words)
-            || members.iter().all(|machine| is_done(&machine.read_file()));
+        let has_worked = world.is_running(machine) && world.command(machine, words);
         let text = format!("`kube-vip {}` has not worked", words.join(" "));
         Vec::from_iter((!has_worked).then(|| Check::Heals.fails(text)))
+    });
+}
+
+/// Changes the entry of the node `id` on all other nodes, and repeats `reload` until it succeeds.
+fn edit_nodes(world: &World, id: &str, edit: impl Fn(String) -> String) -> bool {
+    world.wait(world.plan.patience + secs(20), || {
+        world.repair_log();
+        let others = world.members().into_iter().filter(|machine| machine.id != id);
+        let failed = others.filter(|machine| !world.use_file(machine, &edit(machine.read_file())));
+        failed
+            .map(|it| Check::Heals.fails(format!("`reload` has not worked on {}", it.id)))
+            .collect()
     })
 }
 
-/// Returns true if a file has this machine among its peers.
-fn names(text: &str, machine: &Machine) -> bool {
-    let ip = machine.host.ip4().to_string();
-    text.split(|c: char| !c.is_ascii_digit() && c != '.').any(|word| word == ip)
-}
-
-/// Runs `node VERB` for a new machine, gives it the new file, and starts it.
-fn join(world: &World, verb: &str, new: &Arc<Machine>) -> bool {
-    let node = format!("{}:{}", new.id, new.host.ip4());
-    let has_file = insist(world, &["node", verb, &node], |text| names(text, new))
-        && world.wait(world.plan.patience, || {
-            let text = world.members().iter().map(|m| m.read_file()).find(|text| names(text, new));
-            let is_copied = text.is_some_and(|text| new.write_file(&text).is_ok());
-            Vec::from_iter((!is_copied).then(|| Check::Heals.fails(format!("no file has {node}"))))
-        });
-    if has_file {
+/// Lists a new machine on all nodes, gives it the file of one of them, and starts it.
+fn join(world: &World, new: &Machine) -> bool {
+    let is_listed = edit_nodes(world, &new.id, |text| with_node(text, &new.id, &new.host));
+    if let Some(other) = world.members().iter().find(|it| it.id != new.id).filter(|_| is_listed) {
+        new.write_file(&other.read_file()).expect("the disk is empty");
         new.start();
     }
-    has_file
+    is_listed
 }
 
 fn grow(world: &World, last: &dyn Fn()) {
     let guest = world.add_machine(None);
-    if join(world, "add", &guest) {
+    if join(world, &guest) {
         last();
-        insist(world, &["cordon", &guest.id], |_| false);
-        insist(world, &["node", "remove", &guest.id], |text| !names(text, &guest));
+        insist(world, &["cordon", &guest.id]);
+        edit_nodes(world, &guest.id, |text| without_node(text, &guest.id));
     }
     guest.power_off();
 }
@@ -394,12 +381,12 @@ fn grow(world: &World, last: &dyn Fn()) {
 fn replace(world: &World, old: &Machine) {
     if world.plan.witness.as_ref() != Some(&old.id) {
         old.power_off();
-        world.state().edited.remove(&old.id);
+        world.state().unapplied.remove(&old.id);
         if world.router.is_some() {
-            insist(world, &["node", "recover"], |_| false);
+            insist(world, &["node", "recover"]);
         }
         let new = world.add_machine(Some(&old.id));
-        join(world, "replace", &new);
+        join(world, &new);
         world.state().members.insert(new.id.clone(), new);
     }
 }

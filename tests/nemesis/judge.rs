@@ -3,7 +3,7 @@
 //! Nothing here measures how fast the cluster is. What must never happen is judged on the record of
 //! a round. What must happen is a list of complaints, and the world waits until that is empty.
 
-use crate::setup::{self, ADDRESSES, Address};
+use crate::setup::{ADDRESSES, Address};
 use lab::secs;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ pub enum Check {
     Stays,
     /// While one machine is away, the others serve all addresses.
     Takeover,
-    /// After the faults, commands work, all addresses serve, and all nodes have the newest file.
+    /// After the faults, commands work and all addresses serve, also while the files differ.
     Heals,
     /// When all is calm, `status` on each node is content, and names the true holders.
     Status,
@@ -184,18 +184,6 @@ pub fn panic_in(name: &str, log: &str) -> Option<Finding> {
 /// The machine that answers for each address, if any does.
 pub type Holders = BTreeMap<IpAddr, String>;
 
-/// Complains unless all nodes have the same file, with the last edit that `reload` has confirmed.
-pub fn file_complaints(files: &[(String, String)], confirmed: u32) -> Vec<String> {
-    let (first, text) = &files[0];
-    let differing = files.iter().filter(|(_, other)| other != text);
-    let mut complaints: Vec<String> =
-        differing.map(|(node, _)| format!("the files of {first} and {node} differ")).collect();
-    if setup::revision(text) < Some(confirmed) {
-        complaints.push(format!("{first} has lost an edit that `reload` had confirmed"));
-    }
-    complaints
-}
-
 /// Complains unless each `wanted` address is on one of the `able` nodes, and the group is together.
 pub fn holder_complaints(holders: &Holders, wanted: &[IpAddr], able: &[String]) -> Vec<String> {
     let complaints = wanted.iter().filter_map(|ip| match holders.get(ip) {
@@ -214,8 +202,8 @@ pub fn leftovers(holders: &Holders, wanted: &[IpAddr]) -> Vec<String> {
 }
 
 /// Keys of `status --json`, at any depth, that are null, false or empty in a calm cluster.
-const WARNINGS: &str = "stuck cordoned configProblem lostAddress offParts copy problem quiet \
-    refuses file foreign unheardNodes fenceProblem linkDown draining";
+const WARNINGS: &str = "stuck cordoned lostAddress offParts copy problem quiet \
+    refuses foreign unheardNodes fenceProblem linkDown draining";
 /// The same for keys that a witness may use to say that it is one.
 const OBSTACLES: &str = "obstacle obstacles serviceProblem spreadProblem";
 
@@ -320,14 +308,6 @@ mod tests {
     fn a_panic_is_found_although_the_process_lives() {
         assert!(panic_in("n1", "started\nthread 'hooks' panicked at src/a.rs:1:1:\n").is_some());
         assert_eq!(panic_in("n1", "started\n"), None);
-    }
-
-    #[test]
-    fn files_must_be_equal_and_new() {
-        let files = |a: u32, b: u32| [a, b].map(|n| (format!("n{n}"), format!("# revision {n}\n")));
-        assert_eq!(file_complaints(&files(1, 2), 1), ["the files of n1 and n2 differ"]);
-        assert!(file_complaints(&files(1, 1), 2)[0].contains("has lost an edit"));
-        assert!(file_complaints(&files(2, 2), 2).is_empty());
     }
 
     #[test]

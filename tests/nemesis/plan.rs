@@ -85,7 +85,7 @@ pub enum Fault {
     FlushAddresses,
     InterfaceDown,
     FullDisk,
-    /// The files of the state directory go while the node runs.
+    /// The state directory is deleted while the node runs.
     DeleteState,
     Reload(Edit),
     /// Hands over the address with this index in [`ADDRESSES`].

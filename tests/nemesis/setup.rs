@@ -1,6 +1,7 @@
 //! The configuration of the cluster: addresses that use many features at once.
 
 use crate::plan::{Edit, Plan};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
@@ -101,6 +102,13 @@ pub fn edited(text: &str, edit: Edit, lease: Duration, revision: u32) -> String 
         None => text.replace(&before, &after),
     };
     format!("{REVISION}{revision}\n{}", text.split_once('\n').unwrap_or_default().1)
+}
+
+/// Returns true if two files only differ in their comments and in the order of their lines.
+pub fn is_same(a: &str, b: &str) -> bool {
+    let lines =
+        |text| str::lines(text).filter(|line| !line.starts_with('#')).collect::<BTreeSet<_>>();
+    lines(a) == lines(b)
 }
 
 /// Returns the number of the last edit that a file contains.

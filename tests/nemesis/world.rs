@@ -52,24 +52,13 @@ pub struct State {
     pub troubles: Vec<Trouble>,
     /// Steps of this round that haven't ended, apart from those that wait for a takeover.
     pub steps_left: usize,
-    /// The number of the last edit, and of the last one that `reload` has confirmed.
+    /// The number of the last edit.
     pub revision: u32,
-    pub confirmed: u32,
-    /// Nodes whose file has an edit that `reload` didn't confirm.
-    pub edited: BTreeSet<String>,
-    log: LogState,
+    /// Nodes whose file has an edit that `reload` hasn't applied.
+    pub unapplied: BTreeSet<String>,
+    /// A disk was lost in this round, perhaps while all others with the last entry were away.
+    is_log_at_risk: bool,
     findings: Vec<Finding>,
-}
-
-/// What may have happened to the replicated log in this round.
-#[derive(Clone, Copy, Default, PartialEq)]
-enum LogState {
-    #[default]
-    Intact,
-    /// A disk is lost, perhaps while all other nodes with the last entry are away.
-    AtRisk,
-    /// A node has discarded its log. Its file may have an edit that the others lack.
-    Recovered,
 }
 
 /// Plays the plan up to the first round in which a check fails. Call it in the lab's namespaces.
@@ -159,9 +148,9 @@ impl World {
     fn play_round(&self, steps: &[Step]) {
         let begin = self.now();
         self.state().troubles.clear();
-        let loses_disk = steps.iter().any(|step| step.fault.loses_disk());
-        self.state().log = if loses_disk { LogState::AtRisk } else { LogState::Intact };
+        self.state().is_log_at_risk = steps.iter().any(|step| step.fault.loses_disk());
         faults::play(self, steps);
+        self.expect_service_with_different_files();
         self.heal(self.plan.patience);
         if self.router.is_some() && steps.iter().any(|it| it.fault == Fault::Reload(Edit::Timing)) {
             self.wait_for_router_tests();
@@ -329,7 +318,7 @@ impl World {
     fn heal(&self, patience: Duration) {
         let has_healed = self.wait(patience, || {
             self.repair_log();
-            self.discard_edits();
+            self.copy_newest_file();
             let complaints = self.complaints();
             if complaints.is_empty() { self.complaints() } else { complaints } // and it stays so
         });
@@ -340,35 +329,60 @@ impl World {
 
     /// Follows the advice of `status` after the loss of a disk, as an administrator would.
     pub fn repair_log(&self) {
-        if self.state().log == LogState::Intact {
-            return;
-        }
-        let members = self.members();
-        for machine in &members {
-            let status = machine.command(&["status"]).unwrap_or_else(|text| text);
-            let status = status.split_whitespace().collect::<Vec<_>>().join(" ");
-            if status.contains("hasn't had a leader") && self.command(machine, &["node", "recover"])
-            {
-                self.state().log = LogState::Recovered;
+        let is_at_risk = self.state().is_log_at_risk;
+        for machine in self.members().iter().filter(|_| is_at_risk) {
+            if machine.command(&["status"]).is_ok_and(|text| text.contains("hasn't had a leader")) {
+                self.command(machine, &["node", "recover"]);
             }
-        }
-        let revision = |machine: &&Arc<Machine>| setup::revision(&machine.read_file());
-        if self.state().log == LogState::Recovered
-            && let Some(newest) = members.iter().max_by_key(revision)
-            && members.iter().any(|machine| revision(&machine) < revision(&newest))
-        {
-            self.command(newest, &["reload"]);
         }
     }
 
-    /// Undoes the edits that `reload` has refused, as their author would.
-    pub fn discard_edits(&self) {
-        for machine in self.members() {
-            let is_edited = self.state().edited.contains(&machine.id);
-            if is_edited && self.command(&machine, &["reload", "--discard"]) {
-                self.state().edited.remove(&machine.id);
+    /// Waits until clients are served and `status` reports each pair of files that differ.
+    fn expect_service_with_different_files(&self) {
+        self.wait(self.plan.patience, || {
+            self.repair_log();
+            let (members, mut complaints) = (self.members(), Vec::new());
+            members.iter().for_each(|machine| _ = self.use_file(machine, &machine.read_file()));
+            complaints.extend(self.unserved_client().map(|text| Check::Heals.fails(text)));
+            for here in &members {
+                let status = here.command(&["status"]).unwrap_or_else(|text| text);
+                for other in &members {
+                    let differs = !setup::is_same(&here.read_file(), &other.read_file());
+                    let words = format!("the files of {} and {} differ", other.id, here.id);
+                    if status.contains(&words) != differs {
+                        complaints.push(Check::Status.fails(format!("`{words}` is {differs}")));
+                    }
+                }
             }
+            complaints
+        });
+    }
+
+    /// Copies the file with the last edit to all machines, and reloads it there.
+    fn copy_newest_file(&self) {
+        let files = self.members().into_iter().map(|machine| machine.read_file());
+        let newest = files.max_by_key(|text| setup::revision(text)).unwrap_or_default();
+        self.members().iter().for_each(|machine| _ = self.use_file(machine, &newest));
+    }
+
+    /// Gives a machine this file and reloads it, unless that was done. Returns true if it is in use.
+    pub fn use_file(&self, machine: &Machine, text: &str) -> bool {
+        if machine.read_file() != text {
+            if machine.write_file(text).is_err() {
+                return false;
+            }
+            self.state().unapplied.insert(machine.id.clone());
         }
+        let is_unapplied = || self.state().unapplied.contains(&machine.id);
+        if is_unapplied() && self.is_running(machine) && self.command(machine, &["reload"]) {
+            self.state().unapplied.remove(&machine.id);
+        }
+        !is_unapplied()
+    }
+
+    /// Returns false while a fault may have stopped or frozen its program.
+    pub fn is_running(&self, machine: &Machine) -> bool {
+        !self.state().claims.contains(&faults::Claim::Part(machine.id.clone(), "program"))
     }
 
     /// Types `kube-vip WORDS` on a machine, and returns true if it succeeds.
@@ -380,10 +394,9 @@ impl World {
 
     /// Returns what isn't as it should be in a calm cluster.
     fn complaints(&self) -> Vec<Finding> {
-        let files: Vec<_> = self.members().iter().map(|m| (m.id.clone(), m.read_file())).collect();
-        let (holders, wanted) = (self.holders(), setup::addresses_in(&files[0].1));
-        let mut complaints = judge::file_complaints(&files, self.state().confirmed);
-        complaints.extend(judge::holder_complaints(&holders, &wanted, &self.able_nodes()));
+        let (holders, wanted) =
+            (self.holders(), setup::addresses_in(&self.members()[0].read_file()));
+        let mut complaints = judge::holder_complaints(&holders, &wanted, &self.able_nodes());
         complaints.extend(judge::leftovers(&holders, &wanted));
         if complaints.is_empty() {
             complaints.extend(self.unserved_client());

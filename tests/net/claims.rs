@@ -104,12 +104,14 @@ fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
 fn a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
     isolated("a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it", || {
         let lab = Lab::new();
-        let cluster = Cluster::start_with(&lab, 2, true, |_| {});
+        let cluster = Cluster::start_with(&lab, 3, true, |_| {});
         cluster.wait_settled();
-        cluster.nodes[1].host.detach();
+        cluster.nodes[1..].iter().for_each(|node| node.host.detach());
         wait_until("nobody has the address", secs(20), || cluster.holders().is_empty());
         cluster.nodes.iter().for_each(wait_unconfirmed);
-        assert_left_alone(&lab.host("stranger"), &cluster.nodes, || cluster.nodes[1].host.attach());
+        assert_left_alone(&lab.host("stranger"), &cluster.nodes[..2], || {
+            cluster.nodes[1].host.attach()
+        });
     });
 }
 

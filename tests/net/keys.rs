@@ -99,20 +99,12 @@ fn only_nodes_with_the_secret_are_accepted() {
             (1, None)
         );
 
-        // With the right secret it is accepted, and a running node uses a new secret after a
-        // reload.
+        // With the right secret it is accepted.
         std::fs::copy(one.file(), odd.file()).expect("the file is copied");
         odd.restart();
         wait_until("all are connected", secs(20), || {
             cluster.nodes.iter().all(|n| n.wait_status().peers.iter().all(|p| p.problem.is_none()))
         });
-        let old = std::fs::read_to_string(&good).expect("the file");
-        std::fs::write(&good, format!("{}\n{old}", "ab".repeat(32))).expect("written");
-        for node in &cluster.nodes {
-            let (done, out, err) = node.run_command(&["reload"]);
-            assert!(done, "{out}{err}");
-            node.wait_for_log("the nodes' secrets have changed: there are 2 now", secs(5));
-        }
         assert!(holder.has_vip() && holder.wait_status().addresses[0].gains == 1);
     });
 }
@@ -382,21 +374,19 @@ fn the_first_machine_waits_for_others_with_the_secret() {
             nas.output()
         );
 
-        // One command on a running node adds another node later. A witness keeps the member list
-        // that it has.
+        // Another machine can join when a running node lists it.
         set_typed_input(&hosts[3], secret);
         let mut join = with_own_etc(&hosts[3], &["join", &hosts[1 - holder].ip4().to_string()]);
         join.env("NODE_NAME", "late");
-        let (late, named) = (hosts[3].run(&join), format!("late:{}", hosts[3].ip4()));
-        let way = format!("Run `kube-vip node add {named}` there first");
-        assert!(String::from_utf8_lossy(&late.stderr).contains(&way), "{late:?}");
-        let added =
-            hosts[1 - holder].run(&with_own_etc(&hosts[1 - holder], &["node", "add", &named]));
-        let said = String::from_utf8_lossy(&added.stdout).into_owned();
-        assert!(
-            said.contains("gets it when it is connected: nodes"),
-            "the one that was stopped: {added:?}"
-        );
+        let (late, entry) =
+            (hosts[3].run(&join), format!("- {{id: late, address: {}}}", hosts[3].ip4()));
+        assert!(String::from_utf8_lossy(&late.stderr).contains(&entry), "{late:?}");
+        let (host, file) =
+            (&hosts[1 - holder], etc_of(&hosts[1 - holder]).join("kube-vip/config.yaml"));
+        host.sh(&format!("sed -i '/^nodes:/a {entry}' {}", file.display()));
+        assert!(!hosts[3].run(&join).status.success(), "it sends the text that it runs with");
+        let reloaded = host.run(&with_own_etc(host, &["reload"]));
+        assert!(reloaded.status.success(), "{reloaded:?}");
         let late = hosts[3].run(&join);
         assert!(late.status.success(), "{late:?}");
         nas.signal(Signal::SIGTERM);

@@ -33,6 +33,7 @@ mod new_router; // all machines get addresses of another network
 mod notify; // messages to the service manager
 mod orders; // commands that concern all nodes
 mod own_address; // the holder's own address next to the VIP
+mod own_file; // each machine owns its configuration file
 mod packet_size; // paths that drop long packets
 mod page; // the status page, for browsers and Prometheus
 mod pair; // two machines, and their third vote
@@ -41,7 +42,6 @@ mod reload; // configuration changes while a node runs
 mod rights; // what the daemon's user can make root do
 mod services; // services on the nodes, when the address moves
 mod several; // several addresses
-mod shared_config; // one configuration file for all nodes
 mod spread; // addresses that all nodes serve at the same time
 mod start; // a node starts with whatever works
 mod status;

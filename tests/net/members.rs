@@ -1,8 +1,7 @@
-//! Adding and removing nodes, with one command on any node or by changing one file.
+//! Adding, removing and replacing nodes by editing `nodes`.
 
-use crate::keys::keygen;
 use lab::net::VIP4;
-use lab::node::{NodeConfig, write_config};
+use lab::node::{NodeConfig, with_node, without_node, write_config};
 use lab::{
     ArpWatch, Cluster, Host, Lab, Node, Prober, isolated, isolated_for, ms, never_within, secs,
     wait_until,
@@ -85,100 +84,62 @@ fn raw_udp_socket(host: &Host) -> Socket {
     socket
 }
 
+/// Edits the files of these nodes in the same way, and reloads them.
+#[track_caller]
+fn edit_all<'a>(nodes: impl IntoIterator<Item = &'a Node>, edit: impl Fn(String) -> String) {
+    for node in nodes {
+        node.reload_with(&edit).expect("applied");
+    }
+}
+
+/// Starts a node on a new machine, with the file of a running one.
+fn join(host: &Host, id: &str, from: &Node) -> Node {
+    let file = write_config(host.name(), &std::fs::read_to_string(from.file()).expect("its file"));
+    Node::start_file(host, &NodeConfig { id: id.to_owned(), ..NodeConfig::single(host) }, &file)
+}
+
 #[test]
-fn one_command_changes_the_members_on_all_nodes() {
-    isolated_for(secs(300), "one_command_changes_the_members_on_all_nodes", || {
+fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
+    isolated_for(secs(300), "nodes_are_added_replaced_and_removed_by_editing_the_files", || {
         let lab = Lab::new();
-        let hosts = ["n1", "n2", "n3", "n4", "spare"].map(|name| lab.host(name));
-        let secret = keygen(&hosts[0], "secret");
-        let config = |host: &Host, members: &[Host]| {
-            let mut config = NodeConfig::member(host, members, false);
-            config.extra.push(format!("secretFile: {}", secret.display()));
-            config
-        };
-        let nodes =
-            hosts[..3].iter().map(|host| Node::start(host, &config(host, &hosts[..3]))).collect();
-        let mut cluster = Cluster { nodes, client: lab.host("client"), vip: VIP4.into() };
+        let mut cluster = Cluster::start(&lab, 3);
+        let (fourth, new) = (lab.host("n4"), lab.host("new"));
         let holder = cluster.wait_settled();
         let (here, other) = ((holder + 1) % 3, (holder + 2) % 3);
         let pings = Prober::start_every(&cluster.client, VIP4, ms(20));
         let watch = ArpWatch::start(&cluster.client, VIP4);
-        let node = |cluster: &Cluster, words: &[&str]| {
-            cluster.nodes[here].run_command(&[&["node"], words].concat())
-        };
-        let refused = |cluster: &Cluster, words: &[&str], says: &str| {
-            let (done, out, why) = node(cluster, words);
-            assert!(!done && why.contains(says), "{words:?}: {out}{why}");
-        };
-        let done = |cluster: &Cluster, words: &[&str]| {
-            let (done, out, why) = node(cluster, words);
-            assert!(done, "{words:?}: {out}{why}");
-            println!("{words:?}: {out}");
-            out
+        let refused = |node: &Node, edit: &dyn Fn(String) -> String, says: &str| {
+            let before = std::fs::read_to_string(node.file()).expect("its file");
+            let why = node.reload_with(edit).expect_err(says);
+            assert!(why.contains(says), "{why}");
+            node.reload_with(|_| before).expect("nothing has changed");
         };
 
-        // Add a node. If any node can't store the file, nothing changes.
-        let (add, file) = (["add", "n4:10.99.0.4"], cluster.nodes[other].file().to_owned());
-        let before = std::fs::read_to_string(&file).expect("its file");
-        std::fs::write(&file, format!("{before}# a note\n")).expect("written");
-        refused(
-            &cluster,
-            &add,
-            &format!(
-                "{0}: {1} on {0} was edited and differs",
-                cluster.nodes[other].id(),
-                file.display()
-            ),
-        );
-        assert_eq!(
-            std::fs::read_to_string(cluster.nodes[here].file()).expect("its file"),
-            before,
-            "here, too"
-        );
-        std::fs::write(&file, before).expect("written");
-        let said = done(&cluster, &add);
-        assert!(
-            said.contains("on n1, n2, n3: nodes") && said.contains("sudo kube-vip join 10.99.0."),
-            "{said}"
-        );
-        cluster.nodes.push(Node::start(&hosts[3], &config(&hosts[3], &hosts[..4])));
+        edit_all(&cluster.nodes, |text| with_node(text, "n4", &fourth));
+        cluster.nodes[here].wait_status_says("a change of `nodes` is incomplete: n4 has no vote");
+        cluster.nodes.push(join(&fourth, "n4", &cluster.nodes[here]));
         wait_for_log(&cluster.nodes, "members: n4 has a vote now");
 
         // Replace a dead node with another machine of the same name.
         let dead = cluster.nodes[other].id().to_owned();
-        refused(&cluster, &["remove", cluster.nodes[holder].id()], "run `kube-vip cordon");
+        let replace = |text| with_node(text, &dead, &new);
+        let remove_holder = |text| without_node(text, cluster.nodes[holder].id());
+        refused(&cluster.nodes[here], &remove_holder, "run `sudo kube-vip cordon");
+        refused(&cluster.nodes[here], &replace, "stop it before its address changes");
         cluster.nodes[other].kill_both();
         std::fs::remove_dir_all(cluster.nodes[other].state_dir()).expect("its disk is gone");
-        wait_until("its loss is noticed", secs(10), || {
-            node(&cluster, &["list"]).1.contains("not here")
-        });
-        wait_until("and a majority needs all others", secs(10), || {
-            node(&cluster, &["remove", "n4"]).2.contains("no majority")
-        });
-        done(&cluster, &["replace", &format!("{dead}:{}", hosts[4].ip4())]);
-        let members: Vec<Host> = hosts.iter().filter(|host| host.name() != dead).cloned().collect();
-        cluster.nodes[other] =
-            Node::start(&hosts[4], &NodeConfig { id: dead.clone(), ..config(&hosts[4], &members) });
+        cluster.nodes[here].wait_status_says("not seen for");
+        edit_all(cluster.nodes.iter().filter(|node| !node.ended()), replace);
+        cluster.nodes[other] = join(&new, &dead, &cluster.nodes[here]);
         assert_eq!(cluster.wait_settled(), holder, "the new one follows");
 
         // Remove a node. With its old disk and its old file it isn't a member any more.
-        done(&cluster, &["remove", "n4"]);
+        edit_all(&cluster.nodes[..3], |text| without_node(text, "n4"));
         wait_for_log(&cluster.nodes, "members: n4 has no vote any more");
         assert!(cluster.nodes[3].stop(Signal::SIGTERM).success());
         cluster.nodes[3].restart();
-        cluster.nodes[here]
-            .wait_for_log("\"n4\" at 10.99.0.4 is not in the configuration", secs(20));
-        wait_until("it says who refuses it, and why", secs(20), || {
-            let text = cluster.nodes[3]
-                .run_command(&["status"])
-                .1
-                .split_whitespace()
-                .collect::<Vec<_>>()
-                .join(" ");
-            text.contains("refuses this node: \"n4\" at 10.99.0.4 is not in the configuration")
-                && !text.contains("NOBODY")
-        });
-        assert!(!done(&cluster, &["list"]).contains("n4"));
+        cluster.nodes[3].wait_status_says("refuses this node: \"n4\" at");
+        assert!(!cluster.nodes[here].run_command(&["node", "list"]).1.contains("n4"));
         assert_eq!(
             cluster.nodes[holder].wait_status().addresses[0].gains,
             1,
@@ -188,9 +149,9 @@ fn one_command_changes_the_members_on_all_nodes() {
         drop(pings);
 
         // The keeper knows the new addresses of its peers.
-        let mut ear = raw_udp_socket(&hosts[4]);
+        let mut ear = raw_udp_socket(&new);
         assert!(cluster.nodes[holder].stop(Signal::SIGTERM).success());
-        let (from, mut datagram) = (hosts[holder].ip4().octets(), [0; 256]);
+        let (from, mut datagram) = (cluster.nodes[holder].host.ip4().octets(), [0; 256]);
         while ear.read(&mut datagram).expect("it hears of the release") < 28
             || datagram[12..16] != from
         {}
@@ -203,6 +164,61 @@ fn one_command_changes_the_members_on_all_nodes() {
             cluster.holders().first().copied()
         });
         watch.assert_one_holder();
+        refused(&cluster.nodes[here], &|text| with_node(text, "n4", &fourth), "needs a quorum");
+    });
+}
+
+#[test]
+fn a_node_that_only_one_file_has_dropped_still_counts_in_a_failover() {
+    isolated("a_node_that_only_one_file_has_dropped_still_counts_in_a_failover", || {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        let holder = cluster.wait_settled();
+        let [here, dropped] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+        edit_all([here], |text| without_node(text, dropped.id()));
+        here.wait_status_says(&format!("is incomplete: {} still has a vote", dropped.id()));
+        cluster.nodes[holder].host.power_off();
+        wait_until("another node has the address", secs(30), || {
+            here.has_vip() || dropped.has_vip()
+        });
+    });
+}
+
+/// The node with the old file would still accept the old machine, which has the same vote.
+#[test]
+fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
+    isolated("a_replacement_has_no_vote_while_a_running_node_has_the_old_file", || {
+        let lab = Lab::new();
+        let (cluster, host) = (Cluster::start(&lab, 3), lab.host("new"));
+        cluster.wait_settled();
+        let [first, stale, dead] = &cluster.nodes[..] else { panic!("three nodes") };
+        dead.kill_both();
+        std::fs::remove_dir_all(dead.state_dir()).expect("its disk is gone");
+        first.wait_status_says("not seen for");
+        edit_all([first], |text| with_node(text, "n3", &host));
+        let new = join(&host, "n3", first);
+        new.wait_status_says("should have the address");
+        let has_vote = || (!new.wait_status().voters.is_empty()).then_some(());
+        never_within("it has got the log", secs(8), has_vote);
+        edit_all([stale], |text| with_node(text, "n3", &host));
+        wait_until("it has the log", CHANGE, || has_vote().is_some());
+    });
+}
+
+#[test]
+fn new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them() {
+    isolated("new_nodes_bootstrap_no_second_cluster_beside_nodes_that_do_not_list_them", || {
+        let lab = Lab::new();
+        let hosts: Vec<Host> = (1..=5).map(|n| lab.host(&format!("n{n}"))).collect();
+        let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));
+        let old: Vec<Node> = hosts[..2].iter().map(|host| start(host, &hosts[..2])).collect();
+        wait_until("the pair has a holder", CHANGE, || old.iter().any(Node::has_vip));
+        let new: Vec<Node> = hosts[2..].iter().map(|host| start(host, &hosts)).collect();
+        new.iter().for_each(|node| node.wait_status_says("is not in the configuration of"));
+        never_within("they have a log of their own", secs(5), || {
+            new.iter().find(|node| node.log().contains("new cluster")).map(Node::id)
+        });
+        edit_all(&old, |_| new[0].config.yaml());
+        wait_until("all five vote", secs(90), || new[0].wait_status().voters.len() == 5);
     });
 }
 
@@ -217,11 +233,11 @@ fn a_new_node_does_not_inherit_the_cordon_of_a_removed_one() {
             assert!(done, "{words:?}: {out}{why}");
         };
         run(&["cordon", "n3"]);
-        run(&["node", "remove", "n3"]);
+        edit_all(&cluster.nodes[..2], |text| without_node(text, "n3"));
         wait_for_log(&cluster.nodes, "members: n3 has no vote any more");
         third.stop(Signal::SIGTERM);
         std::fs::remove_dir_all(third.state_dir()).expect("its disk");
-        run(&["node", "add", "n3:10.99.0.3"]);
+        edit_all(&cluster.nodes[..2], |text| with_node(text, "n3", &third.host));
         std::fs::copy(first.file(), third.file()).expect("it gets the file");
         third.restart();
         wait_for_log(&cluster.nodes, "members: n3 has a vote now");

@@ -33,7 +33,7 @@ fn follow_advice(cluster: &Cluster) -> usize {
     nodes.iter().map(|node| &node.host).chain([&cluster.client]).for_each(move_host);
     let wait_for_advice = |node: &Node| {
         wait_until(&format!("status on {} names the procedure", node.id()), PATIENCE, || {
-            status_text(node).contains("on every machine, restart kube-vip on each")
+            status_text(node).contains("(a new router), restart kube-vip on each")
         });
     };
     nodes.iter().for_each(wait_for_advice);
@@ -50,8 +50,6 @@ fn follow_advice(cluster: &Cluster) -> usize {
     wait_until("they have found each other", PATIENCE, || {
         nodes.iter().all(|node| node.status().is_some_and(is_led))
     });
-    let (has_worked, _, why) = nodes[0].run_command(&["reload"]);
-    assert!(has_worked, "{why}");
     let holder = || nodes.iter().position(|node| node.host.has(NEW_VIP));
     let holder = lab::wait_for("one has the new address", PATIENCE, holder);
     watch.wait_answer_by(&nodes[holder].host, PATIENCE);

@@ -182,18 +182,7 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
                 done && warned.contains("10.98.0.101 is not in the network of eth0"),
                 "{warned}"
             );
-            wait_until("the others notice", secs(40), || {
-                let text = node
-                    .run_command(&["status"])
-                    .1
-                    .split_whitespace()
-                    .collect::<Vec<_>>()
-                    .join(" ");
-                text.contains(&format!(
-                    "{} connected; its configuration has no 10.99.0.100, but 10.98.0.101",
-                    odd.id()
-                ))
-            });
+            node.wait_status_says(&format!("the files of {} and {} differ", odd.id(), node.id()));
             for words in [&["drill"][..], &["handover", "--to", odd.id()]] {
                 let (done, _, why) = node.run_command(words);
                 assert!(
@@ -203,12 +192,7 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
             }
             std::fs::write(odd.file(), text).expect("the lab's directory is writable");
             run_ok(odd, &["reload"]);
-            wait_until("they notice that, too", secs(40), || {
-                cluster
-                    .nodes
-                    .iter()
-                    .all(|node| node.wait_status().peers.iter().all(|peer| peer.file.is_none()))
-            });
+            wait_until("they notice that, too", secs(40), || node.status_text().0 == 0);
             let out = run_ok(node, &["drill"]);
             assert!(
                 out.contains("this only tests whether the machine answers")

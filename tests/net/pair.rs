@@ -517,11 +517,11 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
         pair.wait_status(spare, "is already missing");
         let (host, id) = (lab.host("new"), pair.node(holder).id().to_owned());
         pair.add_routes(&host);
-        let replace = ["node", "replace", &format!("{id}:{}", host.ip4())];
-        let (has_worked, _, why) = pair.node(spare).run_command(&replace);
-        assert!(!has_worked && why.contains("kube-vip node recover"), "{why}");
+        let replace = |text| lab::node::with_node(text, &id, &host);
+        let why = pair.node(spare).reload_with(replace).expect_err("it has no quorum");
+        assert!(why.contains("kube-vip node recover"), "{why}");
         pair.assert_stays(spare, || drop(run(pair.node(spare), &["node", "recover"])));
-        run(pair.node(spare), &replace);
+        run(pair.node(spare), &["reload"]);
         std::fs::remove_dir_all(pair.node(holder).state_dir()).expect("the old disk");
         let file =
             write_config(&id, &std::fs::read_to_string(pair.node(spare).file()).expect("a file"));

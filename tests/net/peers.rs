@@ -119,15 +119,16 @@ fn slow_connections_and_port_scans_disturb_nobody() {
     });
 }
 
-/// n1 and n2 form a cluster. n3 has a configuration changed by `edit`: the log must name it as
-/// refused, it must never hold the VIP, and it must not disturb the others.
+/// n3 restarts with a configuration changed by `edit`: the log must name it as refused, it must
+/// never hold the VIP, and it must not disturb the others.
 fn refused(edit: impl Fn(&mut NodeConfig), words: &[&str]) {
-    let lab = Lab::new();
-    let cluster = Cluster::start_with(&lab, 3, false, |c| {
-        if c.id == "n3" {
-            edit(c);
-        }
-    });
+    let mut cluster = Cluster::start(&Lab::new(), 3);
+    cluster.wait_settled();
+    let old = &cluster.nodes[2];
+    assert!(old.stop(Signal::SIGTERM).success());
+    let mut config = old.config.clone();
+    edit(&mut config);
+    cluster.nodes[2] = Node::start(&old.host, &config);
     let odd = &cluster.nodes[2];
     let good = &cluster.nodes[..2];
     wait_until("n1 or n2 holds", secs(30), || good.iter().any(Node::has_vip));

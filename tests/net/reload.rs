@@ -363,7 +363,7 @@ fn sighup_reloads_with_and_without_a_keeper() {
         });
         rig.node.signal(Signal::SIGHUP);
         let line = rig.node.wait_for_log("was applied: ", secs(10));
-        assert!(line.contains("was applied: vip, loadBalancers"), "{line}");
+        assert!(line.contains("was applied: loadBalancers, vip"), "{line}");
         assert_eq!(rig.met(3, 80), BTreeMap::from([("b3".to_owned(), 3)]));
         drop(open);
         assert!(!rig.node.ended() && rig.node.has_vip());

@@ -1,5 +1,5 @@
-//! An attacker has the daemon's user, and so can write the configuration. Root's commands must not
-//! run or change anything for them.
+//! An attacker has the daemon's user, or can write the configuration. Root's commands must not run or
+//! change anything for them.
 
 use lab::node::kube_vip;
 use lab::process::{emulated, proc_status};
@@ -25,11 +25,6 @@ fn attacker(script: &str) {
     sh(&format!("cd /run/lab; {AS_NOBODY} sh -ec '{script}'"));
 }
 
-fn attacker_writes(config: &NodeConfig, more: &str) {
-    std::fs::write("/run/lab/new", format!("{}{more}\n", config.yaml())).expect("writable");
-    attacker("cp new etc/new; mv -f etc/new etc/config.yaml");
-}
-
 /// Starts a node as root, and returns as whom its hook ran. `None`: it refused to start.
 fn user_of_hook(host: &Host, config: &NodeConfig, file: &str) -> Option<String> {
     sh(": >/run/lab/said/users");
@@ -47,31 +42,34 @@ fn assert_private_is_untouched() {
 }
 
 #[test]
-fn the_daemons_user_cannot_choose_as_whom_programs_run() {
-    isolated_with_users("the_daemons_user_cannot_choose_as_whom_programs_run", || {
+fn root_refuses_a_file_that_another_user_can_change() {
+    isolated_with_users("root_refuses_a_file_that_another_user_can_change", || {
         let (host, config) = machine();
-        let start = || user_of_hook(&host, &config, FILE);
-        let nobody = Some("65534".to_owned());
-        std::fs::write(FILE, format!("{}user: nobody\n{HOOK}", config.yaml())).expect("writable");
-        assert_eq!(start(), nobody);
-        attacker_writes(&config, HOOK);
-        assert_eq!(start(), nobody, "without `user`");
-        // Each of these falls back to the last configuration that worked.
-        for user in ["root", "daemon"] {
-            attacker_writes(&config, &format!("user: {user}\n{HOOK}"));
-            assert_eq!(start(), nobody, "with `user: {user}`");
-        }
-        let as_root = format!("user: nobody\n{}", HOOK.replace("{", "{user: root, "));
-        attacker_writes(&config, &as_root);
-        assert_eq!(start(), nobody, "with a `user` of the hook");
-        // A link to a file of root's is the attacker's choice, too.
-        let roots = format!("{}{HOOK}", config.yaml());
-        std::fs::write("/run/lab/roots.yaml", roots).expect("writable");
-        attacker("ln -sf ../roots.yaml etc/config.yaml");
-        assert_eq!(start(), nobody, "with a link");
-        assert_eq!(user_of_hook(&host, &config, "/run/lab/roots.yaml").as_deref(), Some("0"));
-        sh("chmod 777 /run/lab/etc");
-        assert_eq!(start(), None, "if anyone can write the file");
+        let assert_refused = |place: &str| {
+            for words in [&["start"][..], &["reload"], &["check", "--here"], &["node", "cleanup"]] {
+                let out =
+                    host.run(kube_vip().args(words).args(["-c", FILE]).env_remove("SUDO_UID"));
+                let error = String::from_utf8_lossy(&out.stderr);
+                let says_why = error.contains(&format!("other users can change {place},"));
+                assert!(out.status.code() == Some(78) && says_why, "{words:?}: {out:?}");
+            }
+        };
+        std::fs::write(FILE, format!("{}{HOOK}", config.yaml())).expect("writable");
+        assert_refused("/run/lab/etc");
+        sh(&format!("chmod go-w /run/lab/etc; chown nobody {FILE}"));
+        assert_refused(FILE);
+        sh(&format!("chown root {FILE}; chmod o+w {FILE}"));
+        assert_refused(FILE);
+        sh(&format!("chmod o-w {FILE}"));
+        assert_eq!(user_of_hook(&host, &config, FILE).as_deref(), Some("0"));
+
+        // A daemon that is no longer root refuses it too, because its keeper still is.
+        sh(&format!("echo '\nuser: nobody' >>{FILE}"));
+        let node = Node::start_file(&host, &config, Path::new(FILE));
+        node.wait_status();
+        sh("chmod g+w /run/lab/etc");
+        node.signal(Signal::SIGHUP);
+        node.wait_for_log("the change was refused: other users can change", secs(10));
     });
 }
 
@@ -79,14 +77,7 @@ fn the_daemons_user_cannot_choose_as_whom_programs_run() {
 fn the_daemons_user_cannot_choose_which_path_root_changes() {
     isolated_with_users("the_daemons_user_cannot_choose_which_path_root_changes", || {
         let (host, config) = machine();
-        sh("touch /run/lab/private/services; mkdir /var/lib/kube-vip/other");
-        for state in ["/run/lab/private", "/run/lab/private/planted", "/var/lib/kube-vip/other"] {
-            attacker_writes(&config, &format!("user: nobody\nstateDir: {state}\n{HOOK}"));
-            user_of_hook(&host, &config, FILE);
-            assert_private_is_untouched();
-        }
-        assert_eq!(sh("stat -c %U /var/lib/kube-vip/other"), "root\n");
-
+        sh("touch /run/lab/private/services");
         // Only root can change this file, but the way to its state directory is the attacker's.
         attacker("ln -s /run/lab/private etc/state");
         let roots = format!("{}user: nobody\nstateDir: /run/lab/etc/state\n{HOOK}", config.yaml());
@@ -125,28 +116,25 @@ fn root_gives_no_directory_away_that_has_another_use() {
 }
 
 #[test]
-fn commands_of_root_act_as_the_writer_of_the_file() {
-    isolated_with_users("commands_of_root_act_as_the_writer_of_the_file", || {
+fn cleanup_uses_the_daemons_copy_of_the_file_only_as_that_user() {
+    isolated_with_users("cleanup_uses_the_daemons_copy_of_the_file_only_as_that_user", || {
         let (host, config) = machine();
-        // The units that `cleanup` kills are named in the file.
+        let file = "/run/lab/roots.yaml";
         sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\nid -u >>/run/lab/said/users; exit 1' >bin/systemctl
             chmod 755 bin/systemctl");
-        attacker_writes(&config, "runs: ssh");
+        std::fs::write(file, config.yaml() + "user: nobody\nruns: app").expect("writable");
+        let node = Node::start_file(&host, &config, Path::new(file));
+        wait_until("it has saved the file", secs(30), || {
+            node.state_dir().join("last-config").exists()
+        });
+        node.kill_both();
+        std::fs::write(file, "a mistake").expect("writable");
         host.run(
             kube_vip()
-                .args(["node", "cleanup", "-c", FILE])
+                .args(["node", "cleanup", "-c", file])
                 .env("PATH", "/run/lab/bin:/usr/bin:/bin"),
         );
         assert_eq!(sh("sort -u /run/lab/said/users"), "65534\n");
-
-        // `node add` writes where the link leads.
-        let peers =
-            format!("vip: 10.99.0.100\nnodes: [\"n1:{}\", \"n2:10.99.0.77\"]\n", host.ip4());
-        std::fs::write("/run/lab/private/other.yaml", peers).expect("writable");
-        attacker("ln -sf ../private/other.yaml etc/config.yaml");
-        let out = host.run(kube_vip().args(["node", "add", "n3:10.99.0.78", "-c", FILE]));
-        let error = String::from_utf8_lossy(&out.stderr);
-        assert!(error.contains("Permission denied"), "{error}");
     });
 }
 
@@ -168,16 +156,18 @@ fn a_program_that_the_daemons_user_can_replace_never_runs_as_root() {
 fn each_process_only_has_the_privileges_that_it_needs() {
     isolated_with_users("each_process_only_has_the_privileges_that_it_needs", || {
         let (host, config) = machine();
-        attacker_writes(&config, "");
-        let node = Node::start_file(&host, &config, Path::new(FILE));
+        let config = NodeConfig { extra: vec!["user: nobody".to_owned()], ..config };
+        let node = Node::start(&host, &config);
         wait_until("it has the address", secs(30), || node.has_vip());
         let (keeper, daemon) = (node.keeper_pid(), node.daemon_pid());
         let permitted = |pid| {
             sh(&format!("cat /proc/{pid}/task/*/status | awk '/^CapPrm/ {{print $2}}' | sort -u"))
         };
-        // NET_ADMIN, NET_RAW and NET_BIND_SERVICE. The emulator has a thread of its own.
-        assert!(emulated(keeper) || permitted(keeper) == "0000000000001000\n0000000000003400\n");
+        // NET_ADMIN, NET_RAW, NET_BIND_SERVICE, and KILL for the daemon. The emulator has a thread of its own.
+        if !emulated(keeper) {
+            assert_eq!(permitted(keeper), "0000000000001000\n0000000000003400\n0000000000003420\n");
+        }
         assert_eq!(proc_status(daemon, "CapPrm"), "0000000000000400");
-        assert!([keeper, daemon].iter().all(|pid| proc_status(*pid, "Uid").starts_with("65534")));
+        assert!(proc_status(daemon, "Uid").starts_with("65534"));
     });
 }

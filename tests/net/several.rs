@@ -1,7 +1,6 @@
 //! Several addresses: each has one holder, they are spread over the nodes, and moving one doesn't
 //! affect the others.
 
-use lab::node::write_config;
 use lab::{
     ArpWatch, Cluster, Host, Lab, Node, NodeConfig, Prober, isolated, secs, sh, wait_for,
     wait_until,
@@ -177,11 +176,12 @@ fn addresses_come_and_go_with_a_reload() {
         let cluster = start(&Lab::new(), true);
         wait_until("each is where it is preferred", MOVE, || wait_holders(&cluster) == [0, 1, 2]);
         // Remove n2's address and add one that prefers n1.
-        let mut config = cluster.nodes[2].config.clone();
-        config.vips[1] = "{address: 10.99.0.104, prefer: n1}".into();
-        write_config("n3", &config.yaml());
-        let words = run_ok(&cluster.nodes[2], &["reload"]);
-        assert!(words.contains(": vip"), "{words}");
+        for node in &cluster.nodes {
+            let mut config = node.config.clone();
+            config.vips[1] = "{address: 10.99.0.104, prefer: n1}".into();
+            let said = node.reload_with(|_| config.yaml()).expect("applied");
+            assert!(said.contains("was applied: prefer, vip"), "{said}");
+        }
         let new = Ipv4Addr::new(10, 99, 0, 104);
         wait_until("the new one is on n1 alone", MOVE, || {
             let on: Vec<bool> = cluster.nodes.iter().map(|node| node.host.has(new)).collect();

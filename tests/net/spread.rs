@@ -468,18 +468,18 @@ fn only_nodes_serve_that_can_and_status_says_why() {
 
         sh("nft flush ruleset");
         let _service = NameService::start(&nodes[2].host, PORT);
-        let text = std::fs::read_to_string(nodes[0].file()).expect("the file");
-        let reload = |text: String| {
-            std::fs::write(nodes[0].file(), text).expect("the file");
-            run(&nodes[0], &["reload"]);
+        let reload = |from, to| {
+            for node in nodes {
+                node.reload_with(|text| text.replace(from, to)).expect("applied");
+            }
         };
-        reload(text.replace("id: n3,", "id: n3, weight: 3,"));
+        reload("id: n3,", "id: n3, weight: 3,");
         wait_shares(&cluster, &[20, 20, 60]);
         let metrics = render_metrics(&nodes[1].wait_status());
         let line = format!("kube_vip_server_share_percent{{address=\"{VIP4}\",server=\"n3\"}} 60");
         assert!(metrics.contains(&line), "{metrics}");
 
-        reload(text.replace("spread:", "#"));
+        reload("spread:", "#");
         let has_rules = |node: &Node| node.host.sh("nft list tables").contains("_spread");
         wait_until("the rules are gone", secs(20), || !nodes.iter().any(has_rules));
         wait_until("the address is single", secs(20), || nodes[0].host.show(VIP4).contains("/32"));
@@ -542,14 +542,15 @@ fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service
         let on_n3 = || Session::open(client, (VIP4, PORT)).filter(|session| session.node == b'3');
         let _session = wait_for("n3 has a client", secs(10), on_n3);
         hand_over(&cluster, 0);
-        let (is_removed, _, text) = nodes[0].run_command(&["node", "remove", "n3"]);
-        assert!(!is_removed && text.contains("run `kube-vip cordon n3` first"), "{text}");
+        let remove = |node: &Node| node.reload_with(|text| lab::node::without_node(text, "n3"));
+        let why = remove(&nodes[0]).expect_err("n3 has clients");
+        assert!(why.contains("run `sudo kube-vip cordon n3`"), "{why}");
         assert!(nodes[2].stop(Signal::SIGTERM).success());
         services[2].0.stop();
         wait_shares(&cluster, &[50, 50, 0]);
         assert!(Session::open(&nodes[2].host, (VIP4, PORT)).is_some(), "n3 uses its own service");
 
-        run(&nodes[0], &["node", "remove", "n3"]);
+        nodes[..2].iter().for_each(|node| drop(remove(node).expect("applied")));
         let has_n3 = || run(&nodes[0], &["status"]).contains("n3 (0 %");
         wait_until("n3 gets no more packets", secs(20), || !has_n3());
 

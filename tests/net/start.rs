@@ -196,7 +196,10 @@ fn a_node_continues_with_the_last_configuration_that_worked() {
         let node = &cluster.nodes[0];
         let good = std::fs::read_to_string(node.file()).expect("the file exists");
         let is_connected = || node.wait_status().peers.iter().all(|peer| peer.is_reachable());
-        let problem = || node.wait_status().config_problem.unwrap_or_default();
+        let problem = || {
+            let problems = node.wait_status().machine.problems.into_iter();
+            problems.filter(|it| it.topic == "config").map(|it| it.text).collect::<String>()
+        };
 
         for (text, reason) in [
             ("vip: 10.99.0.300\n".to_owned(), "10.99.0.300"),

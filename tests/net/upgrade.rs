@@ -45,12 +45,12 @@ fn timed_nodes_are_upgraded_and_rolled_back_one_after_the_other() {
     });
 }
 
-/// Starts three nodes with a secret. Their file has the spellings that the earlier build knows.
+/// Starts three nodes with a secret.
 fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
     let (hosts, client) = (["n1", "n2", "n3"].map(|name| lab.host(name)), lab.host("client"));
     let nodes = hosts.each_ref().map(|host| format!("{}:{}", host.name(), host.ip4()));
     let text = format!(
-        "peers: {nodes:?}\nvip: {VIP4}\ninterface: eth0\ntiming: {STEADY}\nsecretFile: {}\n\
+        "nodes: {nodes:?}\nvip: {VIP4}\ninterface: eth0\ntiming: {STEADY}\nsecretFile: {}\n\
          loadBalancers: [{{name: web, port: 80, bindToVip: true, backends: [\"{}\"]}}]\n",
         keygen(&client, "secret").display(),
         backend.address(),
@@ -76,7 +76,7 @@ fn replace_program(cluster: &Cluster, index: usize, program: &OsStr) {
     // Until the restart, commands and daemon are of different builds.
     node.install(program);
     move_address(cluster, index);
-    change_file(cluster, node);
+    reload(node);
     assert!(node.stop(Signal::SIGTERM).success());
     node.restart();
     cluster.wait_settled();
@@ -91,7 +91,7 @@ fn work_together(cluster: &Cluster, index: usize) {
             node.wait_status().cordoned == (command == "cordon")
         });
     }
-    change_file(cluster, node);
+    reload(node);
     move_address(cluster, index);
     node.signal_daemon(Signal::SIGKILL); // its keeper tells the others
     node.wait_exit(secs(10));
@@ -111,14 +111,10 @@ fn move_address(cluster: &Cluster, to: usize) {
     assert_eq!(cluster.wait_settled(), to);
 }
 
-fn change_file(cluster: &Cluster, node: &Node) {
-    let read = |node: &Node| std::fs::read_to_string(node.file()).expect("its configuration");
-    let text = read(node) + "# one more line\n";
-    write_config(node.id(), &text);
+fn reload(node: &Node) {
+    let text = std::fs::read_to_string(node.file()).expect("its configuration");
+    write_config(node.id(), &(text + "# one more line\n"));
     run(node, &["reload"]);
-    wait_until("all nodes have the file", secs(10), || {
-        cluster.nodes.iter().all(|node| read(node) == text)
-    });
 }
 
 /// A node that can't read its state copies that of the others. Here there are no others.

@@ -5,12 +5,12 @@ use super::checks::{nodes, vips};
 use super::diagnostics::{
     ConfigError, ConfigProblem, ConfigWarning, Diagnostics, SectionLocation, format_lines,
 };
+use super::diff::SettingsDigest;
 use super::schema::file::{FileKeys, NodeKeys};
 use super::schema::section::Section;
 use super::tree::{Entry, Place, Value};
 use super::types::{
-    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, HolderChoice, RUNTIME_DIR, STATE_ROOT,
-    VipConfig,
+    ClusterNode, Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig,
 };
 use super::{file, old, overrides};
 use kube_vip_common::text::{join_all, join_first};
@@ -74,7 +74,7 @@ pub fn check_text(
     let keys = Section::read(&root, &mut diagnostics);
     let checked = keys.map(|keys| check_keys(keys, &mut diagnostics)).unwrap_or_default();
     let hints = format_lines(std::mem::take(&mut diagnostics.hints), file, "note");
-    let common = Config {
+    let mut common = Config {
         file: file.to_owned(),
         text: text.into(),
         is_shared: checked.nodes.len() > 1 && !first_is_local,
@@ -82,6 +82,7 @@ pub fn check_text(
         disable_vip: overrides.disable_vip,
         ..checked.common
     };
+    common.digest = SettingsDigest::new(&common, &checked.nodes);
     let (warnings, fingerprint) = (diagnostics.finish(file)?, file::text_fingerprint(text));
     Ok(CheckedFile { warnings, hints, fingerprint, common, ..checked })
 }
@@ -162,7 +163,7 @@ impl CheckedFile {
         let (mut config, mut balancer_locations, mut local_location) =
             (self.common.clone(), self.balancer_locations.clone(), SectionLocation::default());
         let mut interface = &self.interface;
-        (config.weight, config.weights) = (1, self.nodes.iter().map(|node| node.weight).collect());
+        config.weight = 1;
         if let Some(node) = index.and_then(|n| self.nodes.get(n)) {
             config.local = ClusterNode::from(&**node);
             (config.witness, config.weight) = (node.witness, node.weight as u8); // at most 100
@@ -224,23 +225,6 @@ impl CheckedFile {
             }
         };
         Err(ConfigProblem::at(&self.location.place_of("nodes"), text))
-    }
-
-    /// Returns all programs that nodes with this file run, each with its user.
-    pub fn list_programs(&self) -> Vec<(Vec<String>, Option<String>)> {
-        let program = |program: ConfiguredProgram<'_>| {
-            (program.command.to_vec(), program.user.map(str::to_owned))
-        };
-        let start_unit = |vip: &VipConfig| {
-            Some((vec!["systemctl".to_owned(), "start".to_owned(), vip.unit.clone()?], None))
-        };
-        let units = self.common.vips.iter().filter_map(start_unit);
-        self.common.programs().map(program).chain(units).collect()
-    }
-
-    /// Returns true if the file has a node with this id.
-    pub fn has_node(&self, id: &str) -> bool {
-        self.nodes.iter().any(|node| node.id == id)
     }
 
     /// Describes the configuration in one line, for `kube-vip check`.

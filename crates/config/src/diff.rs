@@ -1,30 +1,107 @@
-//! Compares the running configuration with a new one: what has changed, and does it need a restart?
+//! Compares two configurations: the running one with a new one, or those of two nodes.
 
+use super::file::text_fingerprint;
+use super::schema::file::NodeKeys;
+use super::schema::section::Section;
 use super::types::{Config, VipConfig};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::mem::discriminant;
+use std::net::IpAddr;
+
+/// A hash for each key that should have the same value on all nodes.
+///
+/// It is made from the checked values, so spelling and order don't matter. Keys that describe one
+/// machine, such as `interface` and `stateDir`, are left out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsDigest {
+    /// Another version of kube-vip may hash the same value differently.
+    version: String,
+    keys: BTreeMap<String, u64>,
+}
 
 /// A running node can't apply a change.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a change of {keys} needs a restart. Restart kube-vip, or undo the change")]
-pub struct NeedsRestart {
-    keys: String,
+pub enum RefusedChange {
+    #[error("a change of {0} needs a restart. Restart kube-vip, or undo the change")]
+    NeedsRestart(String),
+    #[error(
+        "{unit} would move from {from} to {to}, and run twice until all nodes have this file. First remove it from `runs` and reload on all nodes, then add it again"
+    )]
+    MovedUnit { unit: String, from: IpAddr, to: IpAddr },
+}
+
+impl SettingsDigest {
+    pub(crate) fn new(config: &Config, nodes: &[Section<NodeKeys>]) -> Self {
+        let of_nodes = |value: fn(&NodeKeys) -> u64| {
+            let values = nodes.iter().map(|node| (&node.id, value(node)));
+            hash_set(values.filter(|(_, value)| *value != 0))
+        };
+        let vips = || config.vips.iter();
+        let balancers = config.balancers.iter().cloned().map(|mut balancer| {
+            // With `addPeersAsBackends`, their order depends on `localPeer`.
+            balancer.backends.sort_by(|a, b| a.target.cmp(&b.target));
+            balancer
+        });
+        let mut keys = vec![
+            ("nodes", hash_set(nodes.iter().map(|node| (&node.id, node.address)))),
+            ("weight", of_nodes(|node| u64::from(node.weight).saturating_sub(1))),
+            ("vip", hash_set(vips().map(|vip| (vip.address, vip.prefix_len, vip.group)))),
+            ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
+            ("follow", hash_per_vip(config, |vip| &vip.follow)),
+            ("hooks", hash_per_vip(config, |vip| &vip.hooks)),
+            ("runs", hash_per_vip(config, |vip| &vip.unit)),
+            ("redirect", hash_per_vip(config, |vip| &vip.redirect)),
+            ("router", hash_per_vip(config, |vip| &vip.router)),
+            ("spread", hash_per_vip(config, |vip| &vip.spread)),
+            ("loadBalancers", hash_set(balancers)),
+            ("timing", hash_set([config.timing])),
+            ("page", hash_set(config.page.map(|page| page.port()))),
+            ("drainTimeout", hash_set([config.drain_timeout])),
+            ("services", hash_set(&config.services)),
+        ];
+        // A file with `localPeer` doesn't say which of the other nodes are witnesses.
+        keys.extend(config.is_shared.then(|| ("witness", of_nodes(|node| node.witness.into()))));
+        let keys = keys.into_iter().map(|(key, hash)| (key.to_owned(), hash)).collect();
+        Self { version: env!("CARGO_PKG_VERSION").to_owned(), keys }
+    }
+
+    /// Returns the keys that are known to have other values in `other`, sorted.
+    pub fn differences(&self, other: &Self) -> Vec<&str> {
+        let differs = |(key, hash): &(&String, &u64)| {
+            self.version == other.version && other.keys.get(*key).is_some_and(|it| it != *hash)
+        };
+        self.keys.iter().filter(differs).map(|(key, _)| key.as_str()).collect()
+    }
+}
+
+/// Returns the same hash for any order of the values, and on any architecture.
+fn hash_set(values: impl IntoIterator<Item = impl Debug>) -> u64 {
+    let texts: BTreeSet<String> = values.into_iter().map(|value| format!("{value:?}")).collect();
+    text_fingerprint(&format!("{texts:?}"))
+}
+
+/// Leaves out default values, so that a new address only changes the keys that it uses.
+fn hash_per_vip<T: Debug + Default + PartialEq>(config: &Config, key: fn(&VipConfig) -> &T) -> u64 {
+    let values = config.vips.iter().map(|vip| (vip.address, key(vip)));
+    hash_set(values.filter(|(_, value)| **value != T::default()))
 }
 
 /// Returns the names of the changed keys; empty if there are none.
 ///
 /// # Errors
-/// Some of the changes need a restart.
-pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> {
-    let find_new = |vip: &VipConfig| new.vips.iter().find(|it| it.address == vip.address);
-    let kept: Vec<_> = old.vips.iter().filter_map(|vip| Some((vip, find_new(vip)?))).collect();
-    let any_vip =
-        |differs: fn(&VipConfig, &VipConfig) -> bool| kept.iter().any(|(a, b)| differs(a, b));
-    let has_new_interface = any_vip(|a, b| {
-        !a.interface.is_empty() && !b.interface.is_empty() && a.interface != b.interface
-    });
+/// A running node can't apply some of the changes.
+pub fn list_changes(old: &Config, new: &Config) -> Result<String, RefusedChange> {
+    let pairs = || old.vips.iter().flat_map(|a| new.vips.iter().map(move |b| (a, b)));
+    let kept = || pairs().filter(|(a, b)| a.address == b.address);
+    let new_interfaces = || kept().filter(|(a, b)| a.interface != b.interface);
     let need_restart = [
         ("this node's own entry", old.local != new.local),
-        ("interface", has_new_interface),
+        (
+            "interface",
+            new_interfaces().any(|(a, b)| !a.interface.is_empty() && !b.interface.is_empty()),
+        ),
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
         ("kubernetesLease", old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
@@ -39,43 +116,28 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, NeedsRestart> 
             "the first program with its own `user`",
             old.programs_with_user().is_empty() && !new.programs_with_user().is_empty(),
         ),
-        ("timing (on all nodes at once)", !new.is_shared && old.timing != new.timing),
     ];
-    let entries = |config: &Config| -> Vec<_> {
-        config.vips.iter().map(|vip| (vip.address, vip.prefix_len, vip.group)).collect()
-    };
-    let can_change = [
-        ("nodes", old.remotes != new.remotes),
-        ("vip", entries(old) != entries(new)),
-        ("interface", any_vip(|a, b| a.interface != b.interface)),
-        ("prefer", any_vip(|a, b| a.prefer != b.prefer)),
-        ("follow", any_vip(|a, b| a.follow != b.follow)),
-        ("hooks", any_vip(|a, b| a.hooks != b.hooks)),
-        ("runs", any_vip(|a, b| a.unit != b.unit)),
-        ("redirect", any_vip(|a, b| a.redirect != b.redirect)),
-        ("router", any_vip(|a, b| a.router != b.router)),
-        (
-            "spread (connections to ports that were added or removed have ended)",
-            any_vip(|a, b| a.spread != b.spread),
-        ),
-        ("timing", old.timing != new.timing),
-        ("loadBalancers", old.balancers != new.balancers),
-        ("weight", old.remotes == new.remotes && old.weights != new.weights),
-        ("page", old.page != new.page),
-        ("drainTimeout", old.drain_timeout != new.drain_timeout),
-        ("secretFile", old.secret_file != new.secret_file),
-    ];
-    let join_changed = |keys: &[(&str, bool)]| {
-        keys.iter()
-            .filter(|(_, has_changed)| *has_changed)
-            .map(|(key, _)| *key)
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
-    match join_changed(&need_restart) {
-        keys if keys.is_empty() => Ok(join_changed(&can_change)),
-        keys => Err(NeedsRestart { keys }),
+    let keys: Vec<&str> = changed_keys(need_restart).collect();
+    if !keys.is_empty() {
+        return Err(RefusedChange::NeedsRestart(keys.join(", ")));
     }
+    for (a, b) in pairs().filter(|(a, b)| a.unit == b.unit && a.address != b.address) {
+        if let Some(unit) = a.unit.clone().filter(|_| old.has_cluster() || old.has_lease()) {
+            return Err(RefusedChange::MovedUnit { unit, from: a.address, to: b.address });
+        }
+    }
+    let mut keys = old.digest.differences(&new.digest);
+    keys.extend(changed_keys([
+        ("interface", new_interfaces().next().is_some()),
+        ("page", old.page != new.page && !keys.contains(&"page")),
+        ("secretFile", old.secret_file != new.secret_file),
+        ("the secret", old.secrets != new.secrets),
+    ]));
+    Ok(keys.join(", "))
+}
+
+fn changed_keys<const N: usize>(keys: [(&str, bool); N]) -> impl Iterator<Item = &str> {
+    keys.into_iter().filter_map(|(key, has_changed)| has_changed.then_some(key))
 }
 
 #[cfg(test)]
@@ -114,14 +176,52 @@ loadBalancers:
     }
 
     #[test]
+    fn a_unit_does_not_move_to_another_address() {
+        let with = |vips: &str| config(&FILE.replace("10.0.0.9", vips));
+        let old = with("[{address: 10.0.0.9, runs: db}, 10.0.0.10]");
+        for moved in
+            ["[10.0.0.9, {address: 10.0.0.10, runs: db}]", "[{address: 10.0.0.11, runs: db}]"]
+        {
+            let why = list_changes(&old, &with(moved)).expect_err(moved).to_string();
+            assert!(why.starts_with("db.service would move from 10.0.0.9 to 10.0.0.1"), "{why}");
+        }
+        assert_eq!(list_changes(&old, &with("[10.0.0.9, 10.0.0.10]")), Ok("runs".to_owned()));
+    }
+
+    #[test]
+    fn only_the_meaning_of_two_files_is_compared() {
+        let differences =
+            |a: &str, b: &str| config(a).digest.differences(&config(b).digest).join(" ");
+        let reordered = "# a comment
+            loadBalancers: [{backends: ['10.0.0.8:80', 10.0.0.7], listen: vip:80, name: web}]
+            nodes: [b:10.0.0.2, a:10.0.0.1]
+            timing: lan
+            stateDir: /elsewhere
+            vip: [{address: 10.0.0.9, interface: eth1}]";
+        assert_eq!(differences(FILE, &reordered.replace("            ", "")), "");
+        let of_2020 = |local: &str, remote: &str| {
+            format!(
+                "vip: 10.0.0.9\nlocalPeer: {local}\nremotePeers: [{remote}]\naddPeersAsBackends: true\n\
+                 loadBalancers: [{{name: web, type: tcp, port: 80, backendPort: 81}}]"
+            )
+        };
+        let (a, b) = ("a:10.0.0.1", "b:10.0.0.2");
+        assert_eq!(differences(&(of_2020(a, b) + "\nstartAsLeader: true"), &of_2020(b, a)), "");
+        assert_eq!(differences(FILE, &of_2020(b, a)), "loadBalancers");
+        assert_eq!(differences(FILE, &format!("{FILE}page: 81\nprefer: a")), "page prefer");
+    }
+
+    #[test]
     fn names_changes_and_refuses_those_that_need_a_restart() {
-        let restart_error = |keys: &str| Err(NeedsRestart { keys: keys.to_owned() });
+        let restart_error = |keys: &str| Err(RefusedChange::NeedsRestart(keys.to_owned()));
         for (from, to, expected) in [
             ("", "", Ok("")),
             ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("vip")),
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("prefer")),
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nfollow: {tcp: 53}\n", Ok("follow")),
             ("10.0.0.2", "10.0.0.3", Ok("nodes")),
+            ("interface: eth0", "interface: eth0\ntiming: wifi", Ok("timing")),
+            ("{id: b,", "{id: b, witness: true,", Ok("witness")),
             ("10.0.0.8", "{address: 10.0.0.8, weight: 3}", Ok("loadBalancers")),
             ("{id: b,", "{id: b, weight: 2,", Ok("weight")),
             ("interface: eth0", "interface: eth1", Err("interface")),

@@ -1,13 +1,9 @@
-//! Reads and writes the configuration file.
+//! Reads the configuration file.
 
 use super::diagnostics::ConfigProblem;
-use kube_vip_common::os_error::OsError;
-use kube_vip_sys::file::replace_keeping_mode;
-use kube_vip_sys::host;
-use nix::unistd::geteuid;
 use sha2::{Digest, Sha256};
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::path::Path;
 
 /// Maximum size of the file. 1 MiB is enough for thousands of backends.
@@ -34,7 +30,7 @@ pub(crate) fn read(path: &Path) -> Result<String, ConfigProblem> {
 }
 
 /// Returns a hash of the text: the first eight bytes of its SHA-256.
-pub fn text_fingerprint(text: &str) -> u64 {
+pub(crate) fn text_fingerprint(text: &str) -> u64 {
     let digest = Sha256::digest(text.as_bytes());
     digest.iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }
@@ -51,47 +47,6 @@ pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
         _ => None,
     };
     text.lines().find_map(explain_line)
-}
-
-/// This process may change neither a file nor its directory.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "kube-vip (uid {user}) has no permission to write to {directory}. On that machine, run `sudo chown {user} {directory}`, or copy the file there yourself"
-)]
-pub struct NotWritable {
-    user: u32,
-    directory: std::path::PathBuf,
-}
-
-/// Returns an error if [`write_file`] would fail.
-///
-/// # Errors
-/// This user has no permission.
-pub fn check_writable(path: &Path) -> Result<(), NotWritable> {
-    let directory =
-        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if host::can_write(directory) || File::options().write(true).open(path).is_ok() {
-        return Ok(());
-    }
-    Err(NotWritable { user: geteuid().as_raw(), directory: directory.to_owned() })
-}
-
-/// Replaces the file atomically, so that a power cut leaves either the old or the new one.
-///
-/// If the file itself is a mount, as in some containers, it can't be replaced. It is overwritten
-/// instead.
-///
-/// # Errors
-/// Neither way works.
-pub fn write_file(path: &Path, text: &str) -> Result<(), OsError> {
-    let replaced = replace_keeping_mode(path, text.as_bytes());
-    let written = replaced.or_else(|_| {
-        let mut file = File::options().write(true).open(path)?;
-        file.write_all(text.as_bytes())?;
-        file.set_len(text.len() as u64)?;
-        file.sync_all()
-    });
-    written.map_err(|e| OsError::for_file("write", path, e))
 }
 
 fn decode_text(bytes: Vec<u8>) -> Result<String, ConfigProblem> {

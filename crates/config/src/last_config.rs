@@ -13,7 +13,8 @@ use kube_vip_sys::writers::find_open_place;
 use kube_vip_sys::{capabilities, file, host};
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
-use std::os::unix::fs::MetadataExt;
+use std::fs::DirBuilder;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 const LAST_CONFIG_NAME: &str = "last-config";
@@ -31,7 +32,7 @@ pub struct LastConfig {
     owner: u32,
     /// Where the copy is.
     #[serde(skip)]
-    pub path: PathBuf,
+    path: PathBuf,
 }
 
 impl LastConfig {
@@ -40,8 +41,8 @@ impl LastConfig {
     /// # Errors
     /// The file can't be written.
     pub fn save(config: &Config) -> Result<(), OsError> {
-        if config.file.as_os_str().is_empty() || config.file_problem.is_some() {
-            return Ok(()); // there is no file, or this is the last configuration already
+        if config.file.as_os_str().is_empty() {
+            return Ok(());
         }
         let path = config.state_dir.join(LAST_CONFIG_NAME);
         let last = Self {
@@ -56,7 +57,14 @@ impl LastConfig {
             return Ok(());
         }
         let bytes = encoding::encode(&last).unwrap_or_default(); // it only contains types that can be encoded
-        file::replace_private_file(&path, &bytes).map_err(|e| OsError::for_file("write", &path, e))
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&config.state_dir);
+        let written = created.and_then(|()| file::replace_private_file(&path, &bytes));
+        written.map_err(|e| OsError::for_file("write", &path, e))
+    }
+
+    /// Returns true if a running node should have saved its configuration, but it isn't there.
+    pub fn is_missing(config: &Config) -> bool {
+        !config.file.as_os_str().is_empty() && !config.state_dir.join(LAST_CONFIG_NAME).exists()
     }
 
     /// Finds the last configuration that worked with this file. The newest one, if the file named
@@ -96,6 +104,11 @@ impl LastConfig {
     pub fn is_trusted(&self) -> bool {
         self.owner == geteuid().as_raw()
             && !(capabilities::can_change_user() && find_open_place(&self.path, None).is_some())
+    }
+
+    /// Returns the number of the user who has written it, unless that is root.
+    pub fn daemon_user(&self) -> Option<String> {
+        (self.owner != 0).then(|| self.owner.to_string())
     }
 
     pub fn secrets(&self) -> Vec<ClusterSecret> {

@@ -11,11 +11,10 @@
 mod checked_file; // checks a file, and finds this node in it
 mod checks; // checks whether the keys fit together
 mod diagnostics; // problems and warnings
-pub mod diff; // compares two configurations: does a change need a restart?
-mod file; // reads and writes the file
+pub mod diff; // compares two configurations, of one node or of two
+mod file; // reads the file
 mod found_nodes; // nodes that find each other through a Kubernetes cluster
 mod last_config; // the last configuration that worked
-mod node_change; // adds, removes or replaces a node in the text of the file
 mod old; // translates old spellings
 mod overrides; // values from command-line flags and environment variables
 pub mod preflight; // checks whether this machine can run a configuration
@@ -29,9 +28,7 @@ pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
 pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
 pub(crate) use diagnostics::{Diagnostics, SectionLocation};
-pub use file::{NotWritable, check_writable, text_fingerprint, write_file};
 pub use last_config::LastConfig;
-pub use node_change::{NodeChange, SeveralChanges};
 pub use old::flags::read_environment;
 pub use overrides::{find_flag, key_flags};
 pub use sample::{quote_yaml, render_file, render_sample};

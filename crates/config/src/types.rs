@@ -1,5 +1,6 @@
 //! The checked configuration. Other parts of the program use it without checking anything again.
 
+use crate::diff::SettingsDigest;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
 use std::collections::BTreeSet;
@@ -17,8 +18,8 @@ pub const RUNTIME_DIR: &str = "/run/kube-vip";
 pub const STATE_ROOT: &str = "/var/lib/kube-vip";
 /// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
 /// its owner says who has written it.
-pub const STATE_FILES: [&str; 8] =
-    ["agreed", "limits", "pair", "history", "nodes", "cluster", "services", "had-config"];
+pub const STATE_FILES: [&str; 7] =
+    ["agreed", "limits", "pair", "history", "nodes", "cluster", "services"];
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,6 +46,8 @@ pub struct Config {
     pub file_problem: Option<String>,
     /// True if the file can be the same on several nodes, because it doesn't say which one this is.
     pub is_shared: bool,
+    /// Stands for the settings that all nodes should have in common.
+    pub digest: SettingsDigest,
     /// Settings from flags of `start`.
     pub overrides: ConfigOverrides,
     /// Who decides which node has an address.
@@ -73,8 +76,6 @@ pub struct Config {
     pub witness: bool,
     /// This node's share of the clients of `spread`, compared with the other nodes.
     pub weight: u8,
-    /// Those of all nodes.
-    pub weights: Vec<u16>,
     /// How long a node that stops or is cordoned waits for these clients.
     pub drain_timeout: Duration,
     /// Directory for votes and the log.

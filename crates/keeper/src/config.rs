@@ -1,7 +1,7 @@
 //! What the keeper needs from the configuration, and the process that reads it.
 //!
-//! The file may be writable for the daemon, so its parser never runs with the keeper's privileges.
-//! And once the daemon talks to the network, the keeper takes no configuration from it.
+//! The keeper takes no configuration from the daemon, which talks to the network. For a reload it
+//! reads the file in a process of its own, so that a slow disk delays no address.
 
 use kube_vip_common::encoding;
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
@@ -9,7 +9,7 @@ use kube_vip_sys::{capabilities, process};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Shutdown, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -81,22 +81,16 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Forks the process, which becomes `user` if there is one, and calls `read`.
-    pub fn start<T: Serialize>(user: Option<&str>, read: impl FnOnce() -> T) -> io::Result<Self> {
+    /// Forks the process, which calls `read`.
+    pub fn start<T: Serialize>(read: impl FnOnce() -> T) -> io::Result<Self> {
         let (socket, sender) = UnixStream::pair()?;
         process::fork_task(&sender, || {
-            let is_user = user.is_none() || capabilities::drop_privileges(user).is_ok();
-            if is_user && capabilities::keep_only_capabilities(&[]).is_ok() {
-                Self::send_result(&sender, &read());
+            if capabilities::keep_only_capabilities(&[]).is_ok() {
+                // The receiver notices if this fails.
+                let _ = (&sender).write_all(&encoding::encode(&read()).unwrap_or_default());
             }
         })?;
-        Ok(Self::from(socket))
-    }
-
-    /// Sends the result from the other end of the socket. The receiver notices if that fails.
-    pub fn send_result(mut socket: &UnixStream, result: &impl Serialize) {
-        let _ = socket.write_all(&encoding::encode(result).unwrap_or_default());
-        let _ = socket.shutdown(Shutdown::Write);
+        Ok(Self { socket, received: Vec::new() })
     }
 
     /// Makes [`Self::result`] fail with `WouldBlock` instead of waiting.
@@ -110,13 +104,6 @@ impl Reader {
         let left = MAX_RESULT_BYTES - self.received.len() as u64;
         (&self.socket).take(left).read_to_end(&mut self.received)?;
         encoding::decode(&self.received).map_err(|_| io::ErrorKind::InvalidData.into())
-    }
-}
-
-/// For a process that has been started in another way.
-impl From<UnixStream> for Reader {
-    fn from(socket: UnixStream) -> Self {
-        Self { socket, received: Vec::new() }
     }
 }
 

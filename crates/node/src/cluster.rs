@@ -7,21 +7,18 @@ use crate::fitness::Obstacle;
 use crate::pair::{self, router_test};
 use crate::spread::{Spread, SpreadWork};
 use crate::{Node, journal, machine, ports, settings, snapshot};
-use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
 use kube_vip_cluster::consensus::{
-    ClusterCommand, Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings,
-    ConsensusTransport, LOST_VOTER_TIMEOUT, NodeReport, PortFinding, StorageError,
+    Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, ConsensusTransport,
+    LOST_VOTER_TIMEOUT, NodeReport, PortFinding, StorageError,
 };
-use kube_vip_cluster::peers::{PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport};
-use kube_vip_common::gather::Gather;
-use kube_vip_config::Config;
-use kube_vip_holds::{Instant, Members, NodeId, RunId, fingerprint};
-use kube_vip_status::picture::PeerConfigStatus;
+use kube_vip_cluster::peers::{
+    MemberAddress, PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport, PeerView,
+};
+use kube_vip_config::{ClusterNode, Config};
+use kube_vip_holds::{Instant, Members, NodeId, RunId};
 use kube_vip_sys::runtime::{self, LocalFuture, now};
-use log::info;
-use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -30,22 +27,14 @@ const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(300), Duration::fr
 /// How long to wait for a peer's report. `status` waits for it, too.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 
-type ConfigRequestHandler = Box<dyn Fn(ConsensusRequest) -> LocalFuture<ConsensusResponse>>;
-
 pub struct Cluster {
     pub network: Rc<PeerNetwork>,
     pub consensus: Consensus,
-    /// Answers the peers' requests about configuration files.
-    pub config_handler: OnceCell<ConfigRequestHandler>,
-    /// Why this node doesn't use the configuration that the members agreed on.
-    pub config_problem: RefCell<Option<String>>,
     pub spread: SpreadWork,
     /// What each peer last reported about itself, and when.
     pub reports: RefCell<BTreeMap<NodeId, (NodeReport, Instant)>>,
     /// What this node has found at the ports of the others.
     pub port_findings: RefCell<Vec<PortFinding>>,
-    /// The peers that don't have the same configuration as this node.
-    pub config_differences: RefCell<BTreeMap<NodeId, PeerConfigStatus>>,
 }
 
 /// Connects to the peers and reads the log. From then on the node takes part in the cluster.
@@ -65,12 +54,9 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
     let cluster = Rc::new(Cluster {
         consensus: Consensus::start(settings, network.clone()).await?,
         network,
-        config_handler: OnceCell::new(),
-        config_problem: RefCell::default(),
         spread: SpreadWork::default(),
         reports: RefCell::default(),
         port_findings: RefCell::default(),
-        config_differences: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
     runtime::spawn(cluster.clone().follow_log(node.clone()));
@@ -83,6 +69,22 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
 impl Cluster {
     pub fn is_leader(&self) -> bool {
         self.consensus.raft_status().leading_term() > 0
+    }
+
+    /// Passes the configuration on to the connections.
+    ///
+    /// A node that has left `nodes` stays connected until it has left the log, too. Until then a
+    /// failover may need its vote, and the other files may still list it for a long time.
+    pub fn configure_network(&self, node: &Node) {
+        let (mut settings, members) =
+            (settings::peer_network_settings(&node.config(), node.run), self.consensus.members());
+        for PeerView { id, address, .. } in self.network.peers() {
+            let is_listed = settings.members.iter().any(|member| member.id == id);
+            if settings.are_members_listed && !is_listed && members.has_vote(&id) {
+                settings.members.push(MemberAddress { id, address });
+            }
+        }
+        self.network.configure(settings);
     }
 
     /// Passes each new state of the log to the core.
@@ -100,6 +102,7 @@ impl Cluster {
             if members != known {
                 known = members.clone();
                 node.handle(Input::Members(members));
+                self.configure_network(&node);
             }
             node.notify_change();
             self.consensus.wait_for_change().await;
@@ -108,19 +111,15 @@ impl Cluster {
 
     /// Asks the peers regularly what only they know.
     async fn follow_reports(self: Rc<Self>, node: Rc<Node>) {
-        let (mut pause, mut last_found) = (REPORT_INTERVAL[0], BTreeMap::new());
+        let mut pause = REPORT_INTERVAL[0];
         loop {
             runtime::sleep_between(now() + pause, now() + pause * 6 / 5).await;
             pause = (pause * 2).min(REPORT_INTERVAL[1]);
-            let (asked_at, config) = (now(), node.config());
+            let config = node.config();
             node.ping_keeper();
             self.update_reports(&node).await;
             let in_use = node.core().longest_lease();
             self.consensus.set_longest_lease(in_use.max(settings::longest_lease(&config)));
-            last_found = self.compare_addresses(&config, &last_found);
-            if let Some(command) = self.find_common_config(&node.me, &config, asked_at) {
-                let _ = self.consensus.write_command(command).await; // the next round tries again
-            }
         }
     }
 
@@ -133,8 +132,7 @@ impl Cluster {
         }
     }
 
-    /// Asks all peers for their reports. Of a peer that doesn't answer, it keeps what the last one
-    /// said about its configuration.
+    /// Asks all peers for their reports. Of a peer that doesn't answer, it keeps the addresses.
     pub async fn update_reports(&self, node: &Node) {
         let peers: Vec<NodeId> = self.network.peers().into_iter().map(|peer| peer.id).collect();
         self.reports.borrow_mut().retain(|id, _| peers.contains(id));
@@ -145,7 +143,7 @@ impl Cluster {
         for (id, query) in peers.into_iter().zip(queries) {
             let Ok(Some(report)) = query.await else {
                 if let Some((old, _)) = self.reports.borrow_mut().get_mut(&id) {
-                    (old.machine, old.ports) = Default::default();
+                    (old.machine, old.settings, old.ports) = Default::default();
                 }
                 continue;
             };
@@ -166,70 +164,37 @@ impl Cluster {
         }
     }
 
-    /// Compares the peers' addresses with this node's, and returns the differences. A node whose
-    /// configuration doesn't contain an address can't take it over.
-    ///
-    /// Only a difference that is found twice in a row counts: a change needs some time to reach all
-    /// nodes, for example by a script.
-    fn compare_addresses(
-        &self,
-        config: &Config,
-        last_found: &BTreeMap<NodeId, PeerConfigStatus>,
-    ) -> BTreeMap<NodeId, PeerConfigStatus> {
-        let own: BTreeSet<IpAddr> = config.vips.iter().map(|vip| vip.address).gather();
-        let mut found = BTreeMap::new();
-        for (id, (report, _)) in &*self.reports.borrow() {
-            if !report.addresses.keys().eq(&own) || report.config_problem.is_some() {
-                let theirs = report.addresses.keys().copied().gather();
-                let difference = PeerConfigStatus {
-                    lacks: own.difference(&theirs).copied().collect(),
-                    more: theirs.difference(&own).copied().collect(),
-                    problem: report.config_problem.clone(),
-                };
-                found.insert(id.clone(), difference);
+    /// Returns a line for each peer that may still need this node's file, according to the last
+    /// reports.
+    pub fn list_outdated_peers(&self, node: &Node) -> Vec<String> {
+        let (config, reports) = (node.config(), self.reports.borrow());
+        let describe = |peer: &ClusterNode| {
+            let report = reports.get(&settings::node_id(&peer.id)).map(|(report, _)| report);
+            match report.filter(|report| report.machine.connected.is_some()) {
+                Some(report) => explain_other_settings(&config, &peer.id, report),
+                None => Some(format!(
+                    "{} doesn't answer. Make sure that it has this file when it starts",
+                    peer.id
+                )),
             }
-        }
-        let mut confirmed = found.clone();
-        confirmed.retain(|id, difference| last_found.get(id) == Some(difference));
-        let before = self.config_differences.replace(confirmed.clone());
-        for (id, difference) in confirmed.iter().filter(|(id, it)| before.get(id) != Some(it)) {
-            info!("{id}: {difference}");
-        }
-        for id in before.keys().filter(|id| !found.contains_key(*id)) {
-            info!("{id}: its configuration has the same addresses as this node's again");
-        }
-        found
+        };
+        config
+            .remotes
+            .iter()
+            .filter(|_| config.voter_names().is_none())
+            .filter_map(describe)
+            .collect()
     }
+}
 
-    /// On the leader: returns the command that makes its configuration the agreed one, if most nodes
-    /// of a new cluster have it, or if all nodes were restarted with it.
-    fn find_common_config(
-        &self,
-        me: &NodeId,
-        config: &Config,
-        since: Instant,
-    ) -> Option<ClusterCommand> {
-        let (state, members, reports) =
-            (self.consensus.state(), self.consensus.members(), self.reports.borrow());
-        let own = fingerprint(config.text.bytes());
-        let same = |id: &NodeId| {
-            reports.get(id).filter(|(it, at)| *at >= since && it.config_fingerprint == own)
-        };
-        let is_common = match &state.config {
-            None => members.has_majority(|id| id == me || same(id).is_some()),
-            Some(agreed) => {
-                let differs = |id: &NodeId| {
-                    id == me || same(id).is_some_and(|(it, _)| it.config_problem.is_some())
-                };
-                *agreed.text != *config.text
-                    && agreed.previous_text.is_none()
-                    && members.voters().iter().chain(&members.others).all(differs)
-            }
-        };
-        let replaces = state.config.as_ref().map(|agreed| agreed.id.clone());
-        (is_common && self.is_leader() && config.is_shared && config.text.len() <= MAX_CONFIG_BYTES)
-            .then(|| ClusterCommand::CommonConfig { text: config.text.to_string(), replaces })
-    }
+/// Returns what to do if a peer runs with other settings than this node.
+pub fn explain_other_settings(config: &Config, peer: &str, report: &NodeReport) -> Option<String> {
+    let (keys, me) = (config.digest.differences(&report.settings).join(", "), &config.local.id);
+    (!keys.is_empty()).then(|| {
+        format!(
+            "the files of {peer} and {me} differ in {keys}. Copy the right one to the other machine, and run `sudo kube-vip reload` there"
+        )
+    })
 }
 
 /// Handles what the peers send. Once the node has ended, that is ignored.
@@ -267,33 +232,28 @@ impl PeerHandler for Handler {
                 return ConsensusResponse::Refused("it is starting or stopping".to_owned());
             };
             let Spread { node, cluster } = &spread;
-            match (request, cluster.config_handler.get()) {
-                (ConsensusRequest::AwaitSlots(version), _) => spread.confirm_slots(version).await,
-                (ConsensusRequest::Pair(theirs), _) => {
+            match request {
+                ConsensusRequest::AwaitSlots(version) => spread.confirm_slots(version).await,
+                ConsensusRequest::Pair(theirs) => {
                     if pair::partner(node).as_ref() == Some(&from) {
                         node.pair.on_report(node, theirs);
                     }
                     ConsensusResponse::Pair(node.pair.report(node))
                 }
-                (ConsensusRequest::ReadRouter(reads), _)
+                ConsensusRequest::ReadRouter(reads)
                     if pair::partner(node).as_ref() == Some(&from) =>
                 {
                     router_test::send_reads(node, reads).await
                 }
-                (ConsensusRequest::GetReport, _) => {
+                ConsensusRequest::GetReport => {
                     machine::refresh(node).await;
                     ConsensusResponse::Report(snapshot::own_report(node, cluster).into())
                 }
-                (ConsensusRequest::AskAsClient(address, port), _) => {
+                ConsensusRequest::AskAsClient(address, port) => {
                     let problem = ports::ask_as_client(node, address, port).await;
                     problem.map_or(ConsensusResponse::Done, ConsensusResponse::Refused)
                 }
-                (
-                    request @ (ConsensusRequest::CheckConfig { .. }
-                    | ConsensusRequest::HasAdoptedConfig(_)),
-                    Some(answer),
-                ) => answer(request).await,
-                (request, _) => cluster.consensus.handle_request(&from, request).await,
+                request => cluster.consensus.handle_request(&from, request).await,
             }
         })
     }
@@ -305,11 +265,7 @@ impl PeerHandler for Handler {
         self.0.upgrade().is_some_and(has_none)
     }
 
-    fn read_config_file(&self) -> LocalFuture<Option<String>> {
-        let file = self.0.upgrade().map(|node| node.config().file.clone());
-        Box::pin(async move {
-            let file = file?;
-            runtime::run_blocking(move || std::fs::read_to_string(file).ok()).await.ok().flatten()
-        })
+    fn config_text(&self) -> Option<String> {
+        self.0.upgrade().map(|node| node.config().text.to_string())
     }
 }

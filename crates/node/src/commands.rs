@@ -54,10 +54,10 @@ impl ControlHandler for Daemon {
             ControlCommand::Reload { .. } => Level::Error,
             _ => Level::Warn,
         };
-        let timeout = control_socket::command_timeout(&command, self.config.timing.lease);
+        let timeout = control_socket::command_timeout(&command, self.config().timing.lease);
         let cordoned = match &command {
             ControlCommand::Cordon { node, .. } => {
-                self.find_node_id(node.as_deref().unwrap_or(&self.config.local.id)).ok()
+                self.find_node_id(node.as_deref().unwrap_or(&self.config().local.id)).ok()
             }
             _ => None,
         };
@@ -91,7 +91,7 @@ impl Daemon {
     /// Waits for the connections of a node that takes no new clients, and says how that has ended.
     /// `None` if it serves nothing together with others.
     async fn drain(&self, node: &NodeId) -> Option<String> {
-        let limit = self.running.borrow().drain_timeout;
+        let limit = self.config().drain_timeout;
         Some(match self.draining(node)?.wait_until_drained(node, limit).await {
             true => format!("{node} has no clients any more"),
             false => format!(
@@ -109,8 +109,7 @@ impl Daemon {
                 self.cordon_node(node.as_deref(), force).await
             }
             ControlCommand::Uncordon { node } => self.uncordon_node(node.as_deref()).await,
-            ControlCommand::Reload { discard: true, .. } => Ok(self.discard_own_changes().await?),
-            ControlCommand::Reload { fingerprint, .. } => self.reload_all(fingerprint).await,
+            ControlCommand::Reload { fingerprint } => Ok(self.reload(fingerprint).await?),
             // `run_command` handles these without the lock.
             ControlCommand::ListNodes
             | ControlCommand::Drain
@@ -127,8 +126,8 @@ impl Daemon {
         let started = now();
         let to = to.map(|id| self.find_node_id(id));
         // All addresses of a Lease move together.
-        let first = self.running.borrow().vips.first().map(|vip| vip.address);
-        let first = first.filter(|_| !self.config.has_cluster() && self.config.has_lease());
+        let first = self.config().vips.first().map(|vip| vip.address);
+        let first = first.filter(|_| !self.config().has_cluster() && self.config().has_lease());
         let address = self.choose_address(address.or(first))?;
         let holder = match (is_leased(&self.node, address), to) {
             (false, to) => hand_over(&self.node, address, to.transpose()?.as_ref()).await?,
@@ -152,7 +151,7 @@ impl Daemon {
     }
 
     fn find_node_id(&self, id: &str) -> Result<NodeId, CommandError> {
-        let running = self.running.borrow();
+        let running = self.config();
         let ids: Vec<&str> = settings::all_nodes(&running).map(|node| node.id.as_str()).collect();
         if !ids.contains(&id) {
             return Err(CommandError::UnknownNode(id.to_owned(), ids.join(", ")));
@@ -162,7 +161,7 @@ impl Daemon {
 
     async fn cordon_node(&self, node: Option<&str>, force: bool) -> Result<String, CommandError> {
         let started = now();
-        let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
+        let id = self.find_node_id(node.unwrap_or(&self.config().local.id))?;
         cordon(&self.node, &id, true, force).await?;
         let kept = addresses_held_by(&self.node, &id);
         if !kept.is_empty() {
@@ -172,7 +171,7 @@ impl Daemon {
             ));
         }
         let argument =
-            if id.as_str() == self.config.local.id { String::new() } else { format!(" {id}") };
+            if id.as_str() == self.config().local.id { String::new() } else { format!(" {id}") };
         Ok(format!(
             "{id} is cordoned: it holds nothing until `kube-vip uncordon{argument}` (took {} ms)",
             (now() - started).as_millis()
@@ -180,7 +179,7 @@ impl Daemon {
     }
 
     async fn uncordon_node(&self, node: Option<&str>) -> Result<String, CommandError> {
-        let id = self.find_node_id(node.unwrap_or(&self.config.local.id))?;
+        let id = self.find_node_id(node.unwrap_or(&self.config().local.id))?;
         if id == self.node.me {
             self.set_draining(false);
         }

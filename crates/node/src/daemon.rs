@@ -1,7 +1,6 @@
 //! The daemon process: starts the node, the balancer and the control socket, and stops them on a
 //! signal.
 
-use crate::config_trial::AdoptedConfig;
 use crate::core::Input;
 use crate::error::NodeError;
 use crate::fitness::Obstacle;
@@ -87,7 +86,6 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
         runtime::spawn(router_test::keep_testing(daemon.node.clone()));
         runtime::spawn(ports::keep_asking(daemon.node.clone()));
         runtime::spawn(daemon.clone().reload_on_sighup());
-        daemon.share_config();
         runtime::spawn(daemon.clone().keep_last_config());
         runtime::spawn(daemon.clone().follow_services());
         runtime::spawn(daemon.clone().serve_commands());
@@ -116,9 +114,8 @@ async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
 
 /// The node and everything else in this process.
 pub struct Daemon {
-    /// The configuration at the start. `running` has the current one.
-    pub config: Config,
-    pub running: RefCell<Rc<Config>>,
+    /// The running configuration, without the addresses of Services.
+    pub config: RefCell<Rc<Config>>,
     pub started: Instant,
     /// The machine once had the node's own address. Behind NAT, it never has.
     pub had_own_address: bool,
@@ -134,12 +131,8 @@ pub struct Daemon {
     pub read_lock: Arc<Mutex<()>>,
     /// The process was started from a terminal.
     pub has_terminal: bool,
-    /// The newest configuration in the log, and whether this node could apply it.
-    pub adopted: RefCell<Option<AdoptedConfig>>,
     /// Held by a command that changes something, so that only one runs at a time.
     pub command_lock: Mutex<()>,
-    /// Held while the file is replaced. The log does that too, while a command waits for it.
-    pub file_lock: Mutex<()>,
     pub stopping: Cell<bool>,
     pub service_addresses: RefCell<ServiceAddresses>,
     pub registration: Registration,
@@ -178,10 +171,9 @@ impl Daemon {
             });
         }
         Ok(Self {
-            running: RefCell::new(Rc::new(config.clone())),
             had_own_address: config.is_shared
                 || host::list_addresses().contains(&config.local.address.ip()),
-            config,
+            config: RefCell::new(Rc::new(config)),
             started: now(),
             node,
             balancer,
@@ -191,18 +183,20 @@ impl Daemon {
             sighup: Notify::default(),
             read_lock: Arc::default(),
             has_terminal: process::has_terminal(),
-            adopted: RefCell::default(),
             command_lock: Mutex::new(()),
-            file_lock: Mutex::new(()),
             stopping: Cell::new(false),
             service_addresses: RefCell::default(),
             registration: Registration::default(),
         })
     }
 
+    pub fn config(&self) -> Rc<Config> {
+        self.config.borrow().clone()
+    }
+
     /// Serves commands. Creates the control socket again if a clean-up job has removed it.
     async fn serve_commands(self: Rc<Self>) {
-        let path = &self.config.control_socket;
+        let path = &self.config().control_socket;
         loop {
             let start = || {
                 let socket = control_socket::bind(path)?;
@@ -230,7 +224,7 @@ impl Daemon {
             let wanted = self.node.config().page;
             let serve = async {
                 let start =
-                    || wanted.map(|at| page::start(at, &self.config.control_socket)).transpose();
+                    || wanted.map(|at| page::start(at, &self.config().control_socket)).transpose();
                 let _page = self.node.off_parts.start(PART, start).await;
                 std::future::pending().await
             };
@@ -266,11 +260,7 @@ impl Daemon {
         snapshot::add_moves(&self.node, &mut status);
         status.version = env!("CARGO_PKG_VERSION").to_string();
         status.uptime_ms = snapshot::to_millis(now() - self.started);
-        if status.config_problem.is_none() || self.running.borrow().file_problem.is_some() {
-            status.config_problem = self.unused_changes().await;
-        }
-        // The other nodes show this as the `file` of this machine.
-        if let Some(text) = status.config_problem.clone() {
+        if let Some(text) = self.explain_unapplied_edit().await {
             let problem = Problem { severity: Severity::Error, topic: "config".to_owned(), text };
             status.machine.problems.insert(0, problem);
             status.health = status.health.max(Health::Weak);
@@ -285,7 +275,7 @@ impl Daemon {
                 && !snapshot::has_majority(&self.node)
                 && !host::list_addresses().contains(address)
         };
-        snapshot::node_status(&self.node, Some(self.config.local.address.ip()).filter(is_lost))
+        snapshot::node_status(&self.node, Some(self.config().local.address.ip()).filter(is_lost))
     }
 
     /// Reports each change to systemd, and logs if an address has no holder.
@@ -351,7 +341,7 @@ impl Daemon {
 
     /// Waits for the connections that this node serves together with others, or for another signal.
     async fn drain_before_stop(&self, spread: &Spread, signals: &AsyncFd<SignalReader>) {
-        let limit = self.running.borrow().drain_timeout;
+        let limit = self.config().drain_timeout;
         info!(
             "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
             limit.as_secs()

@@ -18,9 +18,7 @@ use crate::unit::{self, Units};
 use crate::{settings, stored};
 use event_listener::{Event, EventListener};
 use kube_vip_balancer::{FailingService, ForwarderHandle};
-use kube_vip_cluster::peers::{
-    PeerMessage, PeerNetwork, PeerNetworkSettings, PeerTransport, PeerView, Route,
-};
+use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
 use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
 use kube_vip_holds::{Instant, Limits, Members, NodeId, RunId};
@@ -217,16 +215,11 @@ impl Node {
         let old = self.config();
         self.use_config(new);
         if let Some(cluster) = self.cluster() {
-            let peers = settings::peer_network_settings(new, self.run);
             let founding = |config: &Config| config.voter_names()?.founding;
             if kube_vip_kubernetes::ENABLED && founding(&old) != founding(new) {
-                // Connections would outlast the old secret for a while.
-                cluster
-                    .network
-                    .configure(PeerNetworkSettings { members: Vec::new(), ..peers.clone() });
                 self.handle(Input::Founded);
             }
-            cluster.network.configure(peers);
+            cluster.configure_network(self);
             cluster.consensus.set_configured_members(settings::configured_nodes(new));
         }
     }

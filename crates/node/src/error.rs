@@ -1,24 +1,22 @@
 //! Why a node, a command or a reload has failed. The texts are for the user, and say what to do.
 
 use kube_vip_balancer::ListenError;
-use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
 use kube_vip_cluster::consensus::{RecoveryError, StorageError, WriteError};
 use kube_vip_cluster::peers;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
-use kube_vip_config::diff::NeedsRestart;
-use kube_vip_config::{ConfigError, NotWritable, SeveralChanges};
+use kube_vip_config::ConfigError;
+use kube_vip_config::diff::RefusedChange;
+use kube_vip_config::preflight::UntrustedFile;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
 use kube_vip_kubernetes::api::NoApiAccess;
 use kube_vip_status::control_socket::BindError;
-use kube_vip_status::pair::RECOVER_ADVICE;
 use kube_vip_sys::programs::launcher::LauncherEnded;
 use kube_vip_sys::runtime::NoResult;
 use nix::unistd::{getegid, geteuid};
-use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 use thiserror::Error;
@@ -140,22 +138,15 @@ pub enum ReloadError {
     #[error(
         "the running node uses {0}, whose text differs from the file that was just checked. \
          Specify that file with `-c`. If it is mounted into a container and was replaced, restart \
-         the container. If another change was under way, try again"
+         the container"
     )]
     OtherText(PathBuf),
-    #[error(
-        "the other nodes have a newer configuration, which {0} would undo: see what `kube-vip \
-         status` says about this file, then try again"
-    )]
-    Behind(PathBuf),
-    #[error("{0} is longer than {max} KiB", max = MAX_CONFIG_BYTES >> 10)]
-    TooLong(PathBuf),
     #[error(transparent)]
     Invalid(#[from] ConfigError),
     #[error(transparent)]
-    NeedsRestart(#[from] NeedsRestart),
-    #[error("{0}. Alternatively, copy the file to each node and restart the nodes one by one")]
-    NeedsRestarts(NeedsRestart),
+    Refused(#[from] RefusedChange),
+    #[error(transparent)]
+    Untrusted(#[from] UntrustedFile),
     #[error(transparent)]
     Balancer(#[from] ListenError),
     #[error(transparent)]
@@ -166,42 +157,12 @@ pub enum ReloadError {
     #[error("{0}: {1}")]
     InFile(PathBuf, Box<Self>),
     #[error(transparent)]
-    SeveralNodes(#[from] SeveralChanges),
-    #[error(transparent)]
     NodeChange(#[from] NodeChangeError),
     #[error(
-        "{file} on {id} was edited and differs from the configuration that the nodes agreed on. \
-         On {id}, run `sudo kube-vip reload` to apply it on all nodes, or `sudo kube-vip reload \
-         --discard` to undo the edit"
-    )]
-    Edited { file: PathBuf, id: String },
-    #[error(
-        "the file runs a program that the file on {id} doesn't contain (`{command}`). A machine \
-         accepts programs only from its own administrator: copy the file to {id}, then reload again. \
-         A unit, or a program that runs as root, also needs `sudo kube-vip allow` on each node"
-    )]
-    NewProgram { id: String, command: String },
-    #[error(
-        "it has a different secret: copy the secret file to all nodes before you reload \
-         (`secretFile`, usually /etc/kube-vip/secret)"
+        "no other node has the new secret, so this one would be cut off. Keep the old secret on a \
+         second line of the file until all nodes have reloaded it, and remove that line afterwards"
     )]
     OtherSecret,
-    #[error(
-        "the nodes haven't agreed on a configuration yet: run `sudo kube-vip reload` to apply {0} \
-         on all of them"
-    )]
-    NothingAgreed(PathBuf),
-    /// What other nodes have answered, a line for each.
-    #[error("{0}")]
-    Refused(String),
-    /// All nodes have returned to the previous one, for this reason.
-    #[error(
-        "{why}{}",
-        copy.as_ref().map(|it| format!("\nYour changes are in {}", it.display())).unwrap_or_default()
-    )]
-    FailedTrial { why: String, copy: Option<PathBuf> },
-    #[error(transparent)]
-    NotWritable(#[from] NotWritable),
     #[error(transparent)]
     Os(#[from] OsError),
     #[error(transparent)]
@@ -211,25 +172,11 @@ pub enum ReloadError {
 /// A node can't be added, removed or replaced now.
 #[derive(Debug, Error)]
 pub enum NodeChangeError {
-    #[error("{0} is this node: run the command on another node")]
-    ThisNode(String),
-    #[error("{0} is not a node of this cluster. Its nodes: {all}", all = join_all(.1))]
-    Unknown(String, BTreeSet<String>),
-    #[error("{0} is still running: stop it first")]
-    Running(String),
-    #[error("{id} serves {address}: run `kube-vip cordon {id}` first")]
-    Serving { id: String, address: String },
-    #[error(
-        "only {} of {} would be running, and that is no majority: start another node first",
-        join_all(remaining),
-        join_all(voters)
-    )]
-    NoMajority { remaining: BTreeSet<String>, voters: BTreeSet<String> },
-    #[error("that needs both machines, and {0} doesn't answer. {RECOVER_ADVICE}")]
-    NoPartner(String),
-    #[error(
-        "the change of {} isn't complete yet: wait until `kube-vip node list` shows that it is",
-        join_all(.0)
-    )]
-    Unfinished(BTreeSet<String>),
+    #[error("{0} still runs at {1}: stop it before its address changes")]
+    Running(String, SocketAddr),
+    #[error("{0} serves {1}: run `sudo kube-vip cordon {0}` before you remove it")]
+    Serving(String, String),
+    /// With the explanation of `status`.
+    #[error("a change of `nodes` needs a quorum: {0}")]
+    NoQuorum(String),
 }

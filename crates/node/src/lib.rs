@@ -35,13 +35,11 @@ mod unit_parts; // the other systemd units that belong to one
 
 // The process around the node.
 pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
-mod config_trial; // applies a configuration from the log, or returns to the previous one
 mod daemon; // starts and stops the node, the balancer and the control socket
 pub mod error; // why a node, a command or a reload has failed
-mod node_list; // `kube-vip node`: lists the nodes and checks changes of the list
+mod node_list; // lists the nodes, and checks changes of `nodes`
 mod off_parts; // parts that may fail while the others work
 mod reload; // applies a changed configuration file on this node
-mod shared_config; // `kube-vip reload`: applies a changed configuration file on all nodes
 pub mod snapshot; // what `kube-vip status` shows
 mod systemd_notifier; // reports the state to systemd
 

@@ -10,14 +10,15 @@ use crate::{Node, lan, settings, unit};
 use kube_vip_balancer::FailingService;
 use kube_vip_common::gather::Gather;
 use kube_vip_common::text::join_first;
-use kube_vip_config::VipConfig;
-use kube_vip_holds::{Fitness, Instant};
+use kube_vip_config::{Config, VipConfig};
+use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::picture::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
 use kube_vip_status::{BackendState, BalancerStatus, explanation};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
@@ -180,7 +181,13 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
             problems.push(problem);
         }
     };
+    if let Some(problem) = &config.file_problem {
+        add(Error, "config", explanation::describe_last_config(problem));
+    }
     if let Some(cluster) = node.cluster() {
+        if let Some(text) = explain_node_change(&config, &cluster.consensus.members().voters()) {
+            add(Warning, "nodes", text);
+        }
         if !cluster.consensus.raft_status().is_disk_ok {
             add(Error, "disk", "can't write to the state directory. The log has details; the disk may be full or defective".into());
         }
@@ -252,6 +259,18 @@ fn explain_unheard(node: &Node, vip: &VipConfig, local: &Address) -> Option<Stri
         ids => join_first(ids, " and "),
     };
     Some(format!("{} doesn't hear {others} on {}. Check the switch there", node.me, vip.interface))
+}
+
+/// Returns what to do if the voters aren't the nodes that the file lists.
+fn explain_node_change(config: &Config, voters: &BTreeSet<NodeId>) -> Option<String> {
+    let listed = settings::configured_nodes(config).ids;
+    let id = listed.symmetric_difference(voters).next()?;
+    let state = if voters.contains(id) { "still has a vote" } else { "has no vote yet" };
+    (!voters.is_empty() && config.voter_names().is_none()).then(|| {
+        format!(
+            "a change of `nodes` is incomplete: {id} {state}. All nodes in the file must run, with the same `nodes`"
+        )
+    })
 }
 
 impl Obstacle {

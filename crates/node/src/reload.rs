@@ -1,7 +1,10 @@
 //! Applies a changed configuration file on this node without a restart: all changes or none.
+//!
+//! Each machine owns its file. No daemon writes it, and the other nodes aren't asked.
 
 use super::daemon::Daemon;
 use super::error::ReloadError;
+use kube_vip_cluster::peers::joining::find_secret_mismatches;
 use kube_vip_config::preflight;
 use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff};
 use kube_vip_keeper::ToKeeper;
@@ -17,10 +20,11 @@ use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How often to check whether a file that could not be used at the start can be used again.
-const FILE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long to wait for another reader of the file: a command and the log may need it at once.
-const READ_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often to check that the last configuration is still saved, and whether a file that could not
+/// be used at the start can be used again.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long `status` waits for the file.
+const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of problems in one log line.
 const MAX_LOGGED_LINES: usize = 5;
 
@@ -34,59 +38,96 @@ impl Daemon {
             if self.stopping.get() {
                 return;
             }
-            let command = Reload { fingerprint: None, discard: false };
-            let timeout = control_socket::command_timeout(&command, self.config.timing.lease);
-            let result = runtime::timeout(timeout, self.reload_all(None)).await;
-            let timed_out = ReloadError::TimedOut(self.config.file.clone(), timeout);
-            match result.unwrap_or(Err(timed_out.into())) {
-                Ok(text) => info!("{text}"),
-                Err(why) => error!("{}", to_one_line(&why.to_string())),
+            let command = Reload { fingerprint: None };
+            let timeout = control_socket::command_timeout(&command, self.config().timing.lease);
+            let result = runtime::timeout(timeout, self.reload(None)).await;
+            let timed_out = ReloadError::TimedOut(self.config().file.clone(), timeout);
+            match result.unwrap_or(Err(timed_out)) {
+                Ok(text) => info!("{}", to_one_line(&text)),
+                Err(why) => error!("the change was refused: {}", to_one_line(&why.to_string())),
             }
         }
     }
 
     /// Reads and checks this node's file and its secrets. With `checked_fingerprint`, the text must
     /// be the same that the `kube-vip reload` command has checked.
-    pub(super) async fn read_file(
+    async fn read_file(
         &self,
         checked_fingerprint: Option<u64>,
     ) -> Result<ResolvedConfig, ReloadError> {
-        let (file, running) = (&self.config.file, Config::clone(&self.running.borrow()));
+        let running = Config::clone(&self.config());
         // Writing votes to the disk needs the same few threads. They must not all hang here.
-        let lock = runtime::timeout(READ_LOCK_TIMEOUT, self.read_lock.lock_arc()).await;
-        let lock = lock.map_err(|_| ReloadError::StillReading(file.clone()))?;
+        let lock = self.read_lock.try_lock_arc();
+        let lock = lock.ok_or_else(|| ReloadError::StillReading(running.file.clone()))?;
         let load = move || {
             let _lock = lock;
             load_config(&running)
         };
         let loaded = runtime::run_blocking(load).await??;
         if checked_fingerprint.is_some_and(|checked| checked != loaded.fingerprint) {
-            return Err(ReloadError::OtherText(file.clone()));
+            return Err(ReloadError::OtherText(loaded.config.file));
         }
         Ok(loaded)
     }
 
-    /// Applies this node's file on this node.
+    /// Applies this node's file. Returns what has changed, and what is left to do on other nodes.
     pub(super) async fn reload(
         &self,
         checked_fingerprint: Option<u64>,
     ) -> Result<String, ReloadError> {
         let _reload_notice = self.systemd_notifier.notify_reload();
-        let running = self.running.borrow().clone();
-        let file = running.file.display();
+        let running = self.config();
         let ResolvedConfig { config: new, warnings, .. } =
             self.read_file(checked_fingerprint).await?;
         let failed = |why| ReloadError::InFile(running.file.clone(), Box::new(why));
         let changes = diff::list_changes(&running, &new).map_err(|e| failed(e.into()))?;
+        self.check_node_change(&new).map_err(|e| failed(e.into()))?;
+        self.check_new_secrets(&new).await?;
         self.apply_config(new, ToKeeper::Reload).await.map_err(failed)?;
         self.save_config().await;
         launcher::reload_programs();
         warnings.iter().for_each(|warning| warn!("{warning}"));
-        Ok(if changes.is_empty() {
-            format!("{file}: nothing has changed")
+        let file = running.file.display();
+        let mut lines = vec![match &changes[..] {
+            "" => format!("{file}: nothing has changed"),
+            _ => format!("{file} was applied: {changes}"),
+        }];
+        if let Some(cluster) = self.node.cluster() {
+            cluster.update_reports(&self.node).await;
+            lines.extend(cluster.list_outdated_peers(&self.node));
+        }
+        Ok(lines.join("\n"))
+    }
+
+    /// Refuses secrets that would cut this node off from all its peers. A first secret has to.
+    async fn check_new_secrets(&self, new: &Config) -> Result<(), ReloadError> {
+        let (old, secrets) = (&self.config().secrets, new.secrets.clone());
+        let connected = self.node.peers().into_iter().filter(|peer| peer.problem.is_none());
+        let peers: Vec<_> = connected.map(|peer| peer.address).collect();
+        if peers.is_empty() || old.iter().all(|secret| secrets.contains(secret)) {
+            return Ok(());
+        }
+        let is_cut_off = move || find_secret_mismatches(&peers, &secrets).len() == peers.len();
+        if runtime::run_blocking(is_cut_off).await? {
+            Err(ReloadError::OtherSecret)
         } else {
-            format!("{file} was applied: {changes}")
+            Ok(())
+        }
+    }
+
+    /// For `status`: returns what to do if the file has changes that this node doesn't run with.
+    pub(super) async fn explain_unapplied_edit(&self) -> Option<String> {
+        let running = self.config();
+        let text = runtime::timeout(STATUS_READ_TIMEOUT, self.read_text()).await.ok()??;
+        (*text != *running.text && running.file_problem.is_none()).then(|| {
+            let file = running.file.display();
+            format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`")
         })
+    }
+
+    async fn read_text(&self) -> Option<String> {
+        let file = self.config().file.clone();
+        runtime::run_blocking(move || std::fs::read_to_string(file).ok()).await.ok()?
     }
 
     /// Replaces the running configuration. `request` makes the keeper read what has changed.
@@ -95,7 +136,7 @@ impl Daemon {
         new: Config,
         request: ToKeeper,
     ) -> Result<(), ReloadError> {
-        let running = self.running.borrow().clone();
+        let running = self.config();
         self.balancer.apply_config((&new).into()).await?;
         // It is always asked: after an earlier timeout, it may have other addresses than the daemon.
         if let Err(why) = self.node.reload_keeper(request).await
@@ -106,37 +147,51 @@ impl Daemon {
             return Err(why);
         }
         self.node.configure(&self.with_service_addresses(&new));
-        if running.secrets != new.secrets {
-            info!("the nodes' secrets have changed: there are {} now", new.secrets.len());
-        }
-        *self.running.borrow_mut() = Rc::new(new);
+        *self.config.borrow_mut() = Rc::new(new);
         self.node.notify_change();
         Ok(())
     }
 
     /// Saves the running configuration, for a start at which the file can't be used.
-    pub(super) async fn save_config(&self) {
-        let running = self.running.borrow().clone();
-        let running = (*running).clone();
-        let saved = runtime::run_blocking(move || LastConfig::save(&running)).await;
-        if let Ok(Err(why)) = saved {
+    async fn save_config(&self) {
+        if let Err(why) = self.try_save_config().await {
             warn!(
                 "{why}. If the configuration file can't be read at the next start, this node can't start"
             );
         }
     }
 
-    /// Saves the configuration after the start. If it already is the last one that worked, checks
-    /// whether the file can be used again: perhaps its permissions were corrected, or this node's
-    /// address is back. If somebody has edited the file, `kube-vip reload` is necessary.
+    async fn try_save_config(&self) -> Result<(), ReloadError> {
+        let running = Config::clone(&self.config());
+        Ok(runtime::run_blocking(move || LastConfig::save(&running)).await??)
+    }
+
+    /// Writes the state directory again after somebody has deleted it. Returns `None` if that fails.
+    async fn restore_state(&self) -> Option<()> {
+        if let Some(cluster) = self.node.cluster() {
+            cluster.consensus.save_again().await.ok()?;
+        }
+        self.try_save_config().await.ok()
+    }
+
+    /// Keeps the running configuration saved. If it is the last one that worked, checks whether the
+    /// file can be used again: perhaps its permissions were corrected, or this node's address is
+    /// back. If somebody has edited the file, `kube-vip reload` is necessary.
     pub(super) async fn keep_last_config(self: Rc<Self>) {
         self.save_config().await;
-        while self.running.borrow().file_problem.is_some() {
-            runtime::sleep(FILE_RETRY_INTERVAL).await;
-            let _lock = self.command_lock.lock().await;
-            let is_same = |text: String| *text == *self.running.borrow().text;
-            if self.read_own_text().await.is_ok_and(is_same) && self.reload(None).await.is_ok() {
-                info!("{} can be used again", self.config.file.display());
+        loop {
+            runtime::sleep(FILE_CHECK_INTERVAL).await;
+            let config = self.config();
+            if LastConfig::is_missing(&config) && self.restore_state().await.is_some() {
+                warn!("files were missing in {}: wrote them again", config.state_dir.display());
+            }
+            if config.file_problem.is_some()
+                && self.read_text().await.is_some_and(|text| *text == *config.text)
+            {
+                let _lock = self.command_lock.lock().await;
+                if self.reload(None).await.is_ok() {
+                    info!("{} can be used again", config.file.display());
+                }
             }
         }
     }
@@ -148,6 +203,7 @@ fn load_config(running: &Config) -> Result<ResolvedConfig, ReloadError> {
     if File::open(file).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
         return Err(ReloadError::NotReadable { file: file.clone() });
     }
+    preflight::check_file_owner(file)?;
     Ok(preflight::check_machine(config::load(file, &running.overrides)?, Some(running))?)
 }
 

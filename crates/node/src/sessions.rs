@@ -23,6 +23,9 @@ pub struct Sessions {
     me: NodeId,
     pub voter: Voter,
     pub candidate: Candidate,
+    /// The voter allows no longer lease, whatever another node's file says. If this node loses its
+    /// disk, its own file is all that says how long it must grant nothing.
+    pub max_lease: Duration,
     outputs: VecDeque<SessionOutput>,
 }
 
@@ -30,7 +33,8 @@ impl Sessions {
     pub fn new(me: NodeId, run: RunId, timing: Timing, saved: Limits, now: Instant) -> Self {
         let mut candidate = Candidate::new(me.clone(), run, timing);
         candidate.handle(CandidateInput::Connected(me.clone()), now);
-        Self { me, voter: Voter::new(run, saved, now), candidate, outputs: VecDeque::new() }
+        let (voter, max_lease) = (Voter::new(run, saved, now), timing.spare_lease());
+        Self { me, voter, candidate, max_lease, outputs: VecDeque::new() }
     }
 
     pub fn handle_voter(&mut self, input: VoterInput, now: Instant) {
@@ -78,7 +82,10 @@ impl Sessions {
     fn deliver(&mut self, from: NodeId, message: PeerMessage, now: Instant) {
         match message {
             PeerMessage::Candidate(it) => self.voter.handle(VoterInput::Message(from, it), now),
-            PeerMessage::Heartbeat(it) => self.voter.handle(VoterInput::Heartbeat(from, it), now),
+            PeerMessage::Heartbeat(mut it) => {
+                it.lease = it.lease.min(self.max_lease);
+                self.voter.handle(VoterInput::Heartbeat(from, it), now)
+            }
             PeerMessage::Voter(it) => self.candidate.handle(CandidateInput::Message(from, it), now),
             PeerMessage::Ack(it) => self.candidate.handle(CandidateInput::Ack(from, it), now),
             PeerMessage::History(_) | PeerMessage::Unknown => {}

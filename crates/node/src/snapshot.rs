@@ -1,7 +1,7 @@
 //! Collects what `kube-vip status` shows. The log and systemd use the same information.
 
 use crate::address::Address;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, explain_other_settings};
 use crate::fitness::Obstacle;
 use crate::spread::Spread;
 use crate::{Node, core, lan, machine, ports, settings};
@@ -10,10 +10,10 @@ use kube_vip_cluster::history::{Arrival, Change, Event};
 use kube_vip_cluster::peers::PeerView;
 use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, VipConfig};
-use kube_vip_holds::{Bidder, Instant, NodeId, fingerprint};
+use kube_vip_holds::{Bidder, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::explanation::{self, format_elapsed};
-use kube_vip_status::picture::{self, Impact, MachineStatus, ObstacleStatus};
+use kube_vip_status::picture::{self, Impact, MachineStatus, ObstacleStatus, Problem, Severity};
 use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeRole, NodeStatus};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::now;
@@ -109,8 +109,7 @@ pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
         machine: machine::describe(node),
         ports: cluster.port_findings.borrow().clone(),
         has_log: !cluster.consensus.raft_status().has_no_log,
-        config_fingerprint: fingerprint(config.text.bytes()),
-        config_problem: cluster.config_problem.borrow().clone(),
+        settings: config.digest.clone(),
     }
 }
 
@@ -130,10 +129,7 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     let (raft, reports, config) =
         (cluster.consensus.raft_status(), cluster.reports.borrow(), node.config());
     for peer in node.peers() {
-        let row = MachineStatus {
-            file: cluster.config_differences.borrow().get(&peer.id).cloned(),
-            ..peer_status(&config, &peer, reports.get(&peer.id).map(|(report, _)| report))
-        };
+        let row = peer_status(&config, &peer, reports.get(&peer.id).map(|(report, _)| report));
         status.peers.insert(status.peers.partition_point(|other| other.id < row.id), row);
     }
     let members = cluster.consensus.members();
@@ -154,7 +150,6 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     status.voters = members.voters().iter().map(NodeId::to_string).collect();
     status.lease_votes = node.leases.could_break_ties(node);
     status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
-    status.config_problem.clone_from(&cluster.config_problem.borrow());
 }
 
 fn address_status(
@@ -265,6 +260,13 @@ fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) ->
         problem: peer.problem.clone(),
         ..report.map(|it| it.machine.clone()).unwrap_or_default()
     };
+    if let Some(text) = report.and_then(|it| explain_other_settings(config, &row.id, it)) {
+        row.problems.push(Problem {
+            severity: Severity::Warning,
+            topic: "config".to_owned(),
+            text,
+        });
+    }
     for vip in &config.vips {
         if report.is_some_and(|it| !it.addresses.contains_key(&vip.address)) {
             let lack = ObstacleStatus::new(Impact::Unable, "its configuration lacks it");

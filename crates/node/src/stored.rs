@@ -45,7 +45,6 @@ mod tests {
         check::<kube_vip_holds::Limits>("state-limits");
         check::<kube_vip_cluster::history::History>("state-history");
         check::<crate::pair::Saved>("state-pair");
-        check::<kube_vip_holds::EntryId>("state-had-config");
         frozen::check_type::<kube_vip_config::LastConfig>("state-last-config");
         for name in kube_vip_config::STATE_FILES {
             assert!(frozen::path(&format!("state-{name}")).exists(), "{name} has no samples");

@@ -37,10 +37,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response. The JSON of an address has about a kilobyte.
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
-/// If a node with a new configuration doesn't reach a majority within this time, it returns to the
-/// previous configuration.
-pub const CONFIG_TRIAL_DURATION: Duration = Duration::from_secs(30);
-
 /// How long a node may take to ask at all ports of an address.
 pub const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -55,11 +51,9 @@ pub trait ControlHandler {
     fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult>;
 }
 
-/// Returns how long a command may take: a move of an address, and if that fails an election. After
-/// a reload, all nodes may have to return to the previous configuration.
+/// Returns how long a command may take: a move of an address, and if that fails an election.
 pub fn command_timeout(command: &ControlCommand, lease: Duration) -> Duration {
     let work = match command {
-        ControlCommand::Reload { .. } => CONFIG_TRIAL_DURATION,
         ControlCommand::AskAsClient { .. } => DRILL_TIMEOUT,
         _ => Duration::ZERO,
     };

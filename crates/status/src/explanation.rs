@@ -104,8 +104,7 @@ pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
             return Some(format!("{}. Another node may have the address", explain_no_link(a)));
         }
         return Some(format!(
-            "this machine has lost its own address, {address}. If all machines have new addresses (a new router), write them into the configuration on every machine, restart kube-vip on each, and run `sudo kube-vip reload` on one. Otherwise give it back, or run `sudo kube-vip node replace {}:NEW_ADDRESS` on another node, and here `sudo kube-vip join` with that node's address",
-            s.id
+            "this machine has lost its own address, {address}. Give it back, or write the new one into `nodes` on every machine, restart kube-vip here, and run `sudo kube-vip reload` on the others. If all machines have new addresses (a new router), restart kube-vip on each"
         ));
     }
     if let Some(peer) =
@@ -118,7 +117,7 @@ pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
         ));
     }
     (s.role == NodeRole::Joining).then(|| {
-        "this node has no vote yet, so it doesn't know who has the address. It gets one when the configurations of most nodes list it: check that with `kube-vip node list` on another node"
+        "this node has no vote yet, so it doesn't know who has the address. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`"
             .to_owned()
     })
 }

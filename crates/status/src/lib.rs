@@ -48,9 +48,6 @@ pub struct NodeStatus {
     pub cordoned: bool,
     /// True if its configuration makes it a witness: it votes, but never holds addresses.
     pub witness: bool,
-    /// Why this node doesn't use the configuration that the nodes agreed on, or what to do about a
-    /// changed file.
-    pub config_problem: Option<String>,
     /// This node's own IP address, if the machine doesn't have it any more.
     pub lost_address: Option<String>,
     /// Parts of this node that don't work, such as the status page, each with the reason.

@@ -6,16 +6,13 @@
 
 use crate::outlook::{self, Bids};
 use crate::{AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, explanation};
-use kube_vip_common::text::join_first;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::net::IpAddr;
 
 /// Nodes send something every second. One that is silent for this many ms isn't connected.
 const SILENCE_MS: u64 = 3000;
 
-/// One machine. The fields up to `file` are what this node sees of it, the others its own words.
+/// One machine. The fields up to `problem` are what this node sees of it, the others its own words.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MachineStatus {
@@ -28,8 +25,6 @@ pub struct MachineStatus {
     pub refuses: bool,
     /// Why it isn't connected.
     pub problem: Option<String>,
-    /// Differences or problems of its configuration.
-    pub file: Option<PeerConfigStatus>,
     /// True if it runs, as far as any node knows. Set by [`judge`].
     pub is_running: bool,
     /// The nodes that it is connected to. `None` if it didn't answer the last request for a report.
@@ -117,31 +112,6 @@ pub enum Health {
     Failing,
 }
 
-/// How a peer's configuration differs from this node's.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerConfigStatus {
-    /// Addresses that its configuration lacks, sorted.
-    pub lacks: Vec<IpAddr>,
-    /// Addresses that only its configuration has.
-    pub more: Vec<IpAddr>,
-    /// Why it doesn't use the configuration that the nodes agreed on.
-    pub problem: Option<String>,
-}
-
-impl fmt::Display for PeerConfigStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(problem) = &self.problem {
-            return f.write_str(problem);
-        }
-        let (lacks, more) = (join_first(&self.lacks, ", "), join_first(&self.more, ", "));
-        match (self.lacks.is_empty(), self.more.is_empty()) {
-            (false, true) => write!(f, "its configuration has no {lacks}"),
-            (false, false) => write!(f, "its configuration has no {lacks}, but {more}"),
-            (true, _) => write!(f, "its configuration also has {more}"),
-        }
-    }
-}
-
 impl ObstacleStatus {
     pub fn new(impact: Impact, reason: impl Into<String>) -> Self {
         Self { impact, reason: reason.into(), failing_ms: None }
@@ -212,7 +182,6 @@ impl MachineStatus {
     fn needs_attention(&self) -> bool {
         let mut backends = self.balancers.iter().flat_map(|balancer| &balancer.backends);
         !self.is_running
-            || self.file.is_some()
             || self.obstacles.values().any(ObstacleStatus::is_fault)
             || self.problems.iter().any(|problem| problem.severity != Severity::Note)
             || backends.any(|backend| backend.state == BackendState::Down)

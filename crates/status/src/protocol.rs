@@ -78,13 +78,11 @@ pub enum ControlCommand {
     Uncordon {
         node: Option<String>,
     },
-    /// Use this node's configuration file on all nodes.
+    /// Apply this node's configuration file.
     Reload {
         /// [`ResolvedConfig::fingerprint`](kube_vip_config::ResolvedConfig::fingerprint) of the file
         /// that the user's command has checked.
         fingerprint: Option<u64>,
-        /// Instead, restore the configuration that the nodes agreed on.
-        discard: bool,
     },
     ListNodes,
     /// Repair the cluster if the nodes can't agree on changes any more.

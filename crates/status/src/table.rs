@@ -78,8 +78,7 @@ fn describe_contact(s: &NodeStatus, peer: &MachineStatus) -> String {
         None => "never seen".to_owned(),
     };
     let problem = peer.problem.as_ref().map(|reason| format!(" [{reason}]")).unwrap_or_default();
-    let file = peer.file.as_ref().map(|file| format!("; {file}")).unwrap_or_default();
-    format!("{}  {contact}{problem}{file}", peer.id)
+    format!("{}  {contact}{problem}", peer.id)
 }
 
 #[derive(Default)]

@@ -18,8 +18,6 @@ pub const CAP_SETUID: u32 = 7;
 pub const CAP_NET_BIND_SERVICE: u32 = 10;
 pub const CAP_NET_ADMIN: u32 = 12;
 pub const CAP_NET_RAW: u32 = 13;
-/// To lock memory, to raise the priority, and to raise limits.
-const PRIORITY_CAPABILITIES: [u32; 3] = [14, 23, 24];
 
 // The sets have 64 bits. The kernel returns EINVAL for capabilities that it doesn't know.
 const LAST_CAPABILITY: u32 = 63;
@@ -113,28 +111,9 @@ pub fn can_change_user() -> bool {
         && host::read_proc("self/setgroups").is_none_or(|text| text != "deny")
 }
 
-/// Like [`drop_privileges`], but keeps the capabilities that the keeper needs.
-pub fn become_keeper_user(user: &str) -> io::Result<()> {
-    let network = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_NET_BIND_SERVICE];
-    change_user(Some(user), &[network, PRIORITY_CAPABILITIES].concat())
-}
-
-/// Drops the capabilities that only the keeper needs. Root keeps them: it has to start programs and to
-/// change its user, and only reads a file that nobody else can change.
-pub fn leave_network_to_keeper() -> io::Result<()> {
-    if geteuid().is_root() {
-        return Ok(());
-    }
-    keep_only_capabilities(&[&[CAP_NET_BIND_SERVICE][..], &PRIORITY_CAPABILITIES].concat())
-}
-
 /// Changes to `user` (name or number) and its primary group if there is one, leaves all other
 /// groups then, and drops all capabilities except NET_BIND_SERVICE.
 pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
-    change_user(user, &[CAP_NET_BIND_SERVICE])
-}
-
-fn change_user(user: Option<&str>, capabilities: &[u32]) -> io::Result<()> {
     let (uid, gid) = find_user_ids(user)?;
 
     empty_bounding_set(); // needs CAP_SETPCAP, which is lost below
@@ -149,7 +128,7 @@ fn change_user(user: Option<&str>, capabilities: &[u32]) -> io::Result<()> {
             .map_err(error_context(&format!("become user {uid} (needs CAP_SETUID)")))?;
         prctl(libc::PR_SET_KEEPCAPS, 0).map_err(error_context("stop keeping capabilities"))?;
     }
-    keep_only_capabilities(capabilities).map_err(error_context("drop capabilities"))
+    keep_only_capabilities(&[CAP_NET_BIND_SERVICE]).map_err(error_context("drop capabilities"))
 }
 
 /// Returns the user's ID and the ID of its primary group. `user` is a name or number. By default,

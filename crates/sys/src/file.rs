@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// Writes a new file beside the old one and renames it. The new content survives a power failure as
@@ -19,18 +19,6 @@ pub fn replace_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Like [`replace_file`]. Everybody can read the file, whatever the umask is.
 pub fn replace_public_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace(path, bytes, 0o600, &|file| file.set_permissions(Permissions::from_mode(0o644)))
-}
-
-/// Like [`replace_file`], but keeps the file's permissions and group, and replaces the target of a symbolic
-/// link instead of the link.
-pub fn replace_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let path = path.canonicalize()?;
-    let old = path.metadata()?;
-    replace(&path, bytes, 0o600, &|file| {
-        // Only root and members of the group may set it. For others, the directory decides.
-        let _ = fchown(file, None, Some(old.gid()));
-        file.set_permissions(old.permissions())
-    })
 }
 
 /// The new file is created with `mode`, and passed to `prepare` while it is still empty.

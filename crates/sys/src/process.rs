@@ -84,16 +84,7 @@ fn close_other_fds(keep: RawFd) {
 /// Returns a child that has ended with its exit code, or 128 + the number of the signal that killed
 /// it, as in a shell. Returns `None` if no other child has ended.
 pub fn reap_child() -> Option<(Pid, u8)> {
-    wait(Some(WaitPidFlag::WNOHANG))
-}
-
-/// Like [`reap_child`], but waits until one ends.
-pub fn wait_for_child() -> Option<(Pid, u8)> {
-    wait(None)
-}
-
-fn wait(flags: Option<WaitPidFlag>) -> Option<(Pid, u8)> {
-    match waitpid(None, flags) {
+    match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
         Ok(WaitStatus::Exited(child, code)) => Some((child, code as u8)),
         Ok(WaitStatus::Signaled(child, signal, _)) => Some((child, 128 + signal as u8)),
         _ => None,

@@ -115,7 +115,7 @@ mod tests {
             ("recover", "node recover"),
             ("drain -c f", "node drain -c f"),
             ("cleanup --config=f", "node cleanup --config f"),
-            ("node -cf add a:10.0.0.1", "node add -c f a:10.0.0.1"),
+            ("node -cf list", "node list -c f"),
             ("help", "--help"),
             ("help keygen", "sample secret --help"),
             ("start -c f --disableVIP", "start -c f --never-hold"),

@@ -26,8 +26,7 @@
 - name: Start it
   ansible.builtin.systemd: {name: kube-vip, enabled: true, state: started}
 
-- name: Apply the configuration on all machines
+- name: Apply the configuration
   ansible.builtin.command: /usr/local/bin/kube-vip reload
-  run_once: true
   register: kube_vip_reload
   changed_when: "'nothing has changed' not in kube_vip_reload.stdout"

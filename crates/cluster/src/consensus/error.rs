@@ -80,8 +80,6 @@ pub enum WriteError {
     Unconfirmed,
     #[error("{0} is not a member of this cluster")]
     NoMember(NodeId),
-    #[error("another new configuration is still on trial: try again in a minute")]
-    ConfigOnTrial,
     #[error("too many nodes are cordoned: uncordon one first")]
     TooManyCordons,
     #[error("the log has no room for that")]

@@ -85,11 +85,6 @@ impl RaftSupervisor {
 
     /// Asks all nodes for their state. Returns what those that answer report, including this one.
     pub async fn query_members(&self) -> BTreeMap<NodeId, MemberInfo> {
-        self.query_members_within(MEMBER_INFO_TIMEOUT).await
-    }
-
-    /// Does the same, and waits this long for the answers.
-    pub async fn query_members_within(&self, timeout: Duration) -> BTreeMap<NodeId, MemberInfo> {
         let mut ids = self.configured_ids();
         ids.extend(
             self.client
@@ -99,8 +94,8 @@ impl RaftSupervisor {
                 .flat_map(|list| list.nodes().map(|(id, _)| id.clone())),
         );
         let query = |id: &NodeId| {
-            let response =
-                self.client.transport.send_request(id, ConsensusRequest::GetMemberInfo, timeout);
+            let request = ConsensusRequest::GetMemberInfo;
+            let response = self.client.transport.send_request(id, request, MEMBER_INFO_TIMEOUT);
             let id = id.clone();
             runtime::spawn(async move { response.await.ok().map(|response| (id, response)) })
         };
@@ -124,6 +119,7 @@ impl RaftSupervisor {
         let answers = self.query_members().await;
         if membership_rules::is_bootstrap_node(&self.client.me, &configured, &answers)
             && self.client.store.is_empty()
+            && !self.must_stay_out()
         {
             let count = configured.founders().len();
             info!("new cluster: this node writes the first list of {count} members");

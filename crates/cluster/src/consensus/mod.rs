@@ -1,7 +1,7 @@
 //! The log that all members share, kept by openraft.
 //!
-//! It records what administrators have decided: the members, the configuration, cordons and
-//! handovers. Only the list of members is needed to keep an address on one node, because holders
+//! It records what administrators have decided: the members, cordons and handovers.
+//! Only the list of members is needed to keep an address on one node, because holders
 //! count their majority by it. No address waits for the log when it moves.
 //!
 //! ```text
@@ -26,9 +26,9 @@ mod validate; // rejects data that would crash openraft
 pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use types::{
-    ClusterCommand, ConfigChange, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo,
-    NodeReport, Objection, PairReport, PortAnswer, PortFinding, ReplyCount, RouterReads,
-    RouterTest, VoterChoice,
+    ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
+    Objection, PairReport, PortAnswer, PortFinding, ReplyCount, RouterReads, RouterTest,
+    VoterChoice,
 };
 
 use kube_vip_holds::{EntryId, Members, NodeId};
@@ -71,6 +71,12 @@ pub trait ConsensusTransport {
         request: ConsensusRequest,
         limit: Duration,
     ) -> LocalFuture<Result<ConsensusResponse, RequestError>>;
+
+    /// Returns true if a running node refuses this one because their files list other nodes or
+    /// addresses, or if that isn't known yet.
+    fn may_be_refused(&self) -> bool {
+        false
+    }
 }
 
 /// The state of raft on this node, for `status`.
@@ -153,28 +159,6 @@ impl Consensus {
     /// write to their disks.
     pub fn state(&self) -> Rc<ClusterState> {
         self.0.client.store.decisions().state
-    }
-
-    /// Returns a [`state`](Self::state) with all that was committed before the call, also if this
-    /// node has been away. A majority has each committed entry, so this waits until a majority has
-    /// no entry that the state lacks (a quorum read).
-    ///
-    /// # Errors
-    /// That hasn't happened by the time an election should be over.
-    pub async fn confirmed_state(&self) -> Result<Rc<ClusterState>, WriteError> {
-        let deadline = now() + ELECTION_TIMEOUT;
-        while now() < deadline {
-            let answers = self.0.query_members_within(ELECTION_TIMEOUT / 8).await;
-            let own = self.0.client.store.decisions();
-            let has_nothing_newer = |id: &NodeId| {
-                answers.get(id).is_some_and(|info| info.caught_up && info.last_entry <= own.last)
-            };
-            if self.members().has_majority(has_nothing_newer) {
-                return Ok(own.state);
-            }
-            sleep(ELECTION_TIMEOUT / 40).await;
-        }
-        Err(WriteError::NoLeader)
     }
 
     /// Waits until [`members`](Self::members), [`state`](Self::state) or
@@ -274,6 +258,14 @@ impl Consensus {
     /// Why it isn't possible, and what to do instead.
     pub async fn recover(&self) -> Result<String, RecoveryError> {
         self.0.recover().await
+    }
+
+    /// Writes the vote and the log again, after somebody has deleted them.
+    ///
+    /// # Errors
+    /// The disk can't be written.
+    pub async fn save_again(&self) -> Result<(), StorageError> {
+        self.0.client.store.save_all().await
     }
 
     /// Stops raft and waits until everything is on the disk.

@@ -1,12 +1,12 @@
 //! Sends openraft's requests to the other members and checks their responses.
 
 use super::ConsensusTransport;
-use super::cluster_state::{ClusterState, MAX_CONFIG_BYTES};
+use super::cluster_state::ClusterState;
 use super::membership_rules::voters_fingerprint_for;
 use super::store::RaftStore;
 use super::types::{
-    AppendEntriesRequest, AppendEntriesResponse, ClusterCommand, ConfiguredNodes, ConsensusRequest,
-    ConsensusResponse, LogEntry, NodeId, RPCError, RaftRequest, RaftSnapshot, SnapshotResponse,
+    AppendEntriesRequest, AppendEntriesResponse, ConfiguredNodes, ConsensusRequest,
+    ConsensusResponse, NodeId, RPCError, RaftRequest, RaftSnapshot, SnapshotResponse,
     StreamingError, TypeConfig, Unreachable, Vote, VoteRequest, VoteResponse,
 };
 use super::validate::{self, RaftRefusal};
@@ -15,7 +15,7 @@ use kube_vip_sys::runtime::{Notify, now, sleep};
 use log::warn;
 use openraft::errors::ReplicationClosed;
 use openraft::network::RPCOption;
-use openraft::{EntryPayload, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -84,23 +84,6 @@ impl RaftNetworkFactory<TypeConfig> for RaftPeerFactory {
     async fn new_client(&mut self, target: NodeId, _node: &()) -> RaftPeer {
         RaftPeer { client: self.0.clone(), target }
     }
-}
-
-/// Returns how many of these entries fit into one frame. Most are small, but some contain a whole
-/// configuration file.
-fn count_fitting_entries(entries: &[LogEntry]) -> usize {
-    let mut bytes = 0;
-    let fits = |entry: &&LogEntry| {
-        bytes += match &entry.payload {
-            EntryPayload::Normal(ClusterCommand::CommonConfig { text, .. }) => text.len(),
-            EntryPayload::Normal(ClusterCommand::ChangeConfig(file)) => {
-                file.text.len() + file.previous_text.len()
-            }
-            _ => 0,
-        };
-        bytes <= 2 * MAX_CONFIG_BYTES
-    };
-    entries.iter().take_while(fits).count().max(1.min(entries.len()))
 }
 
 impl RaftPeer {
@@ -174,16 +157,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
 
     async fn append_entries(
         &mut self,
-        mut rpc: AppendEntriesRequest,
+        rpc: AppendEntriesRequest,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse, RPCError> {
-        let entry_count = rpc.entries.len();
-        rpc.entries.truncate(count_fitting_entries(&rpc.entries));
-        let last_sent = rpc
-            .entries
-            .last()
-            .filter(|_| rpc.entries.len() < entry_count)
-            .map(|entry| entry.log_id.clone());
         let sent = AppendEntriesRequest { entries: Vec::new(), ..rpc.clone() };
         let answer = |response| match response {
             ConsensusResponse::Append(answer) => {
@@ -191,9 +167,6 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
                 Ok(match answer {
                     AppendEntriesResponse::HigherVote(vote) => {
                         AppendEntriesResponse::HigherVote(self.attribute_vote(vote))
-                    }
-                    AppendEntriesResponse::Success if last_sent.is_some() => {
-                        AppendEntriesResponse::PartialSuccess(last_sent)
                     }
                     answer => answer,
                 })

@@ -349,6 +349,14 @@ impl RaftSupervisor {
         })
     }
 
+    /// Returns true if this node is new, and a running node doesn't list it at its address.
+    ///
+    /// That node may belong to a cluster that new nodes would bootstrap a second time. Or it still
+    /// accepts the machine that this one replaces, and then two machines could vote in one name.
+    pub fn must_stay_out(&self) -> bool {
+        !self.client.store.has_caught_up() && self.client.transport.may_be_refused()
+    }
+
     /// Returns true if a candidate may lack an entry that this node had before it lost its state.
     ///
     /// This node's own log can't tell, so those of the other voters take its place. It doesn't wait
@@ -407,6 +415,9 @@ impl RaftSupervisor {
             }
             _ if !self.client.has_current_log() => {
                 ConsensusResponse::Refused("its log is outdated".to_string())
+            }
+            _ if self.must_stay_out() => {
+                ConsensusResponse::Refused("it waits until all running nodes list it".to_string())
             }
             // A node that can't write what was agreed on doesn't count as available.
             ConsensusRequest::GetMemberInfo if self.raft().is_none() => {

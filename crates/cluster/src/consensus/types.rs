@@ -4,6 +4,7 @@ use super::WriteError;
 use super::runtime::SmolRuntime;
 use super::store::AppliedState;
 use kube_vip_common::spread::SpreadChange;
+use kube_vip_config::diff::SettingsDigest;
 use kube_vip_holds::RunId;
 pub use kube_vip_holds::{EntryId, NodeId};
 use kube_vip_holds::{Router, Statement, TieBreaker};
@@ -103,27 +104,8 @@ pub enum ClusterCommand {
     HandOver { address: IpAddr, to: RunId, node: NodeId, ordered_by: NodeId },
     /// Cordons or uncordons a node.
     SetCordon { node: NodeId, is_cordoned: bool },
-    /// The nodes were started with this configuration file, so it is the agreed one. Ignored unless
-    /// the agreed one still comes from the entry `replaces`.
-    CommonConfig { text: String, replaces: Option<EntryId> },
-    /// Gives all nodes a new configuration file.
-    ChangeConfig(ConfigChange),
-    /// Ends the trial of the configuration from log entry `id`.
-    EndTrial {
-        id: EntryId,
-        /// Why all nodes return to the previous configuration. `None`: they keep the new one.
-        failed: Option<String>,
-    },
     /// Changes which nodes serve which clients of an address.
     ChangeSlots(Vec<SpreadChange>),
-}
-
-/// A new configuration file for all nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConfigChange {
-    pub text: String,
-    /// The previous configuration, to return to if the log has none yet.
-    pub previous_text: String,
 }
 
 impl fmt::Display for ClusterCommand {
@@ -145,16 +127,6 @@ pub enum ConsensusRequest {
     Raft(Option<u64>, RaftRequest),
     /// Asks the leader to write a command to the log.
     Write(ClusterCommand),
-    /// Asks if the member can use this configuration file.
-    CheckConfig {
-        text: String,
-        /// A random number, and the names of the sender's secrets for it. See
-        /// `peers::authentication`.
-        nonce: [u8; 32],
-        secrets: Vec<u8>,
-    },
-    /// Asks if the member uses the configuration from this log entry.
-    HasAdoptedConfig(EntryId),
     /// Asks for the result of the log, if that is newer than this entry.
     GetDecisions(Option<LogId>),
     /// Asks for a [`NodeReport`].
@@ -195,14 +167,8 @@ pub enum ConsensusResponse {
     Written(Result<EntryId, WriteError>),
     /// The member can't or won't answer, for this reason.
     Refused(String),
-    /// Answers `CheckConfig` and `AwaitSlots`.
+    /// Answers `AwaitSlots`.
     Done,
-    /// Answers `CheckConfig`: the node has a configuration file of its own, in the format from
-    /// before shared configurations, and keeps it.
-    KeepsOwnConfig,
-    /// Answers `HasAdoptedConfig`. `None`: the node is still working on it. An error: why it can't
-    /// use the configuration.
-    ConfigAdopted(Option<Result<(), Objection>>),
     /// Answers `GetDecisions`, and names the leader that the member follows.
     Decisions(Option<AppliedState>, Option<NodeId>),
     Report(Box<NodeReport>),
@@ -214,7 +180,7 @@ pub enum ConsensusResponse {
     Unknown,
 }
 
-/// Why a node can't use a configuration or a router. Other nodes only show it to people.
+/// Why a node can't use a router. Other nodes only show it to people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(transparent)]
 #[error("{0}")]
@@ -272,10 +238,7 @@ pub struct NodeReport {
     /// What it has found at the ports of the other machines.
     pub ports: Vec<PortFinding>,
     pub has_log: bool,
-    /// Fingerprint of the text of its configuration.
-    pub config_fingerprint: u64,
-    /// Why it doesn't use the configuration that the members agreed on.
-    pub config_problem: Option<String>,
+    pub settings: SettingsDigest,
 }
 
 /// The answer to a question at a port for clients.

@@ -6,6 +6,8 @@ use std::{fmt, io};
 
 #[derive(Debug)]
 pub enum ConnectionError {
+    /// The first attempt hasn't ended yet.
+    NotTried,
     /// The connection ended or failed.
     Io(io::Error),
     /// The other end broke the protocol or is not allowed to connect.
@@ -30,6 +32,7 @@ impl From<ProtocolError> for ConnectionError {
 impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            ConnectionError::NotTried => f.write_str("not connected yet"),
             ConnectionError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 f.write_str("it closed the connection")
             }
@@ -80,13 +83,13 @@ impl fmt::Display for ProtocolError {
             ProtocolError::MalformedFrame => f.write_str("it sent an invalid frame"),
             ProtocolError::UnexpectedFrame => f.write_str("it sent an unexpected kind of frame"),
             ProtocolError::OnlyPeerHasSecret => {
-                f.write_str("it has a secret and this node has none: copy its secret file to this node, then restart kube-vip here")
+                f.write_str("it has a secret and this node has none: copy its secret file to this node, then run `sudo kube-vip reload` here")
             }
             ProtocolError::OnlyThisNodeHasSecret => {
-                f.write_str("this node has a secret and it has none: copy this node's secret file there, then restart kube-vip there")
+                f.write_str("this node has a secret and it has none: copy this node's secret file there, then run `sudo kube-vip reload` there")
             }
             ProtocolError::DifferentSecret => f.write_str(
-                "it has a different secret: copy the secret file of one node to all others, then restart kube-vip there",
+                "it has a different secret: copy the secret file of one node to all others, then run `sudo kube-vip reload` there",
             ),
             ProtocolError::SecretNotProven => f.write_str("it does not know this node's secret"),
             ProtocolError::WrongFrameTag => f.write_str("a frame was changed, lost or repeated on the way"),

@@ -57,20 +57,20 @@ enum Mismatch {
 
 impl HelloRefusal {
     fn describe(&self) -> String {
-        let Self { caller, from, called, mismatch } = self;
+        let Self { called, mismatch, .. } = self;
         match mismatch {
             Mismatch::SameId => "has the same id as the node it connects to. Is one a copy of the \
                                  other's disk? Give each node its own id and address"
                 .to_owned(),
             Mismatch::NotFoundYet => format!("is new, and \"{called}\" hasn't found it yet"),
             Mismatch::NotListed => format!(
-                "is not in the configuration of \"{called}\". To add it, run `kube-vip node add \
-                 {caller}:{from}` there"
+                "is not in the configuration of \"{called}\". If it should be, add it to `nodes` \
+                 there, and run `sudo kube-vip reload`"
             ),
             Mismatch::OtherAddress(expected) => format!(
-                "should have the address {expected}. If it has moved, run `kube-vip node replace \
-                 {caller}:{from}` on a running node. If another machine replaced it, turn it off \
-                 or give it a new id"
+                "should have the address {expected}. If it has moved or is the new machine, correct \
+                 `nodes` on \"{called}\", and run `sudo kube-vip reload` there. If it was replaced, \
+                 switch it off"
             ),
             Mismatch::OtherNode(wanted) => format!(
                 "connected to \"{called}\" but expected \"{wanted}\". Correct the addresses in \
@@ -177,7 +177,7 @@ mod tests {
             (
                 hello("x", &all, "a"),
                 "10.0.0.9",
-                "\"x\" at 10.0.0.9 is not in the configuration of \"a\". To add it, run `kube-vip node add x:10.0.0.9`",
+                "\"x\" at 10.0.0.9 is not in the configuration of \"a\". If it should be, add it to `nodes`",
             ),
             (good.clone(), "10.0.0.9", "\"b\" at 10.0.0.9 should have the address 10.0.0.2"),
             (hello("b", &all, "c"), "10.0.0.2", "connected to \"a\" but expected \"c\""),

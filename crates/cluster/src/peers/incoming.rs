@@ -99,9 +99,8 @@ async fn send_config_file(
     channel: &Channel<impl PeerStream>,
     from: IpAddr,
 ) -> ConnectionError {
-    let Some(text) = network.handler.read_config_file().await else {
-        let why = "it wants to join, but this node's configuration file can't be read";
-        return ConnectionError::Closed(why.to_owned());
+    let Some(text) = network.handler.config_text() else {
+        return ConnectionError::Closed("it wants to join, but this node is stopping".to_owned());
     };
     info!("sending the configuration to {from}, which knows the secret and wants to join");
     let sent = channel.send(&[FrameBody::ConfigFile(text)]).await;

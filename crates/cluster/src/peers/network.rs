@@ -15,9 +15,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long a connection outlasts its secret. The peer may still have to learn of the change over it.
-const REPLACED_SECRET_TIME: Duration = Duration::from_secs(2);
-
 #[derive(Clone, Debug)]
 pub struct PeerNetworkSettings {
     /// This node, one of `members`.
@@ -78,10 +75,10 @@ pub trait PeerHandler {
     /// Returns true if this node is known to have no log yet.
     fn has_no_log(&self) -> bool;
 
-    /// Returns this node's configuration file, for a machine that knows the secret and wants to
-    /// join.
-    fn read_config_file(&self) -> LocalFuture<Option<String>> {
-        Box::pin(async { None })
+    /// Returns the text of the configuration that this node runs with, for a machine that knows the
+    /// secret and wants to join.
+    fn config_text(&self) -> Option<String> {
+        None
     }
 }
 
@@ -137,13 +134,8 @@ impl PeerNetwork {
             if !stays {
                 peer.removed.notify();
                 peer.disconnect(self, "it was removed from the configuration");
-            } else if let Some(old) =
-                peer.connection().filter(|it| !it.is_valid_with(&settings.secrets))
-            {
-                runtime::spawn(async move {
-                    runtime::sleep(REPLACED_SECRET_TIME).await;
-                    old.shut_down("its secret was replaced");
-                });
+            } else if peer.connection().is_some_and(|it| !it.is_valid_with(&settings.secrets)) {
+                peer.disconnect(self, "its secret was replaced");
             }
             stays
         });
@@ -237,5 +229,10 @@ impl ConsensusTransport for PeerNetwork {
                 .map_err(|_| RequestError::TimedOut(limit))?
                 .map_err(|_| RequestError::ConnectionEnded)
         })
+    }
+
+    fn may_be_refused(&self) -> bool {
+        self.settings.borrow().are_members_listed
+            && self.peers.borrow().iter().any(|peer| peer.may_refuse())
     }
 }

@@ -1,7 +1,7 @@
 //! One of the other nodes, and the connection to it.
 
 use super::connection::PeerConnection;
-use super::error::ConnectionError;
+use super::error::{ConnectionError, ProtocolError};
 use super::handshake::Channel;
 use super::network::{MemberAddress, PeerEvent, PeerNetwork};
 use super::transport::PeerStream;
@@ -69,7 +69,7 @@ impl RemotePeer {
             changed: Notify::default(),
             removed: Notify::default(),
             contact: Cell::default(),
-            problem: RefCell::new(ConnectionError::Closed("not connected yet".to_owned())),
+            problem: RefCell::new(ConnectionError::NotTried),
             was_brief: Cell::new(false),
             error_log: LogOnce::new(PEER_LOG_INTERVAL, 8),
             requests_in_progress: Cell::new(0),
@@ -126,6 +126,13 @@ impl RemotePeer {
         network.handler.on_event(&self.member.id, PeerEvent::Disconnected);
         self.changed.notify();
         true
+    }
+
+    /// Returns true if it has refused this node's last `Hello`, or hasn't got one yet.
+    pub fn may_refuse(&self) -> bool {
+        use ConnectionError::{NotTried, Protocol};
+        self.connection().is_none()
+            && matches!(*self.problem.borrow(), NotTried | Protocol(ProtocolError::Refused(_)))
     }
 
     pub fn record_contact(&self) {

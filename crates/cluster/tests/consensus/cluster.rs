@@ -76,6 +76,17 @@ fn a_fresh_cluster_has_a_leader_as_soon_as_a_majority_is_there() {
 }
 
 #[test]
+fn new_nodes_bootstrap_no_cluster_beside_a_node_that_refuses_them() {
+    let mut world = World::new();
+    world.refuse("bc");
+    world.start("bc", "abc");
+    world.run(Duration::from_secs(60));
+    assert_eq!(world.members("b"), "", "a may belong to a cluster already");
+    world.refuse("");
+    world.until_members("bc", "abc");
+}
+
+#[test]
 fn writes_reach_all_members_and_survive_a_power_cut() {
     let mut world = three();
     world.write("a", hand_over(ADDRESS, "b")).unwrap();

@@ -1,72 +1,9 @@
 //! Configurations, fencing tokens, and nodes whose disks are full.
 
-use crate::cluster::three;
 use crate::world::{ADDRESS, World, hand_over, id, ids};
-use kube_vip_cluster::consensus::cluster_state::MAX_CONFIG_BYTES;
-use kube_vip_cluster::consensus::{ClusterCommand, ConfigChange};
+use kube_vip_cluster::consensus::ClusterCommand;
 use kube_vip_status::NodeRole;
 use std::time::Duration;
-
-fn config_text(world: &World, name: &str) -> Option<String> {
-    world.agree(name).state().config.as_ref().map(|config| config.text.clone())
-}
-
-#[test]
-fn a_common_configuration_only_replaces_the_one_that_its_writer_knew() {
-    let mut world = three();
-    let common =
-        |text: &str, replaces| ClusterCommand::CommonConfig { text: text.into(), replaces };
-    let until_agreed = |world: &mut World, text: &str| {
-        world.run(Duration::from_secs(1));
-        for name in ["a", "b", "c"] {
-            assert_eq!(config_text(world, name).as_deref(), Some(text));
-        }
-        world.agree("a").state().config.clone().unwrap()
-    };
-    world.write("b", common("first", None)).unwrap();
-    world.write("c", common("late", None)).unwrap();
-    let first = until_agreed(&mut world, "first");
-    assert!(!first.is_ordered && first.previous_text.is_none(), "it needs no trial");
-    world.write("c", common("second", Some(first.id.clone()))).unwrap();
-    world.write("b", common("outdated", Some(first.id))).unwrap();
-    until_agreed(&mut world, "second");
-}
-
-#[test]
-fn a_confirmed_state_has_what_was_decided_while_the_node_was_away() {
-    let mut world = three();
-    let read = |world: &mut World| {
-        let agree = world.agree("c");
-        world.on(&id("c"), async move { agree.confirmed_state().await })
-    };
-    world.run(Duration::from_secs(1));
-    world.kill("c");
-    world.write("a", ClusterCommand::CommonConfig { text: "new".into(), replaces: None }).unwrap();
-    // The others answer at once, but they have to elect a leader before c gets the entry.
-    world.kill("ab");
-    world.start("abc", "abc");
-    assert!(read(&mut world).unwrap().config.is_some(), "the state is outdated");
-    world.kill("ab");
-    assert!(read(&mut world).is_err(), "the state may be outdated");
-}
-
-#[test]
-fn the_largest_configurations_reach_a_member_that_was_away() {
-    let mut world = three();
-    world.kill("c");
-    let text = |letter: &str| letter.repeat(MAX_CONFIG_BYTES);
-    let change =
-        |text| ClusterCommand::ChangeConfig(ConfigChange { previous_text: "z".into(), text });
-    assert_eq!(world.write("a", change(text("xx"))).unwrap_err(), "the log has no room for that");
-    for letter in ["k", "l", "m"] {
-        world.write("a", change(text(letter))).unwrap();
-        assert!(world.write("a", change(text("x"))).unwrap_err().contains("still on trial"));
-        let id = world.agree("a").state().config.clone().unwrap().id;
-        world.write("a", ClusterCommand::EndTrial { id, failed: None }).unwrap();
-    }
-    world.start("c", "abc");
-    world.until("c has the last one", |w| config_text(w, "c") == Some(text("m")));
-}
 
 #[test]
 fn each_list_of_members_begins_with_a_greater_token() {

@@ -143,6 +143,8 @@ impl RuntimeEnv for Run {
 struct Net {
     members: RefCell<BTreeMap<NodeId, (Consensus, Rc<Run>)>>,
     cut: RefCell<BTreeSet<NodeId>>,
+    /// Some running node refuses these.
+    refused: RefCell<BTreeSet<NodeId>>,
     frames: Cell<u64>,
     /// The most recent requests.
     seen: RefCell<VecDeque<(NodeId, NodeId, Vec<u8>)>>,
@@ -204,6 +206,10 @@ impl ConsensusTransport for Link {
         Box::pin(async move {
             runtime::timeout(limit, travel).await.unwrap_or(Err(RequestError::TimedOut(limit)))
         })
+    }
+
+    fn may_be_refused(&self) -> bool {
+        self.net.refused.borrow().contains(&self.me)
     }
 }
 
@@ -287,6 +293,11 @@ impl World {
     /// Cuts these members off from everybody.
     pub fn cut(&self, names: &str) {
         self.net.cut.replace(ids(names).into_iter().collect());
+    }
+
+    /// Lets a running node refuse these members, as it does if its file doesn't list them.
+    pub fn refuse(&self, names: &str) {
+        self.net.refused.replace(ids(names).into_iter().collect());
     }
 
     /// Changes the replies of this member.

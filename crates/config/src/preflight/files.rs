@@ -2,7 +2,6 @@
 //!
 //! Both are checked as this process sees them: the systemd unit hides some directories.
 
-use super::rights::{self, FileWriter};
 use crate::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
 use kube_vip_common::gather::Gather;
 use kube_vip_sys::capabilities;
@@ -62,37 +61,6 @@ fn may_become_script(path: &Path, place: &Path) -> bool {
     !is_of_kernel && (is_readable || path != place)
 }
 
-/// Reports what another user could make this process do, which is root. `start` would have become
-/// the file's writer before it gets here, but `check` hasn't, and a running daemon can't.
-pub(super) fn check_root_is_safe(
-    resolved: &ResolvedConfig,
-    daemon: Uid,
-    is_running: bool,
-    diagnostics: &mut Diagnostics,
-) {
-    let config = &resolved.config;
-    let (key, problem) = match rights::find_untrusted(&config.file) {
-        None => ("stateDir", rights::find_state_problem(config, daemon).filter(|_| !is_running)),
-        Some(place) if is_running => {
-            let (path, advice) = (quote_path(&place.path), place.advice());
-            let text = format!(
-                "other users can change {path}, and so could run any program as root. Restart kube-vip, or run {advice}"
-            );
-            ("", Some(text))
-        }
-        Some(_) => match FileWriter::find(&config.file) {
-            Err(error) => ("", Some(error.to_string())),
-            Ok(writer) => {
-                let other = writer.filter(|writer| config.user.is_some() && writer.uid != daemon);
-                ("user", other.map(|writer| writer.explain() + ". Remove this key"))
-            }
-        },
-    };
-    if let Some(text) = problem {
-        diagnostics.add_problem(&resolved.location, key, text);
-    }
-}
-
 /// Reports why programs can't run as their own `user`. The daemon calls this, too, when it reloads
 /// the file.
 pub(super) fn check_program_users(
@@ -103,31 +71,22 @@ pub(super) fn check_program_users(
     let config = &resolved.config;
     let users_by_key = config.programs().filter_map(|program| Some((program.key, program.user?)));
     let users: BTreeSet<(&'static str, &str)> = users_by_key.gather();
-    let Some((first_key, user)) = users.first() else { return };
+    let Some((first_key, _)) = users.first() else { return };
     for (key, reason) in
         users.iter().filter_map(|(key, user)| Some((key, capabilities::find_login(user).err()?)))
     {
         diagnostics.add_problem(&resolved.location, key, reason.to_string());
     }
-    let programs = config.programs().filter_map(|program| {
+    let describe_replaceable = |program: ConfiguredProgram<'_>| {
         let user = program.user?;
-        Some((program.key, user, find_replaceable_program(program.command, user)?))
-    });
-    let file = find_open_place(&config.file, None).map(|place| (*first_key, *user, place));
-    let describe = |(key, user, place): (&'static str, &str, OpenPlace)| {
+        let place = find_replaceable_program(program.command, user)?;
         let (path, advice) = (quote_path(&place.path), place.advice());
-        let with_unit = match config.file.starts_with(&place.path) {
-            true => ". With the systemd unit, run `sudo kube-vip allow` instead",
-            false => ". If it is only data in an argument, move the command into a script",
-        };
-        (
-            key,
-            format!(
-                "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}{with_unit}"
-            ),
-        )
+        let text = format!(
+            "other users can change {path}, and so could run any program as {user}. To prevent that, run {advice}. If it is only data in an argument, move the command into a script"
+        );
+        Some((program.key, text))
     };
-    for (key, text) in programs.chain(file).map(describe).gather::<BTreeSet<_>>() {
+    for (key, text) in config.programs().filter_map(describe_replaceable).gather::<BTreeSet<_>>() {
         diagnostics.add_problem(&resolved.location, key, text);
     }
     if daemon.is_root() {

@@ -6,11 +6,11 @@ mod lan; // network settings that could make this machine answer for an address 
 mod listeners; // services that need a setting to answer at a shared address
 mod ports; // ports that the daemon listens on
 mod requirements; // everything that can be judged from `MachineFacts` alone
-mod rights; // as whom root acts if other users can change the file
+mod rights; // who may own the file and the directories
 
 pub use backends::find_unknown_backends;
 pub use files::find_replaceable_program;
-pub use rights::{FileWriter, WriterError, act_as_writer, make_directories};
+pub use rights::{UntrustedFile, check_file_owner, make_directories};
 
 pub use listeners::{advise_on_listeners, name_server_redirects};
 
@@ -78,11 +78,6 @@ struct StartRights {
     can_change_user: bool,
 }
 
-/// Makes later checks use the rights that this process has now.
-pub fn remember_rights() {
-    StartRights::get();
-}
-
 impl StartRights {
     /// The first call is that of the `start` command. Processes that it forks inherit the result.
     fn get() -> Self {
@@ -136,8 +131,11 @@ fn gather_facts(
         files::check_directories(resolved, daemon_ids, diagnostics);
         ports::check_ports(resolved, diagnostics);
     }
-    if can_change_user && geteuid().is_root() {
-        files::check_root_is_safe(resolved, daemon_ids.0, running.is_some(), diagnostics);
+    if can_change_user
+        && running.is_none()
+        && let Some(problem) = rights::find_state_problem(config, daemon_ids.0)
+    {
+        diagnostics.add_problem(&resolved.location, "stateDir", problem);
     }
     files::check_programs(resolved, diagnostics);
     files::check_program_users(resolved, daemon_ids.0, diagnostics);

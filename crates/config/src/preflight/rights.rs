@@ -1,115 +1,50 @@
-//! Root never acts on a file that another user can change: it becomes that user first.
+//! Root trusts a configuration file that only root can change, and refuses any other.
 //!
-//! The daemon may write its configuration, so that `reload` reaches all nodes. Whoever takes the
-//! daemon over can then name any `user`, program, unit or path there. That does no harm in a process
-//! with only the rights that the systemd unit gives the same user.
+//! The file names users, programs, units and paths. Whoever can change it could act as root.
 
 use crate::{Config, RUNTIME_DIR, STATE_FILES, STATE_ROOT};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
-use nix::unistd::{Gid, Group, Uid, User};
+use nix::unistd::{Gid, Uid};
 use std::fs::{File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 
-/// The user as whom root has to act, because that user can change a file.
-pub struct FileWriter {
-    pub uid: Uid,
-    /// What this user can change: the file, or a directory on the way to it.
-    place: PathBuf,
-}
-
-/// Why this process can't act as the user who can change a file.
+/// Why root doesn't use a configuration file.
 #[derive(Debug, thiserror::Error)]
-pub enum WriterError {
+pub enum UntrustedFile {
+    /// Another user could still create it.
     #[error("{0} doesn't exist")]
     Missing(PathBuf),
     #[error(
-        "other users can change {place}, and so could run any program as root. Give it to the user that kube-vip should run as, or run {advice}"
+        "other users can change {}, and so could run any program as root. To prevent that, run {}",
+        quote_path(&.0.path),
+        .0.advice()
     )]
-    Several { place: String, advice: String },
-    #[error(transparent)]
-    CantBecome(std::io::Error),
+    Open(OpenPlace),
 }
 
-impl FileWriter {
-    /// Returns `None` if only root can change the file, or if this process can't become another
-    /// user. It is then the daemon's user itself, as in a container.
-    ///
-    /// # Errors
-    /// Others can change the file, but they aren't one user.
-    pub fn find(file: &Path) -> Result<Option<Self>, WriterError> {
-        let place = find_untrusted(file).filter(|_| capabilities::can_change_user());
-        let Some(place) = place else { return Ok(None) };
-        let uid = match place.writer {
-            Writer::Owner(uid) => Some(uid),
-            Writer::Group(gid) => find_user_of_group(gid),
-            Writer::Anyone => None,
-        };
-        match uid {
-            Some(uid) => Ok(Some(Self { uid, place: place.path })),
-            None if !place.path.exists() => Err(WriterError::Missing(file.to_owned())),
-            None => {
-                Err(WriterError::Several { advice: place.advice(), place: quote_path(&place.path) })
-            }
-        }
-    }
-
-    /// Makes this process that user for good, with only the capabilities for addresses.
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    pub fn take_role(&self) -> Result<(), WriterError> {
-        capabilities::become_keeper_user(&self.uid.to_string()).map_err(WriterError::CantBecome)
-    }
-
-    /// Creates the default directories for this user. The file isn't trusted, so the `state`
-    /// directory that it names isn't created elsewhere, or taken from its owner.
-    pub fn make_directories(&self, state: Option<&Path>) {
-        let Ok((_, gid)) = capabilities::find_user(&self.uid.to_string()) else {
-            return;
-        };
-
-        let new_state = state.filter(|path| is_default_directory(path) && !path.exists());
-        for directory in new_state.into_iter().chain([Path::new(RUNTIME_DIR)]) {
-            give_directory(directory, self.uid, gid);
-        }
-    }
-
-    /// Returns a sentence that says why the program doesn't run as root.
-    pub fn explain(&self) -> String {
-        let user = User::from_uid(self.uid).ok().flatten();
-        let name = user.map_or_else(|| self.uid.to_string(), |user| user.name);
-        let place = self.place.display();
-        format!("the user {name} can change {place}, so everything runs as {name}, not as root")
-    }
-}
-
-/// Becomes the [`FileWriter`] of `file`, if there is one. Call it before reading the file.
+/// Call it before reading a configuration file that this process may act on.
 ///
 /// # Errors
-/// There are several, or the kernel refuses.
-pub fn act_as_writer(file: &Path) -> Result<(), WriterError> {
-    FileWriter::find(file)?.map_or(Ok(()), |writer| writer.take_role())
+/// kube-vip was started as root, and another user can change the file.
+pub fn check_file_owner(file: &Path) -> Result<(), UntrustedFile> {
+    match find_untrusted(file).filter(|_| super::StartRights::get().can_change_user) {
+        None => Ok(()),
+        Some(place) if !place.path.exists() => Err(UntrustedFile::Missing(file.to_owned())),
+        Some(place) => Err(UntrustedFile::Open(place)),
+    }
 }
 
 /// Like [`find_open_place`]. Whoever has typed `sudo` is trusted, having root's rights anyway.
-pub(super) fn find_untrusted(path: &Path) -> Option<OpenPlace> {
+fn find_untrusted(path: &Path) -> Option<OpenPlace> {
     let number = |name| std::env::var(name).ok()?.parse().ok();
     let ids = number("SUDO_UID").zip(number("SUDO_GID"));
     find_open_place(path, ids.map(|(uid, gid)| (Uid::from_raw(uid), Gid::from_raw(gid))))
 }
 
-/// Returns the user whose own group this is: it has the same name, or like nobody the same number.
-fn find_user_of_group(gid: Gid) -> Option<Uid> {
-    let group = Group::from_gid(gid).ok().flatten()?;
-    let users = [User::from_name(&group.name), User::from_uid(Uid::from_raw(gid.as_raw()))];
-    let mut users = users.into_iter().flatten().flatten();
-    users.find(|user| user.gid == gid && !user.uid.is_root()).map(|user| user.uid)
-}
-
-/// Returns why root, with a file that only root can change, can't run the daemon as `uid`.
+/// Returns why root can't run the daemon as `uid`.
 pub(super) fn find_state_problem(config: &Config, uid: Uid) -> Option<String> {
     let state = config.state_dir.as_path();
     let is_closed = |meta: Metadata| meta.uid() == 0 && meta.mode() & 0o002 == 0;

@@ -41,7 +41,7 @@ fn render_header() -> String {
 
 `kube-vip sample config` prints a file to edit. `kube-vip check -c FILE` finds every problem in it.
 
-- The file is the same on all nodes. Edit it on one, and type `kube-vip reload` there. These need a restart instead: {restart}, a node's own entry, a change between one node and several, and the first program with a `user`.
+- The file should be the same on all nodes. After an edit, [copy it and reload on each](operations.md#change-the-configuration). These need a restart instead: {restart}, a node's own entry, a change between one node and several, and the first program with a `user`.
 - Durations look like `250ms`, `3s` or `1m30s`. Case doesn't matter in keys. One entry needs no list.
 - Each key of the top level is also a flag of `up`, `start` and `sample`, which overrides the file: `--follow '{{tcp: 443}}'`. Those of the first load balancer start with `lb`: `--lbListen vip:80`.
 - A command is split at spaces, without a shell. For anything else, write a list: `[sh, -c, \"a || b\"]`.

@@ -25,7 +25,7 @@ impl Keeper {
         } else {
             self.reloads.includes_file = includes_file;
             let text = (!includes_file).then_some(&self.config.text[..]);
-            let reader = Reader::start(None, || (self.reloads.read_config)(text));
+            let reader = Reader::start(|| (self.reloads.read_config)(text));
             self.reloads.reader = reader.and_then(Reader::without_waiting).ok();
         }
         if self.reloads.reader.is_none() {

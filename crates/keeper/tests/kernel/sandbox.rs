@@ -42,7 +42,7 @@ fn forbidden_calls_fail_and_kill_nobody() {
         };
         assert_eq!(attempts(), [true; 8], "without the filter");
         let in_sandbox = || enter_sandbox(Some(daemon)).ok().map(|()| attempts());
-        let mut reader = Reader::start(None, in_sandbox).expect("a process");
+        let mut reader = Reader::start(in_sandbox).expect("a process");
         let Some(results): Option<[bool; 8]> = reader.result().expect("it survives") else {
             return skip("the emulator has no seccomp");
         };
@@ -55,7 +55,7 @@ fn the_reader_has_no_capabilities() {
     isolated("sandbox::the_reader_has_no_capabilities", || {
         let read = || effective_capabilities().ok();
         assert!(read() > Some(0));
-        let in_reader = Reader::start(None, read).and_then(|mut reader| reader.result());
+        let in_reader = Reader::start(read).and_then(|mut reader| reader.result());
         assert_eq!(in_reader.ok(), Some(Some(0u64)));
     });
 }

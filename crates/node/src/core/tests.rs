@@ -11,6 +11,7 @@ const TIMING: Timing = Timing {
     removal_time: Duration::ZERO,
     is_fenced: true,
 };
+const LONG_TIMING: Timing = Timing { lease: ms(5000), ..TIMING };
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -209,13 +210,24 @@ fn a_takeover_from_the_only_node_with_a_long_lease_does_not_wait_for_a_probe() {
     for order in [[1, 2], [2, 1]] {
         let mut scene = Scene::settled(3, &[plain(1)]);
         let first = scene.holder(1).unwrap();
-        scene.tell(first, Input::Timing([Timing { lease: ms(5000), ..TIMING }; 2])).after(10_000);
+        (0..3).for_each(|node| _ = scene.tell(node, Input::Timing([TIMING, LONG_TIMING])));
+        scene.tell(first, Input::Timing([LONG_TIMING; 2])).after(10_000);
         for step in order {
             scene.after(300).cuts.push((first, id((first + step) % 3)));
         }
         assert!(scene.after(10_000).holder(1).is_some_and(|next| next != first));
         assert_eq!(scene.probe_count, 3, "one at each start");
     }
+}
+
+#[test]
+fn a_voter_grants_no_longer_lease_than_its_own_file_has() {
+    let mut scene = Scene::settled(3, &[plain(1)]);
+    let holder = scene.holder(1).unwrap();
+    scene.tell(holder, Input::Timing([LONG_TIMING; 2])).after(10_000);
+    let core = &scene.cores[holder];
+    let deadline = core.deadline(core.address(ip(1)).unwrap());
+    assert!(deadline <= scene.now + TIMING.spare_lease(), "it relies on the lease of its own file");
 }
 
 #[test]

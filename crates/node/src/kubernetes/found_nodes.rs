@@ -42,10 +42,10 @@ pub struct Registration {
 impl Daemon {
     /// Registers this node in the cluster, and connects to the others as they come and go.
     pub async fn follow_found_nodes(self: Rc<Self>) {
-        if self.config.voter_names().is_none() {
+        if self.config().voter_names().is_none() {
             return;
         }
-        let open = || PeerSockets::open(self.config.local.address);
+        let open = || PeerSockets::open(self.config().local.address);
         let sockets =
             self.node.off_parts.start("the port for other nodes (`clusterPort`)", open).await;
         let lock = self.command_lock.lock().await; // the configuration must not change meanwhile
@@ -61,12 +61,14 @@ impl Daemon {
         });
         let start = || {
             start_nodes_thread(NodesThreadSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
-                floating: self.config.vips.iter().map(|vip| vip.address).collect(),
+                source: ApiAccessSource::from_kubeconfig_or_pod(
+                    self.config().kubeconfig.as_deref(),
+                )?,
+                floating: self.config().vips.iter().map(|vip| vip.address).collect(),
                 me: self.node.me.to_string(),
-                address: self.config.local.address,
-                has_services: self.config.services.is_some(),
-                state_dir: self.config.state_dir.clone(),
+                address: self.config().local.address,
+                has_services: self.config().services.is_some(),
+                state_dir: self.config().state_dir.clone(),
             })
             .map_err(NodeError::ApiThread)
         };
@@ -112,7 +114,7 @@ impl Daemon {
         let voters = voters.map(|(index, ids)| Voters { index, names: names(ids) });
         let next_voters = names(consensus.members().voter_sets.pop().unwrap_or_default());
         let in_use = self.node.core().longest_lease();
-        let longest_lease = in_use.max(settings::longest_lease(&self.running.borrow()));
+        let longest_lease = in_use.max(settings::longest_lease(&self.config()));
         Some(OwnLog { founding, voters, next_voters, longest_lease })
     }
 
@@ -130,7 +132,7 @@ impl Daemon {
     pub async fn pass_on_only_vote(&self) {
         let Some(consensus) = self.node.cluster().map(|it| &it.consensus) else { return };
         let voters = || consensus.members().voters();
-        if self.config.voter_names().is_none()
+        if self.config().voter_names().is_none()
             || voters().len() > 2
             || !voters().contains(&self.node.me)
         {
@@ -156,7 +158,7 @@ impl Daemon {
     /// Returns false after an error.
     async fn use_found_nodes(&self, found: FoundNodes) -> bool {
         let _lock = self.command_lock.lock().await;
-        let running = self.running.borrow().clone();
+        let running = self.config();
         let mut new = (*running).clone();
         new.set_found_nodes(&found);
         self.registration.found.replace(found);

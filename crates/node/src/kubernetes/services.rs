@@ -161,11 +161,11 @@ impl Daemon {
 
     /// Watches Services, if that is configured.
     pub async fn follow_kubernetes_services(self: Rc<Self>) {
-        if self.config.services.is_none() {
+        if self.config().services.is_none() {
             return;
         }
         // Until an API server answers, the addresses stay as they were before a restart.
-        let config = self.config.clone();
+        let config = Config::clone(&self.config());
         let read = move || read_service_list(&config, &saved_list_path(&config));
         let saved = runtime::run_blocking(read).await.unwrap_or_default();
         let mut failed = None;
@@ -174,9 +174,11 @@ impl Daemon {
         }
         let start = || {
             start_service_thread(ServiceControllerSettings {
-                source: ApiAccessSource::from_kubeconfig_or_pod(self.config.kubeconfig.as_deref())?,
-                floating: self.config.vips.iter().map(|vip| vip.address).collect(),
-                allowed: parse_pools(self.config.services.as_deref().unwrap_or_default())
+                source: ApiAccessSource::from_kubeconfig_or_pod(
+                    self.config().kubeconfig.as_deref(),
+                )?,
+                floating: self.config().vips.iter().map(|vip| vip.address).collect(),
+                allowed: parse_pools(self.config().services.as_deref().unwrap_or_default())
                     .unwrap_or_default(),
                 saved: saved.clone(),
             })
@@ -191,7 +193,7 @@ impl Daemon {
                 continue;
             }
             self.set_service_obstacles(&newest);
-            let (copy, text) = (saved_list_path(&self.config), format_service_list(&newest));
+            let (copy, text) = (saved_list_path(&self.config()), format_service_list(&newest));
             let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
             // After an error, nobody knows which addresses the keeper has.
             if *self.service_addresses.borrow() != newest || failed.is_some() {
@@ -212,7 +214,7 @@ impl Daemon {
     async fn set_service_addresses(&self, addresses: &ServiceAddresses) -> bool {
         let _lock = self.command_lock.lock().await;
         let (count, result) = (addresses.len(), self.apply_service_addresses(addresses).await);
-        let max = max_service_addresses(&self.config);
+        let max = max_service_addresses(&self.config());
         match &result {
             Ok(()) if count > max => {
                 error!(
@@ -233,7 +235,7 @@ impl Daemon {
         &self,
         addresses: &ServiceAddresses,
     ) -> Result<(), ReloadError> {
-        let (path, text) = (service_list_path(&self.config), format_service_list(addresses));
+        let (path, text) = (service_list_path(&self.config()), format_service_list(addresses));
         let write = move || {
             // The keeper may be another user, and may be reading it for another change.
             file::replace_public_file(&path, text.as_bytes())
@@ -243,14 +245,14 @@ impl Daemon {
         self.node.reload_keeper(ToKeeper::ReloadLists).await?;
         self.service_addresses.replace(addresses.clone());
         self.report_service_fitness(); // first, so that no bid is too good
-        self.node.configure(&self.with_service_addresses(&self.running.borrow()));
+        self.node.configure(&self.with_service_addresses(&self.config()));
         Ok(())
     }
 
     /// Returns the addresses that other nodes should have, each with the reason.
     pub fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
         // With a Lease, one node holds all addresses.
-        if !ENABLED || self.config.holder_choice == HolderChoice::Lease {
+        if !ENABLED || self.config().holder_choice == HolderChoice::Lease {
             return Vec::new();
         }
         let find = |(address, service): (&IpAddr, &ServiceAddress)| {
@@ -270,8 +272,8 @@ impl Daemon {
     /// Returns what is wrong with the port for other nodes. `silent_since` remembers the nodes that
     /// have never answered.
     fn find_port_problem(&self, silent_since: &mut BTreeMap<NodeId, Instant>) -> Option<String> {
-        let port = self.config.local.address.port();
-        if self.config.has_cluster() && self.node.cluster().is_none() {
+        let port = self.config().local.address.port();
+        if self.config().has_cluster() && self.node.cluster().is_none() {
             return (now() >= self.started + FIRST_CONTACT_TIME).then(|| {
                 format!("kube-vip can't use port {port}, so this node has no addresses of Services. Choose another `clusterPort`")
             });
@@ -327,8 +329,7 @@ impl Daemon {
             let role_change =
                 self.node.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
             role_change.or(runtime::sleep(CHECK_INTERVAL)).await;
-            let peers: Vec<String> =
-                self.running.borrow().remotes.iter().map(|it| it.id.clone()).collect();
+            let peers: Vec<String> = self.config().remotes.iter().map(|it| it.id.clone()).collect();
             let now_known = (self.service_capacity(), peers);
             if nodes.as_ref() != Some(&now_known) {
                 let (capacity, peers) = nodes.insert(now_known).clone();
@@ -370,7 +371,7 @@ impl Daemon {
     /// Returns true if this node assigns addresses to Services. That is a single node, the holder
     /// of their Lease, or the raft leader.
     fn is_service_allocator(&self) -> bool {
-        self.config.holder_choice == HolderChoice::SingleNode
+        self.config().holder_choice == HolderChoice::SingleNode
             || self.node.leases.has_services()
             || self.node.cluster().is_some_and(|cluster| cluster.is_leader())
     }
@@ -378,7 +379,7 @@ impl Daemon {
     /// Returns how many addresses Services may get: as many as the nodes can hold if one of them
     /// fails.
     fn service_capacity(&self) -> usize {
-        let config = self.running.borrow();
+        let config = self.config();
         if !config.has_cluster() {
             return MAX_NODE_ADDRESSES;
         }

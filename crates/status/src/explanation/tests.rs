@@ -97,7 +97,7 @@ fn explains_what_to_do_after_changes_of_the_machine() {
     let text = first_line(&s);
     assert!(
         text.starts_with("10.0.0.100: this machine has lost its own address, 10.0.0.2")
-            && text.contains("kube-vip node replace a:"),
+            && text.contains("write the new one into `nodes`"),
         "{text}"
     );
     s.addresses[0].interface_missing = false;

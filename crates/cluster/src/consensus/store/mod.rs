@@ -63,15 +63,20 @@ impl RaftStore {
         Ok(Self(StoreInner::new(directory, saved)))
     }
 
-    /// Writes everything to the disk. Required before raft starts.
+    /// Writes everything to the disk, also if the directory was deleted. Required before raft starts.
     ///
     /// # Errors
     /// The disk can't be written.
     pub async fn save_all(&self) -> Result<(), StorageError> {
-        let written = self.0.change(|_| ()).await;
+        let explain =
+            |error| state_dir::explain("write to", &self.0.directory.file_path(""), error);
+        let written = async {
+            self.0.directory.restore()?;
+            self.0.change(|_| ()).await.map_err(explain)
+        };
+        let written = written.await;
         self.0.is_writable.set(written.is_ok());
         written
-            .map_err(|error| state_dir::explain("write to", &self.0.directory.file_path(""), error))
     }
 
     /// Deletes everything, as if the disk were new.
@@ -204,19 +209,11 @@ impl RaftStore {
             list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
         };
         let mut state = self.saved().newest_state();
-        match command {
-            ClusterCommand::HandOver { node: id, .. }
-            | ClusterCommand::SetCordon { node: id, is_cordoned: true }
-                if !is_member(id) =>
-            {
-                return Err(WriteError::NoMember(id.clone()));
-            }
-            ClusterCommand::ChangeConfig(_)
-                if state.config.as_ref().is_some_and(|config| config.previous_text.is_some()) =>
-            {
-                return Err(WriteError::ConfigOnTrial);
-            }
-            _ => {}
+        if let ClusterCommand::HandOver { node: id, .. }
+        | ClusterCommand::SetCordon { node: id, is_cordoned: true } = command
+            && !is_member(id)
+        {
+            return Err(WriteError::NoMember(id.clone()));
         }
         let saved = self.saved();
         let Some(last) = saved.log.last() else { return Ok(()) };

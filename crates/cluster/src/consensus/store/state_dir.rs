@@ -1,5 +1,4 @@
-//! Creates, locks and reads the state directory. All of this may block, and happens before the
-//! executor runs.
+//! Creates, locks and reads the state directory. All of this may block.
 
 use crate::consensus::StorageError;
 use nix::fcntl::{Flock, FlockArg};
@@ -33,6 +32,11 @@ impl StateDir {
             },
         )?;
         Ok(Self { path: path.to_path_buf(), _lock: lock })
+    }
+
+    /// Creates the directory again if somebody has deleted it. The new one isn't locked.
+    pub fn restore(&self) -> Result<(), StorageError> {
+        if self.path.is_dir() { Ok(()) } else { create_directory(&self.path) }
     }
 
     pub fn file_path(&self, name: &str) -> PathBuf {
