@@ -1,28 +1,37 @@
 //! Converts configurations of keepalived, HAProxy and nginx to one of kube-vip.
 //!
-//! A reader for each program turns its statements into our configuration (`output::Config`). Each
-//! statement gets a `table::Fate`, so that none is lost in silence. What becomes of which
-//! statement is in a `table`.
+//! A reader for each program turns its statements into our configuration (`output::Config`), and marks
+//! those that it has used. The `report` looks up all others in the rows of that program, so that none is
+//! lost in silence.
 //!
 //! A message must be true for the file that is written. So each part is decided once, after the parts
-//! that it depends on, and only then are its statements told what became of them.
+//! that it depends on, and only then do its statements get their messages.
+
+/// Returns a regular expression, which is compiled only once.
+macro_rules! regex {
+    ($pattern:expr) => {{
+        static REGEX: std::sync::OnceLock<regex_lite::Regex> = std::sync::OnceLock::new();
+        REGEX.get_or_init(|| regex_lite::Regex::new($pattern).expect("the pattern is valid"))
+    }};
+}
 
 mod foreign; // recognizes files, also those that can't be converted
 mod haproxy;
 mod keepalived;
 mod nginx;
-mod outcome;
+
 mod output;
 mod replaced; // programs that aren't needed any more
+mod report;
 mod sockets; // addresses with ports, for HAProxy and nginx
 mod source;
-mod table;
+
 #[cfg(test)]
 mod tests;
 
 use foreign::Kind;
-use outcome::Summary;
 use output::Config;
+use report::Report;
 use source::SourceFile;
 
 /// What a conversion prints.
@@ -38,9 +47,7 @@ pub struct Conversion {
 /// # Errors
 /// A file can't be read or converted. The text says why, and where to go next.
 pub fn convert_files(names: &[String]) -> Result<Conversion, String> {
-    let read =
-        |name: &String| SourceFile::read(name).map_err(|e| format!("can't read {name}: {e}"));
-    convert(&names.iter().map(read).collect::<Result<Vec<_>, _>>()?)
+    convert(&names.iter().map(|name| SourceFile::read(name)).collect::<Result<Vec<_>, _>>()?)
 }
 
 fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
@@ -60,17 +67,16 @@ fn convert(files: &[SourceFile]) -> Result<Conversion, String> {
     let replaced: Vec<_> = old.iter().filter(|old| old.is_replaced(&config)).collect();
     keepalived::read_services(&instances, &replaced, &mut config);
     config.finish_services();
-    old.iter().for_each(|old| old.explain(&config));
-
-    let mut summary = Summary::default();
-    summary.corrections = config.list_notes();
-    for machine in &machines {
-        summary.collect(&machine.statements, "", keepalived::ROWS, &config.notes);
+    for old in &old {
+        config.notes.extend(old.explain(&config));
     }
-    summary.collect(&sections, "", haproxy::ROWS, &config.notes);
-    summary.collect(&blocks, "", nginx::ROWS, &config.notes);
-    let names: Vec<_> = files.iter().map(|file| &*file.name).collect();
-    let page = config.to_yaml(&names.join(", "));
-    summary.to_fill_in = page.to_fill_in;
-    Ok(Conversion { config: page.text, summary: summary.to_text() })
+
+    let mut report = Report::default();
+    for machine in &machines {
+        report.collect(&machine.statements, "", keepalived::ROWS);
+    }
+    report.collect(&sections, "", haproxy::ROWS);
+    report.collect(&blocks, "", nginx::ROWS);
+    let page = config.to_yaml();
+    Ok(Conversion { config: page.text, summary: report.to_text(&config, page.to_fill_in) })
 }

@@ -1,5 +1,6 @@
 //! `kube-vip-import FILE… > config.yaml`, or `kube-vip import`.
 
+use std::io::{Write, stdout};
 use std::process::ExitCode;
 
 const USAGE: &str = "\
@@ -16,10 +17,13 @@ fn main() -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(64);
     }
-    match kube_vip_import::convert_files(&names) {
-        Ok(conversion) => {
-            print!("{}", conversion.config);
-            eprint!("{}", conversion.summary);
+    let summary = kube_vip_import::convert_files(&names).and_then(|made| {
+        write!(stdout(), "{}", made.config).map_err(|e| format!("can't write the file: {e}"))?;
+        Ok(made.summary)
+    });
+    match summary {
+        Ok(summary) => {
+            eprint!("{summary}");
             ExitCode::SUCCESS
         }
         Err(reason) => {

@@ -3,6 +3,7 @@
 use crate::output::{Balancer, Check, Config};
 use crate::sockets::parse_target;
 use crate::source::Statement;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// A load balancer that ran on the machines with the address.
@@ -13,39 +14,35 @@ pub struct OldBalancer {
     pub ports: Vec<u16>,
     /// Positions of what replaces it in [`Config::balancers`].
     pub balancers: Range<usize>,
-    /// Why it may have to run in any case, as a sentence for the user.
-    pub still_needed: Option<&'static str>,
+    /// True if it also did something that no load balancer stands for.
+    pub has_other_work: bool,
 }
 
 impl OldBalancer {
-    /// Lists the ports that it still has to serve, and those that kube-vip serves now.
-    fn split_ports(&self, config: &Config) -> [String; 2] {
-        let all = &config.balancers[self.balancers.clone()];
-        [true, false].map(|is_kept| {
-            let fits = |balancer: &&Balancer| balancer.disabled.is_some() == is_kept;
-            let mut ports: Vec<_> = all.iter().filter(fits).map(|b| b.port.to_string()).collect();
-            ports.dedup();
-            ports.join(", ")
-        })
+    /// Lists the ports on which kube-vip listens instead.
+    fn list_converted(&self, config: &Config) -> Vec<u16> {
+        let all = config.balancers[self.balancers.clone()].iter();
+        all.filter(|balancer| balancer.is_enabled()).map(|balancer| balancer.port).collect()
     }
 
     /// Returns true if the finished configuration does all of its work.
     pub fn is_replaced(&self, config: &Config) -> bool {
-        let [kept, replaced] = self.split_ports(config);
-        kept.is_empty() && !replaced.is_empty() && self.still_needed.is_none()
+        let count = self.list_converted(config).len();
+        count > 0 && count == self.balancers.len() && !self.has_other_work
     }
 
-    /// Adds a comment that says what it still has to do.
-    pub fn explain(&self, config: &Config) {
-        let name = self.name;
-        let [kept, replaced] = self.split_ports(config);
-        let follows = config.vips.iter().any(|vip| vip.follow.is_some());
-        match (replaced.is_empty(), kept.is_empty()) {
-            (true, false) if !follows => config.notes.add(format!("If {name} keeps running on these machines, write `follow: {{unit: {name}}}`: then the address moves if it fails.")),
-            (true, _) => {}
-            (false, false) => config.notes.add(format!("{name} still has to run for port {kept}. Remove port {replaced} from its configuration: kube-vip listens there now.")),
-            (false, true) => self.still_needed.into_iter().for_each(|why| config.notes.add(why)),
-        }
+    /// Says what to do with the program, if kube-vip takes ports from it.
+    pub fn explain(&self, config: &Config) -> Option<String> {
+        let (name, ports) = (self.name, BTreeSet::from_iter(self.list_converted(config)));
+        let ports = ports.iter().map(u16::to_string).reduce(|a, b| format!("{a}, {b}"))?;
+        Some(match self.is_replaced(config) {
+            true => format!(
+                "kube-vip listens where {name} did ({ports}), so only one of them can run. Make sure that no script checks or starts {name}."
+            ),
+            false => format!(
+                "Keep {name} for what isn't converted. Remove these ports from its file, or from the new one: {ports}."
+            ),
+        })
     }
 
     /// Returns true if the check asks for this program: for its unit, for one of its ports, or with
@@ -65,11 +62,6 @@ impl OldBalancer {
 }
 
 impl Balancer {
-    /// Writes it as a comment.
-    pub fn disable(&mut self, reason: impl Into<String>) {
-        self.disabled.get_or_insert(reason.into());
-    }
-
     /// TLS and PROXY headers only pass through: both the clients and the servers of `program` must have
     /// used them, or neither. `ssl` and `accepts_proxy` are parameters of its listener.
     pub fn pass_through(
@@ -81,14 +73,14 @@ impl Balancer {
     ) {
         match (ssl, starts_tls) {
             (Some(ssl), true) => ssl.changed("TLS passes through now: clients see the certificates of the servers."),
-            (Some(_), false) => self.disable(format!("TLS ended in {program}. If the servers can do it themselves, use this with their TLS ports")),
-            (None, true) => self.disable(format!("TLS to the servers began in {program}. Keep it behind the address, or use a port without TLS")),
+            (Some(_), false) => self.obstacles.push(format!("TLS ended in {program}. Keep it behind the address, or write the TLS ports of the servers.")),
+            (None, true) => self.obstacles.push(format!("TLS to the servers began in {program}. Keep it behind the address, or use ports without TLS.")),
             (None, false) => {}
         }
         let Some(accepts) = accepts_proxy else { return };
         match self.send_proxy.take() {
             Some(_) => accepts.changed("The servers get the PROXY header that the client sends, unchanged."),
-            None => self.disable(format!("{program} removed the PROXY header of the clients. If the servers understand it, use this")),
+            None => self.obstacles.push(format!("{program} removed the PROXY header of the clients. Use this only if the servers understand that header.")),
         }
     }
 }

@@ -1,59 +1,31 @@
 //! Addresses with ports, as HAProxy and nginx write them.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 
 /// Ports of a range that get a load balancer each. Larger ranges are rarely used completely.
 const MAX_PORTS: u16 = 16;
-
-/// Where the old program listened: an address (`None` for all) and its ports.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Listen {
-    pub address: Option<IpAddr>,
-    pub ports: Vec<u16>,
-}
+pub const CANNOT_LISTEN: &str = "A load balancer needs an IP address and a TCP or UDP port, and at most 16 ports of a range are converted. Write it by hand.";
 
 /// Where a server listens.
-#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     /// IP address or host name.
     pub host: String,
     pub port: Option<u16>,
 }
 
-/// Parses `*:80`, `:80`, `10.0.0.1:8000-8003`, `[::]:80`, `:::80` or `80`.
-///
-/// # Errors
-/// Why it can't be used, as a sentence.
-pub fn parse_listen(text: &str) -> Result<Listen, String> {
+/// Parses `*:80`, `:80`, `10.0.0.1:8000-8003`, `[::]:80`, `:::80` or `80`, and returns the address
+/// (`None` for all) and the ports.
+pub fn parse_listen(text: &str) -> Option<(Option<IpAddr>, RangeInclusive<u16>)> {
     let (host, ports) = text.rsplit_once(':').unwrap_or(("", text));
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-    let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else {
-        return Err(format!(
-            "{text:?} is not an address with a port. Add the load balancer by hand."
-        ));
-    };
-    if first == 0 || last < first {
-        return Err(format!("{ports} are not ports. Add the load balancer by hand."));
-    }
-    if last - first >= MAX_PORTS {
-        return Err(format!(
-            "These are {} ports. Write a load balancer for each one that is used.",
-            u32::from(last - first) + 1
-        ));
-    }
+    let (first, last) = (parse_port(first)?, parse_port(last)?);
     let address = match unwrap_host(host) {
         "" | "*" => None,
         "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
-        host => match host.parse::<IpAddr>() {
-            Ok(address) => Some(address).filter(|address| !address.is_unspecified()),
-            Err(_) => {
-                return Err(format!(
-                    "{host:?} is not an IP address. Write the address in `listen` of the load balancer."
-                ));
-            }
-        },
+        host => Some(host.parse::<IpAddr>().ok()?).filter(|address| !address.is_unspecified()),
     };
-    Ok(Listen { address, ports: (first..=last).collect() })
+    (last.checked_sub(first)? < MAX_PORTS).then_some((address, first..=last))
 }
 
 /// Parses the address of a server: `web1`, `web1:80`, `10.0.0.1:80`, `[2001:db8::1]:80`.
@@ -63,13 +35,14 @@ pub fn parse_target(text: &str) -> Target {
             (text, None)
         }
         Some((host, "")) => (host, None),
-        Some((host, port)) => match port.parse::<u16>() {
-            Ok(port) if port > 0 => (host, Some(port)),
-            _ => (text, None),
-        },
+        Some((host, port)) => parse_port(port).map_or((text, None), |port| (host, Some(port))),
         None => (text, None),
     };
     Target { host: unwrap_host(host).to_owned(), port }
+}
+
+pub fn parse_port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|port| *port > 0)
 }
 
 fn unwrap_host(host: &str) -> &str {
@@ -82,7 +55,9 @@ mod tests {
 
     #[test]
     fn addresses_have_ports() {
-        let listen = |text| parse_listen(text).map(|l| (l.address.map(|a| a.to_string()), l.ports));
+        let listen = |text| {
+            parse_listen(text).map(|(ip, ports)| (ip.map(|ip| ip.to_string()), ports.collect()))
+        };
         for (text, address, ports) in [
             ("*:80", None, vec![80]),
             (":80", None, vec![80]),
@@ -94,10 +69,10 @@ mod tests {
             ("localhost:80", Some("127.0.0.1"), vec![80]),
             ("2001:db8::1:443", Some("2001:db8::1"), vec![443]),
         ] {
-            assert_eq!(listen(text), Ok((address.map(str::to_owned), ports)), "{text}");
+            assert_eq!(listen(text), Some((address.map(str::to_owned), ports)), "{text}");
         }
         for bad in ["", "*", "*:0", "*:http", "web:80", "*:9-8", "*:1-65535", "*:70000", "é:80"] {
-            assert!(listen(bad).is_err(), "{bad}");
+            assert!(listen(bad).is_none(), "{bad}");
         }
         let target = |text| {
             let target = parse_target(text);

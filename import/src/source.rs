@@ -1,19 +1,20 @@
 //! Statements of a configuration file, and where they are.
 
-use crate::outcome::Notes;
-use crate::table::Fate;
-use std::cell::{OnceCell, RefCell};
+use regex_lite::Regex;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::Path;
 use std::rc::Rc;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// No configuration is larger.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// A line of a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub file: Rc<str>,
     /// Starts at 1.
@@ -21,7 +22,7 @@ pub struct Place {
 }
 
 /// A file to convert.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct SourceFile {
     /// The name that the user gave, or that an include contains.
     pub name: Rc<str>,
@@ -33,11 +34,12 @@ impl SourceFile {
     ///
     /// # Errors
     /// The file can't be read, or is too large for a configuration.
-    pub fn read(name: &str) -> io::Result<Self> {
+    pub fn read(name: &str) -> Result<Self, String> {
         let mut bytes = Vec::new();
-        fs::File::open(name)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(io::Error::other("it is too large for a configuration"));
+        let read = fs::File::open(name)
+            .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+        if read.map_err(|e| format!("can't read {name}: {e}"))? as u64 > MAX_FILE_BYTES {
+            return Err(format!("{name} is too large for a configuration"));
         }
         Ok(Self { name: name.into(), text: String::from_utf8_lossy(&bytes).into() })
     }
@@ -48,69 +50,104 @@ impl SourceFile {
 ///
 /// Returns an error for each file that can't be read, and an empty list if there is none.
 pub fn find_included(file: &str, pattern: &str) -> Vec<Result<SourceFile, String>> {
-    let folder = Path::new(file).parent().unwrap_or(Path::new(""));
+    let path = Path::new(file).with_file_name("").join(pattern);
     // `**` would search all folders below.
-    let mut path = folder.join(pattern).to_string_lossy().into_owned();
-    while path.contains("**") {
-        path = path.replace("**", "*");
-    }
-    let found = glob::glob(&path).into_iter().flatten().flatten();
-    found
-        .filter(|path| path.is_file())
-        .map(|path| {
-            let name = path.display().to_string();
-            SourceFile::read(&name).map_err(|e| format!("Can't read {name}: {e}."))
-        })
-        .collect()
+    let found = glob::glob(&regex!(r"\*+").replace_all(&path.to_string_lossy(), "*"));
+    let files = found.into_iter().flatten().flatten().filter(|path| path.is_file());
+    files.map(|path| SourceFile::read(&path.to_string_lossy())).collect()
+}
+
+/// Returns the parts of `text` that the groups of a regular expression find. It must find `N` of them
+/// whenever it matches.
+pub fn find_groups<'a, const N: usize>(regex: &Regex, text: &'a str) -> Option<[&'a str; N]> {
+    let groups = regex.captures(text)?;
+    Vec::from_iter(groups.iter().skip(1).flatten().map(|group| group.as_str())).try_into().ok()
 }
 
 /// Parses a duration of HAProxy or nginx, e.g. `1h30m`. A number without a unit has `usual_unit`.
 pub fn parse_time(text: &str, usual_unit: &str) -> Option<Duration> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, rest) = text.split_at(end);
-    let (unit, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
-    let micros: u64 = match if unit.is_empty() { usual_unit } else { unit.trim() } {
-        "us" => 1,
-        "ms" => 1_000,
-        "s" => 1_000_000,
-        "m" => 60_000_000,
-        "h" => 3_600_000_000,
-        "d" => 86_400_000_000,
-        "w" => 604_800_000_000,
-        _ => return None,
-    };
+    let text = regex!(r"^(\d+\s*(us|ms|[smhdw])\s*)*\d*$").find(text)?.as_str();
+    let unit = if regex!(r"\d$").is_match(text) { usual_unit } else { "" };
+    let micros = humantime::parse_duration(&format!("{text}{unit}")).ok()?.as_micros();
     // The configuration has whole milliseconds.
-    let time =
-        Duration::from_millis(number.parse::<u64>().ok()?.saturating_mul(micros).div_ceil(1000));
-    match rest.len() {
-        0 => Some(time),
-        1..64 => Some(time + parse_time(rest, usual_unit)?),
-        _ => None,
-    }
+    Some(Duration::from_millis(micros.div_ceil(1000).try_into().ok()?))
+}
+
+/// What becomes of a statement. The most serious comes last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fate {
+    Used,
+    /// It works differently now.
+    Changed,
+    Lost,
 }
 
 /// One statement, with the statements in its block.
-///
-/// A reader sets the [`Fate`] of each statement that it uses. [`crate::outcome::Summary`] reports
-/// all others, so none can be forgotten.
-#[derive(Debug)]
 pub struct Statement {
     pub place: Place,
     /// Without quotes, escapes and comments.
     pub words: Vec<String>,
-    /// One line, for messages. Passwords are left out.
+    /// As the file has it, on one line.
     pub text: String,
     /// The statements between its braces, or the parameters of a line.
     pub block: Vec<Statement>,
-    /// What each reader made of it, with a sentence for the user.
-    outcomes: RefCell<Vec<(Fate, String)>>,
-    notes: OnceCell<Notes>,
+    /// What the readers made of it, each with a message.
+    outcomes: RefCell<BTreeSet<(Fate, String)>>,
+}
+
+/// Builds nested statements, from the start of a file to its end.
+#[derive(Default)]
+pub struct Tree {
+    pub top: Vec<Statement>,
+    /// Statements whose blocks haven't ended yet, the innermost one last.
+    pub open: Vec<Statement>,
+}
+
+impl Tree {
+    /// Returns the statements of the innermost open block.
+    pub fn block(&mut self) -> &mut Vec<Statement> {
+        self.open.last_mut().map_or(&mut self.top, |open| &mut open.block)
+    }
+
+    /// Ends that block, and returns its statement. `None`: no block is open.
+    pub fn close(&mut self) -> Option<&Statement> {
+        let closed = self.open.pop()?;
+        self.block().push(closed);
+        self.block().last()
+    }
+}
+
+/// Returns the statements that fit `patterns`; see [`Statement::is`].
+pub fn find_all<'a>(
+    statements: impl IntoIterator<Item = &'a Statement>,
+    patterns: &str,
+) -> Vec<&'a Statement> {
+    statements.into_iter().filter(|statement| statement.is(patterns)).collect()
+}
+
+/// Finds a block by its kind and its own name, e.g. `upstream web`.
+pub fn find_named<'a>(
+    statements: &'a [Statement],
+    kind: &str,
+    name: &str,
+) -> Option<&'a Statement> {
+    statements.iter().find(|statement| statement.is(kind) && statement.word(1) == name)
+}
+
+/// Returns the statements that fit `patterns`, and marks them as used.
+pub fn take_all<'a>(
+    statements: impl IntoIterator<Item = &'a Statement>,
+    patterns: &str,
+) -> Vec<&'a Statement> {
+    let found = find_all(statements, patterns);
+    found.iter().for_each(|statement| statement.used());
+    found
 }
 
 impl Statement {
-    pub fn new(place: Place, words: Vec<String>, block: Vec<Statement>) -> Self {
-        let text = words.join(" ");
-        Self { place, words, text, block, outcomes: RefCell::default(), notes: OnceCell::new() }
+    pub fn new(place: &Place, words: Vec<String>, text: &str) -> Self {
+        let text = text.to_owned();
+        Self { place: place.clone(), words, text, block: Vec::new(), outcomes: RefCell::default() }
     }
 
     /// Returns the first word.
@@ -123,24 +160,70 @@ impl Statement {
         self.words.get(index).map_or("", String::as_str)
     }
 
-    /// Returns the statements in the block that start with `name`, and marks them as translated.
-    pub fn take_all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Statement> {
-        self.block.iter().filter(move |inner| inner.name() == name).inspect(|inner| inner.done())
+    /// Returns the words from `index` on.
+    pub fn words_from(&self, index: usize) -> &[String] {
+        self.words.get(index..).unwrap_or_default()
     }
 
-    /// Returns the last statement in the block that starts with `name`, and marks all of them as
-    /// translated.
-    pub fn take(&self, name: &str) -> Option<&Statement> {
-        self.take_all(name).last()
+    pub fn has_word(&self, word: &str) -> bool {
+        self.words.iter().any(|own| own == word)
+    }
+
+    /// Returns the words that follow each `name`.
+    pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.words.windows(2).filter(move |pair| pair[0] == name).map(|pair| &*pair[1])
+    }
+
+    /// Returns true if it begins with one of `patterns`, e.g. `option httpchk, garp_*`. A final `*`
+    /// stands for any end of a word.
+    pub fn is(&self, patterns: &str) -> bool {
+        let fits = |(n, part): (usize, &str)| match part.strip_suffix('*') {
+            Some(start) => self.word(n).starts_with(start),
+            None => self.word(n) == part,
+        };
+        patterns.split(", ").any(|pattern| pattern.split(' ').enumerate().all(fits))
+    }
+
+    /// Returns the last statement in its block that fits `patterns`, and marks all of them as used.
+    pub fn take(&self, patterns: &str) -> Option<&Statement> {
+        take_all(&self.block, patterns).pop()
+    }
+
+    /// Returns the word after the name of such a statement.
+    pub fn take_word(&self, patterns: &str) -> Option<&str> {
+        Some(self.take(patterns)?.word(1))
+    }
+
+    /// Parses the word after the name of such a statement.
+    pub fn take_value<T: FromStr>(&self, patterns: &str) -> Option<T> {
+        self.take(patterns)?.parse_value()
+    }
+
+    /// Returns the lines in the blocks of such statements, and marks them as used.
+    pub fn take_list(&self, patterns: &str) -> Vec<&Statement> {
+        take_all(take_all(&self.block, patterns).into_iter().flat_map(|list| &list.block), "*")
+    }
+
+    /// Returns it for a message, without what can be a password.
+    pub fn quote(&self) -> String {
+        let text = regex!(r"\s+").replace_all(self.text.trim(), " ");
+        let secret = regex!(
+            r"(?i)(\bauth_pass|^key|password|stats auth|authorization|auth\\|tcp-md5sig) .*"
+        );
+        secret.replace(&text, "$1 …").into()
     }
 
     /// Parses the word after its name. Reports a value that can't be read.
     pub fn read_value<T>(&self, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
         let value = parse(self.word(1));
         if value.is_none() {
-            self.impossible("This value can't be read. Write the right one.");
+            self.lost("This value can't be read. Write the right one.");
         }
         value
+    }
+
+    pub fn parse_value<T: FromStr>(&self) -> Option<T> {
+        self.read_value(|text| text.parse().ok())
     }
 
     /// Parses the duration at its end; see [`parse_time`].
@@ -148,52 +231,31 @@ impl Statement {
         self.read_value(|_| parse_time(self.words.last()?, usual_unit))
     }
 
-    /// The statement is translated.
-    pub fn done(&self) {
-        self.add(Fate::Translated, String::new());
+    /// Marks it as converted. The report then looks at the statements in its block.
+    pub fn used(&self) {
+        self.outcomes.borrow_mut().insert((Fate::Used, String::new()));
     }
 
-    /// The statement is translated, but something is different now. `what` is a sentence.
-    pub fn changed(&self, what: impl Into<String>) {
-        self.add(Fate::Changed, what.into());
+    /// Reports that it is converted, but works differently now.
+    pub fn changed(&self, what: &str) {
+        self.outcomes.borrow_mut().insert((Fate::Changed, what.to_owned()));
     }
 
-    /// The statement isn't needed. `why` is a sentence.
-    pub fn not_needed(&self, why: impl Into<String>) {
-        self.add(Fate::NotNeeded, why.into());
+    /// Reports that it isn't converted. `why` ends with what to do instead.
+    pub fn lost(&self, why: &str) {
+        self.outcomes.borrow_mut().insert((Fate::Lost, why.to_owned()));
     }
 
-    /// The statement can't be translated. `why` is a sentence, and a second one with advice.
-    pub fn impossible(&self, why: impl Into<String>) {
-        self.add(Fate::Impossible, why.into());
+    pub fn has_outcome(&self) -> bool {
+        !self.outcomes.borrow().is_empty()
     }
 
-    fn add(&self, fate: Fate, text: String) {
-        let (outcome, mut outcomes) = ((fate, text), self.outcomes.borrow_mut());
-        if !outcomes.contains(&outcome) {
-            outcomes.push(outcome);
-        }
+    pub fn outcomes(&self) -> BTreeSet<(Fate, String)> {
+        self.outcomes.borrow().clone()
     }
 
-    /// If several readers use the statement, the most serious fate counts.
-    pub fn fate(&self) -> Option<Fate> {
-        self.outcomes.borrow().iter().map(|(fate, _)| *fate).max()
-    }
-
-    /// Returns all outcomes. A statement is needed if one reader needs it.
-    pub fn outcomes(&self) -> Vec<(Fate, String)> {
-        let mut outcomes = self.outcomes.borrow().clone();
-        outcomes.retain(|(fate, _)| *fate != Fate::NotNeeded || self.fate() == Some(*fate));
-        outcomes
-    }
-
-    /// Comments about this statement and its block belong to this part of the output. Default: that
-    /// of the statement around it, and finally the head of the file.
-    pub fn write_notes_to(&self, notes: &Notes) {
-        let _ = self.notes.set(notes.clone());
-    }
-
-    pub fn notes(&self) -> Option<&Notes> {
-        self.notes.get()
+    /// Returns true if a reader has used it, and none has lost it.
+    pub fn is_converted(&self) -> bool {
+        self.outcomes.borrow().last().is_some_and(|(fate, _)| *fate != Fate::Lost)
     }
 }

@@ -2,8 +2,8 @@
 
 mod scripts;
 
+use crate::convert;
 use crate::source::SourceFile;
-use crate::{convert, keepalived, table};
 use kube_vip_config::{ConfigOverrides, check_text};
 use std::path::Path;
 
@@ -84,7 +84,10 @@ fn all_machines_get_the_same_nodes() {
     // Two machines are enough, and the backup prefers the other one.
     let (pair, summary) = import(&machine(2, &[1], "state BACKUP\npriority 100"));
     assert_has(&pair, &["\nprefer: node1\n", "default router is the third vote"]);
-    assert!(summary.contains("priority 100") && !summary.contains("Fill in"), "{summary}");
+    assert!(
+        summary.contains("seems to be the backup") && !summary.contains("Fill in"),
+        "{summary}"
+    );
     // Without an own address, the file says which line is missing.
     let (config, _) = import(
         "vrrp_instance A {\nunicast_peer {\n10.0.0.2\n}\nvirtual_ipaddress {\n10.0.0.100\n}\n}",
@@ -104,7 +107,7 @@ fn the_files_of_all_machines_become_one() {
     ];
     let (config, summary) = import_all(&[("a", &files[0]), ("b", &files[1]), ("c", &files[2])]);
     assert_has(&config, &["\nprefer: [node2, node3]\n", "\nvip: 10.0.0.100\n", "interface: ens3}"]);
-    assert!(!summary.contains("priority"), "{summary}");
+    assert!(!summary.contains("prefer"), "{summary}");
     let stays = files[1].replace("priority", "nopreempt\npriority");
     assert!(!import_all(&[("a", &files[0]), ("b", &stays)]).0.contains("prefer"));
     // The worse machine never takes the address from the better one anyway.
@@ -260,20 +263,12 @@ fn load_balancers_keep_servers_and_checks() {
     assert_has(&config, &["listen: \"10.0.0.100:53/udp\"", "listen: \"10.0.0.101:53/udp\""]);
     let usual = "virtual_server 10.0.0.100 80 {\nreal_server 10.0.1.1 80 {\nTCP_CHECK {\n}\n}\n}";
     assert_has(&import(usual).0, &["interval: 1m"]);
-    assert_has(&summary, &["fwmark 3", "fwmark 7", "loopback"]);
+    assert_has(&summary, &["keepalived.conf:3,11: fwmark 3 (and 1 more)", "loopback"]);
 }
 
 #[test]
 fn other_files_get_one_sentence() {
     for (text, advice) in [
-        ("#!/bin/sh\nucarp --addr=10.0.0.9 --pass=x", "--upscript"),
-        (
-            "apiVersion: v1\nkind: Pod\n- image: ghcr.io/kube-vip/kube-vip:v0.8",
-            "replace only the image",
-        ),
-        ("interface Vlan10\n ip address 10.0.0.2 255.255.255.0\n vrrp 10 ip 10.0.0.1", "router"),
-        ("set high-availability vrrp group A interface eth0", "router"),
-        ("primitive vip ocf:heartbeat:IPaddr2 params ip=10.0.0.9", "Pacemaker"),
         ("net.ipv4.ip_nonlocal_bind=1", "neither"),
         ("vrrp_instance A {\ninterface {{ interface }}\n}", "template"),
     ] {
@@ -287,22 +282,38 @@ fn other_files_get_one_sentence() {
 const SAMPLE: &str = include_str!("../tests/keepalived.conf");
 
 #[test]
-fn the_table_is_true() {
+fn only_unknown_statements_are_reported_as_such() {
     let (_, summary) = import(SAMPLE);
-    for line in summary.lines() {
-        assert!(!line.contains("It is unknown") && !line.contains("It has no effect"), "{line}");
-    }
-    for row in keepalived::ROWS.iter().filter(|row| row.fate == table::Fate::Translated) {
-        let is_used =
-            |name: &str| SAMPLE.lines().any(|line| line.split_whitespace().next() == Some(name));
-        for name in row.statement.split(", ").filter(|name| !name.starts_with("include")) {
-            assert!(is_used(name), "the sample has no {name}");
-        }
-    }
+    assert!(!summary.contains("It is unknown"), "{summary}");
     let (_, summary) = import(
         "vrrp_instance A {\nvirtual_ipaddress {\n10.0.0.9\n}\nwarp_speed 9\n}\nflux {\na\n}",
     );
-    assert_has(&summary, &["warp_speed 9: It is unknown", "flux: It is unknown"]);
+    assert_has(&summary, &["keepalived.conf:5,7: warp_speed 9 (and 1 more): It is unknown"]);
+}
+
+#[test]
+fn nothing_is_said_about_what_nobody_misses() {
+    let keepalived = |own, state| {
+        let lines = format!("{state}\nvirtual_router_id 5\nadvert_int 1\ngarp_master_delay 2");
+        "global_defs {\nrouter_id a\nvrrp_strict\n}\nvrrp_script unused {\nscript /bin/a\n}\n"
+            .to_owned()
+            + &machine(own, &[3 - own], &lines)
+    };
+    let (a, b) = (keepalived(1, "priority 150"), keepalived(2, "priority 100"));
+    assert_eq!(import_all(&[("a", &a), ("b", &b)]).1, "");
+}
+
+#[test]
+fn what_is_left_out_is_reported_without_passwords() {
+    for (line, said) in [
+        ("use_vmac", "use_vmac: The MAC address changes"),
+        ("authentication {\nauth_pass sesame\n}", "authentication: The nodes use a secret"),
+        ("auth_pass sesame", "auth_pass …: It is unknown"),
+        ("virtual_routes {\n10.1.0.0/16 via 10.0.0.9\n}", "virtual_routes: Add them"),
+    ] {
+        let (_, summary) = import(&machine(1, &[2], line));
+        assert!(summary.contains(said) && !summary.contains("sesame"), "{summary}");
+    }
 }
 
 /// Takes away, repeats and exchanges parts of `sample`, and converts the result as the file `name`.

@@ -1,175 +1,116 @@
 //! Turns a `frontend` or `listen` into load balancers.
 
 use super::checks;
-use super::leave_out_rest;
 use super::limits::{find_limit, is_identity, list_criteria};
-use super::listeners::{Listener, is_haproxy, list_listeners};
+use super::listeners::{Listener, list_listeners};
 use super::proxy::{Proxy, Server};
-use super::rows::{HTTP, ROWS};
+use super::rows::{KEEP_HAPROXY, NEEDS_HTTP, NO_STATS};
 use crate::output::{Backend, Balancer};
 use crate::source::Statement;
-use crate::table::{self, Fate};
 use std::time::Duration;
 
 /// HAProxy's default is no timeout, and this is our longest.
 const NO_TIMEOUT: Duration = kube_vip_config::values::limits::IDLE_TIMEOUT.max;
-/// Statements that only have an effect in a `frontend`, or only in a `backend`.
-const ONE_SIDED: &[&str] = &[
-    "balance",
-    "clitimeout",
-    "contimeout",
-    "default-server",
-    "default_backend",
-    "external-check",
-    "http-check",
-    "maxconn",
-    "option httpchk",
-    "option tcp-check",
-    "srvtimeout",
-    "tcp-check",
-    "timeout check",
-    "timeout client",
-    "timeout connect",
-    "timeout server",
-    "timeout tunnel",
-];
-const STATS: &str =
-    "`kube-vip status` shows the servers. `page` is a web page with metrics for Prometheus.";
+
+const SAME_SERVER: &str = "Each client address gets the same server now, as long as that works.";
 
 /// Returns a load balancer for each port on which `front` listened.
-pub(super) fn read(front: &Proxy<'_>, all: &[Proxy<'_>]) -> Vec<Balancer> {
+pub fn read(front: &Proxy<'_>, all: &[Proxy<'_>]) -> Vec<Balancer> {
     let section = front.section;
     if front.is_off() {
-        section.not_needed("It was switched off.");
         return Vec::new();
     }
     let back = find_servers(front, all);
     let servers = back.map_or(Vec::new(), Proxy::servers);
     let Some(back) = back.filter(|back| !back.is_off() && !servers.is_empty()) else {
-        // Its servers can have problems of their own.
-        if let Some(back) = back {
-            back.section.done();
-            leave_out_rest(back.section);
-        }
-        let is_page = |line: &Statement| {
-            line.name() == "stats" || line.words.iter().any(|word| word == "prometheus-exporter")
-        };
-        if section.block.iter().any(is_page) {
-            section.not_needed(STATS);
-        } else {
-            section.changed(
-                "It has no servers that can be used, so there is no load balancer for it.",
-            );
-            settle_http(front, front.is_http());
-            leave_out_rest(section);
-        }
+        let is_page = |line: &Statement| line.is("stats") || line.has_word("prometheus-exporter");
+        section.lost(match section.block.iter().any(is_page) {
+            true => NO_STATS,
+            false => "No servers were found that all its clients can get. If you need it, keep HAProxy behind the address.",
+        });
         return Vec::new();
     };
-    section.done();
-    back.section.done();
+    section.used();
+    back.section.used();
     let is_http = front.is_http() | back.is_http();
-    let model = read_settings(front, back, &servers, is_http, all);
+    let mut model = read_settings(front, back, &servers, is_http, all);
     let limit = find_limit(front, is_http).or_else(|| find_limit(back, is_http));
-    limit.inspect(|rule| rule.impossible(match rule.name() {
-        "tcp-request" => "It refuses some clients, but kube-vip accepts all of them. Limit them with a firewall, and then remove each `#` of this load balancer.",
-        _ => "It refuses some requests, which kube-vip can't read. Let the servers refuse them, and then remove each `#` of this load balancer.",
-    }));
-    for server in servers.iter().filter(|server| is_haproxy(&server.target, all)) {
-        server
-            .statement
-            .changed("Another section of HAProxy answers there. Keep HAProxy running for it.");
+    model.obstacles.extend(
+        limit.map(|rule| format!("It would accept the clients that `{}` refused.", rule.quote())),
+    );
+    if model.idle_timeout == Some(NO_TIMEOUT) {
+        section.changed("Idle connections had no limit. Now they end after 30 days.");
     }
     let mut balancers = Vec::new();
     let listeners = list_listeners(front);
     for listener in &listeners {
         let Listener { address, port, .. } = *listener;
-        let name = match listeners.iter().filter(|other| other.port == port).count() {
-            _ if listeners.len() == 1 => front.name().to_owned(),
-            1 => format!("{}-{port}", front.name()),
-            _ => format!(
-                "{}-{port}-{}",
-                front.name(),
-                address.map_or(String::new(), |ip| ip.to_string())
-            ),
+        let mut name = front.name().to_owned();
+        if listeners.len() > 1 {
+            name += &format!("-{port}");
+        }
+        if listeners.iter().filter(|other| other.port == port).count() > 1 {
+            name.extend(address.map(|address| format!("-{address}")));
+        }
+        let mut balancer = Balancer {
+            name,
+            port,
+            address,
+            backends: list_backends(&servers, port),
+            ..model.clone()
         };
-        let mut balancer =
-            Balancer { name, port, address, notes: Default::default(), ..model.clone() };
-        section.write_notes_to(&balancer.notes);
-        back.section.write_notes_to(&balancer.notes);
-        balancer.backends = list_backends(&servers, port);
         read_balance(back, &servers, &mut balancer, is_http);
         read_limit(front, &mut balancer);
-        if limit.is_some() {
-            balancer.disable("HAProxy didn't accept all clients");
-        }
         read_encryption(front, listener, &servers, &mut balancer, is_http);
-        for name in ["interface", "namespace"] {
-            if listener.parameter(name).is_some() {
-                balancer.disable("HAProxy only listened on one interface");
-            }
-        }
-        if model.idle_timeout == Some(NO_TIMEOUT) {
-            balancer
-                .notes
-                .add("HAProxy had no limit for idle connections. 30d is the longest here.");
+        if listener.parameter("interface, namespace").is_some() {
+            balancer.obstacles.push("HAProxy only listened on one interface.".to_owned());
         }
         balancers.push(balancer);
     }
-    front.leave_out(ONE_SIDED, "HAProxy doesn't use it in this section.");
-    back.leave_out(ONE_SIDED, "HAProxy doesn't use it in this section.");
-    settle_http(front, is_http);
-    settle_http(back, is_http);
+    if is_http {
+        [front, back]
+            .iter()
+            .flat_map(|proxy| proxy.find_all(NEEDS_HTTP))
+            .for_each(|line| line.lost(KEEP_HAPROXY));
+    }
     balancers
 }
 
 /// Returns the section with the servers for all clients.
 fn find_servers<'a, 's>(front: &'a Proxy<'s>, all: &'a [Proxy<'s>]) -> Option<&'a Proxy<'s>> {
     let find = |rule: &Statement| {
-        let found = all
-            .iter()
-            .find(|proxy| proxy.name() == rule.word(1) && proxy.section.name() != "frontend");
-        if found.is_none() {
-            rule.impossible(
-                "There is no section of this name. Write the servers under `backends`.",
-            );
-        }
-        found
+        all.iter().find(|proxy| proxy.name() == rule.word(1) && !proxy.section.is("frontend"))
     };
-    let rules = || front.lines().filter(|line| line.name() == "use_backend");
-    let is_unconditional = |rule: &&Statement| {
-        !rule.words.iter().any(|word| word == "if" || word == "unless") && !is_computed(rule)
-    };
-    if let Some(rule) = rules().find(is_unconditional) {
-        rule.done();
+    let rules = front.find_all("use_backend");
+    let unconditional = rules
+        .iter()
+        .copied()
+        .find(|rule| !rule.has_word("if") && !rule.has_word("unless") && !is_computed(rule));
+    if let Some(rule) = unconditional.or(front.take("default_backend")) {
+        rule.used();
         return find(rule);
     }
-    if let Some(rule) = front.take(&["default_backend"]) {
-        return find(rule);
-    }
-    if front.section.name() == "listen" && !front.servers().is_empty() {
+    if front.section.is("listen") && !front.servers().is_empty() {
         return Some(front);
     }
     // All rules lead to the same servers, so only other requests are missing.
-    let first = rules().next()?;
-    let is_open = |rule: &Statement| {
-        rule.word(1) == first.word(1)
-            && !list_criteria(front, rule).iter().any(|name| is_identity(name))
-    };
-    if !rules().all(is_open) {
-        let why = "Nothing chooses servers by name, path or client here. Keep HAProxy for it, behind the address.";
-        rules().for_each(|rule| rule.impossible(why));
-        return None;
+    let first = rules.first()?;
+    for rule in &rules {
+        if rule.word(1) != first.word(1) || list_criteria(front, rule).into_iter().any(is_identity)
+        {
+            return None;
+        }
     }
-    rules()
+    rules
+        .iter()
         .for_each(|rule| rule.changed("All clients get these servers now, not only some of them."));
     find(first)
 }
 
 /// Returns true if rules sent some clients of `front` to other servers.
-pub(super) fn loses_rules(front: &Proxy<'_>, all: &[Proxy<'_>]) -> bool {
+pub fn loses_rules(front: &Proxy<'_>, all: &[Proxy<'_>]) -> bool {
     // The others lead to the only servers.
-    let is_lost = |line: &Statement| line.fate().is_none_or(|fate| fate == Fate::Impossible);
-    let mut lost = front.lines().filter(|line| line.name() == "use_backend" && is_lost(line));
+    let mut lost = front.find_all("use_backend").into_iter().filter(|rule| !rule.is_converted());
     let has_servers = |rule: &Statement| {
         let target = all.iter().find(|proxy| proxy.name() == rule.word(1));
         target.is_some_and(|proxy| !proxy.servers().is_empty())
@@ -190,20 +131,18 @@ fn read_settings(
     is_http: bool,
     all: &[Proxy<'_>],
 ) -> Balancer {
-    let client = front.take_time(&["timeout client", "clitimeout"]);
-    let server = back.take_time(&["timeout server", "srvtimeout"]);
-    let tunnel = back.take_time(&["timeout tunnel"]);
+    let client = front.take_time("timeout client, clitimeout");
+    let server = back.take_time("timeout server, srvtimeout");
+    let tunnel = back.take_time("timeout tunnel");
     let both = [client, server].into_iter().flatten();
     // A slow answer over HTTP only counts for the server's timeout, a quiet client only for its own.
     let idle = if is_http { both.chain(tunnel).max() } else { tunnel.or(both.min()) };
     let check = checks::read(back, servers, all);
-    // Looks at all servers, so that no parameter is reported as unused.
-    let closing =
-        servers.iter().filter(|server| server.take(&["on-marked-down"]).is_some()).count();
+    let closes = servers.iter().any(|server| server.take("on-marked-down").is_some());
     Balancer {
-        connect_timeout: back.take_time(&["timeout connect", "contimeout"]),
+        connect_timeout: back.take_time("timeout connect, contimeout"),
         idle_timeout: Some(idle.unwrap_or(NO_TIMEOUT)),
-        close_when_down: closing > 0 && check.is_some(),
+        close_when_down: closes && check.is_some(),
         check,
         send_proxy: read_send_proxy(servers),
         ..Balancer::default()
@@ -212,8 +151,7 @@ fn read_settings(
 
 fn list_backends(servers: &[Server<'_>], port: u16) -> Vec<Backend> {
     let read = |server: &Server<'_>| {
-        let is_off =
-            server.take(&["disabled", "enabled"]).is_some_and(|own| own.name() == "disabled");
+        let is_off = server.take("disabled, enabled").is_some_and(|own| own.is("disabled"));
         let relative = (server.port_offset != 0).then(|| i32::from(port) + server.port_offset);
         let weight = server.take_number("weight");
         Backend {
@@ -235,90 +173,70 @@ fn list_backends(servers: &[Server<'_>], port: u16) -> Vec<Backend> {
 
 /// Reads how a server is chosen.
 fn read_balance(back: &Proxy<'_>, servers: &[Server<'_>], balancer: &mut Balancer, is_http: bool) {
-    let has_spare =
-        |balancer: &Balancer| balancer.backends.iter().filter(|backend| backend.backup).count() > 1;
-    if back.take(&["option allbackups"]).is_none() && has_spare(balancer) {
-        let second = servers.iter().filter(|server| server.has("backup")).nth(1);
-        second.inspect(|server| server.statement.changed("HAProxy only used the first backup that worked. Now all backups are used at the same time."));
+    if back.take("option allbackups").is_none()
+        && let Some(second) = servers.iter().filter(|server| server.has("backup")).nth(1)
+    {
+        second.statement.changed("HAProxy only used the first backup that worked. Now all backups are used at the same time.");
     }
-    if let Some(balance) = back.take(&["balance"]) {
+    if let Some(balance) = back.take("balance") {
         let method = balance.word(1).split('(').next().unwrap_or_default();
         balancer.balance = match method {
             "" | "roundrobin" | "static-rr" => None,
             "leastconn" | "random" => Some("leastConnections"),
             "source" => Some("sourceHash"),
             "rdp-cookie" => {
-                balance.changed("Each client address gets the same server now.");
+                balance.changed(SAME_SERVER);
                 Some("sourceHash")
             }
             "first" => {
                 balancer.backends.iter_mut().skip(1).for_each(|backend| backend.backup = true);
-                if has_spare(balancer) {
+                if servers.len() > 2 {
                     balance.changed("The first server gets all connections. If it can't take any, the others share them.");
                 }
                 None
             }
             _ => {
-                balance.impossible("Nothing in a request can choose its server. Each one gets connections in turn.");
+                balance.lost(KEEP_HAPROXY);
                 None
             }
         };
     }
-    let mut stick = |statement: &Statement| {
-        balancer.balance = Some("sourceHash");
-        statement.changed("Each client address gets the same server now, as long as that works.");
-    };
-    if is_http {
-        back.take(&["cookie", "appsession"]).inspect(|cookie| stick(cookie));
-    }
-    back.take(&["persist rdp-cookie"]).inspect(|cookie| stick(cookie));
-    if let Some(rule) = back.take(&["stick on", "stick match", "stick store-request"]) {
-        if rule.word(2).split([',', '(']).next() == Some("src") {
-            stick(rule);
+    let cookie = back.take("cookie, appsession").filter(|_| is_http);
+    let table = back.take("stick on, stick match, stick store-request");
+    for rule in [cookie, back.take("persist rdp-cookie"), table].into_iter().flatten() {
+        if rule.is("stick") && rule.word(2).split([',', '(']).next() != Some("src") {
+            rule.lost(KEEP_HAPROXY);
         } else {
-            rule.impossible(
-                "Only the client's address can choose a server: `balance: sourceHash`.",
-            );
+            balancer.balance = Some("sourceHash");
+            rule.changed(SAME_SERVER);
         }
     }
 }
 
 /// Limits the connections of the only server, because a load balancer has no limit of its own.
 fn read_limit(front: &Proxy<'_>, balancer: &mut Balancer) {
-    front.leave_out(&["maxconn"], "A load balancer can have up to 65,536 connections.");
-    let Some(limit) = front.section.block.iter().rfind(|line| line.name() == "maxconn") else {
-        return;
-    };
-    if let [backend] = &mut balancer.backends[..] {
-        backend.max_connections = backend.max_connections.or(limit.word(1).parse().ok());
-        limit.done();
-    } else {
-        limit.impossible(
-            "There is no limit for all servers together. Write `maxConnections` for each of them.",
-        );
+    match (front.section.take("maxconn"), &mut balancer.backends[..]) {
+        (Some(limit), [only]) => {
+            only.max_connections = only.max_connections.or(limit.parse_value())
+        }
+        (Some(limit), _) => limit.lost("The only limit is `maxConnections` of each server."),
+        (None, _) => {}
     }
 }
 
 /// Returns the version of the PROXY header that the servers get.
 fn read_send_proxy(servers: &[Server<'_>]) -> Option<&'static str> {
-    let names = [
-        "send-proxy",
-        "send-proxy-v2",
-        "send-proxy-v2-ssl",
-        "send-proxy-v2-ssl-cn",
-        "no-send-proxy",
-        "no-send-proxy-v2",
-        "no-send-proxy-v2-ssl",
-        "no-send-proxy-v2-ssl-cn",
-    ];
-    let version = |server: &Server<'_>| match server.take(&names)?.name() {
+    let version = |server: &Server<'_>| match server
+        .take("send-proxy, send-proxy-v2, send-proxy-v2-ssl, send-proxy-v2-ssl-cn, no-send-proxy*")?
+        .name()
+    {
         "send-proxy" => Some("v1"),
         name if name.starts_with("no-") => None,
         _ => Some("v2"),
     };
     let usual = version(servers.first()?);
     for server in servers.iter().filter(|server| version(server) != usual) {
-        server.statement.impossible("All servers of a load balancer get the same PROXY header. Give this one its own load balancer.");
+        server.statement.lost("All servers of a load balancer get the same PROXY header. Give this one its own load balancer.");
     }
     usual
 }
@@ -332,34 +250,12 @@ fn read_encryption(
     is_http: bool,
 ) {
     let outside = listener.parameter("ssl");
-    let inside: Vec<_> = servers.iter().filter(|server| server.has("ssl")).collect();
-    let redirects = |line: &Statement| {
-        let words = line.words.join(" ");
-        let words = words.strip_prefix("http-request ").unwrap_or(&words);
-        words.starts_with("redirect scheme https")
-    };
-    if outside.is_none() && is_http && front.lines().any(redirects) {
-        balancer.disable(
-            "HAProxy sent these clients to HTTPS. A web server behind the address can do it",
-        );
+    let uses_tls = |server: &Server<'_>| server.has("ssl");
+    let redirects = front.find_all("redirect scheme https*, http-request redirect scheme https*");
+    if outside.is_none() && is_http && !redirects.is_empty() {
+        balancer.obstacles.push("HAProxy sent its clients to HTTPS.".to_owned());
     }
     let starts_tls =
-        if outside.is_some() { inside.len() == servers.len() } else { !inside.is_empty() };
+        if outside.is_some() { servers.iter().all(uses_tls) } else { servers.iter().any(uses_tls) };
     balancer.pass_through("HAProxy", outside, starts_tls, listener.parameter("accept-proxy"));
-}
-
-/// Sets the outcome of everything that only works with HTTP.
-fn settle_http(proxy: &Proxy<'_>, is_http: bool) {
-    for line in proxy.lines() {
-        let Some(row) = table::find(ROWS, HTTP, &line.words).filter(|row| row.section == HTTP)
-        else {
-            continue;
-        };
-        match row.fate {
-            _ if !is_http => line.not_needed("It has no effect without `mode http`."),
-            Fate::Impossible => line.impossible(row.text),
-            Fate::NotNeeded => line.not_needed(row.text),
-            Fate::Translated | Fate::Changed => {}
-        }
-    }
 }

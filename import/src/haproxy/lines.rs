@@ -2,106 +2,49 @@
 //!
 //! HAProxy's configuration manual, 2.1 to 2.4, describes the format.
 
-use super::rows::ROWS;
-use crate::source::{Place, SourceFile, Statement};
-use crate::table;
-use std::iter::Peekable;
-use std::str::Chars;
+use super::rows::{ROWS, SECTIONS};
+use crate::report::find_message;
+use crate::source::{Place, SourceFile, Statement, find_groups};
+use std::collections::BTreeMap;
 
 /// Parameters of `bind` and `server` without a value.
-const FLAGS: &[&str] = &[
-    "accept-proxy",
-    "agent-check",
-    "allow-0rtt",
-    "backup",
-    "check",
-    "check-reuse-pool",
-    "check-send-proxy",
-    "check-sni-auto",
-    "check-ssl",
-    "check-via-socks4",
-    "defer-accept",
-    "disabled",
-    "enabled",
-    "generate-certificates",
-    "non-stick",
-    "prefer-client-ciphers",
-    "quic-force-retry",
-    "renegotiate",
-    "send-proxy",
-    "send-proxy-v2",
-    "send-proxy-v2-ssl",
-    "send-proxy-v2-ssl-cn",
-    "sni-auto",
-    "ssl",
-    "ssl-reuse",
-    "stick",
-    "strict-maxconn",
-    "strict-sni",
-    "tfo",
-    "tls-tickets",
-    "transparent",
-    "v4v6",
-    "v6only",
-];
-/// What follows these words in a statement can be a password.
-const SECRETS: [&str; 5] = ["stats auth ", "password ", "authorization ", "auth\\ ", "tcp-md5sig "];
+const FLAGS: &str = "accept-proxy, agent-check, allow-0rtt, backup, check, check-reuse-pool, check-send-proxy, check-sni-auto, check-ssl, check-via-socks4, defer-accept, disabled, enabled, force-*, generate-certificates, no-*, non-stick, prefer-client-ciphers, quic-force-retry, renegotiate, send-proxy*, sni-auto, ssl, ssl-reuse, stick, strict-maxconn, strict-sni, tfo, tls-tickets, transparent, v4v6, v6only";
 
-/// Environment variables: those that `global` sets, and those of this process.
-#[derive(Default)]
-pub(super) struct Variables(Vec<(String, String)>);
-
-impl Variables {
-    /// Follows `setenv` and its relatives.
-    fn update(&mut self, words: &[String]) {
-        let [command, name, value] = words else { return };
-        if matches!(&**command, "setenv" | "presetenv") {
-            self.0.push((name.clone(), value.clone()));
-        }
-    }
-
-    fn get(&self, name: &str) -> Option<String> {
-        let own = self.0.iter().rfind(|(known, _)| known == name).map(|(_, value)| value.clone());
-        own.or_else(|| std::env::var(name).ok())
-    }
-}
+/// The environment variables that `setenv` and `presetenv` have set.
+pub type Variables = BTreeMap<String, String>;
 
 /// Returns the sections of a file, with their statements as blocks.
-pub(super) fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
+pub fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Statement> {
     let mut sections: Vec<Statement> = Vec::new();
     // For each open `.if`: true while its lines count.
     let mut conditions: Vec<bool> = Vec::new();
     for (n, line) in file.text.trim_start_matches('\u{feff}').lines().enumerate() {
-        let (words, length) = split_words(line, variables);
+        let (words, text) = split_words(line, variables);
         let Some(first) = words.first() else { continue };
         let is_used = conditions.iter().all(|is_used| *is_used);
         match &**first {
             ".if" => conditions.push(true),
-            ".elif" | ".else" => conditions.iter_mut().last().into_iter().for_each(|c| *c = false),
+            ".elif" | ".else" if conditions.pop().is_some() => conditions.push(false),
             ".endif" => drop(conditions.pop()),
             _ => {}
         }
-        variables.update(&words);
+        if let [_, name, value] = &words[..]
+            && matches!(&**first, "setenv" | "presetenv")
+        {
+            variables.insert(name.clone(), value.clone());
+        }
         let place = Place { file: file.name.clone(), line: n + 1 };
-        let text = hide_secrets(&line[..length]);
-        let mut statement = if is_used || first.starts_with('.') {
-            let parameters = split_parameters(&place, &words);
-            Statement::new(place, words, parameters)
-        } else {
-            // Without words, no reader finds it.
-            let unused = Statement::new(place, Vec::new(), Vec::new());
-            unused.impossible(
-                "Only the lines before `.else` are used. Add this one by hand if it applies.",
-            );
-            unused
-        };
-        statement.text = text;
-        let is_known = |section: &Statement| {
-            table::find(ROWS, "", &section.words).is_some_and(|row| row.section.is_empty())
-        };
-        let is_section = is_known(&statement);
+        let is_used = is_used || first.starts_with('.');
+        // Without words, no reader finds it.
+        let mut statement = Statement::new(&place, if is_used { words } else { Vec::new() }, text);
+        statement.block = split_parameters(&statement);
+        if !is_used {
+            statement.lost("It follows `.elif` or `.else`. Add it by hand if it applies.");
+        }
         match sections.last_mut() {
-            Some(section) if !is_section && is_known(section) => section.block.push(statement),
+            Some(section) if section.is(SECTIONS) && !statement.is(SECTIONS) => {
+                section.block.push(statement)
+            }
             _ => sections.push(statement),
         }
     }
@@ -109,108 +52,82 @@ pub(super) fn parse(file: &SourceFile, variables: &mut Variables) -> Vec<Stateme
 }
 
 /// Makes a statement of each parameter of `bind` and `server`.
-fn split_parameters(place: &Place, words: &[String]) -> Vec<Statement> {
-    let skipped = match words[0].as_str() {
-        "bind" => 2,
-        "server" => 3,
-        "server-template" => 4,
-        "default-server" => 1,
+fn split_parameters(line: &Statement) -> Vec<Statement> {
+    let (skipped, name) = match line.name() {
+        "bind" => (2, line.word(1)),
+        "server" => (3, line.word(1)),
+        "server-template" => (4, line.word(1)),
+        "default-server" => (1, ""),
         _ => return Vec::new(),
     };
-    let name = words[..skipped.min(2).min(words.len())].join(" ");
     let mut parameters = Vec::new();
-    let mut rest = words.get(skipped..).unwrap_or_default();
-    while let Some(first) = rest.first() {
-        let is_known = table::find(ROWS, &words[0], rest).is_some();
-        let is_flag =
-            FLAGS.contains(&&**first) || first.starts_with("no-") || first.starts_with("force-");
-        let length = if is_flag || !is_known { 1 } else { 2 }.min(rest.len());
-        let mut parameter = Statement::new(place.clone(), rest[..length].to_vec(), Vec::new());
-        parameter.text = hide_secrets(&format!("{name} {}", parameter.text));
+    let mut words = line.words_from(skipped).iter().cloned();
+    while let Some(first) = words.next() {
+        let mut parameter = Statement::new(&line.place, vec![first], "");
+        if !parameter.is(FLAGS) && find_message(ROWS, line.name(), &parameter).is_some() {
+            parameter.words.extend(words.next());
+        }
+        parameter.text = format!("{} {name} {}", line.name(), parameter.words.join(" "));
         parameters.push(parameter);
-        rest = &rest[length..];
     }
     parameters
 }
 
-/// Returns the statement on one line, for messages, without passwords.
-fn hide_secrets(text: &str) -> String {
-    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let lower = text.to_ascii_lowercase();
-    match SECRETS.iter().filter_map(|word| Some(lower.find(word)? + word.len())).min() {
-        Some(end) => format!("{}…", &text[..end]),
-        None => text,
-    }
-}
-
-/// Splits a line into words, without quotes, escapes and comments. Also returns the length of the
-/// line without its comment.
-fn split_words(line: &str, variables: &Variables) -> (Vec<String>, usize) {
+/// Splits a line into words, without quotes, escapes and comments. Also returns the line without its
+/// comment.
+fn split_words<'a>(line: &'a str, variables: &Variables) -> (Vec<String>, &'a str) {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
-    let mut rest = line.chars().peekable();
-    let mut length = 0;
-    while let Some(c) = rest.next() {
+    let mut rest = line;
+    while let Some(c) = rest.chars().next() {
+        let mut length = c.len_utf8();
         match (c, quote) {
             ('#', None) => break,
             ('\'' | '"', None) => {
                 quote = Some(c);
                 word.get_or_insert_default();
             }
-            (c, Some(open)) if c == open => quote = None,
-            ('\\', None | Some('"')) => word.get_or_insert_default().push_str(&unescape(&mut rest)),
-            ('$', None | Some('"')) => {
-                word.get_or_insert_default().push_str(&expand(&mut rest, variables));
+            _ if quote == Some(c) => quote = None,
+            (_, None) if c.is_whitespace() => words.extend(word.take()),
+            _ => {
+                let special = match (c, quote) {
+                    ('\\', None | Some('"')) => unescape(rest),
+                    ('$', None | Some('"')) => expand(rest, variables),
+                    _ => None,
+                };
+                let text;
+                (text, length) = special.unwrap_or((c.into(), length));
+                word.get_or_insert_default().push_str(&text);
             }
-            (c, None) if c.is_whitespace() => words.extend(word.take()),
-            (c, _) => word.get_or_insert_default().push(c),
         }
-        length = line.len() - rest.clone().map(char::len_utf8).sum::<usize>();
+        rest = &rest[length..];
     }
     words.extend(word);
-    (words, length)
+    (words, &line[..line.len() - rest.len()])
 }
 
-/// Reads what follows a backslash. Unknown combinations stay as they are.
-fn unescape(rest: &mut Peekable<Chars<'_>>) -> String {
-    let known = match rest.peek() {
-        Some(c @ (' ' | '\\' | '#' | '\'' | '"' | '$')) => *c,
-        Some('n') => '\n',
-        Some('r') => '\r',
-        Some('t') => '\t',
-        Some('x') => {
-            let digits: String = rest.clone().skip(1).take(2).collect();
-            let Ok(byte) = u8::from_str_radix(&digits, 16) else { return "\\".to_owned() };
-            rest.nth(1);
-            char::from(byte)
-        }
-        _ => return "\\".to_owned(),
+/// Returns what the backslash at the start of `text` stands for, and how many bytes that replaces.
+fn unescape(text: &str) -> Option<(String, usize)> {
+    let [escape] = find_groups(regex!(r#"^\\([ \\#'"$nrt]|x[[:xdigit:]]{1,2})"#), text)?;
+    let value = match escape {
+        "n" => '\n',
+        "r" => '\r',
+        "t" => '\t',
+        _ if escape.len() == 1 => escape.parse().ok()?,
+        _ => u8::from_str_radix(&escape[1..], 16).ok()?.into(),
     };
-    rest.next();
-    known.to_string()
+    Some((value.into(), 1 + escape.len()))
 }
 
-/// Reads the name that follows a `$`, and returns the variable's value. An unknown variable stays
-/// as it is, so that messages show its name.
-fn expand(rest: &mut Peekable<Chars<'_>>, variables: &Variables) -> String {
-    let mut ahead = rest.clone();
-    let has_brace = ahead.next_if_eq(&'{').is_some();
-    let mut name = String::new();
-    while let Some(c) = ahead.next_if(|c| c.is_ascii_alphanumeric() || *c == '_') {
-        name.push(c);
-    }
-    let mut default = None;
-    if has_brace {
-        let end: String = ahead.by_ref().take_while(|c| *c != '}').collect();
-        default = end.strip_prefix('-').map(str::to_owned);
-    }
-    if name.is_empty() {
-        return "$".to_owned();
-    }
-    *rest = ahead;
-    let unknown = || if has_brace { format!("${{{name}}}") } else { format!("${name}") };
-    variables.get(&name).or(default).unwrap_or_else(unknown)
+/// Returns the value of `$NAME`, `${NAME}` or `${NAME-default}` at the start of `text`, and how many
+/// bytes it replaces. An unknown variable stays as it is, so that messages show its name.
+fn expand(text: &str, variables: &Variables) -> Option<(String, usize)> {
+    let found = regex!(r"^\$(?:(\w+)|\{(\w+)(?:-([^}]*)|[^}]*)\}?)").captures(text)?;
+    let name = found.get(1).or(found.get(2))?.as_str();
+    let default = found.get(3).map_or(&found[0], |default| default.as_str());
+    let value = variables.get(name).cloned().or(std::env::var(name).ok());
+    Some((value.unwrap_or(default.to_owned()), found[0].len()))
 }
 
 #[cfg(test)]
@@ -219,8 +136,7 @@ mod tests {
 
     #[test]
     fn words_are_split_like_in_haproxy() {
-        let mut variables = Variables::default();
-        variables.update(&["setenv", "LAN", "10.0.0"].map(str::to_owned));
+        let variables = Variables::from([("LAN".to_owned(), "10.0.0".to_owned())]);
         for (line, expected) in [
             ("  mode tcp # or http", &["mode", "tcp"][..]),
             ("global#comment", &["global"]),

@@ -10,80 +10,40 @@ mod limits; // rules that refused some clients
 mod lines; // splits the file
 mod listeners; // ports and addresses
 mod proxy; // sections with what they inherit
-mod rows; // what becomes of each statement
+mod rows; // what to say about statements that aren't converted
 #[cfg(test)]
 mod tests;
 
-pub(crate) use rows::ROWS;
+pub use rows::ROWS;
 
 use crate::output::Config;
 use crate::replaced::OldBalancer;
 use crate::sockets::parse_target;
-use crate::source::{SourceFile, Statement};
-use crate::table::{self, Fate};
+use crate::source::{SourceFile, Statement, find_all, take_all};
 use std::net::IpAddr;
 
 /// Reads all files together, as HAProxy does, and adds what they mean to `config`.
-pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
+pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
     let mut variables = lines::Variables::default();
     let parse = |file| lines::parse(file, &mut variables);
     let sections: Vec<Statement> = files.iter().flat_map(parse).collect();
     let proxies = proxy::list(&sections);
-    let fronts = proxies.iter().filter(|proxy| proxy.section.name() != "backend");
+    let fronts = proxies.iter().filter(|proxy| !proxy.section.is("backend"));
     let balancers: Vec<_> = fronts.flat_map(|front| balancers::read(front, &proxies)).collect();
-    let mut backends = balancers.iter().flat_map(|balancer| &balancer.backends);
-    let uses_names = backends.any(|backend| backend.host.parse::<IpAddr>().is_err());
     let listeners = proxies.iter().flat_map(listeners::list_listeners);
     let ports = listeners.map(|listener| listener.port).collect();
-    let has_rules = proxies.iter().any(|front| balancers::loses_rules(front, &proxies));
-    let still_needed = has_rules.then_some("If you need the rules of `use_backend`, keep haproxy for their ports, and remove the load balancers for these ports here.");
-    let old = OldBalancer {
-        name: "haproxy",
-        ports,
-        balancers: config.add_balancers(balancers),
-        still_needed,
-    };
-    for section in &sections {
-        match section.name() {
-            "peers" => read_nodes(section, config),
-            "defaults" => leave_out_rest(section),
-            "backend" if section.fate().is_none() => {
-                section.not_needed("No load balancer uses it.")
-            }
-            "resolvers" if uses_names && section.take("nameserver").is_some() => {
-                section.impossible("Names are looked up with the name servers of the machine. They must know the names of the servers, too.");
-            }
-            _ => {}
-        }
-    }
-    (sections, old)
-}
-
-/// HAProxy's peers are the machines that share the address.
-fn read_nodes(section: &Statement, config: &mut Config) {
-    section.done();
-    for line in &section.block {
-        let address = parse_target(line.word(2)).host.parse::<IpAddr>();
-        match (line.name(), address) {
-            ("peer" | "server", Ok(address))
-                if !address.is_loopback() && !address.is_unspecified() =>
-            {
-                line.done();
-                config.add_node(address, Some(line.word(1).to_owned()));
-            }
-            _ => line.not_needed("The entries of `nodes` only need a name and an address."),
-        }
-    }
-}
-
-/// Settings in `defaults` can be there for nothing.
-pub(super) fn leave_out_rest(section: &Statement) {
-    for line in section.block.iter().filter(|line| line.fate().is_none()) {
-        let row = table::find(ROWS, section.name(), &line.words);
-        let http = table::find(ROWS, rows::HTTP, &line.words);
-        if row.or(http).is_some_and(|row| row.fate == Fate::Translated || row.section == rows::HTTP)
+    let has_other_work = proxies.iter().any(|front| balancers::loses_rules(front, &proxies));
+    let balancers = config.add_balancers(balancers);
+    // HAProxy's peers are the machines that share the address.
+    for peer in
+        take_all(&sections, "peers").iter().flat_map(|peers| find_all(&peers.block, "peer, server"))
+    {
+        if let Ok(address) = parse_target(peer.word(2)).host.parse::<IpAddr>()
+            && !address.is_loopback()
+            && !address.is_unspecified()
         {
-            line.not_needed("No load balancer uses it.");
+            config.add_node(address, Some(peer.word(1).to_owned()));
         }
     }
+    (sections, OldBalancer { name: "haproxy", ports, balancers, has_other_work })
 }

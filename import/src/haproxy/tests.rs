@@ -1,7 +1,6 @@
 //! What must survive the conversion of haproxy.cfg.
 
 use crate::tests::{assert_has, import_all, import_random, section};
-use crate::{haproxy, table};
 
 #[track_caller]
 fn import(text: &str) -> (String, String) {
@@ -108,9 +107,9 @@ fn what_a_check_cannot_do_is_said() {
         ("", "check fastinter 1s", "fastinter 1s"),
         ("", "check slowstart 60s", "slowstart 60s"),
         ("", "check addr 10.0.0.9", "addr 10.0.0.9"),
-        ("", "check agent-check agent-port 99", "agent-port 99"),
+        ("", "check agent-check agent-port 99", "agent-check (and 3 more)"),
         ("maxconn 500", "check", "maxconn 500"),
-        ("server other 10.0.1.3:5432 check port 99", "check", "and TLS of other"),
+        ("server other 10.0.1.3:5432 check port 99", "check", "the same check as other"),
         ("warp 9", "check", "warp 9"),
         ("", "check warp 9", "warp"),
     ] {
@@ -138,17 +137,21 @@ fn names_of_mdns_are_reported() {
         ("a.svc.cluster.local", false),
         ("local.lan", false),
     ] {
-        let (config, summary) = import(&format!("listen a\nbind :80\nserver s {host}:81"));
-        let said = [config, summary].map(|text| text.contains(&format!("{host} won't resolve")));
-        assert_eq!(said, [is_reported; 2], "{host}");
+        let (_, summary) = import(&format!("listen a\nbind :80\nserver s {host}:81"));
+        assert_eq!(summary.contains(&format!("{host} won't resolve")), is_reported, "{summary}");
     }
 }
 
 #[test]
-fn statements_with_the_same_fate_share_a_comment() {
-    let (config, summary) = import(&listen("acl a src 10.0.0.1\nacl b src 10.0.0.2", ""));
-    assert_has(&config, &["# acl a src 10.0.0.1 (and 1 more): "]);
-    assert_has(&summary, &["acl a src", "acl b src"]);
+fn all_that_needs_an_http_proxy_shares_one_line() {
+    let lines =
+        "acl a path /a\nhttp-request set-header A b if a\ncompression algo gzip\noption httplog";
+    let (_, summary) = import(&listen(&format!("mode http\n{lines}"), ""));
+    assert_has(&summary, &["haproxy.cfg:7,8: http-request set-header A b if a (and 1 more): "]);
+    assert_eq!(summary.matches("haproxy.cfg").count(), 1, "{summary}");
+    // Without `mode http`, they had no effect.
+    let (_, summary) = import(&listen(lines, ""));
+    assert!(!summary.contains("haproxy.cfg"), "{summary}");
 }
 
 #[test]
@@ -188,7 +191,7 @@ fn sections_inherit_from_defaults() {
             "idleTimeout: 3h",
         ],
     );
-    assert_has(&summary, &["server b 10.0.1.2:80 no-check: This server wasn't checked"]);
+    assert_has(&summary, &["server b 10.0.1.2:80 no-check: It gets the same check as a"]);
 }
 
 /// A load balancer never accepts clients that HAProxy refused.
@@ -218,7 +221,7 @@ fn nothing_is_open_that_was_closed() {
         let config = section(lines, parameters);
         assert_has(
             &config,
-            &["\n#- name: a\n", "\n- name: b\n", "# This load balancer is only a comment"],
+            &["\n#- name: a\n", "\n- name: b\n", "# The load balancer a is only a comment"],
         );
     }
     for (lines, parameters) in [
@@ -278,16 +281,10 @@ fn each_address_and_port_has_its_servers() {
     let node = "vrrp_instance A {\nunicast_src_ip 10.0.0.1\nvirtual_ipaddress {\n10.0.0.100\n}\n}";
     let own = "listen a\nbind 10.0.0.1:80\nserver s 10.0.1.1";
     let (config, _) = import_all(&[("keepalived.conf", node), ("haproxy.cfg", own)]);
-    assert_has(&config, &["10.0.0.1 is the own address of one machine", "\n#- name: a\n"]);
+    assert_has(&config, &["10.0.0.1 isn't under `vip`", "\n#- name: a\n"]);
     assert_has(
         &summary,
-        &[
-            "60000 ports",
-            "HTTP/3",
-            "bind unix@/run/a.sock",
-            "server c /run/web.sock",
-            "backend three",
-        ],
+        &["haproxy.cfg:8,9,10: bind *:1-60000 (and 2 more): ", "server c /run/web.sock"],
     );
 }
 
@@ -295,15 +292,9 @@ fn each_address_and_port_has_its_servers() {
 fn rules_cannot_choose_servers() {
     let start = "frontend web\nmode http\nbind :80\nacl shop hdr(host) shop.example\n";
     let end = "backend a\nserver a 10.0.1.1\nbackend b\nserver b 10.0.1.2\nserver c web_2";
-    let (config, _) = import(&format!("{start}use_backend a if shop\ndefault_backend b\n{end}"));
-    assert_has(
-        &config,
-        &[
-            "use_backend a if shop: ",
-            "acl shop hdr(host) shop.example: ",
-            "  - 10.0.1.2\n  - web_2\n",
-        ],
-    );
+    let (config, summary) =
+        import(&format!("{start}use_backend a if shop\ndefault_backend b\n{end}"));
+    assert_has(&(config + &summary), &["use_backend a if shop: ", "  - 10.0.1.2\n  - web_2\n"]);
     let (config, summary) = import(&format!("{start}use_backend a if shop\n{end}"));
     assert_has(&(config + &summary), &["All clients get these servers", "  - 10.0.1.1\n"]);
     for rules in [
@@ -321,14 +312,14 @@ fn rules_cannot_choose_servers() {
     ] {
         let (config, summary) = import(&format!("{start}{rules}\n{end}"));
         assert!(!config.contains("\nloadBalancers"), "{config}");
-        assert_has(&summary, &[rules.lines().next().expect("a rule"), "frontend web: "]);
+        assert_has(&summary, &["frontend web: No servers"]);
     }
 }
 
 #[test]
 fn the_summary_says_what_haproxy_still_does() {
     let two = "listen a\nbind :80 ssl crt a.pem\nserver s 10.0.1.1\nlisten b\nbind :81\nserver s 10.0.1.1";
-    assert_has(&import(two).1, &["haproxy still has to run for port 80. Remove port 81"]);
+    assert_has(&import(two).1, &["Keep haproxy", "new one: 81."]);
 }
 
 /// Nothing starts HAProxy any more if kube-vip does all of its work.
@@ -348,18 +339,12 @@ fn addresses_only_follow_what_still_runs() {
         let replaced = import(check, "bind :80");
         assert!(!replaced.contains("\nfollow:"), "{replaced}");
         let needed = import(check, "bind :80 ssl crt a.pem");
-        assert_has(
-            &needed,
-            &["\nfollow: {", "haproxy still has to run for port 80. Remove port 81 from"],
-        );
+        assert_has(&needed, &["\nfollow: {"]);
     }
     assert!(!import("/bin/check_haproxy.sh", "bind :80").contains("\nfollow:"));
     assert_has(&import("killall -0 named", "bind :80"), &["\nfollow: {unit: named"]);
     let rule = "bind :80\nmode http\ndefault_backend a\nuse_backend b if { path /b }";
-    assert_has(
-        &import("killall -0 haproxy", rule),
-        &["\nfollow: {unit: haproxy", "If you need the rules"],
-    );
+    assert_has(&import("killall -0 haproxy", rule), &["\nfollow: {unit: haproxy"]);
 }
 
 #[test]
@@ -375,22 +360,9 @@ fn pages_with_statistics_need_no_load_balancer() {
 const SAMPLE: &str = include_str!("../../tests/haproxy.cfg");
 
 #[test]
-fn the_table_is_true() {
+fn all_statements_of_the_sample_are_known() {
     let (_, summary) = import(SAMPLE);
-    for line in summary.lines() {
-        assert!(
-            !line.contains("It is unknown") && !line.contains("It has no effect here"),
-            "{line}"
-        );
-    }
-    for row in haproxy::ROWS.iter().filter(|row| row.fate == table::Fate::Translated) {
-        for name in row.statement.split(", ").map(|name| name.trim_end_matches('*')) {
-            assert!(
-                SAMPLE.contains(&format!(" {name}")) || SAMPLE.contains(&format!("\n{name}")),
-                "the sample has no {name}"
-            );
-        }
-    }
+    assert!(!summary.contains("It is unknown"), "{summary}");
 }
 
 #[test]

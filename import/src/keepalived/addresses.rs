@@ -1,9 +1,9 @@
 //! Reads `vrrp_instance` and `vrrp_sync_group`: shared addresses, and which of them move together.
 
-use super::nodes::{self, Candidate, Neighbours};
-use super::{Machine, global_setting, parse_address, read_value};
+use super::nodes::{self, Neighbours};
+use super::{Machine, global_setting, parse_address};
 use crate::output::{Config, UNKNOWN_ADDRESS, Vip};
-use crate::source::Statement;
+use crate::source::{Statement, find_all, take_all};
 use kube_vip_config::{MAX_VIPS, values};
 use std::net::IpAddr;
 
@@ -23,8 +23,9 @@ pub struct Instance<'a> {
 /// Adds the shared addresses and the nodes of all machines.
 pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a>> {
     let found = machines.iter().enumerate().flat_map(|(n, machine)| {
-        let all = machine.statements.iter().filter(|one| one.name() == "vrrp_instance");
-        all.map(move |statement| (n, statement))
+        take_all(&machine.statements, "vrrp_instance")
+            .into_iter()
+            .map(move |statement| (n, statement))
     });
     let neighbours: Vec<_> = found.clone().map(|(n, one)| read_neighbours(one, n)).collect();
     let names: Vec<_> = machines.iter().map(|machine| machine.name.as_deref()).collect();
@@ -42,7 +43,7 @@ pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a
         };
         let known = vips.iter().filter_map(|vip| find(&config.vips, vip));
         if config.vips.len() + vips.len() - known.clone().count() > MAX_VIPS {
-            statement.impossible(format!("There can only be {MAX_VIPS} shared addresses."));
+            statement.lost(&format!("There can only be {MAX_VIPS} shared addresses."));
             continue;
         }
         let known = known.min();
@@ -69,10 +70,7 @@ pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a
                 }
             }
         }
-        for source in sync_group.into_iter().chain([statement]) {
-            source.done();
-            source.write_notes_to(&config.vips[vip].notes);
-        }
+        sync_group.inspect(|group| group.used());
         instances.push(Instance {
             machine,
             own,
@@ -87,7 +85,7 @@ pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a
     for (vip, own, interface) in other_interfaces {
         match config.nodes.iter_mut().find(|node| Some(node.address) == own) {
             Some(node) if has_one_interface => node.interface = Some(interface),
-            _ => config.notes.add(format!("On one of the machines, {vip} was on {interface}. Give the interfaces the same name on all machines.")),
+            _ => config.notes.push(format!("On one of the machines, {vip} was on {interface}. Give the interfaces the same name on all machines.")),
         }
     }
     instances
@@ -101,52 +99,25 @@ fn name_group(name: &str, vips: &[Vip]) -> String {
 
 /// Finds the `vrrp_sync_group` of the instance with this name.
 fn find_sync_group<'a>(file: &'a [Statement], name: &str) -> Option<&'a Statement> {
-    file.iter().filter(|one| one.name() == "vrrp_sync_group").find(|group| {
-        let members = group.take_all("group").flat_map(|list| &list.block);
-        members
-            .filter(|line| line.words.iter().any(|word| word == name))
-            .map(Statement::done)
-            .count()
-            > 0
-    })
-}
-
-/// Returns the nodes that the addresses of a group prefer. `members` are its instances among `all`.
-pub fn read_preferred(
-    members: &[&Instance<'_>],
-    all: &[Instance<'_>],
-    config: &Config,
-) -> Vec<IpAddr> {
-    let mut candidates: Vec<Candidate<'_>> = Vec::new();
-    // The first instance of each machine speaks for the others.
-    for same_machine in members.chunk_by(|a, b| a.machine == b.machine) {
-        let mut own = same_machine.iter().map(|instance| read_candidate(instance));
-        let Some(mut candidate) = own.next() else { continue };
-        own.for_each(|other| candidate.nopreempt = candidate.nopreempt.or(other.nopreempt));
-        candidate.has_better = all.iter().any(|other| {
-            other.machine == same_machine[0].machine
-                && read_candidate(other).priority > candidate.priority
-        });
-        candidates.push(candidate);
-    }
-    let nodes: Vec<_> = config.nodes.iter().map(|node| node.address).collect();
-    nodes::preferred_nodes(&candidates, &nodes)
+    let has_it =
+        |group: &&Statement| group.take_list("group").iter().any(|line| line.has_word(name));
+    find_all(file, "vrrp_sync_group").into_iter().find(has_it)
 }
 
 /// Reads the addresses of an instance. If none can be read, returns one that has to be filled in.
 fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
     let own = read_neighbours(instance, 0).own;
     let mut vips = Vec::new();
-    let lists = ["virtual_ipaddress", "virtual_ipaddress_excluded"];
-    for entry in lists.iter().flat_map(|name| instance.take_all(name)).flat_map(|list| &list.block)
+    for entry in ["virtual_ipaddress", "virtual_ipaddress_excluded"]
+        .map(|name| instance.take_list(name))
+        .concat()
     {
         let Some(address) = parse_address(entry.name()) else {
-            entry.impossible("This isn't an IP address. Write the shared address under `vip`.");
+            entry.lost("This isn't an IP address. Write the shared address under `vip`.");
             continue;
         };
-        entry.done();
         let mut vip = Vip::new(address);
-        let device = entry.words.iter().position(|word| word == "dev").map(|at| entry.word(at + 1));
+        let device = entry.values("dev").next();
         // On `lo`, nobody could be told that the address has moved.
         vip.interface = device
             .filter(|name| *name != "lo")
@@ -169,32 +140,9 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
     vips
 }
 
-fn read_neighbours(instance: &Statement, machine: usize) -> Neighbours<'_> {
+fn read_neighbours(instance: &Statement, machine: usize) -> Neighbours {
     let own = instance.take("unicast_src_ip").or(instance.take("mcast_src_ip"));
-    let entries = instance.take_all("unicast_peer").flat_map(|list| &list.block);
-    let peers = entries.filter_map(|entry| match parse_address(entry.name()) {
-        Some(address) => {
-            entry.done();
-            Some((address, entry))
-        }
-        None => {
-            entry.impossible(
-                "This isn't an IP address. Write the machine's own address under `nodes`.",
-            );
-            None
-        }
-    });
-    Neighbours { machine, own: read_value(own, parse_address), peers: peers.collect() }
-}
-
-fn read_candidate<'a>(&Instance { statement: instance, own, .. }: &Instance<'a>) -> Candidate<'a> {
-    let (state, priority) = (instance.take("state"), instance.take("priority"));
-    Candidate {
-        own,
-        priority: read_value(priority, |text| text.parse().ok()).unwrap_or(100),
-        is_master: state.is_some_and(|state| state.word(1) == "MASTER"),
-        has_better: false,
-        nopreempt: instance.take("nopreempt"),
-        statement: priority.or(state).unwrap_or(instance),
-    }
+    let read = |entry: &Statement| entry.read_value(|_| parse_address(entry.name()));
+    let peers = instance.take_list("unicast_peer").into_iter().filter_map(read).collect();
+    Neighbours { machine, own: own.and_then(|own| own.read_value(parse_address)), peers }
 }

@@ -140,8 +140,10 @@ impl<'a> Call<'a> {
         }
         let only_reads =
             self.values("-X --request").all(|verb| matches!(verb, "GET" | "HEAD" | "OPTIONS"));
+        let mut refused = Vec::new();
+        check.remove_invalid(&mut refused);
         match scheme {
-            "http" if only_reads && check.clone().remove_invalid().is_empty() => {}
+            "http" if only_reads && refused.is_empty() => {}
             // The daemon has no TLS library, so it can't ask for a status or a text.
             "https" if !fails && text.is_none() => {
                 check = Check { port: port.or(Some(443)), ..Check::new("tls") };
@@ -153,10 +155,9 @@ impl<'a> Call<'a> {
 
     /// Returns the name server that is asked, and the check.
     fn read_query(&self) -> Option<(String, Check)> {
-        let is_type = |word: &str| {
-            ["A", "AAAA", "NS", "SOA", "MX", "TXT", "IN"].contains(&&*word.to_uppercase())
-        };
-        let operands: Vec<_> = self.operands.iter().filter(|word| !is_type(word)).collect();
+        let record_type = regex!("(?i)^(A|AAAA|NS|SOA|MX|TXT|IN)$");
+        let operands: Vec<_> =
+            self.operands.iter().filter(|word| !record_type.is_match(word)).collect();
         let (name, server) = match operands[..] {
             [name, server] if matches!(self.program, "nslookup" | "host") => (name, *server),
             [server, name] | [name, server] if server.starts_with('@') => (name, &server[1..]),

@@ -1,16 +1,16 @@
 //! Reads `notify_*`: programs that run when an address moves.
 //!
 //! First the hooks are decided, from the files of all machines. Then each statement is compared with
-//! them, and told what is different.
+//! them, and gets a message.
 
 use super::addresses::Instance;
 use super::default_user;
 use super::programs::{self, base_name, to_program};
-use super::statements::{Quotes, split_words};
 use crate::output::{Hooks, Vip};
 use crate::replaced::OldBalancer;
-use crate::source::Statement;
-use kube_vip_config::values::limits::HOOK_TIMEOUT;
+use crate::source::{Statement, take_all};
+use kube_vip_config::values::{check_unit, limits::HOOK_TIMEOUT};
+use std::collections::BTreeSet;
 
 /// Programs got the priority as their last argument. It is the same for all machines now.
 const PRIORITY: &str = "100";
@@ -52,7 +52,7 @@ impl Program<'_> {
             "service" => (second, first),
             _ => return None,
         };
-        let is_unit = kube_vip_config::values::check_unit(unit).is_ok();
+        let is_unit = check_unit(unit).is_ok();
         (is_unit && verbs.contains(&&**verb)).then(|| unit.trim_end_matches(".service"))
     }
 }
@@ -68,7 +68,7 @@ pub fn read(
 ) -> (Hooks, Option<String>) {
     let mut all: Vec<_> = instances.iter().flat_map(|instance| list_programs(instance)).collect();
     // `notify_backup` of any machine comes before `notify_stop`.
-    all.sort_by_key(|program| program.statement.name() == "notify_stop");
+    all.sort_by_key(|program| program.statement.is("notify_stop"));
     // A unit can only belong to one group.
     let is_free = |unit: &String| {
         earlier.iter().all(|other| other.unit.as_ref() != Some(unit) || other.group == vip.group)
@@ -77,22 +77,18 @@ pub fn read(
     let unit = find_unit(&all).filter(|unit| is_free(unit) && !is_replaced(unit));
     all.retain(|program| {
         match program.controlled_unit(&["start", "restart", "reload", "stop"]) {
-            Some(name) if is_replaced(name) => program
-                .statement
-                .changed(format!("It doesn't run any more: kube-vip replaces {name}.")),
-            Some(name) if unit.as_deref() == Some(name) => program.statement.changed(format!(
+            Some(name) if is_replaced(name) => {
+                program.statement.changed(&format!("It was left out: kube-vip replaces {name}."))
+            }
+            Some(name) if unit.as_deref() == Some(name) => program.statement.changed(&format!(
                 "With `runs: {name}`, the service runs only where the address is."
             )),
             _ => return true,
         }
         false
     });
-    let mut used: Vec<&Program<'_>> = Vec::new();
-    for program in &all {
-        if used.iter().all(|other| other.event != program.event) {
-            used.push(program);
-        }
-    }
+    let mut events = BTreeSet::new();
+    let used: Vec<_> = all.iter().filter(|program| events.insert(program.event)).collect();
     let commands = |hook| -> Vec<_> {
         used.iter().filter(|program| program.hook() == hook).map(|one| &one.command).collect()
     };
@@ -102,19 +98,12 @@ pub fn read(
     for program @ Program { statement, command, instance, .. } in &all {
         let hook = program.hook();
         if !used.iter().any(|other| other.hook() == hook && other.line == program.line) {
-            statement.impossible(format!(
-                "It was left out: `{hook}` has another program for this event. Call it from there."
-            ));
+            statement
+                .lost(&format!("`{hook}` has another program for this event. Call it from there."));
             continue;
         }
-        statement.changed(match statement.name() {
-            "notify" => "It runs as the hooks `gained`, `lost` and `unable` of all machines, with the arguments that keepalived added, for a minute at most.".to_owned(),
-            _ => format!("It runs as the hook `{hook}` of all machines, for a minute at most."),
-        });
-        if hook == "lost" {
-            statement.changed("`lost` runs whenever the address leaves a machine, but not when one starts without it.");
-        }
-        programs::explain_program(statement, command, [&program.user, &user], instance.own);
+        statement.changed("It is in `hooks`, which all machines run, for a minute at most. `lost` doesn't run when a machine starts without the address.");
+        programs::report_changes(statement, command, [&program.user, &user], instance.own);
     }
     // keepalived had no limit. This is our longest.
     let timeout = (!used.is_empty()).then_some(HOOK_TIMEOUT.max);
@@ -138,17 +127,17 @@ fn list_programs<'a>(instance: &'a Instance<'a>) -> Vec<Program<'a>> {
     for (source, kind) in [(Some(instance.statement), "INSTANCE"), (group, "GROUP")] {
         let Some(source) = source else { continue };
         for (name, hook, state) in EVENTS {
-            for statement in source.take_all(name) {
+            for statement in take_all(&source.block, name) {
                 let (line, user) = read_line(statement);
                 if line.trim().is_empty() {
-                    statement.impossible("It names no program.");
+                    statement.lost("It names no program.");
                     continue;
                 }
                 let arguments =
                     state.map(|state| [kind, source.word(1), state, PRIORITY].map(str::to_owned));
                 let arguments = programs::to_shell(arguments.as_slice().as_flattened());
                 let command = to_program(format!("{line} {arguments}").trim_end());
-                let user = user.or(default_user(instance.file));
+                let user = user.or(default_user(instance.file)).map(str::to_owned);
                 let event = (kind, hook, state.is_some());
                 list.push(Program { instance, statement, event, line, command, user });
             }
@@ -158,17 +147,17 @@ fn list_programs<'a>(instance: &'a Instance<'a>) -> Vec<Program<'a>> {
 }
 
 /// Reads `notify_master "/path/program arguments" user group`, and returns the command and the user.
-fn read_line(statement: &Statement) -> (String, Option<String>) {
-    let mut words = split_words(&statement.text, Quotes::Removed).into_iter().skip(1).peekable();
-    let command = words.next().unwrap_or_default();
-    let is_user = |word: &String| {
-        word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c))
-            && !word.starts_with('-')
-            && !matches!(&**word, "master" | "backup" | "fault" | "start" | "restart" | "stop")
-    };
-    match words.next_if(is_user) {
+fn read_line(statement: &Statement) -> (String, Option<&str>) {
+    let user = statement.words.get(2).filter(|word| {
+        regex!("^([a-z0-9_][a-z0-9_-]*)?$").is_match(word)
+            && !matches!(
+                word.as_str(),
+                "master" | "backup" | "fault" | "start" | "restart" | "stop"
+            )
+    });
+    match user {
+        Some(user) => (statement.word(1).to_owned(), Some(user)),
         // Without quotes, keepalived takes arguments for a user, and refuses the program.
-        None => (words.fold(command, |command, word| command + " " + &word), None),
-        user => (command, user),
+        None => (statement.words_from(1).join(" "), None),
     }
 }

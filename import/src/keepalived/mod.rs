@@ -11,13 +11,13 @@ mod hooks; // notify_*: programs that run when an address moves
 mod lines; // includes, variables, conditions and lists
 mod nodes; // which machines there are, and which of them is preferred
 mod programs; // scripts, and what they ask for
-mod rows; // what becomes of each statement
+mod rows; // what to say about statements that aren't converted
 mod servers; // virtual_server: load balancers
 mod statements; // blocks and words
 
 use crate::output::{Balancer, Config};
 use crate::replaced::OldBalancer;
-use crate::source::{SourceFile, Statement};
+use crate::source::{SourceFile, Statement, find_all, take_all};
 use addresses::Instance;
 use lines::LineReader;
 use std::collections::BTreeSet;
@@ -30,7 +30,6 @@ pub use rows::ROWS;
 const MAX_HOSTS: usize = 16;
 
 /// The configuration of one machine.
-#[derive(Debug, Default)]
 pub struct Machine {
     /// Its name in `@name` lines.
     name: Option<String>,
@@ -39,15 +38,12 @@ pub struct Machine {
 
 /// Adds the nodes, addresses and load balancers of the machines to the configuration.
 pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a>> {
-    let all = machines.iter().flat_map(|machine| &machine.statements);
-    all.clone().filter(|statement| statement.name() == "global_defs").for_each(Statement::done);
-    all.for_each(report_long_lines);
     for balancer in machines.iter().flat_map(|machine| servers::read(&machine.statements)) {
         let is_same = |other: &&Balancer| other.name == balancer.name && other.udp == balancer.udp;
         match config.balancers.iter().find(is_same) {
             None => config.balancers.push(balancer),
             Some(first) if *first == balancer => {}
-            Some(first) => first.notes.add("This is the first `virtual_server` for this port. A later one, with other servers or settings, was left out."),
+            Some(first) => config.notes.push(format!("{}: Only the first `virtual_server` for this port is converted. A later one has other servers or settings.", first.name)),
         }
     }
     addresses::read(machines, config)
@@ -67,24 +63,12 @@ pub fn read_services(instances: &[Instance<'_>], replaced: &[&OldBalancer], conf
         let vips: Vec<_> = config.vips.iter().filter(|vip| vip.group == group).collect();
         let members: Vec<_> =
             instances.iter().filter(|one| config.vips[one.vip].group == group).collect();
-        let prefer = addresses::read_preferred(&members, instances, config);
+        let prefer = nodes::read_preferred(&members, instances, &config.nodes);
         let follow = follow::read(&members, &vips, replaced);
         for vip in config.vips.iter_mut().filter(|vip| vip.group == group) {
             (vip.prefer, vip.follow) = (prefer.clone(), follow.clone());
         }
     }
-}
-
-/// Statements with one value. keepalived ignores what follows on the same line.
-const ONE_VALUE: &str = "state interface priority virtual_router_id advert_int nopreempt unicast_src_ip interval timeout rise fall lb_algo protocol delay_loop connect_port connect_timeout path digest router_id";
-
-/// Reports several statements on one line.
-fn report_long_lines(statement: &Statement) {
-    let length = if statement.name() == "nopreempt" { 1 } else { 2 };
-    if statement.words.len() > length && ONE_VALUE.split(' ').any(|name| name == statement.name()) {
-        statement.changed("keepalived ignored what follows the first value. Write each statement on its own line, and convert the file again.");
-    }
-    statement.block.iter().for_each(report_long_lines);
 }
 
 /// Finds out which files belong to which machine.
@@ -95,8 +79,7 @@ pub fn read_machines(files: &[SourceFile]) -> Vec<Machine> {
         if included.contains(&lines::real_path(&file.name)) {
             continue;
         }
-        let mut reader = LineReader::new(None);
-        reader.read_file(file);
+        let mut reader = LineReader::read(file, None);
         included.append(&mut reader.included);
         let mut names: Vec<_> = reader.hosts.iter().take(MAX_HOSTS).cloned().collect();
         if names.is_empty() {
@@ -116,9 +99,7 @@ pub fn read_machines(files: &[SourceFile]) -> Vec<Machine> {
             names.push(String::new());
         }
         for name in names {
-            let mut reader = LineReader::new(Some(&name));
-            reader.read_file(file);
-            let statements = statements::parse(reader.lines);
+            let statements = statements::parse(LineReader::read(file, Some(&name)).lines);
             machines.push(Machine { name: Some(name).filter(|name| !name.is_empty()), statements });
         }
     }
@@ -127,16 +108,9 @@ pub fn read_machines(files: &[SourceFile]) -> Vec<Machine> {
 
 /// Returns the first words in all `virtual_ipaddress` blocks.
 fn shared_addresses(statements: &[Statement]) -> BTreeSet<String> {
-    let instances = statements.iter().filter(|statement| statement.name() == "vrrp_instance");
-    let blocks = instances
-        .flat_map(|instance| &instance.block)
-        .filter(|block| block.name() == "virtual_ipaddress");
-    blocks.flat_map(|block| &block.block).map(|address| address.name().to_owned()).collect()
-}
-
-/// Returns the top-level statements with this name that have a name of their own.
-fn named<'a>(statements: &'a [Statement], kind: &str, name: &str) -> Option<&'a Statement> {
-    statements.iter().find(|statement| statement.name() == kind && statement.word(1) == name)
+    let instances = find_all(statements, "vrrp_instance").into_iter();
+    let addresses = instances.flat_map(|instance| instance.take_list("virtual_ipaddress"));
+    addresses.map(|address| address.name().to_owned()).collect()
 }
 
 /// Parses an address with or without a prefix length.
@@ -151,21 +125,15 @@ fn parse_seconds(text: &str) -> Option<Duration> {
     (0.0..1e12).contains(&millis).then(|| Duration::from_millis(millis as u64))
 }
 
-/// Reads the value of a key. Reports a value that can't be read.
-fn read_value<T>(statement: Option<&Statement>, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
-    statement?.read_value(parse)
-}
-
 /// Returns a setting in `global_defs`.
 fn global_setting<'a>(statements: &'a [Statement], name: &str) -> Option<&'a Statement> {
-    let globals = statements.iter().filter(|statement| statement.name() == "global_defs");
-    globals.filter_map(|defs| defs.take(name)).last()
+    take_all(statements, "global_defs").into_iter().filter_map(|defs| defs.take(name)).last()
 }
 
 /// Returns the user as whom programs ran, unless that was a user without privileges.
-fn default_user(statements: &[Statement]) -> Option<String> {
+fn default_user(statements: &[Statement]) -> Option<&str> {
     // Then keepalived runs programs as its own user, or not at all.
     let is_secure = global_setting(statements, "enable_script_security").is_some();
     let user = global_setting(statements, "script_user").map(|user| user.word(1));
-    user.filter(|user| !user.is_empty()).or((!is_secure).then_some("root")).map(str::to_owned)
+    user.filter(|user| !user.is_empty()).or((!is_secure).then_some("root"))
 }

@@ -1,37 +1,26 @@
 //! Which machines belong to the group, and which of them had an address first.
 
-use crate::output::Config;
-use crate::source::Statement;
+use super::addresses::Instance;
+use crate::output::{Config, Node};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// What one machine's `vrrp_instance` says about an address.
-#[derive(Debug)]
-pub struct Candidate<'a> {
-    /// The machine's own address, if it is known.
-    pub own: Option<IpAddr>,
-    pub priority: u8,
-    pub is_master: bool,
-    /// The same machine has a higher priority for other addresses, so this one belongs elsewhere.
-    pub has_better: bool,
-    pub nopreempt: Option<&'a Statement>,
-    /// Where to explain what becomes of the priority.
-    pub statement: &'a Statement,
-}
+const STAYS: &str =
+    "The address doesn't return to a machine that comes back. If it should, write `prefer: NODE`.";
 
 /// Own addresses of a machine and of its neighbours, from one `vrrp_instance`.
-#[derive(Debug)]
-pub struct Neighbours<'a> {
+pub struct Neighbours {
     pub machine: usize,
     pub own: Option<IpAddr>,
-    pub peers: Vec<(IpAddr, &'a Statement)>,
+    pub peers: Vec<IpAddr>,
 }
 
 /// Lists the nodes, each with one address, and returns the own address of each machine.
 ///
 /// A machine can have several addresses: one for each instance. Those of the first instance count.
 pub fn list_nodes(
-    all: &[Neighbours<'_>],
+    all: &[Neighbours],
     names: &[Option<&str>],
     config: &mut Config,
 ) -> Vec<Option<IpAddr>> {
@@ -43,12 +32,8 @@ pub fn list_nodes(
         let fits = |address: &IpAddr| is_ipv4.is_none_or(|is_ipv4| address.is_ipv4() == is_ipv4);
         let is_same_network = own.is_none() || neighbours.own.is_none() || *own == neighbours.own;
         *own = own.or(neighbours.own.filter(fits));
-        for (peer, statement) in &neighbours.peers {
-            if !is_same_network || !fits(peer) {
-                statement.not_needed(
-                    "Each machine is listed once, with its address from the first instance.",
-                );
-            } else if Some(*peer) != *own && !peers.contains(peer) {
+        for peer in neighbours.peers.iter().filter(|peer| is_same_network && fits(peer)) {
+            if Some(*peer) != *own && !peers.contains(peer) {
                 peers.push(*peer);
             }
         }
@@ -74,40 +59,50 @@ pub fn list_nodes(
     own
 }
 
-/// Returns the nodes to which an address returned, the best one first, and explains it at the
-/// priorities.
-pub fn preferred_nodes(candidates: &[Candidate<'_>], nodes: &[IpAddr]) -> Vec<IpAddr> {
-    let explain = |what: &str| candidates.iter().for_each(|one| one.statement.changed(what));
-    let mut sorted: Vec<_> = candidates.iter().collect();
-    sorted.sort_by_key(|candidate| std::cmp::Reverse((candidate.priority, candidate.is_master)));
-    // On the others, it has no effect: they don't take the address from a better one anyway.
-    if let Some(nopreempt) = sorted.first().and_then(|best| best.nopreempt) {
-        if candidates.iter().any(|candidate| candidate.is_master && candidate.nopreempt.is_some()) {
-            nopreempt.changed("The address stays where it is now. keepalived ignored this line, because of `state MASTER`. If the address should return to a machine, write `prefer: NODE`.");
-        }
-        return Vec::new();
-    }
-    let known: Vec<_> = sorted.iter().filter_map(|candidate| candidate.own).collect();
-    let rank = |candidate: &Candidate<'_>| (candidate.priority, candidate.is_master);
+/// Returns the priority of an instance, and true if it starts as the master.
+fn read_rank(Instance { statement, .. }: &Instance<'_>) -> (u8, bool) {
+    (
+        statement.take_value("priority").unwrap_or(100),
+        statement.take_word("state") == Some("MASTER"),
+    )
+}
+
+/// Returns the nodes to which the addresses of a group returned, the best one first. `members` are its
+/// instances among `all`.
+pub fn read_preferred(
+    members: &[&Instance<'_>],
+    all: &[Instance<'_>],
+    nodes: &[Node],
+) -> Vec<IpAddr> {
+    // The first instance of each machine speaks for its others.
+    let mut sorted = members.to_vec();
+    sorted.dedup_by_key(|instance| instance.machine);
+    sorted.sort_by_key(|instance| Reverse(read_rank(instance)));
+    let Some(best) = sorted.first() else { return Vec::new() };
+    let (priority, is_master) = read_rank(best);
+    // On the others, `nopreempt` has no effect: they don't take the address from a better one anyway.
+    let stays = members
+        .iter()
+        .any(|one| one.machine == best.machine && one.statement.take("nopreempt").is_some());
+    // Then this address belongs elsewhere.
+    let has_better =
+        all.iter().any(|other| other.machine == best.machine && read_rank(other).0 > priority);
+    let known: Vec<_> = sorted.iter().filter_map(|instance| instance.own).collect();
     match (&sorted[..], &known[..], nodes) {
-        ([first, second, ..], ..) if rank(first) == rank(second) => {
-            explain(
-                "The address stays where it is, because several machines have this priority. To let it return to one of them, write `prefer: NODE`.",
-            );
+        // keepalived ignores it with `state MASTER`.
+        _ if stays && is_master => best.statement.changed(STAYS),
+        _ if stays => {}
+        ([_, second, ..], ..) if read_rank(best) == read_rank(second) => {
+            best.statement.changed(STAYS)
         }
         ([_, _, ..], [better @ .., _], _) if known.len() == sorted.len() => return better.to_vec(),
-        ([only], [_], _) if only.is_master => return known,
+        ([_], [_], _) if is_master => return known,
         // Of two machines, the one that isn't the master by name or priority is the backup.
-        ([only], [own], [a, b]) if only.priority <= 100 || only.has_better => {
-            let other = if own == a { b } else { a };
-            explain(&format!(
-                "The address returns to the other machine, {other} (`prefer`), because this one is a backup. Convert both files together to be sure."
-            ));
-            return vec![*other];
+        ([_], [own], [a, b]) if priority <= 100 || has_better => {
+            best.statement.changed("This machine seems to be the backup, so `prefer` names the other one. Convert both files together to be sure.");
+            return vec![if *own == a.address { b.address } else { a.address }];
         }
-        _ => explain(
-            "The address stays where it is. To let it return to the machine with the highest priority, write `prefer: NODE` with its name from `nodes`.",
-        ),
+        _ => best.statement.changed(STAYS),
     }
     Vec::new()
 }

@@ -1,36 +1,20 @@
 //! What the scripts of keepalived.conf ask for, and how to say it here.
 //!
-//! Most of them only ask whether a process is alive. The unit of kube-vip hides processes from its
-//! programs, so such a script would always fail. systemd answers the same question.
+//! Most of them only ask whether a process is alive. systemd answers the same question.
 //!
 //! Each [`Check`] from here also has a `command` that does the same, because `follow` has room for
 //! only one check of each kind.
 
 use super::clients;
-use super::statements::{Quotes, split_words};
+use super::statements::split_command;
 use crate::output::Check;
-use crate::source::{SourceFile, Statement};
+use crate::source::{SourceFile, Statement, find_groups};
+use kube_vip_config::values::check_unit;
 use regex_lite::Regex;
 use std::net::IpAddr;
 
 /// Names of the machine itself.
 pub const LOCAL_HOSTS: [&str; 4] = ["localhost", "127.0.0.1", "::1", "0.0.0.0"];
-
-/// Processes whose unit differs between distributions, or that run in a container, and their ports.
-const PORTS: [(&str, u16); 8] = [
-    ("redis-server", 6379),
-    ("kube-apiserver", 6443),
-    ("mysqld", 3306),
-    ("mariadbd", 3306),
-    ("postgres", 5432),
-    ("postmaster", 5432),
-    ("sshd", 22),
-    ("beam.smp", 5672),
-];
-
-/// Programs that run other programs. Their process doesn't tell which service it is.
-const INTERPRETERS: [&str; 10] =
-    ["java", "node", "python", "python2", "python3", "perl", "ruby", "sh", "bash", "env"];
 
 /// Ways to write a command for a shell, and a shorter way that has the same result. They are applied
 /// in this order.
@@ -52,12 +36,6 @@ const ASKS_FOR_UNIT: &str = r"^(?:\S*systemctl (?:-\S+ )*(?:is-active|status) (?
 const ASKS_FOR_PROCESS: &str = r#"^(?:\S*(?:pidof|pgrep|(?:killall|pkill) (?:-\S+ )*(?:-0|-s ?0|--signal[ =]0)|ps -C) (?:-\S+ )*['"]?([\w./@-]+)(?::[\w ]*)?['"]?(?: -\S+)*|\S*kill -0 [$(`]+cat (\S+)\.pid[)`])$"#;
 /// A connection by bash, and its host and port.
 const CONNECTS: &str = r"^(?:echo|exec|true|:)? ?\d?[<>]+ ?/dev/tcp/([^/]+)/(\d+)$";
-
-/// Returns the parts of `text` that the groups of a pattern find.
-fn find_groups<'a>(pattern: &str, text: &'a str) -> Vec<&'a str> {
-    let found = Regex::new(pattern).ok().and_then(|regex| regex.captures(text));
-    found.iter().flat_map(|groups| groups.iter().skip(1).flatten()).map(|m| m.as_str()).collect()
-}
 
 fn shorten(command: &str) -> String {
     let replace = |text: String, (long, short): (_, &str)| {
@@ -84,12 +62,20 @@ fn port_check(port: u16) -> Check {
 pub fn check_process(process: &str) -> Option<Check> {
     // Arguments can follow.
     let name = base_name(process.split([' ', ':']).next()?);
-    let is_unit =
-        kube_vip_config::values::check_unit(name).is_ok() && !INTERPRETERS.contains(&name);
-    match PORTS.iter().find(|(known, _)| *known == name) {
-        Some((_, port)) => Some(port_check(*port)),
-        None => is_unit.then(|| unit_check(if name == "dockerd" { "docker" } else { name })),
-    }
+    Some(match name {
+        // Their unit differs between distributions, or they run in a container.
+        "redis-server" => port_check(6379),
+        "kube-apiserver" => port_check(6443),
+        "mysqld" | "mariadbd" => port_check(3306),
+        "postgres" | "postmaster" => port_check(5432),
+        "sshd" => port_check(22),
+        "beam.smp" => port_check(5672),
+        "dockerd" => unit_check("docker"),
+        // They run other programs.
+        "java" | "node" | "python" | "python2" | "python3" | "perl" | "ruby" | "sh" | "bash"
+        | "env" => return None,
+        _ => check_unit(name).ok().map(|_| unit_check(name))?,
+    })
 }
 
 /// Returns everything that must work if this command has to succeed. `None` stands for a part that
@@ -99,7 +85,7 @@ pub fn check_process(process: &str) -> Option<Check> {
 pub fn check_command(command: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Check>> {
     let short = shorten(command);
     // A shell or a script is only replaced if no program remains.
-    let words = split_words(&short, Quotes::Unescaped);
+    let words = split_command(&short);
     let inner = match &words[..] {
         [script] => read_script(script),
         [shell, script] if is_shell(shell) => read_script(script),
@@ -128,19 +114,18 @@ fn check_line(line: &str, hosts: &[&str], user: Option<&str>) -> Vec<Option<Chec
 
 fn check_part(line: &str, hosts: &[&str], user: Option<&str>) -> Option<Check> {
     let short = shorten(line);
-    if let [unit] = find_groups(ASKS_FOR_UNIT, &short)[..] {
+    if let Some([unit]) = find_groups(regex!(ASKS_FOR_UNIT), &short) {
         return Some(unit_check(unit));
-    } else if let [process] = find_groups(ASKS_FOR_PROCESS, &short)[..] {
+    } else if let Some([process]) = find_groups(regex!(ASKS_FOR_PROCESS), &short) {
         return check_process(process);
-    } else if let [host, port] = find_groups(CONNECTS, &short)[..]
+    } else if let Some([host, port]) = find_groups(regex!(CONNECTS), &short)
         && let (true, Ok(port @ 1..)) = (hosts.contains(&host), port.parse())
     {
         return Some(port_check(port));
     } else if looks_for_processes(line) {
         return None;
     }
-    let split =
-        |part| if needs_shell(part) { Vec::new() } else { split_words(part, Quotes::Unescaped) };
+    let split = |part| if needs_shell(part) { Vec::new() } else { split_command(part) };
     let pipeline: Vec<_> = short.split('|').map(split).collect();
     let is_harmless = pipeline.iter().all(|words| clients::is_harmless(words));
     let check = clients::translate(&pipeline, hosts).unwrap_or(Check::new("command"));
@@ -152,7 +137,7 @@ fn check_part(line: &str, hosts: &[&str], user: Option<&str>) -> Option<Check> {
 /// Returns the commands of a script on this machine as one line, without comments and plain output.
 fn read_script(path: &str) -> Option<String> {
     let file = SourceFile::read(path).ok().filter(|file| file.text.starts_with("#!"))?;
-    let is_command = |line: &&str| find_groups(r"^(#|$|set -\w+$|echo [^|>;&]*$)", line).is_empty();
+    let is_command = |line: &&str| !regex!(r"^(#|$|set -\w+$|echo [^|>;&]*$)").is_match(line);
     let lines: Vec<_> = file.text.lines().map(str::trim).filter(is_command).collect();
     Some(lines.join("; ").replace("then; ", "then ").replace("else; ", "else "))
 }
@@ -169,35 +154,28 @@ fn is_shell(program: &str) -> bool {
 
 /// Returns true if the text contains a command that looks for processes.
 fn looks_for_processes(text: &str) -> bool {
-    let pattern = r#"((?:^|[\s/`(;|&'"])(?:pidof|pgrep|pkill|killall|ps)\s|kill -0|/proc/[$`])"#;
     // These list containers.
-    let text = ["docker ps", "podman ps", "compose ps"]
-        .iter()
-        .fold(text.to_owned(), |text, other| text.replace(other, ""));
-    !find_groups(pattern, &text).is_empty()
+    let text = regex!("(docker|podman|compose) ps").replace_all(text, "");
+    regex!(r#"(^|[\s/`(;|&'"])(pidof|pgrep|pkill|killall|ps)\s|kill -0|/proc/[$`]"#).is_match(&text)
 }
 
 /// Returns true for commands with the syntax of a shell. keepalived used to run everything in one, and
 /// configurations still count on it.
 fn needs_shell(command: &str) -> bool {
     // In double quotes, only `$` and backticks are special.
-    let plain = r#"^((?:[^"'|&;<>()$`]|'[^']*'|"[^"$`]*")*)$"#;
-    let first = command.split_whitespace().next();
-    find_groups(plain, command).is_empty() || matches!(first, Some("exit" | "if" | "!"))
+    let plain = regex!(r#"^([^"'|&;<>()$`]|'[^']*'|"[^"$`]*")*$"#);
+    !plain.is_match(command)
+        || matches!(command.split_whitespace().next(), Some("exit" | "if" | "!"))
 }
 
 /// Returns a program with its arguments.
 pub fn to_program(command: &str) -> Vec<String> {
-    if needs_shell(command) {
-        shell(command.to_owned())
-    } else {
-        split_words(command, Quotes::Unescaped)
-    }
+    if needs_shell(command) { shell(command.to_owned()) } else { split_command(command) }
 }
 
 pub fn shell(line: String) -> Vec<String> {
     // Only bash knows these.
-    let is_bash = ["/dev/tcp/", "[[", "&>"].iter().any(|part| line.contains(part));
+    let is_bash = regex!(r"/dev/tcp/|\[\[|&>").is_match(&line);
     vec![if is_bash { "/bin/bash" } else { "/bin/sh" }.to_owned(), "-c".to_owned(), line]
 }
 
@@ -206,8 +184,7 @@ pub fn to_shell(program: &[String]) -> String {
     if let Some(line) = shell_line(program) {
         return format!("( {line} )");
     }
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
-    let quote = |word: &String| match word.chars().all(is_plain) && !word.is_empty() {
+    let quote = |word: &String| match regex!(r"^[\w/.+=:,@%-]+$").is_match(word) {
         true => word.clone(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
     };
@@ -228,42 +205,22 @@ pub fn common_user<'a>(users: impl Iterator<Item = &'a Option<String>>) -> Optio
     users.flatten().min_by_key(|user| *user != "root").cloned()
 }
 
-/// Says what is different for a program of the new file, which ran as the user `old` and now runs as
-/// `new`. `own` is the address of the machine that ran it.
-pub fn explain_program(
+/// Reports what is different for a program of the new file, which had the user `old` and has `new` now.
+/// `own` is the address of the machine that ran it.
+pub fn report_changes(
     statement: &Statement,
     program: &[String],
     [old, new]: [&Option<String>; 2],
     own: Option<IpAddr>,
 ) {
-    if old != new {
+    if let Some(user) = new.as_ref().filter(|_| old != new) {
         statement
-            .changed(format!("It runs as the user {} now.", new.as_deref().unwrap_or("kube-vip")));
+            .changed(&format!("It runs as the user {user}, which it shares with other programs."));
     }
     let line = program.join(" ");
-    let addresses = line.split(|c: char| !c.is_ascii_digit() && c != '.').flat_map(str::parse);
-    for address in addresses.filter(|ip: &IpAddr| own.map_or(!ip.is_loopback(), |own| own == *ip)) {
-        statement.changed(format!("All machines run it with the address {address} now. Write 127.0.0.1 if that means the machine itself."));
-    }
-    if !find_groups(r#"(?:^|[ "'(])(/home/|/root/)"#, &line).is_empty() {
-        statement.changed("The unit of kube-vip hides home directories. Copy this program to /usr/local/bin on all machines, and write that path.");
-    }
-}
-
-/// Says what won't work in a script that is a check.
-pub fn inspect_script(program: &[String]) -> Option<&'static str> {
-    // Scripts, but no programs or files of the system.
-    let is_script = |word: &&String| {
-        word.starts_with('/') && find_groups("^/((usr/)?s?bin|sys|dev)/", word).is_empty()
-    };
-    let script = program.iter().find(is_script)?;
-    match read_script(script) {
-        Some(text) if text.contains("keepalived") => Some(
-            "It mentions keepalived. It must not stop anything, but end with an error (`exit 1`) to move the address.",
-        ),
-        Some(text) if !looks_for_processes(&text) => None,
-        _ => Some(
-            "Copy it to all machines. If it looks for processes (ps, pidof, killall), it will fail, because the unit of kube-vip hides them: write `follow: {unit: NAME}` instead.",
-        ),
+    if own.is_some_and(|own| {
+        regex!(r"[\d.]+").find_iter(&line).any(|ip| ip.as_str().parse() == Ok(own))
+    }) {
+        statement.changed("It names the address of one machine, but all machines run it now. Write 127.0.0.1 for the machine itself.");
     }
 }

@@ -1,16 +1,18 @@
 //! Reads the `stream` part of nginx's configuration.
 
 mod lines; // splits the file, and reads includes
-mod rows; // what becomes of each statement
+mod rows; // what to say about statements that aren't converted
 #[cfg(test)]
 mod tests;
 
-pub(crate) use rows::ROWS;
+pub use rows::ROWS;
 
 use crate::output::{Backend, Balancer, Check, Config, Pace};
 use crate::replaced::OldBalancer;
 use crate::sockets;
-use crate::source::{SourceFile, Statement, parse_time};
+use crate::source::{SourceFile, Statement, find_all, find_named, parse_time, take_all};
+use rows::KEEP_NGINX;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// nginx closes quiet connections after this time, if the file sets no other.
@@ -23,65 +25,43 @@ struct StreamServer<'a> {
 }
 
 /// Reads all files together, and adds what they mean to `config`.
-pub(crate) fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
+pub fn read(files: &[SourceFile], config: &mut Config) -> (Vec<Statement>, OldBalancer) {
     let statements: Vec<_> = files.iter().flat_map(lines::parse).collect();
     let mut balancers = Vec::new();
-    for stream in statements.iter().filter(|statement| statement.name() == "stream") {
-        stream.done();
+    for stream in take_all(&statements, "stream") {
         read_stream(&stream.block, &mut balancers);
     }
     // A file that `stream` includes.
     read_stream(&statements, &mut balancers);
     let ports = balancers.iter().map(|balancer| balancer.port).collect();
-    let has_websites = statements.iter().any(|statement| statement.name() == "http");
-    let still_needed = has_websites.then_some("nginx still has to run for its websites. Remove `stream` from its configuration: kube-vip listens on these ports now.");
+    let has_other_work = !find_all(&statements, "http").is_empty();
     let balancers = config.add_balancers(balancers);
-    (statements, OldBalancer { name: "nginx", ports, balancers, still_needed })
+    (statements, OldBalancer { name: "nginx", ports, balancers, has_other_work })
 }
 
 fn read_stream(stream: &[Statement], balancers: &mut Vec<Balancer>) {
-    let servers = stream.iter().filter(|line| line.name() == "server" && !line.block.is_empty());
-    for own in servers {
-        if own.block.iter().any(|line| line.name() == "location") {
-            own.impossible("This is a web server. Keep nginx for it, behind the address or with `follow: {unit: nginx}`.");
+    for own in take_all(stream, "server").into_iter().filter(|own| !own.block.is_empty()) {
+        if own.take("location").is_some() {
+            own.lost(KEEP_NGINX);
             continue;
         }
-        own.done();
-        for balancer in (StreamServer { own, stream }).read() {
-            let is_used = balancers.iter().any(|other| other.name == balancer.name);
-            let name = if is_used {
-                format!("{}-{}", balancer.name, balancer.port)
-            } else {
-                balancer.name
-            };
-            balancers.push(Balancer { name, ..balancer });
+        for mut balancer in (StreamServer { own, stream }).read() {
+            if balancers.iter().any(|other| other.name == balancer.name) {
+                balancer.name += &format!("-{}", balancer.port);
+            }
+            balancers.push(balancer);
         }
     }
-    let unused = stream.iter().filter(|line| line.name() == "upstream" && line.fate().is_none());
-    unused.for_each(|upstream| upstream.not_needed("No load balancer uses it."));
-}
-
-fn is_on(statement: Option<&Statement>) -> bool {
-    statement.is_some_and(|statement| statement.word(1) == "on")
 }
 
 impl<'a> StreamServer<'a> {
-    /// Returns the statements in force, and marks them as translated: those of the server, or else of
-    /// `stream`.
-    fn take_all(&self, names: &[&str]) -> Vec<&'a Statement> {
-        let find = |lines: &'a [Statement]| -> Vec<_> {
-            lines
-                .iter()
-                .filter(|line| names.contains(&line.name()))
-                .inspect(|line| line.done())
-                .collect()
-        };
-        let (own, usual) = (find(&self.own.block), find(self.stream));
-        if own.is_empty() { usual } else { own }
+    /// Returns the statement in force: that of the server, or else of `stream`.
+    fn take(&self, name: &str) -> Option<&'a Statement> {
+        take_all(self.stream.iter().chain(&self.own.block), name).pop()
     }
 
-    fn take(&self, name: &str) -> Option<&'a Statement> {
-        self.take_all(&[name]).pop()
+    fn is_on(&self, name: &str) -> bool {
+        self.take(name).is_some_and(|statement| statement.word(1) == "on")
     }
 
     fn take_time(&self, name: &str) -> Option<Duration> {
@@ -93,54 +73,41 @@ impl<'a> StreamServer<'a> {
         let mut model = Balancer {
             connect_timeout: self.take_time("proxy_connect_timeout"),
             idle_timeout: Some(self.take_time("proxy_timeout").unwrap_or(USUAL_TIMEOUT)),
-            send_proxy: is_on(self.take("proxy_protocol")).then_some("v1"),
+            send_proxy: self.is_on("proxy_protocol").then_some("v1"),
             check: self.read_check(),
             ..Balancer::default()
         };
-        let limit =
-            self.take_all(&["allow", "deny"]).into_iter().find(|rule| rule.name() == "deny");
-        limit.inspect(|rule| rule.impossible("It refuses some clients, but kube-vip accepts all of them. Limit them with a firewall, and then remove each `#` of this load balancer."));
+        // Own rules replace all those of `stream`.
+        let rules =
+            if self.own.take("allow, deny").is_some() { &self.own.block } else { self.stream };
+        let limit = rules.iter().find(|rule| rule.is("deny"));
+        model.obstacles.extend(
+            limit.map(|rule| {
+                format!("It would accept the clients that `{}` refused.", rule.quote())
+            }),
+        );
         self.read_servers(&mut model);
-        let starts_tls = is_on(self.take("proxy_ssl"));
-        let mut balancers: Vec<Balancer> = Vec::new();
-        for listen in self.own.take_all("listen") {
-            let parameter =
-                |name: &str| listen.block.iter().find(|parameter| parameter.name() == name);
-            let udp = parameter("udp").inspect(|udp| udp.done()).is_some();
-            let (address, ports) = match sockets::parse_listen(listen.word(1)) {
-                Ok(parsed) => (parsed.address, parsed.ports),
-                Err(why) => {
-                    listen.impossible(why);
-                    continue;
-                }
+        let starts_tls = self.is_on("proxy_ssl");
+        let (mut balancers, mut seen) = (Vec::new(), BTreeSet::new());
+        for listen in take_all(&self.own.block, "listen") {
+            let udp = listen.take("udp").is_some();
+            let Some((address, ports)) = sockets::parse_listen(listen.word(1)) else {
+                listen.lost(sockets::CANNOT_LISTEN);
+                continue;
             };
             for port in ports {
                 // One load balancer hears IPv4 and IPv6.
-                if balancers
-                    .iter()
-                    .any(|other| (other.address, other.port, other.udp) == (address, port, udp))
-                {
+                if !seen.insert((address, port, udp)) {
                     continue;
                 }
                 let name =
                     if model.name.is_empty() { format!("port-{port}") } else { model.name.clone() };
-                let mut balancer = Balancer {
-                    name,
-                    address,
-                    port,
-                    udp,
-                    notes: Default::default(),
-                    ..model.clone()
-                };
-                self.own.write_notes_to(&balancer.notes);
-                if limit.is_some() {
-                    balancer.disable("nginx didn't accept all clients");
-                }
+                let mut balancer = Balancer { name, address, port, udp, ..model.clone() };
                 balancer.pass_through(
                     "nginx",
-                    parameter("ssl"),
+                    listen.take("ssl"),
                     starts_tls,
-                    parameter("proxy_protocol"),
+                    listen.take("proxy_protocol"),
                 );
                 balancers.push(balancer);
             }
@@ -154,7 +121,7 @@ impl<'a> StreamServer<'a> {
         let value = |name: &str| {
             statement.words.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
         };
-        if value("match").is_some() || statement.words.iter().any(|word| word == "udp") {
+        if value("match").is_some() || statement.has_word("udp") {
             statement.changed(
                 "The check only connects by TCP now. It can also have `send` and `text`, or `dns`.",
             );
@@ -170,7 +137,7 @@ impl<'a> StreamServer<'a> {
             fall: number("fails").or(Some(1)),
         };
         let port = value("port").and_then(|port| port.parse().ok());
-        Some(Check { kind: "tcp", port, pace, ..Check::default() })
+        Some(Check { port, pace, ..Check::new("tcp") })
     }
 
     /// Finds the servers that `proxy_pass` names.
@@ -179,53 +146,46 @@ impl<'a> StreamServer<'a> {
         let mut name = pass.word(1);
         let variable = name.split(':').next().unwrap_or(name);
         if variable.starts_with('$') {
-            let map = self.stream.iter().find(|map| map.name() == "map" && map.word(2) == variable);
-            let default =
-                map.and_then(|map| map.block.iter().find(|line| line.name() == "default"));
+            let map = self.stream.iter().find(|map| map.is("map") && map.word(2) == variable);
+            let default = map.and_then(|map| map.block.iter().find(|line| line.is("default")));
             let Some(default) = default else {
-                pass.impossible("Nothing in a connection can choose its servers. Write them under `backends`, or keep nginx behind the address.");
+                pass.lost(KEEP_NGINX);
                 return;
             };
-            pass.changed(format!(
+            pass.changed(&format!(
                 "All clients get the servers of {} now, whatever they ask for.",
                 default.word(1)
             ));
             name = default.word(1);
         }
-        let upstream =
-            self.stream.iter().find(|line| line.name() == "upstream" && line.word(1) == name);
+        let upstream = find_named(self.stream, "upstream", name);
         let Some(upstream) = upstream else {
             let name = name.strip_suffix(":$server_port").unwrap_or(name);
             let sockets::Target { host, port } = sockets::parse_target(name);
             model.backends = vec![Backend { host, port, ..Backend::default() }];
             return;
         };
-        upstream.done();
+        upstream.used();
         model.name = name.to_owned();
-        model.backends = upstream.take_all("server").map(read_server).collect();
-        for line in &upstream.block {
-            model.balance = Some(match line.name() {
-                "least_conn" | "least_time" | "random" => "leastConnections",
-                "hash" | "ip_hash" => "sourceHash",
-                _ => continue,
-            });
-            line.done();
-            if line.name() == "hash" && !line.word(1).contains("remote_addr") {
-                line.changed("Only the client's address chooses its server now.");
-            }
+        model.backends = take_all(&upstream.block, "server").into_iter().map(read_server).collect();
+        let Some(method) = upstream.take("least_conn, least_time, random, hash, ip_hash") else {
+            return;
+        };
+        model.balance =
+            Some(if method.is("hash, ip_hash") { "sourceHash" } else { "leastConnections" });
+        if method.is("hash") && !method.word(1).contains("remote_addr") {
+            method.changed("Only the client's address chooses its server now.");
         }
     }
 }
 
 fn read_server(server: &Statement) -> Backend {
-    let value = |name: &str| server.take(name).map(|parameter| parameter.word(1));
-    let number = |name: &str| value(name).and_then(|value| value.parse::<u64>().ok());
     let sockets::Target { host, port } = sockets::parse_target(server.word(1));
     Backend {
         host,
         port,
-        weight: if value("down").is_some() { Some(0) } else { number("weight") },
-        backup: value("backup").is_some(),
-        max_connections: number("max_conns").filter(|max| *max > 0),
+        weight: if server.take("down").is_some() { Some(0) } else { server.take_value("weight") },
+        backup: server.take("backup").is_some(),
+        max_connections: server.take_value("max_conns").filter(|max| *max > 0),
     }
 }

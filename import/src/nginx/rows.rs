@@ -1,61 +1,23 @@
-//! What becomes of nginx's statements.
+//! What to say about nginx's statements that no reader has used.
 
-use crate::table::{Row, impossible, not_needed, translated};
+use crate::report::{QUIET, Row};
 
-/// Settings of a server that `stream` can have for all of them.
-const STREAM: &str = "stream server";
-const UPSTREAM: &str = "upstream";
-/// Parameters of `listen`, and of `server` in an upstream.
-const PARAMETER: &str = "listen server";
+/// Blocks, and lines with parameters. `stream` can have the settings of a server for all of them.
+const STREAM: &str = "stream server upstream listen";
 
-const OWN_PROCESS: &str = "It only concerns nginx itself.";
-const TLS_SETTING: &str = "Part of TLS, which only passes through.";
+pub const KEEP_NGINX: &str = "kube-vip doesn't look into connections. If you need this, keep nginx behind the address, with `follow: {unit: nginx}`.";
 
 #[rustfmt::skip]
-pub(crate) const ROWS: &[Row] = &[
-    translated("", "stream"),
-    impossible("", "http", "This is a web server. Keep nginx for it: on the machines that share the address, `follow: {unit: nginx}` keeps the address where nginx works. On others, a load balancer can forward port 80 and 443 to them."),
-    impossible("", "mail", "Keep nginx for this, behind the address."),
-    not_needed("", "events, user, worker_*, pid, error_log, daemon, load_module, env, thread_pool, pcre_jit, timer_resolution, master_process, lock_file, working_directory, debug_*, ssl_engine", OWN_PROCESS),
-    translated("", "include"),
+pub const ROWS: &[Row] = &[
+    ("", "http, mail", KEEP_NGINX),
+    ("", "upstream, events, user, worker_*, pid, error_log, daemon, load_module, env, thread_pool, pcre_jit, timer_resolution, master_process, lock_file, working_directory, debug_*, ssl_engine", QUIET),
 
-    translated(STREAM, "server"),
-    translated(STREAM, "upstream"),
-    translated(STREAM, "listen"),
-    translated(STREAM, "proxy_pass"),
-    impossible(STREAM, "map, split_clients, geo, geoip_*, geoip2, set, js_*, pass, return", "Nothing in a connection can choose its servers."),
-    translated(STREAM, "proxy_timeout"),
-    translated(STREAM, "proxy_connect_timeout"),
-    translated(STREAM, "proxy_protocol"),
-    translated(STREAM, "allow, deny"),
-    translated(STREAM, "proxy_ssl"),
-    translated(STREAM, "health_check, health_check_timeout"),
-    impossible(STREAM, "proxy_bind", "Servers see the address of the node. `sendProxy` tells them the client's, if they can read it."),
-    impossible(STREAM, "limit_conn, limit_conn_zone, proxy_download_rate, proxy_upload_rate", "Only the connections to each server have a limit: `maxConnections`."),
-    not_needed(STREAM, "proxy_responses, proxy_requests", "A session over UDP ends when no more packets come."),
-    not_needed(STREAM, "proxy_next_upstream*", "If a server doesn't accept a connection, the client gets the next one."),
-    not_needed(STREAM, "match, zone, status_zone", "Every node checks the servers itself."),
-    not_needed(STREAM, "ssl_*, proxy_ssl_*", TLS_SETTING),
-    not_needed(STREAM, "resolver, resolver_timeout", "Names are looked up every 10 s, with the name servers of the machine."),
-    not_needed(STREAM, "access_log, error_log, log_format, open_log_file_cache, limit_conn_*", "The log has every change of a server, but no single connections."),
-    not_needed(STREAM, "preread_*, proxy_buffer_size, proxy_half_close, proxy_socket_keepalive, tcp_nodelay, variables_hash_*, map_hash_*, proxy_protocol_timeout, set_real_ip_from, server_name, server_names_hash_*", OWN_PROCESS),
-
-    translated(UPSTREAM, "server"),
-    translated(UPSTREAM, "least_conn, least_time"),
-    translated(UPSTREAM, "random"),
-    translated(UPSTREAM, "hash, ip_hash"),
-    not_needed(UPSTREAM, "zone, state, resolver, resolver_timeout, keepalive*, queue", OWN_PROCESS),
-
-    translated(PARAMETER, "udp"),
-    impossible(PARAMETER, "ssl", "TLS can't end here. If the servers can do it themselves, write their TLS port under `backends`. Otherwise keep nginx behind the address."),
-    impossible(PARAMETER, "proxy_protocol", "This header is forwarded unchanged, so the servers must expect it."),
-    not_needed(PARAMETER, "backlog, bind, default_server, deferred, fastopen, ipv6only, multipath, rcvbuf, reuseport, setfib, sndbuf, so_keepalive, accept_filter", OWN_PROCESS),
-    translated(PARAMETER, "weight"),
-    translated(PARAMETER, "max_conns"),
-    translated(PARAMETER, "backup"),
-    translated(PARAMETER, "down"),
-    not_needed(PARAMETER, "max_fails, fail_timeout", "A server that doesn't accept a connection isn't used for a while. A `healthCheck` notices it earlier."),
-    impossible(PARAMETER, "slow_start", "A server gets its full share as soon as it works again."),
-    impossible(PARAMETER, "service", "DNS records of services (SRV) aren't used. Write address and port."),
-    not_needed(PARAMETER, "resolve, route", "Names are looked up every 10 s."),
+    (STREAM, "map, split_clients, geo, geoip_*, geoip2, set, js_*, pass, return", KEEP_NGINX),
+    (STREAM, "proxy_bind", "Servers see the address of the node. `sendProxy` tells them the client's, if they can read it."),
+    (STREAM, "limit_conn, limit_conn_zone, proxy_download_rate, proxy_upload_rate", "Only the connections to each server have a limit: `maxConnections`."),
+    (STREAM, "slow_start", "A server gets its full share as soon as it works again."),
+    (STREAM, "service", "DNS records of services (SRV) aren't used. Write address and port."),
+    (STREAM, "upstream, allow, deny, proxy_timeout, proxy_connect_timeout, proxy_protocol, proxy_ssl, health_check_timeout, proxy_responses, proxy_requests, proxy_next_upstream*, match, zone, status_zone, ssl_*, proxy_ssl_*, resolver, resolver_timeout, access_log, error_log, log_format, open_log_file_cache, limit_conn_*, preread_*, proxy_buffer_size, proxy_half_close, proxy_socket_keepalive, tcp_nodelay, variables_hash_*, map_hash_*, proxy_protocol_timeout, set_real_ip_from, server_name, server_names_hash_*, state, keepalive*, queue", QUIET),
+    // Parameters.
+    (STREAM, "weight, backlog, bind, default_server, deferred, fastopen, ipv6only, multipath, rcvbuf, reuseport, setfib, sndbuf, so_keepalive, accept_filter, max_fails, fail_timeout, resolve, route", QUIET),
 ];

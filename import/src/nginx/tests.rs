@@ -2,7 +2,7 @@
 
 use crate::source::parse_time;
 use crate::tests::{assert_has, import_all, import_random};
-use crate::{nginx, table};
+
 use std::time::Duration;
 
 #[track_caller]
@@ -25,6 +25,7 @@ fn streams_become_load_balancers() {
             "#- name: port-443\n",
         ],
     );
+    assert!(!summary.contains("It is unknown"), "{summary}");
     assert_eq!(config.matches("listen: 6443\n").count(), 1, "{config}");
     assert_has(
         &summary,
@@ -43,24 +44,7 @@ fn web_servers_stay() {
         "events {}\nhttp { upstream a { server b; }\nserver { listen 80; location / { proxy_pass http://a; } } }",
     );
     assert!(!config.contains("loadBalancers"), "{config}");
-    assert_has(&summary, &["http: This is a web server", "follow: {unit: nginx}"]);
-}
-
-#[test]
-fn the_table_is_true() {
-    let (_, summary) = import(SAMPLE);
-    assert!(
-        !summary.contains("It is unknown") && !summary.contains("It has no effect here"),
-        "{summary}"
-    );
-    for row in nginx::ROWS.iter().filter(|row| row.fate == table::Fate::Translated) {
-        for name in row.statement.split(", ") {
-            assert!(
-                SAMPLE.contains(&format!(" {name}")) || SAMPLE.contains(&format!("\n{name}")),
-                "the sample has no {name}"
-            );
-        }
-    }
+    assert_has(&summary, &["http: kube-vip doesn't look", "follow: {unit: nginx}"]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Corrects what the daemon would refuse, and connects the parts that came from different files.
 
-use super::limits::{check_interface, fit, remove_invalid};
+use super::limits::{Notes, check_interface, fit, is_valid, remove_invalid};
 use super::{Backend, Balancer, Check, Config, Node, UNKNOWN_ADDRESS, Vip};
 use kube_vip_config::values::{self, limits};
 use kube_vip_config::{DEFAULT_NODE_PORT, MAX_VIPS, parse_node_id};
@@ -8,9 +8,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 const DNS_PORT: u16 = 53;
-/// Words in the names of units and programs that show a name server. Those of dnsmasq, Pi-hole and BIND
-/// are missing, because they answer from the right address.
-const DNS_WORDS: [&str; 7] = ["dns", "dig", "kdig", "drill", "nslookup", "unbound", "kresd"];
 
 impl Config {
     /// Corrects the addresses, nodes and load balancers. None of them changes afterwards.
@@ -21,29 +18,26 @@ impl Config {
         self.finish_vips();
         self.finish_nodes();
         self.finish_balancers();
+        if self.vips.is_empty() {
+            self.vips.push(Vip::new(UNKNOWN_ADDRESS));
+        }
     }
 
     /// Corrects what the addresses run and follow.
     pub fn finish_services(&mut self) {
         let has_dns_balancer = self.balancers.iter().any(|one| one.udp && one.port == DNS_PORT);
         for vip in &mut self.vips {
-            let users =
-                vip.follow.iter_mut().map(|follow| &mut follow.user).chain([&mut vip.hooks.user]);
-            vip.notes.extend(
-                users.filter_map(|user| remove_invalid(user, "user", values::check_account)),
-            );
+            remove_invalid(&mut vip.hooks.user, "user", values::check_account, &mut self.notes);
+            let Some(follow) = &mut vip.follow else { continue };
+            remove_invalid(&mut follow.user, "user", values::check_account, &mut self.notes);
             // A name server on the machines may answer from their own addresses, which clients ignore.
-            if !has_dns_balancer && vip.follow.iter().flat_map(|follow| &follow.checks).any(is_dns)
-            {
+            if !has_dns_balancer && follow.checks.iter().any(is_dns) {
                 vip.redirect = vec![format!("{DNS_PORT}/udp")];
-                vip.notes.add("`redirect` makes the name server answer from the shared address. With firewalld, it opens that port for everybody. Remove it if the server listens on the shared address itself, or is Pi-hole, dnsmasq or BIND.");
+                self.notes.push(format!("`redirect` makes the DNS server answer from {}, and opens its port in firewalld. Pi-hole, dnsmasq and BIND don't need it.", vip.address));
             }
         }
-        if self.needs_root() {
-            self.notes.add("Some programs have their own `user`. Type `sudo kube-vip allow` on each machine to permit that. If they need no privileges, remove every `user` instead.");
-        }
-        if self.vips.iter().any(|vip| vip.unit.is_some()) {
-            self.notes.add("Type `sudo kube-vip allow` on each machine, so that kube-vip may start and stop the unit in `runs`.");
+        if self.needs_root() || self.vips.iter().any(|vip| vip.unit.is_some()) {
+            self.notes.push("Type `sudo kube-vip allow` on each machine: `runs` and programs with a `user` need it.".to_owned());
         }
     }
 
@@ -52,7 +46,7 @@ impl Config {
         let has_user = |vip: &Vip| {
             vip.hooks.user.is_some() || vip.follow.iter().any(|follow| follow.user.is_some())
         };
-        let used = self.balancers.iter().filter(|balancer| balancer.disabled.is_none());
+        let used = self.balancers.iter().filter(|balancer| balancer.is_enabled());
         let mut checks = used.flat_map(|balancer| &balancer.check);
         self.vips.iter().any(has_user) || checks.any(|check| check.user.is_some())
     }
@@ -61,22 +55,19 @@ impl Config {
     fn guess_vips(&mut self) {
         let bound = self.balancers.iter().filter_map(|balancer| balancer.address);
         let addresses: BTreeSet<_> = bound.filter(|ip| can_be_shared(*ip)).collect();
-        self.vips.extend(addresses.into_iter().take(MAX_VIPS).map(Vip::new));
-        for vip in &self.vips {
-            vip.notes.add("A load balancer listened on it. If that is the own address of a machine, write the shared address instead.");
+        for address in addresses.into_iter().take(MAX_VIPS) {
+            self.vips.push(Vip::new(address));
+            self.notes.push(format!("{address} is under `vip`, because a load balancer listened on it. Replace it if it is a machine's own address."));
         }
     }
 
     fn finish_vips(&mut self) {
         for vip in &mut self.vips {
-            vip.notes.extend(remove_invalid(&mut vip.interface, "interface", check_interface));
+            remove_invalid(&mut vip.interface, "interface", check_interface, &mut self.notes);
             let address = vip.address;
             let is_own = self.nodes.iter().any(|node| node.address == address);
             if is_own || address != UNKNOWN_ADDRESS && !can_be_shared(address) {
-                let why =
-                    if is_own { "is the own address of a machine" } else { "can't be shared" };
-                self.notes
-                    .add(format!("{address} {why}. Choose an unused address of your network."));
+                self.notes.push(format!("{address} can't be shared. Choose an unused address of your network, which is no machine's own."));
                 vip.address = UNKNOWN_ADDRESS;
             }
         }
@@ -84,31 +75,23 @@ impl Config {
 
     /// Checks the nodes, and names those without a name.
     fn finish_nodes(&mut self) {
-        let notes = &self.node_notes;
+        let notes = &mut self.notes;
         self.nodes.retain(|node| {
-            let mut address = Some(node.address.to_string());
-            notes.extend(remove_invalid(&mut address, "node", values::parse_host_address));
-            address.is_some()
+            is_valid(&node.address.to_string(), "node", values::parse_host_address, notes)
         });
         self.nodes.sort_unstable_by_key(|node| node.address);
         // The same machine gets the same name wherever its file is converted.
-        let short = |address: &IpAddr| {
-            let text = address.to_string();
-            format!("node{}", text.rsplit(['.', ':']).next().unwrap_or(&text))
-        };
-        let long = |address: &IpAddr| format!("node-{address}").replace([':', '.'], "-");
-        let names: Vec<_> = self.nodes.iter().map(|node| short(&node.address)).collect();
-        let is_unique = (1..names.len()).all(|n| !names[n..].contains(&names[n - 1]));
+        let short =
+            |node: &Node| regex!("^.*[.:]").replace(&node.address.to_string(), "node").into_owned();
+        let long = |node: &Node| format!("node-{}", node.address).replace([':', '.'], "-");
+        let is_unique = BTreeSet::from_iter(self.nodes.iter().map(short)).len() == self.nodes.len();
+        let mut ids = BTreeSet::new();
         for node in &mut self.nodes {
-            notes.extend(remove_invalid(&mut node.id, "id", |id| Ok(parse_node_id(id)?)));
-            notes.extend(remove_invalid(&mut node.interface, "interface", check_interface));
-            let made = if is_unique { short(&node.address) } else { long(&node.address) };
-            node.id.get_or_insert(made);
-        }
-        for n in 1..self.nodes.len() {
-            if self.nodes[..n].iter().any(|other| other.id == self.nodes[n].id) {
-                self.nodes[n].id = Some(long(&self.nodes[n].address));
-            }
+            remove_invalid(&mut node.id, "id", |id| Ok(parse_node_id(id)?), notes);
+            remove_invalid(&mut node.interface, "interface", check_interface, notes);
+            let id = node.id.take().or(is_unique.then(|| short(node)));
+            node.id = id.filter(|id| !ids.contains(id)).or(Some(long(node)));
+            ids.extend(node.id.clone());
         }
     }
 
@@ -117,26 +100,22 @@ impl Config {
             let (earlier, rest) = self.balancers.split_at_mut(n);
             let balancer = &mut rest[0];
             balancer.name = balancer.name.replace(char::is_control, " ").chars().take(64).collect();
-            balancer.finish_keys();
-            balancer.avoid_circles(&self.nodes, &self.vips);
-            let disabled = balancer.disabled.take();
-            balancer.disabled =
-                disabled.or_else(|| balancer.problem(earlier, &self.vips, &self.nodes));
-            if let Some(reason) = &balancer.disabled {
-                balancer.notes.add(format!("This load balancer is only a comment: {reason}."));
-            }
+            let mut notes = Notes::new();
+            balancer.finish_keys(&mut notes);
+            balancer.avoid_circles(&self.nodes, &self.vips, &mut notes);
+            self.notes.extend(notes.iter().map(|note| format!("{}: {note}", balancer.name)));
+            balancer.obstacles.extend(balancer.find_obstacle(earlier, &self.vips));
         }
     }
 }
 
 /// Returns true if the followed service seems to be a name server, but not Pi-hole.
 fn is_dns(check: &Check) -> bool {
-    let texts = check.host.iter().filter(|_| check.kind == "unit").chain(&check.command);
-    let mut words = texts.flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric()));
-    let is_named = words.any(|word| DNS_WORDS.contains(&word));
+    // dnsmasq, Pi-hole and BIND are missing, because they answer from the right address.
+    let words = regex!("(^|[^[:alnum:]])(dns|k?dig|drill|nslookup|unbound|kresd)($|[^[:alnum:]])");
     match check.kind {
         "dns" => check.port == Some(DNS_PORT) && check.host.as_deref() != Some("pi.hole"),
-        "unit" | "command" => is_named,
+        "unit" | "command" => words.is_match(&check.command.join(" ")),
         _ => check.port == Some(DNS_PORT),
     }
 }
@@ -145,50 +124,31 @@ fn can_be_shared(address: IpAddr) -> bool {
     values::parse_vip(&address.to_string()).is_ok()
 }
 
-/// Returns true for names in `.local` (RFC 6762), except those of Kubernetes.
-fn may_need_mdns(host: &str) -> bool {
-    let name = host.trim_end_matches('.').to_ascii_lowercase();
-    name.ends_with(".local") && !name.ends_with(".cluster.local")
-}
-
 impl Balancer {
     /// Returns why the balancer can't work, if so.
-    fn problem(&self, earlier: &[Balancer], vips: &[Vip], nodes: &[Node]) -> Option<String> {
+    fn find_obstacle(&self, earlier: &[Balancer], vips: &[Vip]) -> Option<String> {
         let uses_same_port = |other: &&Balancer| {
-            let are_apart =
-                self.address.is_some() && other.address.is_some() && self.address != other.address;
-            other.disabled.is_none()
-                && other.port == self.port
-                && other.udp == self.udp
-                && !are_apart
+            let are_apart = self.address.zip(other.address).is_some_and(|(a, b)| a != b);
+            other.is_enabled() && other.port == self.port && other.udp == self.udp && !are_apart
         };
         match self.address {
-            _ if self.port == 0 => Some("it has no port".to_owned()),
-            Some(ip) if ip.is_loopback() => Some(format!(
-                "only programs of the machine itself could connect to {ip}:{}. Here, clients in the network could, too",
-                self.port
+            Some(ip) if !vips.iter().any(|vip| vip.address == ip) => Some(format!(
+                "{ip} isn't under `vip`. To accept clients on all addresses, write only the port in `listen`."
             )),
-            Some(ip) if nodes.iter().any(|node| node.address == ip) => Some(format!(
-                "{ip} is the own address of one machine. To listen on all addresses of all machines, write only the port in `listen`"
+            _ if self.backends.is_empty() => Some("It has no servers that can be used.".to_owned()),
+            _ => Some(format!(
+                "{} already uses its port.",
+                earlier.iter().find(uses_same_port)?.name
             )),
-            Some(ip) if !vips.iter().any(|vip| vip.address == ip) => {
-                Some(format!("{ip} isn't a shared address. To use this, add {ip} to `vip`"))
-            }
-            _ if self.backends.is_empty() => Some("it has no servers that can be used".to_owned()),
-            _ => earlier
-                .iter()
-                .find(uses_same_port)
-                .map(|other| format!("{} already uses port {}", other.name, self.port)),
         }
     }
 
     /// Corrects all values that the daemon would refuse.
-    fn finish_keys(&mut self) {
-        let notes = &self.notes;
+    fn finish_keys(&mut self, notes: &mut Notes) {
         fit(&mut self.connect_timeout, &limits::CONNECT_TIMEOUT, "connectTimeout", notes);
         fit(&mut self.idle_timeout, &limits::IDLE_TIMEOUT, "idleTimeout", notes);
         if self.udp && self.send_proxy.take().is_some() {
-            notes.add("Left out `sendProxy`: it works with TCP only.");
+            notes.push("Left out `sendProxy`: it works with TCP only.".to_owned());
         }
         self.backends.retain_mut(|backend| {
             fit(&mut backend.weight, &limits::BACKEND_WEIGHT, "weight", notes);
@@ -197,30 +157,22 @@ impl Balancer {
                 Ok(_) => values::parse_host_address(host).map(drop),
                 Err(_) => values::parse_host_name(host).map(drop),
             };
-            let mut host = Some(backend.host.clone());
-            notes.extend(remove_invalid(&mut host, "server", check_host));
-            host.is_some()
+            // Names in `.local` are those of mDNS (RFC 6762), except those of Kubernetes.
+            let host = &backend.host;
+            if regex!(r"(?i)\.local\.?$").is_match(host) && !host.contains(".cluster.local") {
+                notes.push(format!("{host} won't resolve by mDNS (Avahi). Unless DNS or /etc/hosts has it, write the IP address."));
+            }
+            is_valid(host, "server", check_host, notes)
         });
-        let hosts = self.backends.iter().map(|backend| &*backend.host);
-        let by_mdns: Vec<_> = hosts.filter(|host| may_need_mdns(host)).collect();
-        if !by_mdns.is_empty() {
-            notes.add(format!("{} won't resolve by mDNS (Avahi): kube-vip only asks DNS and /etc/hosts. Unless they know it, write the IP address.", by_mdns.join(", ")));
-        }
         if let Some(check) = &mut self.check {
-            notes.extend(check.remove_invalid());
-            let old = check.pace.clone();
-            check.pace.fit();
-            let changes = old.list_changes(&check.pace);
-            notes.extend(
-                changes
-                    .map(|changes| format!("In `healthCheck`, {changes}, which isn't possible.")),
-            );
+            check.remove_invalid(notes);
+            check.pace.fit(notes);
         }
     }
 
     /// If the servers run on the nodes, on the same port, the balancer must leave their addresses to
     /// them.
-    fn avoid_circles(&mut self, nodes: &[Node], vips: &[Vip]) {
+    fn avoid_circles(&mut self, nodes: &[Node], vips: &[Vip], notes: &mut Notes) {
         let (port, own) = (self.port, self.address);
         let is_same_port = |backend: &Backend| backend.port.is_none_or(|other| other == port);
         let has_address = |backend: &Backend, ip: IpAddr| backend.host.parse() == Ok(ip);
@@ -229,7 +181,7 @@ impl Balancer {
             let is_self = is_same_port(backend)
                 && vips.iter().filter(listens_on).any(|vip| has_address(backend, vip.address));
             if is_self {
-                self.notes.add(format!(
+                notes.push(format!(
                     "Left out the server {}: it is the load balancer itself.",
                     backend.host
                 ));
@@ -237,8 +189,7 @@ impl Balancer {
             !is_self
         });
         let is_on_node = |backend: &Backend| {
-            let name = backend.host.trim_end_matches('.').rsplit('.').next();
-            name == Some("localhost")
+            regex!(r"(^|\.)localhost\.*$").is_match(&backend.host)
                 || backend.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
                 || nodes.iter().any(|node| has_address(backend, node.address))
         };
@@ -246,9 +197,9 @@ impl Balancer {
             self.backends.iter().any(|backend| is_same_port(backend) && is_on_node(backend));
         self.only_vips = own.is_none() && (port == DEFAULT_NODE_PORT || has_own_server);
         if has_own_server {
-            self.notes.add(format!("Its servers on the machines themselves also use port {port}. There, they must listen on the machine's own address only, not on all addresses."));
+            notes.push(format!("Its servers on the machines themselves also use port {port}. There, they must listen on the machine's own address only, not on all addresses."));
         } else if self.only_vips {
-            self.notes.add("Listens only on the shared addresses, because the machines' own ones use this port for something else.");
+            notes.push(format!("It listens only on the addresses in `vip`, because the nodes use port {port} themselves."));
         }
     }
 }

@@ -7,7 +7,8 @@ mod finish; // corrects the configuration
 mod limits; // limits of single values
 mod yaml; // writes it
 
-use crate::outcome::Notes;
+pub use yaml::format_value;
+
 use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -15,21 +16,19 @@ use std::time::Duration;
 pub const SECOND: Duration = Duration::from_secs(1);
 
 /// A configuration of kube-vip. All files that are converted together add to the same one.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Config {
-    /// Comments at the head of the file.
-    pub notes: Notes,
+    /// Messages that aren't about a single statement.
+    pub notes: Vec<String>,
     pub nodes: Vec<Node>,
     /// True if `nodes` lacks the machine whose file this is.
     pub own_address_unknown: bool,
-    /// Comments about the list of nodes.
-    pub node_notes: Notes,
+
     pub vips: Vec<Vip>,
     pub balancers: Vec<Balancer>,
 }
 
 /// A machine of the group.
-#[derive(Clone, Debug, PartialEq)]
 pub struct Node {
     pub address: IpAddr,
     /// Default: made from the address, so that all machines of a group get the same names.
@@ -39,12 +38,11 @@ pub struct Node {
 }
 
 /// A shared address.
-#[derive(Clone, Debug, PartialEq)]
 pub struct Vip {
     pub address: IpAddr,
     /// That of its network, if the interface may have no other address there.
     pub prefix_len: Option<u8>,
-    pub notes: Notes,
+
     pub interface: Option<String>,
     /// Addresses of nodes, the best one first.
     pub prefer: Vec<IpAddr>,
@@ -66,7 +64,7 @@ impl Vip {
         Self {
             address,
             prefix_len: None,
-            notes: Notes::default(),
+
             interface: None,
             prefer: Vec::new(),
             group: address.to_string(),
@@ -79,7 +77,7 @@ impl Vip {
 }
 
 /// What must work on the node with the address.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone)]
 pub struct Follow {
     /// None of them excludes another. Their own users and paces don't count.
     pub checks: Vec<Check>,
@@ -88,7 +86,7 @@ pub struct Follow {
 }
 
 /// How often a check runs, and how many results in a row count.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub struct Pace {
     pub interval: Option<Duration>,
     pub timeout: Option<Duration>,
@@ -97,7 +95,7 @@ pub struct Pace {
 }
 
 /// Programs with their arguments, and when they run.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Default)]
 pub struct Hooks {
     pub gained: Vec<String>,
     pub lost: Vec<String>,
@@ -107,11 +105,10 @@ pub struct Hooks {
 }
 
 /// A load balancer.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub struct Balancer {
-    pub notes: Notes,
-    /// Why it can't be used as it is. It is written as a comment then.
-    pub disabled: Option<String>,
+    /// Why it can't be used as it is, in sentences. It is written as a comment then.
+    pub obstacles: Vec<String>,
     pub name: String,
     pub udp: bool,
     pub port: u16,
@@ -130,8 +127,21 @@ pub struct Balancer {
     pub only_vips: bool,
 }
 
+impl Balancer {
+    pub fn is_enabled(&self) -> bool {
+        self.obstacles.is_empty()
+    }
+
+    /// Says why it is only a comment, if it is one.
+    pub fn explain_disabled(&self) -> Option<String> {
+        let why = self.obstacles.join(" ");
+        (!self.is_enabled())
+            .then(|| format!("The load balancer {} is only a comment. {why}", self.name))
+    }
+}
+
 /// A server behind a load balancer.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub struct Backend {
     /// IP address or host name, without a port.
     pub host: String,
@@ -143,7 +153,7 @@ pub struct Backend {
 }
 
 /// A check of backends, or of a service that an address follows.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub struct Check {
     /// `tcp`, `http`, `tls`, `dns`, `unit` or `command`. The other keys need the right one.
     pub kind: &'static str,
@@ -170,6 +180,11 @@ impl Check {
         Self { kind, ..Self::default() }
     }
 
+    /// Returns true if a regular expression has no special characters, so that `text` can have it.
+    pub fn is_plain_text(regex: &str) -> bool {
+        !regex.contains(|c| r"\.+*?()|[]{}^$".contains(c))
+    }
+
     /// Returns true if one `follow` can't have both, because they need the same key.
     pub fn excludes(&self, other: &Self) -> bool {
         let needs = |check: &Self| match check.kind {
@@ -183,17 +198,6 @@ impl Check {
 }
 
 impl Config {
-    /// Returns all comments, each after the name of its part.
-    pub fn list_notes(&self) -> Vec<String> {
-        let vips = self.vips.iter().map(|vip| (format!("{}: ", vip.address), &vip.notes));
-        let balancers = self.balancers.iter().map(|one| (format!("{}: ", one.name), &one.notes));
-        let parts = [&self.notes, &self.node_notes].map(|notes| (String::new(), notes));
-        let list = |(name, notes): (String, &Notes)| {
-            notes.list().into_iter().map(move |note| format!("{name}{note}"))
-        };
-        parts.into_iter().chain(vips).chain(balancers).flat_map(list).collect()
-    }
-
     /// Adds load balancers, and returns their positions.
     pub fn add_balancers(&mut self, balancers: Vec<Balancer>) -> Range<usize> {
         let start = self.balancers.len();

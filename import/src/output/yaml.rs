@@ -1,17 +1,16 @@
 //! Writes the configuration as YAML.
 
 use super::{Backend, Balancer, Check, Config, Follow, Hooks, Pace, UNKNOWN_ADDRESS, Vip};
-use crate::outcome::Notes;
 use kube_vip_config::BindAddress;
 use kube_vip_config::values::{Listen, format_duration};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Longer comments and maps get several lines.
+/// Longer maps get several lines.
 const WIDTH: usize = 100;
 
 /// A value in YAML.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub enum Value {
     Text(String),
     List(Vec<Value>),
@@ -23,6 +22,12 @@ type Map = Vec<(&'static str, Value)>;
 /// Converts what a key can have, to a value. Unset keys are `None`.
 pub trait ToValue {
     fn value(&self) -> Option<Value>;
+}
+
+impl ToValue for Value {
+    fn value(&self) -> Option<Value> {
+        Some(self.clone())
+    }
 }
 
 impl ToValue for &str {
@@ -51,7 +56,7 @@ written_as_displayed!(String, u16, u64, IpAddr);
 
 impl ToValue for Duration {
     fn value(&self) -> Option<Value> {
-        Some(Value::Text(format_duration(*self)))
+        format_duration(*self).value()
     }
 }
 
@@ -63,7 +68,7 @@ impl ToValue for Map {
 
 impl<T: ToValue> ToValue for Option<T> {
     fn value(&self) -> Option<Value> {
-        self.as_ref().and_then(ToValue::value)
+        self.as_ref()?.value()
     }
 }
 
@@ -85,23 +90,13 @@ fn map(keys: &[(&'static str, &dyn ToValue)]) -> Map {
 }
 
 impl Pace {
-    fn keys(&self) -> Map {
+    pub fn keys(&self) -> Map {
         map(&[
             ("interval", &self.interval),
             ("timeout", &self.timeout),
             ("rise", &self.rise),
             ("fall", &self.fall),
         ])
-    }
-
-    /// Says which of these values are different in `new`, e.g. "interval is 1s instead of 30s".
-    pub fn list_changes(&self, new: &Self) -> Option<String> {
-        let new = new.keys();
-        let describe = |(key, old): (_, Value)| {
-            let (_, new) = new.iter().find(|(other, new)| *other == key && *new != old)?;
-            Some(format!("{key} is {} instead of {}", flow(new), flow(&old)))
-        };
-        self.keys().into_iter().filter_map(describe).reduce(|a, b| format!("{a}, {b}"))
     }
 }
 
@@ -111,16 +106,20 @@ impl Check {
         let (host, path) = (self.host.as_deref(), self.path.as_deref().unwrap_or("/"));
         let tcp = self.port.map_or("true".to_owned(), |port| port.to_string());
         let url = host.map_or(path.to_owned(), |host| format!("http://{host}{path}"));
-        let mut keys = match self.kind {
-            "tcp" => map(&[("tcp", &tcp), ("send", &self.send)]),
+        let text = one_or_list(&self.text);
+        match self.kind {
+            "tcp" => map(&[("tcp", &tcp), ("send", &self.send), ("text", &text)]),
             "tls" => map(&[("tcp", &tcp), ("tls", &true)]),
-            "http" => map(&[("http", &url), ("port", &self.port), ("status", &self.status)]),
+            "http" => map(&[
+                ("http", &url),
+                ("port", &self.port),
+                ("status", &self.status),
+                ("text", &text),
+            ]),
             "dns" => map(&[("dns", &host.or(Some("localhost"))), ("port", &self.port)]),
             "unit" => map(&[("unit", &host)]),
             _ => map(&[("command", &self.command), ("port", &self.port)]),
-        };
-        keys.extend(one_or_list(&self.text).map(|text| ("text", text)));
-        keys
+        }
     }
 
     /// Returns these keys for `follow`, where each protocol has its usual port, and `port` would apply
@@ -213,11 +212,9 @@ fn flow(value: &Value) -> String {
 
 /// Writes a text so that every reader of YAML gets the same one back.
 fn quote(text: &str) -> String {
-    let start = text.strip_prefix('-').unwrap_or(text);
-    let is_plain = start.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c))
-        && !matches!(&*text.to_ascii_lowercase(), "null" | "yes" | "no" | "on" | "off" | "y" | "n");
-    if is_plain {
+    if regex!(r"^-?[[:alnum:]/][\w./-]*$").is_match(text)
+        && !regex!("(?i)^(null|yes|no|on|off|y|n)$").is_match(text)
+    {
         return text.to_owned();
     }
     let mut quoted = String::from("\"");
@@ -249,20 +246,11 @@ impl Page {
         self.text += &format!("{text}\n");
     }
 
-    /// Adds a comment, on as many lines as it needs.
+    /// Adds a comment, on as many lines of up to 100 characters as it needs.
     fn comment(&mut self, text: &str) {
-        let mut line = "#".to_owned();
-        for word in text.split(|c: char| c.is_whitespace() || c.is_control()) {
-            if line.len() + word.len() >= WIDTH && line.len() > 1 {
-                self.line(&std::mem::replace(&mut line, "#".to_owned()));
-            }
-            line += &format!(" {word}");
+        for line in regex!(r"\S.{0,96}( |$)|\S+").find_iter(&text.replace(char::is_control, " ")) {
+            self.line(&format!("# {}", line.as_str().trim_end()));
         }
-        self.line(&line);
-    }
-
-    fn comments(&mut self, notes: &Notes) {
-        notes.list().iter().for_each(|note| self.comment(note));
     }
 
     fn fill_in(&mut self, what: &str) {
@@ -292,12 +280,12 @@ impl Page {
 }
 
 impl Config {
-    /// Writes the file. `sources` are the names of the converted files.
-    pub fn to_yaml(&self, sources: &str) -> Page {
+    /// Writes the file.
+    pub fn to_yaml(&self) -> Page {
         let mut page = Page::default();
-        page.comment(&format!("Made from {sources}. Use the same file on all machines."));
-        page.comment("`kube-vip check -c FILE --here` shows what is missing.");
-        page.comments(&self.notes);
+        page.line(
+            "# Made by `kube-vip import`. Copy it to /etc/kube-vip/config.yaml on each machine.",
+        );
         self.write_nodes(&mut page);
         self.write_vips(&mut page);
         page.keys("", &map(&[("user", &self.needs_root().then_some("kube-vip"))]));
@@ -306,10 +294,8 @@ impl Config {
     }
 
     fn write_nodes(&self, page: &mut Page) {
-        page.line("");
-        page.comments(&self.node_notes);
         // One node alone isn't a group, and the others can't be guessed.
-        page.line(if self.nodes.is_empty() { "#nodes:" } else { "nodes:" });
+        page.line(if self.nodes.is_empty() { "\n#nodes:" } else { "\nnodes:" });
         for node in &self.nodes {
             let keys = map(&[
                 ("id", &node.id),
@@ -319,18 +305,16 @@ impl Config {
             page.line(&format!("- {}", format_value(&keys)));
         }
         let known = self.nodes.len();
-        let missing = match (known, self.own_address_unknown) {
-            (0, _) => Some(("the own address of each machine:", 1..=2)),
-            (_, true) => {
-                Some(("this machine's own address, with its last number in the name:", 1..=1))
+        let (what, examples) = match known {
+            0 => ("the own address of each machine:", 1..3),
+            _ if self.own_address_unknown => {
+                ("this machine's own address, with its last number in the name:", 1..2)
             }
-            (1, false) => Some((
-                "the own addresses of the other machines, with the last number in the name:",
-                2..=2,
-            )),
-            _ => None,
+            _ => {
+                ("the own addresses of the other machines, with the last number in the name:", 2..3)
+            }
         };
-        if let Some((what, examples)) = missing {
+        if known < 2 || self.own_address_unknown {
             page.fill_in(what);
             examples
                 .for_each(|n| page.line(&format!("#- {{id: node{n}, address: 192.168.0.{n}}}")));
@@ -347,29 +331,24 @@ impl Config {
     }
 
     fn write_vips(&self, page: &mut Page) {
-        let id = |address: &IpAddr| {
-            self.nodes.iter().find(|node| node.address == *address).and_then(|node| node.id.clone())
-        };
+        let id =
+            |address: &IpAddr| self.nodes.iter().find(|node| node.address == *address)?.id.clone();
         let settings = |vip: &Vip| {
             let prefer: Vec<_> = vip.prefer.iter().filter_map(id).collect();
-            let mut keys = map(&[("interface", &vip.interface)]);
-            keys.extend(one_or_list(&prefer).map(|prefer| ("prefer", prefer)));
-            let (follow, hooks) = (&vip.follow, &vip.hooks);
-            keys.extend(map(&[
-                ("follow", follow),
-                ("hooks", hooks),
+            map(&[
+                ("interface", &vip.interface),
+                ("prefer", &one_or_list(&prefer)),
+                ("follow", &vip.follow),
+                ("hooks", &vip.hooks),
                 ("runs", &vip.unit),
                 ("redirect", &vip.redirect),
-            ]));
-            keys
+            ])
         };
         // What is the same for all addresses is written once, for the file.
         let mut usual = self.vips.first().map_or(Vec::new(), settings);
         usual.retain(|key| self.vips.iter().all(|vip| settings(vip).contains(key)));
         page.line(if self.vips.len() > 1 { "\nvip:" } else { "" });
-        let unknown = [Vip::new(UNKNOWN_ADDRESS)];
-        for vip in if self.vips.is_empty() { &unknown[..] } else { &self.vips } {
-            page.comments(&vip.notes);
+        for vip in &self.vips {
             let (mut start, mut address) = ("", vip.address.to_string());
             address.extend(vip.prefix_len.map(|len| format!("/{len}")));
             if vip.address == UNKNOWN_ADDRESS {
@@ -394,14 +373,11 @@ impl Config {
         if self.balancers.is_empty() {
             return;
         }
-        let is_off = |balancer: &Balancer| balancer.disabled.is_some();
-        page.line(if self.balancers.iter().all(is_off) {
-            "\n#loadBalancers:"
-        } else {
-            "\nloadBalancers:"
-        });
+        let is_used = self.balancers.iter().any(Balancer::is_enabled);
+        page.line(if is_used { "\nloadBalancers:" } else { "\n#loadBalancers:" });
         for balancer in &self.balancers {
-            let mut keys = map(&[
+            let backends = balancer.backends.iter().filter_map(ToValue::value).collect();
+            let keys = map(&[
                 ("name", &balancer.name),
                 ("listen", &balancer.listen().to_string()),
                 ("balance", &balancer.balance),
@@ -410,11 +386,10 @@ impl Config {
                 ("connectTimeout", &balancer.connect_timeout),
                 ("idleTimeout", &balancer.idle_timeout),
                 ("closeWhenDown", &balancer.close_when_down),
+                ("backends", &Value::List(backends)),
             ]);
-            let backends: Vec<_> = balancer.backends.iter().filter_map(ToValue::value).collect();
-            keys.push(("backends", Value::List(backends)));
-            page.comments(&balancer.notes);
-            page.keys(if is_off(balancer) { "#- " } else { "- " }, &keys);
+            balancer.explain_disabled().inspect(|why| page.comment(why));
+            page.keys(if balancer.is_enabled() { "- " } else { "#- " }, &keys);
         }
     }
 }

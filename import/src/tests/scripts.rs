@@ -117,11 +117,15 @@ fn other_questions_stay_programs() {
     for lost in ["test $(ps -C nginx | wc -l) -gt 1", "pidof java", "ls /proc/$(cat /run/a.pid)"] {
         let (config, summary) = import(&file(1, &[&format!("script \"{lost}\"")], ""));
         assert_eq!(follow(&config), "");
-        assert!(summary.contains("hides processes") && !summary.contains("strict"), "{summary}");
+        assert!(
+            summary.contains("looks for a process") && !summary.contains("strict"),
+            "{summary}"
+        );
     }
     let (_, summary) = import(&file(1, &["script \"/bin/ask 10.0.0.1:80 10.0.0.100\""], ""));
-    assert_eq!(summary.matches("with the address").count(), 1, "{summary}");
-    assert_has(&summary, &["with the address 10.0.0.1 now", "`strict: true`"]);
+    assert_has(&summary, &["the address of one machine", "`strict: true`"]);
+    let (_, summary) = import(&file(1, &["script \"/bin/ask 10.0.0.100\""], ""));
+    assert!(!summary.contains("the address of one machine"), "{summary}");
 }
 
 #[test]
@@ -154,7 +158,7 @@ fn checks_keep_their_pace_and_user() {
     ] {
         let (config, summary) = import(&file(1, &[&format!("script /bin/ask\n{lines}")], ""));
         assert_eq!(follow(&config), format!("command: [/bin/ask], {wanted}"));
-        assert!(!summary.contains("instead of") && !summary.contains("the user"), "{summary}");
+        assert!(!summary.contains("checks it with") && !summary.contains("the user"), "{summary}");
     }
     assert_has(&import(&file(1, &["script /bin/ask"], "")).1, &["`sudo kube-vip allow`"]);
     let secure = "global_defs {\nenable_script_security\n}\n".to_owned();
@@ -178,11 +182,9 @@ fn each_script_is_told_how_it_differs_from_the_common_check() {
     assert_has(
         &summary,
         &[
-            "vrrp_script s1: All checks of 10.0.0.100 share one `follow`, whose interval is 100ms instead of 30s, timeout is 36s instead of 30s, fall is 3 instead of 1.",
-            "vrrp_script s3: All checks of 10.0.0.100 share one `follow`, whose interval is 100ms instead of 10ms",
-            "\"/bin/a x\": It runs as the user root now",
-            "eth7: A failure was noticed at once",
-            "missing: `track_script` names it",
+            "vrrp_script s0 (and 4 more): `follow` checks it with {interval: 100ms, timeout: 36s, rise: 1, fall: 3}.",
+            "vrrp_script s0 (and 2 more): It runs as the user root",
+            "missing: It isn't defined",
         ],
     );
 }
@@ -205,13 +207,13 @@ fn nothing_of_a_second_machine_is_lost_in_silence() {
     assert_has(
         &summary,
         &[
-            "/bin/two: It was left out",
-            "/bin/disk: It was left out",
-            "interval is 1s instead of 9s",
-            "A later one, with other servers",
+            "/bin/two: `gained` has another program",
+            "vrrp_script s1: All machines get the checks of the first file",
+            "vrrp_script s0: `follow` checks it with {interval: 1s",
+            "A later one has other servers",
         ],
     );
-    assert!(!summary.contains("/bin/two: It runs") && !summary.contains("s1: If"), "{summary}");
+    assert!(!summary.contains("(and 2 more)") && !summary.contains("s0 (and"), "{summary}");
 }
 
 #[test]
@@ -232,7 +234,7 @@ fn haproxy_is_only_forgotten_if_all_its_work_is_taken_over() {
     };
     let (config, summary) = import("");
     assert!(!config.contains("follow") && !config.contains("hooks"), "{config}");
-    assert!(!summary.contains("follow") && !summary.contains("It runs"), "{summary}");
+    assert!(!summary.contains("follow") && !summary.contains("`hooks`"), "{summary}");
     for more in [
         "listen b\nbind 10.0.0.100:81\nserver s 10.0.0.100:81",
         "frontend b\nbind :81\nuse_backend a if { path /a }\nuse_backend c if { path /c }\nbackend c\nserver s 10.0.1.2",
@@ -258,7 +260,7 @@ fn programs_run_when_they_ran_before() {
             "user: nobody\n  timeout: 1m",
         ],
     );
-    assert_has(&summary, &["notify /bin/any", "notify_fault /bin/broken"]);
+    assert_has(&summary, &["(and 2 more): It is in `hooks`"]);
     // A unit does the same, and more.
     let (config, _) = instance(
         "notify_master \"/bin/systemctl start dhcpd\"\nnotify_backup \"/bin/systemctl stop dhcpd\"\nnotify_fault \"/bin/systemctl stop dhcpd\"",
@@ -270,10 +272,9 @@ fn programs_run_when_they_ran_before() {
         import(&(other.replace("TWO", "ONE").replace(".101", ".100") + "\n" + other));
     assert_eq!(config.matches("  runs: dhcpd\n").count(), 1, "{config}");
     assert_has(&config, &["gained: [systemctl, start, dhcpd]", "lost: [systemctl, stop, dhcpd]"]);
-    assert_eq!(summary.matches("`runs: dhcpd`, the service").count(), 2, "{summary}");
-    let (_, summary) = instance("notify_master /root/tell");
-    assert_has(&summary, &["hides home directories"]);
+    assert_has(&summary, &["(and 1 more): With `runs: dhcpd`", "(and 1 more): It is in `hooks`"]);
+
     let (config, summary) = instance("notify_backup /bin/one\nnotify_stop /bin/two");
     assert_has(&config, &["lost: [/bin/one]"]);
-    assert_has(&summary, &["notify_stop /bin/two: It was left out"]);
+    assert_has(&summary, &["notify_stop /bin/two: `lost` has another program"]);
 }

@@ -1,0 +1,87 @@
+//! What the user has to know: what isn't converted, and what works differently now.
+
+use crate::output::Config;
+use crate::source::{Fate, Statement};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What to say about statements that no reader has used: the blocks that contain them (empty for the
+/// top level), their patterns (see [`Statement::is`]), and the message. The first row that fits counts.
+pub type Row = (&'static str, &'static str, &'static str);
+
+/// No message: a reader converts the statement wherever it has an effect, or nobody will miss it.
+pub const QUIET: &str = "";
+const UNKNOWN: &str = "It is unknown here. Check by hand what it did.";
+
+fn has_section(&(sections, ..): &Row, name: &str) -> bool {
+    sections.split(' ').any(|section| section == name)
+}
+
+/// Returns the message for a statement in `section`, or `None` if it is unknown.
+pub fn find_message(rows: &[Row], section: &str, statement: &Statement) -> Option<&'static str> {
+    let row = rows.iter().find(|row| has_section(row, section) && statement.is(row.1));
+    row.map(|&(.., message)| message)
+}
+
+/// Messages, each with the statements that it is about.
+#[derive(Default)]
+pub struct Report<'a>(BTreeMap<(Fate, String), Vec<&'a Statement>>);
+
+impl<'a> Report<'a> {
+    /// Adds the messages about the statements in `section`.
+    pub fn collect(&mut self, block: &'a [Statement], section: &str, rows: &[Row]) {
+        for statement in block {
+            let mut outcomes = statement.outcomes();
+            if outcomes.is_empty() {
+                let message = find_message(rows, section, statement).unwrap_or(UNKNOWN);
+                outcomes.insert((Fate::Lost, message.to_owned()));
+            }
+            for outcome in outcomes.into_iter().filter(|(_, message)| message != QUIET) {
+                self.0.entry(outcome).or_default().push(statement);
+            }
+            // What is said about other blocks includes everything in them.
+            if statement.is_converted() {
+                // Parameters of a line belong to the section of that line.
+                let name = statement.name();
+                let is_section = rows.iter().any(|row| has_section(row, name));
+                self.collect(&statement.block, if is_section { name } else { section }, rows);
+            }
+        }
+    }
+
+    /// Writes the report, the most important part first. `to_fill_in` is what the new file lacks.
+    pub fn to_text(&self, config: &Config, to_fill_in: Vec<String>) -> String {
+        let mut entries: Vec<_> = self.0.iter().collect();
+        entries.sort_by_key(|(_, statements)| &statements[0].place);
+        let list = |wanted| {
+            let entries = entries.iter().filter(move |((fate, _), _)| *fate == wanted);
+            entries.map(|((_, message), statements)| format!("{}: {message}", describe(statements)))
+        };
+        let disabled = config.balancers.iter().filter_map(|balancer| balancer.explain_disabled());
+        let parts = [
+            ("Fill in, before you use the file:", to_fill_in),
+            ("Not converted:", list(Fate::Lost).chain(disabled).collect()),
+            ("Different now:", list(Fate::Changed).chain(config.notes.clone()).collect()),
+        ];
+        let parts = parts.iter().filter(|(_, lines)| !lines.is_empty());
+        parts.map(|(title, lines)| format!("{title}\n  {}\n", lines.join("\n  "))).collect()
+    }
+}
+
+/// Lists the places of the statements, and quotes the first one: `a.cfg:3,4: acl … (and 1 more)`.
+fn describe(statements: &[&Statement]) -> String {
+    let places: BTreeSet<_> = statements.iter().map(|statement| &statement.place).collect();
+    let (mut text, mut file) = (String::new(), None);
+    for place in places {
+        text += &match file.replace(&place.file) == Some(&place.file) {
+            true => format!(",{}", place.line),
+            false => format!(" {}:{}", place.file, place.line),
+        };
+    }
+    // The files of other machines have the same lines.
+    let different: BTreeSet<_> = statements.iter().map(|statement| statement.quote()).collect();
+    let more = match different.len() - 1 {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    format!("{}: {}{more}", text.trim_start(), statements[0].quote())
+}
