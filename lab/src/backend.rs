@@ -16,15 +16,8 @@ pub enum Kind {
     Echo,
     /// Reads everything, then writes "LENGTH CRC32\n".
     Checksum,
-    /// Closes its own direction first (after "bye\n"), then reads everything and stores the
-    /// checksum.
-    EndFirst,
     /// Sends this many bytes of [`Pattern`], then closes.
     Source(u64),
-    /// Accepts connections but never reads or writes.
-    Mute,
-    /// Reads one byte, then resets the connection.
-    Reset,
     /// Replies to one HTTP request with its name. `GET /healthz` gets the status from
     /// [`Backend::set_health`], initially 200.
     Web,
@@ -46,7 +39,6 @@ struct Shared {
     /// Requests to `/healthz` with this `Host` header get 503.
     failing: Mutex<Option<String>>,
     closing: AtomicBool,
-    sums: Mutex<Vec<Checksum>>,
     open: Mutex<Vec<Weak<TcpStream>>>,
 }
 
@@ -113,12 +105,6 @@ impl Backend {
         self.shared.served.load(Ordering::SeqCst)
     }
 
-    /// Returns the checksums of all streams that [`Kind::Checksum`] and [`Kind::EndFirst`] have
-    /// read to the end.
-    pub fn checksums(&self) -> Vec<Checksum> {
-        self.shared.sums.lock().expect("not poisoned").clone()
-    }
-
     /// Closes the listener and all open connections, as if the server had crashed: new connections
     /// are refused.
     pub fn kill(self, host: &Host) {
@@ -141,25 +127,9 @@ fn serve(mut stream: &TcpStream, kind: Kind, shared: &Shared) -> std::io::Result
         Kind::Echo => std::io::copy(&mut &*stream, &mut stream).map(drop),
         Kind::Checksum => {
             let sum = Checksum::of(&mut stream)?;
-            shared.sums.lock().expect("not poisoned").push(sum);
             stream.write_all(sum.text().as_bytes())
         }
-        Kind::EndFirst => {
-            stream.write_all(b"bye\n")?;
-            stream.shutdown(Shutdown::Write)?;
-            let sum = Checksum::of(&mut stream)?;
-            shared.sums.lock().expect("not poisoned").push(sum);
-            Ok(())
-        }
         Kind::Source(bytes) => std::io::copy(&mut Pattern::new(bytes), &mut stream).map(drop),
-        Kind::Mute => {
-            std::thread::park();
-            Ok(())
-        }
-        Kind::Reset => {
-            stream.read_exact(&mut [0])?;
-            socket2::SockRef::from(stream).set_linger(Some(std::time::Duration::ZERO))
-        }
         Kind::Web => answer(stream, shared),
     }
 }

@@ -116,14 +116,6 @@ impl Browser {
         value.as_str().expect("a text").to_owned()
     }
 
-    /// Makes the page see a dark or a light desktop.
-    pub fn set_dark(&self, is_dark: bool) {
-        let scheme = json!({"name": "prefers-color-scheme", "value": if is_dark { "dark" } else { "light" }});
-        let command =
-            json!({"cmd": "Emulation.setEmulatedMedia", "params": {"features": [scheme]}});
-        self.send_command("POST", "/goog/cdp/execute", &command);
-    }
-
     /// Saves a screenshot of the whole page at this screen width.
     #[track_caller]
     pub fn screenshot(&self, width: u32, file: &Path) {

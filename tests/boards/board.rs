@@ -1,5 +1,6 @@
 //! An emulated board: its emulator, its network connection to the bridge, and its console.
 
+use super::STEP_TIMEOUT;
 use super::machine::Machine;
 use kube_vip_status::NodeStatus;
 use lab::{LAB_DIR, sh, wait_for, wait_until};
@@ -67,10 +68,8 @@ impl Board {
         let mac = lab::net::mac_text(self.mac());
         let mut qemu = self.machine.emulator(&self.dir, &self.tap(), &mac, &self.disk());
         qemu.arg("-append").arg(format!(
-            "console={},115200 quiet panic=-1 BOARD_ADDRESS=10.99.0.1{}/24 BOARD_INTERFACE={}",
-            self.machine.console(),
-            self.number,
-            self.machine.interface()
+            "console=ttyAMA0,115200 quiet panic=-1 BOARD_ADDRESS=10.99.0.1{}/24",
+            self.number
         ));
         let log = File::options()
             .create(true)
@@ -86,7 +85,7 @@ impl Board {
 
     /// Waits until it has booted `boots` times, and returns what it reports about its kernel.
     pub fn booted(&self, boots: usize) -> String {
-        wait_for(&format!("{} has booted", self.id()), self.machine.patience(), || {
+        wait_for(&format!("{} has booted", self.id()), STEP_TIMEOUT, || {
             assert!(
                 !self.text().contains("@ failed"),
                 "{} failed to boot: {}",
@@ -125,11 +124,9 @@ impl Board {
         let word = format!("@ {word}");
         let before = self.text().matches(&word).count();
         self.say(order);
-        wait_for(
-            &format!("{} answers {order:?} with {word:?}", self.id()),
-            self.machine.patience(),
-            || nth_after(&self.text(), &word, before),
-        )
+        wait_for(&format!("{} answers {order:?} with {word:?}", self.id()), STEP_TIMEOUT, || {
+            nth_after(&self.text(), &word, before)
+        })
     }
 
     /// Returns its `kube-vip status`, or `None` if it doesn't respond.
@@ -142,7 +139,7 @@ impl Board {
     pub fn shut_down(&mut self) -> String {
         let code = self.ask("poweroff", "stopped ");
         let (mut child, _orders) = self.power.take().expect("it was on");
-        wait_until(&format!("{} is off", self.id()), self.machine.patience(), || {
+        wait_until(&format!("{} is off", self.id()), STEP_TIMEOUT, || {
             child.try_wait().expect("own child can be waited for").is_some()
         });
         code

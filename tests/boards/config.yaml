@@ -1,10 +1,10 @@
-# The configuration of all emulated boards. Each finds itself in the list by its address. scripts/boards fills in the words in capitals.
+# The configuration of all emulated boards. Each finds itself in the list by its address. scripts/boards fills in the timing.
 nodes:
   - {id: n1, address: 10.99.0.11}
   - {id: n2, address: 10.99.0.12}
   - {id: n3, address: 10.99.0.13}
 vip: 10.99.0.100
-interface: INTERFACE
+interface: eth0
 timing: TIMING
 loadBalancers:
   # `down` leads to servers that send data, `up` to servers that check the data they receive.

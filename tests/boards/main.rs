@@ -21,13 +21,18 @@ mod view;
 
 use options::Options;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+/// Time limit for any single step. Emulation on a busy machine is slow, and this test doesn't check
+/// speed.
+const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 
 fn main() {
     let options = Options::parse(std::env::args().skip(1)).unwrap_or_else(|why| {
         eprintln!("{why}");
         std::process::exit(64);
     });
-    lab::isolated_program(options.machine.limit(), "boards", || {
+    lab::isolated_program(STEP_TIMEOUT * 6, "boards", || {
         // As process 1 of its namespace: all other processes in there end with it.
         let result = catch_unwind(AssertUnwindSafe(|| story::run(&options)));
         std::process::exit(result.unwrap_or(1));

@@ -7,13 +7,10 @@ use std::path::PathBuf;
 #[derive(Debug)]
 pub struct Options {
     pub machine: Machine,
-    /// Directory with kernel, initrd, disk.img and, for a Pi, board.dtb.
+    /// Directory with kernel, initrd and disk.img.
     pub dir: PathBuf,
     /// The guests have nf_tables.
     pub fence: bool,
-    /// Instead of the usual steps, adds the VIP to a second board by hand, to verify that this is
-    /// noticed.
-    pub planted: bool,
     /// MiB to send in each direction through the VIP after each move.
     pub mib: u64,
 }
@@ -21,20 +18,18 @@ pub struct Options {
 impl Options {
     /// Parses the arguments.
     pub fn parse(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
-        let (mut machine, mut dir, mut fence, mut planted, mut mib) =
-            (Machine::Virt, None, true, false, 8);
+        let (mut machine, mut dir, mut fence, mut mib) = (Machine::Virt, None, true, 8);
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
             match word.as_str() {
                 "--machine" => machine = Machine::named(&value()?)?,
                 "--dir" => dir = Some(PathBuf::from(value()?)),
                 "--no-fence" => fence = false,
-                "--planted" => planted = true,
                 "--mib" => mib = value()?.parse().map_err(|e| format!("--mib: {e}"))?,
                 other => return Err(format!("unknown argument {other:?}")),
             }
         }
         let dir = dir.ok_or("no --dir: start this by scripts/boards")?;
-        Ok(Options { machine, dir, fence, planted, mib })
+        Ok(Options { machine, dir, fence, mib })
     }
 }

@@ -1,7 +1,7 @@
 //! The faults that happen to the boards, in order.
 
+use super::STEP_TIMEOUT;
 use super::board::Board;
-use super::machine::Machine;
 use super::options::Options;
 use super::transfer::Servers;
 use super::view::View;
@@ -11,6 +11,9 @@ use lab::{Host, Lab, process, secs, wait_for, wait_until};
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+/// Time between two pings and two ARP requests. Each one interrupts every board, which is expensive for
+/// an emulated one.
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to watch for a second answering board after a move.
 const WATCH_AFTER_MOVE: Duration = secs(1);
 
@@ -21,7 +24,6 @@ struct TestRun {
     client: Host,
     servers: Servers,
     view: View,
-    machine: Machine,
     mib: u64,
     faults: Vec<String>,
     moves: Vec<String>,
@@ -31,9 +33,6 @@ struct TestRun {
 pub fn run(options: &Options) -> i32 {
     let mut stage = TestRun::new(options);
     stage.first_holder(options.fence);
-    if options.planted {
-        return stage.add_second_holder();
-    }
     stage.kill_processes();
     stage.partition();
     stage.power_cut();
@@ -60,16 +59,14 @@ impl TestRun {
         let mut boards: Vec<Board> =
             (1..=3).map(|n| Board::new(options.machine, &options.dir, n)).collect();
         boards.iter_mut().for_each(Board::power_on);
-        let view = View::start(&client, &observer, &boards, options.machine.pace());
-        let (machine, mib) = (options.machine, options.mib);
+        let view = View::start(&client, &observer, &boards, PROBE_INTERVAL);
         TestRun {
             boards,
             boots: [1; 3],
             client,
             servers,
             view,
-            machine,
-            mib,
+            mib: options.mib,
             faults: Vec::new(),
             moves: Vec::new(),
         }
@@ -80,7 +77,7 @@ impl TestRun {
         for (board, boots) in self.boards.iter().zip(self.boots) {
             note(&format!("{} has booted: {}", board.id(), board.booted(boots)));
         }
-        let holder = self.view.wait_holder(None, self.machine.patience());
+        let holder = self.view.wait_holder(None, STEP_TIMEOUT);
         note(&format!(
             "{:.1} s after power on {} answers for {VIP4}",
             self.view.at(Instant::now()),
@@ -102,26 +99,9 @@ impl TestRun {
         ));
     }
 
-    /// Adds the VIP to another board by hand. Returns 0 if the observers noticed it.
-    fn add_second_holder(&mut self) -> i32 {
-        let holder = self.view.wait_holder(None, self.machine.patience());
-        let other = (holder + 1) % self.boards.len();
-        step(&format!(
-            "{} is given {VIP4} by hand, while {} has it",
-            self.boards[other].id(),
-            self.boards[holder].id()
-        ));
-        self.boards[other].ask(&format!("claim {VIP4}"), "claimed");
-        std::thread::sleep(WATCH_AFTER_MOVE); // time to notice it
-        let (proven, all) = self.view.doubles();
-        note(&format!("{all} questions had two answers, {proven} prove two holders"));
-        i32::from(proven == 0)
-    }
-
     fn check_fences(&mut self, wanted: bool) {
         for board in &mut self.boards {
-            let status =
-                wait_for("kube-vip status answers", self.machine.patience(), || board.status());
+            let status = wait_for("kube-vip status answers", STEP_TIMEOUT, || board.status());
             let address = &status.addresses[0];
             let what = match (&address.fence_problem, address.fenced) {
                 (_, true) => "kernel fence in place".to_owned(),
@@ -141,7 +121,7 @@ impl TestRun {
         let (old, at) =
             self.fault("kill -9 of both processes of", |board| drop(board.ask("kill", "killed")));
         let mut had = at;
-        wait_until("the dead node's kernel has removed the VIP", self.machine.patience(), || {
+        wait_until("the dead node's kernel has removed the VIP", STEP_TIMEOUT, || {
             let asked = Instant::now();
             let has = self.has_vip(old);
             had = if has { asked } else { had };
@@ -201,7 +181,7 @@ impl TestRun {
 
     /// Does something to the board that answers. Returns its index and the time.
     fn fault(&mut self, what: &str, act: impl FnOnce(&mut Board)) -> (usize, Instant) {
-        let old = self.view.wait_holder(None, self.machine.patience());
+        let old = self.view.wait_holder(None, STEP_TIMEOUT);
         step(&format!("{what} {}, which answers", self.boards[old].id()));
         let at = Instant::now();
         act(&mut self.boards[old]);
@@ -210,7 +190,7 @@ impl TestRun {
 
     /// Waits for the next holder and prints how long that took.
     fn moved(&mut self, what: &str, old: usize, at: Instant) {
-        let new = self.view.wait_holder(Some(old), self.machine.patience());
+        let new = self.view.wait_holder(Some(old), STEP_TIMEOUT);
         std::thread::sleep(WATCH_AFTER_MOVE); // watch for a second answer
         let after = |to: Instant| format!("{} ms after it", (to - at).as_millis());
         let last = self
@@ -242,7 +222,7 @@ impl TestRun {
 
     /// Waits until all running boards have the same leader and are connected with each other.
     fn wait_all_in(&mut self) {
-        let limit = self.machine.patience();
+        let limit = STEP_TIMEOUT;
         wait_until("all boards are in", limit, || {
             let views: Vec<_> =
                 self.boards.iter_mut().filter(|b| b.is_on()).map(Board::status).collect();
@@ -267,7 +247,7 @@ impl TestRun {
     /// Sends data over new connections through the VIP. An interrupted transfer may be repeated,
     /// because the VIP may move if a machine is too busy. Data that arrives changed is an error.
     fn transfer(&mut self) {
-        let (end, mut cut) = (Instant::now() + self.machine.patience(), 0);
+        let (end, mut cut) = (Instant::now() + STEP_TIMEOUT, 0);
         let result = loop {
             match self.servers.transfer(&self.client) {
                 Err(why) if why.kind() != ErrorKind::InvalidData && Instant::now() < end => {

@@ -1,21 +1,12 @@
-//! TCP through the VIP: balanced and passed on byte for byte, including half-closes, resets and
-//! backpressure.
+//! TCP through the VIP of real nodes. The balancer's own tests cover half-closes, resets and large
+//! transfers.
 
-use lab::backend::{Checksum, Pattern};
 use lab::net::VIP4;
-use lab::process::{assert_growth_below, rss_kib};
-use lab::{
-    Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, isolated, isolated_for, never_within,
-    secs, wait_until,
-};
+use lab::{Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
-
-/// Size of the big transfer: 1 GiB, even in debug builds, because the kernel moves the data
-/// (splice) and not our code.
-const BIG: u64 = 1 << 30;
+use std::net::{IpAddr, SocketAddr, TcpStream};
 
 /// A single node that holds the VIP, with one balancer on VIP:80.
 struct Single {
@@ -40,10 +31,6 @@ impl Single {
         });
         wait_until("VIP:80 accepts", secs(10), || connect(&single.client, VIP4, 80).is_ok());
         single
-    }
-
-    fn connect(&self) -> TcpStream {
-        connect(&self.client, VIP4, 80).expect("VIP:80 accepts")
     }
 }
 
@@ -135,161 +122,6 @@ fn each_balancer_has_its_own_round_robin() {
         for seen in seen {
             assert_eq!(seen.values().copied().collect::<Vec<_>>(), [5, 5], "{seen:?}");
         }
-    });
-}
-
-#[test]
-fn either_side_may_half_close_first() {
-    isolated("either_side_may_half_close_first", || {
-        let lab = Lab::new();
-        let mut backends = hosts_with(&lab, Kind::Checksum, &["b1"]);
-        let own = Checksum::of(&mut Pattern::new(500_000)).expect("memory");
-        let single = Single::start(&lab, &[&backends[0].1]);
-        // The client closes its direction first and still gets the answer.
-        let mut stream = single.connect();
-        std::io::copy(&mut Pattern::new(500_000), &mut stream).expect("all is taken");
-        stream.shutdown(Shutdown::Write).expect("half-close");
-        assert_eq!(read_text(stream).expect("a clean end"), own.text());
-        // The server closes its direction first and still receives everything.
-        let (host, backend) = backends.remove(0);
-        backend.kill(&host);
-        let backend = Backend::start(&host, 8080, Kind::EndFirst);
-        let mut stream = single.connect();
-        assert_eq!(read_text(&stream).expect("the server's end arrives"), "bye\n");
-        std::io::copy(&mut Pattern::new(500_000), &mut stream)
-            .expect("the other direction still flows");
-        stream.shutdown(Shutdown::Write).expect("half-close");
-        wait_until("the server has read to the end", secs(20), || {
-            backend.checksums().contains(&own)
-        });
-    });
-}
-
-#[test]
-fn resets_pass_through_both_ways() {
-    isolated("resets_pass_through_both_ways", || {
-        let lab = Lab::new();
-        let mut backends = hosts_with(&lab, Kind::Reset, &["b1"]);
-        let single = Single::start(&lab, &[&backends[0].1]);
-        let mut stream = single.connect();
-        stream.write_all(b"x").expect("one byte goes out");
-        assert_eq!(
-            read_text(stream).expect_err("a reset, not an end").kind(),
-            ErrorKind::ConnectionReset
-        );
-        // A reset from the client must not reach the backend as a normal end: the backend never
-        // stores a checksum.
-        let (host, backend) = backends.remove(0);
-        backend.kill(&host);
-        let backend = Backend::start(&host, 8080, Kind::Checksum);
-        for n in 0..10 {
-            let mut stream = single.connect();
-            stream.write_all(b"half a message").expect("goes out");
-            // Wait, because a reset before the connection to the backend would never reach it.
-            wait_until("the backend sees it come", secs(10), || backend.accepted() > n);
-            socket2::SockRef::from(&stream)
-                .set_linger(Some(secs(0)))
-                .expect("linger 0 makes close a reset");
-        }
-        never_within("a reset arrived as a clean end", secs(1), || {
-            backend.checksums().iter().find(|s| s.bytes > 0).copied()
-        });
-    });
-}
-
-#[test]
-fn a_gigabyte_arrives_intact_in_both_directions() {
-    isolated_for(secs(300), "a_gigabyte_arrives_intact_in_both_directions", || {
-        let lab = Lab::new();
-        let up = Backend::start(&lab.host("b1"), 8080, Kind::Checksum);
-        let down = Backend::start(&lab.host("b2"), 8080, Kind::Source(BIG));
-        let single = Single::start_with(&lab, |c| {
-            c.balancer("up", 80, true, &[up.yaml()]);
-            c.balancer("down", 81, true, &[down.yaml()]);
-        });
-        let before = rss_kib(single.node.daemon_pid());
-        let own = Checksum::of(&mut Pattern::new(BIG)).expect("memory");
-        let mut stream = single.connect();
-        std::io::copy(&mut Pattern::new(BIG), &mut stream).expect("all is taken");
-        stream.shutdown(Shutdown::Write).expect("half-close");
-        assert_eq!(read_text(stream).expect("a clean end"), own.text(), "client to backend");
-        let mut stream = connect(&single.client, VIP4, 81).expect("VIP:81 accepts");
-        assert_eq!(Checksum::of(&mut stream).expect("a clean end"), own, "backend to client");
-        wait_until("the counters agree", secs(10), || {
-            let all = single.node.wait_status().machine.balancers;
-            all.iter().any(|b| b.bytes_in >= BIG) && all.iter().any(|b| b.bytes_out >= BIG)
-        });
-        println!("2 GiB through; daemon RSS {before} → {} KiB", rss_kib(single.node.daemon_pid()));
-    });
-}
-
-#[test]
-fn single_bytes_and_a_chatty_echo_stay_in_order() {
-    isolated("single_bytes_and_a_chatty_echo_stay_in_order", || {
-        let lab = Lab::new();
-        let backends = hosts_with(&lab, Kind::Echo, &["b1"]);
-        let single = Single::start(&lab, &[&backends[0].1]);
-        let mut stream = single.connect();
-        stream.set_nodelay(true).expect("an option");
-        let mut bytes = vec![0; 20_000];
-        Pattern::new(20_000).read_exact(&mut bytes).expect("memory");
-        // 500 bytes one at a time, each waiting for its echo, then the rest without waiting.
-        for &byte in &bytes[..500] {
-            stream.write_all(&[byte]).expect("goes out");
-            let mut back = [0];
-            stream.read_exact(&mut back).expect("comes back");
-            assert_eq!(back, [byte]);
-        }
-        for &byte in &bytes {
-            stream.write_all(&[byte]).expect("goes out");
-        }
-        stream.shutdown(Shutdown::Write).expect("half-close");
-        let mut back = Vec::new();
-        stream.read_to_end(&mut back).expect("a clean end");
-        assert!(
-            back == bytes,
-            "{} bytes came back of {}, or in another order",
-            back.len(),
-            bytes.len()
-        );
-    });
-}
-
-/// If receivers don't read, the sender is slowed down. The forwarder doesn't buffer the data in
-/// memory.
-#[test]
-fn slow_readers_cost_bounded_memory() {
-    isolated("slow_readers_cost_bounded_memory", || {
-        let lab = Lab::new();
-        let source = Backend::start(&lab.host("b1"), 8080, Kind::Source(64 << 20));
-        let mute = Backend::start(&lab.host("b2"), 8080, Kind::Mute);
-        let single = Single::start_with(&lab, |c| {
-            c.balancer("down", 80, true, &[source.yaml()]);
-            c.balancer("up", 81, true, &[mute.yaml()]);
-        });
-        let daemon = single.node.daemon_pid();
-        let before = rss_kib(daemon);
-        // 20 clients that don't read the 64 MiB sent to each of them, and 20 backends that don't
-        // read what their clients send.
-        let mut readers: Vec<TcpStream> = (0..20).map(|_| single.connect()).collect();
-        for _ in 0..20 {
-            let stream = connect(&single.client, VIP4, 81).expect("VIP:81 accepts");
-            stream.set_nonblocking(true).expect("an option");
-            readers.push(stream);
-        }
-        let chunk = vec![7u8; 256 << 10];
-        let mut stuffed = 0;
-        wait_until("senders are held back", secs(30), || {
-            let taken: usize = readers[20..].iter_mut().map(|s| s.write(&chunk).unwrap_or(0)).sum();
-            stuffed += taken;
-            taken == 0
-        });
-        let what = format!("40 stalled connections, {stuffed} bytes taken from senders");
-        assert_growth_below(8 << 10, daemon, before, &what);
-        // The connections still work: one client reads everything.
-        let mut first = readers.swap_remove(0);
-        let sum = Checksum::of(&mut first).expect("a clean end");
-        assert_eq!(sum, Checksum::of(&mut Pattern::new(64 << 20)).expect("memory"));
     });
 }
 

@@ -1,10 +1,11 @@
 //! Tests of the lab itself: its namespaces are private, and its observers report what really
 //! happens. No daemon is involved.
 
+use lab::backend::{Checksum, Pattern};
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, PacketSocket, unsolicited_na};
 use lab::{ArpWatch, Backend, Capture, Kind, Lab, Prober, isolated, ms, secs, sh, wait_until};
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::{Shutdown, TcpStream};
 
 #[test]
@@ -161,26 +162,11 @@ fn backends_behave_as_documented() {
         };
         let named = Backend::start(&a, 0, Kind::Name);
         assert_eq!(text(connect(&named)).expect("a clean end"), "a\n");
-        for kind in [Kind::Checksum, Kind::EndFirst] {
-            let backend = Backend::start(&a, 0, kind);
-            let mut stream = connect(&backend);
-            std::io::copy(&mut lab::backend::Pattern::new(300_001), &mut stream)
-                .expect("all is taken");
-            stream.shutdown(Shutdown::Write).expect("half-close");
-            let answer = text(stream).expect("a clean end");
-            wait_until("the sum is kept", secs(5), || backend.checksums().len() == 1);
-            let own = lab::backend::Checksum::of(&mut lab::backend::Pattern::new(300_001))
-                .expect("memory");
-            assert_eq!(backend.checksums(), [own]);
-            assert_eq!(
-                answer,
-                if kind == Kind::Checksum { own.text() } else { "bye\n".to_owned() }
-            );
-        }
-        let reset = Backend::start(&a, 0, Kind::Reset);
-        let mut stream = connect(&reset);
-        stream.write_all(b"x").expect("one byte goes out");
-        assert_eq!(text(stream).expect_err("a reset").kind(), std::io::ErrorKind::ConnectionReset);
+        let mut stream = connect(&Backend::start(&a, 0, Kind::Checksum));
+        std::io::copy(&mut Pattern::new(300_001), &mut stream).expect("all is taken");
+        stream.shutdown(Shutdown::Write).expect("half-close");
+        let own = Checksum::of(&mut Pattern::new(300_001)).expect("memory");
+        assert_eq!(text(stream).expect("a clean end"), own.text());
         named.kill(&a);
     });
 }

@@ -1,7 +1,7 @@
 //! The status page: what it shows, who may see it, what it costs the cluster, and how browsers
 //! display it.
 //!
-//! `KUBE_VIP_PICTURES=DIRECTORY` saves screenshots of it ; see scripts/pictures.
+//! `KUBE_VIP_SCREENSHOT=FILE` saves a screenshot of it; see scripts/pictures.
 
 use kube_vip_sys::process::raise_fd_limit;
 use lab::browser::http;
@@ -197,20 +197,12 @@ fn open_pages_cost_a_node_almost_nothing() {
     });
 }
 
-/// Waits until the text of the page has all these words, and saves pictures for the documentation.
-fn expect_page(browser: &Browser, picture: &str, words: &[&str]) {
+/// Waits until the text of the page has all these words.
+fn expect_page(browser: &Browser, words: &[&str]) {
     wait_until(&format!("the page shows {words:?}"), LONG, || {
         let text = browser.evaluate("document.body.innerText");
         words.iter().all(|word| text.contains(word))
     });
-    let Some(directory) = std::env::var_os("KUBE_VIP_PICTURES") else { return };
-    for (width, screen) in
-        [(900, "wide"), (360, "narrow")].into_iter().filter(|_| !picture.is_empty())
-    {
-        browser.set_dark(screen == "narrow");
-        browser
-            .screenshot(width, &Path::new(&directory).join(format!("page-{picture}-{screen}.png")));
-    }
 }
 
 #[test]
@@ -231,20 +223,23 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
         browser.open(&format!("http://{}/", page(watched)));
         browser.evaluate("window.neverLoadedAgain = true");
         let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 80))));
-        expect_page(&browser, "healthy", &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
+        expect_page(&browser, &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
         assert_eq!(browser.evaluate("document.title"), "pi1 has 10.99.0.100");
 
         drop(spare_service);
-        expect_page(&browser, "spare", &["needs attention", "If pi1 fails", "Connection refused"]);
+        expect_page(&browser, &["needs attention", "If pi1 fails", "Connection refused"]);
+        if let Some(file) = std::env::var_os("KUBE_VIP_SCREENSHOT") {
+            browser.screenshot(900, Path::new(&file));
+        }
         assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("tcp: "));
 
         let _spare_service = listen(second);
         first.kill_both();
-        expect_page(&browser, "", &["on pi2 for", "pi1 was lost", "Missing"]);
+        expect_page(&browser, &["on pi2 for", "pi1 was lost", "Missing"]);
         second.kill_both();
-        expect_page(&browser, "nobody", &["nobody holds it", "don't answer: start one of them"]);
+        expect_page(&browser, &["nobody holds it", "don't answer: start one of them"]);
         watched.stop(nix::sys::signal::Signal::SIGKILL);
-        expect_page(&browser, "", &["pi3 doesn't answer"]);
+        expect_page(&browser, &["pi3 doesn't answer"]);
         assert_eq!(browser.evaluate("window.neverLoadedAgain"), "true");
     });
 }
@@ -265,7 +260,7 @@ fn a_browser_sees_a_drain() {
         let Some(browser) = Browser::start(&desk) else { return };
         holder(&nodes);
         browser.open(&format!("http://{}/", page(&nodes[0])));
-        expect_page(&browser, "", &["All is well", "33 % of new clients"]);
+        expect_page(&browser, &["All is well", "33 % of new clients"]);
         let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 443))));
         let has_clients = |node: &&Node| {
             node.host.sh("ss -tnH state established sport = :443").contains(&desk.ip4().to_string())
@@ -275,7 +270,7 @@ fn a_browser_sees_a_drain() {
         let _cordon = server
             .host
             .spawn("cordon", lab::node::kube_vip().args(["cordon", "-c"]).arg(server.file()));
-        expect_page(&browser, "drain", &["Draining", "3 open, ", " left", "50 % of new clients"]);
+        expect_page(&browser, &["Draining", "3 open, ", " left", "50 % of new clients"]);
     });
 }
 

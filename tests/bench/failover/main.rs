@@ -6,17 +6,15 @@
 //! ```text
 //!   options ─▶ main ─▶ contest ── ours, keepalived ──▶ three hosts of the scene
 //!                │        └─ trial: fault ─▶ observers ─▶ timeline (pure)
-//!                └─▶ table, picture (pure)
+//!                └─▶ table (pure)
 //! ```
 
 mod contest;
-mod dns;
 mod fault;
 mod keepalived;
 mod options;
 mod ours;
 mod pair;
-mod picture;
 mod plan;
 mod scene;
 mod table;
@@ -65,10 +63,6 @@ fn measure(options: &Options) -> i32 {
         }
     };
     let scene = Scene::new();
-    if options.dns {
-        dns::measure(&scene, options.trials);
-        return 0;
-    }
     let mut run = Run { scene, plan, cells: Vec::new(), rates: Vec::new() };
     println!("{}\n", run.plan.header());
     if options.quick {
@@ -78,12 +72,6 @@ fn measure(options: &Options) -> i32 {
     println!("{}", table::render(&run.cells));
     run.print_rates();
     let code = run.verdict();
-    if let Some(file) = &options.svg {
-        match std::fs::write(file, picture::render(&run.cells, &run.plan.machine())) {
-            Ok(()) => println!("picture: {}", file.display()),
-            Err(e) => eprintln!("can't write {}: {e}", file.display()),
-        }
-    }
     println!(
         "took {:.1} min, estimated {:.1} min",
         started.elapsed().as_secs_f64() / 60.0,

@@ -1,26 +1,19 @@
 //! The command line of the failover benchmark.
 
-use std::path::PathBuf;
-
 /// What to measure.
 #[derive(Debug, Default)]
 pub struct Options {
     pub trials: usize,
     /// Parts of the names of faults and programs. If empty, everything is measured.
     pub only: Vec<String>,
-    /// Where to write the diagram.
-    pub svg: Option<PathBuf>,
-    /// Only measure the values in the README's small table: first holder, SIGTERM and cable with
-    /// the preset `lan`.
+    /// Only measure first holder, SIGTERM and cable, with the preset `lan`.
     pub quick: bool,
-    /// Only measure how long clients of two DNS servers wait.
-    pub dns: bool,
     /// Only measure two machines with their router.
     pub pair: bool,
 }
 
 impl Options {
-    /// Parses the arguments after `failover`, or `quick N`, or `dns N`.
+    /// Parses the arguments after `failover`, or `quick N`.
     pub fn parse(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
         let mut options = Options { trials: 20, ..Options::default() };
         while let Some(word) = words.next() {
@@ -30,14 +23,9 @@ impl Options {
                     options.quick = true;
                     options.trials = number(&value()?)?;
                 }
-                "dns" => {
-                    options.dns = true;
-                    options.trials = number(&value()?)?;
-                }
                 "--pair" => options.pair = true,
                 "--trials" => options.trials = number(&value()?)?,
                 "--only" => options.only.extend(value()?.split(',').map(str::to_owned)),
-                "--svg" => options.svg = Some(value()?.into()),
                 other => return Err(format!("unknown argument {other:?}")),
             }
         }

@@ -77,7 +77,7 @@ impl Plan {
     }
 
     /// Describes the machine briefly.
-    pub fn machine(&self) -> String {
+    fn machine(&self) -> String {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         let plural = if self.trials == 1 { "" } else { "s" };

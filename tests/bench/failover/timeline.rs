@@ -26,8 +26,6 @@ pub struct Trial {
     pub doubles: Vec<Span>,
     /// When another node first replied, or `None` if the old holder kept the address.
     pub moved: Option<f64>,
-    /// When the old holder was the only one to reply for the last time before that.
-    pub left: Option<f64>,
     /// Two nodes were still replying when the observation ended.
     pub endless: bool,
     /// The longest time without an answered ping while the repaired node returned, in ms.
@@ -97,15 +95,4 @@ pub fn spread(values: impl Iterator<Item = f64>) -> Option<[f64; 3]> {
     let mut sorted: Vec<f64> = values.collect();
     sorted.sort_by(f64::total_cmp);
     Some([*sorted.first()?, sorted[sorted.len() / 2], *sorted.last()?])
-}
-
-/// Returns the median trial, ordered by outage and then by time with two holders.
-pub fn median(trials: &[Trial]) -> Option<&Trial> {
-    let mut sorted: Vec<&Trial> = trials.iter().collect();
-    sorted.sort_by(|a, b| {
-        (a.outage(), a.double())
-            .partial_cmp(&(b.outage(), b.double()))
-            .unwrap_or(std::cmp::Ordering::Equal)
-    });
-    sorted.get(sorted.len() / 2).copied()
 }

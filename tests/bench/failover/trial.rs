@@ -198,10 +198,6 @@ impl Observed<'_> {
             tcp: length(longest_gap(&calls, (0.0, repaired))),
             doubles: doubles(&before),
             moved,
-            left: before
-                .iter()
-                .rfind(|(at, r)| *r == Round::Old && moved.is_none_or(|moved| *at < moved))
-                .map(|(at, _)| *at),
             late: late(&rounds.iter().map(|(at, _)| *at).collect::<Vec<_>>()),
             return_gap: length(longest_gap(&pings, (repaired, f64::INFINITY))),
             return_doubles: length_of(&doubles(&after)),

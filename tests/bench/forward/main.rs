@@ -4,7 +4,7 @@
 //! ```text
 //!   options ─▶ main ─▶ contest: one forwarder at a time ──▶ client ═ forwarder ═ server   (scene: three namespaces)
 //!                │        └─ measure: load ⇄ server, cost: CPU, memory, calls of the forwarder's processes
-//!                └─▶ figures, table, picture (pure)
+//!                └─▶ figures, table (pure)
 //! ```
 //!
 //! CPU time is that of the forwarder's own processes, measured by the scheduler. The kernel charges
@@ -21,7 +21,6 @@ mod load;
 mod measure;
 mod options;
 mod pattern;
-mod picture;
 mod scene;
 mod server;
 mod table;
@@ -85,12 +84,6 @@ fn run(options: &Options) -> i32 {
         );
     }
     println!("{}", table::render(&results, &who, &options.jobs));
-    if let Some(file) = &options.svg {
-        match std::fs::write(file, picture::render(&results, &who, &machine(options))) {
-            Ok(()) => println!("picture: {}", file.display()),
-            Err(e) => eprintln!("can't write {}: {e}", file.display()),
-        }
-    }
     println!(
         "took {:.1} min, estimated {:.1} min",
         began.elapsed().as_secs_f64() / 60.0,

@@ -1,7 +1,6 @@
 //! The command line of the forwarding benchmark.
 
 use super::figures::{Job, Program};
-use std::path::PathBuf;
 
 /// What to measure.
 #[derive(Debug)]
@@ -9,8 +8,6 @@ pub struct Options {
     pub rounds: usize,
     pub who: Vec<Program>,
     pub jobs: Vec<Job>,
-    /// Where to write the diagram.
-    pub svg: Option<PathBuf>,
     /// Only do a tenth of the work, to try out the benchmark itself.
     pub quick: bool,
 }
@@ -18,13 +15,12 @@ pub struct Options {
 impl Options {
     /// Parses the arguments. Fails if they contain an unknown name.
     pub fn parse(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
-        let (mut rounds, mut only, mut svg, mut quick) = (5, Vec::new(), None, false);
+        let (mut rounds, mut only, mut quick) = (5, Vec::new(), false);
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
             match word.as_str() {
                 "--rounds" => rounds = number(&value()?)?,
                 "--only" => only.extend(value()?.split(',').map(str::to_owned)),
-                "--svg" => svg = Some(value()?.into()),
                 "--quick" => quick = true,
                 other => return Err(format!("unknown argument {other:?}")),
             }
@@ -39,7 +35,7 @@ impl Options {
             Program::ALL.into_iter().filter(|who| chosen(&only, &who_names, who.name())).collect();
         let jobs =
             Job::ALL.into_iter().filter(|job| chosen(&only, &job_names, &job.name())).collect();
-        Ok(Options { rounds, who, jobs, svg, quick })
+        Ok(Options { rounds, who, jobs, quick })
     }
 }
 
