@@ -117,7 +117,7 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
             continue;
         };
         let mut vip = Vip::new(address);
-        let device = entry.values("dev").next();
+        let device = entry.words.iter().position(|word| word == "dev").map(|at| entry.word(at + 1));
         // On `lo`, nobody could be told that the address has moved.
         vip.interface = device
             .filter(|name| *name != "lo")
