@@ -94,7 +94,7 @@ impl AddressDrill {
                 "{address} is not in this configuration. Choose the one of the running node with `-c FILE`"
             )
         })?;
-        let client = ClientPort::for_drill(config, vip, port).remove(0);
+        let client = ClientPort::list(config, vip, port).remove(0);
         if client.has_no_service() {
             print(&format!(
                 "{address} has no known service, so this only tests whether the machine answers. To test a service, add its port, e.g. `--port 443`"

@@ -255,21 +255,22 @@ fn a_group_outside_an_address_is_refused() {
 
 #[test]
 fn the_configuration_shows_which_ports_are_for_clients() {
-    use kube_vip_balancer::health::{ClientPort, PortUse::*};
+    use kube_vip_balancer::health::ClientPort;
     let balancer = "loadBalancers: [{listen: 'vip:80', backends: ['10.0.0.7:81']}]";
     for (keys, expected) in [
-        ("spread: [53/udp]\nfollow: {dns: a}", &[(53, Spread)][..]),
-        ("spread: [53, 53/udp]\nfollow: {dns: a}", &[(53, Spread), (53, Spread)]),
-        (&format!("{balancer}\nfollow: {{dns: a}}"), &[(80, Balancer), (53, Followed)]),
-        (&format!("{balancer}\nfollow: {{tcp: 81}}"), &[(80, Balancer), (81, Checked)]),
-        ("follow: {http: 'http://localhost:81/'}", &[(81, Checked)]),
-        ("follow: {http: 'http://localhost:81/'}\nredirect: [81]", &[(81, Followed)]),
-        ("runs: postgresql\nredirect: [5432]", &[]),
+        ("spread: [53/udp]\nfollow: {dns: a}", "UDP port 53"),
+        ("spread: [53, 53/udp]\nfollow: {dns: a}", "TCP port 53, UDP port 53"),
+        (&format!("{balancer}\nfollow: {{dns: a}}"), "TCP port 80, UDP port 53"),
+        (&format!("{balancer}\nfollow: {{tcp: 81}}"), "TCP port 80"),
+        ("follow: {http: 'http://localhost:81/'}", "TCP port 81"),
+        ("follow: {http: 'http://localhost:81/'}\nredirect: [82]", "TCP port 82"),
+        ("runs: postgresql\nredirect: [5432]", "TCP port 5432"),
+        ("runs: postgresql", "TCP port 9"),
     ] {
         let text = format!("nodes: ['a:10.0.0.1', 'b:10.0.0.2']\nvip: 10.0.0.100\n{keys}\n");
         let config = crate::load(&text, &["10.0.0.1"]).expect("a valid file");
-        let ports = ClientPort::list(&config, &config.vips[0]);
-        let found: Vec<_> = ports.iter().map(|port| (port.number, port.usage)).collect();
-        assert_eq!(found, expected, "{keys}");
+        let ports = ClientPort::list(&config, &config.vips[0], None);
+        let found: Vec<_> = ports.iter().map(ClientPort::to_string).collect();
+        assert_eq!(found.join(", "), expected, "{keys}");
     }
 }

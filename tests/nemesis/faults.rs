@@ -106,7 +106,6 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         // A node without a log refuses to start on a disk that it can't write.
         Power(Disk::Wiped | Disk::Damaged) => vec![part("program"), part("disk")],
         Kill(_) | Freeze(_) | Starve(_) | Restart | Power(_) | TrustStatus => vec![part("program")],
-        Firewall => vec![part("firewall")],
         // No fence is promised if it is deleted while the keeper can't act. See "What is not
         // covered" in docs/how-it-stays-safe.md.
         FlushFirewall => vec![part("program")],
@@ -181,12 +180,6 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
         }
         Fault::Power(state) => cut_power(machine, *state, last),
         Fault::TrustStatus => cut_power(machine, Disk::Kept, &|| world.expect_answers_without(id)),
-        Fault::Firewall => {
-            let (nft, rule) = (world.nft.display(), "iif != lo tcp dport 80 drop");
-            machine.sh(&format!("{nft} 'table inet wall {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}'"));
-            last();
-            machine.sh(&format!("{nft} 'add table inet wall; delete table inet wall'"));
-        }
         Fault::Cable => {
             machine.set_cable(false);
             last();

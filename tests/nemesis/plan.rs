@@ -13,7 +13,7 @@
 //! 0.50 3.20 n1 freeze keeper          when, for how many seconds, where, what
 //! 0.70 0.00 leader reload timing
 //! 2.00 takeover 10.99.0.100 power     at that address's holder, until the others serve
-//! 3.00 lasting n2 firewall            until the other faults of the round have ended
+//! 3.00 lasting n2 service off         until the other faults of the round have ended
 //! ```
 
 use crate::rng::Rng;
@@ -76,8 +76,6 @@ pub enum Fault {
     Loss(u8),
     /// The service that addresses follow or spread is off.
     Service,
-    /// The firewall drops requests for the service that addresses follow.
-    Firewall,
     /// When only lasting faults are left: as soon as `status` says that the cluster survives the loss
     /// of any machine, this one loses power, and all clients must get an answer.
     TrustStatus,
@@ -167,7 +165,6 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("lose 20%", 3, Fault::Loss(20)),
     ("lose 50%", 3, Fault::Loss(50)),
     ("service off", 6, Fault::Service),
-    ("firewall", 0, Fault::Firewall),
     ("trust status", 0, Fault::TrustStatus),
     ("flush firewall", 6, Fault::FlushFirewall),
     ("flush addresses", 6, Fault::FlushAddresses),
@@ -340,12 +337,11 @@ fn round_of_trust(rng: &mut Rng, names: &[String]) -> Vec<Step> {
         target: target.clone(),
         fault,
     };
-    let weaknesses =
-        [Service, Service, Firewall, Firewall, Cut(Way::Both), Cordon, FullDisk, Cable];
+    let weaknesses = [Service, Service, Cut(Way::Both), Cordon, FullDisk, Cable];
     let mut steps: Vec<Step> = (0..rng.within(0, 2))
         .map(|_| step(0, Length::Lasting, rng.pick(names), rng.pick(&weaknesses).clone()))
         .collect();
-    // The nodes need eight seconds to find a closed port.
+    // The nodes need some seconds to notice a weakness.
     steps.push(step(10, Length::For(ms(500)), rng.pick(names), Restart));
     steps.push(step(11, Length::For(secs(15)), rng.pick(&targets(names)), TrustStatus));
     steps

@@ -304,49 +304,14 @@ fn all_nodes_show_a_frozen_keeper_on_the_spare() {
 }
 
 #[test]
-fn status_and_drill_find_a_firewall_that_only_the_spare_has() {
-    isolated("status_and_drill_find_a_firewall_that_only_the_spare_has", || {
+fn a_drill_finds_a_firewall_that_only_the_spare_has() {
+    isolated("a_drill_finds_a_firewall_that_only_the_spare_has", || {
         let (cluster, _services) = start_with_service();
         // A rule of routing works without nf_tables.
-        let set_firewall = |verb, to: &str| {
-            cluster.nodes[1].host.sh(&format!(
-                "ip rule {verb} from {to} ipproto tcp sport 443 to {} blackhole",
-                cluster.nodes[0].host.ip4()
-            ))
-        };
-        set_firewall("add", "10.99.0.100");
+        let rule = format!("ipproto tcp sport 443 to {} blackhole", cluster.nodes[0].host.ip4());
+        cluster.nodes[1].host.sh(&format!("ip rule add from 10.99.0.100 {rule}"));
         let (has_worked, _, why) = cluster.nodes[1].run_command(&["drill"]);
         assert!(!has_worked && why.contains("n1 gets no answer at TCP port 443"), "{why}");
-
-        let third = cluster.nodes[2].host.ip4();
-        set_firewall("add", "all");
-        cluster.nodes[1]
-            .host
-            .sh(&format!("ip rule add ipproto tcp sport 443 to {third} blackhole"));
-        wait_until_all_say(
-            &cluster,
-            3,
-            "it fails on n2 (other machines can't reach its TCP port 443",
-        );
-        let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
-        assert!(!has_worked && why.contains("n2 can't serve 10.99.0.100"), "{why}");
-    });
-}
-
-#[test]
-fn status_finds_a_closed_port_in_redirect() {
-    if lab::emulator_has_no_nftables() {
-        return;
-    }
-    isolated("status_finds_a_closed_port_in_redirect", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.extra.push("redirect: [80]\nprefer: n1".to_owned());
-        });
-        let listen = |Node { host, .. }: &Node| host.enter(|| TcpListener::bind((host.ip4(), 80)));
-        let _services: Vec<_> = cluster.nodes.iter().map(listen).collect();
-        wait_until_all_say(&cluster, 0, "10.99.0.100 has been on n1");
-        cluster.nodes[1].host.sh("ip rule add ipproto tcp sport 80 blackhole");
-        wait_until_all_say(&cluster, 3, "other machines can't reach its TCP port 80");
     });
 }
 
@@ -374,81 +339,6 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
         assert!(check().1.contains("n1 and ready"), "{:?}", check());
         drop(service);
         assert!(check().1.contains("but see the warnings above"), "{:?}", check());
-    });
-}
-
-fn restart_with_firewall_on_the_spare(cluster: &Cluster) {
-    cluster.nodes[..2].iter().for_each(Node::kill_both);
-    cluster.nodes[2].stop(Signal::SIGKILL); // a witness is a single process
-    for asker in [&cluster.nodes[0], &cluster.nodes[2]] {
-        let rule = format!("ipproto tcp sport 443 to {} blackhole", asker.host.ip4());
-        cluster.nodes[1].host.sh(&format!("ip rule add {rule}"));
-    }
-    cluster.nodes.iter().for_each(Node::restart);
-}
-
-fn expect_no_promise_before_the_firewall_is_found(node: &Node) {
-    wait_until("status names the firewall", LONG, || {
-        let (code, status) = output_of(node, &["status"]);
-        assert_ne!(code, 0, "{status}");
-        status.contains("other machines can't reach its TCP port 443")
-    });
-}
-
-#[test]
-fn after_a_start_status_promises_nothing_before_it_knows_the_ports() {
-    isolated("after_a_start_status_promises_nothing_before_it_knows_the_ports", || {
-        let (cluster, _services) = start_with_service();
-        restart_with_firewall_on_the_spare(&cluster);
-        expect_no_promise_before_the_firewall_is_found(&cluster.nodes[0]);
-    });
-}
-
-/// The spare itself only knows of its firewall from the others.
-#[test]
-fn status_promises_nothing_before_it_knows_the_ports_of_a_late_service() {
-    isolated("status_promises_nothing_before_it_knows_the_ports_of_a_late_service", || {
-        let (cluster, mut services) = start_with_service();
-        let spare = &cluster.nodes[1];
-        services.pop();
-        restart_with_firewall_on_the_spare(&cluster);
-        wait_until_all_say(&cluster, 3, "get no answer: it fails on n2");
-        let _service = spare.host.enter(|| TcpListener::bind(("0.0.0.0", 443))).expect("free");
-        expect_no_promise_before_the_firewall_is_found(spare);
-    });
-}
-
-#[test]
-fn status_promises_nothing_before_it_knows_that_all_nodes_have_a_firewall() {
-    isolated("status_promises_nothing_before_it_knows_that_all_nodes_have_a_firewall", || {
-        let (cluster, services) = start_with_service();
-        drop(services);
-        let holder = &cluster.nodes[0];
-        for asker in &cluster.nodes[1..] {
-            let rule = format!("ipproto tcp sport 443 to {} blackhole", asker.host.ip4());
-            holder.host.sh(&format!("ip rule add {rule}"));
-        }
-        restart_with_firewall_on_the_spare(&cluster);
-        wait_until_all_say(&cluster, 2, "CLIENTS GET NO ANSWER");
-        let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
-        let _services: Vec<_> = cluster.nodes[..2].iter().map(listen).collect();
-        expect_no_promise_before_the_firewall_is_found(holder);
-    });
-}
-
-#[test]
-fn status_finds_a_port_that_is_rejected_at_once() {
-    isolated("status_finds_a_port_that_is_rejected_at_once", || {
-        let (cluster, _services) = start_with_service();
-        let rule = format!("ipproto tcp dport 443 to {} prohibit", cluster.nodes[1].host.ip4());
-        for asker in [&cluster.nodes[0], &cluster.nodes[2]] {
-            asker.host.sh(&format!("ip rule add {rule}"));
-        }
-        wait_until("status names the firewall", LONG, || {
-            let (_, status) = output_of(&cluster.nodes[0], &["status"]);
-            assert!(!status.contains("haven't been tried"), "{status}");
-            status.contains("other machines can't reach its TCP port 443")
-        });
     });
 }
 

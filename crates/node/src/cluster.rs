@@ -6,10 +6,10 @@ use crate::core::Input;
 use crate::fitness::Obstacle;
 use crate::pair::{self, router_test};
 use crate::spread::{Spread, SpreadWork};
-use crate::{Node, journal, machine, ports, settings, snapshot};
+use crate::{Node, drill, journal, machine, settings, snapshot};
 use kube_vip_cluster::consensus::{
     Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, ConsensusTransport,
-    LOST_VOTER_TIMEOUT, NodeReport, PortFinding, StorageError,
+    LOST_VOTER_TIMEOUT, NodeReport, StorageError,
 };
 use kube_vip_cluster::peers::{
     MemberAddress, PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport, PeerView,
@@ -33,8 +33,6 @@ pub struct Cluster {
     pub spread: SpreadWork,
     /// What each peer last reported about itself, and when.
     pub reports: RefCell<BTreeMap<NodeId, (NodeReport, Instant)>>,
-    /// What this node has found at the ports of the others.
-    pub port_findings: RefCell<Vec<PortFinding>>,
 }
 
 /// Connects to the peers and reads the log. From then on the node takes part in the cluster.
@@ -56,7 +54,6 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
         network,
         spread: SpreadWork::default(),
         reports: RefCell::default(),
-        port_findings: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
     runtime::spawn(cluster.clone().follow_log(node.clone()));
@@ -143,7 +140,7 @@ impl Cluster {
         for (id, query) in peers.into_iter().zip(queries) {
             let Ok(Some(report)) = query.await else {
                 if let Some((old, _)) = self.reports.borrow_mut().get_mut(&id) {
-                    (old.machine, old.settings, old.ports) = Default::default();
+                    (old.machine, old.settings) = Default::default();
                 }
                 continue;
             };
@@ -250,7 +247,7 @@ impl PeerHandler for Handler {
                     ConsensusResponse::Report(snapshot::own_report(node, cluster).into())
                 }
                 ConsensusRequest::AskAsClient(address, port) => {
-                    let problem = ports::ask_as_client(node, address, port).await;
+                    let problem = drill::ask_as_client(node, address, port).await;
                     problem.map_or(ConsensusResponse::Done, ConsensusResponse::Refused)
                 }
                 request => cluster.consensus.handle_request(&from, request).await,

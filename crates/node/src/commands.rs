@@ -7,7 +7,7 @@ use crate::daemon::Daemon;
 use crate::error::{CommandError, HandoverError};
 use crate::reload::to_one_line;
 use crate::spread::Spread;
-use crate::{Node, journal, ports, settings, snapshot};
+use crate::{Node, drill, journal, settings, snapshot};
 use kube_vip_cluster::consensus::ClusterCommand;
 use kube_vip_cluster::history::Event;
 use kube_vip_common::text::join_all;
@@ -31,7 +31,7 @@ impl ControlHandler for Daemon {
             return self.list_nodes().await.map_err(Refusal::new);
         }
         if let ControlCommand::AskAsClient { address, port } = command {
-            let asker = ports::ask_from_outside(&self.node, address, port).await;
+            let asker = drill::ask_from_outside(&self.node, address, port).await;
             return asker.map(|id| id.to_string()).map_err(Refusal::new);
         }
         if command == ControlCommand::Drain {

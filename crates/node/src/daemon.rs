@@ -9,7 +9,7 @@ use crate::kubernetes::found_nodes::Registration;
 use crate::pair::{self, router_test};
 use crate::spread::Spread;
 use crate::systemd_notifier::SystemdNotifier;
-use crate::{Node, NodeParts, machine, ports, settings, snapshot};
+use crate::{Node, NodeParts, machine, settings, snapshot};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
@@ -84,7 +84,6 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
             runtime::spawn(daemon.clone().follow_kubernetes_services());
         }
         runtime::spawn(router_test::keep_testing(daemon.node.clone()));
-        runtime::spawn(ports::keep_asking(daemon.node.clone()));
         runtime::spawn(daemon.clone().reload_on_sighup());
         runtime::spawn(daemon.clone().keep_last_config());
         runtime::spawn(daemon.clone().follow_services());

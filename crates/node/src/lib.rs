@@ -20,6 +20,7 @@ mod unit_supervisor; // when a systemd unit starts and stops, and whether it wor
 
 // Effects.
 mod cluster; // the log that the members share, and their reports
+mod drill; // tries the ports of an address for `kube-vip drill`
 mod driver; // `Node`: passes inputs to the core, and carries out its outputs
 mod hooks; // runs the configured programs when an address comes or goes
 mod journal; // keeps the history of moves, and passes it on
@@ -27,7 +28,6 @@ mod kubernetes; // Leases, Services, and nodes that find each other
 mod log_lines; // what the log says about addresses
 mod machine; // this machine's row in the picture of the cluster
 mod pair; // the third vote of two nodes
-mod ports; // asks at the ports of the other machines, as clients would
 mod spread; // writes to the log which nodes serve an address together
 mod stored; // small files in the state directory
 mod unit; // runs a systemd unit only where the address is

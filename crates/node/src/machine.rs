@@ -106,7 +106,6 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
         balancers: node.services.balancers.borrow().clone(),
         own_backends: list_own_backends(&node.services.balancers.borrow()),
         drain: Spread::of(node).and_then(|spread| spread.drain_status()),
-        untried: crate::ports::list_untried(node),
         ..MachineStatus::default()
     }
 }

@@ -4,7 +4,7 @@ use crate::address::Address;
 use crate::cluster::{Cluster, explain_other_settings};
 use crate::fitness::Obstacle;
 use crate::spread::Spread;
-use crate::{Node, core, lan, machine, ports, settings};
+use crate::{Node, core, lan, machine, settings};
 use kube_vip_cluster::consensus::NodeReport;
 use kube_vip_cluster::history::{Arrival, Change, Event};
 use kube_vip_cluster::peers::PeerView;
@@ -52,11 +52,6 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
     let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
     status.addresses =
         config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
-    if let Some(cluster) = node.cluster() {
-        let (own, reports) = (cluster.port_findings.borrow(), cluster.reports.borrow());
-        let findings = reports.values().flat_map(|(report, _)| &report.ports).chain(&*own);
-        ports::add_closed_ports(&mut status, &config, &findings.collect::<Vec<_>>());
-    }
     picture::judge(&mut status, &|address| core.bidders(address));
     status
 }
@@ -107,7 +102,6 @@ pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
     NodeReport {
         addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).gather(),
         machine: machine::describe(node),
-        ports: cluster.port_findings.borrow().clone(),
         has_log: !cluster.consensus.raft_status().has_no_log,
         settings: config.digest.clone(),
     }

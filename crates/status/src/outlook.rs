@@ -57,25 +57,12 @@ pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Outlook> {
     let weakness = match &failing.collect::<Vec<_>>()[..] {
         [] => pair::explain_missing_vote(s)
             .or_else(|| describe_first_loss(s, bids))
-            .or_else(|| pair::explain_unproved(s))
-            .or_else(|| explain_untried(s)),
+            .or_else(|| pair::explain_unproved(s)),
         failing => Some(format!("clients of {} get no answer", join_first(failing, ", "))),
     };
     let is_safe = weakness.is_none();
     let text = weakness.unwrap_or_else(|| "survives the loss of any one machine".to_owned());
     Some(Outlook { is_safe, text })
-}
-
-/// Nobody tries the ports of a machine that can't serve, so those don't count.
-fn explain_untried(s: &NodeStatus) -> Option<String> {
-    let counts = |(id, address): &&(String, String)| {
-        let could_serve =
-            |it: &MachineStatus| it.connected.is_some() && !it.obstacles.contains_key(address);
-        s.addresses.iter().any(|a| a.address == *address)
-            && s.find_machine(id).is_some_and(could_serve)
-    };
-    let (id, _) = s.machines().flat_map(|it| &it.untried).find(counts)?;
-    Some(format!("the ports of {id} haven't been tried yet. Wait a few seconds"))
 }
 
 /// Describes the first loss that it finds, with all machines and addresses that have the same reason.

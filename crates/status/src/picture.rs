@@ -41,9 +41,6 @@ pub struct MachineStatus {
     pub own_backends: Vec<String>,
     /// With `spread`: set while it takes no new clients, but still has some.
     pub drain: Option<DrainStatus>,
-    /// A node and a shared address for each port of that node that this one hasn't tried.
-    #[serde(default)]
-    pub untried: Vec<(String, String)>,
 }
 
 /// Why a machine can't serve an address.
@@ -144,13 +141,6 @@ impl MachineStatus {
         self.obstacles.get(address).filter(|it| it.is_fault()).map(|it| it.reason.as_str())
     }
 
-    /// Adds a fault that its bid doesn't show, unless it has a worse obstacle.
-    pub fn add_fault(&mut self, address: &str, reason: String) {
-        if self.obstacles.get(address).is_none_or(|it| it.impact == Impact::LastChoice) {
-            self.obstacles.insert(address.to_owned(), ObstacleStatus::new(Impact::Failing, reason));
-        }
-    }
-
     /// Returns why a balancer of the address has no backend here, or would have none without the
     /// machine `lost`.
     pub(crate) fn explain_no_backend(
@@ -208,7 +198,6 @@ pub fn judge(s: &mut NodeStatus, bids: Bids) {
     s.machine.is_running = true;
     for machine in s.peers.iter_mut().chain([&mut s.machine]) {
         for a in &s.addresses {
-            // This also explains a port that seems closed.
             if let Some(reason) =
                 machine.explain_no_backend(a, None).filter(|_| machine.can_hold(&a.address))
             {

@@ -19,97 +19,55 @@ const RESET_TIME: Duration = Duration::from_millis(700);
 /// No visit to a balancer takes longer, however many backends it has to try.
 const LONGEST_VISIT: Duration = Duration::from_secs(20);
 
-/// Where the configuration names a port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PortUse {
-    Spread,
-    Balancer,
-    /// In `redirect`, or in `follow` and probably for clients.
-    Followed,
-    /// In `follow`, but it may only be there for checks.
-    Checked,
-}
-
 /// A port at which clients of an address may ask.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPort {
-    pub number: u16,
-    pub usage: PortUse,
+    number: u16,
     /// `Dns` for UDP, and otherwise `Tcp`: a handshake that the server program doesn't notice.
     kind: HealthCheckKind,
 }
 
-/// A client would get no answer.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}")]
-pub struct NoAnswer {
-    /// The request has passed the firewall, but no program listens.
-    pub is_refused: bool,
-    reason: String,
-}
-
 impl ClientPort {
-    /// Returns the ports of an address. UDP has no handshake, so only name servers are among them.
-    pub fn list(config: &Config, vip: &VipConfig) -> Vec<Self> {
-        let tcp = |number, usage| Self { number, usage, kind: HealthCheckKind::Tcp };
+    /// Returns the ports for a drill: the `chosen` one, or those that are meant for clients, or those
+    /// in `follow`. Without any, it is one that only shows whether a machine has the address. UDP has
+    /// no handshake, so only name servers are among them.
+    pub fn list(config: &Config, vip: &VipConfig, chosen: Option<u16>) -> Vec<Self> {
+        let tcp = |number| Self { number, kind: HealthCheckKind::Tcp };
+        if let Some(number) = chosen {
+            return vec![tcp(number)];
+        }
         let spread = vip.spread.ports.iter().filter(|port| !port.is_udp);
-        let mut ports: Vec<Self> = spread.map(|port| tcp(port.port, PortUse::Spread)).collect();
+        let mut ports: Vec<Self> = spread.map(|port| tcp(port.port)).collect();
         for balancer in config.balancers.iter().filter(|it| it.bind.includes(vip.address)) {
             let mut kinds = balancer.health_checks.iter().map(|check| &check.kind);
             let kind = match balancer.udp {
                 true => kinds.find(|it| matches!(it, HealthCheckKind::Dns(_))).cloned(),
                 false => Some(HealthCheckKind::Tcp),
             };
-            ports.extend(kind.map(|kind| Self { kind, ..tcp(balancer.port, PortUse::Balancer) }));
+            ports.extend(kind.map(|kind| Self { number: balancer.port, kind }));
         }
-        let has_others = !ports.is_empty();
-        // A service that starts with the address doesn't answer on a spare.
-        let runs_everywhere =
-            vip.unit.is_none() && vip.hooks.gaining.is_empty() && vip.hooks.gained.is_empty();
-        let redirected = vip.redirect.iter().filter(|port| runs_everywhere && !port.is_udp);
-        let checks = vip.follow.iter().flat_map(|follow| &follow.checks);
-        let followed = checks.filter_map(|(_, check)| Self::for_check(vip, check, has_others));
-        for port in redirected.map(|port| tcp(port.port, PortUse::Followed)).chain(followed) {
-            if !ports.iter().any(|it| (it.number, it.is_udp()) == (port.number, port.is_udp())) {
-                ports.push(port);
+        let (has_others, mut only_checked) = (!ports.is_empty(), Vec::new());
+        ports.extend(vip.redirect.iter().filter(|port| !port.is_udp).map(|port| tcp(port.port)));
+        for (_, check) in vip.follow.iter().flat_map(|follow| &follow.checks) {
+            let Some(number) = check.port else { continue };
+            let is_udp = matches!(check.kind, HealthCheckKind::Dns(_));
+            let named = SpreadPort { port: number, is_udp };
+            let is_for_clients = match check.kind {
+                _ if vip.spread.ports.contains(&named) || vip.redirect.contains(&named) => true,
+                HealthCheckKind::Dns(_) => number == 53 || !has_others,
+                HealthCheckKind::Http { .. } => matches!(number, 80 | 443) && !has_others,
+                _ => !has_others,
+            };
+            let port = if is_udp { Self { number, kind: check.kind.clone() } } else { tcp(number) };
+            if !ports.iter().any(|it| (it.number, it.is_udp()) == (number, is_udp)) {
+                if is_for_clients { ports.push(port) } else { only_checked.push(port) }
             }
         }
-        ports
+        let first_with_ports = [ports, only_checked].into_iter().find(|it| !it.is_empty());
+        first_with_ports.unwrap_or_else(|| vec![tcp(DISCARD_PORT)])
     }
 
-    /// Returns the port of a check in `follow`. `has_others`: clients are known to use other ports.
-    fn for_check(vip: &VipConfig, check: &HealthCheck, has_others: bool) -> Option<Self> {
-        let (number, is_udp) = (check.port?, matches!(check.kind, HealthCheckKind::Dns(_)));
-        let port = SpreadPort { port: number, is_udp };
-        let usage = match (&check.kind, number) {
-            _ if vip.spread.ports.contains(&port) => PortUse::Spread,
-            _ if vip.redirect.contains(&port) => PortUse::Followed,
-            (HealthCheckKind::Dns(_), 53) => PortUse::Followed,
-            _ if has_others => PortUse::Checked,
-            (HealthCheckKind::Http { .. }, 80 | 443) => PortUse::Followed,
-            (HealthCheckKind::Http { .. }, _) => PortUse::Checked,
-            _ => PortUse::Followed,
-        };
-        let kind = if is_udp { check.kind.clone() } else { HealthCheckKind::Tcp };
-        Some(Self { number, usage, kind })
-    }
-
-    /// Returns the ports for a drill: the `chosen` one, or those that are certainly for clients, or
-    /// the followed ones. Without any, it is one that only shows whether a machine has the address.
-    pub fn for_drill(config: &Config, vip: &VipConfig, chosen: Option<u16>) -> Vec<Self> {
-        let mut ports = Self::list(config, vip);
-        if ports.iter().any(|port| port.usage != PortUse::Checked) {
-            ports.retain(|port| port.usage != PortUse::Checked);
-        }
-        match chosen.or(ports.is_empty().then_some(DISCARD_PORT)) {
-            Some(number) => {
-                vec![Self { number, usage: PortUse::Followed, kind: HealthCheckKind::Tcp }]
-            }
-            None => ports,
-        }
-    }
-
-    pub fn is_udp(&self) -> bool {
+    fn is_udp(&self) -> bool {
         self.kind != HealthCheckKind::Tcp
     }
 
@@ -122,17 +80,16 @@ impl ClientPort {
     ///
     /// # Errors
     /// There is no good answer within `timeout`.
-    pub async fn ask(&self, host: IpAddr, timeout: Duration) -> Result<(), NoAnswer> {
+    pub async fn ask(&self, host: IpAddr, timeout: Duration) -> Result<(), String> {
         let check = HealthCheck { kind: self.kind.clone(), timeout, ..HealthCheck::default() };
         let to = (host, self.number).into();
         let probe = HealthProbe { check, to, fallback_to: None, proxy_version: None };
         match probe.run_probe().await {
             ProbeOutcome::Good => Ok(()),
             ProbeOutcome::Refused(_) if self.has_no_service() => Ok(()),
-            ProbeOutcome::Refused(reason) => Err(NoAnswer { is_refused: true, reason }),
-            ProbeOutcome::Bad(reason) | ProbeOutcome::Inconclusive(reason) => {
-                Err(NoAnswer { is_refused: false, reason })
-            }
+            ProbeOutcome::Refused(reason)
+            | ProbeOutcome::Bad(reason)
+            | ProbeOutcome::Inconclusive(reason) => Err(reason),
         }
     }
 }

@@ -23,6 +23,6 @@ pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding,
     MAX_PARALLEL_CHECKS, RequestedCheck,
 };
-pub use client::{ClientPort, NoAnswer, PortUse, visit_balancer};
+pub use client::{ClientPort, visit_balancer};
 pub use follow::{build_follow_checks, probe_services_once};
 pub use protocol::judge_response;

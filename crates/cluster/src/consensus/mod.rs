@@ -27,8 +27,7 @@ pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
 pub use types::{
     ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
-    Objection, PairReport, PortAnswer, PortFinding, ReplyCount, RouterReads, RouterTest,
-    VoterChoice,
+    Objection, PairReport, ReplyCount, RouterReads, RouterTest, VoterChoice,
 };
 
 use kube_vip_holds::{EntryId, Members, NodeId};

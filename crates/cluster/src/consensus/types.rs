@@ -235,29 +235,8 @@ pub struct NodeReport {
     pub addresses: BTreeMap<IpAddr, Option<(NodeId, u64)>>,
     /// Its row in the picture of the cluster.
     pub machine: MachineStatus,
-    /// What it has found at the ports of the other machines.
-    pub ports: Vec<PortFinding>,
     pub has_log: bool,
     pub settings: SettingsDigest,
-}
-
-/// The answer to a question at a port for clients.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortFinding {
-    /// The node that has `host`, as its own address or as a shared one.
-    pub machine: NodeId,
-    pub host: IpAddr,
-    /// Its number, and true for UDP.
-    pub port: (u16, bool),
-    pub answer: PortAnswer,
-}
-
-/// From worst to best.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum PortAnswer {
-    Silent,
-    Refused,
-    Good,
 }
 
 /// What a node reports about itself while the list of members is created or changed.

@@ -1,7 +1,7 @@
 use super::*;
 use crate::NodeRole;
 use crate::picture::Impact;
-use crate::picture::tests::{healthy, judged, obstruct, row, stop};
+use crate::picture::tests::{healthy, judged, obstruct, stop};
 
 const NOBODY: &str = "10.0.0.100: NOBODY HOLDS IT for 20 s. ";
 
@@ -123,7 +123,7 @@ fn a_drill_needs_all_nodes_and_names_those_that_cannot_serve() {
     let plan = |s: &NodeStatus| plan_drill(&judged(s), &s.addresses[0]).map_err(|it| it.0);
     let mut s = healthy("abc");
     assert_eq!(plan(&s).map(|it| it.others), Ok(vec!["b".into(), "c".into()]));
-    row(&mut s, "b").add_fault("10.0.0.100", "port 80 is closed".into());
+    obstruct(&mut s, "b", Impact::Failing, "port 80 is closed");
     let found = plan(&s).expect("a plan");
     assert_eq!(found.others, ["c"]);
     assert_eq!(found.faults, ["b can't serve 10.0.0.100: port 80 is closed"]);

@@ -137,11 +137,11 @@ fn finds_a_spare_that_would_take_the_address_but_not_answer() {
     );
 }
 
-/// A closed firewall doesn't lower a bid, so it matters whom the voters would really choose.
+/// A unit that restarts doesn't lower a bid, so it matters whom the voters would really choose.
 #[test]
 fn asks_the_bids_which_spare_is_next() {
     let mut s = healthy("abc");
-    row(&mut s, "b").add_fault(ADDRESS, "port 80 is closed".into());
+    obstruct(&mut s, "b", Impact::Failing, "its unit restarts");
     let nodes = ["b", "c"].map(|id| NodeId::new(id).expect("a name"));
     for (preferred, is_safe) in [("b", false), ("c", true)] {
         let bid = |anchor, node: &NodeId| Bid {

@@ -1,0 +1,80 @@
+//! The node's part in `kube-vip drill`: tries the ports of a shared address as a client would.
+
+use crate::error::CommandError;
+use crate::{Node, snapshot};
+use kube_vip_balancer::health::{ClientPort, visit_balancer};
+use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport};
+use kube_vip_config::BalancerConfig;
+use kube_vip_holds::NodeId;
+use kube_vip_status::control_socket::DRILL_TIMEOUT;
+use kube_vip_sys::runtime;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// How long to wait for an answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
+/// A port is only closed if this many requests in a row get no answer. Packets get lost.
+const ATTEMPTS: u32 = 3;
+
+/// Has a node that doesn't hold the address ask at its ports. Returns that node.
+pub async fn ask_from_outside(
+    node: &Node,
+    address: IpAddr,
+    chosen: Option<u16>,
+) -> Result<NodeId, CommandError> {
+    let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
+    let holder = node.core().address(address).and_then(|it| snapshot::find_holder(&node.me, it));
+    let (asker, result) = if holder.is_some_and(|(id, _)| id == node.me) {
+        // A witness may be in another network.
+        let bidders: Vec<NodeId> =
+            node.core().bidders(address).iter().map(|it| it.node.clone()).collect();
+        let peer = bidders.into_iter().find(|id| *id != node.me).ok_or(CommandError::NoAsker)?;
+        let request = ConsensusRequest::AskAsClient(address, chosen);
+        match cluster.network.send_request(&peer, request, DRILL_TIMEOUT).await {
+            Ok(ConsensusResponse::Done) => (peer, Ok(())),
+            Ok(ConsensusResponse::Refused(why)) => (peer, Err(why)),
+            _ => return Err(CommandError::NoAsker),
+        }
+    } else {
+        (node.me.clone(), ask_as_client(node, address, chosen).await.map_or(Ok(()), Err))
+    };
+    match result {
+        Ok(()) => Ok(asker),
+        Err(why) => Err(CommandError::NoAnswer(asker, why)),
+    }
+}
+
+/// Asks at the ports of an address from this machine. Returns the first that doesn't answer, and why.
+pub async fn ask_as_client(node: &Node, address: IpAddr, chosen: Option<u16>) -> Option<String> {
+    let config = node.config();
+    let Some(vip) = config.vips.iter().find(|vip| vip.address == address) else {
+        return Some("an address that its configuration lacks".to_owned());
+    };
+    for port in ClientPort::list(&config, vip, chosen) {
+        if let Err(why) = ask_patiently(&port, address).await {
+            return Some(format!("{port} ({why})"));
+        }
+    }
+    let is_asked = |it: &&BalancerConfig| {
+        !it.udp && it.bind.includes(address) && chosen.is_none_or(|port| port == it.port)
+    };
+    let start_visit = |it: BalancerConfig| {
+        (it.port, runtime::spawn(async move { visit_balancer(&it, address).await }))
+    };
+    let balancers = config.balancers.iter().filter(is_asked).cloned();
+    for (port, visit) in balancers.map(start_visit).collect::<Vec<_>>() {
+        if let Ok(Err(e)) = visit.await {
+            return Some(format!("TCP port {port} (the balancer finds no backend: {e})"));
+        }
+    }
+    None
+}
+
+async fn ask_patiently(port: &ClientPort, address: IpAddr) -> Result<(), String> {
+    for _ in 1..ATTEMPTS {
+        if port.ask(address, ANSWER_TIMEOUT).await.is_ok() {
+            return Ok(());
+        }
+    }
+    port.ask(address, ANSWER_TIMEOUT).await
+}
