@@ -4,7 +4,7 @@
 mod sim;
 
 use sim::clock::{MS, SEC, Time};
-use sim::faults::{CABLE_CUT, REBOOTS, RESTARTS, SERVICE_FAILS, UNHEARD};
+use sim::faults::{CABLE_CUT, REBOOTS, RESTARTS, SERVICE_FAILS};
 use sim::phases::{COLD_START, EVENTS};
 use sim::run::{self, Totals};
 use sim::setup::{Plan, Setup};
@@ -161,11 +161,6 @@ fn with_one_of_three_machines_off_some_loss_moves_nothing() {
 fn a_new_cluster_leaves_an_address_in_use_alone() {
     let usual = |n| Setup::new(n, 2 + n as usize % 2);
     simulate(20, |n| Setup { in_use: true, plan: Plan::Peace, length: 12 * SEC, ..usual(n) });
-}
-
-#[test]
-fn a_holder_that_nobody_hears_gives_its_addresses_away() {
-    go_through(&[UNHEARD], plain(1));
 }
 
 #[test]

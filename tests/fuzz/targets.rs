@@ -160,12 +160,8 @@ fn settle_candidate(candidate: &mut Candidate, now: Instant) {
     assert!(candidate.next_deadline() > now, "it wants to be called for nothing");
 }
 
-/// Datagrams and broadcasts.
+/// What arrives by UDP.
 fn datagrams(data: &[u8]) {
-    if let Some(hello) = frames::parse_hello(data) {
-        let frame = frames::build_hello([2; 6], &hello).expect("it fits");
-        assert_eq!(frames::parse_hello(frame.as_bytes()), Some(hello));
-    }
     assert_ne!(ExitSecret::parse_notice(data), Some(RunId([1, 1])));
     if let Ok(message) = encoding::decode::<PeerMessage>(data) {
         let encoded = encoding::encode(&message).expect("it was decoded");

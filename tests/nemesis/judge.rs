@@ -203,7 +203,7 @@ pub fn leftovers(holders: &Holders, wanted: &[IpAddr]) -> Vec<String> {
 
 /// Keys of `status --json`, at any depth, that are null, false or empty in a calm cluster.
 const WARNINGS: &str = "stuck cordoned lostAddress offParts copy problem quiet \
-    refuses foreign unheardNodes fenceProblem linkDown draining";
+    refuses foreign fenceProblem linkDown draining";
 /// The same for keys that a witness may use to say that it is one.
 const OBSTACLES: &str = "obstacle obstacles serviceProblem spreadProblem";
 

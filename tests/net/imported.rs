@@ -4,7 +4,7 @@
 //! The files are in tests/imported. The tests only add what the converted file asks for.
 
 use crate::follow;
-use crate::hearing::connect;
+use crate::second_network::connect;
 use lab::kubernetes::Kubernetes;
 use lab::net::VIP4;
 use lab::node::write_config;

@@ -17,7 +17,6 @@ mod full_disk; // nodes that can't write
 #[cfg(feature = "kubernetes")]
 mod go_program; // the DaemonSet of the Go program of the same name
 mod health; // health checks of backends
-mod hearing; // nodes that hear each other, or don't, in the network of the address
 mod hooks; // programs that run when an address moves
 mod imported; // configurations of keepalived and HAProxy, converted
 mod keys; // secrets, and a witness without privileges
@@ -40,6 +39,7 @@ mod pair; // two machines, and their third vote
 mod peers; // strangers and damaged frames on the peers' port
 mod reload; // configuration changes while a node runs
 mod rights; // what the daemon's user can make root do
+mod second_network; // an address in another network than the one of the nodes
 mod services; // services on the nodes, when the address moves
 mod several; // several addresses
 mod spread; // addresses that all nodes serve at the same time

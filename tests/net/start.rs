@@ -1,5 +1,5 @@
 //! A node starts with whatever works on its machine.
-use crate::hearing::connect;
+use crate::second_network::connect;
 
 use lab::{Cluster, Host, Lab, Node, NodeConfig, isolated, secs, wait_until};
 use nix::sys::signal::Signal;

@@ -32,7 +32,7 @@ enum ActiveFault {
 }
 
 /// All faults and how often each is chosen.
-const WEIGHTS: [(&str, u64); 35] = [
+const WEIGHTS: [(&str, u64); 34] = [
     ("loss", 4),
     ("delay", 5),
     ("one-way cut", 6),
@@ -58,7 +58,6 @@ const WEIGHTS: [(&str, u64); 35] = [
     ("carrier lost", 5),
     (CABLE_CUT, 3),
     ("interface missing", 2),
-    (UNHEARD, 3),
     ("address removed by somebody", 2),
     ("datagrams late", 3),
     ("forged exit notice", 2),
@@ -69,9 +68,6 @@ const WEIGHTS: [(&str, u64); 35] = [
     (REBOOTS, 2),
     (LATE, 2),
 ];
-
-/// The network of the addresses fails on one node. That of the nodes still works, and the link is up.
-pub const UNHEARD: &str = "unheard where the addresses are";
 
 /// The service that an address follows fails on one node.
 pub const SERVICE_FAILS: &str = "service fails";
@@ -275,7 +271,6 @@ impl World {
                 self.kernel_event(node, Event::Link);
                 self.begin(ActiveFault::NoInterface { node }, long);
             }
-            UNHEARD => self.network_fault(NetworkFault::Unheard { node }, long),
             "forged exit notice" => self.forge_notice(node),
             SERVICE_FAILS => self.fail_service(node, vip, long),
             "old exit notice repeated" => return self.repeat_notice(),

@@ -6,7 +6,7 @@
 
 use super::clock::{Clock, Time, ns};
 use super::host::Host;
-use super::kernel::{Event, Kernel, KernelRequest, LANS, interface_of};
+use super::kernel::{Event, Kernel, KernelRequest, interface_of};
 use super::setup::{Setup, address_of, vip_of};
 use kube_vip_keeper::decisions::{
     AddressKeeper, AddressKeeperConfig, AddressPresence, Deadlines, KeeperAction, KeeperInput,
@@ -14,7 +14,7 @@ use kube_vip_keeper::decisions::{
 };
 use kube_vip_keeper::frames::FrameKind;
 use kube_vip_keeper::shared_deadlines::SharedDeadlines;
-use kube_vip_keeper::{FromKeeper, HoldSource, KeeperOrder, LanHello, ToKeeper};
+use kube_vip_keeper::{FromKeeper, HoldSource, KeeperOrder, ToKeeper};
 use kube_vip_sys::clock::Instant;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,8 +29,6 @@ const TURN: Duration = Duration::from_millis(12);
 pub enum KeeperRequest {
     Report(FromKeeper),
     ExitNotice,
-    /// Broadcast it on this interface.
-    Hello(u32, LanHello),
     Kill,
     Exit {
         gone: bool,
@@ -196,9 +194,7 @@ impl Keeper {
             }
             self.read_terms(local);
             self.take_answers(local, kernel);
-            if let Some(hello) = self.read(local, kernel) {
-                return hello;
-            }
+            self.read(local, kernel);
             if let Some(&row) = self.rows.due.first().filter(|_| local < self.turn_end) {
                 match self.serve(row, local, kernel) {
                     Some(report) => return KeeperRequest::Report(report),
@@ -357,8 +353,8 @@ impl Keeper {
         self.read_terms(local);
     }
 
-    /// Reads events first, like the product, then other input. Stops at a hello.
-    fn read(&mut self, local: Instant, kernel: &mut Kernel) -> Option<KeeperRequest> {
+    /// Reads events first, like the product, then other input.
+    fn read(&mut self, local: Instant, kernel: &mut Kernel) {
         while let Some(event) = self.events.pop_front() {
             match event {
                 Event::Added(row) if self.rows.all[row].is_holding() => {}
@@ -379,7 +375,6 @@ impl Keeper {
                     }
                     self.rows.tell(vip_of(address), KeeperInput::Order(order), local);
                 }
-                ToKeeper::SayHello { lan, hello } => return Some(KeeperRequest::Hello(lan, hello)),
                 ToKeeper::Router(..) => {}
                 ToKeeper::Ping => self.process.queue_report(FromKeeper::Pong),
                 ToKeeper::DelayStop(delay) => self.process.delay_exit(delay),
@@ -396,7 +391,6 @@ impl Keeper {
             self.rows.timers.pop_first();
             self.rows.due.insert(row);
         }
-        None
     }
 
     fn read_links(&mut self, local: Instant, kernel: &Kernel) {
@@ -405,11 +399,6 @@ impl Keeper {
             if !present {
                 self.rows.tell(row, KeeperInput::AddressEvent, local);
             }
-            self.rows.tell(
-                row,
-                KeeperInput::Lan(present.then_some(LANS[interface_of(row)])),
-                local,
-            );
             self.rows.tell(row, KeeperInput::Link { present, up }, local);
         }
     }

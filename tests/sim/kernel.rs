@@ -10,13 +10,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Indexes of the interfaces that have the addresses. The nodes talk to each other over another one.
-pub const LANS: [u32; 2] = [3, 4];
-
 /// How much later than requested a timer of the fence may end.
 const MAX_TICK: Time = 4 * MS;
 
-/// Returns the position of the address's interface in [`LANS`].
+/// Returns which of two interfaces has the address. The nodes talk to each other over a third one.
 pub fn interface_of(vip: usize) -> usize {
     vip.min(1)
 }
@@ -135,11 +132,6 @@ impl Kernel {
     pub fn set_links(&mut self, links_up: [bool; 2]) {
         self.links_up = links_up;
         self.change_all();
-    }
-
-    /// Returns true if the interface with this index is up.
-    pub fn is_up(&self, lan: u32) -> bool {
-        LANS.iter().zip(self.links()).any(|(known, (_, up))| *known == lan && up)
     }
 
     /// Removes the interfaces with their addresses.

@@ -3,7 +3,6 @@
 
 use super::clock::{MS, SEC, Time, US};
 use super::hub::{Hub, SimEvent};
-use kube_vip_keeper::LanHello;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
@@ -45,8 +44,6 @@ pub enum Content {
     Reset,
     /// A heartbeat, its acknowledgement, or an exit notice.
     Datagram { bytes: Rc<[u8]> },
-    /// A broadcast in the network of this interface, which is separate from that of the nodes.
-    Hello(u32, LanHello),
 }
 
 /// Problems that the network can have.
@@ -58,8 +55,6 @@ pub enum NetworkFault {
     Partition { sides: Vec<bool> },
     /// Nothing arrives from or at this node.
     Alone { node: usize },
-    /// Nothing arrives from or at this node in the network of the addresses. Its link stays up.
-    Unheard { node: usize },
     /// A share of all packets is lost.
     Loss { part: f64 },
     /// Packets from one node, or from all, take up to this long.
@@ -109,13 +104,6 @@ impl Net {
         })
     }
 
-    /// Returns true if frames pass between the two nodes in the network of the addresses.
-    fn passes_hello(&self, from: usize, to: usize) -> bool {
-        !self.network_faults.values().any(
-            |fault| matches!(fault, NetworkFault::Unheard { node } if *node == from || *node == to),
-        )
-    }
-
     /// Sends a packet under the current network conditions.
     pub fn send(&mut self, packet: Packet) {
         match packet.content {
@@ -139,11 +127,6 @@ impl Net {
                 self.once(packet);
             }
             Content::Syn | Content::SynAck => self.once(packet),
-            Content::Hello(..) if self.passes_hello(packet.from, packet.to) => {
-                let delay = self.hub.rng().spread(50 * US, 400 * US);
-                self.hub.after(delay, SimEvent::Arrive(packet));
-            }
-            Content::Hello(..) => {}
         }
     }
 

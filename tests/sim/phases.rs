@@ -4,7 +4,7 @@
 
 use super::clock::{MS, SEC, Time};
 use super::daemon::Daemon;
-use super::faults::{CABLE_CUT, ONE_CABLE_CUT, SERVICE_FAILS, UNHEARD};
+use super::faults::{CABLE_CUT, ONE_CABLE_CUT, SERVICE_FAILS};
 use super::host::Host;
 use super::hub::SimEvent;
 use super::net::NetworkFault;
@@ -39,9 +39,6 @@ const UNIT_STOP_TIME: Time = 200 * MS;
 /// How long a command may wait for a new leader.
 const ELECTION_TIME: Time = 10 * SEC;
 
-/// How long a holder may keep an address after nobody hears it any more in the address's network.
-const UNHEARD_TIME: Time = 12 * SEC;
-
 /// The current phase of a world.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -57,11 +54,10 @@ pub enum Phase {
 }
 
 /// Single events that can happen in the quiet time.
-pub const EVENTS: [&str; 14] = [
+pub const EVENTS: [&str; 13] = [
     LEADER,
     COLD_START,
     SERVICE_FAILS,
-    UNHEARD,
     CABLE_CUT,
     "planned move",
     "daemon killed",
@@ -394,7 +390,6 @@ impl World {
             "daemon killed" => self.kill_daemon(node),
             "keeper killed" => self.kill_keeper(node),
             "both killed" => self.kill_both(node),
-            UNHEARD => self.network_fault(NetworkFault::Unheard { node }, Time::MAX),
             CABLE_CUT => self.lose_links(node, ONE_CABLE_CUT, Time::MAX),
             "cut off" => self.network_fault(NetworkFault::Alone { node }, Time::MAX),
             "both frozen" => self.stop(node, true, true, Time::MAX),
@@ -438,7 +433,7 @@ impl World {
     /// Checks that the addresses have left the node if they had to, and that after a cold start, one
     /// with a unit has returned to its last holder.
     fn check_places(&mut self, name: &str, node: usize) {
-        let must_leave = DECISIONS.contains(&name) || matches!(name, UNHEARD | SERVICE_FAILS);
+        let must_leave = DECISIONS.contains(&name) || name == SERVICE_FAILS;
         // Only a disk remembers the holder.
         let must_return = |vip| {
             name == COLD_START
@@ -466,9 +461,6 @@ impl World {
         {
             let unit = if self.setup.units && name == CABLE_CUT { UNIT_STOP_TIME } else { 0 };
             return self.setup.lease() + unit + 100 * MS; // the keeper proves that the address is gone
-        }
-        if name == UNHEARD {
-            return UNHEARD_TIME;
         }
         let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
         let fenced =

@@ -15,7 +15,7 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_keeper::decisions::KeeperInput;
 use kube_vip_keeper::kernel::route::AddressChange;
 use kube_vip_keeper::shared_deadlines::SharedDeadlines;
-use kube_vip_keeper::{FromKeeper, KeeperReport, LanHello};
+use kube_vip_keeper::{FromKeeper, KeeperReport};
 use kube_vip_sys::runtime;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -79,7 +79,6 @@ impl World {
             match keeper.step(self.hub.now(), &mut host.kernel) {
                 KeeperRequest::Report(report) => self.report(node, report),
                 KeeperRequest::ExitNotice => self.send_exit_notice(node),
-                KeeperRequest::Hello(lan, hello) => self.say_hello(node, lan, hello),
                 KeeperRequest::Kill => self.kill_daemon(node),
                 KeeperRequest::Exit { gone } => {
                     self.hub.note(node, "keeper exits", u64::from(gone), 0);
@@ -114,16 +113,6 @@ impl World {
         let vip = if let FromKeeper::Address(address, _) = report { vip_of(address) } else { 0 };
         self.hub.note(node, what, vip as u64, number);
         self.hub.after(latency(&self.hub), SimEvent::Daemon { node, run: daemon.run });
-    }
-
-    /// Broadcasts a hello on an interface, if that is up.
-    fn say_hello(&mut self, node: usize, lan: u32, hello: LanHello) {
-        for to in (0..self.hosts.len()).filter(|to| *to != node) {
-            if self.hosts[node].kernel.is_up(lan) {
-                let content = Content::Hello(lan, hello);
-                self.net.send(Packet { from: node, to, line: 0, runs: (0, 0), content });
-            }
-        }
     }
 
     fn send_exit_notice(&mut self, node: usize) {
@@ -384,17 +373,6 @@ impl World {
         if !self.hosts[node].powered {
             return;
         }
-        if let Content::Hello(lan, hello) = packet.content {
-            let host = &self.hosts[node];
-            let is_awake = host.keeper.as_ref().is_some_and(|keeper| !keeper.paused);
-            if let Some(daemon) =
-                host.daemon.as_ref().filter(|_| host.kernel.is_up(lan) && is_awake)
-            {
-                daemon.inside.pipe.put(FromKeeper::Hello { lan, hello });
-                self.run_daemon(node);
-            }
-            return;
-        }
         let run = self.hosts[node].daemon.as_ref().map(|daemon| daemon.run);
         let daemon = self.hosts[node].daemon.as_ref();
         let answer = |content| Packet {
@@ -436,7 +414,6 @@ fn kind(content: &Content) -> &'static str {
         Content::Fin => "closed",
         Content::Reset => "reset",
         Content::Datagram { .. } => "datagram",
-        Content::Hello(..) => "hello",
     }
 }
 
@@ -459,7 +436,6 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         FromKeeper::Stopping => return ("keeper is stopping", 0),
         FromKeeper::OwnAddressClaimed { .. } => return ("keeper heard a copy of this node", 0),
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),
-        FromKeeper::Hello { .. } | FromKeeper::HellosLost => return ("keeper heard a hello", 0),
         FromKeeper::Pong => return ("keeper answers a ping", QUIET),
         FromKeeper::Router(_) => return ("keeper heard a router", 0),
         FromKeeper::Fence { errno } => {
@@ -472,7 +448,6 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         KeeperReport::Refused { hold, .. } => ("keeper refuses", hold.0),
         KeeperReport::Restored { .. } => ("keeper restored it", 0),
         KeeperReport::Link { up, .. } => ("keeper saw the link", u64::from(*up)),
-        KeeperReport::Lan { .. } => ("keeper saw the network", 0),
         KeeperReport::Probing => ("keeper probes", 0),
         KeeperReport::Claimed { .. } => ("keeper heard a claim", 0),
         KeeperReport::Foreign { present } => {

@@ -121,8 +121,6 @@ pub struct AddressKeeper {
     fence: FenceState,
     /// The interface exists, and it is up.
     link: Option<(bool, bool)>,
-    /// The newest [`KeeperReport::Lan`].
-    lan: Option<u32>,
     reports: ReportQueue,
     next_error_report_at: Instant,
     stop_at: Option<Instant>,
@@ -207,7 +205,7 @@ impl AddressKeeper {
                 self.start_probing(now);
                 // This may be the first order for a new address. The daemon didn't know it yet when
                 // the first reports arrived.
-                if self.lan.is_some() || self.last_seen.foreign || !self.has_link() {
+                if self.last_seen.foreign || !self.has_link() {
                     self.report_state();
                 }
             }
@@ -227,11 +225,6 @@ impl AddressKeeper {
             }
             KeeperInput::AddressEvent => self.on_address_event(now),
             KeeperInput::Link { present, up } => self.on_link_changed(present, up, now),
-            KeeperInput::Lan(interface) => {
-                if std::mem::replace(&mut self.lan, interface) != interface {
-                    self.queue_report(KeeperReport::Lan { interface });
-                }
-            }
             KeeperInput::Claim(mac) => self.on_claim(mac, now),
             KeeperInput::Stop => self.begin_stop(now),
             KeeperInput::DaemonClosed | KeeperInput::DaemonEnded => self.on_daemon_closed(now),
@@ -529,7 +522,6 @@ impl AddressKeeper {
     }
 
     fn report_state(&mut self) {
-        self.queue_report(KeeperReport::Lan { interface: self.lan });
         if let Some((_, up)) = self.link {
             self.queue_report(KeeperReport::Link { up });
         }

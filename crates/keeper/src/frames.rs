@@ -6,9 +6,7 @@ mod router; // for the third vote of a pair
 
 pub use router::{RouterReply, build_for_router, listen_for_router, parse_router_reply};
 
-use crate::hello::LanHello;
 use crate::kernel::{octets, parse_octets};
-use kube_vip_common::encoding;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub type MacAddress = [u8; 6];
@@ -44,12 +42,6 @@ const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
 const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 /// The acknowledgement number in [`build_stray_segments`]. It is arbitrary.
 pub(super) const STRAY_SEGMENT_ACK: [u8; 4] = *b"kvip";
-
-/// For experiments and private protocols (IEEE 802, "Local Experimental Ethertype 1"). Switches and
-/// access points forward it like any other.
-pub const HELLO_ETHERTYPE: u16 = 0x88b5;
-/// The first bytes after the header distinguish our hellos from other private protocols.
-pub const HELLO_MAGIC: [u8; 4] = *b"kvh\x01";
 
 const BROADCAST_MAC: MacAddress = [0xff; 6];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -148,21 +140,6 @@ pub(super) fn build_renewals(token: RenewalToken) -> [EthernetFrame; 3] {
         build(IPV4_ETHERTYPE, &[&ipv4, &host, &host, &token]),
         build(IPV6_ETHERTYPE, &[&ipv6, &host6, &host6, &token]),
     ]
-}
-
-/// Builds a broadcast frame with a hello.
-pub fn build_hello(mac: MacAddress, hello: &LanHello) -> Option<EthernetFrame> {
-    let mut frame = EthernetFrame::new();
-    frame.put(&BROADCAST_MAC).put(&mac).put(&HELLO_ETHERTYPE.to_be_bytes()).put(&HELLO_MAGIC);
-    let content = encoding::encode(hello).ok()?;
-    (frame.len + content.len() <= MAX_FRAME_LEN).then(|| *frame.put(&content))
-}
-
-/// Returns the hello in a frame. Any machine may have sent it.
-pub fn parse_hello(frame: &[u8]) -> Option<LanHello> {
-    let content = frame.get(12..)?.strip_prefix(&HELLO_ETHERTYPE.to_be_bytes())?;
-    // Short frames are padded with zeros.
-    encoding::decode_first(content.strip_prefix(&HELLO_MAGIC)?).ok().map(|(hello, _)| hello)
 }
 
 /// Builds a broadcast ARP packet (RFC 826).
@@ -287,8 +264,7 @@ pub fn parse_claim(frame: &[u8]) -> Option<(IpAddr, MacAddress)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_holds::{NodeId, RunId};
-    use kube_vip_sys::clock::Instant;
+    use kube_vip_holds::RunId;
 
     const MAC: MacAddress = [0x02, 0, 0, 0, 0, 0xaa];
     const OTHER: MacAddress = [0x02, 0, 0, 0, 0, 0xbb];
@@ -345,25 +321,6 @@ mod tests {
         assert_eq!((probe[54], probe.len()), (135, 78));
     }
 
-    /// Any machine can send them.
-    #[test]
-    fn only_complete_hellos_are_decoded() {
-        let nodes: Vec<NodeId> = (u64::MAX - 40..u64::MAX).map(NodeId::from).collect();
-        let heard = nodes.iter().map(|node| (node, true));
-        let sent_at = Instant::from_nanos(u64::MAX);
-        let hello = LanHello::new(&nodes[0], RunId([1, 2]), sent_at, heard);
-        let frame = build_hello(MAC, &hello).map(|f| f.as_bytes().to_vec()).unwrap_or_default();
-        assert_eq!(parse_hello(&frame), Some(hello), "the longest one fits");
-        for len in 0..frame.len() {
-            assert_eq!(parse_hello(&frame[..len]), None);
-        }
-        for at in 0..frame.len() {
-            let mut damaged = frame.clone();
-            damaged[at] ^= 0xff;
-            assert!(parse_hello(&damaged).is_none_or(|read| at < 12 || read != hello));
-        }
-    }
-
     #[test]
     fn icmpv6_checksums_are_valid() {
         for kind in [FrameKind::Announce, FrameKind::Probe] {
@@ -407,15 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn hellos_and_the_exit_notice_are_frozen() {
-        let write = |it: &LanHello| build_hello(MAC, it).expect("it fits").as_bytes().to_vec();
-        let (me, run) = (NodeId::new("n1").expect("a name"), RunId([1, 2]));
-        let other = NodeId::new("n2").expect("a name");
-        let hello = LanHello::new(&me, run, Instant::NEVER, [(&other, true)].into_iter());
-        let read = |frame: &[u8]| parse_hello(frame).filter(|hello| hello.is_from(&me, run));
-        frozen::check_bytes("hello", [hello], write, read);
-        frozen::check_type::<LanHello>("hello-content");
-
+    fn the_exit_notice_is_frozen() {
         use kube_vip_common::exit_notice::ExitSecret;
         let secret = ExitSecret([7; 32]);
         let write = |_: &RunId| secret.notice().to_vec();

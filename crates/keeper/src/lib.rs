@@ -24,7 +24,6 @@ mod deadline_thread; // follows the deadlines
 pub mod decisions; // what to do about deadlines and addresses (pure)
 mod error;
 pub mod frames; // ARP, neighbour discovery and other packets (pure)
-mod hello; // the message by which nodes find each other in a network
 mod host; // this host's interfaces and addresses (pure)
 pub mod kernel; // requests over netlink
 mod link; // connects daemon and keeper
@@ -42,7 +41,6 @@ pub use cleanup::{CleanupReport, remove_leftovers};
 pub use config::{InterfaceAddress, KeeperConfig, Peers, ReadConfig, Reader};
 pub use decisions::{MAX_ADDRESS_LIFETIME, MAX_UNFENCED_ADDRESS_LIFETIME};
 pub use error::{KeeperOpenError, KeeperOpenErrorKind};
-pub use hello::LanHello;
 pub use link::{KeeperLinkEnd, create_link};
 pub use locks::lock_address;
 pub use messages::{

@@ -2,7 +2,6 @@
 //! each in a datagram of its own. Both processes run the same program.
 
 use crate::frames::RouterReply;
-use crate::hello::LanHello;
 use kube_vip_common::encoding;
 use kube_vip_common::spread::{BusySlots, Contact, SpreadState};
 use kube_vip_holds::{NodeId, Router, RouterFrame};
@@ -52,12 +51,6 @@ pub enum ToKeeper {
     /// The same, but read only the lists of Services and nodes that come from Kubernetes. The
     /// configuration file may have changes that nobody has asked to apply.
     ReloadLists,
-    /// Broadcast this hello on an interface that has a shared address.
-    SayHello {
-        /// From a [`KeeperReport::Lan`].
-        lan: u32,
-        hello: LanHello,
-    },
     /// The daemon needs this much longer to stop, because it waits for its clients.
     DelayStop(Duration),
     /// Send a frame about a shared address to the router of a pair.
@@ -114,13 +107,6 @@ pub enum FromKeeper {
         /// mean that this kernel has no nf_tables.
         errno: i32,
     },
-    /// Some machine has sent a hello on an interface that has a shared address.
-    Hello {
-        lan: u32,
-        hello: LanHello,
-    },
-    /// Some machine sends so many hellos that others may have been lost.
-    HellosLost,
     /// It has arrived on the interface of its address, for this node's MAC address.
     Router(RouterReply),
     /// Reply to [`ToKeeper::Ping`].
@@ -157,9 +143,6 @@ pub enum KeeperReport {
         /// True if the interface is up and has a carrier.
         up: bool,
     },
-    /// Index of the address's interface, if it is Ethernet and the nodes talk to each other over
-    /// another one. Sent after each change; before the first one, it is `None`.
-    Lan { interface: Option<u32> },
     /// Reply to [`KeeperOrder::Probe`].
     Probing,
     /// Another host answers for the address or announces it, while this node holds it or probes for
@@ -361,8 +344,6 @@ pub fn receive_message<T: DeserializeOwned>(fd: &impl AsFd) -> io::Result<Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_holds::{NodeId, RunId};
-    use kube_vip_sys::clock::Instant;
     use std::fmt::Debug;
     use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -371,17 +352,11 @@ mod tests {
     const V4: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
     const V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 1, 2, 3, 4, 5, 6, 7));
 
-    fn longest_hello() -> LanHello {
-        let nodes: Vec<NodeId> = (u64::MAX - 40..u64::MAX).map(NodeId::from).collect();
-        let sent_at = Instant::from_nanos(u64::MAX);
-        LanHello::new(&nodes[0], RunId([1, 2]), sent_at, nodes.iter().map(|node| (node, true)))
-    }
-
     fn longest_order(address: IpAddr) -> ToKeeper {
         ToKeeper::Address(address, KeeperOrder::Hold { hold: HOLD, source: HoldSource::Lease })
     }
 
-    fn longest_reports(address: IpAddr) -> [FromKeeper; 5] {
+    fn longest_reports(address: IpAddr) -> [FromKeeper; 4] {
         let why = RemovalReason::KeeperUnresponsive;
         let report = |report| FromKeeper::Address(address, report);
         [
@@ -389,7 +364,6 @@ mod tests {
             report(KeeperReport::Refused { hold: HOLD, why: RefusalReason::Kernel(i32::MIN) }),
             report(KeeperReport::KernelError { task: KernelTask::Fence, errno: i32::MIN }),
             FromKeeper::Reloaded(Err(KeeperReloadError::OtherKeeper(address))),
-            FromKeeper::Hello { lan: u32::MAX, hello: longest_hello() },
         ]
     }
 
@@ -404,8 +378,6 @@ mod tests {
         for address in [V4, V6] {
             assert_sent_unchanged(longest_order(address));
             longest_reports(address).into_iter().for_each(assert_sent_unchanged);
-            let order = ToKeeper::SayHello { lan: u32::MAX, hello: longest_hello() };
-            assert_sent_unchanged(order);
         }
     }
 

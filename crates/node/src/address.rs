@@ -189,8 +189,6 @@ pub struct Address {
     pub obstacles: Obstacles,
     /// The other node that has it as far as this one knows, and since when that is so.
     pub holder: (Option<NodeId>, Instant),
-    /// The keeper's last [`KeeperReport::Lan`].
-    pub lan: Option<u32>,
     pub tally: Tally,
     probe: Probe,
     /// The last holder that the voters know may not have stopped.
@@ -210,7 +208,6 @@ impl Address {
             hold: Hold::default(),
             obstacles: Obstacles::new(),
             holder: (None, now),
-            lan: None,
             tally: Tally::default(),
             probe: Probe::Ordered,
             must_probe: false,
@@ -462,7 +459,6 @@ impl Address {
             }
             KeeperReport::Probing if self.probe == Probe::Ordered => return self.on_probing(now),
             KeeperReport::Claimed { mac } => return self.on_claimed(mac, now),
-            KeeperReport::Lan { interface } => return self.lan = interface,
             KeeperReport::Link { up }
                 if self.set_obstacle(Obstacle::NoLink, (!up).then_some(Scope::Always)) =>
             {

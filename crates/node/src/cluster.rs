@@ -58,7 +58,6 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
     let cluster = node.cluster.get_or_init(|| cluster);
     runtime::spawn(cluster.clone().follow_log(node.clone()));
     runtime::spawn(cluster.clone().follow_reports(node.clone()));
-    runtime::spawn(crate::lan::watch(node.clone()));
     runtime::spawn(Spread { node: node.clone(), cluster: cluster.clone() }.maintain_slots());
     Ok(())
 }

@@ -9,7 +9,6 @@ use crate::fitness::{Obstacle, Obstacles, Scope};
 use crate::hooks::{self, HookQueues};
 use crate::journal::{self, Journal};
 use crate::kubernetes::leases::Leases;
-use crate::lan::{self, Lan};
 use crate::log_lines::{self, AddressLog, LoopDelay};
 use crate::machine::Services;
 use crate::off_parts::OffParts;
@@ -22,7 +21,7 @@ use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView,
 use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
 use kube_vip_holds::{Instant, Limits, Members, NodeId, RunId};
-use kube_vip_keeper::{FromKeeper, KeeperReloadError, KeeperReport, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_keeper::{FromKeeper, KeeperReloadError, MAX_NODE_ADDRESSES, ToKeeper};
 use kube_vip_keeper_client::KeeperClient;
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
@@ -74,7 +73,6 @@ pub struct Node {
     pub(crate) cluster: OnceCell<Rc<Cluster>>,
     pub(crate) leases: Leases,
     pub(crate) journal: Journal,
-    pub(crate) lan: Lan,
     pub(crate) pair: Pair,
     pub(crate) hooks: HookQueues,
     pub(crate) units: Units,
@@ -125,7 +123,6 @@ impl Node {
             cluster: OnceCell::new(),
             leases: Leases::new(config, run),
             journal: Journal::read(&config.state_dir),
-            lan: Lan::default(),
             pair: Pair::default(),
             hooks: HookQueues::default(),
             units: Units::default(),
@@ -441,9 +438,6 @@ impl Node {
             match keeper.receive().await {
                 Ok(FromKeeper::Address(address, report)) => {
                     self.handle_address(address, AddressInput::Keeper(report));
-                    if let KeeperReport::Lan { .. } | KeeperReport::Link { .. } = report {
-                        self.lan.changed.notify();
-                    }
                 }
                 Ok(FromKeeper::OwnAddressClaimed { mac }) => {
                     if copy_log.should_log(now(), mac) {
@@ -455,8 +449,6 @@ impl Node {
                     log_lines::log_fence_change(errno);
                     self.handle(Input::Fence(errno));
                 }
-                Ok(FromKeeper::Hello { lan, hello }) => lan::on_hello(&self, lan, hello),
-                Ok(FromKeeper::HellosLost) => lan::on_hellos_lost(&self),
                 Ok(FromKeeper::Router(reply)) => self.pair.on_reply(&self, reply),
                 Ok(FromKeeper::Pong) => self.keeper_pinged_at.set(None),
                 Ok(FromKeeper::Stopping) => self.finish(Ok(())),

@@ -95,10 +95,7 @@ pub enum HandoverError {
     NoSuccessor(IpAddr),
     #[error("{0} already has {1}")]
     AlreadyThere(NodeId, IpAddr),
-    #[error(
-        "{0} can't serve {1}: the service behind it doesn't answer there, or that node doesn't \
-         hear the holder in the network of the address. `kube-vip status` there says which"
-    )]
+    #[error("{0} can't serve {1} as well as its holder. `kube-vip status` says why")]
     LessFit(NodeId, IpAddr),
     #[error("{0} is cordoned")]
     Cordoned(NodeId),

@@ -39,8 +39,6 @@ pub enum Obstacle {
     /// It has the label `exclude-from-external-load-balancers`.
     NodeExcluded,
     Unit,
-    /// This node doesn't hear most others in the network of the address.
-    Unheard,
     /// Another machine claims this node's own address, so it needs more grants than others.
     Copy,
     /// Another address of the group has an obstacle.
@@ -102,7 +100,6 @@ impl fmt::Display for Obstacle {
             Self::NodeNotReady => "its Node isn't ready",
             Self::NodeExcluded => "its Node is excluded from load balancers",
             Self::Unit => "the unit of the address doesn't work there",
-            Self::Unheard => "it doesn't hear the other nodes in the network of the address",
             Self::Copy => "another machine claims its own address",
             Self::Group => "it can't serve another address of the group",
         })

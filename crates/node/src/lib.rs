@@ -13,7 +13,6 @@
 mod address; // the life of one address on this node
 mod core; // all addresses, and what this node offers for them
 mod fitness; // why a node can't serve an address, or not well
-mod lan; // whether the nodes hear each other in the networks of the addresses
 mod sessions; // this node's voter and candidate
 mod settings; // derives the settings of the other parts from the configuration
 mod unit_supervisor; // when a systemd unit starts and stops, and whether it works

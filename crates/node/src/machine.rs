@@ -1,15 +1,13 @@
 //! This machine's row in the picture of the cluster: what it can't serve and why, and what else is
 //! wrong with it. The other nodes show it as it is.
 
-use crate::address::Address;
 use crate::fitness::{Obstacle, Scope};
 use crate::log_lines::LoopDelay;
 use crate::snapshot::to_millis;
 use crate::spread::Spread;
-use crate::{Node, lan, settings, unit};
+use crate::{Node, settings, unit};
 use kube_vip_balancer::FailingService;
 use kube_vip_common::gather::Gather;
-use kube_vip_common::text::join_first;
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
@@ -94,7 +92,7 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
     let config = node.config();
     let obstacle =
         |vip: &VipConfig| Some((vip.address.to_string(), find_obstacle(node, vip.address)?));
-    let present = node.peers().into_iter().filter(|peer| peer.present_since.is_some());
+    let present = node.peers().into_iter().filter(|peer| peer.is_present);
     MachineStatus {
         id: node.me.to_string(),
         address: config.local.address.to_string(),
@@ -217,15 +215,8 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
             format!("the kernel can't disable an address if kube-vip crashes: {reason}"),
         );
     }
-    let mut interfaces = Vec::new();
     for vip in &config.vips {
         let Some(local) = core.address(vip.address) else { continue };
-        if !interfaces.contains(&&vip.interface) {
-            interfaces.push(&vip.interface);
-            explain_unheard(node, vip, local)
-                .into_iter()
-                .for_each(|it| add(Warning, "network", it));
-        }
         if let (Some(mac), (count, Some(at))) = (local.tally.stranger, local.tally.claims)
             && local.held_since().is_some()
             && now() < at + CLAIM_LIFETIME
@@ -250,16 +241,6 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
     problems
 }
 
-/// Returns e.g. `it doesn't hear the other nodes on eth1. Check the switch there`.
-fn explain_unheard(node: &Node, vip: &VipConfig, local: &Address) -> Option<String> {
-    let others = match &lan::unheard_nodes(node, local)[..] {
-        [] => return None,
-        [id] if *id == node.me => "the other nodes".to_owned(),
-        ids => join_first(ids, " and "),
-    };
-    Some(format!("{} doesn't hear {others} on {}. Check the switch there", node.me, vip.interface))
-}
-
 /// Returns what to do if the voters aren't the nodes that the file lists.
 fn explain_node_change(config: &Config, voters: &BTreeSet<NodeId>) -> Option<String> {
     let listed = settings::configured_nodes(config).ids;
@@ -277,7 +258,7 @@ impl Obstacle {
         match self {
             Self::Stopping | Self::NoKeeper | Self::Witness | Self::Cordoned => Impact::Excluded,
             _ if self.fitness() < Fitness::Poor => Impact::Unable,
-            Self::Service | Self::Unit | Self::Unheard => Impact::Failing,
+            Self::Service | Self::Unit => Impact::Failing,
             _ => Impact::LastChoice,
         }
     }

@@ -4,7 +4,7 @@ use crate::address::Address;
 use crate::cluster::{Cluster, explain_other_settings};
 use crate::fitness::Obstacle;
 use crate::spread::Spread;
-use crate::{Node, core, lan, machine, settings};
+use crate::{Node, core, machine, settings};
 use kube_vip_cluster::consensus::NodeReport;
 use kube_vip_cluster::history::{Arrival, Change, Event};
 use kube_vip_cluster::peers::PeerView;
@@ -74,7 +74,7 @@ pub fn add_moves(node: &Node, status: &mut NodeStatus) {
 /// of members, half of the listed peers are enough.
 pub(crate) fn has_majority(node: &Node) -> bool {
     let peers = node.peers();
-    let present = || peers.iter().filter(|peer| peer.present_since.is_some());
+    let present = || peers.iter().filter(|peer| peer.is_present);
     match node.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty()) {
         Some(members) => {
             members.has_majority(|id| *id == node.me || present().any(|peer| peer.id == *id))
@@ -194,7 +194,6 @@ fn address_status(
         obstacle,
         link_down: !local.has_link(),
         interface_missing: !local.has_link() && machine::is_interface_missing(&vip.interface),
-        unheard_nodes: lan::unheard_nodes(node, local).iter().map(NodeId::to_string).collect(),
         foreign: local.obstacles.contains_key(&Obstacle::Foreign),
         fenced: core.fence_errno == Some(0),
         fence_problem: machine::find_fence_problem(node),

@@ -135,7 +135,7 @@ impl Spread {
             } else if !state.tables.is_empty() {
                 // A new leader gives all peers time.
                 let (peers, is_new) = (node.peers(), now() < leading_since + CONFIRM_TIMEOUT);
-                let running = peers.iter().filter(|peer| is_new || peer.present_since.is_some());
+                let running = peers.iter().filter(|peer| is_new || peer.is_present);
                 let running: Vec<NodeId> = running.map(|peer| peer.id.clone()).collect();
                 let is_silent = |id: &NodeId| *id != node.me && !running.contains(id);
                 let is_spread = |address| configured.contains(&address);

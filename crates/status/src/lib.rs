@@ -128,9 +128,6 @@ pub struct AddressStatus {
     pub link_down: bool,
     /// True if there is no interface with this name any more.
     pub interface_missing: bool,
-    /// The nodes that this one doesn't hear on the address's interface. If it hears none, only this
-    /// node is listed.
-    pub unheard_nodes: Vec<String>,
     /// True if another program added it to this machine.
     pub foreign: bool,
     /// Why its clients get no answer from this node, or would get none.

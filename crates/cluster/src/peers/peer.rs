@@ -28,12 +28,10 @@ pub const NEW_CONNECTION_TIME: Duration = Duration::from_secs(1);
 pub struct PeerView {
     pub id: NodeId,
     pub address: SocketAddr,
-    /// Its process, while there is a connection.
-    pub run: Option<RunId>,
     /// When something last arrived from it.
     pub last_contact: Option<Instant>,
-    /// Since when it has been in contact without a gap. `None` if it is gone.
-    pub present_since: Option<Instant>,
+    /// Its last contact is recent.
+    pub is_present: bool,
     /// It can be reached, but one of the two nodes rejects the other.
     pub refuses: bool,
     /// Why this node has no connection to it.
@@ -49,8 +47,7 @@ pub struct RemotePeer {
     pub changed: Notify,
     /// Notified when it is no longer a member.
     pub removed: Notify,
-    /// The first and the last contact since the last gap.
-    contact: Cell<Option<(Instant, Instant)>>,
+    last_contact: Cell<Option<Instant>>,
     /// Why the last connection, or the last attempt, has ended.
     pub problem: RefCell<ConnectionError>,
     /// The last connection has ended while it was new.
@@ -68,7 +65,7 @@ impl RemotePeer {
             is_wanted: Cell::new(true),
             changed: Notify::default(),
             removed: Notify::default(),
-            contact: Cell::default(),
+            last_contact: Cell::default(),
             problem: RefCell::new(ConnectionError::NotTried),
             was_brief: Cell::new(false),
             error_log: LogOnce::new(PEER_LOG_INTERVAL, 8),
@@ -136,29 +133,23 @@ impl RemotePeer {
     }
 
     pub fn record_contact(&self) {
-        let now = now();
-        self.contact.set(Some((self.present_since(now).unwrap_or(now), now)));
+        self.last_contact.set(Some(now()));
     }
 
     pub fn last_contact(&self) -> Option<Instant> {
-        self.contact.get().map(|(_, last)| last)
-    }
-
-    fn present_since(&self, now: Instant) -> Option<Instant> {
-        self.contact.get().filter(|(_, last)| now < *last + CONTACT_TIMEOUT).map(|(first, _)| first)
+        self.last_contact.get()
     }
 
     pub fn view(&self) -> PeerView {
         let MemberAddress { id, address } = self.member.clone();
-        let (run, problem) = (self.connection().map(|it| it.run), self.problem.borrow());
+        let (is_connected, problem) = (self.connection().is_some(), self.problem.borrow());
         PeerView {
             id,
             address,
-            run,
             last_contact: self.last_contact(),
-            present_since: self.present_since(now()),
-            refuses: run.is_none() && matches!(*problem, ConnectionError::Protocol(_)),
-            problem: run.is_none().then(|| problem.to_string()),
+            is_present: self.last_contact().is_some_and(|at| now() < at + CONTACT_TIMEOUT),
+            refuses: !is_connected && matches!(*problem, ConnectionError::Protocol(_)),
+            problem: (!is_connected).then(|| problem.to_string()),
         }
     }
 }

@@ -96,8 +96,6 @@ pub enum KeeperInput {
     },
     /// The interface has another MAC address now.
     NewMac,
-    /// Index of the interface, if the nodes talk to each other over another one.
-    Lan(Option<u32>),
     /// Another host claims the address. For [`super::KeeperLifecycle`], this node's own address.
     Claim(MacAddress),
     /// The keeper has to stop.

@@ -1,6 +1,7 @@
 //! The frames that write and read a router's neighbour entry. They go to its MAC address only.
 
 use super::*;
+use kube_vip_common::encoding;
 use kube_vip_holds::{Echo, EchoKind, Router, RouterFrame};
 use kube_vip_sys::packet::FrameListener;
 use serde::{Deserialize, Serialize};

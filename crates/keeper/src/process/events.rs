@@ -62,7 +62,6 @@ impl Keeper {
             replies(1),
             listener(0),
             listener(1),
-            listener(2),
         ])?;
         // The decisions about everything else depend on these two.
         self.check_deadlines();
@@ -179,12 +178,11 @@ impl Keeper {
             self.on_rows_changed();
         }
         let host = &self.host.known;
-        let own_index = self.own_address().and_then(|own| Some(host.link_with(own)?.index));
         let links: Vec<&Link> =
             self.host.row_interfaces.iter().filter_map(|it| host.link_named(it)).collect();
         for row in &mut self.rows {
             let link = links.iter().find(|link| link.is_named(&row.place.interface));
-            row.set_link(link.copied(), own_index);
+            row.set_link(link.copied());
         }
     }
 
@@ -231,7 +229,6 @@ impl Keeper {
             ToKeeper::Address(address, order) => (address, order),
             ToKeeper::Reload => return self.start_reload(true),
             ToKeeper::ReloadLists => return self.start_reload(false),
-            ToKeeper::SayHello { lan, hello } => return self.say_hello(lan, &hello),
             ToKeeper::Router(address, router, frame) => {
                 return self.send_to_router(address, router, frame);
             }

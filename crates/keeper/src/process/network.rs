@@ -3,8 +3,6 @@
 use super::Keeper;
 use crate::decisions::KeeperInput;
 use crate::frames::{self, FrameKind, MacAddress};
-use crate::hello::LanHello;
-use crate::messages::{FromKeeper, send_message};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::packet::{FrameListener, FrameSender};
@@ -19,26 +17,21 @@ use std::time::Duration;
 const FRAME_READ_INTERVAL: Duration = Duration::from_millis(100);
 /// More than fit into a socket, so that no old frame is left there.
 const MAX_FRAMES_PER_READ: usize = 1024;
-/// The nodes don't send this many hellos within [`FRAME_READ_INTERVAL`], and more fit into a socket.
-const MAX_HELLOS_PER_READ: usize = 32;
 /// If the keeper wakes up this late, it was frozen, and claims may be from an earlier holder.
 const MAX_CLAIM_AGE: Duration = Duration::from_millis(500);
 
 pub(super) struct FrameSockets {
     pub sender: FrameSender,
-    /// For claims to IPv4 and IPv6 addresses, and for hellos.
-    pub listeners: [FrameListener; 3],
+    /// For claims to IPv4 and IPv6 addresses.
+    pub listeners: [FrameListener; 2],
     /// They aren't read before this time.
     pub paused_until: Option<Instant>,
 }
 
 impl FrameSockets {
     pub fn open() -> io::Result<Self> {
-        let listeners = [
-            FrameListener::open_for_claims(false)?,
-            FrameListener::open_for_claims(true)?,
-            FrameListener::open_for_protocol(frames::HELLO_ETHERTYPE, 14, frames::HELLO_MAGIC)?,
-        ];
+        let listeners =
+            [FrameListener::open_for_claims(false)?, FrameListener::open_for_claims(true)?];
         Ok(Self { sender: FrameSender::open()?, listeners, paused_until: None })
     }
 
@@ -109,16 +102,6 @@ impl Keeper {
             .map(|it| frames.sender.send(index, it.as_bytes()));
     }
 
-    /// Broadcasts a hello on an interface that has shared addresses, and on no other.
-    pub(super) fn say_hello(&self, lan: u32, hello: &LanHello) {
-        let row = self.rows.iter().find(|row| row.ownership.interface_index == lan);
-        if let Some(frame) = row.and_then(|row| frames::build_hello(row.mac?, hello))
-            && let Some(frames) = &self.frames
-        {
-            let _ = frames.sender.send(lan, frame.as_bytes()); // the next one follows in a second
-        }
-    }
-
     /// Reads the frames that have arrived, if there are any. The loop wanted to wake up at `due`.
     pub(super) fn read_frames(&mut self, are_there: bool, due: Instant) {
         let (Some(frames), now) = (&mut self.frames, clock::now()) else { return };
@@ -126,26 +109,12 @@ impl Keeper {
         if !are_there && !has_paused {
             return;
         }
-        let [ipv4, ipv6, hellos] = &frames.listeners;
-        let claims =
-            [ipv4, ipv6].map(|listener| receive_all(listener, frames::parse_claim)).concat();
-        let hellos = receive_all(hellos, |frame| Some(frames::parse_hello(frame)));
-        if are_there || !claims.is_empty() || !hellos.is_empty() {
+        let claims = frames.listeners.each_ref().map(receive_claims).concat();
+        if are_there || !claims.is_empty() {
             frames.paused_until = Some(now + FRAME_READ_INTERVAL);
         }
         if now - due < MAX_CLAIM_AGE {
             claims.into_iter().for_each(|(index, claim)| self.on_claim(index, claim));
-        }
-        let Some(daemon) = &self.daemon.socket else { return };
-        // If the daemon doesn't read, this is like a lost frame.
-        if hellos.len() > MAX_HELLOS_PER_READ {
-            let _ = send_message(daemon, &FromKeeper::HellosLost);
-        }
-        for (lan, hello) in hellos.into_iter().take(MAX_HELLOS_PER_READ) {
-            let is_ours = self.rows.iter().any(|row| row.ownership.interface_index == lan);
-            if let Some(hello) = hello.filter(|_| is_ours) {
-                let _ = send_message(daemon, &FromKeeper::Hello { lan, hello });
-            }
         }
     }
 
@@ -166,12 +135,14 @@ impl Keeper {
     }
 }
 
-/// Returns what `parse` finds in the waiting frames, each with the index of its interface.
-fn receive_all<T>(listener: &FrameListener, parse: fn(&[u8]) -> Option<T>) -> Vec<(u32, T)> {
+/// Returns the claims in the waiting frames, each with the index of its interface.
+fn receive_claims(listener: &FrameListener) -> Vec<(u32, (IpAddr, MacAddress))> {
     let (mut found, mut buffer) = (Vec::new(), [0; frames::MAX_FRAME_LEN]);
     for _ in 0..MAX_FRAMES_PER_READ {
         match listener.receive(&mut buffer) {
-            Ok((len, index)) => found.extend(parse(&buffer[..len]).map(|it| (index, it))),
+            Ok((len, index)) => {
+                found.extend(frames::parse_claim(&buffer[..len]).map(|it| (index, it)))
+            }
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
             Err(_) => {} // ENETDOWN once; there is a link event too
         }

@@ -30,8 +30,8 @@ impl AddressRow {
     }
 
     /// Handles the state of its interface. That may have been removed, or replaced by another one
-    /// with the same name. `own_index` is the interface over which the nodes talk to each other.
-    pub fn set_link(&mut self, link: Option<&Link>, own_index: Option<u32>) {
+    /// with the same name.
+    pub fn set_link(&mut self, link: Option<&Link>) {
         let (index, mac) = link.map_or((0, None), |link| (link.index, link.mac));
         let old_index = std::mem::replace(&mut self.ownership.interface_index, index);
         if index != old_index {
@@ -40,8 +40,6 @@ impl AddressRow {
             }
             self.tell(KeeperInput::AddressEvent);
         }
-        let is_apart = mac.is_some() && own_index.is_some_and(|own| own != index);
-        self.tell(KeeperInput::Lan(is_apart.then_some(index)));
         self.tell(KeeperInput::Link { present: link.is_some(), up: link.is_some_and(|it| it.up) });
         if std::mem::replace(&mut self.mac, mac) != mac {
             self.tell(KeeperInput::NewMac);

@@ -295,7 +295,7 @@ impl Daemon {
     /// Returns what to do if most voters don't answer. `since` remembers when that began.
     fn find_majority_problem(&self, since: &mut Option<Instant>) -> Option<String> {
         let (peers, found) = (self.node.peers(), self.registration.found.borrow());
-        let silent = peers.iter().filter(|peer| peer.present_since.is_none());
+        let silent = peers.iter().filter(|peer| !peer.is_present);
         let silent = silent
             .map(|peer| peer.id.as_str())
             .filter(|id| found.voters.names.contains(*id) && found.can_vote(id));
