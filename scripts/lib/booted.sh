@@ -428,9 +428,9 @@ programs_as_root() {
 # Debian's PostgreSQL runs only on the holder. Its unit is an empty shell, and the server is a part of it. Here the
 # server needs 3 s to stop, as if it had much to write.
 service_moved() {
-    local holder token watcher
+    local holder watcher
     each append "$(block recipes.md 'runs: postgresql')"
-    each write /etc/systemd/system/postgresql@.service.d/override.conf "$(block recipes.md ExecStartPre)
+    each write /etc/systemd/system/postgresql@.service.d/override.conf "[Service]
 ExecStop=
 ExecStop=/bin/sleep 3
 ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
@@ -444,10 +444,9 @@ ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
     watcher=$!
     each reload
     service_leaves nobody 'a reload'
-    holder=$(holders) token=$(service_token "$holder")
+    holder=$(holders)
     on "$holder" kube-vip handover >/dev/null
     service_leaves "$holder" 'a handover'
-    ((token < $(service_token "$(holders)"))) || fail 'the fencing token has not grown'
     holder=$(holders)
     ip link set "to-$holder" nomaster
     service_leaves "$holder" 'its machine was cut off'
@@ -466,7 +465,6 @@ ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
     wait_for 'the permission is taken back' 10 not may_stop pi1 postgresql
 }
 may_stop() { as_user "$1" kube-vip systemctl --no-ask-password stop "$2" 2>/dev/null; }
-service_token() { on "$1" sed -n 's/^KUBE_VIP_FENCING_TOKEN=//p' /run/fencing-token.env; }
 
 # Prints the machines that have a process of the server, whatever systemd says about them.
 servers() { each name_if_server; }

@@ -17,7 +17,7 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_config::{self as config, ConfigOverrides, HealthCheckKind};
 use kube_vip_holds::{
-    Candidate, CandidateInput, CandidateOutput, Fitness, HoldEvent, HoldInput, Instant, Limits,
+    Candidate, CandidateInput, CandidateOutput, Fitness, HoldEvent, HoldInput, Instant,
     MAX_LEASE, Members, Offer, RunId, Timing, Voter, VoterInput, VoterOutput,
 };
 use kube_vip_keeper::frames;
@@ -99,7 +99,7 @@ fn holds(mut data: &[u8]) {
     let (time, run) = (Duration::from_millis, RunId([1, 1]));
     let (heartbeat, lease, removal_time) = (time(50), time(250), time(1));
     let timing = Timing { heartbeat, spare_heartbeat: lease, lease, removal_time, is_fenced: true };
-    let (mut now, saved) = (Instant::from_nanos(1 << 20), Limits { lease, token: 0 });
+    let (mut now, saved) = (Instant::from_nanos(1 << 20), lease);
     let (mut voter, mut candidate) =
         (Voter::new(run, saved, now), Candidate::new(id("a"), run, timing));
     let members =

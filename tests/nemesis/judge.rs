@@ -23,8 +23,8 @@ pub enum Check {
     OneHolder,
     /// No process ends or panics by itself.
     NoCrash,
-    /// Each holder's fencing token is greater than those before it.
-    Tokens,
+    /// The hook `gained` has run on each holder.
+    Hooks,
     /// An address stays and answers while its holder and a majority are well.
     Stays,
     /// While one machine is away, the others serve all addresses.
@@ -46,7 +46,7 @@ pub struct Finding {
 impl Check {
     const ALL: [Check; 8] = {
         use Check::*;
-        [OneHolder, NoCrash, Tokens, Stays, Takeover, Heals, Status, Promise]
+        [OneHolder, NoCrash, Hooks, Stays, Takeover, Heals, Status, Promise]
     };
 
     pub fn fails(self, text: impl Into<String>) -> Finding {
@@ -136,44 +136,10 @@ fn has_reason(ip: IpAddr, holder: &str, at: Duration, troubles: &[Trouble], node
     ill.contains(holder) || 2 * ill.len() >= nodes
 }
 
-/// A run of the hook `gained`. It has no token if none arrived in time.
-struct Gain<'a> {
-    node: &'a str,
-    token: Option<u64>,
-}
-
-fn gains(log: &str, ip: IpAddr) -> Vec<Gain<'_>> {
-    let lines = log.lines().filter_map(|line| {
-        let mut words = line.split(' ');
-        (words.next()?.parse() == Ok(ip)).then_some(())?;
-        Some(Gain { node: words.next()?, token: words.next().and_then(|word| word.parse().ok()) })
-    });
-    lines.collect()
-}
-
-/// Finds a token that was given twice, or that is smaller than an earlier one of the same node. The
-/// order of different nodes' lines proves nothing, because a hook may run late.
-pub fn reused_token(ip: IpAddr, log: &str) -> Option<Finding> {
-    let gains = gains(log, ip);
-    gains.iter().enumerate().find_map(|(n, gain)| {
-        let (node, token) = (gain.node, gain.token?);
-        let conflicts =
-            |old: &&Gain| old.token == Some(token) || old.node == node && old.token > gain.token;
-        let old = gains[..n].iter().find(conflicts)?;
-        let (other, had) = (old.node, old.token?);
-        Some(Check::Tokens.fails(format!("{node} got {token} for {ip}, after {other} had {had}")))
-    })
-}
-
-/// Complains unless the holder's hook has run, and has got the greatest token so far, or none.
-pub fn outdated_token(ip: IpAddr, holder: &str, log: &str) -> Option<Finding> {
-    let gains = gains(log, ip);
-    let Some(own) = gains.iter().rfind(|gain| gain.node == holder) else {
-        return Some(Check::Tokens.fails(format!("`gained` has not run on {holder} for {ip}")));
-    };
-    let (own, greatest) = (own.token?, gains.iter().filter_map(|gain| gain.token).max()?);
-    let text = format!("{holder} holds {ip} with {own}, but an earlier holder had {greatest}");
-    (own < greatest).then(|| Check::Tokens.fails(text))
+/// Complains unless the hook `gained` has run on the holder.
+pub fn missing_hook(ip: IpAddr, holder: &str, log: &str) -> Option<Finding> {
+    let has_run = log.lines().any(|line| line == format!("{ip} {holder}"));
+    (!has_run).then(|| Check::Hooks.fails(format!("`gained` has not run on {holder} for {ip}")))
 }
 
 pub fn panic_in(name: &str, log: &str) -> Option<Finding> {
@@ -293,15 +259,9 @@ mod tests {
     }
 
     #[test]
-    fn tokens_must_grow_but_hooks_may_be_late() {
-        let log =
-            |gains: &str| gains.split(", ").map(|g| format!("{IP} {g}\n")).collect::<String>();
-        assert!(reused_token(IP, &log("n1 5, n2 5")).is_some());
-        assert!(reused_token(IP, &log("n1 5, n2 6, n1 4")).is_some());
-        assert!(outdated_token(IP, "n2", &log("n1 5, n2 4")).is_some());
-        assert!(outdated_token(IP, "n2", &log("n1 5")).is_some());
-        let late = log("n3, n2 6, n1 5, n3");
-        assert_eq!(reused_token(IP, &late).or(outdated_token(IP, "n2", &late)), None);
+    fn the_hook_must_have_run_on_the_holder() {
+        let log = format!("{IP} n1\n");
+        assert_eq!(["n1", "n2"].map(|id| missing_hook(IP, id, &log).is_some()), [false, true]);
     }
 
     #[test]

@@ -67,15 +67,13 @@ fn assert_finds(name: &str, plan: &str, expected: &[(Check, &str)]) {
 }
 
 #[test]
-fn a_second_holder_a_repeated_token_and_a_crash_are_found() {
+fn a_second_holder_and_a_crash_are_found() {
     let plan = "round
         0 0 server sh for a in 10.99.0.100 fd00:99::101; do ip addr add $a dev eth0; done
-        0 0 server sh cat /run/lab/tokens.log /run/lab/tokens.log > /run/lab/twice; mv /run/lab/twice /run/lab/tokens.log
         2 1 n1 sh kill -KILL $(ip netns pids n3)";
     let expected = [
         (Check::OneHolder, "a stranger answered for 10.99.0.100"),
         (Check::OneHolder, "a stranger answered for fd00:99::101"),
-        (Check::Tokens, "for 10.99.0.100, after"),
         (Check::NoCrash, "n3 ended by itself"),
     ];
     assert_finds("second-holder", plan, &expected);

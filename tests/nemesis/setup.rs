@@ -33,8 +33,8 @@ pub const ROUTERS: [IpAddr; 2] = [v4(254), v6(0x254)];
 /// The ports of the service on each node.
 pub const SERVICE_PORTS: [u16; 2] = [80, 81];
 
-/// Each new holder appends `ADDRESS NODE TOKEN` to this file.
-pub const TOKENS: &str = "/run/lab/tokens.log";
+/// Each new holder appends `ADDRESS NODE` to this file.
+pub const GAINS: &str = "/run/lab/gains.log";
 pub const SECRET: &str = "/run/lab/secret";
 
 const REVISION: &str = "# revision ";
@@ -73,7 +73,7 @@ pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr
         }
         text += &format!("- {{{}}}\n", keys.join(", "));
     }
-    let hook = format!("echo $KUBE_VIP_ADDRESS $KUBE_VIP_NODE $KUBE_VIP_FENCING_TOKEN >> {TOKENS}");
+    let hook = format!("echo $KUBE_VIP_ADDRESS $KUBE_VIP_NODE >> {GAINS}");
     let Address { ip, port, .. } = ADDRESSES[ADDRESSES.len() - 1];
     text += &timing(plan.lease);
     text += &format!("drainTimeout: 1s\nsecretFile: {SECRET}\n");

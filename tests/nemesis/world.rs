@@ -5,7 +5,7 @@ use crate::faults;
 use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::machine::Machine;
 use crate::plan::{Edit, Fault, Plan, Step};
-use crate::setup::{self, ADDRESSES, ROUTERS, SECRET, TOKENS, v4, v6};
+use crate::setup::{self, ADDRESSES, GAINS, ROUTERS, SECRET, v4, v6};
 use kube_vip_status::{AddressStatus, NodeStatus};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
@@ -114,7 +114,7 @@ impl World {
     fn start_cluster(&self) {
         let keygen = self.server.run(kube_vip().args(["sample", "secret", SECRET]));
         assert!(keygen.status.success(), "{keygen:?}");
-        lab::sh(&format!("touch {TOKENS}; chmod 666 {TOKENS}")); // hooks have no privileges
+        lab::sh(&format!("touch {GAINS}; chmod 666 {GAINS}")); // hooks have no privileges
         let members = self.members();
         let peers: Vec<_> = members.iter().map(|m| (m.id.clone(), m.host.ip4())).collect();
         let text = setup::first_file(&self.plan, &peers, self.backend.address());
@@ -404,9 +404,9 @@ impl World {
         if !complaints.is_empty() {
             return complaints.into_iter().map(|text| Check::Heals.fails(text)).collect();
         }
-        let log = std::fs::read_to_string(TOKENS).unwrap_or_default();
-        let tokens = holders.iter().filter_map(|(&ip, name)| judge::outdated_token(ip, name, &log));
-        tokens.chain(self.members().iter().filter_map(|m| self.judge_status(m, &holders))).collect()
+        let log = std::fs::read_to_string(GAINS).unwrap_or_default();
+        let hooks = holders.iter().filter_map(|(&ip, name)| judge::missing_hook(ip, name, &log));
+        hooks.chain(self.members().iter().filter_map(|m| self.judge_status(m, &holders))).collect()
     }
 
     fn judge_status(&self, machine: &Machine, holders: &Holders) -> Option<Finding> {
@@ -436,12 +436,10 @@ impl World {
 
     /// Judges what must never happen.
     fn judge_since(&self, begin: Duration) {
-        let tokens = std::fs::read_to_string(TOKENS).unwrap_or_default();
         for (&ip, watch) in &self.watches {
             let periods = self.periods(watch, begin);
             self.say(&format!("  {ip}: {}", story(&periods)));
             self.report(judge::doubles(ip, &periods));
-            self.report(judge::reused_token(ip, &tokens));
             // While the cluster forms, addresses may move.
             if let Some(address) = ADDRESSES.iter().find(|a| a.ip == ip && !begin.is_zero()) {
                 let troubles = [self.stalls(watch), self.state().troubles.clone()].concat();

@@ -22,7 +22,7 @@ log=/run/lab/hooks.log
 here() { test -n "$(ip -o addr show to 10.99.0.100)" && echo there || echo away; }
 say() { echo "$(date +%s%N) $KUBE_VIP_NODE $KUBE_VIP_HOOK $1 $(here) $KUBE_VIP_FROM-$KUBE_VIP_TO" >> $log; }
 say begins
-test $KUBE_VIP_HOOK = gained && echo "$KUBE_VIP_TEXT" >> /run/lab/moves.log && echo $KUBE_VIP_FENCING_TOKEN >> /run/lab/tokens.log
+test $KUBE_VIP_HOOK = gained && echo "$KUBE_VIP_TEXT" >> /run/lab/moves.log
 case $(($(wc -l < $log) % 17)) in
     3) sleep 1000 ;;
     7) head -c 1000000 /dev/zero | tr '\0' x ;;
@@ -69,10 +69,6 @@ fn hooks_run_in_order_in_every_move() {
             );
             assert!(moves.contains(&text), "{text}: {moves}");
         }
-        // There is none if the address has already left when the voters answer.
-        let tokens = std::fs::read_to_string(format!("{LAB_DIR}/tokens.log")).expect("its log");
-        let tokens: Vec<u64> = tokens.split_whitespace().map(|n| n.parse().expect("n")).collect();
-        assert!(tokens.is_sorted_by(|a, b| a < b) && tokens.len() > MOVES / 2, "{tokens:?}");
 
         let failures: u64 =
             cluster.nodes.iter().map(|node| node.wait_status().addresses[0].hook_failures).sum();

@@ -200,11 +200,11 @@ fn in_a_split_the_holder_stays_even_if_the_switch_floods() {
 }
 
 #[test]
-fn with_one_machine_hooks_run_at_once_and_spread_serves() {
-    isolated_with_users("with_one_machine_hooks_run_at_once_and_spread_serves", || {
+fn with_one_machine_hooks_run_and_spread_serves() {
+    isolated_with_users("with_one_machine_hooks_run_and_spread_serves", || {
         let log = format!("{LAB_DIR}/gained");
         lab::sh(&format!("touch {log}; chmod 666 {log}"));
-        let hook = format!("echo $KUBE_VIP_NODE token=$KUBE_VIP_FENCING_TOKEN. >> {log}");
+        let hook = format!("echo $KUBE_VIP_NODE >> {log}");
         let extra = format!("spread: [80]\nhooks: {{gained: [/bin/sh, -c, '{hook}']}}");
         let Some((pair, ..)) = Pair::with_router(&Lab::new(), false, &extra) else { return };
         let nodes = &pair.cluster.nodes;
@@ -216,9 +216,8 @@ fn with_one_machine_hooks_run_at_once_and_spread_serves() {
         let spare = 1 - holder;
         services.remove(holder);
         pair.power_off(holder);
-        let line = format!("{} token=.", pair.node(spare).id());
-        wait_until("the hook has run", PATIENCE, || lab::sh(&format!("cat {log}")).contains(&line));
-        assert!(!pair.node(spare).log().contains("no fencing token"), "it has waited for one");
+        let last_line = || lab::sh(&format!("tail -1 {log}"));
+        wait_until("the hook has run", PATIENCE, || last_line().trim() == pair.node(spare).id());
         let open = || Session::open(&pair.cluster.client, (IpAddr::from(VIP4), 80)).is_some();
         wait_until("all clients are served", PATIENCE, || (0..16).all(|_| open()));
     });

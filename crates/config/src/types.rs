@@ -19,7 +19,7 @@ pub const STATE_ROOT: &str = "/var/lib/kube-vip";
 /// Files in the state directory that a daemon with another user takes over. `last-config` isn't one:
 /// its owner says who has written it.
 pub const STATE_FILES: [&str; 7] =
-    ["agreed", "limits", "pair", "history", "nodes", "cluster", "services"];
+    ["agreed", "longest-lease", "pair", "history", "nodes", "cluster", "services"];
 
 /// Settings from flags and environment variables. They take precedence over the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

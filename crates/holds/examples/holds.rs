@@ -65,27 +65,23 @@ fn run_chaos(options: &Options) -> Result<(), String> {
         nodes: options.get("--nodes"),
         addresses: options.get("--addresses"),
         faults: options.0.get("--only").iter().flat_map(|it| it.split(',')).map(fault).collect(),
-        skips_liveness: ["two holders", "token too small"].contains(&wanted.as_str()),
+        skips_liveness: wanted == "two holders",
     };
     let hours = |time: Time| time as f64 / (3600 * SECOND) as f64;
-    let (mut time, mut holds, mut tokens, mut recoveries) = (0, 0, 0, Vec::new());
+    let (mut time, mut holds, mut recoveries) = (0, 0, Vec::new());
     for seed in options.get("--seed").unwrap_or(0u64).. {
         let Chaos { world, recovery, .. } = Chaos::run(seed, &plan);
         if let Some(failure) = world.failure.filter(|it| it.contains(&wanted)) {
             return Err(format!("seed {seed} {failure}"));
         }
         time += world.now;
-        (holds, tokens) = (holds + world.tally.acquired, tokens + world.tally.tokens);
+        holds += world.tally.acquired;
         recoveries.push(recovery);
         if hours(time) >= options.get("--hours").unwrap_or(1.0) || world.is_tracing {
             break;
         }
     }
-    println!(
-        "{} worlds, {:.2} hours, {holds} holds, {tokens} tokens",
-        recoveries.len(),
-        hours(time)
-    );
+    println!("{} worlds, {:.2} hours, {holds} holds", recoveries.len(), hours(time));
     println!(
         "ms from the last fault until all are held (least, median, most): {}",
         spread(recoveries)
@@ -120,13 +116,13 @@ fn spread(mut times: Vec<Time>) -> String {
 
 fn measure() {
     println!("Lease 250 ms, delay 0.25 ms. Least, median and most of 200 trials, in ms.");
-    println!("{:36} {:20} {:20} until the token", "", "until the next hold", "without a holder");
+    println!("{:36} {:20} without a holder", "", "until the next hold");
     for (trials, is_planned) in [(&TAKEOVERS[..], false), (&MOVES[..], true)] {
         for trial in trials {
             let outcomes: Vec<Outcome> = (0..200).map(|seed| trial.run(seed)).collect();
             let of = |time: fn(&Outcome) -> Time| spread(outcomes.iter().map(time).collect());
             let gap = if is_planned { of(|it| it.gap) } else { "-".into() };
-            println!("{:36} {:20} {gap:20} {}", trial.name, of(|it| it.took), of(|it| it.token));
+            println!("{:36} {:20} {gap}", trial.name, of(|it| it.took));
         }
     }
     for (size, addresses) in [((3, 3), 1), ((3, 3), 20_480), ((55, 5), 1), ((55, 5), 5000)] {

@@ -27,8 +27,6 @@ pub enum HoldEvent {
     Deadline(Deadline),
     /// This node may have the address until the deadline. With its last holder, if that is known.
     Acquire(IpAddr, Option<Departure>),
-    /// The fencing token of an acquired address. `None`: it would need the other node of a pair.
-    Token(IpAddr, Option<u64>),
     /// Remove the address. [`Reason::NoMajority`] may follow another reason.
     Release(IpAddr, Release),
 }

@@ -71,4 +71,4 @@ pub use members::{EntryId, Members};
 pub use message::{Ack, CandidateMessage, Grant, Heartbeat, Recall, VoterMessage};
 pub use tie_breaker::{Agreement, Agreements, Router, Statement, Terms, TieBreaker};
 pub use time::{Instant, MAX_LEASE, Timing};
-pub use voter::{Limits, Voter, VoterInput, VoterOutput};
+pub use voter::{Voter, VoterInput, VoterOutput};

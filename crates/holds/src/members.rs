@@ -27,8 +27,6 @@ pub struct Members {
     pub voter_sets: Vec<BTreeSet<NodeId>>,
     /// Nodes that hold addresses, but have no vote.
     pub others: BTreeSet<NodeId>,
-    /// Greater than all fencing tokens under earlier lists, which new voters don't know.
-    pub first_token: u64,
 }
 
 impl Members {

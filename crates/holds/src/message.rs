@@ -70,8 +70,6 @@ pub struct Heartbeat {
     pub can_acquire: bool,
     /// The candidate has no address.
     pub is_spare: bool,
-    /// The greatest fencing token that the candidate knows.
-    pub token: u64,
 }
 
 /// The datagram that acknowledges a [`Heartbeat`].
@@ -82,6 +80,4 @@ pub struct Ack {
     pub sent_at: Instant,
     /// May be shorter than the heartbeat asked for.
     pub lease: Duration,
-    /// The voter will never report a smaller fencing token, even after a power cut.
-    pub token: u64,
 }

@@ -95,8 +95,6 @@ pub enum Hook {
 pub enum AddressInput {
     /// With the longest lease: a holder that is lost may have had the address that much longer.
     Acquire(HoldId, Option<Departure>, Duration),
-    /// `None`: this hold gets none.
-    Token(Option<u64>),
     Release(Release),
     /// Which other node has the address, as far as this one knows.
     Holder(Option<NodeId>),
@@ -133,8 +131,6 @@ pub struct Hold {
     /// The last holder, why it left, and when.
     pub previous: Option<(NodeId, Reason, Instant)>,
     pub added_at: Option<Instant>,
-    /// `None` until it is known whether there is one.
-    pub token: Option<Option<u64>>,
     pub release: Option<Release>,
 }
 
@@ -227,7 +223,6 @@ impl Address {
             (AddressInput::Acquire(id, departure, lease), Stage::Idle) => {
                 self.acquire(id, departure, lease, now)
             }
-            (AddressInput::Token(token), _) => self.hold.token = Some(token),
             (AddressInput::Release(release), Stage::Probing | Stage::Gaining) => {
                 self.hold.release = Some(release);
                 self.finish();

@@ -15,8 +15,8 @@ use crate::log_lines::LogEvent;
 use crate::sessions::{SessionOutput, Sessions};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Bidder, CandidateInput, Deadline, Echo, Fitness, HoldEvent, HoldInput, Instant, Limits,
-    Members, NodeId, Offer, OwnVote, Router, RouterFrame, RunId, Terms, Timing, Voter, VoterInput,
+    Bidder, CandidateInput, Deadline, Echo, Fitness, HoldEvent, HoldInput, Instant, Members,
+    NodeId, Offer, OwnVote, Router, RouterFrame, RunId, Terms, Timing, Voter, VoterInput,
 };
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
@@ -72,7 +72,7 @@ pub enum Output {
     Send(NodeId, PeerMessage, Route),
     Deadline(HoldSource, Deadline),
     /// Write this to disk, and report [`Input::Saved`].
-    Save(Limits),
+    Save(Duration),
     ToRouter(IpAddr, Router, RouterFrame),
     RouterFollows(IpAddr, Router),
     Address(IpAddr, Action),
@@ -94,7 +94,7 @@ pub struct CoreSettings {
     pub run: RunId,
     pub timing: [Timing; 2],
     /// What the voter has saved. `None` if Leases choose the holders.
-    pub limits: Option<Limits>,
+    pub saved_lease: Option<Duration>,
     /// With this many addresses, the node takes no more of Services.
     pub max_addresses: usize,
 }
@@ -162,9 +162,9 @@ pub fn probation(failures: u32) -> Duration {
 
 impl Core {
     pub fn new(settings: CoreSettings, now: Instant) -> Self {
-        let CoreSettings { me, run, timing, limits, max_addresses } = settings;
+        let CoreSettings { me, run, timing, saved_lease, max_addresses } = settings;
         Self {
-            sessions: limits.map(|limits| Sessions::new(me, run, timing[0], limits, now)),
+            sessions: saved_lease.map(|saved| Sessions::new(me, run, timing[0], saved, now)),
             timing,
             max_addresses,
             entries: BTreeMap::new(),
@@ -469,7 +469,7 @@ impl Core {
             SessionOutput::RouterFollows(address, router) => {
                 self.outputs.push_back(Output::RouterFollows(address, router))
             }
-            SessionOutput::Save(limits) => self.outputs.push_back(Output::Save(limits)),
+            SessionOutput::Save(lease) => self.outputs.push_back(Output::Save(lease)),
             SessionOutput::Holder(address, it) => {
                 let lease = self.longest_lease();
                 self.entries.entry(address).and_modify(|entry| entry.last_lease = lease);
@@ -501,7 +501,6 @@ impl Core {
                 let lease = self.longest_lease().max(last_lease.unwrap_or_default());
                 self.tell_address(ip, AddressInput::Acquire(self.last_hold, departure, lease), now);
             }
-            HoldEvent::Token(ip, token) => self.tell_address(ip, AddressInput::Token(token), now),
             HoldEvent::Release(ip, it) => self.tell_address(ip, AddressInput::Release(it), now),
         }
     }

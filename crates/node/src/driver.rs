@@ -20,10 +20,9 @@ use kube_vip_balancer::{FailingService, ForwarderHandle};
 use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
 use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
-use kube_vip_holds::{Instant, Limits, Members, NodeId, RunId};
+use kube_vip_holds::{Instant, Members, NodeId, RunId};
 use kube_vip_keeper::{FromKeeper, KeeperReloadError, MAX_NODE_ADDRESSES, ToKeeper};
 use kube_vip_keeper_client::KeeperClient;
-use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
 use log::{debug, warn};
@@ -35,8 +34,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The file in the state directory with the voter's [`Limits`].
-const LIMITS_FILE_NAME: &str = "limits";
+/// The file in the state directory with the longest lease that the voter may have acknowledged.
+const LEASE_FILE_NAME: &str = "longest-lease";
 /// Pause between attempts to write it.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the keeper may take to answer a ping, or to read the configuration file.
@@ -102,13 +101,13 @@ impl Node {
     ) -> Result<Rc<Self>, NodeError> {
         let (me, run) = (settings::node_id(&config.local.id), parts.run);
         // A voter that has lost its disk must expect that it has acknowledged any lease.
-        let limits = stored::read(&config.state_dir.join(LIMITS_FILE_NAME))
-            .unwrap_or(Limits { lease: settings::longest_lease(config), token: 0 });
+        let saved = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
+            .unwrap_or(settings::longest_lease(config));
         let core = CoreSettings {
             me: me.clone(),
             run,
             timing: settings::timing(config),
-            limits: (config.holder_choice != HolderChoice::Lease).then_some(limits),
+            saved_lease: (config.holder_choice != HolderChoice::Lease).then_some(saved),
             max_addresses: MAX_NODE_ADDRESSES,
         };
         let node = Rc::new(Self {
@@ -145,10 +144,8 @@ impl Node {
                 runtime::spawn(pair::keep_agreeing(node.clone()));
             }
         } else if config.holder_choice == HolderChoice::SingleNode {
-            // Its tokens grow even if the state directory was lost.
-            let first_token = wall_time().as_secs() << 21;
             let voter_sets = vec![[me].into()];
-            node.handle(Input::Members(Members { voter_sets, first_token, ..Members::default() }));
+            node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
         }
         Leases::start(&node, config)?;
         runtime::spawn(node.clone().drive());
@@ -388,7 +385,7 @@ impl Node {
             Output::RouterFollows(address, router) => {
                 self.pair.on_router_follows(self, address, router)
             }
-            Output::Save(limits) => drop(runtime::spawn(self.clone().save_limits(limits))),
+            Output::Save(lease) => drop(runtime::spawn(self.clone().save_lease(lease))),
             Output::Address(address, action) => match action {
                 Action::Keeper(order) => self.send_to_keeper(ToKeeper::Address(address, order)),
                 Action::Serve(true) => self.parts.balancer.start_serving(address),
@@ -408,22 +405,18 @@ impl Node {
     }
 
     /// A single node has granted nothing to another one, so it goes on without its disk.
-    async fn save_limits(self: Rc<Self>, limits: Limits) {
+    async fn save_lease(self: Rc<Self>, lease: Duration) {
         let config = self.config();
-        let path = config.state_dir.join(LIMITS_FILE_NAME);
-        if let Err(e) = stored::write(&path, &limits).await {
-            let is_shorter =
-                self.core().voter().is_some_and(|it| limits.lease < it.longest_lease());
+        let path = config.state_dir.join(LEASE_FILE_NAME);
+        if let Err(e) = stored::write(&path, &lease).await {
+            let is_shorter = self.core().voter().is_some_and(|it| lease < it.longest_lease());
             let file = path.clone();
-            let on_disk = runtime::run_blocking(move || stored::read::<Limits>(&file)).await;
-            if is_shorter && on_disk.is_ok_and(|it| it != Some(limits)) {
+            let on_disk = runtime::run_blocking(move || stored::read::<Duration>(&file)).await;
+            if is_shorter && on_disk.is_ok_and(|it| it != Some(lease)) {
                 return self.handle(Input::Saved(false));
             }
-            warn!(
-                "can't write {}: {e}. This node goes on, but may run out of fencing tokens",
-                path.display()
-            );
-            while config.has_cluster() && stored::write(&path, &limits).await.is_err() {
+            warn!("can't write {}: {e}. This node goes on", path.display());
+            while config.has_cluster() && stored::write(&path, &lease).await.is_err() {
                 runtime::sleep(SAVE_RETRY_INTERVAL).await;
             }
         }

@@ -1,7 +1,7 @@
 //! Runs the programs of `hooks` when an address comes to this node or leaves it, or can't come any
 //! more. The programs of one address run one after another.
 
-use crate::address::{AddressInput, Hold, Hook, Stage};
+use crate::address::{AddressInput, Hold, Hook};
 use crate::{Node, journal, log_lines};
 use kube_vip_config::{Hooks, VipConfig};
 use kube_vip_holds::NodeId;
@@ -18,10 +18,6 @@ use std::time::Duration;
 
 /// How much longer than the program's own timeout to wait for its result.
 const HOOK_GRACE_TIME: Duration = Duration::from_millis(100);
-
-/// How long to wait for a fencing token. It takes two heartbeats, unless the voters have used up
-/// those on their full disks.
-const TOKEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct HookQueues {
@@ -93,25 +89,19 @@ pub fn queue(node: &Rc<Node>, address: IpAddr, hook: Hook, hold: &Hold) {
         timeout: vip.hooks.timeout,
     };
     let place = node.hooks.update(address, |counts| counts.queued += 1).queued;
-    runtime::spawn(run(node.clone(), address, (hook, hold.clone()), place, program));
+    runtime::spawn(run(node.clone(), address, (hook, hold.id), place, program));
 }
 
 /// Runs a program after those that were queued before it.
 async fn run(
     node: Rc<Node>,
     address: IpAddr,
-    (hook, hold): (Hook, Hold),
+    (hook, hold): (Hook, HoldId),
     place: u64,
-    mut program: ProgramSpec,
+    program: ProgramSpec,
 ) {
     node.wait_for(|| (node.hooks.update(address, |_| {}).finished + 1 == place).then_some(()))
         .await;
-    let token = match hook {
-        Hook::Gained => wait_for_token(&node, address, hold.id).await,
-        Hook::Losing | Hook::Lost => hold.token.flatten(),
-        Hook::Gaining | Hook::Unable => None,
-    };
-    program.variables.extend(token.map(|token| ("fencing_token".to_owned(), token.to_string())));
     let (started, key, name) = (now(), hook.key(), program.command[0].clone());
     // The process that runs the program may hang. The address must not wait for it.
     let limit = program.timeout + HOOK_GRACE_TIME;
@@ -126,23 +116,8 @@ async fn run(
         }
     }
     node.hooks.update(address, |counts| counts.finished += 1);
-    node.handle_address(address, AddressInput::HookEnded(hook, hold.id));
+    node.handle_address(address, AddressInput::HookEnded(hook, hold));
     node.notify_change();
-}
-
-/// Waits for the fencing token of a hold. `None` if there is none, or if the address leaves first.
-///
-/// Storage that remembers the greatest token can refuse an earlier holder that is still running, for
-/// example on a machine that was frozen.
-pub async fn wait_for_token(node: &Node, address: IpAddr, hold: HoldId) -> Option<u64> {
-    let find_token = || match node.core().address(address).filter(|it| it.hold.id == hold) {
-        Some(it) if it.hold.token.is_none() && it.stage == Stage::Held => None,
-        ended => Some(ended.and_then(|it| it.hold.token?)),
-    };
-    runtime::timeout(TOKEN_TIMEOUT, node.wait_for(find_token)).await.unwrap_or_else(|_| {
-        warn!("{address}: no fencing token within {} s", TOKEN_TIMEOUT.as_secs());
-        None
-    })
 }
 
 /// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.

@@ -2,8 +2,8 @@
 
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Candidate, CandidateInput, CandidateOutput, HoldEvent, Instant, Limits, Members, NodeId,
-    Router, RouterFrame, RunId, Timing, Voter, VoterInput, VoterOutput,
+    Candidate, CandidateInput, CandidateOutput, HoldEvent, Instant, Members, NodeId, Router,
+    RouterFrame, RunId, Timing, Voter, VoterInput, VoterOutput,
 };
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use std::time::Duration;
 pub enum SessionOutput {
     Send(NodeId, PeerMessage, Route),
     Hold(HoldEvent),
-    Save(Limits),
+    Save(Duration),
     ToRouter(IpAddr, Router, RouterFrame),
     RouterFollows(IpAddr, Router),
     /// The other node that has the address.
@@ -30,7 +30,7 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    pub fn new(me: NodeId, run: RunId, timing: Timing, saved: Limits, now: Instant) -> Self {
+    pub fn new(me: NodeId, run: RunId, timing: Timing, saved: Duration, now: Instant) -> Self {
         let mut candidate = Candidate::new(me.clone(), run, timing);
         candidate.handle(CandidateInput::Connected(me.clone()), now);
         let (voter, max_lease) = (Voter::new(run, saved, now), timing.spare_lease());
@@ -140,7 +140,7 @@ impl Sessions {
                 self.send(to, PeerMessage::Voter(it), Route::Connection, now)
             }
             VoterOutput::Ack(to, ack) => self.send(to, PeerMessage::Ack(ack), ack_route, now),
-            VoterOutput::Save(limits) => self.outputs.push_back(SessionOutput::Save(limits)),
+            VoterOutput::Save(lease) => self.outputs.push_back(SessionOutput::Save(lease)),
             VoterOutput::Holder(address, holder) => {
                 let other = holder.filter(|id| *id != self.me);
                 self.outputs.push_back(SessionOutput::Holder(address, other));

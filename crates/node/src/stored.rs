@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn all_files_of_the_state_directory_are_frozen() {
-        check::<kube_vip_holds::Limits>("state-limits");
+        check::<std::time::Duration>("state-longest-lease");
         check::<kube_vip_cluster::history::History>("state-history");
         check::<crate::pair::Saved>("state-pair");
         frozen::check_type::<kube_vip_config::LastConfig>("state-last-config");

@@ -1,8 +1,8 @@
 //! `runs`: a systemd unit that runs only on the node with the address.
 //!
 //! ```text
-//! kill ─▶ wait for the address ─▶ get its fencing token ─▶ start ─▶ watch ─▶ stop or kill ─┐
-//!                 ▲────────────────────────────────────────────────────────────────────────┘
+//! kill ─▶ wait for the address ─▶ start ─▶ watch ─▶ stop or kill ─┐
+//!                 ▲───────────────────────────────────────────────┘
 //! ```
 //!
 //! The [`Stage`] of its address says when it should run, and the [`Supervisor`] decides what to do.
@@ -12,7 +12,7 @@ use crate::address::{AddressInput, Stage};
 use crate::fitness::{Obstacle, Scope};
 use crate::unit_parts::{COMMAND_TIMEOUT, UnitError, WholeUnit};
 use crate::unit_supervisor::{Supervisor, UnitAction, UnitInput};
-use crate::{Node, ProgramRunner, hooks};
+use crate::{Node, ProgramRunner};
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_keeper::HoldId;
 use kube_vip_sys::capabilities::UserLogin;
@@ -209,19 +209,13 @@ impl Manager<'_> {
 
     /// Starts the unit, unless the address leaves first.
     async fn start(&self, whole: &mut WholeUnit<'_>, hold: HoldId) -> UnitInput {
-        let Self { node, address, unit, .. } = *self;
+        let Self { address, unit, .. } = *self;
         let mut result = whole.prepare().await;
-        let token = hooks::wait_for_token(node, address, hold).await;
         runtime::sleep(OLD_HOLDER_KILL_TIME).await;
         if !self.may_start(hold) {
             return self.next_order().await;
         }
         self.set_started(true);
-        let file = node.config().control_socket.with_file_name(format!("{address}.env"));
-        let variable = token.map(|token| format!("KUBE_VIP_FENCING_TOKEN={token}\n"));
-        if let Err(e) = std::fs::write(&file, variable.unwrap_or_default()) {
-            warn!("can't write {}: {e}. {unit} doesn't get its fencing token", file.display());
-        }
         if result.is_ok() {
             info!("{address}: starting {unit}");
             result = whole.start().await;

@@ -15,8 +15,6 @@ const MAX_CORDONED_NODES: usize = 32;
 /// The result of all log entries up to a certain one. It is the same on every member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// The term of the first leader, which comes from the clock. 0 until it has written an entry.
-    pub first_term: u64,
     pub cordoned: BTreeSet<NodeId>,
     /// The last handover of each address, or of the first one of each group.
     pub handovers: BTreeMap<IpAddr, Handover>,
@@ -46,9 +44,6 @@ impl ClusterState {
 
     /// Applies the next log entry.
     pub fn apply_entry(&mut self, entry: &LogEntry) {
-        if self.first_term == 0 {
-            self.first_term = entry.log_id.leader_id.term;
-        }
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(command) => self.apply_command(&entry.log_id, command.clone()),
@@ -117,6 +112,6 @@ mod tests {
         assert_eq!((state.handovers.len(), &state.cordoned), (0, &[node("b")].into()));
         let list = BTreeMap::from([(node("a"), ())]).into();
         state.apply_entry(&LogEntry { log_id: id(3), payload: EntryPayload::Membership(list) });
-        assert_eq!((state.cordoned.len(), state.first_term), (0, 3));
+        assert_eq!(state.cordoned.len(), 0);
     }
 }

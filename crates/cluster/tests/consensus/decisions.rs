@@ -1,34 +1,9 @@
-//! Configurations, fencing tokens, and nodes whose disks are full.
+//! Configurations, and nodes whose disks are full.
 
 use crate::world::{ADDRESS, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::ClusterCommand;
 use kube_vip_status::NodeRole;
 use std::time::Duration;
-
-#[test]
-fn each_list_of_members_begins_with_a_greater_token() {
-    let mut world = three();
-    let token = |world: &World, name| world.agree(name).members().first_token;
-    let first = token(&world, "a");
-    assert!(first > 0 && first < 1 << 53, "{first}");
-    world.write("a", hand_over(ADDRESS, "b")).unwrap();
-    world.kill("abc");
-    world.start("abc", "abc");
-    let (leader, _) = world.until_leader();
-    world.write(&leader, hand_over(ADDRESS, "c")).unwrap();
-    assert_eq!(["a", "b", "c"].map(|name| token(&world, name)), [first; 3], "the list is the same");
-
-    let mut last = first;
-    for list in ["ab", "abc"] {
-        for name in ["a", "b", "c"] {
-            world.agree(name).set_configured_members(ids(list));
-        }
-        world.until_members(list, list);
-        assert_eq!(token(&world, "a"), token(&world, "b"));
-        assert!(token(&world, "a") >= last + (1 << 16), "{list}");
-        last = token(&world, "a");
-    }
-}
 
 #[test]
 fn a_node_whose_disk_is_full_learns_decisions_and_sends_commands() {

@@ -4,7 +4,7 @@
 
 mod cluster; // elections, writes, lost members, changes of the member list
 mod damaged; // damaged frames
-mod decisions; // configurations, fencing tokens, and nodes whose disks are full
+mod decisions; // configurations, and nodes whose disks are full
 mod recovery; // `kube-vip node recover`
 mod store; // openraft's own test suite, crashes and damaged files
 mod voters; // nodes that find each other, of which some vote

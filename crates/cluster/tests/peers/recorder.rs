@@ -45,7 +45,7 @@ impl<T: Fn(String)> PeerHandler for Recorder<T> {
                 format!("{peer} note {}", session.0)
             }
             PeerEvent::Message(PeerMessage::Ack(ack), route) => {
-                format!("{peer} ack {} by {route:?}", ack.token)
+                format!("{peer} ack {} by {route:?}", ack.session.0)
             }
             PeerEvent::Message(..) => format!("{peer} other"),
         });
@@ -87,8 +87,8 @@ pub fn note(number: u64) -> PeerMessage {
 
 /// A message that may be a datagram.
 pub fn ack(number: u64) -> PeerMessage {
-    let (session, sent_at, lease) = (SessionId(1), Instant::default(), Duration::ZERO);
-    PeerMessage::Ack(Ack { session, sent_at, lease, token: number })
+    let (session, sent_at, lease) = (SessionId(number), Instant::default(), Duration::ZERO);
+    PeerMessage::Ack(Ack { session, sent_at, lease })
 }
 
 /// Returns a frame of a node without a secret.

@@ -6,7 +6,7 @@
 use crate::{FIRST, FIT, members, name, number};
 use kube_vip_holds::{
     Ack, Candidate, CandidateInput, CandidateMessage, CandidateOutput, Fitness, Heartbeat,
-    HoldEvent, HoldInput, Instant, Limits, Offer, RunId, Timing, Voter, VoterInput, VoterMessage,
+    HoldEvent, HoldInput, Instant, Offer, RunId, Timing, Voter, VoterInput, VoterMessage,
     VoterOutput,
 };
 use std::collections::{HashSet, VecDeque};
@@ -15,7 +15,6 @@ use std::time::Duration;
 
 /// The voter's node. The candidates are 0 and 1.
 const VOTER: usize = 2;
-const LIMITS: Limits = Limits { lease: TIMING.lease, token: u64::MAX };
 const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(20),
     spare_heartbeat: Duration::from_millis(20),
@@ -102,7 +101,7 @@ pub fn explore(ticks: u8, faults: u8) -> Result<Explored, String> {
 }
 
 fn start_voter(run: u8, now: Instant) -> Voter {
-    let mut voter = Voter::new(RunId([u64::from(run) << 32, 0]), LIMITS, now);
+    let mut voter = Voter::new(RunId([u64::from(run) << 32, 0]), TIMING.lease, now);
     voter.handle(VoterInput::Members(members(0, 2, &[&[VOTER]])), now);
     voter
 }
@@ -239,9 +238,7 @@ impl State {
                 CandidateOutput::Hold(HoldEvent::Deadline(it)) => side.fence = it.until,
                 CandidateOutput::Hold(HoldEvent::Acquire(..)) => side.is_present = true,
                 CandidateOutput::Hold(HoldEvent::Release(..)) => side.is_releasing = true,
-                CandidateOutput::Hold(HoldEvent::Token(..))
-                | CandidateOutput::ToRouter(..)
-                | CandidateOutput::RouterFollows(..) => {}
+                CandidateOutput::ToRouter(..) | CandidateOutput::RouterFollows(..) => {}
             }
         }
     }

@@ -22,8 +22,6 @@ pub struct Outcome {
     pub took: Time,
     /// From the last removal to the acquisition.
     pub gap: Time,
-    /// From the acquisition to its token.
-    pub token: Time,
     pub moves: usize,
     pub previous: Option<Departure>,
 }
@@ -113,7 +111,6 @@ impl Trial {
             old_holder,
             took: acquired.at - start,
             gap: acquired.at.saturating_sub(world.last_removed),
-            token: world.last_token.checked_sub(acquired.at).expect("the new holder gets a token"),
             moves: world.acquired.len(),
             previous: acquired.previous.clone(),
         }

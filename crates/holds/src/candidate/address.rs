@@ -66,12 +66,7 @@ impl Address {
     }
 
     /// Returns true if a majority grants the address now, without a recall that `counts`.
-    pub fn is_granted(
-        &self,
-        quorum: Quorum,
-        outlook: &Outlook,
-        counts: fn(&Recall) -> bool,
-    ) -> bool {
+    fn is_granted(&self, quorum: Quorum, outlook: &Outlook, counts: fn(&Recall) -> bool) -> bool {
         let agrees = |voter: &NodeId| {
             let grant = self.grants.get(voter).filter(|_| outlook.fresh.contains(voter));
             grant.is_some_and(|grant| !grant.recall.as_ref().is_some_and(counts))

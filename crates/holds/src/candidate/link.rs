@@ -18,8 +18,6 @@ pub(super) struct Link {
     pub acked_at: Instant,
     /// The lease in the newest acknowledgement.
     lease: Option<Duration>,
-    /// The greatest fencing token that the voter has acknowledged.
-    pub token: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -62,7 +60,6 @@ impl Link {
             self.valid_until = self.valid_until.max(ack.sent_at + lease * 4 / 5);
             self.acked_at = ack.sent_at;
             self.lease = Some(lease);
-            self.token = self.token.max(ack.token);
         }
     }
 }

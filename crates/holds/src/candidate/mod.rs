@@ -6,7 +6,6 @@ mod link;
 mod router;
 mod sweep;
 mod ties;
-mod tokens;
 
 use crate::{
     Ack, CandidateMessage, Deadline, Grant, Heartbeat, HoldEvent, HoldInput, Instant, Members,
@@ -22,7 +21,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 use sweep::Sweep;
 use ties::Tie;
-use tokens::Tokens;
 
 /// While heartbeats aren't answered, this many are sent in the time of one.
 const REPEATS_PER_HEARTBEAT: u32 = 8;
@@ -107,7 +105,6 @@ pub struct Candidate {
     /// When the next frame for a router is due.
     next_frame: Instant,
     fence: Fence,
-    tokens: Tokens,
     outlook: Outlook,
     last_heartbeat: Instant,
     pace: Pace,
@@ -173,7 +170,6 @@ impl Candidate {
             write_budget: WriteBudget::default(),
             next_frame: Instant::NEVER,
             fence: Fence::default(),
-            tokens: Tokens::default(),
             outlook: Outlook::default(),
             last_heartbeat: Instant::default(),
             pace: Pace::Regular,
@@ -185,7 +181,6 @@ impl Candidate {
     }
 
     pub fn handle(&mut self, input: CandidateInput, now: Instant) {
-        let is_ack = matches!(input, CandidateInput::Ack(..));
         let could_acquire = (self.can_acquire(), self.could_break_a_tie());
         self.record_input(input, now);
         self.update_outlook(now);
@@ -196,10 +191,6 @@ impl Candidate {
         self.greet_voters();
         self.next_frame = self.use_routers(now);
         self.extend_deadline();
-        // Only an acknowledgement advances tokens, and thousands may be pending.
-        if is_ack {
-            self.issue_tokens();
-        }
         if (self.can_acquire(), self.could_break_a_tie()) != could_acquire {
             self.pace = Pace::AtOnce;
         }
@@ -251,7 +242,6 @@ impl Candidate {
                 let Some(link) = self.links.get_mut(&voter) else { return };
                 if ack.sent_at <= self.last_heartbeat {
                     link.handle_ack(&ack);
-                    self.tokens.observe(link.token, &self.members);
                 }
             }
             CandidateInput::Hold(HoldInput::Offer(id, offer)) => self.record_offer(id, offer),
@@ -322,7 +312,6 @@ impl Candidate {
                 self.changed.extend(self.groups.get(&id).into_iter().flatten());
             }
             address.finish_release();
-            self.tokens.cancel(id);
             *self.address_mut(id) = address;
         }
     }
@@ -451,22 +440,17 @@ impl Candidate {
         // A copy of this machine would have the tie-breaker, too.
         let tie_broken_by = tie_broken_by.filter(|_| self.own_vote == OwnVote::Counts);
         let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
-        let by_voters = Quorum { tie_broken_by: None, ..keeping };
-        let needs_tie = (has_tie || cohort.tie.is_some())
-            && !address.is_granted(by_voters, &self.outlook, |_| false);
         if let Some(release) = address.find_release(keeping, &self.outlook) {
             address.start_release(release.reason);
-            self.tokens.cancel(id);
             self.emit(HoldEvent::Release(id, release));
         } else if address.should_acquire(acquiring, &self.outlook)
             && !self.outlook.disputed.contains(&id)
         {
             address.state = AddressState::Acquired;
-            // Hooks and units wait for the token. Addresses that come later share the heartbeats.
-            if self.tokens.is_idle() {
+            // The first deadline rests on a spare's heartbeat, which may be old.
+            if self.is_spare() {
                 self.pace = Pace::AtOnce;
             }
-            self.tokens.request(id, now);
             let deadline = self.fence.tighten_to(self.hold_limit(&cohort));
             self.emit_deadline(deadline);
             let previous = address.previous(&self.outlook, now);
@@ -474,9 +458,6 @@ impl Candidate {
                 self.prove_router(id, now);
             }
             self.emit(HoldEvent::Acquire(id, previous));
-        }
-        if needs_tie && self.tokens.cancel(id) {
-            self.emit(HoldEvent::Token(id, None));
         }
         if was_held != address.is_held() {
             self.changed.extend(self.groups.get(&id).into_iter().flatten());
@@ -544,18 +525,6 @@ impl Candidate {
         self.outputs.push_back(CandidateOutput::Hold(event));
     }
 
-    fn issue_tokens(&mut self) {
-        let read_at = self.keeping.quorum_value(|voter| Some(self.links.get(voter)?.acked_at));
-        let written = self.keeping.quorum_value(|voter| Some(self.links.get(voter)?.token));
-        let highest = self.tokens.highest();
-        for (id, token) in self.tokens.advance(read_at.unwrap_or_default(), written.unwrap_or(0)) {
-            self.emit(HoldEvent::Token(id, Some(token)));
-        }
-        if self.tokens.highest() != highest {
-            self.pace = Pace::AtOnce;
-        }
-    }
-
     /// Returns the voters that can do without this heartbeat of a holder. So the others take turns,
     /// and an idle holder only talks to a majority at a time.
     fn resting_voters(&self, now: Instant) -> BTreeSet<NodeId> {
@@ -598,7 +567,6 @@ impl Candidate {
                 members_version: self.members.version.clone(),
                 can_acquire: can_acquire || own_is_enough && *voter == self.node,
                 is_spare,
-                token: self.tokens.highest(),
             };
             let is_repeat = link.acked_at < link.sent_at && link.acked_at <= overdue;
             link.sent_at = now;

@@ -13,7 +13,6 @@ use crate::{
 };
 use holders::Holders;
 use ledger::Ledger;
-pub use ledger::Limits;
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -44,9 +43,9 @@ pub enum VoterInput {
     Exited(RunId),
     /// The newest list that this node has stored.
     Members(Members),
-    /// The limits of the last [`VoterOutput::Save`] are on disk.
+    /// The lease of the last [`VoterOutput::Save`] is on disk.
     Saved,
-    /// They couldn't be written, and the disk certainly has the earlier ones.
+    /// It couldn't be written, and the disk certainly has the earlier one.
     NotSaved,
     Timeout,
 }
@@ -56,8 +55,8 @@ pub enum VoterInput {
 pub enum VoterOutput {
     Message(NodeId, VoterMessage),
     Ack(NodeId, Ack),
-    /// Write this to disk, and retry until it works. Other outputs don't wait for it.
-    Save(Limits),
+    /// Write this lease to disk, and retry until it works. Other outputs don't wait for it.
+    Save(Duration),
     /// [`Voter::holder`] has changed.
     Holder(IpAddr, Option<NodeId>),
 }
@@ -91,12 +90,11 @@ struct Granted {
 impl Voter {
     /// Creates a voter, which acknowledges nothing until it has a list of members.
     ///
-    /// `saved` comes from its disk. If that was lost, it needs the longest lease in use, and
-    /// fencing tokens may repeat until the next [`Members::first_token`].
-    pub fn new(run: RunId, saved: Limits, now: Instant) -> Self {
+    /// `saved` is the lease on its disk. If that was lost, it needs the longest lease in use.
+    pub fn new(run: RunId, saved: Duration, now: Instant) -> Self {
         Self {
             members: Members::default(),
-            quiet_until: Some(now + saved.lease),
+            quiet_until: Some(now + saved),
             newcomers: BTreeSet::new(),
             ledger: Ledger::new(saved),
             last_session: SessionId(run.0[0]),
@@ -223,7 +221,7 @@ impl Voter {
         if session.term.is_none() && now > session.heard_at + heartbeat.lease {
             return self.end_session(run, now, now);
         }
-        let Limits { lease, token } = self.ledger.admit(heartbeat.lease, heartbeat.token);
+        let lease = self.ledger.admit(heartbeat.lease);
         // Such a node may not hear anything, and would then never return its grants.
         let is_blocking = heartbeat.is_spare
             && !heartbeat.can_acquire
@@ -234,12 +232,12 @@ impl Voter {
         if is_blocking {
             return;
         }
-        let ack = Ack { session: session.id, sent_at: heartbeat.sent_at, lease, token };
+        let ack = Ack { session: session.id, sent_at: heartbeat.sent_at, lease };
         self.outputs.push_back(VoterOutput::Ack(from, ack));
         for address in mem::take(&mut session.successions) {
             self.review_address(address, Some(run), now);
         }
-        self.update_limits();
+        self.save_longest_lease();
     }
 
     fn connected_session(&mut self, node: &NodeId) -> Option<(RunId, &mut Session)> {
@@ -373,7 +371,7 @@ impl Voter {
         }
     }
 
-    fn update_limits(&mut self) {
+    fn save_longest_lease(&mut self) {
         let leases = self.sessions.values().filter_map(|session| Some(session.term?.lease));
         if let Some(longest) = leases.max().filter(|_| !self.is_quiet()) {
             // The others may need a longer lease when they are back, and the disk may be full then.

@@ -87,7 +87,7 @@ fn the_lease_changes_to_3_s_and_back() {
             world.run_for(5 * SECOND);
         }
         expect_releases(&world, 0);
-        assert!(world.machines.iter().all(|it| it.limits.lease == it.timing.spare_lease()));
+        assert!(world.machines.iter().all(|it| it.saved_lease == it.timing.spare_lease()));
     }
 }
 
@@ -223,7 +223,7 @@ fn becoming_a_holder_or_a_spare_costs_no_session() {
         }
         world.run_for(8 * SECOND);
         for machine in &mut world.machines {
-            assert_eq!(machine.limits.lease, machine.timing.lease);
+            assert_eq!(machine.saved_lease, machine.timing.lease);
             machine.is_disk_full = is_disk_full;
         }
         world.tally = Default::default();

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
-const LIMITS: Limits = Limits { lease: Duration::from_secs(1), token: 0 };
+const SAVED_LEASE: Duration = Duration::from_secs(1);
 const HOLDING: Bid = Bid {
     fitness: Fitness::Fit,
     anchor: address(0),
@@ -64,7 +64,7 @@ impl Forger {
     }
 
     fn duration(&mut self) -> Duration {
-        let (any, usual) = (Duration::from_nanos(self.number()), LIMITS.lease);
+        let (any, usual) = (Duration::from_nanos(self.number()), SAVED_LEASE);
         self.random.pick(&[any, usual, usual, Duration::MAX])
     }
 
@@ -110,10 +110,7 @@ impl Forger {
 
     fn members(&mut self) -> Members {
         let sets: [&[&[usize]]; 5] = [&[], &[&[]], &[&[1]], &[&[0, 1, 2]], &[&[0], &[0, 1]]];
-        Members {
-            first_token: self.number(),
-            ..members(self.random.below(2), 4, self.random.pick(&sets))
-        }
+        Members { ..members(self.random.below(2), 4, self.random.pick(&sets)) }
     }
 
     fn for_voter(&mut self) -> VoterInput {
@@ -148,7 +145,6 @@ impl Forger {
             members_version: self.members().version,
             can_acquire: self.random.percent(80),
             is_spare: self.random.percent(50),
-            token: self.number(),
         }
     }
 
@@ -171,8 +167,8 @@ impl Forger {
                 let sent_at = self
                     .instant()
                     .min(last_heartbeat + self.random.pick(&[Duration::ZERO, Duration::MAX]));
-                let (session, lease, token) = (self.session(), self.duration(), self.number());
-                return CandidateInput::Ack(from, Ack { session, sent_at, lease, token });
+                let (session, lease) = (self.session(), self.duration());
+                return CandidateInput::Ack(from, Ack { session, sent_at, lease });
             }
             60..66 => {
                 let grants =
@@ -191,7 +187,7 @@ fn a_voter_survives_any_input() {
     let mut grants = 0;
     for seed in 0..20 {
         let mut forger = Forger::new(seed);
-        let mut voter = Voter::new(forger.run(), LIMITS, forger.now);
+        let mut voter = Voter::new(forger.run(), SAVED_LEASE, forger.now);
         for _ in 0..5000 {
             forger.now += MILLISECOND * forger.random.below(20) as u32;
             voter.handle(forger.for_voter(), forger.now);
@@ -254,12 +250,12 @@ struct Target {
 
 impl Target {
     fn new() -> Self {
-        let voter = Voter::new(RunId([0, 0]), LIMITS, Instant::default());
-        let now = Instant::default() + LIMITS.lease;
+        let voter = Voter::new(RunId([0, 0]), SAVED_LEASE, Instant::default());
+        let now = Instant::default() + SAVED_LEASE;
         let mut target = Self { voter, now, session: SessionId(0), grants: 0, writes: 0 };
         target.handle(VoterInput::Members(members(0, 1, &[&[0]])));
         target.greet(0, Vec::new());
-        target.renew(0);
+        target.renew();
         target
     }
 
@@ -289,8 +285,8 @@ impl Target {
         self.handle(VoterInput::Message(name(0), hello));
     }
 
-    fn renew(&mut self, token: u64) {
-        let (session, sent_at, lease) = (self.session, self.now, LIMITS.lease);
+    fn renew(&mut self) {
+        let (session, sent_at, lease) = (self.session, self.now, SAVED_LEASE);
         let heartbeat = Heartbeat {
             session,
             sent_at,
@@ -298,7 +294,6 @@ impl Target {
             members_version: None,
             can_acquire: true,
             is_spare: true,
-            token,
         };
         self.handle(VoterInput::Heartbeat(name(0), heartbeat));
     }
@@ -335,7 +330,7 @@ fn grants_that_are_never_returned_and_past_holders_are_limited() {
         target.bid(number, None);
         // Bidding windows end with time.
         target.now += MILLISECOND;
-        target.renew(0);
+        target.renew();
     });
 }
 
@@ -353,16 +348,8 @@ fn a_long_hello_is_limited() {
 fn the_sessions_of_a_node_are_limited() {
     Target::new().expect_bound(100, |target, run| {
         target.greet(run.into(), vec![(address(0), HOLDING)]);
-        target.renew(0);
+        target.renew();
     });
-}
-
-#[test]
-fn the_greatest_token_is_written_once() {
-    let mut target = Target::new();
-    target.writes = 0;
-    (0..10).for_each(|_| target.renew(u64::MAX));
-    assert_eq!(target.writes, 1, "spins");
 }
 
 #[test]

@@ -34,12 +34,11 @@ fn a_calm_pair_leaves_the_router_alone() {
 fn the_spare_takes_over_within_two_leases_and_a_knock() {
     for seed in 0..10 {
         let (mut world, holder, spare) = pair(seed);
-        let tokens = world.tally.tokens;
         world.cut_power(holder);
         world.run_for(560 * MS);
         assert_eq!(world.holder(FIRST), Some(spare), "too slow");
         world.run_for(10 * SECOND);
-        assert_eq!((world.released.len(), world.tally.tokens), (0, tokens));
+        assert_eq!(world.released.len(), 0);
     }
 }
 

@@ -78,21 +78,6 @@ fn one_of_two_addresses_loses_a_voter_unnoticed() {
 }
 
 #[test]
-fn the_only_voter_is_replaced_by_one_that_knows_no_token() {
-    let mut world = scene((3, 1));
-    world.isolate(1);
-    for handover in 1..5 {
-        world.set_offer(handover as usize % 2 * 2, FIRST, Some(Offer { handover, ..FIT }));
-        world.run_for(SECOND);
-    }
-    for (version, voters) in [(1, &[0, 1][..]), (2, &[1])] {
-        (0..3).for_each(|node| world.set_members(node, members(version, 3, &[voters])));
-        world.run_for(2 * SECOND);
-    }
-    assert_eq!((world.holder(FIRST), world.tally.tokens), (Some(1), 5));
-}
-
-#[test]
 fn a_former_voter_restarts_and_has_no_list_yet() {
     let mut world = scene((3, 1));
     world.set_fitness(0, Fitness::Unable);

@@ -2,14 +2,14 @@
 
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, Reason};
-use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS};
+use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS, cluster};
 use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, address};
 
 #[test]
 fn a_takeover_needs_one_lease() {
     for (trial, seed) in TAKEOVERS.iter().flat_map(|it| (0..10).map(move |seed| (it, seed))) {
         let outcome = trial.run(seed);
-        assert!(outcome.took <= 251 * MS && outcome.token <= 101 * MS, "too slow: {}", trial.name);
+        assert!(outcome.took <= 251 * MS, "too slow: {}", trial.name);
         assert_eq!(outcome.moves, 1, "needless move: {}", trial.name);
     }
 }
@@ -72,15 +72,30 @@ fn a_node_that_hears_no_majority_repeats_no_faster_than_eight_times() {
 }
 
 #[test]
-fn tokens_never_wait_for_a_disk() {
+fn moves_never_wait_for_a_disk() {
     let mut world = scene((3, 3));
     world.set_fitness(2, Fitness::Unable);
-    for handover in 1..=700 {
-        // The reserve has to last for a while, whenever the disks get full.
-        world.machines.iter_mut().for_each(|it| it.is_disk_full = handover % 110 > 10);
+    world.machines.iter_mut().for_each(|it| it.is_disk_full = true);
+    for handover in 1..=20 {
         world.set_offer(handover as usize % 2, FIRST, Some(Offer { handover, ..FIT }));
         world.run_for(105 * MS);
-        assert_eq!(world.tally.tokens, handover, "too slow");
+        assert_eq!(world.holder(FIRST), Some(handover as usize % 2), "too slow");
     }
-    assert!(world.tally.writes <= 3 * 6, "too much: {:?}", world.tally);
+}
+
+#[test]
+fn a_new_holder_sends_a_heartbeat_at_once() {
+    for seed in 0..10 {
+        let mut world = cluster(seed, (3, 3), 1, |_, _| Some(FIT));
+        let next = (world.holder(FIRST).expect("a holder") + 1) % 3;
+        world.acquired.clear();
+        world.set_offer(next, FIRST, Some(Offer { handover: 1, ..FIT }));
+        while world.acquired.is_empty() {
+            world.run_for(MS / 10);
+        }
+        let before = world.tally.datagrams;
+        world.run_for(2 * MS);
+        // The heartbeats themselves may have left already.
+        assert!(world.tally.datagrams >= before + 2, "too slow: seed {seed}");
+    }
 }

@@ -179,9 +179,8 @@ impl LeaseClaim {
             .is_some_and(|seen| seen.is_mine && (seen.record.holder.is_some() || seen.version == 0))
     }
 
-    /// The version that this run wrote last, if the Lease names it.
-    pub fn own_version(&self) -> Option<ResourceVersion> {
-        self.seen.as_ref().filter(|seen| self.is_mine() && seen.version > 0).map(|s| s.version)
+    pub fn is_mine_and_exists(&self) -> bool {
+        self.is_mine() && self.seen.as_ref().is_some_and(|seen| seen.version > 0)
     }
 
     pub fn holder(&self) -> Option<&str> {

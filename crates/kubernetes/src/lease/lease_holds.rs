@@ -165,14 +165,14 @@ impl LeaseHolds {
         if std::mem::replace(&mut self.deadline, deadline) != deadline {
             self.events.push_back(HoldEvent::Deadline(deadline));
         }
-        // The API server's numbers grow with each write, even if somebody deletes the Lease.
-        let Some(token) = self.claim.own_version() else { return };
+        if !self.claim.is_mine_and_exists() {
+            return;
+        }
         for (ip, address) in &mut self.addresses {
             if address.hold == Hold::Absent && address.obstacle().is_none() {
                 address.hold = Hold::Acquired;
                 let departure = address.departure(now, &self.me, self.claim.last_holder());
                 self.events.push_back(HoldEvent::Acquire(*ip, departure));
-                self.events.push_back(HoldEvent::Token(*ip, Some(token)));
             }
         }
     }

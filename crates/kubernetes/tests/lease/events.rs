@@ -101,16 +101,11 @@ fn departures(events: Vec<HoldEvent>) -> Vec<Option<Departure>> {
 }
 
 #[test]
-fn one_deadline_comes_first_and_a_token_after_each_address() {
-    use HoldEvent::{Acquire, Deadline, Token};
+fn one_deadline_comes_first() {
+    use HoldEvent::{Acquire, Deadline};
     let (mut pair, events) = Pair::start();
     assert!(matches!(events[0], Deadline(deadline) if deadline.is_fenced), "{events:?}");
-    let rest = [
-        Acquire(FIRST, None),
-        Token(FIRST, Some(1)),
-        Acquire(SECOND, None),
-        Token(SECOND, Some(1)),
-    ];
+    let rest = [Acquire(FIRST, None), Acquire(SECOND, None)];
     assert_eq!(events[1..], rest);
     assert!(matches!(pair.next_events(A)[..], [Deadline(_)]), "a renewal is one event");
     for node in &pair.nodes {

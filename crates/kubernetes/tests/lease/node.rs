@@ -146,7 +146,6 @@ impl Node {
                     present.leaves.get_or_insert(now + takes * MS);
                 }
             }
-            HoldEvent::Token(..) => {}
         }
         Vec::new()
     }

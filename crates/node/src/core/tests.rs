@@ -76,7 +76,7 @@ impl Scene {
                 me: id(node),
                 run: RunId([node as u64, 7]),
                 timing: [TIMING; 2],
-                limits: Some(Limits { lease: TIMING.spare_lease(), token: 0 }),
+                saved_lease: Some(TIMING.spare_lease()),
                 max_addresses: 3,
             };
             let mut core = Core::new(settings, now);

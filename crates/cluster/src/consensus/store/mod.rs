@@ -184,7 +184,7 @@ impl RaftStore {
     /// Returns the newest list of members for holds. It is empty until the log has caught up,
     /// because the lists in it are outdated before.
     pub fn members(&self) -> Members {
-        let AppliedState { members, state, .. } = self.decisions();
+        let AppliedState { members, .. } = self.decisions();
         let lists = self.newest_membership().into_iter().chain([members]);
         let newest = lists.max_by_key(|list| list.log_id().clone()).unwrap_or_default();
         let Some(id) = newest.log_id().as_ref().filter(|_| self.has_caught_up()) else {
@@ -195,7 +195,6 @@ impl RaftStore {
             version: (id.index > 0).then(|| entry_id(id)),
             voter_sets: newest.membership().get_joint_config().clone(),
             others: newest.membership().learner_ids().gather(),
-            first_token: first_token(state.first_term.max(id.leader_id.term), id.index),
         }
     }
 
@@ -224,15 +223,6 @@ impl RaftStore {
             _ => Err(WriteError::NoRoom),
         }
     }
-}
-
-/// Returns the first fencing token under the list of members in this log entry.
-///
-/// A term is at least the time when its log was created, in 1/65536 s. So a new log exceeds a lost
-/// one, unless that had more than 32 entries a second. The result has 52 bits, so scripts can compute
-/// with it.
-fn first_token(term: u64, index: u64) -> u64 {
-    (term << 5).saturating_add(index.saturating_mul(1 << 16))
 }
 
 const STATE_FILE_NAME: &str = "agreed";

@@ -197,8 +197,7 @@ impl SavedRaftState {
     ///
     /// The term of the first election comes from the clock, and its last digits are random. Raft
     /// takes entries with the same term and index for the same entry, and a node that kept its disk
-    /// may still have the log of an earlier cluster. It also makes
-    /// fencing tokens greater than those of an earlier cluster.
+    /// may still have the log of an earlier cluster.
     pub fn create_log(&mut self, members: &ConfiguredNodes, unix_secs: u64) {
         let next_term = self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1;
         let from_clock = u64::from(unix_secs as u32) << 16 | runtime::random_u64() >> 48;
@@ -283,7 +282,6 @@ fn membership_of(voters: &BTreeSet<NodeId>, others: &BTreeSet<NodeId>) -> Member
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::consensus::store::first_token;
 
     fn node(name: &str) -> NodeId {
         NodeId::new(name).unwrap()
@@ -384,23 +382,6 @@ mod tests {
         saved.applied =
             AppliedState { last: Some(id(3, 9)), members: newer.clone(), ..saved.applied };
         assert_eq!(saved.newest_membership(), Some(newer));
-    }
-
-    /// The lost members may have had more entries and elections than the one that continues.
-    #[test]
-    fn fencing_tokens_grow_although_the_log_was_lost() {
-        let _random_numbers = runtime::enter_env(runtime::real_env(Rc::default()));
-        let token = first_token;
-        let term = |saved: &SavedRaftState| saved.vote.as_ref().unwrap().leader_id.term;
-        let founders = ConfiguredNodes::from(vec![node("a")]);
-        let (mut first, mut second) =
-            (SavedRaftState::new(node("a")), SavedRaftState::new(node("a")));
-        first.create_log(&founders, 1_800_000_000);
-        let lost = token(term(&first) + 99, 60_000);
-        first.continue_log(&[node("a")].into());
-        assert!(token(term(&first), first.log.last().unwrap().index) > lost);
-        second.create_log(&founders, 1_800_002_000);
-        assert!(token(term(&second), 1) > lost);
     }
 
     #[test]

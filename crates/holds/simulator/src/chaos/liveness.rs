@@ -69,7 +69,7 @@ impl Chaos {
         let World { machines, paths, .. } = &self.world;
         let (own, machine) = (&machines[node], &machines[voter]);
         let is_cut = |path: Path| path.drops_datagrams || path.stalls_streams;
-        let limit = machine.limits.lease.min(machine.saving.unwrap_or(machine.limits).lease);
+        let limit = machine.saved_lease.min(machine.saving.unwrap_or(machine.saved_lease));
         let is_too_short = machine.is_disk_full && limit < own.timing.removal_time * 7 / 5;
         own.process.is_some()
             && machine.process.is_some()

@@ -89,8 +89,6 @@ impl World {
         match event {
             HoldEvent::Deadline(deadline) => self.set_fence(node, deadline),
             HoldEvent::Acquire(address, previous) => self.acquire(node, address, previous),
-            HoldEvent::Token(address, Some(token)) => self.check_token(node, address, token),
-            HoldEvent::Token(_, None) => {}
             HoldEvent::Release(address, release) => self.release(node, address, release),
         }
     }
@@ -171,14 +169,6 @@ impl World {
     fn check_alone(&mut self, node: usize, address: IpAddr) {
         if self.machines.iter().filter(|it| it.kernel.answers(address, self.now)).count() > 1 {
             self.fail(format!("two holders: {node} and another one have {address}"));
-        }
-    }
-
-    fn check_token(&mut self, node: usize, address: IpAddr, token: u64) {
-        (self.last_token, self.tally.tokens) = (self.now, self.tally.tokens + 1);
-        let old = self.tokens.as_mut().and_then(|tokens| tokens.insert(address, token));
-        if let Some(old) = old.filter(|old| *old >= token) {
-            self.fail(format!("token too small: {node} got {token} after {old} for {address}"));
         }
     }
 

@@ -11,8 +11,8 @@ use keeper::Kernel;
 pub use keeper::{Acquired, Released};
 use kube_vip_holds::{
     Agreement, Agreements, Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput,
-    Instant, Limits, Members, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement, TieBreaker,
-    Timing, Voter, VoterInput, VoterMessage, VoterOutput,
+    Instant, Members, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement, TieBreaker, Timing,
+    Voter, VoterInput, VoterMessage, VoterOutput,
 };
 use network::Connection;
 pub use network::{CUT, Path};
@@ -72,7 +72,6 @@ pub fn members(version: u64, nodes: usize, voter_sets: &[&[usize]]) -> Members {
         version: (version > 0).then(|| EntryId { term: 1, leader: name(0), index: version }),
         voter_sets: voter_sets.iter().map(|set| set.iter().copied().map(name).collect()).collect(),
         others: (0..nodes).filter(|node| !has_vote(node)).map(name).collect(),
-        first_token: version << 32,
     }
 }
 
@@ -103,10 +102,7 @@ pub struct World {
     pub acquired: Vec<Acquired>,
     pub released: Vec<Released>,
     pub last_removed: Time,
-    pub last_token: Time,
     pub is_tracing: bool,
-    /// The last token of each address. `None` once a disk was lost, because they may repeat then.
-    tokens: Option<BTreeMap<IpAddr, u64>>,
     /// When each address has stopped answering on each node, as far as all voters can know.
     departures: BTreeMap<(IpAddr, usize), Time>,
     names: Vec<NodeId>,
@@ -127,8 +123,8 @@ pub struct Machine {
     pub members: Members,
     /// How long after its start a process learns the members.
     pub list_delay: Time,
-    pub limits: Limits,
-    pub saving: Option<Limits>,
+    pub saved_lease: Duration,
+    pub saving: Option<Duration>,
     pub is_disk_full: bool,
     /// Only in a pair: what is on its disk, and what it proposes for each address.
     agreements: Vec<(IpAddr, Agreement)>,
@@ -162,7 +158,6 @@ pub struct Tally {
     /// Heartbeats that say that their sender couldn't acquire an address.
     pub not_ready: u64,
     pub acquired: u64,
-    pub tokens: u64,
     pub writes: u64,
 }
 
@@ -219,7 +214,7 @@ impl World {
             offers: BTreeMap::new(),
             members: members(0, nodes, &[&Vec::from_iter(0..voters)]),
             list_delay: 0,
-            limits: Limits { lease: timing.spare_lease(), token: 0 },
+            saved_lease: timing.spare_lease(),
             saving: None,
             is_disk_full: false,
             agreements: Vec::new(),
@@ -249,9 +244,7 @@ impl World {
             acquired: Vec::new(),
             released: Vec::new(),
             last_removed: 0,
-            last_token: 0,
             is_tracing: std::env::var_os("TRACE").is_some(),
-            tokens: Some(BTreeMap::new()),
             departures: BTreeMap::new(),
             names: (0..nodes).map(name).collect(),
             connections: Vec::new(),
@@ -305,7 +298,7 @@ impl World {
         let run = RunId([self.random.number(), 0]);
         let machine = &mut self.machines[node];
         machine.process = Some(Process {
-            voter: Voter::new(run, machine.limits, machine.clock(self.now)),
+            voter: Voter::new(run, machine.saved_lease, machine.clock(self.now)),
             candidate: Candidate::new(name(machine.node), run, machine.timing),
             holders: BTreeMap::new(),
             agreements: Agreements::default(),
@@ -351,10 +344,8 @@ impl World {
     /// Cuts the power, and replaces the disk. The machine has the list of members again.
     pub fn lose_disk(&mut self, node: usize) {
         self.cut_power(node);
-        let lease = Duration::from_micros(self.longest_lease);
-        self.machines[node].limits = Limits { lease, token: 0 };
+        self.machines[node].saved_lease = Duration::from_micros(self.longest_lease);
         self.machines[node].agreements.clear();
-        self.tokens = None;
     }
 
     pub fn freeze(&mut self, node: usize, duration: Time) {
@@ -404,8 +395,8 @@ impl World {
         let run = self.machines[node].process.take()?.run;
         self.break_connections_of(run, noticed_within);
         let machine = &mut self.machines[node];
-        if let Some(limits) = machine.saving.take().filter(|_| self.random.percent(50)) {
-            machine.limits = limits;
+        if let Some(lease) = machine.saving.take().filter(|_| self.random.percent(50)) {
+            machine.saved_lease = lease;
         }
         machine.frozen_until = 0;
         Some(run)
@@ -464,7 +455,7 @@ impl World {
         if machine.is_disk_full {
             return self.schedule_own(200 * MS, node, OwnEvent::Write);
         }
-        machine.limits = machine.saving.take().expect("one write at a time");
+        machine.saved_lease = machine.saving.take().expect("one write at a time");
         self.tally.writes += 1;
         self.tell_voter(node, VoterInput::Saved);
     }
@@ -485,9 +476,9 @@ impl World {
                     self.send_down(node, &to, message);
                 }
                 VoterOutput::Ack(to, ack) => self.send_ack(node, &to, ack),
-                VoterOutput::Save(limits) => {
-                    self.trace(|| format!("v{node} saves {limits:?}"));
-                    self.machines[node].saving = Some(limits);
+                VoterOutput::Save(lease) => {
+                    self.trace(|| format!("v{node} saves {lease:?}"));
+                    self.machines[node].saving = Some(lease);
                     let delay = self.random.below(40 * MS);
                     self.schedule_own(delay, node, OwnEvent::Write);
                 }

@@ -108,7 +108,7 @@ impl World {
         if !machine.is_disk_full && !is_starting {
             machine.agreements = machine.proposals.iter().filter_map(revise).collect();
         }
-        process.agreements.use_saved(machine.agreements.clone(), machine.limits.lease, now);
+        process.agreements.use_saved(machine.agreements.clone(), machine.saved_lease, now);
         let statements: Vec<Statement> = process.agreements.statements(now);
         for Statement { address, .. } in &statements {
             let terms = self.process(node).agreements.in_force(*address).cloned();
