@@ -4,7 +4,7 @@ localPeer: {id: a, address: 192.168.0.1, port: 10000}
 remotePeers:
   - {id: b, address: 192.168.0.2, port: 10000}
   - {id: c, address: 192.168.0.3, port: 10000}
-peers:
+nodes:
   - {id: a, address: 192.168.0.1, port: 10000}
   - {id: b, address: 192.168.0.2, port: 10000}
   - {id: c, address: 192.168.0.3, port: 10000}

@@ -1,6 +1,6 @@
 vip: 192.168.0.100
 interface: eth0
 singleNode: true
-peers:
+nodes:
   - {id: a, address: 192.168.0.1, port: 10000}
   - {id: b, address: 192.168.0.2, port: 10000}

@@ -142,20 +142,6 @@ fn a_check_uses_the_port_of_the_backend_unless_it_names_one() {
 }
 
 #[test]
-fn the_earlier_spelling_of_a_check_means_the_same() {
-    for (earlier, now) in [
-        ("type: tcp, interval: 500ms", "tcp: true, interval: 500ms"),
-        ("Type: TCP, port: 81, tls: true, host: a.lan", "tcp: 81, tls: a.lan"),
-        ("type: http", "http: /"),
-        ("type: http, host: a.lan, path: /up, port: 81", "http: http://a.lan/up, port: 81"),
-        ("type: dns, host: a.lan", "dns: a.lan"),
-        ("type: command, command: /a, port: 81", "command: /a, port: 81"),
-    ] {
-        assert_eq!(checks(&format!("{{{earlier}}}")), checks(&format!("{{{now}}}")), "{earlier}");
-    }
-}
-
-#[test]
 fn udp_has_its_own_port_checks_and_timeouts() {
     let text = file("", &format!("{BACKENDS}\nhealthCheck: dns")).replace("vip:80", "vip:80/udp");
     let udp = load(&text).expect("valid").0.balancers.remove(0);

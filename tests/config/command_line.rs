@@ -12,7 +12,7 @@ fn version_shows_target_and_commit() {
     let (commit, target) = details.split_once(", ").unwrap_or(("", details));
     assert!(commit.trim_end_matches("-dirty").chars().all(|c| c.is_ascii_hexdigit()), "{line}");
     assert!(target.starts_with(std::env::consts::ARCH) && target.contains("-linux-"), "{line}");
-    for flag in ["version", "-v", "-V"] {
+    for flag in ["version", "-V"] {
         assert_eq!(run(&[flag]).1, line);
     }
 }

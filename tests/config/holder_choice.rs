@@ -38,7 +38,7 @@ fn a_lease_is_refused_together_with_any_other_way_to_choose() {
             (LOCAL_AND_REMOTE, "false"),
             (LOCAL_AND_REMOTE, "true"),
             ("localPeer: {id: a, address: 10.0.0.1}\n", "false"),
-            ("peers: [{id: a, address: 10.0.0.1}]\n", "true"),
+            ("nodes: [{id: a, address: 10.0.0.1}]\n", "true"),
             ("", "true"),
         ] {
             let settings = [("election", "lease"), ("singleNode", single_node)];

@@ -29,7 +29,7 @@ impl Rng {
     }
 }
 
-const WORDS: [&str; 38] = [
+const WORDS: [&str; 37] = [
     "\n",
     ": ",
     "- ",
@@ -63,7 +63,6 @@ const WORDS: [&str; 38] = [
     "\u{85}",
     "? ",
     "%YAML 1.2\n",
-    "peers",
     "nodes",
     "listen",
     "vip:80/udp",

@@ -17,23 +17,16 @@ fn assert_same(old: &str, new: &str) {
 #[test]
 fn old_keys_of_the_file_and_of_nodes_mean_the_same() {
     for (old, new) in [
-        ("Peers: [a:10.0.0.1, b:10.0.0.2]", "nodes: [a:10.0.0.1, b:10.0.0.2]"),
         (
-            "singleNode: false\npeers: [{id: a, address: 10.0.0.1, port: 10000}, {id: b, address: fd00::2, port: 7}]",
+            "singleNode: false\nnodes: [{id: a, address: 10.0.0.1, port: 10000}, {id: b, address: fd00::2, port: 7}]",
             "nodes: [a:10.0.0.1, {id: b, address: '[fd00::2]:7'}]",
         ),
         ("singleNode: true", "nodes: [single]"),
-        ("singleNode: true\npeers: [a]", "nodes: a"),
+        ("singleNode: true\nnodes: [a]", "nodes: a"),
         ("singleNode: true\nlocalPeer: {id: a, port: 10000}", "nodes: {id: a}"),
-        ("nodes: a\nunit: db\nfollow: {unit: web}", "nodes: a\nruns: db\nfollow: {unit: web}"),
-        ("nodes: a\npeerPort: 7", "nodes: a\nclusterPort: 7"),
     ] {
         assert_same(&format!("vip: 10.0.0.9\n{old}"), &format!("vip: 10.0.0.9\n{new}"));
     }
-    assert_same(
-        "nodes: a\nvips: [{address: 10.0.0.9, unit: db}]",
-        "nodes: a\nvip: {address: 10.0.0.9, runs: db}",
-    );
 }
 
 #[test]
@@ -41,8 +34,6 @@ fn old_keys_of_balancers_and_backends_mean_the_same() {
     for (old, new) in [
         ("port: 80, type: HTTP, bindToVip: false, backends: a", "listen: 80, backends: a"),
         ("port: 53, type: udp, bindToVip: true, backends: a", "listen: vip:53/udp, backends: a"),
-        ("port: 80, vip: 10.0.0.9, backends: a", "listen: 10.0.0.9:80, backends: a"),
-        ("port: 80, vip: fd00::9, backends: a", "listen: '[fd00::9]:80', backends: a"),
         (
             "port: 80, backendPort: 81, backends: [a, b:82, {address: fd00::7, port: 83}, {address: c, port: 0}]",
             "listen: 80, backends: [a:81, b:82, '[fd00::7]:83', c:81]",
@@ -76,10 +67,9 @@ fn witnesses_do_not_become_backends() {
 
 #[test]
 fn a_flag_replaces_a_key_in_the_other_spelling() {
-    let old = "vip: 10.0.0.9\npeers: [a:10.0.0.1, b:10.0.0.2]\nloadBalancers: {port: 80, type: udp, bindToVip: true, backends: w:1}";
+    let old = "vip: 10.0.0.9\nnodes: [a:10.0.0.1, b:10.0.0.2]\nloadBalancers: {port: 80, type: udp, bindToVip: true, backends: w:1}";
     let new = "vip: 10.0.0.9\nnodes: [a:10.0.0.1, b:10.0.0.2]\nloadBalancers: {listen: vip:80/udp, backends: w:1}";
     for (flag, value, from, to) in [
-        ("--peers", "a:10.0.0.1,c:10.0.0.2", "b:10", "c:10"),
         ("--nodes", "a:10.0.0.1,c:10.0.0.2", "b:10", "c:10"),
         ("--lbPort", "81", "vip:80", "vip:81"),
         ("--lbBindToVip", "false", "vip:80", "80"),
@@ -99,16 +89,9 @@ fn a_flag_replaces_a_key_in_the_other_spelling() {
 #[test]
 fn errors_name_the_key_as_it_was_written() {
     for (text, expected) in [
-        ("peers:\n- a:10.0.0.1\n- {id: b, address: 10.0.0.2, port: 0}", "f:4: peers[1].port: 0 is"),
+        ("nodes:\n- a:10.0.0.1\n- {id: b, address: 10.0.0.2, port: 0}", "f:4: nodes[1].port: 0 is"),
         ("nodes: [a:10.0.0.1]", "f:2: nodes: must list at least two nodes"),
-        ("peers: [a:10.0.0.1]", "f:2: peers: must list at least two nodes"),
         ("localPeer: a:10.0.0.1\nremotePeers:\n- b:pi2", "f:4: remotePeers[0]: pi2 is a host name"),
-        ("singleNode: true\nUnit: a b", "f:3: Unit: \"a b\" is not a systemd unit"),
-        ("nodes: a\npeers: [a:10.0.0.1, b:10.0.0.2]", "f:3: peers: repeats nodes (line 2)"),
-        (
-            "nodes: a\nloadBalancers:\n- port: 80\n  vip: 10.0.0.8\n  backends: w",
-            "f:5: loadBalancers[0].vip: 10.0.0.8 is not a shared address",
-        ),
         (
             "nodes: a\nloadBalancers:\n- listen: 80\n  type: udp\n  backends: w",
             "f:5: loadBalancers[0].type: can't be combined with loadBalancers[0].listen (line 4)",
@@ -131,9 +114,8 @@ fn check_says_how_to_write_it_today() {
     assert!(code == 0 && out.lines().count() == 1, "{out}{err}");
     assert_eq!(
         err.replace("old_spellings.yaml:", ""),
-        "1: note: peers: is now called `nodes`
-2: note: peers[0].port: now belongs in `address`, e.g. 192.168.0.1:10001. The default is 10000
-6: note: loadBalancers[0].port: write `listen: vip:53/udp` instead of port, type, bindToVip and vip
+        "2: note: nodes[0].port: now belongs in `address`, e.g. 192.168.0.1:10001. The default is 10000
+6: note: loadBalancers[0].port: write `listen: vip:53/udp` instead of port, type and bindToVip
 "
     );
 }
@@ -144,6 +126,6 @@ fn a_sample_from_old_flags_has_todays_keys() {
         |flags: &str| run(&format!("sample config {flags}").split(' ').collect::<Vec<_>>());
     let new = sample("--nodes single --runs db --lbListen vip:80 --lbBackends w:81");
     assert!(new.0 == 0 && new.1.contains("\n- listen: vip:80\n  backends: [w:81]\n"), "{new:?}");
-    let old = "--singleNode --unit db --lbPort 80 --lbBindToVip --lbBackendPort 81 --lbBackends w";
+    let old = "--singleNode --runs db --lbPort 80 --lbBindToVip --lbBackendPort 81 --lbBackends w";
     assert_eq!(sample(old), new);
 }

@@ -1,4 +1,4 @@
-//! Translates command lines of earlier builds, of 2020 and of the Go program into those of
+//! Translates command lines of the Go program, of 2020 and of today, into those of
 //! [`super::args`]. No other part of the command line knows of them.
 
 mod go_program; // the flags and environment variables of the Go program of the same name
@@ -6,15 +6,6 @@ mod go_program; // the flags and environment variables of the Go program of the 
 use super::{Failure, ProgramExit, flags};
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, ResolvedConfig};
 use std::path::Path;
-
-/// Commands that have moved, and where they are now.
-const MOVED_COMMANDS: [(&str, [&str; 2]); 5] = [
-    ("witness", ["join", "--witness"]),
-    ("keygen", ["sample", "secret"]),
-    ("recover", ["node", "recover"]),
-    ("drain", ["node", "drain"]),
-    ("cleanup", ["node", "cleanup"]),
-];
 
 /// If this is the command of a Pod of the Go program, replaces this process by the `start` that
 /// means the same. Returns the exit code if that fails.
@@ -36,7 +27,7 @@ pub(super) fn translate(args: &[String]) -> Result<Vec<String>, Failure> {
 fn translate_command(args: &[String]) -> Result<Vec<String>, Failure> {
     Ok(match as_words(args)[..] {
         ["help", ..] => translate_command(&[&args[1..], &to_args(&["--help"])].concat())?,
-        ["version" | "-v"] => to_args(&["--version"]),
+        ["version"] => to_args(&["--version"]),
         ["version", "--help" | "-h"] => to_args(&["--help"]),
         ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_kubernetes::ENABLED => {
             return Err(config::BUILT_WITHOUT_KUBERNETES.into());
@@ -47,11 +38,7 @@ fn translate_command(args: &[String]) -> Result<Vec<String>, Failure> {
         ["kubeadm" | "manifest"] | ["kubeadm" | "manifest", "--help" | "-h"] => {
             manifest(&["--help"], &[])?
         }
-        [command, ..] => match MOVED_COMMANDS.iter().find(|(old, _)| *old == command) {
-            Some((_, new)) => [&to_args(new)[..], &args[1..]].concat(),
-            None => args.to_vec(),
-        },
-        [] => Vec::new(),
+        _ => args.to_vec(),
     })
 }
 
@@ -63,9 +50,6 @@ fn manifest(flags: &[&str], go_flags: &[String]) -> Result<Vec<String>, Failure>
 
 /// Translates flags that [`flags::normalize_args`] has separated from each other.
 fn translate_flags(words: &[&str]) -> Vec<String> {
-    if let ["node", flag @ ("-c" | "--config"), file, command, rest @ ..] = words {
-        return to_args(&[&["node", command, flag, file][..], rest].concat());
-    }
     let is_start = words.first() == Some(&"start");
     let translate = |word| match word {
         "-d" | "--disablevip" if is_start => vec!["--never-hold"],
@@ -109,15 +93,8 @@ mod tests {
     fn old_command_lines_become_new_ones() {
         for (line, want) in [
             ("version", "--version"),
-            ("-v", "--version"),
-            ("witness 10.0.0.1 file", "join --witness 10.0.0.1 file"),
-            ("keygen file", "sample secret file"),
-            ("recover", "node recover"),
-            ("drain -c f", "node drain -c f"),
-            ("cleanup --config=f", "node cleanup --config f"),
-            ("node -cf list", "node list -c f"),
             ("help", "--help"),
-            ("help keygen", "sample secret --help"),
+            ("help sample secret", "sample secret --help"),
             ("start -c f --disableVIP", "start -c f --never-hold"),
             ("start -c=f --disable-vip", "start -c f --never-hold"),
             ("start --DISABLEVIP=true", "start --never-hold"),

@@ -1,9 +1,8 @@
-//! Translates where a load balancer listens, its backends, `addPeersAsBackends`, and checks with a
-//! `type`.
+//! Translates where a load balancer listens, its backends, and `addPeersAsBackends`.
 
+use super::items_of;
 use super::nodes::read_nodes;
-use super::{items_of, rename_keys};
-use crate::diagnostics::{Diagnostics, InvalidValue};
+use crate::diagnostics::Diagnostics;
 use crate::schema::balancer::Listen;
 use crate::schema::hosts::{self, ServerAddress};
 use crate::schema::key::parse_choice;
@@ -14,7 +13,7 @@ use crate::types::BindAddress;
 use std::net::{IpAddr, SocketAddr};
 
 /// The keys that `listen` has replaced.
-pub(super) const LISTEN_PARTS: [&str; 4] = ["port", "type", "bindToVip", "vip"];
+pub(super) const LISTEN_PARTS: [&str; 3] = ["port", "type", "bindToVip"];
 const PORT_HINT: &str = "now belongs in the backend's address, e.g. 192.168.0.70:8080";
 
 pub(super) fn translate_all(root: &mut Entry, diagnostics: &mut Diagnostics) {
@@ -29,16 +28,12 @@ pub(super) fn translate_all(root: &mut Entry, diagnostics: &mut Diagnostics) {
         diagnostics.add_warning_at(&key.place, "has no effect, because there are no loadBalancers");
     }
     for balancer in items_of(root, "loadBalancers") {
-        rename_keys(balancer, diagnostics);
         join_listen(balancer, diagnostics);
         let backend_port = take_port(balancer, "backendPort", diagnostics);
         translate_backends(balancer, backend_port, diagnostics);
         let port = backend_port.or(read_listen(balancer).map(|listen| listen.port.port));
         if let Some((key, port)) = add_nodes.as_ref().zip(port) {
             add_backends(balancer, key, &servers, port);
-        }
-        if let Some(check) = balancer.get_mut("healthCheck") {
-            translate_check(check, diagnostics);
         }
     }
 }
@@ -56,30 +51,27 @@ fn join_listen(balancer: &mut Entry, diagnostics: &mut Diagnostics) {
             diagnostics.add_problem_at(&part.place, text);
         }
     }
-    let [port, protocol, on_vips, vip] = parts;
+    let [port, protocol, on_vips] = parts;
     let is_udp = |text: &str| parse_choice(text, &[("tcp", false), ("http", false), ("udp", true)]);
-    let address = |text: &str| hosts::parse_host_address(text.split('/').next().unwrap_or(text));
     let number = port.as_ref().map(|it| it.parse(diagnostics, |it| limits::PORT.parse_number(it)));
     let is_udp = protocol.and_then(|it| it.parse(diagnostics, is_udp));
     let on_vips = on_vips.and_then(|it| it.parse(diagnostics, parse_switch));
-    let address = vip.as_ref().and_then(|it| it.parse(diagnostics, address));
 
     let old = read_listen(balancer);
-    let bind = match (address, on_vips) {
-        (Some(address), _) => BindAddress::Vip(address),
-        (None, Some(true)) => BindAddress::Vips,
-        (None, Some(false)) => BindAddress::All,
-        (None, None) => old.map_or(BindAddress::All, |old| old.bind),
+    let bind = match on_vips {
+        Some(true) => BindAddress::Vips,
+        Some(false) => BindAddress::All,
+        None => old.map_or(BindAddress::All, |old| old.bind),
     };
     let is_udp = is_udp.unwrap_or(old.is_some_and(|old| old.port.is_udp));
     let number = number.unwrap_or(old.map(|old| old.port.port));
     let listen = number.map(|port| Listen::new(bind, port, is_udp));
     if let Some((port, listen)) = port.as_ref().zip(listen) {
         let value = crate::quote_yaml(&listen.to_string());
-        let hint = format!("write `listen: {value}` instead of port, type, bindToVip and vip");
+        let hint = format!("write `listen: {value}` instead of port, type and bindToVip");
         diagnostics.add_hint(&port.place, &hint);
     }
-    let place = vip.as_ref().or(port.as_ref()).or(balancer.get("listen"));
+    let place = port.as_ref().or(balancer.get("listen"));
     let entry = match listen {
         Some(listen) => place.map(|place| place.with_text(listen)),
         None => port.map(|port| port.with(Value::Refused)),
@@ -114,9 +106,9 @@ fn translate_backend(
     backend_port: Option<u16>,
     diagnostics: &mut Diagnostics,
 ) {
-    rename_keys(backend, diagnostics);
     let has_text = |entry: &Entry| entry.text() != Some("");
-    let url = backend.take("url", diagnostics).filter(has_text);
+    let urls = ["url", "rawURL"].map(|key| backend.take(key, diagnostics));
+    let url = urls.into_iter().flatten().find(has_text);
     let port_place = backend.get("port").map(|port| port.place.clone());
     let own_port = take_port(backend, "port", diagnostics);
     if let Some(url) = url.filter(|_| !backend.get("address").is_some_and(has_text)) {
@@ -160,43 +152,4 @@ fn add_backends(balancer: &mut Entry, key: &Entry, servers: &[IpAddr], port: u16
     }
     let place = list.map_or_else(|| balancer.place.of_key("backends"), |list| list.place.clone());
     balancer.set("backends", Entry { place, value: Value::List(backends) });
-}
-
-/// Translates e.g. `{type: http, path: /up}` to `{http: /up}`.
-pub(super) fn translate_check(check: &mut Entry, diagnostics: &mut Diagnostics) {
-    let kind = check.get("type").and_then(Entry::text).map(str::to_ascii_lowercase);
-    let Some(kind) = kind.filter(|it| ["tcp", "http", "dns", "command"].contains(&&**it)) else {
-        return;
-    };
-    let Some(key) = check.take("type", diagnostics) else { return };
-    let hint =
-        "isn't needed any more. Write e.g. {tcp: 443}, {http: /healthz} or {dns: example.com}";
-    diagnostics.add_hint(&key.place, hint);
-    let value = match &*kind {
-        "tcp" => {
-            if check.get("tls").is_some()
-                && let Some(host) = check.take("host", diagnostics)
-            {
-                check.set("tls", host);
-            }
-            check.take("port", diagnostics).unwrap_or_else(|| key.with_text("true"))
-        }
-        "http" => {
-            let [tls, host, path] = ["tls", "host", "path"].map(|it| check.take(it, diagnostics));
-            let copy = |text: &str| Ok::<_, InvalidValue>(text.to_owned());
-            let mut text = |entry: &Option<Entry>| entry.as_ref()?.parse(diagnostics, copy);
-            let scheme = if text(&tls).is_some_and(|tls| tls == "true") { "https" } else { "http" };
-            let target = match (text(&host).unwrap_or_default(), text(&path).unwrap_or("/".into()))
-            {
-                (host, path) if path.starts_with('/') => format!("{scheme}://{host}{path}"),
-                (_, invalid) => invalid,
-            };
-            path.or(host).unwrap_or(key).with_text(target)
-        }
-        "dns" => check.take("host", diagnostics).unwrap_or_else(|| key.with_text("localhost")),
-        _ => return,
-    };
-    if let Some(keys) = check.keys_mut() {
-        keys.push((kind, value));
-    }
 }

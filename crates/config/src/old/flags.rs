@@ -4,7 +4,7 @@ use crate::overrides::Flag;
 use crate::types::KeyOverride;
 
 /// Each variable and its key. Those that start with `lb_` are for the first load balancer.
-pub(super) const VARIABLES: [(&str, &str); 12] = [
+const VARIABLES: [(&str, &str); 12] = [
     ("vip_localpeer", "localPeer"),
     ("vip_peers", "remotePeers"),
     ("vip_interface", "interface"),
@@ -20,9 +20,8 @@ pub(super) const VARIABLES: [(&str, &str); 12] = [
 ];
 
 /// The old keys of the file, and of a load balancer.
-const FILE_KEYS: [&str; 7] =
-    ["peers", "localPeer", "remotePeers", "singleNode", "unit", "peerPort", "addPeersAsBackends"];
-const BALANCER_KEYS: [&str; 5] = ["port", "type", "bindToVip", "vip", "backendPort"];
+const FILE_KEYS: [&str; 4] = ["localPeer", "remotePeers", "singleNode", "addPeersAsBackends"];
+const BALANCER_KEYS: [&str; 4] = ["port", "type", "bindToVip", "backendPort"];
 const SWITCHES: [&str; 3] = ["singleNode", "addPeersAsBackends", "bindToVip"];
 
 pub(crate) fn all() -> impl Iterator<Item = Flag> {
@@ -37,19 +36,19 @@ pub(crate) fn current_key(flag: &Flag) -> &'static str {
     match flag.key {
         "localPeer" | "remotePeers" | "singleNode" => "nodes",
         key if flag.is_for_balancer && super::balancers::LISTEN_PARTS.contains(&key) => "listen",
-        key => super::current_name(key),
+        key => key,
     }
 }
 
 /// Returns true for switches that no longer have an effect.
 pub(crate) fn is_ignored(name: &str) -> bool {
-    ["arp", "gratuitousARP", "startAsLeader"].iter().any(|old| old.eq_ignore_ascii_case(name))
+    ["arp", "startAsLeader"].iter().any(|old| old.eq_ignore_ascii_case(name))
 }
 
-/// Returns the flag that a variable stands for. Without `vip_`, its name was a flag, too.
+/// Returns the flag that a variable stands for. `--address` is the same as `vip_address`.
 pub(crate) fn of_variable(name: &str) -> Option<String> {
-    let is_it = |variable: &str| variable == name || variable.strip_prefix("vip_") == Some(name);
-    let (variable, key) = VARIABLES.iter().find(|(variable, _)| is_it(variable))?;
+    let name = if name == "address" { "vip_address" } else { name };
+    let (variable, key) = VARIABLES.iter().find(|(variable, _)| *variable == name)?;
     Some(format!("{}{key}", if variable.starts_with("lb_") { "lb" } else { "" }))
 }
 

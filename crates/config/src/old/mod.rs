@@ -1,24 +1,14 @@
-//! Translates old spellings into today's: those of the Go program of 2020, and earlier ones of this
-//! program. No other module knows them.
+//! Translates the spellings of the Go program of 2020 into today's. No other module knows them.
 //!
 //! Each value keeps its place, so that messages name the line and the key as the user wrote them.
 
-mod balancers; // `listen`, backends and checks
+mod balancers; // `listen` and backends
 pub(crate) mod flags; // flags and environment variables
 mod nodes; // the list of nodes
 
 use crate::diagnostics::Diagnostics;
 use crate::tree::{Entry, Place, Value};
 use kube_vip_common::text::join_all;
-
-/// Keys that only have another name now.
-const RENAMED: [(&str, &str); 5] = [
-    ("peers", "nodes"),
-    ("unit", "runs"),
-    ("peerPort", "clusterPort"),
-    ("vips", "vip"),
-    ("rawURL", "url"),
-];
 
 /// Keys of the Go program that this one doesn't need.
 const IGNORED: [&str; 16] = [
@@ -46,10 +36,6 @@ pub(crate) fn translate(root: &mut Entry, diagnostics: &mut Diagnostics) -> bool
     remove_ignored(root, &mut ignored);
     warn_ignored(ignored, diagnostics);
     nodes::check_lone_node(root, diagnostics);
-    translate_settings(root, diagnostics);
-    for address in items_of(root, "vip") {
-        translate_settings(address, diagnostics);
-    }
     let first_is_local = nodes::translate(root, diagnostics);
     balancers::translate_all(root, diagnostics);
     first_is_local
@@ -60,44 +46,15 @@ pub(crate) fn needs_old_keys(root: &Entry) -> bool {
     ["localPeer", "remotePeers", "addPeersAsBackends"].iter().any(|key| root.get(key).is_some())
 }
 
-/// Returns true for `nodes`, and for the old keys that are lists of nodes.
+/// Returns true for `nodes`, and for the old key that is a list of nodes.
 pub(crate) fn lists_nodes(name: &str) -> bool {
-    is_key(name, "nodes") || is_key(name, "remotePeers")
+    ["nodes", "remotePeers"].iter().any(|key| name.eq_ignore_ascii_case(key))
 }
 
 /// Returns true if a flag for `key` replaces what the file has under `name`.
 pub(crate) fn is_replaced_by(name: &str, key: &str) -> bool {
-    let is_part = || balancers::LISTEN_PARTS.iter().any(|part| is_key(name, part));
-    is_key(name, current_name(key)) || key == "listen" && is_part()
-}
-
-fn is_key(name: &str, key: &str) -> bool {
-    current_name(name).eq_ignore_ascii_case(key)
-}
-
-/// Files may also use the names of the environment variables.
-fn current_name(name: &str) -> &str {
-    let mut all = RENAMED.iter().chain(&flags::VARIABLES);
-    all.find(|(old, _)| old.eq_ignore_ascii_case(name)).map_or(name, |(_, new)| new)
-}
-
-fn rename_keys(section: &mut Entry, diagnostics: &mut Diagnostics) {
-    let Value::Map(keys) = &mut section.value else { return };
-    for (name, entry) in keys {
-        let new = current_name(name).to_owned();
-        if new != *name && new != "url" {
-            diagnostics.add_hint(&entry.place, &format!("is now called `{new}`"));
-        }
-        *name = new;
-    }
-}
-
-/// Translates what the top level and an address have in common.
-fn translate_settings(section: &mut Entry, diagnostics: &mut Diagnostics) {
-    rename_keys(section, diagnostics);
-    if let Some(check) = section.get_mut("follow") {
-        balancers::translate_check(check, diagnostics);
-    }
+    let is_part = || balancers::LISTEN_PARTS.iter().any(|part| name.eq_ignore_ascii_case(part));
+    name.eq_ignore_ascii_case(key) || key == "listen" && is_part()
 }
 
 fn items_of<'a>(section: &'a mut Entry, key: &str) -> &'a mut [Entry] {

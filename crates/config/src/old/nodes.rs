@@ -15,13 +15,11 @@ const SINGLE_ID: &str = "single";
 /// Refuses a list of one node with an address. The other nodes were probably forgotten, and this one
 /// would take the shared address without asking them. `singleNode` says that it is meant.
 pub(super) fn check_lone_node(root: &Entry, diagnostics: &mut Diagnostics) {
-    let switch = root.keys().iter().find(|(name, _)| super::is_key(name, "singleNode"));
     let is_single =
-        switch.and_then(|(_, it)| it.text()).is_some_and(|it| parse_switch(it) == Ok(true));
-    let Some(list) = root.get("peers").or(root.get("nodes")).filter(|_| !is_single) else { return };
+        root.get("singleNode").and_then(Entry::text).is_some_and(|it| parse_switch(it) == Ok(true));
+    let Some(list) = root.get("nodes").filter(|_| !is_single) else { return };
     let items = list.items();
-    let is_cut = root.get("peers").is_some() || read_nodes(&items).any(|it| it.address.is_some());
-    if items.len() == 1 && is_cut {
+    if items.len() == 1 && read_nodes(&items).any(|it| it.address.is_some()) {
         let text = "must list at least two nodes. List all of them; if this is the only one, write only its id, e.g. `nodes: [single]`";
         diagnostics.add_problem_at(&list.place, text);
     }

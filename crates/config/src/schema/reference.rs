@@ -24,13 +24,13 @@ const NEED_RESTART: [&str; 8] = [
 const OLD_SPELLINGS: &str = "
 ## Old spellings
 
-These still work, also as flags. `kube-vip check` says what to write instead.
+The files and flags of the Go program from 2020 still work, except that nodes need IP addresses instead of host names. `kube-vip check` says what to write instead.
 
-- `peers` and `singleNode` are now `nodes`; `unit` is `runs`; `peerPort` is `clusterPort`.
-- `port`, `type`, `bindToVip` and `vip` of a load balancer are `listen`.
+- `singleNode` is now `nodes` with one entry.
+- `port`, `type` and `bindToVip` of a load balancer are `listen`.
 - `port` of a node or backend, `url` and `backendPort` are a part of `address`.
 
-So do the files of the Go program from 2020, except that nodes need IP addresses instead of host names. They differ from node to node: `localPeer` is the node itself, and `remotePeers` are the others.
+These files differ from node to node: `localPeer` is the node itself, and `remotePeers` are the others.
 `addPeersAsBackends: true` makes each node except witnesses a backend of every load balancer. Its variables, such as `vip_address` and `lb_port`, override the file, but not flags.
 ";
 
