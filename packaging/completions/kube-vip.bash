@@ -6,7 +6,7 @@ _kube_vip() {
     'join '*) words='--witness --help' ;;
     'start '*) words='--config --log --help --nodes --vip --interface --prefer --follow --hooks --runs --redirect --spread --loadBalancers --drainTimeout --timing --router --page --secretFile --stateDir --user --kubeconfig --kubernetesLease --services --election --clusterPort --lbName --lbListen --lbBackends --lbBalance --lbHealthCheck --lbCloseWhenDown --lbSendProxy --lbConnectTimeout --lbIdleTimeout' ;;
     'status '*) words='--config --json --holder --ready --help' ;;
-    'check '*) words='--config --here --router --help' ;;
+    'check '*) words='--config --here --help' ;;
     'reload '*) words='--config --help' ;;
     'handover '*) words='--config --to --help' ;;
     'drill '*) words='--config --port --help' ;;

@@ -12,7 +12,7 @@ function __kube_vip
         case 'status *'
             set words --config --json --holder --ready --help
         case 'check *'
-            set words --config --here --router --help
+            set words --config --here --help
         case 'reload *'
             set words --config --help
         case 'handover *'

@@ -564,7 +564,6 @@ as_pair() {
     install_by_ssh a 1
     install_by_ssh b 2
     each start_name_server
-    typed a 'kube-vip check --router'
     up_and_join
     grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "up ends with: $(tail -n3 "$box_home/typed.a")"
     typed a 'kube-vip status'

@@ -125,12 +125,9 @@ pub struct CheckArgs {
     /// the configuration. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
-    /// also check this machine: its interfaces, addresses, ports and privileges
+    /// also check this machine: its interfaces, addresses and privileges
     #[argh(switch)]
     pub here: bool,
-    /// only test whether the router could be the third vote of two machines. Uses a free address for a few seconds
-    #[argh(switch)]
-    pub router: bool,
 }
 
 /// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `runs`, and run programs as their `user`

@@ -1,24 +1,22 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{Failure, ProgramExit, allow, print, print_problems, print_result, setup};
+use super::{ProgramExit, allow, print, print_problems, setup};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::peers::joining;
+use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
 use kube_vip_config::{
     self as config, Config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig,
 };
-use kube_vip_keeper_client::{check_router, check_spread, describe_conflict};
+use kube_vip_keeper_client::{check_spread, describe_conflict};
 use kube_vip_node::{self as node, UnitFacts};
-use kube_vip_sys::{capabilities, host};
+use kube_vip_sys::capabilities;
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 /// Checks the file, and with `--here` also whether this machine can run it.
 pub fn run(args: &CheckArgs) -> ProgramExit {
-    if args.router {
-        return print_result(check_routers(args));
-    }
     if let (true, Err(reason)) = (args.here, preflight::check_file_owner(&args.config)) {
         return super::print_untrusted(&reason);
     }
@@ -35,35 +33,6 @@ pub fn run(args: &CheckArgs) -> ProgramExit {
         Ok(None) => ProgramExit::BadConfig,
         Ok(Some(summary)) => print(&format!("{}: {summary}", args.config.display())),
     }
-}
-
-/// Tests the routers in the networks of the configured addresses. A machine that isn't set up yet
-/// tests its default router.
-fn check_routers(args: &CheckArgs) -> Result<String, Failure> {
-    let has_file = args.config.exists() || args.config != default_config_path();
-    let config = has_file.then(|| super::load_config(&args.config));
-    let config = config.transpose()?.map(|resolved| resolved.config);
-    let mut places = Vec::new();
-    for vip in config.iter().flat_map(|config| &config.vips) {
-        let place =
-            host::own_addresses_near(vip.address).first().map(|own| (*own, vip.router.named()));
-        places.extend(place.filter(|place| !places.contains(place)));
-    }
-    if places.is_empty() {
-        places.push((
-            host::default_route_address().ok_or("this machine has no default router")?,
-            None,
-        ));
-    }
-    let lease = config.map_or(config::LeaseTiming::LAN.lease, |config| config.timing.lease);
-    let (mut lines, mut can_vote) = (Vec::new(), true);
-    for (own, named) in places {
-        let (line, is_good) = check_router(own, named, lease)
-            .map_err(|e| format!("can't test the router near {own}: {e}. It needs sudo, Ethernet or Wi-Fi, and a free address"))?;
-        lines.push(format!("kube-vip {}: {line}", env!("CARGO_PKG_VERSION")));
-        can_vote &= is_good;
-    }
-    if can_vote { Ok(lines.join("\n")) } else { Err(lines.join("\n").into()) }
 }
 
 /// Returns a summary, or `None` after it has printed why systemd wouldn't do its part.
@@ -94,7 +63,6 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
         let problems = balancer::health::probe_services_once(&resolved.config);
         problems.iter().for_each(|problem| print_warning(problem));
     }
-    preflight::find_unknown_backends(&resolved.config).iter().for_each(|text| print_warning(text));
     let nodes: Vec<IpAddr> = resolved.config.remotes.iter().map(|node| node.address.ip()).collect();
     let conflicts = resolved
         .config
@@ -112,10 +80,11 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
             warnings.iter().for_each(|warning| print_warning(warning));
         }
     }
-    if config.can_hold() {
-        for advice in preflight::advise_on_listeners(&config) {
-            eprintln!("{}: note: {advice}", args.config.display());
-        }
+    if let Some(ports) = find_missing_redirects(&config) {
+        eprintln!(
+            "{}: note: the name server of this machine needs `redirect: [{ports}]` to answer at the shared address. With firewalld, that opens the port",
+            args.config.display()
+        );
     }
     let others: Vec<SocketAddr> = config.remotes.iter().map(|node| node.address).collect();
     for (n, reason) in joining::find_secret_mismatches(&others, &config.secrets) {
@@ -130,6 +99,15 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
         format!("no problems. {contents}; this machine is {id} and ready")
     };
     Ok(problems.is_empty().then_some(summary))
+}
+
+fn find_missing_redirects(config: &Config) -> Option<String> {
+    config.vips.iter().filter(|_| config.can_hold()).find_map(|vip| {
+        let mut ports = preflight::name_server_redirects(vip.address);
+        ports.retain(|port| !vip.redirect.contains(port) && !vip.spread.ports.contains(port));
+        ports.retain(|port| config.balancers.iter().all(|it| it.port != port.port));
+        (!ports.is_empty()).then(|| join_all(ports))
+    })
 }
 
 /// Asks systemd about the units, as the user that the daemon will be. Returns the problems.

@@ -94,8 +94,7 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
     }
 }
 
-/// Returns the setting that this machine's name server needs, if any, and tells the user. Other
-/// services may be private, so they are left to `check --here`.
+/// Returns the setting that this machine's name server needs, if any, and tells the user.
 fn redirect_for_name_server(vips: &str) -> Option<KeyOverride> {
     let vips = vips.split(',').filter_map(|vip| vip.trim().parse().ok());
     let ports = vips.map(preflight::name_server_redirects).find(|ports| !ports.is_empty())?;

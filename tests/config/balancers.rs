@@ -315,11 +315,3 @@ fn a_balancer_on_all_addresses_can_not_use_its_own_machine() {
         assert!(load(&text(host)).is_ok(), "{host}");
     }
 }
-
-#[test]
-fn a_backend_that_can_not_be_looked_up_is_named_once() {
-    let backends = "backends: [localhost:81, nas.invalid:81, nas.invalid:82, 10.0.0.7]";
-    let (config, _) = load(&file("", backends)).expect("valid");
-    let warnings = kube_vip_config::preflight::find_unknown_backends(&config);
-    assert!(matches!(&warnings[..], [text] if text.contains("nas.invalid: ")), "{warnings:?}");
-}

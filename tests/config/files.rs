@@ -43,7 +43,7 @@ fn a_document_of_2020_loads_in_any_order() {
         ("server1", 2, 1)
     );
     assert_eq!(first.balancers[0].backends[1].target.to_string(), "192.168.0.71:6444");
-    assert!(first.has_cluster() && first.balancers[0].is_on_vip());
+    assert!(first.has_cluster() && first.balancers[0].bind == kube_vip_config::BindAddress::Vips);
     for _ in 0..200 {
         for n in (1..blocks.len()).rev() {
             blocks.swap(n, rng.below(n + 1));

@@ -37,24 +37,6 @@ fn check_here_as(name: &str, nodes: &str, more: &str) -> (i32, String, String) {
 }
 
 #[test]
-fn check_here_finds_a_taken_port_of_the_vip() {
-    let other = std::net::TcpListener::bind(("0.0.0.0", 0)).expect("a listener");
-    let port = other.local_addr().expect("bound").port();
-    let balancer = format!("loadBalancers:\n- {{listen: vip:{port}, backends: [10.0.0.7:1]}}\n");
-    let (code, _, err) = check_here("port", &balancer);
-    assert_ne!(code, 78, "everything else works: {err}");
-    assert!(
-        err.contains(&format!(
-            ".yaml:5: warning: loadBalancers[0].listen: {port} is already in use"
-        )),
-        "{err}"
-    );
-    drop(other);
-    let (_, _, err) = check_here("port", &balancer);
-    assert!(!err.contains("in use"), "{err}");
-}
-
-#[test]
 fn check_here_tries_what_an_address_follows() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a listener");
     let port = listener.local_addr().expect("bound").port();

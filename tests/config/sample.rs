@@ -38,7 +38,7 @@ fn the_sample_passes_check_and_reads_back_as_given() {
     assert_eq!(config.remotes[1].address.to_string(), "10.0.0.3:7001");
     let lb = &config.balancers[0];
     assert_eq!(
-        (lb.name.as_str(), lb.port, lb.is_on_vip()),
+        (lb.name.as_str(), lb.port, lb.bind == kube_vip_config::BindAddress::Vips),
         ("a \"quoted\": #name {VIP}", 443, true)
     );
     let backends: Vec<String> = lb.backends.iter().map(|b| b.target.to_string()).collect();

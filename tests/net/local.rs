@@ -243,11 +243,11 @@ fn unbound(host: &Host) -> Option<Process> {
 }
 
 #[test]
-fn check_here_names_the_settings_that_services_need() {
+fn check_here_names_the_setting_that_a_name_server_needs() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("check_here_names_the_settings_that_services_need", || {
+    isolated("check_here_names_the_setting_that_a_name_server_needs", || {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         if is_missing() {
@@ -261,29 +261,13 @@ fn check_here_names_the_settings_that_services_need() {
         };
         let name_server = dnsmasq(&host);
         wait_answer(&client, (VIP4, 53), QUESTION);
-        let _web = listen(&host, ([0; 4], 80));
-        let _local = listen(&host, (Ipv4Addr::LOCALHOST, 25));
         assert!(!advice().contains("note:"), "{}", advice());
         drop(name_server);
 
         let Some(_name_server) = unbound(&host) else { return };
         wait_answer(&client, (host.ip4(), 53), QUESTION);
-        echo(&host, ([0; 4], 69).into());
-        let _shared = [IpAddr::from(VIP4), VIP6.into()].map(|vip| listen(&host, (vip, 443)));
-        let _own = listen(&host, (host.ip6(), 5432));
-        let text = advice();
-        for part in [
-            "port 53/udp answers from this machine's own address",
-            "`redirect: [53/udp]`",
-            "`redirect: [69/udp]`",
-            "`redirect: [5432]`",
-            "net.ipv4.ip_nonlocal_bind = 1",
-            "net.ipv6.ip_nonlocal_bind = 1",
-        ] {
-            assert!(text.contains(part), "{part}: {text}");
-        }
-        host.sh("echo 1 | tee /proc/sys/net/ipv[46]/ip_nonlocal_bind");
-        config.extra = vec!["redirect: [53/udp, 69/udp, 5432]".into()];
+        assert!(advice().contains("needs `redirect: [53/udp]`"), "{}", advice());
+        config.extra = vec!["redirect: [53/udp]".into()];
         reload(&node, &config);
         assert!(!advice().contains("note:"), "{}", advice());
         assert!(wait_answer(&client, (VIP4, 53), QUESTION).ends_with(&host.ip4().octets()));

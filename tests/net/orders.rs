@@ -171,8 +171,6 @@ fn a_node_whose_file_lacks_the_address_is_named_and_gets_nothing() {
             let lab = Lab::new();
             let cluster = Cluster::start_with(&lab, 3, false, |c| c.own_file = true);
             let holder = cluster.wait_settled();
-            // the port in use is that of this node
-            run_ok(&cluster.nodes[holder], &["check", "--here"]);
             let [node, odd] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
             let text = std::fs::read_to_string(odd.file()).expect("its file");
             std::fs::write(odd.file(), text.replace("10.99.0.100", "10.98.0.101"))

@@ -87,7 +87,7 @@ fn a_taken_port_turns_off_only_the_page() {
         );
         wait_until("the address is held", LONG, || node.has_vip() && node.held());
         let status = node.run_command(&["status"]).1;
-        assert!(status.contains("ERROR: the status page is off: can't serve"), "{status}");
+        assert!(status.contains("ERROR: the status page is off: `page` can't listen"), "{status}");
         drop(other);
         wait_until("the page is off no more", LONG, || node.wait_status().off_parts.is_empty());
         assert_eq!(get(&desk, &node, "/healthz").0, "200");
@@ -113,7 +113,7 @@ fn a_reload_starts_moves_and_ends_the_page() {
         let _other = host.enter(|| TcpListener::bind(("0.0.0.0", 82))).expect("free");
         std::fs::write(node.file(), node.config.yaml() + "page: 82").expect("writable");
         let (has_worked, _, why) = node.run_command(&["reload"]);
-        assert!(!has_worked && why.contains("page: 82 is already in use"), "{why}");
+        assert!(!has_worked && why.contains("`sudo ss -ltnp 'sport = :82'`"), "{why}");
     });
 }
 

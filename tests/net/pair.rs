@@ -4,8 +4,8 @@ use crate::forward::{connect, read_text};
 use crate::keys::keygen;
 use kube_vip_status::{NodeStatus, ThirdVoteStatus};
 use lab::backend::{Backend, Kind};
-use lab::net::{VIP4, VIP6};
-use lab::node::{kube_vip, write_config};
+use lab::net::VIP4;
+use lab::node::write_config;
 use lab::process::find_program;
 use lab::sessions::{NameService, Session, add_crowd};
 use lab::{
@@ -530,39 +530,5 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
         pair.power_off(spare);
         pair.wait_holder(holder);
         pair.watch.assert_one_holder();
-    });
-}
-
-#[test]
-fn check_tests_a_router() {
-    isolated("check_tests_a_router", || {
-        let lab = Lab::new();
-        let (host, router) = (lab.host("n1"), lab.host("router"));
-        host.sh(&format!(
-            "ip route add default via {}; ip route add default via {}",
-            router.ip4(),
-            router.ip6()
-        ));
-        let check = |file: &str| {
-            let output = host.run(kube_vip().args(["check", "--router", "-c", file]));
-            (
-                output.status.success(),
-                String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
-            )
-        };
-        let config = NodeConfig {
-            vips: vec![VIP4.to_string(), format!("'{VIP6}'")],
-            ..NodeConfig::single(&host)
-        };
-        let file = write_config("n1", &config.yaml());
-        let (can_vote, text) = check(&file.to_string_lossy());
-        assert!(can_vote && text.matches("can vote: it follows writes").count() == 2, "{text}");
-        let (can_vote, text) = check("/no/file");
-        assert!(!can_vote && text.contains("/no/file"), "{text}");
-        // The free address that it uses gets a static entry.
-        let mac = lab::net::mac_text(host.mac());
-        router.sh(&format!("ip neigh replace 10.99.0.129 lladdr {mac} dev eth0 nud permanent"));
-        let (can_vote, text) = check(&file.to_string_lossy());
-        assert!(!can_vote && text.contains("doesn't send its replies"), "{text}");
     });
 }

@@ -171,6 +171,19 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
     });
 }
 
+#[test]
+fn a_start_says_what_to_do_if_the_port_for_other_nodes_is_in_use() {
+    isolated("a_start_says_what_to_do_if_the_port_for_other_nodes_is_in_use", || {
+        let (host, config) = prepare_nodes(&Lab::new(), false).remove(0);
+        let _other = host.enter(|| TcpListener::bind(("0.0.0.0", config.port))).expect("free");
+        let file = lab::node::write_config("n1", &config.yaml());
+        let out = host.run(lab::node::kube_vip().args(["start", "-c"]).arg(file));
+        let advice = format!("`sudo ss -ltnp 'sport = :{}'` and stop it", config.port);
+        let error = String::from_utf8_lossy(&out.stderr);
+        assert!(!out.status.success() && error.contains(&advice), "{error}");
+    });
+}
+
 /// Edits the file so that a first start would refuse it, and restarts the node.
 fn restart_with(node: &Node, text: &str) {
     std::fs::write(node.file(), text).expect("the lab's directory is writable");

@@ -187,26 +187,11 @@ pub fn listen_addresses(balancer: &BalancerConfig, vips: &[IpAddr]) -> Vec<Optio
 }
 
 fn explain_listen_error(balancer: &BalancerConfig, address: SocketAddr, e: &io::Error) -> String {
-    let port = address.port();
-    let fix = match e.raw_os_error() {
-        Some(libc::EADDRINUSE) => format!(
-            "find the program that uses port {port} with `ss -l{}np 'sport = :{port}'` and stop \
-             it, or choose another port for this balancer",
-            if balancer.udp { 'u' } else { 't' }
-        ),
-        Some(libc::EACCES) => format!(
-            "port {port} needs CAP_NET_BIND_SERVICE. Run kube-vip as root or with that capability, \
-             choose a port from 1024 up, or lower sysctl net.ipv4.ip_unprivileged_port_start"
-        ),
-        Some(libc::EMFILE | libc::ENFILE) => {
-            "raise the limit on open files (ulimit -n, LimitNOFILE=)".into()
-        }
-        Some(libc::EAFNOSUPPORT) => {
-            "this kernel doesn't support the address family. Is IPv6 disabled?".into()
-        }
-        _ => "fix the cause and try again".into(),
-    };
-    format!("balancer {}: can't listen on {address}: {e}; {fix}", balancer.name)
+    let mut why = tcp::explain_bind_error(e, address.port(), balancer.udp);
+    if e.kind() == io::ErrorKind::AddrInUse && balancer.bind == BindAddress::All {
+        why += ", or listen on the shared addresses only (`listen: vip:PORT`)";
+    }
+    format!("balancer {}: can't listen on {address}: {why}", balancer.name)
 }
 
 #[cfg(test)]

@@ -28,7 +28,6 @@ pub struct CheckedFile {
     fingerprint: u64,
     pub(super) nodes: Vec<Section<NodeKeys>>,
     location: SectionLocation,
-    balancer_locations: Vec<SectionLocation>,
     /// `interface` of the file: for addresses and nodes without their own.
     interface: String,
     /// Everything that is the same on all nodes. `resolve` fills in the rest.
@@ -45,8 +44,6 @@ pub struct ResolvedConfig {
     /// The top level of the file.
     pub(crate) location: SectionLocation,
     pub(crate) local_location: SectionLocation,
-    /// One for each of `config.balancers`, in the same order.
-    pub(crate) balancer_locations: Vec<SectionLocation>,
 }
 
 /// Checks the text of a configuration file. `file` is only used in messages.
@@ -106,7 +103,6 @@ fn check_keys(mut file: Section<FileKeys>, diagnostics: &mut Diagnostics) -> Che
     CheckedFile {
         nodes: file.nodes.clone(),
         location: file.location.clone(),
-        balancer_locations: file.balancers.iter().map(|it| it.location.clone()).collect(),
         interface: file.settings.interface.clone(),
         common: Config { timing, vips, balancers, ..file.config.clone() },
         ..CheckedFile::default()
@@ -160,8 +156,7 @@ impl CheckedFile {
         let index = self
             .find_local_node(own_addresses)
             .map_err(|problem| ConfigError::new(&self.common.file, vec![problem]))?;
-        let (mut config, mut balancer_locations, mut local_location) =
-            (self.common.clone(), self.balancer_locations.clone(), SectionLocation::default());
+        let (mut config, mut local_location) = (self.common.clone(), SectionLocation::default());
         let mut interface = &self.interface;
         config.weight = 1;
         if let Some(node) = index.and_then(|n| self.nodes.get(n)) {
@@ -177,7 +172,6 @@ impl CheckedFile {
         if config.witness {
             // A witness only needs the port for other nodes.
             config.balancers.clear();
-            balancer_locations.clear();
         }
         let others = self.nodes.iter().enumerate().filter(|(n, _)| Some(*n) != index);
         config.remotes = others.map(|(_, node)| ClusterNode::from(&**node)).collect();
@@ -198,7 +192,6 @@ impl CheckedFile {
             fingerprint: self.fingerprint,
             location: self.location.clone(),
             local_location,
-            balancer_locations,
         })
     }
 

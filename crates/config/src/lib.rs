@@ -20,14 +20,13 @@ mod overrides; // values from command-line flags and environment variables
 pub mod preflight; // checks whether this machine can run a configuration
 mod sample; // writes a file with the values of flags
 mod schema; // all keys, with their descriptions
-pub mod socket_path; // where the control socket of a running node is
 mod tree; // the values as the user wrote them, with their places
 mod types; // the checked configuration, as the rest of the program uses it
 
 pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
+pub(crate) use diagnostics::Diagnostics;
 pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
-pub(crate) use diagnostics::{Diagnostics, SectionLocation};
 pub use last_config::LastConfig;
 pub use old::flags::read_environment;
 pub use overrides::{find_flag, key_flags};

@@ -529,11 +529,6 @@ impl BalancerConfig {
         let is_dns = |check: &HealthCheck| matches!(check.kind, HealthCheckKind::Dns(_));
         self.port == 53 || self.health_checks.iter().any(is_dns)
     }
-
-    /// Returns true if it listens on shared addresses only.
-    pub fn is_on_vip(&self) -> bool {
-        self.bind != BindAddress::All
-    }
 }
 
 impl From<SocketAddr> for BackendConfig {

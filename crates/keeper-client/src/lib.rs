@@ -3,10 +3,10 @@
 pub mod keeper_view; // what the daemon knows about the keeper
 mod link; // the daemon's end of the connection
 mod probe; // finds other hosts with an address
-mod router; // finds and tests the router of a pair
+mod router; // finds the router of a pair
 mod spread_check; // whether all nodes could serve an address
 
 pub use link::{KeeperClient, KeeperLink};
 pub use probe::{OwnerProbe, describe_conflict, is_address_present};
-pub use router::{RouterProblem, check_router, find_router};
+pub use router::{RouterProblem, find_router};
 pub use spread_check::{check_spread, describe_spread_refusal};

@@ -4,7 +4,6 @@
 use kube_vip_keeper::frames::{self, EthernetFrame, FrameKind, MacAddress};
 use kube_vip_keeper::kernel::route::Route;
 use kube_vip_sys::clock::now;
-use kube_vip_sys::host::InterfaceQuery;
 use kube_vip_sys::packet::{FrameListener, FrameSender};
 use std::io;
 use std::net::IpAddr;
@@ -58,7 +57,8 @@ impl OwnerProbe {
     /// # Errors
     /// An OS error, or `Unsupported` if the interface isn't Ethernet.
     pub fn open(interface: &str, address: IpAddr) -> io::Result<Self> {
-        let interface = InterfaceQuery::open()?.get(interface)?;
+        let link = Route::open()?.links()?.into_iter().find(|link| link.is_named(interface));
+        let interface = link.ok_or(io::Error::from_raw_os_error(libc::ENODEV))?;
         let own_mac = interface.mac.ok_or(io::ErrorKind::Unsupported)?;
         let probe_frame = frames::build_frame(FrameKind::Probe, own_mac, address)
             .ok_or(io::ErrorKind::Unsupported)?;

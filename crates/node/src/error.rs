@@ -147,6 +147,8 @@ pub enum ReloadError {
     #[error(transparent)]
     Balancer(#[from] ListenError),
     #[error(transparent)]
+    Page(#[from] kube_vip_status::page::PageError),
+    #[error(transparent)]
     Keeper(#[from] KeeperReloadError),
     #[error("the keeper process doesn't respond")]
     SilentKeeper,

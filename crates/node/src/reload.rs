@@ -9,6 +9,7 @@ use kube_vip_config::preflight;
 use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff};
 use kube_vip_keeper::ToKeeper;
 use kube_vip_status::control_socket;
+use kube_vip_status::page::{self, PageError};
 use kube_vip_status::protocol::ControlCommand::Reload;
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::runtime;
@@ -137,6 +138,7 @@ impl Daemon {
         request: ToKeeper,
     ) -> Result<(), ReloadError> {
         let running = self.config();
+        check_page_port(&running, &new)?;
         self.balancer.apply_config((&new).into()).await?;
         // It is always asked: after an earlier timeout, it may have other addresses than the daemon.
         if let Err(why) = self.node.reload_keeper(request).await
@@ -205,6 +207,15 @@ fn load_config(running: &Config) -> Result<ResolvedConfig, ReloadError> {
     }
     preflight::check_file_owner(file)?;
     Ok(preflight::check_machine(config::load(file, &running.overrides)?, Some(running))?)
+}
+
+/// Refuses to move the page to a port that another program uses.
+fn check_page_port(running: &Config, new: &Config) -> Result<(), PageError> {
+    let is_own = |port| {
+        running.page.is_some_and(|it| it.port() == port)
+            || running.balancers.iter().any(|it| it.port == port)
+    };
+    new.page.filter(|it| !is_own(it.port())).map_or(Ok(()), |it| page::listen(it).map(drop))
 }
 
 /// Joins the first lines of a text to one line for the log.

@@ -13,7 +13,7 @@ use crate::picture::Health;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::MAX_DRAIN_TIMEOUT;
 use kube_vip_config::MAX_LEASE;
-use kube_vip_config::socket_path::{connect, second_path};
+use kube_vip_config::STATE_ROOT;
 use kube_vip_sys::reactor::{self, AsyncFd};
 use serde::de::DeserializeOwned;
 use smol::future::FutureExt;
@@ -375,6 +375,16 @@ fn exchange(
         }
         kind => ControlError::Unusable(path, kind),
     })
+}
+
+/// Returns where the socket is if it can't be at `path`, e.g. `/var/lib/kube-vip/pi1/control.sock`.
+fn second_path(path: &Path) -> PathBuf {
+    Path::new(STATE_ROOT).join(path.file_stem().unwrap_or_default()).join("control.sock")
+}
+
+/// Connects to the running daemon.
+fn connect(path: &Path) -> io::Result<UnixStream> {
+    UnixStream::connect(path).or_else(|e| UnixStream::connect(second_path(path)).map_err(|_| e))
 }
 
 #[cfg(test)]

@@ -34,9 +34,7 @@ const PAGE_CACHE_DURATION: Duration = Duration::from_millis(500);
 
 /// The page can't be served.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "can't serve the status page on {address}: {cause}. Choose another `page` in the configuration"
-)]
+#[error("`page` can't listen on {address}: {}", tcp::explain_bind_error(cause, address.port(), false))]
 pub struct PageError {
     address: SocketAddr,
     cause: io::Error,
@@ -45,13 +43,21 @@ pub struct PageError {
 /// A page that is being served, until this is dropped.
 pub struct Page(TcpListener);
 
+/// Opens the page's port.
+///
+/// # Errors
+/// The address can't be used.
+pub fn listen(address: SocketAddr) -> Result<TcpListener, PageError> {
+    Ok(tcp::listen(address, true, 128).map_err(|cause| PageError { address, cause })?.into())
+}
+
 /// Starts serving the page, on its own thread with a lower priority than the daemon.
 ///
 /// # Errors
 /// The address can't be used.
 pub fn start(address: SocketAddr, socket: &Path) -> Result<Page, PageError> {
     let describe_error = |cause| PageError { address, cause };
-    let listener = TcpListener::from(tcp::listen(address, true, 128).map_err(describe_error)?);
+    let listener = listen(address)?;
     let page = Page(listener.try_clone().map_err(describe_error)?);
     let server = PageServer { socket: socket.to_owned(), cached: RefCell::default() };
     let serve = move || {

@@ -6,10 +6,7 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use nix::unistd::{AccessFlags, access};
-use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
 /// A network interface with its addresses and ARP settings.
@@ -164,68 +161,18 @@ pub fn default_route_address() -> Option<IpAddr> {
     })
 }
 
-/// What is needed to send frames on an interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InterfaceInfo {
-    pub index: u32,
-    /// `None` if the interface isn't Ethernet, or without ARP (loopback, tunnels, `dummy`).
-    pub mac: Option<[u8; 6]>,
-    /// The interface is enabled and the driver reports that it can transmit.
-    pub up: bool,
-}
-
-/// Reads [`InterfaceInfo`] with the SIOCGIF* ioctls (netdevice(7)). Needs no privileges.
-#[derive(Debug)]
-pub struct InterfaceQuery(OwnedFd);
-
-impl InterfaceQuery {
-    pub fn open() -> io::Result<Self> {
-        // Any socket will do. This one works on kernels without IPv4 or IPv6.
-        Ok(Self(UnixDatagram::unbound()?.into()))
-    }
-
-    /// Also accepts alternative names (`altname` in `ip link`). Fails with ENODEV if no interface has
-    /// this name.
-    pub fn get(&self, name: &str) -> io::Result<InterfaceInfo> {
-        // These requests accept alternative names too, but only short ones.
-        if name.len() >= libc::IFNAMSIZ {
-            let name = find_by_alternative_name(name).and_then(interface_name);
-            return self.get(&name.ok_or(io::Error::from_raw_os_error(libc::ENODEV))?);
-        }
-        let index = self.call_ioctl(name, libc::SIOCGIFINDEX as libc::Ioctl)?;
-        let flags = self.call_ioctl(name, libc::SIOCGIFFLAGS as libc::Ioctl)?;
-        let hardware = self.call_ioctl(name, libc::SIOCGIFHWADDR as libc::Ioctl)?;
-        let flags = i32::from(u16::from_ne_bytes([flags[0], flags[1]]));
-        let up_and_running = libc::IFF_UP | libc::IFF_RUNNING;
-        let family = u16::from_ne_bytes([hardware[0], hardware[1]]);
-        let mac = [hardware[2], hardware[3], hardware[4], hardware[5], hardware[6], hardware[7]];
-        Ok(InterfaceInfo {
-            index: u32::from_ne_bytes([index[0], index[1], index[2], index[3]]),
-            mac: (family == libc::ARPHRD_ETHER && flags & libc::IFF_NOARP == 0).then_some(mac),
-            up: flags & up_and_running == up_and_running,
-        })
-    }
-
-    /// Returns the first eight bytes of the result's union, which is enough for all requests above.
-    fn call_ioctl(&self, name: &str, request_code: libc::Ioctl) -> io::Result<[u8; 8]> {
-        // SAFETY: ifreq consists of integers, arrays and a union of these, for which zero is valid.
-        let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-        if name.len() >= request.ifr_name.len() {
-            return Err(io::Error::from_raw_os_error(libc::ENODEV));
-        }
-        for (slot, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
-            *slot = byte as libc::c_char;
-        }
-        // SAFETY: `request` is a complete ifreq with a terminated name, as these ioctls expect.
-        super::check(unsafe { libc::ioctl(self.0.as_raw_fd(), request_code, &mut request) })?;
-        // SAFETY: the union has at least 16 bytes (a sockaddr) and was zeroed before the call.
-        Ok(unsafe { (&raw const request.ifr_ifru).cast::<[u8; 8]>().read_unaligned() })
+/// Returns the index of the interface with this name or alternative name (`altname` in `ip link`).
+pub fn find_interface_index(name: &str) -> Option<u32> {
+    // This accepts alternative names too, but only short ones.
+    match name.len() < libc::IFNAMSIZ {
+        true => nix::net::if_::if_nametoindex(name).ok(),
+        false => find_by_alternative_name(name),
     }
 }
 
 /// Returns the kernel's name of the interface with this name or alternative name.
 pub fn find_interface_name(name: &str) -> Option<String> {
-    interface_name(InterfaceQuery::open().ok()?.get(name).ok()?.index)
+    interface_name(find_interface_index(name)?)
 }
 
 /// Returns the kernel's name of an interface.
@@ -281,20 +228,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_loopback_interface_has_an_index_and_no_mac() {
-        let lo = InterfaceQuery::open().and_then(|query| query.get("lo")).expect("lo exists");
-        assert!(lo.index > 0 && lo.mac.is_none(), "{lo:?}");
-    }
-
-    #[test]
-    fn unknown_and_invalid_names_fail_with_enodev() {
-        let query = InterfaceQuery::open().expect("a socket");
+    fn only_names_of_interfaces_are_found() {
+        assert_eq!(find_interface_name("lo").as_deref(), Some("lo"));
         for name in ["nosuch0", "a-name-longer-than-fifteen", ""] {
-            assert_eq!(
-                query.get(name).map_err(|e| e.raw_os_error()),
-                Err(Some(libc::ENODEV)),
-                "{name:?}"
-            );
+            assert_eq!(find_interface_name(name), None, "{name:?}");
         }
     }
 }

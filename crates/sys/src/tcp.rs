@@ -227,6 +227,29 @@ pub fn is_closed(fd: impl AsFd) -> bool {
     ret == 0 && state == TCP_CLOSE
 }
 
+/// Returns the error of a TCP or UDP socket that can't listen, and how to fix it.
+pub fn explain_bind_error(cause: &io::Error, port: u16, is_udp: bool) -> String {
+    let fix = match cause.raw_os_error() {
+        Some(libc::EADDRINUSE) => format!(
+            "find the program that uses port {port} with `sudo ss -l{}np 'sport = :{port}'` and \
+             stop it, or choose another port",
+            if is_udp { 'u' } else { 't' }
+        ),
+        Some(libc::EACCES) => format!(
+            "port {port} needs CAP_NET_BIND_SERVICE. Run kube-vip as root or with that capability, \
+             choose a port from 1024 up, or lower sysctl net.ipv4.ip_unprivileged_port_start"
+        ),
+        Some(libc::EMFILE | libc::ENFILE) => {
+            "raise the limit on open files (ulimit -n, LimitNOFILE=)".into()
+        }
+        Some(libc::EAFNOSUPPORT) => {
+            "this kernel doesn't support the address family. Is IPv6 disabled?".into()
+        }
+        _ => return cause.to_string(),
+    };
+    format!("{cause}; {fix}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -44,12 +44,10 @@ pub struct PeerSockets {
 
 /// This node's address or port can't be used.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "can't listen on {address} for other nodes ({protocol}): {error} (does another program use the port?)"
-)]
+#[error("can't listen on {address} for other nodes: {}", tcp::explain_bind_error(error, address.port(), *is_udp))]
 pub struct ListenError {
     address: SocketAddr,
-    protocol: &'static str,
+    is_udp: bool,
     error: io::Error,
 }
 
@@ -60,9 +58,9 @@ impl PeerSockets {
     /// The address can't be used.
     pub fn open(address: SocketAddr) -> Result<Self, ListenError> {
         let tcp =
-            listen_tcp(address).map_err(|error| ListenError { address, protocol: "TCP", error })?;
+            listen_tcp(address).map_err(|error| ListenError { address, is_udp: false, error })?;
         let udp =
-            listen_udp(address).map_err(|error| ListenError { address, protocol: "UDP", error })?;
+            listen_udp(address).map_err(|error| ListenError { address, is_udp: true, error })?;
         Ok(Self { address: address.ip(), tcp, udp })
     }
 }

@@ -1,18 +1,15 @@
 //! Checks whether this machine can run a configuration, before anything is changed.
 
-mod backends; // host names of backends
 mod files; // directories that the daemon writes to, and programs that it runs
 mod lan; // network settings that could make this machine answer for an address it doesn't hold
-mod listeners; // services that need a setting to answer at a shared address
-mod ports; // ports that the daemon listens on
+mod name_server; // whether it needs `redirect`
 mod requirements; // everything that can be judged from `MachineFacts` alone
 mod rights; // who may own the file and the directories
 
-pub use backends::find_unknown_backends;
 pub use files::find_replaceable_program;
 pub use rights::{UntrustedFile, check_file_owner, make_directories};
 
-pub use listeners::{advise_on_listeners, name_server_redirects};
+pub use name_server::name_server_redirects;
 
 use crate::{
     Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, LastConfig, ResolvedConfig,
@@ -107,8 +104,6 @@ struct MachineFacts {
 }
 
 /// Collects what the checks need to know, and reports problems that it notices on the way.
-///
-/// It opens the configured ports for a moment, but changes nothing.
 fn gather_facts(
     resolved: &ResolvedConfig,
     running: Option<&Config>,
@@ -123,13 +118,9 @@ fn gather_facts(
         .map_err(|reason| diagnostics.add_problem(&resolved.location, "secretFile", reason))
         .unwrap_or_default();
     let daemon_ids = user_ids.unwrap_or((geteuid(), getegid()));
-    if let Some(running) = running {
-        // Its directories and its own port can't change without a restart, and the balancer checks
-        // its new ports when it opens them.
-        ports::check_new_page(resolved, running, diagnostics);
-    } else {
+    // The directories can't change without a restart.
+    if running.is_none() {
         files::check_directories(resolved, daemon_ids, diagnostics);
-        ports::check_ports(resolved, diagnostics);
     }
     if can_change_user
         && running.is_none()

@@ -9,7 +9,7 @@ use kube_vip_keeper::{
 use kube_vip_keeper_client::KeeperClient;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::clock;
-use kube_vip_sys::host::InterfaceQuery;
+use kube_vip_sys::host::find_interface_index;
 
 use kube_vip_sys::reactor;
 use lab::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
@@ -371,7 +371,7 @@ fn clear_errors_before_anything_is_touched() {
 
 /// Adds an address as a keeper leaves it when it dies, but without a lifetime.
 fn add_leftover(address: &str, interface: &str) {
-    let index = InterfaceQuery::open().and_then(|i| i.get(interface)).expect("an interface").index;
+    let index = find_interface_index(interface).expect("an interface");
     let address: IpAddr = address.parse().expect("an address");
     let left = HostAddress::ours(index, IpNet::from(address), Duration::MAX);
     Route::open().and_then(|mut route| route.change(AddressChange::Add, &left)).expect("netlink");
