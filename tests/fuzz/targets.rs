@@ -17,10 +17,9 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_config::{self as config, ConfigOverrides, HealthCheckKind};
 use kube_vip_holds::{
-    Candidate, CandidateInput, CandidateOutput, Fitness, HoldEvent, HoldInput, Instant,
-    MAX_LEASE, Members, Offer, RunId, Timing, Voter, VoterInput, VoterOutput,
+    Candidate, CandidateInput, CandidateOutput, Fitness, HoldEvent, HoldInput, Instant, MAX_LEASE,
+    Members, Offer, RunId, Timing, Voter, VoterInput, VoterOutput,
 };
-use kube_vip_keeper::frames;
 use libfuzzer_sys::fuzz_target;
 use std::path::Path;
 use std::sync::LazyLock;
