@@ -109,9 +109,8 @@ fn a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
         cluster.nodes[1..].iter().for_each(|node| node.host.detach());
         wait_until("nobody has the address", secs(20), || cluster.holders().is_empty());
         cluster.nodes.iter().for_each(wait_unconfirmed);
-        assert_left_alone(&lab.host("stranger"), &cluster.nodes[..2], || {
-            cluster.nodes[1].host.attach()
-        });
+        let attach = || cluster.nodes[1..].iter().for_each(|node| node.host.attach());
+        assert_left_alone(&lab.host("stranger"), &cluster.nodes, attach);
     });
 }
 
