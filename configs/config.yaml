@@ -50,10 +50,9 @@ vip: 192.168.0.100
 # With spread: how long a node that is stopped or cordoned waits for its open connections. Allowed: 0s to 1h
 #drainTimeout: 30s
 
-# How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms, 60ms; only for quiet wired
-# networks), pod (150ms, 900ms; the default for Kubernetes Services), wifi (500ms, 3s), or your own {heartbeat: …,
-# lease: …}
-#timing: lan
+# If the node with the address fails, another one takes over after this time. Pauses and lost packets of up to half of
+# it move nothing. Allowed: 50ms to 1m
+#lease: 2s
 
 # With two nodes, who has the third vote: true (the default router), the address of a host in their network, or false
 # (the node with the address; the other one then never takes over by itself). Default: true, but false for an address

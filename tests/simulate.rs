@@ -93,7 +93,7 @@ fn no_rule_is_broken_in_some_minutes_of_faults() {
     });
 }
 
-/// Only a holder sends heartbeats often, and their number doesn't depend on that of the addresses.
+/// The number of heartbeats doesn't depend on that of the addresses.
 #[test]
 fn an_idle_cluster_sends_few_packets() {
     const SPAN: Time = 10 * SEC;
@@ -103,11 +103,9 @@ fn an_idle_cluster_sends_few_packets() {
             simulate(1, |_| setup.clone().with_addresses(addresses)).counts["packets"]
         };
         let packets = sent(20 * SEC + SPAN) - sent(20 * SEC);
-        // A holder asks one peer, the others ask both, and each is acknowledged. Raft and reports
-        // need a few more.
-        let heartbeats =
-            |holders: u64| 2 * holders * SPAN / (50 * MS) + 4 * (3 - holders) * SPAN / (250 * MS);
-        let expected = heartbeats(1)..=heartbeats(addresses.min(3) as u64) + 18 * SPAN / SEC;
+        // Each node asks both peers, which acknowledge. Raft and reports need a few more.
+        let heartbeats = 3 * 2 * 2 * SPAN / (50 * MS);
+        let expected = heartbeats..=heartbeats + 12 * SPAN / SEC;
         assert!(expected.contains(&packets), "{addresses} addresses: {packets}");
     }
 }
@@ -181,7 +179,7 @@ fn the_next_holder_waits_until_the_address_is_gone() {
 /// With a long lease, a restart can fit into it.
 #[test]
 fn a_restarted_voter_waits_for_its_old_grants() {
-    let slow = |setup| Setup { heartbeat_ms: 500, lease_ms: 3000, length: 300 * SEC, ..setup };
+    let slow = |setup| Setup { lease_ms: 3000, length: 300 * SEC, ..setup };
     suffer(&[RESTARTS, REBOOTS], 3, slow);
 }
 

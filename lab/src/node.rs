@@ -18,11 +18,11 @@ use std::time::Duration;
 /// Raft port of every node.
 pub const RAFT_PORT: u16 = 10000;
 
-/// The default timing in tests: its lease is long enough for a busy machine.
-pub const STEADY: &str = "{heartbeat: 200ms, lease: 1500ms}";
+/// The lease in tests, which is the default one.
+pub const STEADY: &str = "2s";
 /// For long tests that allow no move but their own. An overloaded machine stalls for a second now
 /// and then, and with [`STEADY`] a holder then has to give up its address.
-pub const LONG_LEASE: &str = "{heartbeat: 200ms, lease: 4s}";
+pub const LONG_LEASE: &str = "5s";
 
 /// Configuration of one node.
 #[derive(Clone, Debug)]
@@ -41,8 +41,8 @@ pub struct NodeConfig {
     /// nodes share the same file.
     pub own_file: bool,
     pub witness: bool,
-    /// Value of `timing`, as YAML.
-    pub timing: String,
+    /// Value of `lease`.
+    pub lease: String,
     /// Flow-style entries of `loadBalancers`.
     pub balancers: Vec<String>,
     /// Additional top-level lines.
@@ -62,7 +62,7 @@ impl NodeConfig {
             vips: Vec::new(),
             own_file: false,
             witness: false,
-            timing: STEADY.to_owned(),
+            lease: STEADY.to_owned(),
             balancers: Vec::new(),
             extra: Vec::new(),
         }
@@ -115,7 +115,7 @@ impl NodeConfig {
         if !self.interface.is_empty() {
             let _ = writeln!(text, "interface: {}", self.interface);
         }
-        let _ = writeln!(text, "timing: {}", self.timing);
+        let _ = writeln!(text, "lease: {}", self.lease);
         if !self.balancers.is_empty() {
             text += "loadBalancers:\n";
         }

@@ -204,13 +204,12 @@ nothing_left() {
 
 #---------------------------------------------------------------- the day
 
-# The beginning for --only. All machines run on one, so they need more time than `timing: lan` allows.
+# The beginning for --only.
 prepared() {
     local name
     boot "${nodes[@]}"
     for name in "${nodes[@]}"; do install_by_ssh "$name" "${name#pi}"; done
     up_and_join
-    edit '$a timing: wifi'
     settled 'three machines have booted'
 }
 
@@ -227,7 +226,6 @@ installed() {
     typed pi1 'kube-vip import keepalived.conf haproxy.cfg > config.yaml'
     on pi1 sh -c 'rm /etc/kube-vip/*'
     up_and_join
-    edit '$a timing: wifi'
     settled 'the package, up and join, with two firewalls'
 }
 

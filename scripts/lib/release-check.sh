@@ -77,7 +77,7 @@ by_image() {
     on_all "curl -fsSL $from/kube-vip-image.tar | podman load"
     [[ $(on pi1 podman run --rm "$image" sample manifest) == *"$image"* ]] || fail "manifests don't name $image"
     for name in pi1 pi2; do
-        typed "$name" "mkdir /etc/kube-vip; podman run --rm $image sample config --vip $vip --timing wifi \
+        typed "$name" "mkdir /etc/kube-vip; podman run --rm $image sample config --vip $vip \
             --nodes pi1:192.168.0.1,pi2:192.168.0.2,pi3:192.168.0.3:witness >/etc/kube-vip/config.yaml"
         typed "$name" "echo $secret >/etc/kube-vip/secret; chgrp 65534 /etc/kube-vip/secret && chmod 640 /etc/kube-vip/secret"
         typed "$name" "cd /root && curl -fsSLO $from/compose.yaml && podman-compose up -d"

@@ -74,7 +74,7 @@ pub enum SampleCommand {
 #[argh(
     subcommand,
     name = "config",
-    note = "Every top-level key of the configuration is also a flag, e.g. --vip ADDRESS, --nodes ID:ADDRESS,ID:ADDRESS, --timing wifi.\nFlags for the first load balancer start with lb, e.g. --lbListen vip:80, --lbBackends ADDRESS:PORT,ADDRESS:PORT.",
+    note = "Every top-level key of the configuration is also a flag, e.g. --vip ADDRESS, --nodes ID:ADDRESS,ID:ADDRESS, --lease 4s.\nFlags for the first load balancer start with lb, e.g. --lbListen vip:80, --lbBackends ADDRESS:PORT,ADDRESS:PORT.",
     example = "For three nodes, with the same file on each:\n{command_name} --interface eth0 --vip 10.0.0.100 --nodes a:10.0.0.1,b:10.0.0.2,c:10.0.0.3 > config.yaml"
 )]
 pub struct SampleConfigArgs {

@@ -94,10 +94,6 @@ fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) 
     let given = overrides(flags);
     let is_set = |name: &str| given.iter().any(|item| item.sets(name));
     let mut flags = flags.to_vec();
-
-    if is_set("nodes") && !is_set("timing") {
-        flags.push("timing=pod".to_owned());
-    }
     if !is_daemonset && !is_set("nodes") && !is_set("kubeconfig") {
         flags.push(format!("kubeconfig={ADMIN_KUBECONFIG}"));
     }

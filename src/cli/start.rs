@@ -11,8 +11,8 @@ use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
 use kube_vip_config::{
-    self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, LeaseTiming,
-    ResolvedConfig, VipConfig,
+    self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
+    VipConfig,
 };
 use kube_vip_keeper::{
     self as keeper, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig, KeeperLinkEnd,
@@ -125,12 +125,9 @@ fn log_summary(config: &Config) {
         })
         .chain(config.services.as_ref().map(|_| "addresses of Services".to_owned()))
         .collect();
-    let LeaseTiming { heartbeat, lease } = config.timing;
-    let timings = [
+    let leases = [
         config.has_lease().then(|| format!("Lease {} s", config.kubernetes_lease.as_secs())),
-        (config.holder_choice != HolderChoice::Lease).then(|| {
-            format!("heartbeat {} ms, lease {} ms", heartbeat.as_millis(), lease.as_millis())
-        }),
+        (config.holder_choice != HolderChoice::Lease).then(|| format!("lease {:?}", config.lease)),
     ];
     info!(
         "starting kube-vip {} on {}: {}{}, {peers}, {}, {} load balancer(s)",
@@ -142,7 +139,7 @@ fn log_summary(config: &Config) {
             (false, true) => " (never on this node: it is a witness)",
             (false, false) => "",
         },
-        join_all(timings.into_iter().flatten()),
+        join_all(leases.into_iter().flatten()),
         config.balancers.len()
     );
 }
@@ -390,9 +387,9 @@ mod tests {
         let (missing, no_file) = (Path::new("/nonexistent/config.yaml"), Path::new(""));
         for (default, flags, expected) in [
             (existing, "", Some(existing)),
-            (existing, "timing=wifi", Some(existing)),
+            (existing, "lease=3s", Some(existing)),
             (existing, "vip=10.0.0.9 nodes=a:10.0.0.1,b:10.0.0.2,c:10.0.0.3", Some(no_file)),
-            (missing, "timing=wifi", Some(no_file)),
+            (missing, "lease=3s", Some(no_file)),
             (missing, "", None),
         ] {
             let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();

@@ -5,8 +5,8 @@ nodes:
   - {id: b, address: 192.168.0.2}
   - {id: c, address: 192.168.0.3}
 vip: 192.168.0.101
-timing: lan
-timing: fast
+lease: 2s
+lease: 1s
 ? [a, b]
 : c
 ~: d

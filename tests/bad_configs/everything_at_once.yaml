@@ -23,4 +23,4 @@ loadBalancers:
 - port: 80
   bindToVip: yes
   backends: [{address: http://foo, port: 3}, {address: 192.168.0.1}]
-timing: {heartbeat: 50ms, lease: 100ms}
+lease: 1ms

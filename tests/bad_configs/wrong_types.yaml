@@ -10,4 +10,4 @@ startAsLeader: 1
 addPeersAsBackends: {}
 stateDir: [a]
 loadBalancers: none
-timing: [lan]
+lease: [2s]

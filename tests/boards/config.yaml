@@ -1,11 +1,11 @@
-# The configuration of all emulated boards. Each finds itself in the list by its address. scripts/boards fills in the timing.
+# The configuration of all emulated boards. Each finds itself in the list by its address. scripts/boards fills in the lease.
 nodes:
   - {id: n1, address: 10.99.0.11}
   - {id: n2, address: 10.99.0.12}
   - {id: n3, address: 10.99.0.13}
 vip: 10.99.0.100
 interface: eth0
-timing: TIMING
+lease: LEASE
 loadBalancers:
   # `down` leads to servers that send data, `up` to servers that check the data they receive.
   - name: down

@@ -276,7 +276,7 @@ impl TestRun {
         let restless = self.view.changes().saturating_sub(self.moves.len());
         if restless > 0 {
             note(&format!(
-                "it moved {restless} times by itself: this machine was too busy for that timing"
+                "it moved {restless} times by itself: this machine was too busy for that lease"
             ));
         }
         self.moves.iter().for_each(|line| note(line));

@@ -132,11 +132,7 @@ fn assert_sound(config: &Config, text: &str) {
         "{text}"
     );
     assert!(config.vips.iter().all(|vip| vip.interface.len() <= 15), "{text}");
-    assert!(
-        config.timing.lease >= config.timing.heartbeat * 3
-            && config.timing.heartbeat.as_millis() >= 5,
-        "{text}"
-    );
+    assert!(config.lease.as_millis() >= 50, "{text}");
     assert!(
         config.state_dir.is_absolute() && config.control_socket.as_os_str().len() <= 107,
         "{text}"

@@ -213,7 +213,7 @@ fn every_key_has_a_comment_in_the_sample() {
         keys.filter(|(n, _)| !lines[n - 1].starts_with("# ")).map(|(_, line)| *line).collect();
     assert_eq!(bare, [""; 0]);
     assert!(
-        text.contains("#timing: lan")
+        text.contains("#lease: 2s")
             && text.contains("#stateDir:")
             && lines.iter().all(|l| l.len() <= 126),
         "{text}"

@@ -97,7 +97,7 @@ fn history(mut data: &[u8]) {
 fn holds(mut data: &[u8]) {
     let (time, run) = (Duration::from_millis, RunId([1, 1]));
     let (heartbeat, lease, removal_time) = (time(50), time(250), time(1));
-    let timing = Timing { heartbeat, spare_heartbeat: lease, lease, removal_time, is_fenced: true };
+    let timing = Timing { heartbeat, lease, removal_time, is_fenced: true };
     let (mut now, saved) = (Instant::from_nanos(1 << 20), lease);
     let (mut voter, mut candidate) =
         (Voter::new(run, saved, now), Candidate::new(id("a"), run, timing));

@@ -11,7 +11,7 @@
 //!
 //! round
 //! 0.50 3.20 n1 freeze keeper          when, for how many seconds, where, what
-//! 0.70 0.00 leader reload timing
+//! 0.70 0.00 leader reload lease
 //! 2.00 takeover 10.99.0.100 power     at that address's holder, until the others serve
 //! 3.00 lasting n2 service off         until the other faults of the round have ended
 //! ```
@@ -135,7 +135,7 @@ pub enum Way {
 pub enum Edit {
     /// Adds or removes the address with this index in [`EXTRA`].
     Address(usize),
-    Timing,
+    Lease,
 }
 
 /// Each fault with its words in a plan, and its weight in random plans.
@@ -173,7 +173,7 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("delete state", 3, Fault::DeleteState),
     ("reload ipv4", 5, Fault::Reload(Edit::Address(0))),
     ("reload ipv6", 5, Fault::Reload(Edit::Address(EXTRA.len() - 1))),
-    ("reload timing", 3, Fault::Reload(Edit::Timing)),
+    ("reload lease", 3, Fault::Reload(Edit::Lease)),
     ("handover followed", 3, Fault::Handover(0)),
     ("handover group", 3, Fault::Handover(1)),
     ("handover spread", 3, Fault::Handover(3)),
@@ -207,7 +207,7 @@ impl Fault {
 
     /// Returns true if a pair may be without its router's vote for a while afterwards.
     pub fn suspends_router(&self) -> bool {
-        matches!(self, Fault::Router(_) | Fault::Reload(Edit::Timing))
+        matches!(self, Fault::Router(_) | Fault::Reload(Edit::Lease))
     }
 
     fn is_instant(&self) -> bool {

@@ -75,7 +75,7 @@ pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr
     }
     let hook = format!("echo $KUBE_VIP_ADDRESS $KUBE_VIP_NODE >> {GAINS}");
     let Address { ip, port, .. } = ADDRESSES[ADDRESSES.len() - 1];
-    text += &timing(plan.lease);
+    text += &lease_line(plan.lease);
     text += &format!("drainTimeout: 1s\nsecretFile: {SECRET}\n");
     text += &format!("hooks: {{gained: [/bin/sh, -c, '{hook}']}}\nloadBalancers:\n");
     text + &format!(
@@ -84,16 +84,15 @@ pub fn first_file(plan: &Plan, peers: &[(String, Ipv4Addr)], backend: SocketAddr
     )
 }
 
-fn timing(lease: Duration) -> String {
-    let lease = lease.as_millis();
-    format!("timing: {{heartbeat: {}ms, lease: {lease}ms}}\n", lease / 8)
+fn lease_line(lease: Duration) -> String {
+    format!("lease: {}ms\n", lease.as_millis())
 }
 
 /// Returns the file after an administrator's edit. The same edit again undoes it.
 pub fn edited(text: &str, edit: Edit, lease: Duration, revision: u32) -> String {
     let (before, after) = match edit {
         Edit::Address(n) => ("\nvip:\n".into(), format!("\nvip:\n- {{address: '{}'}}\n", EXTRA[n])),
-        Edit::Timing => (timing(lease), timing(lease * 3 / 2)),
+        Edit::Lease => (lease_line(lease), lease_line(lease * 3 / 2)),
     };
     let added = after.strip_prefix(&before).filter(|line| text.contains(line));
     let text = match added {

@@ -152,14 +152,14 @@ impl World {
         faults::play(self, steps);
         self.expect_service_with_different_files();
         self.heal(self.plan.patience);
-        if self.router.is_some() && steps.iter().any(|it| it.fault == Fault::Reload(Edit::Timing)) {
+        if self.router.is_some() && steps.iter().any(|it| it.fault == Fault::Reload(Edit::Lease)) {
             self.wait_for_router_tests();
             self.heal(self.plan.patience);
         }
         self.judge_since(begin);
     }
 
-    /// With a new timing, the terms of an address change after its next test. That needs both nodes.
+    /// With a new lease, the terms of an address change after its next test. That needs both nodes.
     fn wait_for_router_tests(&self) {
         let (machine, begin) = (&self.members()[0], Instant::now());
         self.wait(self.plan.patience, || {

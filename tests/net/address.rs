@@ -220,9 +220,9 @@ fn an_ipv6_vip_works_end_to_end() {
 #[test]
 fn leftover_addresses_are_removed_at_start() {
     isolated("leftover_addresses_are_removed_at_start", || {
-        // `wifi` gives the address a lifetime of seconds, so that the cleanup at start removes it
+        // A long lease gives the address a lifetime of seconds, so that the cleanup at start removes it
         // and not the kernel.
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.timing = "wifi".into());
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "3s".into());
         let old = cluster.wait_settled();
         let node = &cluster.nodes[old];
         node.kill_both();
@@ -239,7 +239,7 @@ fn cleanup_removes_only_our_addresses() {
         let lab = Lab::new();
         let host = lab.host("n1");
         let node =
-            Node::start(&host, &NodeConfig { timing: "wifi".into(), ..NodeConfig::single(&host) });
+            Node::start(&host, &NodeConfig { lease: "3s".into(), ..NodeConfig::single(&host) });
         wait_until("the VIP is held", SOON, || node.has_vip());
         host.sh("ip addr add 10.99.0.200/32 dev eth0");
         node.kill_both();

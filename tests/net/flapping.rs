@@ -9,7 +9,7 @@ fn an_address_returns_later_to_a_node_whose_link_keeps_failing() {
     isolated("an_address_returns_later_to_a_node_whose_link_keeps_failing", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             config.extra.push("prefer: n1".into());
-            config.timing = LONG_LEASE.to_owned();
+            config.lease = LONG_LEASE.to_owned();
         });
         let preferred = &cluster.nodes[0].host;
         wait_until("it is on the preferred node", secs(40), || cluster.settled() == Some(0));

@@ -42,7 +42,7 @@ fn hooks_run_in_order_in_every_move() {
                 .map(|hook| format!("{hook}: {program}"))
                 .join(", ");
             config.extra.push(format!("hooks: {{{all}, timeout: 1s}}"));
-            config.timing = LONG_LEASE.to_owned();
+            config.lease = LONG_LEASE.to_owned();
         });
         let mut order = vec![cluster.wait_settled()];
         for n in 0..MOVES {

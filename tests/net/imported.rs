@@ -37,7 +37,7 @@ fn start(lab: &Lab, machines: &[Host], files: &[&str]) -> Cluster {
     });
     let text = text.replace("nodes:\n", &format!("nodes:\n{}", third.unwrap_or_default()));
     println!("{text}\n{}", made.summary);
-    let file = write_config("converted", &format!("{text}timing: {STEADY}\n"));
+    let file = write_config("converted", &format!("{text}lease: {STEADY}\n"));
     let start = |host: &Host| Node::start_file(host, &NodeConfig::single(host), &file);
     let nodes = machines.iter().map(start).collect();
     Cluster { nodes, client: lab.host("client"), vip: VIP4.into() }

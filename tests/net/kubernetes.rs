@@ -43,7 +43,7 @@ fn nodes_find_each_other_and_keep_their_addresses_whatever_fails() {
             let watches = [VIP4, WEB, LAST].map(|address| ArpWatch::start(&client, address));
 
             let begun = Instant::now();
-            let nodes = cluster.pods(SERVICES, &format!("timing: {STEADY}\nkubernetesLease: 6s\n"));
+            let nodes = cluster.pods(SERVICES, &format!("lease: {STEADY}\nkubernetesLease: 6s\n"));
             wait_holder(&nodes);
             println!("first start: held after {} ms", begun.elapsed().as_millis());
             wait_voters(&nodes, &["n1", "n2", "n3"]);
@@ -272,14 +272,14 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
         (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
-        let timing = format!("timing: {STEADY}\n");
-        let mut nodes = cluster.pods(SERVICES, &timing);
+        let lease = format!("lease: {STEADY}\n");
+        let mut nodes = cluster.pods(SERVICES, &lease);
         wait_voters(&nodes, &["n1", "n2", "n3"]);
         let watch = ArpWatch::start(&lab.host("client"), WEB);
 
         for n in 4..=6 {
             cluster.join(lab.host(&format!("n{n}")));
-            nodes.push(cluster.pod(&cluster.hosts[n - 1], SERVICES, &timing));
+            nodes.push(cluster.pod(&cluster.hosts[n - 1], SERVICES, &lease));
         }
         wait_voters(&nodes, &["n1", "n2", "n3", "n4", "n5"]);
         // Only the node without a vote has a Pod.
@@ -313,7 +313,7 @@ fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
             "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-cp-lock, namespace: kube-system},
               spec: {holderIdentity: n1, leaseDurationSeconds: 600}}",
         );
-        let yaml = format!("services: 10.99.0.0, {SERVICES}\ninterface: eth0\ntiming: {STEADY}\n");
+        let yaml = format!("services: 10.99.0.0, {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
         let start = |host: &Host| {
             Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
         };
@@ -351,7 +351,7 @@ fn start_with_service(lab: &Lab, count: usize) -> Option<(Kubernetes, Vec<Node>,
     let mut cluster = Kubernetes::start(lab, 1)?;
     (0..count).for_each(|n| cluster.join(lab.host(&format!("n{}", n + 2))));
     cluster.create(&service("a", "", &cluster.hosts[0], None));
-    let yaml = format!("services: {SERVICES}\ninterface: eth0\ntiming: {STEADY}\n");
+    let yaml = format!("services: {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
     let start = |host: &Host| {
         Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
     };
@@ -527,7 +527,7 @@ fn services_need_no_address_for_the_control_plane() {
         let lab = Lab::new();
         let Some(mut cluster) = Kubernetes::start(&lab, 1) else { return };
         (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
-        let yaml = format!("services: {SERVICES}\ninterface: eth0\ntiming: {STEADY}\n");
+        let yaml = format!("services: {SERVICES}\ninterface: eth0\nlease: {STEADY}\n");
         let start = |host: &Host| {
             Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
         };
@@ -569,7 +569,7 @@ fn all_api_servers_and_all_nodes_with_a_pod_serve() {
         cluster.join(lab.host("n3"));
         let client = lab.host("client");
         // A long Lease must not slow down the search for servers.
-        let more = format!("timing: {STEADY}\nspread: [6443]\nkubernetesLease: 600s\n");
+        let more = format!("lease: {STEADY}\nspread: [6443]\nkubernetesLease: 600s\n");
         let nodes = cluster.pods(SERVICES, &more);
         connections_to_pods_survive_a_move(&cluster, &nodes, &client);
         only_the_watches_of_a_dead_api_server_end(&cluster, &nodes, &client);
@@ -669,7 +669,7 @@ fn two_programs_never_share_the_address_during_a_migration() {
         for (host, other) in hosts.iter().zip(&others) {
             other.signal(Signal::SIGTERM);
             other.wait_exit(secs(10));
-            nodes.push(cluster.pod(host, SERVICES, &format!("timing: {STEADY}\n")));
+            nodes.push(cluster.pod(host, SERVICES, &format!("lease: {STEADY}\n")));
         }
         wait_holder(&nodes);
         wait_voters(&nodes, &["n1", "n2", "n3"]);

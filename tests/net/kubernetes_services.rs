@@ -125,7 +125,6 @@ fn timed_a_thousand_addresses_are_held_and_taken_over() {
             std::fs::create_dir_all(&state_dir).expect("it is the test's own");
             let list: String = (0..COUNT).map(line).collect();
             std::fs::write(format!("{state_dir}/services"), list).expect("it is writable");
-            config.timing = "{heartbeat: 15ms, lease: 750ms}".into();
             config.extra.push("services: 10.99.4.0/22\nkubeconfig: /dev/null".into());
         });
         let held = |nodes: &[Node]| -> usize {

@@ -116,7 +116,7 @@ fn a_drill_visits_all_nodes_and_reports_the_longest_outage() {
         assert!(!done && why.contains("doesn't answer, even before anything moves"), "{why}");
         cluster.nodes[(holder + 2) % 3].kill_both();
         wait_until("it is missed", secs(20), || {
-            node.wait_status().peers.iter().any(|peer| !peer.is_reachable())
+            node.wait_status().peers.iter().any(|peer| !peer.is_reachable)
         });
         let (done, _, why) = node.run_command(&["drill"]);
         assert!(

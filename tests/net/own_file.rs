@@ -60,13 +60,13 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
         cluster.wait_settled();
         let (nodes, watch) = (&cluster.nodes, ArpWatch::start(&cluster.client, VIP4));
         nodes[1..].iter().for_each(Node::kill_both);
-        let edit = |text| add_address(text).replace(STEADY, "wifi") + "prefer: n1\n";
+        let edit = |text| add_address(text).replace(STEADY, "3s") + "prefer: n1\n";
         let said = nodes[0].reload_with(edit).expect("applied");
-        assert!(said.contains("was applied: prefer, timing, vip"), "{said}");
+        assert!(said.contains("was applied: lease, prefer, vip"), "{said}");
         assert!(said.contains("n2 doesn't answer"), "{said}");
 
         nodes[1..].iter().for_each(Node::restart);
-        nodes[2].wait_status_says("the files of n1 and n3 differ in prefer, timing, vip");
+        nodes[2].wait_status_says("the files of n1 and n3 differ in lease, prefer, vip");
         wait_until("n1 has the address", secs(60), || cluster.settled() == Some(0));
         nodes[0].host.power_off();
         wait_until("another node has it", secs(30), || nodes[1..].iter().any(Node::has_vip));
@@ -81,7 +81,7 @@ fn a_longer_lease_only_counts_when_a_quorum_has_it() {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = cluster.wait_settled();
         let [holder, other] = [0, 1].map(|n| &cluster.nodes[(holder + n) % 3]);
-        let lengthen = |text: String| text.replace(STEADY, "{heartbeat: 200ms, lease: 60s}");
+        let lengthen = |text: String| text.replace(STEADY, "60s");
         let long_hold = || holder.wait_status().addresses[0].hold_left_ms.filter(|ms| *ms > 10_000);
         holder.reload_with(lengthen).expect("applied");
         never_within("the holder relies on its long lease", secs(3), long_hold);
@@ -90,16 +90,15 @@ fn a_longer_lease_only_counts_when_a_quorum_has_it() {
     });
 }
 
-/// Changes the timing node by node while clients use the address.
+/// Changes the lease node by node while clients use the address.
 #[test]
-fn timed_another_timing_needs_no_restart() {
-    isolated("timed_another_timing_needs_no_restart", || {
+fn timed_another_lease_needs_no_restart() {
+    isolated("timed_another_lease_needs_no_restart", || {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = cluster.wait_settled();
         let pings = Prober::start(&cluster.client, VIP4);
         pings.wait_answer(secs(20));
-        let all =
-            [STEADY, "{heartbeat: 4s, lease: 20s}", "wifi", "{heartbeat: 100ms, lease: 800ms}"];
+        let all = [STEADY, "20s", "3s", "800ms"];
         for change in all.windows(2) {
             for node in &cluster.nodes {
                 node.reload_with(|text| text.replace(change[0], change[1])).expect("applied");

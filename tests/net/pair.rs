@@ -308,7 +308,7 @@ fn a_router_that_limits_pings_does_not_vote() {
     let prepare = |router: &Host| {
         drop(router.sh(&format!("{} 'table inet t {{ chain c {{ {rule} }}; }}'", nft.display())))
     };
-    assert_refused("a_router_that_limits_pings_does_not_vote", prepare, "", "A slower `timing`");
+    assert_refused("a_router_that_limits_pings_does_not_vote", prepare, "", "A longer `lease`");
 }
 
 #[test]

@@ -174,11 +174,11 @@ fn a_node_with_an_unknown_id_is_refused() {
 
 /// Each node asks for a lease of its own.
 #[test]
-fn a_node_with_another_timing_takes_part() {
-    isolated("a_node_with_another_timing_takes_part", || {
+fn a_node_with_another_lease_takes_part() {
+    isolated("a_node_with_another_lease_takes_part", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
             if c.id == "n3" {
-                c.timing = "wifi".into();
+                c.lease = "3s".into();
             }
         });
         let watch = ArpWatch::start(&cluster.client, lab::net::VIP4);
@@ -230,9 +230,7 @@ fn a_holder_keeps_the_address_if_no_datagram_reaches_it() {
 #[test]
 fn a_silent_peer_costs_a_few_log_lines() {
     isolated("a_silent_peer_costs_a_few_log_lines", || {
-        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| {
-            c.timing = "{heartbeat: 100ms, lease: 700ms}".into()
-        });
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |c| c.lease = "700ms".into());
         let leader = cluster.wait_settled();
         let silent = (leader + 1) % 3;
         let others = [leader, (leader + 2) % 3].map(|i| &cluster.nodes[i]);

@@ -208,7 +208,7 @@ fn a_node_continues_with_the_last_configuration_that_worked() {
         cluster.wait_settled();
         let node = &cluster.nodes[0];
         let good = std::fs::read_to_string(node.file()).expect("the file exists");
-        let is_connected = || node.wait_status().peers.iter().all(|peer| peer.is_reachable());
+        let is_connected = || node.wait_status().peers.iter().all(|peer| peer.is_reachable);
         let problem = || {
             let problems = node.wait_status().machine.problems.into_iter();
             problems.filter(|it| it.topic == "config").map(|it| it.text).collect::<String>()

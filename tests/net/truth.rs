@@ -231,8 +231,7 @@ fn an_unplugged_cable_is_reported_at_once_with_the_time_since() {
         let node = &cluster.nodes[second];
         let pulled = wait_for("it has it for a while, and all are back", LONG, || {
             let s = node.status()?;
-            (s.peers.iter().all(|peer| peer.is_reachable())
-                && s.at >= s.addresses[0].held_since? + 5)
+            (s.peers.iter().all(|peer| peer.is_reachable) && s.at >= s.addresses[0].held_since? + 5)
                 .then_some(s.at)
         });
         node.host.unplug();

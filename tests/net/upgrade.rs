@@ -50,7 +50,7 @@ fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
     let (hosts, client) = (["n1", "n2", "n3"].map(|name| lab.host(name)), lab.host("client"));
     let nodes = hosts.each_ref().map(|host| format!("{}:{}", host.name(), host.ip4()));
     let text = format!(
-        "nodes: {nodes:?}\nvip: {VIP4}\ninterface: eth0\ntiming: {STEADY}\nsecretFile: {}\n\
+        "nodes: {nodes:?}\nvip: {VIP4}\ninterface: eth0\nlease: {STEADY}\nsecretFile: {}\n\
          loadBalancers: [{{name: web, port: 80, bindToVip: true, backends: [\"{}\"]}}]\n",
         keygen(&client, "secret").display(),
         backend.address(),

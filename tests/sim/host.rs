@@ -99,9 +99,7 @@ impl Host {
     /// Returns its configuration, from the same file as on every node.
     pub fn config(&self, setup: &Setup) -> Config {
         let times = if self.other_timing { 2 } else { 1 };
-        let (heartbeat, lease) = (setup.heartbeat_ms * times, setup.lease_ms * times);
-        let mut text =
-            format!("interface: eth0\ntiming: {{heartbeat: {heartbeat}ms, lease: {lease}ms}}\n");
+        let mut text = format!("interface: eth0\nlease: {}ms\n", setup.lease_ms * times);
         let _ = writeln!(text, "stateDir: {}\nnodes:", self.disk.path.display());
         for n in 0..setup.nodes {
             let _ =

@@ -163,9 +163,9 @@ impl World {
                 all.collect::<Vec<_>>().join(", ")
             ));
         }
-        // Clocks differ by up to 10 %. The others receive at least every second heartbeat of a
-        // holder. Leftovers of a dead holder may answer until its sessions end.
-        let beats = 2 * self.setup.heartbeat_ms + 10;
+        // Clocks differ by up to 10 %. A holder is last heard up to a heartbeat before it fails.
+        // Leftovers of a dead holder may answer until its sessions end.
+        let beats = self.setup.lease_ms / 5 + 10;
         // Addresses that reach a node together share one entry, which has their longest outage.
         let mut longest = vec![0; self.hosts.len()];
         for (_, to, away) in self.check.tracks.iter().filter_map(|track| track.moved) {
@@ -465,10 +465,7 @@ impl World {
         let status = self.hosts[node].daemon.as_ref().and_then(Daemon::status);
         let fenced =
             status.is_some_and(|status| status.addresses.iter().all(|address| address.fenced));
-        let held = self.check.tracks.iter().filter(|track| track.answering == [node]);
-        let spare_until = held.map(|track| track.arrived + self.setup.spare_extra()).max();
-        let rest = spare_until.unwrap_or(0).saturating_sub(self.hub.now());
-        self.setup.session(fenced) + rest + self.setup.lease() + 200 * MS
+        self.setup.session(fenced) + self.setup.lease() + 200 * MS
     }
 
     fn begin_faults(&mut self) {

@@ -33,7 +33,6 @@ pub struct Setup {
     pub grouped: bool,
     /// Simulated duration.
     pub length: Time,
-    pub heartbeat_ms: u64,
     pub lease_ms: u64,
     /// The nodes that have nf_tables.
     pub fenced: Vec<bool>,
@@ -71,10 +70,10 @@ impl Setup {
     /// Creates the world of this seed.
     pub fn new(seed: u64, nodes: usize) -> Self {
         let mut rng = Rng::new(seed ^ 0x5e70);
-        let (heartbeat_ms, lease_ms) = match rng.below(20) {
-            0..3 => (15, 60),
-            3..5 => (500, 3000),
-            _ => (50, 250),
+        let lease_ms = match rng.below(20) {
+            0..3 => 75,
+            3..11 => 2000,
+            _ => 250,
         };
         let fenced = match rng.below(4) {
             0 => vec![false; nodes],
@@ -97,7 +96,6 @@ impl Setup {
             services: 0,
             grouped,
             length: 600 * SEC,
-            heartbeat_ms,
             lease_ms,
             fenced,
             skew: *rng.pick(&[0, 1_000, 100_000, 100_000]),
@@ -108,13 +106,12 @@ impl Setup {
         }
     }
 
-    /// Creates a world with the default timing, fences, good disks, and two plain addresses.
+    /// Creates a world with a short lease, fences, good disks, and two plain addresses.
     pub fn plain(seed: u64, plan: Plan) -> Self {
         Self {
             vips: vec![None; 2],
             grouped: false,
             length: 60 * SEC,
-            heartbeat_ms: 50,
             lease_ms: 250,
             fenced: vec![true; 3],
             full_disks: 0,
@@ -125,12 +122,11 @@ impl Setup {
     }
 
     /// Adds addresses of Services until there are this many in all. That needs fences, and at least
-    /// the default lease.
+    /// a lease of at least 250 ms.
     pub fn with_addresses(self, count: usize) -> Self {
         Self {
             services: count.saturating_sub(self.vips.len()),
             fenced: vec![true; self.nodes],
-            heartbeat_ms: self.heartbeat_ms.max(50),
             lease_ms: self.lease_ms.max(250),
             ..self
         }
@@ -165,12 +161,6 @@ impl Setup {
     /// Calculated independently of the product.
     pub fn session(&self, fenced: bool) -> Time {
         (self.lease() + if fenced { 0 } else { 3500 * MS * 5 / 4 }) * 10 / 9
-    }
-
-    /// Returns how much longer the session of a spare lasts. A new holder still has the rest of it.
-    pub fn spare_extra(&self) -> Time {
-        let spare_heartbeat = (self.heartbeat_ms * 5).min(250).max(self.heartbeat_ms);
-        (spare_heartbeat - self.heartbeat_ms) * 4 * MS * 10 / 9
     }
 
     /// Returns the time within which a connected majority without faults must have a holder for

@@ -98,13 +98,11 @@ fn check_keys(mut file: Section<FileKeys>, diagnostics: &mut Diagnostics) -> Che
     }
     let vips = vips::check_vips(&file, diagnostics);
     let balancers = BalancerChecker { file: &file, diagnostics }.check_all();
-    let timing = file.timing.as_ref().and_then(|keys| nodes::check_timing(keys, diagnostics));
-    let timing = timing.unwrap_or(file.config.timing);
     CheckedFile {
         nodes: file.nodes.clone(),
         location: file.location.clone(),
         interface: file.settings.interface.clone(),
-        common: Config { timing, vips, balancers, ..file.config.clone() },
+        common: Config { vips, balancers, ..file.config.clone() },
         ..CheckedFile::default()
     }
 }

@@ -56,7 +56,7 @@ impl SettingsDigest {
             ("router", hash_per_vip(config, |vip| &vip.router)),
             ("spread", hash_per_vip(config, |vip| &vip.spread)),
             ("loadBalancers", hash_set(balancers)),
-            ("timing", hash_set([config.timing])),
+            ("lease", hash_set([config.lease])),
             ("page", hash_set(config.page.map(|page| page.port()))),
             ("drainTimeout", hash_set([config.drain_timeout])),
             ("services", hash_set(&config.services)),
@@ -195,7 +195,7 @@ loadBalancers:
         let reordered = "# a comment
             loadBalancers: [{backends: ['10.0.0.8:80', 10.0.0.7], listen: vip:80, name: web}]
             nodes: [b:10.0.0.2, a:10.0.0.1]
-            timing: lan
+            lease: 2000ms
             stateDir: /elsewhere
             vip: [{address: 10.0.0.9, interface: eth1}]";
         assert_eq!(differences(FILE, &reordered.replace("            ", "")), "");
@@ -220,7 +220,7 @@ loadBalancers:
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("prefer")),
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nfollow: {tcp: 53}\n", Ok("follow")),
             ("10.0.0.2", "10.0.0.3", Ok("nodes")),
-            ("interface: eth0", "interface: eth0\ntiming: wifi", Ok("timing")),
+            ("interface: eth0", "interface: eth0\nlease: 3s", Ok("lease")),
             ("{id: b,", "{id: b, witness: true,", Ok("witness")),
             ("10.0.0.8", "{address: 10.0.0.8, weight: 3}", Ok("loadBalancers")),
             ("{id: b,", "{id: b, weight: 2,", Ok("weight")),

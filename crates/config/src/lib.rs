@@ -35,9 +35,9 @@ pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, FollowConfig,
-    HealthCheck, HealthCheckKind, HolderChoice, Hooks, KeyOverride, LeaseTiming, ListenKey,
-    MAX_LEASE, PreferredNodes, ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT,
-    VipConfig, VoterNames,
+    HealthCheck, HealthCheckKind, HolderChoice, Hooks, KeyOverride, ListenKey, MAX_LEASE,
+    PreferredNodes, ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT, VipConfig,
+    VoterNames,
 };
 
 use std::path::Path;

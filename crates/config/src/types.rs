@@ -69,7 +69,8 @@ pub struct Config {
     pub disable_vip: bool,
     /// The load balancers.
     pub balancers: Vec<BalancerConfig>,
-    pub timing: LeaseTiming,
+    /// How long after a holder's last heartbeat another node may take over.
+    pub lease: Duration,
     /// The duration of a Lease in Kubernetes, in whole seconds.
     pub kubernetes_lease: Duration,
     /// This node votes, but never holds an address.
@@ -322,40 +323,8 @@ impl Default for ClusterNode {
     }
 }
 
+/// The longest `lease`.
 pub const MAX_LEASE: Duration = Duration::from_secs(60);
-
-/// How often the holder of an address sends heartbeats, and how soon after them another node takes
-/// over. `lease` is at least three heartbeats.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LeaseTiming {
-    /// Time between two heartbeats.
-    pub heartbeat: Duration,
-    /// How long a session lasts after a heartbeat.
-    pub lease: Duration,
-}
-
-impl LeaseTiming {
-    pub const LAN: Self = Self::from_millis(50, 250);
-    pub(crate) const POD: Self = Self::from_millis(150, 900);
-    pub(crate) const PRESETS: [(&str, Self); 4] = [
-        ("fast", Self::from_millis(15, 60)),
-        ("lan", Self::LAN),
-        ("pod", Self::POD),
-        ("wifi", Self::from_millis(500, 3000)),
-    ];
-
-    const fn from_millis(heartbeat: u64, lease: u64) -> Self {
-        Self { heartbeat: Duration::from_millis(heartbeat), lease: Duration::from_millis(lease) }
-    }
-
-    /// Returns how long a node may hold an address after it sent an acknowledged heartbeat.
-    ///
-    /// One fifth of the lease allows for clocks that run up to 10 % fast or slow. 10 ms are for
-    /// removing the address.
-    pub fn hold_time(&self) -> Duration {
-        (self.lease * 4 / 5).saturating_sub(Duration::from_millis(10))
-    }
-}
 
 /// One entry of `loadBalancers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

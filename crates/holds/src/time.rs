@@ -18,23 +18,14 @@ pub struct Instant(u64);
 /// The timing of one candidate. Candidates needn't agree on it, and it may change at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Timing {
-    /// Interval between heartbeats while this node has an address.
+    /// Interval between heartbeats.
     pub heartbeat: Duration,
-    /// The same while it has none. Its lease is then longer by four times the difference.
-    pub spare_heartbeat: Duration,
     /// How long a session lasts after a heartbeat has arrived.
     pub lease: Duration,
     /// How long an address may still answer after the deadline: seconds without a kernel fence.
     pub removal_time: Duration,
     /// `removal_time` relies on the kernel fence.
     pub is_fenced: bool,
-}
-
-impl Timing {
-    /// Returns the lease of a node that has no address, which is the longest one.
-    pub fn spare_lease(&self) -> Duration {
-        self.lease + self.spare_heartbeat.saturating_sub(self.heartbeat) * 4
-    }
 }
 
 impl Instant {

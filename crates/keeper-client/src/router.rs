@@ -41,7 +41,7 @@ pub enum RouterProblem {
     Virtual(IpAddr),
     #[error("the router {0} doesn't send its replies to the machine that has the address")]
     Misdirects(IpAddr),
-    #[error("the router {0} answers only {1} of {2} pings. A slower `timing` needs fewer")]
+    #[error("the router {0} answers only {1} of {2} pings. A longer `lease` needs fewer")]
     Slow(IpAddr, u32, u32),
 }
 

@@ -24,8 +24,6 @@ use std::time::Duration;
 
 /// Shortest and longest pause between two rounds of reports. It doubles after the start.
 const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(5)];
-/// How long to wait for a peer's report. `status` waits for it, too.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 
 pub struct Cluster {
     pub network: Rc<PeerNetwork>,
@@ -121,7 +119,8 @@ impl Cluster {
 
     /// Returns `None` if the peer doesn't answer in time.
     pub fn ask_for_report(&self, id: &NodeId) -> impl Future<Output = Option<NodeReport>> + use<> {
-        let response = self.network.send_request(id, ConsensusRequest::GetReport, REPORT_TIMEOUT);
+        let limit = self.network.request_timeout();
+        let response = self.network.send_request(id, ConsensusRequest::GetReport, limit);
         async {
             let Ok(ConsensusResponse::Report(report)) = response.await else { return None };
             Some(*report)

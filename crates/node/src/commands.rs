@@ -54,7 +54,7 @@ impl ControlHandler for Daemon {
             ControlCommand::Reload { .. } => Level::Error,
             _ => Level::Warn,
         };
-        let timeout = control_socket::command_timeout(&command, self.config().timing.lease);
+        let timeout = control_socket::command_timeout(&command, self.config().lease);
         let cordoned = match &command {
             ControlCommand::Cordon { node, .. } => {
                 self.find_node_id(node.as_deref().unwrap_or(&self.config().local.id)).ok()

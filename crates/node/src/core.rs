@@ -383,7 +383,7 @@ impl Core {
     /// that depends on a fence which it doesn't have.
     fn set_timing(&mut self, timing: [Timing; 2], fence_errno: Option<i32>, now: Instant) {
         (self.timing, self.fence_errno, self.version) = (timing, fence_errno, self.version + 1);
-        self.sessions.iter_mut().for_each(|it| it.max_lease = timing[1].spare_lease());
+        self.sessions.iter_mut().for_each(|it| it.max_lease = timing[1].lease);
         let timing = timing[usize::from(fence_errno.is_some_and(|errno| errno != 0))];
         self.tell_candidate(CandidateInput::Timing(timing), now);
     }

@@ -44,6 +44,8 @@ const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::fro
 
 /// How often to check whether the control socket is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// With a long lease, a peer may take longer than `status` waits. Then its last report is shown.
+const STATUS_REPORT_TIMEOUT: Duration = Duration::from_millis(2200);
 
 /// How long tasks may run before sockets and timers are looked at again.
 const TASK_TURN: Duration = Duration::from_millis(1);
@@ -252,7 +254,10 @@ impl Daemon {
     /// Returns the complete status, with new reports of all machines.
     pub async fn status_snapshot(&self) -> NodeStatus {
         match self.node.cluster() {
-            Some(cluster) => cluster.update_reports(&self.node).await,
+            Some(cluster) => {
+                _ = runtime::timeout(STATUS_REPORT_TIMEOUT, cluster.update_reports(&self.node))
+                    .await
+            }
             None => machine::refresh(&self.node).await,
         }
         let mut status = self.node_snapshot();

@@ -182,8 +182,8 @@ impl Node {
     /// Returns true if the keeper must read its files again before this node can use `new`.
     pub(crate) fn concerns_keeper(&self, new: &Config) -> bool {
         let old = self.config();
-        (&old.vips, &old.interface, &old.remotes, old.timing)
-            != (&new.vips, &new.interface, &new.remotes, new.timing)
+        (&old.vips, &old.interface, &old.remotes, old.lease)
+            != (&new.vips, &new.interface, &new.remotes, new.lease)
     }
 
     /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper

@@ -259,7 +259,7 @@ impl LoopDelay {
             self.next_warning = now + DELAY_WINDOW;
             warn!(
                 "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \
-                 the machine overloaded, or was its clock changed? A longer timing.lease tolerates \
+                 the machine overloaded, or was its clock changed? A longer `lease` tolerates \
                  longer delays",
                 delay.as_millis(),
                 margin.as_millis()

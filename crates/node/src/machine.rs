@@ -97,6 +97,7 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
         id: node.me.to_string(),
         address: config.local.address.to_string(),
         last_contact_ms: Some(0),
+        is_reachable: true,
         connected: Some(present.map(|peer| peer.id.to_string()).gather()),
         quiet: node.core().is_quiet(),
         obstacles: config.vips.iter().filter_map(obstacle).gather(),

@@ -40,7 +40,7 @@ impl Daemon {
                 return;
             }
             let command = Reload { fingerprint: None };
-            let timeout = control_socket::command_timeout(&command, self.config().timing.lease);
+            let timeout = control_socket::command_timeout(&command, self.config().lease);
             let result = runtime::timeout(timeout, self.reload(None)).await;
             let timed_out = ReloadError::TimedOut(self.config().file.clone(), timeout);
             match result.unwrap_or(Err(timed_out)) {

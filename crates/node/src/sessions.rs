@@ -33,7 +33,7 @@ impl Sessions {
     pub fn new(me: NodeId, run: RunId, timing: Timing, saved: Duration, now: Instant) -> Self {
         let mut candidate = Candidate::new(me.clone(), run, timing);
         candidate.handle(CandidateInput::Connected(me.clone()), now);
-        let (voter, max_lease) = (Voter::new(run, saved, now), timing.spare_lease());
+        let (voter, max_lease) = (Voter::new(run, saved, now), timing.lease);
         Self { me, voter, candidate, max_lease, outputs: VecDeque::new() }
     }
 

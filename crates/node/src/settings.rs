@@ -4,19 +4,17 @@ use crate::address::{AddressSettings, Hook};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
 use kube_vip_common::gather::Gather;
-
-use kube_vip_config::{ClusterNode, Config, HolderChoice, LeaseTiming, VipConfig};
+use kube_vip_config::{ClusterNode, Config, HolderChoice, VipConfig};
 use kube_vip_holds::{NodeId, RunId, Timing};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// No peer waits for the end of a single node's hold, so it can be long. That saves wake-ups.
-const SINGLE_NODE_TIMING: LeaseTiming =
-    LeaseTiming { heartbeat: Duration::from_millis(750), lease: Duration::from_secs(3) };
-
-/// A node without an address sends a fifth of the heartbeats, but needn't be slower than this.
-const SPARE_HEARTBEAT: Duration = Duration::from_millis(250);
+const SINGLE_NODE_LEASE: Duration = Duration::from_secs(3);
+const HEARTBEATS_PER_LEASE: u32 = 5;
+/// How long after its deadline the kernel fence may still let an address answer.
+const REMOVAL_TIME: Duration = Duration::from_millis(10);
 
 /// Returns all nodes of a configuration, starting with this one.
 pub fn all_nodes(config: &Config) -> impl Iterator<Item = &ClusterNode> {
@@ -49,7 +47,7 @@ pub fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings
         run,
         members: all_nodes(config).map(member).collect(),
         are_members_listed: config.voter_names().is_none(),
-        lease: config.timing.lease,
+        lease: config.lease,
         secrets: config.secrets.clone(),
     }
 }
@@ -75,58 +73,55 @@ pub fn address_settings(config: &Config) -> Vec<AddressSettings> {
     config.vips.iter().map(settings).collect()
 }
 
-/// Returns the timing of the holds that end first.
-fn lease_timing(config: &Config) -> LeaseTiming {
+/// Returns the lease of the holds that end first.
+fn shortest_lease(config: &Config) -> Duration {
     match config.holder_choice {
-        HolderChoice::SingleNode => SINGLE_NODE_TIMING,
-        HolderChoice::Lease => kubernetes_timing(config),
-        HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => config.timing,
+        HolderChoice::SingleNode => SINGLE_NODE_LEASE,
+        HolderChoice::Lease => config.kubernetes_lease,
+        HolderChoice::ListedNodes | HolderChoice::FoundNodes(_) => config.lease,
     }
 }
 
-fn kubernetes_timing(config: &Config) -> LeaseTiming {
-    LeaseTiming { heartbeat: config.kubernetes_lease / 4, lease: config.kubernetes_lease }
+/// Returns how long a node may hold an address after it sent an acknowledged heartbeat. One fifth
+/// of the lease allows for clocks that run up to 10 % fast or slow.
+fn hold_time(lease: Duration) -> Duration {
+    (lease * 4 / 5).saturating_sub(REMOVAL_TIME)
 }
 
 /// Returns the timing with and without a kernel fence.
 ///
 /// Without it, the next holder has to wait until the kernel has removed the addresses of a dead one.
 pub fn timing(config: &Config) -> [Timing; 2] {
-    let configured @ LeaseTiming { heartbeat, lease } = lease_timing(config);
-    let fenced = Timing {
-        heartbeat,
-        spare_heartbeat: (heartbeat * 5).min(SPARE_HEARTBEAT).max(heartbeat),
-        lease,
-        removal_time: lease * 4 / 5 - configured.hold_time(),
-        is_fenced: true,
-    };
+    let lease = shortest_lease(config);
+    let heartbeat = lease / HEARTBEATS_PER_LEASE;
+    let fenced = Timing { heartbeat, lease, removal_time: REMOVAL_TIME, is_fenced: true };
     let delay = if config.has_cluster() { MAX_UNFENCED_ADDRESS_LIFETIME } else { Duration::ZERO };
-    let (lease, removal_time) = (lease + delay * 5 / 4, fenced.removal_time + delay);
-    [fenced, Timing { lease, removal_time, is_fenced: false, ..fenced }]
+    let (lease, removal_time) = (lease + delay * 5 / 4, REMOVAL_TIME + delay);
+    [fenced, Timing { heartbeat, lease, removal_time, is_fenced: false }]
 }
 
 /// Returns the longest lease that a node with this configuration can ask for.
 pub fn longest_lease(config: &Config) -> Duration {
-    timing(config)[1].spare_lease()
+    timing(config)[1].lease
 }
 
 /// Returns how far ahead the keeper follows a deadline of this node.
 pub fn max_hold_time(config: &Config) -> Duration {
-    let by_lease = config.has_lease().then(|| kubernetes_timing(config).hold_time());
-    lease_timing(config).hold_time().max(by_lease.unwrap_or_default())
+    let in_kubernetes = config.has_lease().then_some(config.kubernetes_lease);
+    hold_time(shortest_lease(config).max(in_kubernetes.unwrap_or_default()))
 }
 
 /// Returns how late this node can react without losing what it holds.
 pub fn hold_margin(config: &Config) -> Duration {
-    let timing = lease_timing(config);
-    timing.hold_time().saturating_sub(timing.heartbeat)
+    let lease = shortest_lease(config);
+    hold_time(lease).saturating_sub(lease / HEARTBEATS_PER_LEASE)
 }
 
 /// Returns the nodes that get the keeper's exit notice.
 pub fn keeper_peers(config: &Config) -> Option<Peers> {
     config.has_cluster().then(|| Peers {
         own_address: config.local.address.ip(),
-        max_hold: config.timing.hold_time(),
+        max_hold: hold_time(config.lease),
         addresses: config.remotes.iter().map(|node| node.address).collect(),
     })
 }

@@ -249,6 +249,7 @@ fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) ->
         id: peer.id.to_string(),
         address: peer.address.to_string(),
         last_contact_ms: peer.last_contact.map(|at| to_millis(now() - at)),
+        is_reachable: peer.is_present,
         refuses: peer.refuses,
         problem: peer.problem.clone(),
         ..report.map(|it| it.machine.clone()).unwrap_or_default()

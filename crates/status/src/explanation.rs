@@ -108,7 +108,7 @@ pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
         ));
     }
     if let Some(peer) =
-        s.peers.iter().find(|peer| !s.majority && !peer.is_reachable() && peer.refuses)
+        s.peers.iter().find(|peer| !s.majority && !peer.is_reachable && peer.refuses)
     {
         return Some(format!(
             "{} refuses this node: {}",
@@ -239,7 +239,7 @@ pub fn explain_no_majority(s: &NodeStatus) -> String {
     if let Some(reason) = explain_isolation(s) {
         return reason;
     }
-    if let Some(partner) = pair::partner(s).filter(|it| !it.is_reachable()) {
+    if let Some(partner) = pair::partner(s).filter(|it| !it.is_reachable) {
         return format!(
             "that needs both machines, and {} doesn't answer. {}",
             partner.id,
@@ -252,7 +252,7 @@ pub fn explain_no_majority(s: &NodeStatus) -> String {
     let voters: Vec<&str> = s.voters.iter().map(String::as_str).collect();
     let members = if voters.is_empty() { &configured } else { &voters };
     let is_available =
-        |id: &str| id == s.id || s.peers.iter().any(|peer| peer.id == id && peer.is_reachable());
+        |id: &str| id == s.id || s.peers.iter().any(|peer| peer.id == id && peer.is_reachable);
     let silent: Vec<&str> = members.iter().copied().filter(|id| !is_available(id)).collect();
     let (available, needed) = (members.len() - silent.len(), members.len() / 2 + 1);
     let advice = match &silent[..] {

@@ -62,7 +62,7 @@ pub fn render_metrics(s: &NodeStatus) -> String {
         started,
     ];
     node.extend(s.outlook.as_ref().map(|outlook| u64::from(outlook.is_safe)));
-    let peer = |p: &MachineStatus| (format_label("peer", &p.id), vec![p.is_reachable().into()]);
+    let peer = |p: &MachineStatus| (format_label("peer", &p.id), vec![p.is_reachable.into()]);
     let address = |a: &AddressStatus| {
         let outage = a.moves.last().and_then(|newest| newest.outage_ms).map(u64::from);
         let is_ready =

@@ -9,8 +9,8 @@ use crate::{AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStat
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Nodes send something every second. One that is silent for this many ms isn't connected.
-const SILENCE_MS: u64 = 3000;
+/// After this many ms without a message from a node, the others have noticed its failure too.
+const LONG_SILENCE_MS: u64 = 6000;
 
 /// One machine. The fields up to `problem` are what this node sees of it, the others its own words.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,8 @@ pub struct MachineStatus {
     pub address: String,
     /// Time since its last message, in ms. `None` if there was none.
     pub last_contact_ms: Option<u64>,
+    /// True if that message is recent.
+    pub is_reachable: bool,
     /// True if it rejects connections from this node. `problem` contains the reason.
     pub refuses: bool,
     /// Why it isn't connected.
@@ -126,11 +128,6 @@ impl ObstacleStatus {
 }
 
 impl MachineStatus {
-    /// Returns true if its last message is recent.
-    pub fn is_reachable(&self) -> bool {
-        self.last_contact_ms.is_some_and(|ms| ms < SILENCE_MS)
-    }
-
     /// Returns true if it runs and bids for the address.
     pub fn can_hold(&self, address: &str) -> bool {
         self.is_running && !self.obstacles.get(address).is_some_and(ObstacleStatus::keeps_away)
@@ -229,8 +226,8 @@ pub fn judge(s: &mut NodeStatus, bids: Bids) {
 fn is_running(s: &NodeStatus, peer: &MachineStatus) -> bool {
     let is_known_to =
         |other: &MachineStatus| other.connected.as_ref().is_some_and(|it| it.contains(&peer.id));
-    let has_no_contact = peer.last_contact_ms.is_none_or(|ms| ms > 2 * SILENCE_MS);
-    peer.connected.is_some() && peer.is_reachable()
+    let has_no_contact = peer.last_contact_ms.is_none_or(|ms| ms > LONG_SILENCE_MS);
+    peer.connected.is_some() && peer.is_reachable
         || has_no_contact && s.peers.iter().any(is_known_to)
 }
 

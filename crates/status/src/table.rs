@@ -70,7 +70,7 @@ fn group_obstacles(machine: &MachineStatus) -> Vec<(&ObstacleStatus, String)> {
 fn describe_contact(s: &NodeStatus, peer: &MachineStatus) -> String {
     let is_doubtful = !peer.is_running || s.addresses.iter().any(|a| a.link_down);
     let contact = match peer.last_contact_ms {
-        Some(ms) if !peer.is_reachable() => format!("not seen for {}", format_elapsed(ms)),
+        Some(ms) if !peer.is_reachable => format!("not seen for {}", format_elapsed(ms)),
         Some(ms) if is_doubtful || ms > SILENT_PEER_MS || peer.problem.is_some() => {
             format!("last seen {} ago", format_elapsed(ms))
         }
@@ -282,6 +282,7 @@ WARNING: if a fails, clients of 10.0.0.100 get no answer: it fails on b (dns:
             let mut s = healthy("abc");
             (s.peers[0].last_contact_ms, s.peers[0].problem) =
                 (Some(last_contact_ms), problem.map(Into::into));
+            s.peers[0].is_reachable = last_contact_ms < 3000;
             render(&s).lines().nth(2).map(str::to_owned).unwrap_or_default()
         };
         assert_eq!(shown(1400, None), "peer      b  connected");

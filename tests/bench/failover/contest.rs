@@ -61,11 +61,11 @@ impl Setting {
         }
     }
 
-    /// kube-vip with a timing preset that has this heartbeat.
-    pub fn ours(preset: &str, heartbeat: Duration) -> Setting {
-        let title = format!("kube-vip `{preset}`");
-        let patience = Duration::from_secs(6); // longer than any lifetime of an address
-        Setting { name: preset.to_owned(), title, kind: Kind::Ours, period: heartbeat, patience }
+    /// kube-vip with this lease.
+    pub fn ours(lease: Duration) -> Setting {
+        let (name, title) = (format!("lease-{lease:?}"), format!("kube-vip, lease {lease:?}"));
+        let patience = lease + Duration::from_secs(6); // longer than any lifetime of an address
+        Setting { name, title, kind: Kind::Ours, period: lease / 5, patience }
     }
 
     /// keepalived with this advertisement interval, a multiple of 10 ms.

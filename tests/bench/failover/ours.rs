@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Port of the balancer.
 pub const BALANCER: u16 = 80;
 
-/// Three nodes with one timing preset.
+/// Three nodes with one lease.
 pub struct Ours {
     setting: Setting,
     nodes: Vec<Node>,
@@ -69,10 +69,10 @@ impl Ours {
 
 impl Contestant for Ours {
     fn start(&mut self, scene: &Scene) -> Result<(), String> {
-        let preset = self.setting.name.clone();
+        let lease = format!("{}ms", (self.setting.period * 5).as_millis());
         let node = |host| {
             let mut config = NodeConfig {
-                timing: preset.clone(),
+                lease: lease.clone(),
                 ..NodeConfig::member(host, &scene.nodes, false)
             };
             config.balancer("web", BALANCER, true, &[scene.server.yaml()]);
@@ -196,7 +196,7 @@ pub fn knows_handover() -> bool {
 /// first answered ping.
 pub fn first_holder_times(scene: &Scene, trials: usize) -> Result<Vec<Duration>, String> {
     use lab::{Prober, net::VIP4};
-    let mut ours = Ours::new(Setting::ours("lan", ms(50)));
+    let mut ours = Ours::new(Setting::ours(ms(2000)));
     let mut times = Vec::new();
     for _ in 0..trials {
         let prober = Prober::start(&scene.client, VIP4);

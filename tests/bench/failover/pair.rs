@@ -87,8 +87,7 @@ pub fn measure(trials: usize) -> bool {
         "| fault | program | two holders | moved | takeover: median, max | longest gap: median, max |"
     );
     println!("|---|---|---:|---:|---:|---:|");
-    let ours =
-        |host| NodeConfig { timing: "lan".into(), ..NodeConfig::member(host, &stage.hosts, false) };
+    let ours = |host| NodeConfig::member(host, &stage.hosts, false);
     stage.programs = stage
         .hosts
         .iter()

@@ -26,7 +26,7 @@ pub struct Plan {
 impl Plan {
     /// Creates the plan from the options. Fails if they contain an unknown name.
     pub fn new(options: &Options) -> Result<Plan, String> {
-        let mut settings = vec![Setting::ours("lan", ms(50)), Setting::ours("fast", ms(15))];
+        let mut settings = vec![Setting::ours(ms(2000)), Setting::ours(ms(250))];
         settings.extend([1000, 100, 10].map(|advert| Setting::keepalived(ms(advert))));
         let names = |of: &[Setting]| of.iter().map(|s| s.name.clone()).collect::<Vec<_>>();
         let fault_names: Vec<String> = Fault::ALL.iter().map(|f| f.name().to_owned()).collect();
@@ -40,7 +40,7 @@ impl Plan {
         let chosen = |parts: &[&str], name: &str| {
             parts.is_empty() || parts.iter().any(|part| name.contains(part))
         };
-        settings.retain(|s| chosen(&who, &s.name) && (!options.quick || s.name == "lan"));
+        settings.retain(|s| chosen(&who, &s.name) && (!options.quick || s.name == "lease-2s"));
         let quick = |f: &Fault| !options.quick || [Fault::Term, Fault::Cable].contains(f);
         let faults =
             Fault::ALL.into_iter().filter(|f| chosen(&what, f.name()) && quick(f)).collect();

@@ -14,24 +14,24 @@ const SECONDS: u64 = 20;
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     match &words[..] {
-        [mode, timing, sleeper, ..] if mode == "watch" => {
-            with_cluster(timing, |cluster, holder| watch(cluster, holder, sleeper));
+        [mode, lease, sleeper, ..] if mode == "watch" => {
+            with_cluster(lease, |cluster, holder| watch(cluster, holder, sleeper));
         }
-        [mode, timing, ..] if mode == "count" => with_cluster(timing, count),
+        [mode, lease, ..] if mode == "count" => with_cluster(lease, count),
         _ => eprintln!("`scripts/bench size --idle` starts this"),
     }
 }
 
 /// Calls `measure` with a settled cluster and the index of its holder.
-fn with_cluster(timing: &str, measure: impl FnOnce(&Cluster, usize)) {
+fn with_cluster(lease: &str, measure: impl FnOnce(&Cluster, usize)) {
     lab::isolated_program(secs(600), "idle", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            timing.clone_into(&mut config.timing);
+            lease.clone_into(&mut config.lease);
             config.balancer("web", 80, true, &["10.99.0.1:8080".to_owned()]);
         });
         let holder = cluster.wait_settled();
         sleep(secs(5)); // until the announcements of the start are over
-        println!("three nodes with timing {timing}, idle for {SECONDS} s");
+        println!("three nodes with lease {lease}, idle for {SECONDS} s");
         measure(&cluster, holder);
         assert_eq!(cluster.holders(), [holder], "the address has moved: this machine is too busy");
     });

@@ -16,8 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long to wait for the other nodes' state.
-const MEMBER_INFO_TIMEOUT: Duration = Duration::from_millis(200);
 /// First interval between checks on a node without a log. It grows with each check.
 const FIRST_MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
 /// Longest interval while the list has to change.
@@ -94,8 +92,8 @@ impl RaftSupervisor {
                 .flat_map(|list| list.nodes().map(|(id, _)| id.clone())),
         );
         let query = |id: &NodeId| {
-            let request = ConsensusRequest::GetMemberInfo;
-            let response = self.client.transport.send_request(id, request, MEMBER_INFO_TIMEOUT);
+            let (transport, request) = (&self.client.transport, ConsensusRequest::GetMemberInfo);
+            let response = transport.send_request(id, request, transport.request_timeout());
             let id = id.clone();
             runtime::spawn(async move { response.await.ok().map(|response| (id, response)) })
         };

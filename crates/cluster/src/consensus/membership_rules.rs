@@ -241,7 +241,7 @@ pub fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
 
 /// Returns how long a holder may still count its majority by a list of members that was replaced.
 ///
-/// A node that has missed a change of `timing` may have a lease that only some voters know of. But
+/// A node that has missed a change of `lease` may have a lease that only some voters know of. But
 /// every majority that answers includes one of them.
 pub fn time_to_outlast_holds(answers: &BTreeMap<NodeId, MemberInfo>) -> Duration {
     let longest = answers.values().map(|info| info.longest_lease).max();

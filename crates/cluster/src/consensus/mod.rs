@@ -71,6 +71,9 @@ pub trait ConsensusTransport {
         limit: Duration,
     ) -> LocalFuture<Result<ConsensusResponse, RequestError>>;
 
+    /// Returns how long a running member may need to answer: one lease.
+    fn request_timeout(&self) -> Duration;
+
     /// Returns true if a running node refuses this one because their files list other nodes or
     /// addresses, or if that isn't known yet.
     fn may_be_refused(&self) -> bool {

@@ -207,7 +207,8 @@ impl RaftSupervisor {
             let mut leader = None;
             for voter in store.members().voters().iter().filter(|voter| *voter != me) {
                 let request = ConsensusRequest::GetDecisions(store.decisions().last);
-                let response = transport.send_request(voter, request, BORROW_INTERVAL).await;
+                let response =
+                    transport.send_request(voter, request, transport.request_timeout()).await;
                 if let Ok(ConsensusResponse::Decisions(decisions, its_leader)) = response {
                     decisions.into_iter().for_each(|decisions| store.borrow_decisions(decisions));
                     leader = leader.or(its_leader);
@@ -549,7 +550,7 @@ fn to_role(state: ServerState) -> NodeRole {
 fn raft_config(can_lead: bool) -> Arc<Config> {
     Arc::new(Config {
         cluster_name: "kube-vip".to_string(),
-        heartbeat_interval: 500,
+        heartbeat_interval: 1000,
         election_timeout_min: 1500,
         election_timeout_max: 3000,
         enable_elect: can_lead,

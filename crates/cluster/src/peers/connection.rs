@@ -20,9 +20,6 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A peer from which nothing has arrived for this time gets a ping.
-const PING_AFTER_SILENCE: Duration = Duration::from_secs(1);
-
 /// A connection on which nothing is answered for this time ends, even if datagrams still arrive.
 /// That is enough for TCP to repeat a lost segment five times. No connection stays untested for long,
 /// because the nodes ask each other for reports.
@@ -189,10 +186,11 @@ impl PeerConnection {
             let last_contact = peer.last_contact().unwrap_or(self.opened_at);
             let (due, is_ping) = match self.unanswered_since.get() {
                 Some(since) if pinged_at < Some(since) => (since + timeout / 2, true),
-                Some(since) => {
-                    ((since.max(last_contact) + timeout).min(since + STALL_TIMEOUT), false)
-                }
-                None => (last_contact + PING_AFTER_SILENCE, true),
+                Some(since) => (
+                    (since.max(last_contact) + timeout).min(since + STALL_TIMEOUT.max(timeout)),
+                    false,
+                ),
+                None => (last_contact + network.ping_interval(), true),
             };
             if now < due {
                 // may be a little late, to coincide with another wake-up of this thread

@@ -15,6 +15,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
+/// With a short lease, the waits for a peer don't get shorter than these. No failover needs them.
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Debug)]
 pub struct PeerNetworkSettings {
     /// This node, one of `members`.
@@ -184,7 +188,7 @@ impl PeerNetwork {
     pub fn peers(&self) -> Vec<PeerView> {
         let is_relevant =
             |peer: &&Rc<RemotePeer>| peer.is_wanted.get() || peer.connection().is_some();
-        self.peers.borrow().iter().filter(is_relevant).map(|peer| peer.view()).collect()
+        self.peers.borrow().iter().filter(is_relevant).map(|peer| peer.view(self)).collect()
     }
 
     pub(super) fn find_peer(&self, id: &NodeId) -> Option<Rc<RemotePeer>> {
@@ -203,7 +207,12 @@ impl PeerNetwork {
     /// TCP may need this long to repeat a lost segment. After a longer interruption, a new
     /// connection is faster.
     pub(super) fn answer_timeout(&self) -> Duration {
-        (self.settings.borrow().lease * 2).clamp(Duration::from_millis(500), Duration::from_secs(6))
+        (self.settings.borrow().lease * 2).max(MIN_REQUEST_TIMEOUT)
+    }
+
+    /// A peer from which nothing has arrived for this time gets a ping.
+    pub(super) fn ping_interval(&self) -> Duration {
+        (self.settings.borrow().lease / 2).max(MIN_PING_INTERVAL)
     }
 }
 
@@ -229,6 +238,10 @@ impl ConsensusTransport for PeerNetwork {
                 .map_err(|_| RequestError::TimedOut(limit))?
                 .map_err(|_| RequestError::ConnectionEnded)
         })
+    }
+
+    fn request_timeout(&self) -> Duration {
+        self.settings.borrow().lease.max(MIN_REQUEST_TIMEOUT)
     }
 
     fn may_be_refused(&self) -> bool {

@@ -17,8 +17,8 @@ use std::time::Duration;
 /// A problem that continues is logged again after this time.
 pub const PEER_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A peer is gone if nothing has arrived from it for this time. Holds don't depend on it.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A peer is gone if nothing has arrived from it for so many ping intervals. Holds don't depend on it.
+const MAX_SILENT_INTERVALS: u32 = 3;
 
 /// A connection is new for this long. If it ends by then, it counts as a failed attempt.
 pub const NEW_CONNECTION_TIME: Duration = Duration::from_secs(1);
@@ -140,14 +140,15 @@ impl RemotePeer {
         self.last_contact.get()
     }
 
-    pub fn view(&self) -> PeerView {
+    pub fn view(&self, network: &PeerNetwork) -> PeerView {
+        let max_silence = network.ping_interval() * MAX_SILENT_INTERVALS;
         let MemberAddress { id, address } = self.member.clone();
         let (is_connected, problem) = (self.connection().is_some(), self.problem.borrow());
         PeerView {
             id,
             address,
             last_contact: self.last_contact(),
-            is_present: self.last_contact().is_some_and(|at| now() < at + CONTACT_TIMEOUT),
+            is_present: self.last_contact().is_some_and(|at| now() < at + max_silence),
             refuses: !is_connected && matches!(*problem, ConnectionError::Protocol(_)),
             problem: (!is_connected).then(|| problem.to_string()),
         }

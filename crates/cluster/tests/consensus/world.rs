@@ -208,6 +208,10 @@ impl ConsensusTransport for Link {
         })
     }
 
+    fn request_timeout(&self) -> Duration {
+        Duration::from_secs(2)
+    }
+
     fn may_be_refused(&self) -> bool {
         self.net.refused.borrow().contains(&self.me)
     }

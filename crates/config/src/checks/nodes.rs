@@ -2,13 +2,11 @@
 //! a Lease in a Kubernetes cluster.
 
 use crate::diagnostics::Diagnostics;
-use crate::schema::file::{Election, FileKeys, NodeKeys, TimingKeys};
-use crate::schema::limits::format_duration;
+use crate::schema::file::{Election, FileKeys, NodeKeys};
 use crate::schema::section::Section;
 use crate::schema::validators::BUILT_WITHOUT_KUBERNETES;
-use crate::types::{ClusterNode, HolderChoice, LeaseTiming, VoterNames};
+use crate::types::{ClusterNode, HolderChoice, VoterNames};
 use kube_vip_sys::host;
-use std::time::Duration;
 
 /// Finds out who decides which node has an address, and refuses keys that contradict each other.
 pub(crate) fn check_holder_choice(
@@ -116,45 +114,7 @@ impl From<&NodeKeys> for ClusterNode {
     }
 }
 
-/// Checks that heartbeat and lease fit together.
-pub(crate) fn check_timing(
-    keys: &Section<TimingKeys>,
-    diagnostics: &mut Diagnostics,
-) -> Option<LeaseTiming> {
-    let location = &keys.location;
-    for key in ["heartbeat", "lease"] {
-        let advice =
-            "heartbeat and lease must be set together, e.g. {heartbeat: 50ms, lease: 250ms}";
-        diagnostics.require_key(location, key, advice);
-    }
-    let (heartbeat, lease) = keys.heartbeat.zip(keys.lease)?;
-    // After each acknowledged heartbeat, the holder keeps the address for 0.8 × lease − 10 ms. The
-    // next heartbeat must be sent within this time.
-    let timing = LeaseTiming { heartbeat, lease };
-    let hold = timing.hold_time();
-    if lease < heartbeat * 3 {
-        let text = format!(
-            "{} is less than 3 heartbeats ({} each), so a single late heartbeat could move the address. Raise lease to {} or more, or lower heartbeat",
-            format_duration(lease),
-            format_duration(heartbeat),
-            format_duration(heartbeat * 3)
-        );
-        diagnostics.add_problem(location, "lease", text);
-    } else if hold <= heartbeat {
-        let needed = ((heartbeat + Duration::from_millis(11)) * 5 / 4).as_millis() as u64 + 1;
-        let text = format!(
-            "{} is too short for a heartbeat of {}: a node may only keep the address for 0.8 × lease − 10ms after a heartbeat, which is {}. Raise lease to {} or more",
-            format_duration(lease),
-            format_duration(heartbeat),
-            format_duration(hold),
-            format_duration(Duration::from_millis(needed))
-        );
-        diagnostics.add_problem(location, "lease", text);
-    }
-    Some(timing)
-}
-
-/// Checks a file without a list of nodes, and fills in this node's name, port and timing.
+/// Checks a file without a list of nodes, and fills in this node's name and port.
 pub(crate) fn check_kubernetes(file: &mut Section<FileKeys>, diagnostics: &mut Diagnostics) {
     let location = &file.location;
     if !kube_vip_kubernetes::ENABLED {
@@ -165,9 +125,9 @@ pub(crate) fn check_kubernetes(file: &mut Section<FileKeys>, diagnostics: &mut D
     if file.config.kubernetes_lease.subsec_nanos() > 0 {
         diagnostics.add_problem(location, "kubernetesLease", "must be whole seconds, e.g. 5s");
     }
-    if file.config.holder_choice == HolderChoice::Lease && location.has("timing") {
-        let text = "has no effect on a Lease. Set kubernetesLease, or list the nodes in `nodes`";
-        diagnostics.add_warning(location, "timing", text);
+    if file.config.holder_choice == HolderChoice::Lease && location.has("lease") {
+        let text = "has no effect on a Lease in Kubernetes. Set kubernetesLease, or list the nodes in `nodes`";
+        diagnostics.add_warning(location, "lease", text);
     }
     let sections = file.vip.iter().map(|vip| &vip.location).chain([location]);
     for location in sections.filter(|it| it.has("prefer")) {
@@ -176,7 +136,6 @@ pub(crate) fn check_kubernetes(file: &mut Section<FileKeys>, diagnostics: &mut D
         diagnostics.add_warning(location, "prefer", text);
     }
     let port = file.cluster_port;
-    file.config.timing = LeaseTiming::POD;
     file.config.local.address.set_port(port);
     file.config.local.id = host::node_name();
 }

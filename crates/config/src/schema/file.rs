@@ -3,14 +3,14 @@
 use super::balancer::BalancerKeys;
 use super::check::CheckKeys;
 use super::key::{
-    Key, any_text, choice, command, duration, key, list, number, parse_choice, parsed, section,
-    sections, switch, text,
+    Key, any_text, choice, command, duration, key, list, number, parsed, section, sections, switch,
+    text,
 };
-use super::limits::{self, format_duration};
+use super::limits::{self};
 use super::section::{KeyValues, Keys, Section};
 use super::{hosts, validators};
 use crate::InvalidValue;
-use crate::types::{Config, DEFAULT_NODE_PORT, Hooks, LeaseTiming, PreferredNodes, RouterChoice};
+use crate::types::{Config, DEFAULT_NODE_PORT, Hooks, PreferredNodes, RouterChoice};
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::spread::SpreadPort;
 use std::net::{IpAddr, SocketAddr};
@@ -26,7 +26,6 @@ pub(crate) struct FileKeys {
     /// For addresses without their own.
     pub(crate) settings: AddressSettings,
     pub(crate) balancers: Vec<Section<BalancerKeys>>,
-    pub(crate) timing: Option<Section<TimingKeys>>,
     pub(crate) router: RouterChoice,
     pub(crate) election: Election,
     pub(crate) cluster_port: u16,
@@ -42,7 +41,7 @@ pub(crate) enum Election {
 impl Default for FileKeys {
     fn default() -> Self {
         let config = Config {
-            timing: LeaseTiming::LAN,
+            lease: Duration::from_secs(2),
             drain_timeout: Duration::from_secs(30),
             kubernetes_lease: Duration::from_secs(15),
             ..Config::default()
@@ -53,7 +52,6 @@ impl Default for FileKeys {
             vip: Vec::new(),
             settings: AddressSettings::default(),
             balancers: Vec::new(),
-            timing: None,
             router: RouterChoice::Unset,
             election: Election::Nodes,
             cluster_port: DEFAULT_NODE_PORT,
@@ -74,7 +72,7 @@ impl Keys for FileKeys {
         keys.extend([
             key("loadBalancers", sections(&mut self.balancers), "Load balancers for TCP and UDP"),
             key("drainTimeout", duration(&mut config.drain_timeout, &limits::DRAIN_TIMEOUT), "With spread: how long a node that is stopped or cordoned waits for its open connections"),
-            key("timing", section(&mut self.timing).with_default(Some("lan".into())), "How quickly another node takes over: lan (heartbeat 50ms, lease 250ms), fast (15ms, 60ms; only for quiet wired networks), pod (150ms, 900ms; the default for Kubernetes Services), wifi (500ms, 3s), or your own {heartbeat: …, lease: …}"),
+            key("lease", duration(&mut config.lease, &limits::LEASE), "If the node with the address fails, another one takes over after this time. Pauses and lost packets of up to half of it move nothing"),
             key("router", parsed(&mut self.router, validators::parse_router), "With two nodes, who has the third vote: true (the default router), the address of a host in their network, or false (the node with the address; the other one then never takes over by itself). Default: true, but false for an address with `runs`"),
             key("page", parsed(&mut config.page, hosts::parse_page), "Port, or address:port, of a read-only status page. It has /metrics for Prometheus"),
             key("secretFile", parsed(&mut config.secret_file, validators::parse_path), "File with the secret by which the nodes recognize each other. Default: /etc/kube-vip/secret, if it exists"),
@@ -201,27 +199,6 @@ impl AddressSettings {
             key("redirect", list(&mut self.redirect, hosts::parse_port), "Ports that NAT translates to the node's own address, e.g. [53/udp], for a service that answers or listens only there. firewalld lets everybody reach them"),
             key("spread", list(&mut self.spread, hosts::parse_port), "Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run on every node. Clients stay with their nodes when the address moves"),
         ]
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TimingKeys {
-    pub(crate) heartbeat: Option<Duration>,
-    pub(crate) lease: Option<Duration>,
-}
-
-impl Keys for TimingKeys {
-    #[rustfmt::skip]
-    fn keys(&mut self) -> Vec<Key<'_>> {
-        vec![
-            key("heartbeat", duration(&mut self.heartbeat, &limits::HEARTBEAT), "How often the node with the address confirms that it is alive"),
-            key("lease", duration(&mut self.lease, &limits::LEASE), "How long after its last heartbeat another node takes over"),
-        ]
-    }
-
-    fn expand(text: &str) -> Result<KeyValues, InvalidValue> {
-        let LeaseTiming { heartbeat, lease } = parse_choice(text, &LeaseTiming::PRESETS)?;
-        Ok(vec![("heartbeat", format_duration(heartbeat)), ("lease", format_duration(lease))])
     }
 }
 

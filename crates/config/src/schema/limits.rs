@@ -61,16 +61,10 @@ pub const HOOK_TIMEOUT: Limits<Duration> = limits(
     "no program is that fast",
     "a move of the address could take that long",
 );
-pub const HEARTBEAT: Limits<Duration> = limits(
-    millis(5),
-    Duration::from_secs(20),
-    "timers aren't that precise",
-    "a lease is at least three heartbeats and at most 1m",
-);
 pub const LEASE: Limits<Duration> = limits(
-    millis(15),
+    millis(50),
     MAX_LEASE,
-    "",
+    "even an idle machine is often later than that",
     "if a node failed, nobody would have the address for that long",
 );
 pub const DRAIN_TIMEOUT: Limits<Duration> = limits(Duration::ZERO, HOUR, "", "");

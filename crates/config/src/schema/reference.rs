@@ -2,7 +2,7 @@
 
 use super::balancer::{BackendKeys, BalancerKeys};
 use super::check::CheckKeys;
-use super::file::{AddressKeys, AddressSettings, FileKeys, NodeKeys, TimingKeys};
+use super::file::{AddressKeys, AddressSettings, FileKeys, NodeKeys};
 use super::key::Key;
 use super::section::Keys;
 use crate::{ConfigOverrides, Hooks, KeyOverride, check_text, diff};
@@ -77,7 +77,6 @@ fn render_reference() -> String {
         render_table("An address", "In `vip`. Short form: only the address. All keys after `group` can also be at the top level.", AddressKeys::default().keys()),
         render_table("A check", "In `follow` and `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`, `http` (for `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.\n\nWith `healthCheck`, each node checks all backends. With `follow`, it checks its own services, at 127.0.0.1 or else at its own address. The address only moves to a node whose latest checks were successful.", CheckKeys::default().keys()),
         render_table("Programs that run when the address moves", "In `hooks`. They run one after another, and without privileges unless `user` is set. Their environment has `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`. `gained` also gets `_TEXT`, a sentence about the move.", Hooks::default().keys()),
-        render_table("Timing", "In `timing`. Both keys are required.", TimingKeys::default().keys()),
         render_table("A load balancer", "In `loadBalancers`. Required: `listen` and `backends`.", BalancerKeys::default().keys()),
         render_table("A backend", "In `backends`. Short form: only the address, e.g. `web1` or `192.168.0.70:8080`.", BackendKeys::default().keys()),
         OLD_SPELLINGS.to_owned(),
@@ -119,8 +118,7 @@ fn exactly_the_listed_keys_need_a_restart() {
             "hooks" => (LISTED, "{gained: [/bin/echo, a b]}"),
             "redirect" | "spread" | "page" => (LISTED, "80"),
             "loadBalancers" => (LISTED, "{listen: vip:80, backends: web}"),
-            "drainTimeout" | "kubernetesLease" => (LISTED, "7s"),
-            "timing" => (LISTED, "wifi"),
+            "drainTimeout" | "lease" | "kubernetesLease" => (LISTED, "7s"),
             "secretFile" | "stateDir" | "kubeconfig" => (LISTED, "/b"),
             _ if !kube_vip_kubernetes::ENABLED => continue,
             "services" => (FOUND, "[10.0.0.200, 10.0.0.202]"),

@@ -17,7 +17,6 @@ use std::time::Duration;
 const VOTER: usize = 2;
 const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(20),
-    spare_heartbeat: Duration::from_millis(20),
     lease: Duration::from_millis(100),
     removal_time: Duration::ZERO,
     is_fenced: true,

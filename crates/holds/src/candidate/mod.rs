@@ -368,16 +368,11 @@ impl Candidate {
         self.addresses.entry(id).or_default()
     }
 
-    fn is_spare(&self) -> bool {
-        self.fence.deadline().is_none()
-    }
-
     /// Returns the time between heartbeats. A voter with a full disk may need more of them.
     fn heartbeat_interval(&self) -> Duration {
-        let Timing { heartbeat, spare_heartbeat, removal_time, .. } = self.timing;
-        let wanted = if self.is_spare() { spare_heartbeat } else { heartbeat };
+        let Timing { heartbeat, removal_time, .. } = self.timing;
         let links = self.members.voter_sets.iter().flatten().filter_map(|it| self.links.get(it));
-        links.filter_map(|link| link.needed_interval(removal_time)).fold(wanted, Duration::min)
+        links.filter_map(|link| link.needed_interval(removal_time)).fold(heartbeat, Duration::min)
     }
 
     fn next_heartbeat(&self) -> Instant {
@@ -447,10 +442,6 @@ impl Candidate {
             && !self.outlook.disputed.contains(&id)
         {
             address.state = AddressState::Acquired;
-            // The first deadline rests on a spare's heartbeat, which may be old.
-            if self.is_spare() {
-                self.pace = Pace::AtOnce;
-            }
             let deadline = self.fence.tighten_to(self.hold_limit(&cohort));
             self.emit_deadline(deadline);
             let previous = address.previous(&self.outlook, now);
@@ -525,48 +516,21 @@ impl Candidate {
         self.outputs.push_back(CandidateOutput::Hold(event));
     }
 
-    /// Returns the voters that can do without this heartbeat of a holder. So the others take turns,
-    /// and an idle holder only talks to a majority at a time.
-    fn resting_voters(&self, now: Instant) -> BTreeSet<NodeId> {
-        let mut resting = BTreeSet::new();
-        if self.pace != Pace::Regular || self.is_spare() {
-            return resting;
-        }
-        let after_next_answer = now + self.heartbeat_interval() * 5 / 2;
-        for (voter, link) in self.links.iter().filter(|(node, _)| **node != self.node) {
-            let stays_fresh =
-                link.acked_at == self.last_heartbeat && self.grant_limit(voter) > after_next_answer;
-            let is_asked = |other: &NodeId| {
-                other != voter && self.outlook.fresh.contains(other) && !resting.contains(other)
-            };
-            let is_renewed = |cohort: &Cohort| {
-                self.keeping.has_majority(|other| cohort.voters.contains(other) && is_asked(other))
-            };
-            if stays_fresh && self.fence.cohorts().all(is_renewed) {
-                resting.insert(voter.clone());
-            }
-        }
-        resting
-    }
-
     /// Only open links get heartbeats. Otherwise, a grant that can't be returned would never end.
     fn send_heartbeats(&mut self, now: Instant) {
         let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
         // With a tie-breaker, this node's own grant is enough.
         let own_is_enough = self.outlook.urgency != Urgency::Expired && self.could_break_a_tie();
-        let is_spare = self.is_spare();
-        let lease = if is_spare { self.timing.spare_lease() } else { self.timing.lease };
-        let resting = self.resting_voters(now);
-        let is_asked = |node: &NodeId| self.members.has_vote(node) && !resting.contains(node);
+        let is_asked = |node: &NodeId| self.members.has_vote(node);
         for (voter, link) in self.links.iter_mut().filter(|(node, _)| is_asked(node)) {
             let Some(session) = link.session() else { continue };
             let heartbeat = Heartbeat {
                 session,
                 sent_at: now,
-                lease,
+                lease: self.timing.lease,
                 members_version: self.members.version.clone(),
                 can_acquire: can_acquire || own_is_enough && *voter == self.node,
-                is_spare,
+                is_spare: self.fence.deadline().is_none(),
             };
             let is_repeat = link.acked_at < link.sent_at && link.acked_at <= overdue;
             link.sent_at = now;

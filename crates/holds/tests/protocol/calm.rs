@@ -87,7 +87,7 @@ fn the_lease_changes_to_3_s_and_back() {
             world.run_for(5 * SECOND);
         }
         expect_releases(&world, 0);
-        assert!(world.machines.iter().all(|it| it.saved_lease == it.timing.spare_lease()));
+        assert!(world.machines.iter().all(|it| it.saved_lease == it.timing.lease));
     }
 }
 

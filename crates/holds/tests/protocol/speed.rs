@@ -2,7 +2,7 @@
 
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, Reason};
-use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS, cluster};
+use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS};
 use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, address};
 
 #[test]
@@ -52,11 +52,11 @@ fn a_new_cluster_waits_for_nothing() {
 }
 
 #[test]
-fn three_idle_nodes_send_72_datagrams_a_second() {
+fn three_idle_nodes_send_12_datagrams_for_each_heartbeat() {
     let mut world = scene((3, 3));
     world.run_for(60 * SECOND);
     let tally = world.tally;
-    assert!(tally.datagrams <= 72 * 60, "too much: {tally:?}");
+    assert!(tally.datagrams <= 12 * 20 * 60, "too much: {tally:?}");
     assert_eq!((tally.messages, tally.writes), (0, 0));
 }
 
@@ -67,8 +67,8 @@ fn a_node_that_hears_no_majority_repeats_no_faster_than_eight_times() {
     world.run_for(2 * SECOND);
     world.tally = Default::default();
     world.run_for(10 * SECOND);
-    // At most 8 × 20 heartbeats a second go to two voters, which answer. The others need 96.
-    assert!(world.tally.datagrams <= (160 * 4 + 96) * 10, "too much: {:?}", world.tally);
+    // At most 8 × 20 heartbeats a second go to two voters, which answer. The others need 160.
+    assert!(world.tally.datagrams <= (160 * 4 + 160) * 10, "too much: {:?}", world.tally);
 }
 
 #[test]
@@ -80,22 +80,5 @@ fn moves_never_wait_for_a_disk() {
         world.set_offer(handover as usize % 2, FIRST, Some(Offer { handover, ..FIT }));
         world.run_for(105 * MS);
         assert_eq!(world.holder(FIRST), Some(handover as usize % 2), "too slow");
-    }
-}
-
-#[test]
-fn a_new_holder_sends_a_heartbeat_at_once() {
-    for seed in 0..10 {
-        let mut world = cluster(seed, (3, 3), 1, |_, _| Some(FIT));
-        let next = (world.holder(FIRST).expect("a holder") + 1) % 3;
-        world.acquired.clear();
-        world.set_offer(next, FIRST, Some(Offer { handover: 1, ..FIT }));
-        while world.acquired.is_empty() {
-            world.run_for(MS / 10);
-        }
-        let before = world.tally.datagrams;
-        world.run_for(2 * MS);
-        // The heartbeats themselves may have left already.
-        assert!(world.tally.datagrams >= before + 2, "too slow: seed {seed}");
     }
 }

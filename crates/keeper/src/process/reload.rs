@@ -47,7 +47,7 @@ impl Keeper {
         self.lifecycle.queue_report(FromKeeper::Reloaded(result));
     }
 
-    /// Applies all changes of the addresses, the peers and the timing, or none.
+    /// Applies all changes of the addresses, the peers and the lease, or none.
     fn apply_config(&mut self, config: KeeperConfig) -> Result<(), KeeperReloadError> {
         let count = config.addresses.iter().filter(|place| !place.spread.is_service).count();
         if count > MAX_KEEPER_ADDRESSES || count == 0 && !self.config.has_services {

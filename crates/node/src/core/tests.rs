@@ -4,13 +4,8 @@ use super::*;
 use kube_vip_holds::CandidateMessage;
 
 const HOST: MacAddress = [2; 6];
-const TIMING: Timing = Timing {
-    heartbeat: ms(50),
-    spare_heartbeat: ms(250),
-    lease: ms(250),
-    removal_time: Duration::ZERO,
-    is_fenced: true,
-};
+const TIMING: Timing =
+    Timing { heartbeat: ms(50), lease: ms(250), removal_time: Duration::ZERO, is_fenced: true };
 const LONG_TIMING: Timing = Timing { lease: ms(5000), ..TIMING };
 
 const fn ms(count: u64) -> Duration {
@@ -76,7 +71,7 @@ impl Scene {
                 me: id(node),
                 run: RunId([node as u64, 7]),
                 timing: [TIMING; 2],
-                saved_lease: Some(TIMING.spare_lease()),
+                saved_lease: Some(TIMING.lease),
                 max_addresses: 3,
             };
             let mut core = Core::new(settings, now);
@@ -227,7 +222,7 @@ fn a_voter_grants_no_longer_lease_than_its_own_file_has() {
     scene.tell(holder, Input::Timing([LONG_TIMING; 2])).after(10_000);
     let core = &scene.cores[holder];
     let deadline = core.deadline(core.address(ip(1)).unwrap());
-    assert!(deadline <= scene.now + TIMING.spare_lease(), "it relies on the lease of its own file");
+    assert!(deadline <= scene.now + TIMING.lease, "it relies on the lease of its own file");
 }
 
 #[test]

@@ -28,7 +28,8 @@ use std::time::Duration;
 
 /// The file in the state directory with the agreements, and the routers that are proved.
 const FILE_NAME: &str = "pair";
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The ages in a report are only as exact as the network is fast.
+const AGE_TOLERANCE: Duration = Duration::from_millis(100);
 /// Shortest and longest pause between two reports, while the nodes don't agree.
 const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 const MAX_PROVED_ROUTERS: usize = 8;
@@ -223,7 +224,7 @@ impl Pair {
         self.is_report_due.set(false);
         let request = ConsensusRequest::Pair(self.report(node));
         if let Some(ConsensusResponse::Pair(theirs)) =
-            ask(node, partner, request, REPORT_TIMEOUT).await
+            ask(node, partner, request, Duration::ZERO).await
         {
             self.on_report(node, theirs);
         }
@@ -242,9 +243,8 @@ impl Pair {
 
     pub fn on_report(&self, node: &Node, mut report: PairReport) {
         for (test, age) in std::mem::take(&mut report.tests) {
-            // Ages are only as exact as the network is fast.
             let is_newer =
-                self.test(test.address).is_none_or(|(_, at)| at + REPORT_TIMEOUT / 5 + age < now());
+                self.test(test.address).is_none_or(|(_, at)| at + AGE_TOLERANCE + age < now());
             if is_newer && test.holder != node.me && node.core().address(test.address).is_some() {
                 self.record_test(test, now() - age);
             }
@@ -345,11 +345,13 @@ impl Pair {
     }
 }
 
+/// Sends a request that keeps the other node busy for the time of `work`.
 async fn ask(
     node: &Node,
     to: &NodeId,
     request: ConsensusRequest,
-    limit: Duration,
+    work: Duration,
 ) -> Option<ConsensusResponse> {
-    node.cluster()?.network.send_request(to, request, limit).await.ok()
+    let network = &node.cluster()?.network;
+    network.send_request(to, request, work + network.request_timeout()).await.ok()
 }

@@ -20,11 +20,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Each address costs a router 20 pings a second while a node is alone.
+/// Each address costs a router five pings per lease while a node is alone.
 const MAX_ADDRESSES: usize = 8;
 const TEST_INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two checks whether a test is due.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of unanswered questions in a row after which a router counts as silent.
 const ATTEMPTS: usize = 4;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -35,8 +33,6 @@ const TRIALS: usize = 2;
 const OWN_PINGS: u32 = 3;
 /// How long the last reply may take.
 const REPLY_TIME: Duration = Duration::from_millis(300);
-/// How long the other node may take to start a test and to report its result.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_TEST_TIME: Duration = Duration::from_secs(20);
 
 /// Why the router doesn't vote for an address.
@@ -94,6 +90,7 @@ pub async fn keep_testing(node: Rc<Node>) {
         if !Rc::ptr_eq(&config, &node.config()) {
             (config, configured_at) = (node.config(), now());
         }
+        let mut pause = TEST_INTERVAL;
         for vip in addresses(&node) {
             let last = node.pair.test(vip.address).filter(|(_, at)| *at >= configured_at);
             let is_due = last
@@ -102,8 +99,8 @@ pub async fn keep_testing(node: Rc<Node>) {
             let known = last.and_then(|(test, _)| test.result.ok());
             // Silence proves nothing if the address was away meanwhile.
             let held_since = || node.core().address(vip.address)?.held_since();
-            if let Some(since) = held_since().filter(|_| is_due)
-                && let Some(result) = test(&node, &partner, &vip, known, &mut measured).await
+            let Some(since) = held_since().filter(|_| is_due) else { continue };
+            if let Some(result) = test(&node, &partner, &vip, known, &mut measured).await
                 && held_since() == Some(since)
             {
                 let result = result.map_err(|why| Objection(to_printable(&why.to_string())));
@@ -113,10 +110,12 @@ pub async fn keep_testing(node: Rc<Node>) {
                 );
                 node.pair.is_report_due.set(true);
                 node.notify_change();
+            } else {
+                pause = RETRY_PAUSE;
             }
         }
-        runtime::sleep(POLL_INTERVAL / 10).await;
-        changed.or(runtime::sleep_between(now() + POLL_INTERVAL, now() + POLL_INTERVAL * 2)).await;
+        runtime::sleep(RETRY_PAUSE / 5).await; // changes can come by the thousand
+        changed.or(runtime::sleep_between(now() + pause, now() + pause * 6 / 5)).await;
     }
 }
 
@@ -175,7 +174,7 @@ async fn test(
 async fn look_for_router(node: &Node, vip: &VipConfig) -> Option<Result<Router, RouterProblem>> {
     let mut found = None;
     for _ in 0..ATTEMPTS {
-        let (vip, lease) = (vip.clone(), node.config().timing.lease);
+        let (vip, lease) = (vip.clone(), node.config().lease);
         let find = move || find_router(&vip.interface, vip.address, vip.router.named(), lease);
         found = runtime::run_blocking(find).await.ok();
         if !matches!(found, Some(Err(RouterProblem::Silent(_)))) {
@@ -220,8 +219,8 @@ async fn count_replies(
     };
     write()?;
     node.pair.replies.begin(reads);
-    let limit = reads.interval * reads.count + REPLY_TIME + REQUEST_TIMEOUT;
-    let response = ask(node, partner, ConsensusRequest::ReadRouter(reads), limit).await;
+    let work = reads.interval * reads.count + REPLY_TIME;
+    let response = ask(node, partner, ConsensusRequest::ReadRouter(reads), work).await;
     let arrived = node.pair.replies.end(reads);
     Some(match response? {
         // A node that doesn't hear the router would never take over.

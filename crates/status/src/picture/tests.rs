@@ -12,6 +12,7 @@ pub fn healthy(nodes: &str) -> NodeStatus {
         address: format!("10.0.0.{n}:10000"),
         own_backends: vec![format!("10.0.0.{n}:80"), "127.0.0.1:80".into()],
         last_contact_ms: Some(10),
+        is_reachable: true,
         connected: Some(names().filter(|other| *other != id).collect()),
         id,
         ..MachineStatus::default()
@@ -54,7 +55,8 @@ fn disconnect(s: &mut NodeStatus, a: &str, b: &str) {
         let machine = row(s, from);
         machine.connected.iter_mut().for_each(|connected| _ = connected.remove(to));
         if to == "a" {
-            (machine.last_contact_ms, machine.connected) = (None, None);
+            (machine.last_contact_ms, machine.is_reachable, machine.connected) =
+                (None, false, None);
         }
     }
 }

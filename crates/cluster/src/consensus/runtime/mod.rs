@@ -33,7 +33,7 @@ pub struct SmolRuntime {
 /// How much later than requested raft's timers may fire.
 ///
 /// Raft's elections take seconds, so its timers can wait until a heartbeat wakes the thread anyway.
-const RAFT_TIMER_SLACK: Duration = Duration::from_millis(100);
+const RAFT_TIMER_SLACK: Duration = Duration::from_millis(400);
 
 /// An [`Instant`] with openraft's trait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,7 +107,7 @@ impl AsyncRuntime for SmolRuntime {
     }
 
     fn sleep_until(RaftInstant(deadline): RaftInstant) -> LocalFuture<()> {
-        sleep_between(deadline, deadline + RAFT_TIMER_SLACK)
+        sleep_between(deadline, deadline + RAFT_TIMER_SLACK.min((deadline - now()) * 2))
     }
 
     fn timeout<R, F: Future<Output = R>>(duration: Duration, future: F) -> Timeout<F> {

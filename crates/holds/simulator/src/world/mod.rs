@@ -58,7 +58,6 @@ pub const fn timing(lease_ms: u64, is_fenced: bool) -> Timing {
     let extra_ms = if is_fenced { 0 } else { 1000 };
     Timing {
         heartbeat: Duration::from_millis(lease_ms / 5),
-        spare_heartbeat: Duration::from_millis(if lease_ms < 1250 { 250 } else { lease_ms / 5 }),
         lease: Duration::from_millis(lease_ms + extra_ms * 5 / 4),
         removal_time: Duration::from_millis(10 + extra_ms),
         is_fenced,
@@ -214,7 +213,7 @@ impl World {
             offers: BTreeMap::new(),
             members: members(0, nodes, &[&Vec::from_iter(0..voters)]),
             list_delay: 0,
-            saved_lease: timing.spare_lease(),
+            saved_lease: timing.lease,
             saving: None,
             is_disk_full: false,
             agreements: Vec::new(),
@@ -238,7 +237,7 @@ impl World {
             removal: 2 * MS,
             slow_stop: 0,
             refusals: 0,
-            longest_lease: micros(timing.spare_lease()),
+            longest_lease: micros(timing.lease),
             failure: None,
             tally: Tally::default(),
             acquired: Vec::new(),
@@ -369,7 +368,7 @@ impl World {
 
     pub fn set_timing(&mut self, node: usize, timing: Timing) {
         self.machines[node].timing = timing;
-        self.longest_lease = self.longest_lease.max(micros(timing.spare_lease()));
+        self.longest_lease = self.longest_lease.max(micros(timing.lease));
         self.tell_candidate(node, CandidateInput::Timing(timing));
     }
 

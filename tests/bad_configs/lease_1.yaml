@@ -4,4 +4,4 @@ nodes:
   - {id: a, address: 192.168.0.1}
   - {id: b, address: 192.168.0.2}
   - {id: c, address: 192.168.0.3}
-timing: {heartbeat: 50, lease: 2 s}
+lease: wifi

@@ -4,4 +4,4 @@ nodes:
   - {id: a, address: 192.168.0.1}
   - {id: b, address: 192.168.0.2}
   - {id: c, address: 192.168.0.3}
-timing: {lease: 1s}
+lease: 70s

@@ -1,7 +1,0 @@
-vip: 192.168.0.100
-interface: eth0
-nodes:
-  - {id: a, address: 192.168.0.1}
-  - {id: b, address: 192.168.0.2}
-  - {id: c, address: 192.168.0.3}
-timing: {heartbeat: 30s, lease: 60s}
