@@ -58,9 +58,11 @@ fn root_refuses_a_file_that_another_user_can_change() {
         assert_refused("/run/lab/etc");
         sh(&format!("chmod go-w /run/lab/etc; chown nobody {FILE}"));
         assert_refused(FILE);
-        sh(&format!("chown root {FILE}; chmod o+w {FILE}"));
+        sh(&format!("chown root: {FILE}; chmod o+w {FILE}"));
         assert_refused(FILE);
-        sh(&format!("chmod o-w {FILE}"));
+        sh("mount --bind -o ro /run/lab/etc /run/lab/etc"); // others may see it without that
+        assert_refused(FILE);
+        sh(&format!("umount /run/lab/etc; chmod o-w {FILE}"));
         assert_eq!(user_of_hook(&host, &config, FILE).as_deref(), Some("0"));
 
         // A daemon that is no longer root refuses it too, because its keeper still is.

@@ -86,12 +86,13 @@ fn find_writer(path: &Path, meta: &Metadata, administrator: Option<(Uid, Gid)>) 
     }
     // With the sticky bit, others can't replace what isn't theirs.
     let is_sticky = meta.is_dir() && meta.mode() & 0o1000 != 0;
-    // Kubernetes mounts a ConfigMap read-only, as a directory with mode 777.
-    let is_read_only = || {
-        (meta.is_dir() || meta.gid() == 0)
+    // Kubernetes mounts a ConfigMap read-only, as a directory with mode 777. Elsewhere, a read-only
+    // mount says nothing: the same files may be writable by another path.
+    let is_config_map = || {
+        path.join("..data").symlink_metadata().is_ok_and(|it| it.is_symlink() && it.uid() == 0)
             && statvfs(path).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY))
     };
-    if meta.mode() & 0o022 == 0 || meta.is_symlink() || is_sticky || is_read_only() {
+    if meta.mode() & 0o022 == 0 || meta.is_symlink() || is_sticky || is_config_map() {
         None
     } else if meta.mode() & 0o002 != 0 {
         Some(Writer::Anyone)

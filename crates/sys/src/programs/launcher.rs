@@ -33,8 +33,8 @@ const MAX_LAUNCH_REQUEST_BYTES: usize = 32 * 1024;
 /// Maximum number of programs that run at once. Others wait.
 const MAX_RUNNING_PROGRAMS: usize = 16;
 /// Variables that the daemon may set for a program, apart from addresses and ports.
-const ALLOWED_VARIABLES: [&str; 9] =
-    ["interface", "node", "hook", "from", "to", "reason", "outage_ms", "text", "fencing_token"];
+const ALLOWED_VARIABLES: [&str; 8] =
+    ["interface", "node", "hook", "from", "to", "reason", "outage_ms", "text"];
 
 /// The daemon's socket to the launcher.
 static LAUNCHER: OnceLock<OwnedFd> = OnceLock::new();
