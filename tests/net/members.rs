@@ -199,6 +199,10 @@ fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
         new.wait_status_says("should have the address");
         let has_vote = || (!new.wait_status().voters.is_empty()).then_some(());
         never_within("it has got the log", secs(8), has_vote);
+        stale.host.detach();
+        never_within("the stale node's silence has ended its refusal", secs(8), has_vote);
+        stale.host.attach();
+        wait_until("it is back", CHANGE, || stale.wait_status().majority);
         edit_all([stale], |text| with_node(text, "n3", &host));
         wait_until("it has the log", CHANGE, || has_vote().is_some());
     });
@@ -277,5 +281,38 @@ fn recover_helps_nodes_that_can_not_agree() {
         wait_until("there is nothing to recover", secs(30), || {
             recover(&cluster.nodes[0]).2.contains("nothing to recover")
         });
+    });
+}
+
+#[test]
+fn the_leader_leaves_when_the_others_have_dropped_it() {
+    isolated("the_leader_leaves_when_the_others_have_dropped_it", || {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        cluster.wait_settled();
+        let leader = cluster.nodes[0].wait_status().leader.expect("it has settled");
+        let others: Vec<&Node> = cluster.nodes.iter().filter(|it| it.id() != leader).collect();
+        assert!(others[0].run_command(&["cordon", &leader]).0);
+        wait_until("another node has the address", CHANGE, || {
+            cluster.nodes[cluster.wait_settled()].id() != leader
+        });
+        edit_all(others.iter().copied(), |text| without_node(text, &leader));
+        wait_until("it has no vote", CHANGE, || {
+            others.iter().all(|node| !node.wait_status().voters.contains(&leader))
+        });
+    });
+}
+
+#[test]
+fn a_reload_corrects_the_list_of_a_node_that_has_no_log() {
+    isolated("a_reload_corrects_the_list_of_a_node_that_has_no_log", || {
+        let lab = Lab::new();
+        let hosts = ["n1", "n2", "n3", "n4"].map(|name| lab.host(name));
+        let start = |host, members| Node::start(host, &NodeConfig::member(host, members, false));
+        let wrong = start(&hosts[2], &hosts[..]);
+        wrong.wait_status();
+        let others = [0, 1].map(|n| start(&hosts[n], &hosts[..3]));
+        others[0].wait_status_says("n3 refuses this node");
+        edit_all([&wrong], |text| without_node(text, "n4"));
+        wait_until("it has a vote", CHANGE, || wrong.wait_status().voters.len() == 3);
     });
 }

@@ -168,7 +168,7 @@ impl Cluster {
             match report.filter(|report| report.machine.connected.is_some()) {
                 Some(report) => explain_other_settings(&config, &peer.id, report),
                 None => Some(format!(
-                    "{} doesn't answer. Make sure that it has this file when it starts",
+                    "{} doesn't answer. Make sure that it has this file and the same secret",
                     peer.id
                 )),
             }
@@ -185,9 +185,11 @@ impl Cluster {
 /// Returns what to do if a peer runs with other settings than this node.
 pub fn explain_other_settings(config: &Config, peer: &str, report: &NodeReport) -> Option<String> {
     let (keys, me) = (config.digest.differences(&report.settings).join(", "), &config.local.id);
+    // A file with `localPeer` only fits its own machine.
+    let fix = if config.is_shared { "Copy the right one to" } else { "Make the same change on" };
     (!keys.is_empty()).then(|| {
         format!(
-            "the files of {peer} and {me} differ in {keys}. Copy the right one to the other machine, and run `sudo kube-vip reload` there"
+            "the files of {peer} and {me} differ in {keys}. {fix} the other machine, and run `sudo kube-vip reload` there"
         )
     })
 }

@@ -60,7 +60,10 @@ impl Daemon {
             }
         }
         match cluster_with_majority(&self.node) {
-            Err(CommandError::NoMajority(why)) => Err(NodeChangeError::NoQuorum(why)),
+            // A node without a log may be refused because of a mistake in its list.
+            Err(CommandError::NoMajority(why)) if !status.voters.is_empty() => {
+                Err(NodeChangeError::NoQuorum(why))
+            }
             _ => Ok(()),
         }
     }

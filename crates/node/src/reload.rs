@@ -5,19 +5,17 @@
 use super::daemon::Daemon;
 use super::error::ReloadError;
 use kube_vip_cluster::peers::joining::find_secret_mismatches;
-use kube_vip_config::preflight;
-use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff};
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff, preflight};
 use kube_vip_keeper::ToKeeper;
 use kube_vip_status::control_socket;
 use kube_vip_status::page::{self, PageError};
 use kube_vip_status::protocol::ControlCommand::Reload;
 use kube_vip_sys::programs::launcher;
-use kube_vip_sys::runtime;
+use kube_vip_sys::runtime::{self, now};
 use log::{error, info, warn};
-
 use std::fs::File;
 use std::io::ErrorKind;
-
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -120,7 +118,10 @@ impl Daemon {
     pub(super) async fn explain_unapplied_edit(&self) -> Option<String> {
         let running = self.config();
         let text = runtime::timeout(STATUS_READ_TIMEOUT, self.read_text()).await.ok()??;
-        (*text != *running.text && running.file_problem.is_none()).then(|| {
+        let has_settings = |line: &&str| line.trim().chars().next().is_some_and(|it| it != '#');
+        let is_same =
+            text.lines().filter(has_settings).eq(running.text.lines().filter(has_settings));
+        (!is_same && running.file_problem.is_none()).then(|| {
             let file = running.file.display();
             format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`")
         })
@@ -163,17 +164,13 @@ impl Daemon {
         }
     }
 
-    async fn try_save_config(&self) -> Result<(), ReloadError> {
+    /// Writes the log first if somebody has deleted the state directory.
+    async fn try_save_config(&self) -> Result<(), Box<dyn std::error::Error>> {
         let running = Config::clone(&self.config());
-        Ok(runtime::run_blocking(move || LastConfig::save(&running)).await??)
-    }
-
-    /// Writes the state directory again after somebody has deleted it. Returns `None` if that fails.
-    async fn restore_state(&self) -> Option<()> {
-        if let Some(cluster) = self.node.cluster() {
-            cluster.consensus.save_again().await.ok()?;
+        if let Some(cluster) = self.node.cluster().filter(|_| LastConfig::is_missing(&running)) {
+            cluster.consensus.save_again().await?;
         }
-        self.try_save_config().await.ok()
+        Ok(runtime::run_blocking(move || LastConfig::save(&running)).await??)
     }
 
     /// Keeps the running configuration saved. If it is the last one that worked, checks whether the
@@ -181,11 +178,21 @@ impl Daemon {
     /// back. If somebody has edited the file, `kube-vip reload` is necessary.
     pub(super) async fn keep_last_config(self: Rc<Self>) {
         self.save_config().await;
+        let error_log = LogOnce::new(Duration::from_secs(3600), 1);
         loop {
-            runtime::sleep(FILE_CHECK_INTERVAL).await;
+            runtime::sleep_between(
+                now() + FILE_CHECK_INTERVAL,
+                now() + FILE_CHECK_INTERVAL * 6 / 5,
+            )
+            .await;
             let config = self.config();
-            if LastConfig::is_missing(&config) && self.restore_state().await.is_some() {
-                warn!("files were missing in {}: wrote them again", config.state_dir.display());
+            if LastConfig::is_missing(&config) {
+                let missing = format!("files are missing in {}", config.state_dir.display());
+                match self.try_save_config().await {
+                    Ok(()) => warn!("{missing}: wrote them again"),
+                    Err(why) if error_log.should_log(now(), ()) => warn!("{missing}: {why}"),
+                    Err(_) => {}
+                }
             }
             if config.file_problem.is_some()
                 && self.read_text().await.is_some_and(|text| *text == *config.text)

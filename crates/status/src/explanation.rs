@@ -107,16 +107,15 @@ pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
             "this machine has lost its own address, {address}. Give it back, or write the new one into `nodes` on every machine, restart kube-vip here, and run `sudo kube-vip reload` on the others. If all machines have new addresses (a new router), restart kube-vip on each"
         ));
     }
-    if let Some(peer) =
-        s.peers.iter().find(|peer| !s.majority && !peer.is_reachable && peer.refuses)
-    {
+    let is_left_out = !s.majority || s.role == NodeRole::Joining;
+    if let Some(peer) = s.peers.iter().find(|it| is_left_out && !it.is_reachable && it.refuses) {
         return Some(format!(
             "{} refuses this node: {}",
             peer.id,
             peer.problem.as_deref().unwrap_or_default()
         ));
     }
-    (s.role == NodeRole::Joining).then(|| {
+    (s.role == NodeRole::Joining && s.peers.iter().any(|peer| peer.is_reachable)).then(|| {
         "this node has no vote yet, so it doesn't know who has the address. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`"
             .to_owned()
     })

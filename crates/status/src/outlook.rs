@@ -229,6 +229,9 @@ pub fn broken_links(s: &NodeStatus) -> Vec<String> {
 }
 
 fn describe_broken_link(a: &MachineStatus, b: &MachineStatus) -> String {
+    if let Some(why) = b.problem.as_ref().filter(|_| b.refuses) {
+        return format!("{} refuses this node: {why}", b.id);
+    }
     let port = b.address.rsplit(':').next().unwrap_or_default();
     format!("{} and {} can't reach each other on port {port}. Check their firewalls", a.id, b.id)
 }

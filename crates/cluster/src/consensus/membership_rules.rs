@@ -63,8 +63,15 @@ pub fn next_change<'a>(
     let [voters] = list.get_joint_config().as_slice() else {
         return list.get_joint_config().last().cloned().map(MembershipChange::FinishChange);
     };
-    if !voters.contains(me) || !has_majority_same_config(me, voters, answers) {
+    if !voters.contains(me) {
         return None;
+    }
+    if !has_majority_with(&configured.ids, voters, answers) {
+        // The file of a node that leaves still lists it.
+        let others = configured.ids.iter().filter(|id| *id != me).cloned().gather();
+        let must_leave =
+            configured.voter_choice.is_none() && has_majority_with(&others, voters, answers);
+        return must_leave.then(|| MembershipChange::RemoveVoter(me.clone()));
     }
     let change = match configured.voter_choice.as_ref() {
         None => next_listed_voter(list, voters, &configured.ids, answers),
@@ -209,17 +216,15 @@ fn odd_voter_count(count: usize) -> usize {
     count - usize::from(count > 0 && count.is_multiple_of(2))
 }
 
-/// Returns true if a majority of the voters has the same nodes configured. Configuration files
-/// change one after the other, and the list waits for that.
-fn has_majority_same_config(
-    me: &NodeId,
+/// Returns true if more than half of the voters have exactly these nodes in their configuration.
+fn has_majority_with(
+    nodes: &BTreeSet<NodeId>,
     voters: &BTreeSet<NodeId>,
     answers: &BTreeMap<NodeId, MemberInfo>,
 ) -> bool {
-    let is_same = |id: &&NodeId| {
-        answers.get(*id).map(|info| info.configured_fingerprint)
-            == answers.get(me).map(|info| info.configured_fingerprint)
-    };
+    let fingerprint = node_set_fingerprint(nodes.clone());
+    let is_same =
+        |id: &&NodeId| answers.get(*id).is_some_and(|it| it.configured_fingerprint == fingerprint);
     voters.iter().filter(is_same).count() * 2 > voters.len()
 }
 

@@ -29,6 +29,12 @@ impl From<ProtocolError> for ConnectionError {
     }
 }
 
+impl ConnectionError {
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::Protocol(ProtocolError::Refused(_)))
+    }
+}
+
 impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

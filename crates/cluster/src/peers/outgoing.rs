@@ -71,7 +71,10 @@ async fn keep_connected(
                 if !is_new && peer.error_log.should_log(now(), why.to_string()) {
                     warn!("node {id}: can't connect to {address}: {why} (trying again)");
                 }
-                peer.problem.replace(why);
+                // A node that falls silent still has the file that doesn't list this one.
+                if !(peer.has_refused() && network.handler.has_no_log()) || why.is_refusal() {
+                    peer.problem.replace(why);
+                }
             }
         }
         sleep(backoff / 2 + random_jitter(backoff / 2)).await;

@@ -1,7 +1,7 @@
 //! One of the other nodes, and the connection to it.
 
 use super::connection::PeerConnection;
-use super::error::{ConnectionError, ProtocolError};
+use super::error::ConnectionError;
 use super::handshake::Channel;
 use super::network::{MemberAddress, PeerEvent, PeerNetwork};
 use super::transport::PeerStream;
@@ -125,11 +125,15 @@ impl RemotePeer {
         true
     }
 
-    /// Returns true if it has refused this node's last `Hello`, or hasn't got one yet.
+    /// Returns true if it has refused this node's `Hello`, and accepted none since.
+    pub fn has_refused(&self) -> bool {
+        self.connection().is_none() && self.problem.borrow().is_refusal()
+    }
+
+    /// Returns true if it has refused this node, or hasn't been asked yet.
     pub fn may_refuse(&self) -> bool {
-        use ConnectionError::{NotTried, Protocol};
-        self.connection().is_none()
-            && matches!(*self.problem.borrow(), NotTried | Protocol(ProtocolError::Refused(_)))
+        let is_untried = matches!(*self.problem.borrow(), ConnectionError::NotTried);
+        self.has_refused() || is_untried && self.connection().is_none()
     }
 
     pub fn record_contact(&self) {
