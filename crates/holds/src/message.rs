@@ -32,6 +32,8 @@ pub enum VoterMessage {
     Welcome {
         session: SessionId,
         grants: Vec<(Grant, Option<Recall>)>,
+        /// No earlier acknowledgement binds the voter any more.
+        has_expired: bool,
     },
     Grant(Grant),
     /// Asks the candidate to return a grant, or withdraws that request.

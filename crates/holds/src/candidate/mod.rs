@@ -319,10 +319,13 @@ impl Candidate {
     fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
         let Some(link) = self.links.get_mut(&voter).filter(|link| link.has_bids()) else { return };
         match message {
-            VoterMessage::Welcome { session, grants } => {
-                let has_expired = link.session().is_some();
+            VoterMessage::Welcome { session, grants, has_expired } => {
+                let was_open = link.session().is_some();
                 (link.state, link.was_welcomed) = (LinkState::Open(session), true);
-                if has_expired {
+                if has_expired && now < link.valid_until {
+                    self.on_clock_stopped(now);
+                }
+                if was_open {
                     self.repeat_holding_bids();
                 }
                 self.pace = Pace::AtOnce;
@@ -336,6 +339,16 @@ impl Candidate {
             VoterMessage::Recall { address, recall } => {
                 self.address_mut(address).grants.entry(voter).and_modify(|it| it.recall = recall);
             }
+        }
+    }
+
+    /// A session has ended before its time, so this machine was paused together with its clock. No
+    /// deadline can be trusted, and another node may have the addresses.
+    fn on_clock_stopped(&mut self, now: Instant) {
+        self.links.values_mut().for_each(|link| link.valid_until = now);
+        if let Some(deadline) = self.fence.deadline() {
+            let deadline = self.fence.tighten_to(Deadline { until: now, ..deadline });
+            self.emit_deadline(deadline);
         }
     }
 

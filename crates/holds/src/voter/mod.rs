@@ -254,6 +254,7 @@ impl Voter {
         now: Instant,
     ) {
         self.connections.insert(node.clone(), run);
+        let has_expired = !self.sessions.contains_key(&run) && !self.is_quiet();
         let session = self.sessions.entry(run).or_insert_with(|| {
             self.last_session.0 = self.last_session.0.wrapping_add(1);
             Session::new(self.last_session, node.clone(), now)
@@ -263,7 +264,7 @@ impl Voter {
         let session = session.id;
         let own = self.grants.iter().filter(|(_, granted)| granted.to == run);
         let grants = own.map(|(address, it)| (self.make_grant(*address, now), it.recall.clone()));
-        let welcome = VoterMessage::Welcome { session, grants: grants.collect() };
+        let welcome = VoterMessage::Welcome { session, grants: grants.collect(), has_expired };
         self.outputs.push_back(VoterOutput::Message(node, welcome));
         let sessions = self.sessions.values();
         self.holders.keep_only(|address| sessions.clone().any(|it| it.bids.contains_key(address)));

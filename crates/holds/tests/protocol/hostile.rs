@@ -173,7 +173,11 @@ impl Forger {
             60..66 => {
                 let grants =
                     (0..self.random.below(4)).map(|_| (self.grant(), self.recall())).collect();
-                VoterMessage::Welcome { session: self.session(), grants }
+                VoterMessage::Welcome {
+                    session: self.session(),
+                    grants,
+                    has_expired: self.random.percent(50),
+                }
             }
             66..75 => VoterMessage::Recall { address, recall: self.recall() },
             _ => VoterMessage::Grant(self.grant()),

@@ -298,3 +298,17 @@ fn a_holder_whose_own_vote_is_void_needs_the_other_voters() {
     world.run_for(250 * MS);
     assert_eq!(world.holder(FIRST), None, "the void vote has counted");
 }
+
+#[test]
+fn a_holder_whose_clock_has_stopped_gives_up_at_the_first_answer() {
+    for pause in [400 * MS, 5 * SECOND] {
+        let mut world = scene((3, 3));
+        let holder = world.holder(FIRST).expect("a holder");
+        // Otherwise two nodes answer for a moment, which nothing can prevent.
+        (1..3).for_each(|step| world.set_fitness((holder + step) % 3, Fitness::Unable));
+        world.pause_with_clock(holder, pause);
+        world.released.clear();
+        world.run_for(20 * MS);
+        assert!(world.released.iter().any(|it| it.node == holder), "it still trusts its clock");
+    }
+}

@@ -18,7 +18,7 @@ const LONGEST_DELAY: Time = 1500 * MS;
 pub(super) struct Kernel {
     addresses: BTreeMap<IpAddr, Slot>,
     /// The addresses answer until then.
-    fence: Time,
+    pub fence: Time,
     /// The deadline relies on the kernel fence.
     is_fenced: bool,
 }

@@ -353,6 +353,14 @@ impl World {
         self.schedule_own(0, node, OwnEvent::Thawed);
     }
 
+    /// Runs while a virtual machine is paused. Its clock stands still.
+    pub fn pause_with_clock(&mut self, node: usize, duration: Time) {
+        self.freeze(node, duration);
+        self.run_for(duration - 1);
+        self.machines[node].booted += duration - 1;
+        self.machines[node].kernel.fence += duration - 1;
+    }
+
     pub fn set_offer(&mut self, node: usize, address: IpAddr, offer: Option<Offer>) {
         if offer != self.machines[node].offers.remove(&address) {
             self.schedule(0, node, Event::Offer(address));
