@@ -17,6 +17,7 @@ mod full_disk; // nodes that can't write
 #[cfg(feature = "kubernetes")]
 mod go_program; // the DaemonSet of the Go program of the same name
 mod health; // health checks of backends
+mod hiccups;
 mod hooks; // programs that run when an address moves
 mod imported; // configurations of keepalived and HAProxy, converted
 mod keys; // secrets, and a witness without privileges

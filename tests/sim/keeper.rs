@@ -10,7 +10,7 @@ use super::kernel::{Event, Kernel, KernelRequest, interface_of};
 use super::setup::{Setup, address_of, vip_of};
 use kube_vip_keeper::decisions::{
     AddressKeeper, AddressKeeperConfig, AddressPresence, Deadlines, KeeperAction, KeeperInput,
-    KeeperLifecycle, PerSource, RENEWAL_TIMEOUTS, SourceTerms, TransactionKind,
+    KeeperLifecycle, PerSource, SourceTerms, TransactionKind,
 };
 use kube_vip_keeper::frames::FrameKind;
 use kube_vip_keeper::shared_deadlines::SharedDeadlines;
@@ -90,7 +90,7 @@ pub struct Keeper {
     pub run: u64,
     rows: Rows,
     process: KeeperLifecycle,
-    deadlines: Deadlines,
+    pub deadlines: Deadlines,
     words: Arc<SharedDeadlines>,
     terms: PerSource<SourceTerms>,
     /// The last deadline that it has followed, in true time.
@@ -143,7 +143,7 @@ impl Keeper {
             run: host.runs,
             rows: Rows { all: (0..setup.addresses()).map(row).collect(), ..Rows::default() },
             process: KeeperLifecycle::default(),
-            deadlines: Deadlines::new(max_hold),
+            deadlines: Deadlines::new([max_hold; 3]),
             words,
             terms: Default::default(),
             until: 0,
@@ -235,9 +235,7 @@ impl Keeper {
                 self.until = if until > local { self.clock.when(until) } else { self.until };
                 until
             });
-            let timeout = |step: usize| ns(RENEWAL_TIMEOUTS[step]);
-            self.deadlines
-                .renew(SOURCE, local, |renewal| kernel.renew_timer(timeout(renewal.step)));
+            self.deadlines.renew(SOURCE, local, |renewal| kernel.renew_timer(ns(renewal.timeout)));
         }
     }
 

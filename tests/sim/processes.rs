@@ -226,7 +226,11 @@ impl World {
                 self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
             }
             Effect::Deadline(until) => {
-                self.hosts[node].ordered_until = self.hosts[node].clock.when(until)
+                self.hosts[node].ordered_until = self.hosts[node].clock.when(until);
+                if let Some(keeper) = &mut self.hosts[node].keeper {
+                    keeper.deadlines.on_new_deadline();
+                    self.hub.after(latency(&self.hub), SimEvent::Keeper { node, run });
+                }
             }
             Effect::Send(packet) => self.net.send(packet),
             Effect::Disk { job, done } => {
@@ -437,6 +441,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         FromKeeper::OwnAddressClaimed { .. } => return ("keeper heard a copy of this node", 0),
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),
         FromKeeper::Pong => return ("keeper answers a ping", QUIET),
+        FromKeeper::FenceWasClosed { .. } => return ("keeper renewed the fence late", 0),
         FromKeeper::Router(_) => return ("keeper heard a router", 0),
         FromKeeper::Fence { errno } => {
             return ("keeper tells of the fence", u64::from(errno.unsigned_abs()));

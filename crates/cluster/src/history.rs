@@ -45,7 +45,8 @@ pub struct Arrival {
     pub from: Option<(NodeId, Reason)>,
     /// The node on which a user has ordered the move.
     pub ordered_by: Option<NodeId>,
-    /// What was broken on the last holder, in its own words.
+    /// What was broken on the last holder, in its own words. If that is the same node: why the address
+    /// was silent.
     pub cause: Option<String>,
     /// The new holder had no majority for most of the outage.
     pub lacked_majority: bool,
@@ -137,6 +138,7 @@ impl Arrival {
         let cause = self.cause.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
         match (reason, &self.ordered_by) {
             _ if self.outage_ms.is_none() => "the nodes were off, or had no majority".to_owned(),
+            _ if from == to && self.cause.is_some() => format!("no move, but silent{cause}"),
             (Reason::Handover | Reason::Together, Some(by)) => {
                 format!("ordered with a command on {by}")
             }

@@ -11,6 +11,7 @@ use kube_vip_keeper::{
 use kube_vip_sys::clock;
 use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::runtime::Notify;
+use nix::sys::eventfd::EventFd;
 use smol::future::or;
 use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -20,7 +21,7 @@ use std::mem::discriminant;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
-
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 /// The keeper as the daemon sees it: a process behind a socket, or a model of one in a simulator.
@@ -35,7 +36,7 @@ pub trait KeeperClient {
     /// If the keeper has ended. [`KeeperClient::receive`] then reports the end of each hold.
     fn send(&self, message: ToKeeper) -> io::Result<()>;
 
-    /// Sets the time until which all addresses of a source may stay. Sends no message.
+    /// Sets the time until which all addresses of a source may stay.
     ///
     /// Call it before the first [`KeeperOrder::Hold`], and whenever the deadline changes. It may be
     /// earlier than the last one if such an order follows.
@@ -58,6 +59,7 @@ pub struct KeeperLink {
     /// For [`kube_vip_keeper::SpreadOrders`] and [`kube_vip_keeper::SpreadReport`].
     pub spread_socket: Option<OwnedFd>,
     view: RefCell<KeeperView>,
+    new_deadline: Arc<EventFd>,
     /// Messages that didn't fit into the socket.
     unsent: RefCell<VecDeque<ToKeeper>>,
     /// Reports about holds that the kernel has ended without the keeper.
@@ -69,8 +71,10 @@ pub struct KeeperLink {
 
 impl KeeperLink {
     /// Uses the daemon's end of [`kube_vip_keeper::create_link`]. Call it in the daemon's process, after the fork.
-    pub fn new(KeeperLinkEnd { fd, deadlines, spread_socket }: KeeperLinkEnd) -> io::Result<Self> {
+    pub fn new(end: KeeperLinkEnd) -> io::Result<Self> {
+        let KeeperLinkEnd { fd, deadlines, new_deadline, spread_socket } = end;
         Ok(Self {
+            new_deadline,
             fd: AsyncFd::new(fd)?,
             spread_socket: Some(spread_socket),
             view: RefCell::new(KeeperView::new(deadlines)),
@@ -172,6 +176,7 @@ impl KeeperClient for KeeperLink {
         if self.view.borrow_mut().set_deadline(source, deadline, clock::now()) {
             self.receiver_news.notify();
         }
+        let _ = self.new_deadline.write(1); // it only fails if the counter is full
     }
 
     fn receive(&self) -> Pin<Box<dyn Future<Output = io::Result<FromKeeper>> + '_>> {

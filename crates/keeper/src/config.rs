@@ -3,6 +3,7 @@
 //! The keeper takes no configuration from the daemon, which talks to the network. For a reload it
 //! reads the file in a process of its own, so that a slow disk delays no address.
 
+use crate::decisions::PerSource;
 use kube_vip_common::encoding;
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
 use kube_vip_sys::{capabilities, process};
@@ -65,6 +66,10 @@ impl KeeperConfig {
     /// Returns the duration of the holds that end first. It sets the pace of the keeper.
     pub(crate) fn shortest_hold(&self) -> Duration {
         self.peers.as_ref().map_or(self.max_hold, |peers| peers.max_hold)
+    }
+
+    pub(crate) fn max_holds(&self) -> PerSource<Duration> {
+        [self.shortest_hold(), self.max_hold, self.max_hold]
     }
 }
 

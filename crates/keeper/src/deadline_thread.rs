@@ -41,13 +41,13 @@ struct State {
 }
 
 impl DeadlineKeeper {
-    pub(crate) fn open(max_hold: Duration) -> io::Result<Self> {
+    pub(crate) fn open(max_holds: PerSource<Duration>) -> io::Result<Self> {
         let timer = Timer::open()?;
         Ok(Self(Arc::new(Shared {
             timer: timer.as_fd().try_clone_to_owned()?,
             news: EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?,
             state: Mutex::new(State {
-                deadlines: Deadlines::new(max_hold),
+                deadlines: Deadlines::new(max_holds),
                 words: None,
                 renewer: None,
                 timer,
@@ -87,9 +87,12 @@ impl DeadlineKeeper {
     }
 
     /// Keeps the deadlines for ever. For the thread.
-    pub(crate) fn run(&self) {
+    pub(crate) fn run(&self, new_deadline: &EventFd) {
         loop {
             let mut state = self.lock();
+            if new_deadline.read().is_ok() {
+                state.deadlines.on_new_deadline();
+            }
             state.timer.on_expired();
             state.keep_deadlines();
             if state.has_news() {
@@ -97,7 +100,10 @@ impl DeadlineKeeper {
             }
             drop(state);
             // After an error, it only looks earlier than necessary.
-            let _ = epoll::wait_ready([Some((self.0.timer.as_fd(), PollInterest::Read))]);
+            let _ = epoll::wait_ready(
+                [self.0.timer.as_fd(), new_deadline.as_fd()]
+                    .map(|fd| Some((fd, PollInterest::Read))),
+            );
         }
     }
 

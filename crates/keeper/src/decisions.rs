@@ -16,8 +16,8 @@ mod lifecycle;
 mod types;
 
 pub use deadlines::{
-    Deadlines, PerSource, Protection, RENEWAL_TIMEOUTS, Renewal, SourceTerms, TimerEnd,
-    Transaction, TransactionKind,
+    Deadlines, MIN_TIMEOUT, PerSource, Protection, Renewal, SourceTerms, TimerEnd, Transaction,
+    TransactionKind, renewal_timeouts,
 };
 pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;

@@ -115,8 +115,8 @@ pub(super) const RENEWAL_ARP_OPERATION: u8 = 24;
 pub(super) const RENEWAL_IP_PROTOCOL: u8 = 253;
 
 /// A random number in the packets that renew a fence. All tables of a host see each packet on `lo`,
-/// but only the one with the same token may react to it. The last byte names the timer and its time.
-pub(super) type RenewalToken = [u8; 6];
+/// but only the one with the same token may react to it. The second half names the timer and its timeout.
+pub(super) type RenewalToken = [u8; 10];
 
 /// Returns the frames that renew the kernel fence, for ARP, IPv4 and IPv6. They are only sent on
 /// `lo`, where a rule of the fence drops them.
@@ -131,12 +131,12 @@ pub(super) fn build_renewals(token: RenewalToken) -> [EthernetFrame; 3] {
         }
         frame
     };
-    let mut ipv4 = [0x45, 0, 0, 26, 0, 0, 0, 0, 1, protocol, 0, 0];
+    let mut ipv4 = [0x45, 0, 0, 30, 0, 0, 0, 0, 1, protocol, 0, 0];
     let sum = checksum(&[&ipv4, &host, &host]);
     ipv4[10..].copy_from_slice(&sum.to_be_bytes());
-    let ipv6 = [0x60, 0, 0, 0, 0, 6, protocol, 1];
+    let ipv6 = [0x60, 0, 0, 0, 0, 10, protocol, 1];
     [
-        build(ARP_ETHERTYPE, &[&ARP_FOR_IPV4, &[0, operation], &token, &host, &[0; 6], &host]),
+        build(ARP_ETHERTYPE, &[&ARP_FOR_IPV4, &[0, operation], &token, &[0; 6], &host]),
         build(IPV4_ETHERTYPE, &[&ipv4, &host, &host, &token]),
         build(IPV6_ETHERTYPE, &[&ipv6, &host6, &host6, &token]),
     ]

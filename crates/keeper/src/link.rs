@@ -2,6 +2,7 @@
 
 use crate::shared_deadlines::SharedDeadlines;
 use kube_vip_sys::ipc;
+use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -12,6 +13,8 @@ pub struct KeeperLinkEnd {
     /// For [`ToKeeper`](crate::ToKeeper) and [`FromKeeper`](crate::FromKeeper).
     pub fd: OwnedFd,
     pub deadlines: Arc<SharedDeadlines>,
+    /// The daemon writes to it after each new deadline.
+    pub new_deadline: Arc<EventFd>,
     /// For [`SpreadOrders`](crate::SpreadOrders) and [`SpreadReport`](crate::SpreadReport).
     pub spread_socket: OwnedFd,
 }
@@ -22,8 +25,11 @@ pub fn create_link() -> io::Result<(KeeperLinkEnd, KeeperLinkEnd)> {
     let (keeper, daemon) = ipc::socket_pair()?;
     let (worker, to_worker) = ipc::socket_pair()?;
     let deadlines = Arc::new(SharedDeadlines::new()?);
-    Ok((
-        KeeperLinkEnd { fd: keeper, deadlines: deadlines.clone(), spread_socket: worker },
-        KeeperLinkEnd { fd: daemon, deadlines, spread_socket: to_worker },
-    ))
+    let new_deadline =
+        Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?);
+    let end = |fd, spread_socket| {
+        let (deadlines, new_deadline) = (deadlines.clone(), new_deadline.clone());
+        KeeperLinkEnd { fd, deadlines, new_deadline, spread_socket }
+    };
+    Ok((end(keeper, worker), end(daemon, to_worker)))
 }

@@ -107,6 +107,11 @@ pub enum FromKeeper {
         /// mean that this kernel has no nf_tables.
         errno: i32,
     },
+    /// The fence was renewed too late. Until now, it has blocked the addresses of a source for this time.
+    FenceWasClosed {
+        source: HoldSource,
+        time: Duration,
+    },
     /// It has arrived on the interface of its address, for this node's MAC address.
     Router(RouterReply),
     /// Reply to [`ToKeeper::Ping`].

@@ -31,11 +31,11 @@ impl FenceRenewer {
 
     /// Sends the frames, and returns when the timer ends according to the kernel. `None` if it
     /// doesn't run.
-    pub fn renew(&mut self, Renewal { source, step, families }: Renewal) -> Option<TimerEnd> {
+    pub fn renew(&mut self, Renewal { source, timeout, families }: Renewal) -> Option<TimerEnd> {
         let [ipv4, ipv6] = families;
         let is_used = [ipv4, ipv4, ipv6]; // ARP belongs to IPv4
         let used = || (0..is_used.len()).filter(|n| is_used[*n]);
-        let frames = build_renewals(self.rules.renewal_token(source, step));
+        let frames = build_renewals(self.rules.renewal_token(source, timeout));
         for n in used() {
             let _ = self.sender.send(LO, frames[n].as_bytes()); // `lo` may be down
         }

@@ -1,8 +1,7 @@
 //! The deadline of each source of holds, in memory that daemon and keeper share.
 //!
-//! The daemon writes a new deadline after each acknowledged heartbeat. The keeper reads it after each
-//! order to hold an address, and before the fence closes. With a message for each renewal, it would
-//! wake up twenty times a second for nothing.
+//! The daemon writes a new deadline after each acknowledged heartbeat, and wakes the keeper. Unlike
+//! messages, this memory tells the daemon which deadline a frozen keeper has read.
 
 use crate::messages::{HoldId, HoldSource};
 use kube_vip_holds::Deadline;

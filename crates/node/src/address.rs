@@ -105,6 +105,8 @@ pub enum AddressInput {
     UnitStopped(HoldId),
     /// Sets or removes an obstacle.
     Obstacle(Obstacle, Option<Scope>),
+    /// It was silent for this time without a move.
+    Silent(Duration, Silence),
     Timeout,
 }
 
@@ -119,9 +121,38 @@ pub enum Action {
     RunHook(Hook, Box<Hold>),
     /// For the source of its holds.
     Source(HoldSource, HoldInput),
-    /// The address is on its interface. The history has to know that.
-    Record(Box<Hold>),
+    /// The address is on its interface. The history has to know that. With the time since its last
+    /// hold here, unless another node is known to have had it.
+    Record(Box<Hold>, Option<(Duration, Silence)>),
+    /// The address was silent for this time during its hold.
+    RecordSilence(Duration, Silence),
     Log(LogEvent),
+}
+
+/// Why an address was silent without a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Silence {
+    /// The daemon or the keeper didn't run in time.
+    Stall,
+    NoQuorum,
+    NoLink,
+    /// Another program removed it.
+    Removed,
+    /// This node released it for another reason.
+    Released,
+}
+
+impl Silence {
+    /// Returns its label in the metrics, and a description.
+    pub fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Stall => ("stall", "kube-vip or its machine was paused or overloaded"),
+            Self::NoQuorum => ("no_quorum", "the other nodes didn't answer in time"),
+            Self::NoLink => ("no_link", "its interface had no link"),
+            Self::Removed => ("removed", "another program removed it"),
+            Self::Released => ("released", "its node released it, and no other took it"),
+        }
+    }
 }
 
 /// One stay of the address on this node.
@@ -170,6 +201,8 @@ pub struct Tally {
     pub claims: (u64, Option<Instant>),
     /// The last of them, or the machine that has answered a probe instead of a holder.
     pub stranger: Option<MacAddress>,
+    /// For how long it was silent on this node without a move.
+    pub silences: BTreeMap<Silence, Duration>,
     /// Refusals by the keeper since the address was last held.
     refusals: u32,
 }
@@ -186,6 +219,8 @@ pub struct Address {
     /// The other node that has it as far as this one knows, and since when that is so.
     pub holder: (Option<NodeId>, Instant),
     pub tally: Tally,
+    /// When and why the last hold ended. `None` if another node has had the address since.
+    pub silent_since: Option<(Instant, Silence)>,
     probe: Probe,
     /// The last holder that the voters know may not have stopped.
     must_probe: bool,
@@ -205,6 +240,7 @@ impl Address {
             obstacles: Obstacles::new(),
             holder: (None, now),
             tally: Tally::default(),
+            silent_since: None,
             probe: Probe::Ordered,
             must_probe: false,
             clients: Clients::None,
@@ -243,6 +279,10 @@ impl Address {
                 self.reset_clients(now);
             }
             (AddressInput::Obstacle(obstacle, scope), _) => _ = self.set_obstacle(obstacle, scope),
+            (AddressInput::Silent(time, why), _) => {
+                *self.tally.silences.entry(why).or_default() += time;
+                self.actions.push(Action::Log(LogEvent::Silent(time, why)));
+            }
             (AddressInput::Timeout, _) => self.on_timeout(now),
             _ => {} // it belongs to an earlier stage
         }
@@ -330,7 +370,8 @@ impl Address {
         self.tell_source(HoldInput::Added);
         self.actions.push(Action::Log(LogEvent::Held { took }));
         self.run_hook(Hook::Gained);
-        self.actions.push(Action::Record(self.hold.clone().into()));
+        let silence = self.silent_since.take().map(|(since, why)| (now - since, why));
+        self.actions.push(Action::Record(self.hold.clone().into(), silence));
     }
 
     // The way out. The hold continues until the address is gone.
@@ -395,6 +436,13 @@ impl Address {
         self.hold.release.get_or_insert(Release { reason, to: None });
         if let Some(since) = self.hold.added_at {
             self.actions.push(Action::Log(LogEvent::Released { why, took, held_for: now - since }));
+            let silence = match (why, self.hold.release.as_ref().map(|it| it.reason)) {
+                (RemovalReason::KeeperUnresponsive, _) => Silence::Stall,
+                _ if !self.has_link() => Silence::NoLink,
+                (_, Some(Reason::NoMajority)) => Silence::NoQuorum,
+                _ => Silence::Released,
+            };
+            self.silent_since = Some((now - took, silence));
         }
         let is_given_up = why.ends_connections() && self.has_link();
         if self.hold.added_at.is_some() && self.clients == Clients::Served && !is_given_up {
@@ -425,7 +473,7 @@ impl Address {
 
     fn on_holder(&mut self, holder: Option<NodeId>, now: Instant) {
         if holder.is_some() && self.stage == Stage::Idle {
-            self.tally.stranger = None;
+            (self.tally.stranger, self.silent_since) = (None, None);
             self.obstacles.remove(&Obstacle::InUse);
             self.close_old_connections();
         }
@@ -465,7 +513,9 @@ impl Address {
             {
                 LogEvent::Foreign { present }
             }
-            KeeperReport::Restored { took } => LogEvent::Restored { took },
+            KeeperReport::Restored { took } => {
+                return self.actions.push(Action::RecordSilence(took, Silence::Removed));
+            }
             KeeperReport::KernelError { task, errno } => LogEvent::KeeperError { task, errno },
             _ => return,
         };

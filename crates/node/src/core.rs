@@ -516,6 +516,10 @@ impl Core {
     fn collect_actions(&mut self, ip: IpAddr) {
         let was_full = self.is_full();
         let Some(Entry { address, .. }) = self.entries.get_mut(&ip) else { return };
+        // A daemon that was frozen learns late that a hold has expired.
+        if let Some((since, _)) = &mut address.silent_since {
+            *since = self.deadlines[address.settings.source as usize].min(*since);
+        }
         for action in std::mem::take(&mut address.actions) {
             match action {
                 Action::Source(source, input) => self.news.push_back((source, input)),

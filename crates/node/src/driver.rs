@@ -1,7 +1,7 @@
 //! [`Node`] drives the [`Core`]: sockets, keeper, checks and timers become its inputs, and one loop
 //! carries out its outputs.
 
-use crate::address::{Action, AddressInput};
+use crate::address::{Action, Address, AddressInput, Silence};
 use crate::cluster::{self, Cluster};
 use crate::core::{Core, CoreSettings, Input, Output, Wish};
 use crate::error::{NodeError, ReloadError};
@@ -21,7 +21,7 @@ use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView,
 use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
 use kube_vip_holds::{Instant, Members, NodeId, RunId};
-use kube_vip_keeper::{FromKeeper, KeeperReloadError, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_keeper::{FromKeeper, HoldSource, KeeperReloadError, MAX_NODE_ADDRESSES, ToKeeper};
 use kube_vip_keeper_client::KeeperClient;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
@@ -398,7 +398,12 @@ impl Node {
                 }
                 Action::RunHook(hook, hold) => hooks::queue(self, address, hook, &hold),
                 Action::Source(source, input) => self.leases.handle(source, input),
-                Action::Record(hold) => journal::record_arrival(self, address, &hold),
+                Action::Record(hold, silence) => {
+                    journal::record_arrival(self, address, &hold, silence)
+                }
+                Action::RecordSilence(time, why) => {
+                    journal::record_silence(self, address, time, why)
+                }
                 Action::Log(event) => log.write(self, address, &event),
             },
         }
@@ -423,6 +428,17 @@ impl Node {
         self.handle(Input::Saved(true));
     }
 
+    fn on_fence_was_closed(self: &Rc<Self>, source: HoldSource, time: Duration) {
+        let was_blocked = |it: &&Address| {
+            it.settings.source == source && it.held_since().is_some_and(|at| at + time <= now())
+        };
+        let blocked: Vec<IpAddr> =
+            self.core().addresses().filter(was_blocked).map(|it| it.settings.address).collect();
+        for address in blocked {
+            journal::record_silence(self, address, time, Silence::Stall);
+        }
+    }
+
     /// Handles the keeper's messages until its process has ended.
     async fn listen_to_keeper(self: Rc<Self>) {
         let Some(keeper) = &self.parts.keeper else { return };
@@ -441,6 +457,9 @@ impl Node {
                 Ok(FromKeeper::Fence { errno }) => {
                     log_lines::log_fence_change(errno);
                     self.handle(Input::Fence(errno));
+                }
+                Ok(FromKeeper::FenceWasClosed { source, time }) => {
+                    self.on_fence_was_closed(source, time)
                 }
                 Ok(FromKeeper::Router(reply)) => self.pair.on_reply(&self, reply),
                 Ok(FromKeeper::Pong) => self.keeper_pinged_at.set(None),

@@ -1,6 +1,6 @@
 //! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
 
-use crate::address::Hold;
+use crate::address::{AddressInput, Hold, Silence};
 use crate::{Node, settings, stored};
 use kube_vip_cluster::history::{Arrival, Change, Event, History};
 use kube_vip_cluster::peers::{PeerMessage, Route};
@@ -73,10 +73,38 @@ pub fn describe_arrival(node: &Node, address: IpAddr, hold: &Hold) -> Arrival {
     }
 }
 
-/// Records in a moment that this node has got an address.
-pub fn record_arrival(node: &Rc<Node>, address: IpAddr, hold: &Hold) {
+/// Records in a moment that this node has got an address. If it was the last holder too, that is no
+/// move but the end of a `silence`.
+pub fn record_arrival(
+    node: &Rc<Node>,
+    address: IpAddr,
+    hold: &Hold,
+    silence: Option<(Duration, Silence)>,
+) {
+    match silence.filter(|_| hold.previous.as_ref().is_none_or(|(id, ..)| *id == node.me)) {
+        Some((time, why)) => record_silence(node, address, time, why),
+        None => collect_arrival(node, address, describe_arrival(node, address, hold)),
+    }
+}
+
+/// Records in the log, the metrics and the history that an address has been silent until now.
+pub fn record_silence(node: &Rc<Node>, address: IpAddr, time: Duration, why: Silence) {
+    // A node that stalls misses the answers of the others.
+    let began = now() - time - settings::hold_margin(&node.config());
+    let has_stalled = why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > began;
+    let why = if has_stalled { Silence::Stall } else { why };
+    node.handle_address(address, AddressInput::Silent(time, why));
+    let arrival = Arrival {
+        from: Some((node.me.clone(), Reason::Lost)),
+        cause: Some(why.names().1.to_owned()),
+        outage_ms: Some(u32::try_from(time.as_millis()).unwrap_or(u32::MAX)),
+        ..Arrival::default()
+    };
+    collect_arrival(node, address, arrival);
+}
+
+fn collect_arrival(node: &Rc<Node>, address: IpAddr, arrival: Arrival) {
     let kind = usize::from(node.core().address(address).is_some_and(|it| it.settings.is_service));
-    let arrival = describe_arrival(node, address, hold);
     let mut arrivals = node.journal.arrivals[kind].borrow_mut();
     if arrivals.is_empty() {
         runtime::spawn(record_arrivals(node.clone(), kind));

@@ -1,6 +1,6 @@
 //! Log lines about addresses and holds. Administrators read them every day.
 
-use crate::address::Hold;
+use crate::address::{Hold, Silence};
 use crate::{Node, journal, machine};
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_holds::{Instant, Reason, Release};
@@ -40,10 +40,8 @@ pub enum LogEvent {
     },
     /// The keeper refused to add the address.
     Refused(RefusalReason),
-    /// Someone removed the address from its interface, and the keeper added it again.
-    Restored {
-        took: Duration,
-    },
+    /// The address didn't answer for this time, although it hasn't moved.
+    Silent(Duration, Silence),
     /// The interface went up or down.
     Link {
         up: bool,
@@ -70,7 +68,7 @@ impl LogEvent {
             Self::Refused { .. }
             | Self::KeeperError { .. }
             | Self::Released { why: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
-            Self::Restored { .. }
+            Self::Silent(..)
             | Self::Claimed { .. }
             | Self::Link { up: false }
             | Self::Foreign { present: true } => Level::Warn,
@@ -100,11 +98,13 @@ impl LogEvent {
                 to_millis(took)
             ),
             Self::Refused(reason) => format!("can't hold {name}: {reason}"),
-            Self::Restored { took } => format!(
-                "someone removed {name} from this machine: it was added again after {} ms",
-                to_millis(took)
-            ),
-
+            Self::Silent(time, why) => {
+                format!(
+                    "{name} was silent for {} ms without a move: {}",
+                    to_millis(time),
+                    why.names().1
+                )
+            }
             Self::Link { up: true } => format!("link is up: this node can hold {name} again"),
             Self::Link { up: false } => format!("link is down: this node can't hold {name}"),
             Self::Claimed(mac) => format!(
@@ -240,6 +240,8 @@ pub struct LoopDelay {
     pub last: Duration,
     /// When the longest delay occurred, and its length.
     longest: (Instant, Duration),
+    /// When the last risky delay ended.
+    pub stalled_at: Instant,
     next_warning: Instant,
 }
 
@@ -255,7 +257,10 @@ impl LoopDelay {
         if delay >= self.longest(now) {
             self.longest = (now, delay);
         }
-        if Self::is_risky(delay, margin) && now >= self.next_warning {
+        if Self::is_risky(delay, margin) {
+            self.stalled_at = now;
+        }
+        if self.stalled_at == now && now >= self.next_warning {
             self.next_warning = now + DELAY_WINDOW;
             warn!(
                 "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \

@@ -1,6 +1,6 @@
 //! Collects what `kube-vip status` shows. The log and systemd use the same information.
 
-use crate::address::Address;
+use crate::address::{Address, Silence};
 use crate::cluster::{Cluster, explain_other_settings};
 use crate::fitness::Obstacle;
 use crate::spread::Spread;
@@ -172,6 +172,7 @@ fn address_status(
         .balancers
         .iter()
         .filter(|it| it.bind.includes(vip.address) && !vip.spread.is_service);
+    let to_silent_ms = |(why, time): (&Silence, &_)| (why.names().0.to_owned(), to_millis(*time));
     let mut status = AddressStatus {
         address,
         balancers: balancers.map(|it| it.name.clone()).collect(),
@@ -190,6 +191,7 @@ fn address_status(
         third_vote: node.pair.status(node, vip),
         lease: node.leases.status(local.settings.source),
         gains: local.tally.gains,
+        silent_ms: local.tally.silences.iter().map(to_silent_ms).gather(),
         fit: obstacle.is_none(),
         obstacle,
         link_down: !local.has_link(),

@@ -15,6 +15,7 @@ pub mod table; // the output of `kube-vip status`
 use outlook::Outlook;
 use picture::{Health, MachineStatus};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Everything that a node knows about itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +121,8 @@ pub struct AddressStatus {
     pub hold_left_ms: Option<u64>,
     /// How often this node has got it since the start.
     pub gains: u64,
+    /// For how many ms it was silent on this node without a move, by cause.
+    pub silent_ms: BTreeMap<String, u64>,
     /// True if this node could have it now.
     pub fit: bool,
     /// Why this node can't have it.

@@ -27,6 +27,8 @@ address_gains_total: How often this node got it
 address_claims_total: How often a machine outside the cluster claimed it
 address_hook_failures_total: How often one of its hooks failed or took too long
 address_outage_seconds: How long nobody had it during its last move, if the new holder knows";
+const SILENCE_METRIC: &str =
+    "address_silent_seconds_total: How long it was silent on this node without a move";
 const SERVER_METRICS: &str = "\
 server_share_percent: With spread, how many of the new clients of the address this server gets
 server_reachable: The holder can pass clients on to it
@@ -95,7 +97,12 @@ pub fn render_metrics(s: &NodeStatus) -> String {
         balancers.push((name, vec![b.open, b.accepted, b.bytes_in, b.bytes_out, b.no_backend]));
     }
     let mut servers = Vec::<MetricSeries>::new();
+    let mut silences = Vec::<MetricSeries>::new();
     for a in &s.addresses {
+        for (cause, ms) in &a.silent_ms {
+            let labels = format_label("address", &a.address) + "," + &format_label("cause", cause);
+            silences.push((labels, vec![*ms]));
+        }
         for m in &a.servers {
             let labels =
                 format_label("address", &a.address) + "," + &format_label("server", &m.node);
@@ -111,6 +118,7 @@ pub fn render_metrics(s: &NodeStatus) -> String {
         ADDRESS_METRICS,
         &s.addresses.iter().map(address).collect::<Vec<MetricSeries>>(),
     );
+    write_metrics(&mut out, SILENCE_METRIC, &silences);
     write_metrics(&mut out, SERVER_METRICS, &servers);
     write_metrics(&mut out, BALANCER_METRICS, &balancers);
     write_metrics(&mut out, BACKEND_METRICS, &backends);
@@ -128,7 +136,7 @@ fn write_metrics(out: &mut String, metrics: &str, objects: &[MetricSeries]) {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         // Writing to a String can't fail.
         let _ = writeln!(out, "# HELP kube_vip_{name} {help}.\n# TYPE kube_vip_{name} {kind}");
-        let unit = if name.ends_with("_seconds") { "e-3" } else { "" };
+        let unit = if name.contains("_seconds") { "e-3" } else { "" };
         for (labels, value) in
             objects.iter().filter_map(|(labels, values)| Some((labels, values.get(n)?)))
         {

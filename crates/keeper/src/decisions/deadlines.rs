@@ -1,9 +1,9 @@
 //! The deadline of each source of holds: which one the keeper follows, and what the kernel fence
 //! needs to enforce it. Nothing here depends on the number of addresses.
 //!
-//! The fence has one timer for each source. It must never run longer than the deadline. It is
-//! renewed without a transaction, but only for one of the [`RENEWAL_TIMEOUTS`], and only while it
-//! runs. Otherwise a transaction starts it, which also blocks the addresses of all expired holds.
+//! The fence has one timer for each source. It must never run longer than the deadline. With each
+//! new deadline it is renewed without a transaction, for the longest of the [`renewal_timeouts`] that
+//! fits, but only while it runs. Otherwise a transaction starts it, which also blocks the addresses of all expired holds.
 //!
 //! A fence that doesn't work delays nothing: then only the lifetime of the addresses limits them, so
 //! the kernel gets a shorter one, and the daemon asks the voters to wait for longer.
@@ -17,15 +17,11 @@ const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// For how long the fence's timer can be renewed. Each needs a rule. With the default lease, between
-/// 140 and 190 ms are left. The kernel's ticks may be 10 ms apart, so shorter ones aren't exact.
-pub const RENEWAL_TIMEOUTS: [Duration; 9] =
-    [ms(20), ms(40), ms(80), ms(135), ms(160), ms(300), ms(600), ms(1000), ms(3000)];
-/// The keeper looks for a new deadline when a third of the time is left, but at least this much. If
-/// there is none, it looks again whenever half of the rest has passed.
-const MIN_RENEWAL_MARGIN: Duration = ms(50);
-/// Looking or renewing more often isn't worth it.
-const MIN_RENEWAL_INTERVAL: Duration = ms(10);
+/// A renewal needs a rule with its timeout. With this many, the fence closes at most 50 ms before a
+/// deadline of the default lease.
+const RENEWAL_RULES: u32 = 32;
+/// With the kernel's coarsest tick (100 Hz), a shorter timeout could become 0, which means none.
+pub const MIN_TIMEOUT: Duration = ms(10);
 /// How much later than the deadline the timer may end. The daemon allows for a bit more.
 const MAX_TIMER_DELAY: Duration = ms(5);
 /// How much earlier than requested the kernel may end a timer, because of its ticks.
@@ -39,6 +35,12 @@ const CLEARING_INTERVAL: Duration = ms(50);
 
 /// One value for each [`HoldSource`].
 pub type PerSource<T> = [T; HoldSource::ALL.len()];
+
+/// Returns for how long the timer of a source can be renewed: equal steps up to its `max_hold`.
+pub fn renewal_timeouts(max_hold: Duration) -> impl Iterator<Item = Duration> {
+    let step = ms((max_hold / RENEWAL_RULES).as_millis() as u64).max(MIN_TIMEOUT);
+    (1..=RENEWAL_RULES).map(move |count| step * count).take_while(move |time| *time <= max_hold)
+}
 
 /// What a source means for its addresses. A renewal changes none of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,8 +75,8 @@ pub struct TimerEnd {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renewal {
     pub source: HoldSource,
-    /// Index in [`RENEWAL_TIMEOUTS`].
-    pub step: usize,
+    /// One of the [`renewal_timeouts`].
+    pub timeout: Duration,
     /// The source has IPv4 addresses, and IPv6 addresses.
     pub families: [bool; 2],
 }
@@ -120,6 +122,8 @@ struct Followed {
     had_long_lifetime: bool,
     families: [bool; 2],
     look_at: Instant,
+    /// When the fence closes, or has closed. `None` until its timer has run for these holds.
+    closes_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -131,12 +135,14 @@ struct SourceState {
     timer: Option<TimerEnd>,
     /// The last renewal didn't work.
     needs_start: bool,
+    /// For how long the fence was closed during holds, until that is reported.
+    silence: Duration,
 }
 
 /// The deadlines of all sources, and the state of the fence.
 #[derive(Debug, Default)]
 pub struct Deadlines {
-    max_hold: Duration,
+    max_holds: PerSource<Duration>,
     sources: PerSource<SourceState>,
     health: FenceHealth,
     has_worked: bool,
@@ -145,14 +151,20 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// No deadline is followed for longer than `max_hold` without being read again.
-    pub fn new(max_hold: Duration) -> Self {
-        Self { max_hold, ..Self::default() }
+    /// No deadline is followed for longer than its source's `max_holds` without being read again.
+    pub fn new(max_holds: PerSource<Duration>) -> Self {
+        Self { max_holds, ..Self::default() }
     }
 
     /// A longer deadline of the daemon is still followed to its end, but has to be read more often.
-    pub const fn set_max_hold(&mut self, max_hold: Duration) {
-        self.max_hold = max_hold;
+    pub const fn set_max_holds(&mut self, max_holds: PerSource<Duration>) {
+        self.max_holds = max_holds;
+    }
+
+    /// Handles the daemon's signal that it has written a deadline.
+    pub fn on_new_deadline(&mut self) {
+        let all = self.sources.iter_mut().flat_map(|state| &mut state.followed);
+        all.for_each(|followed| followed.look_at = Instant::default());
     }
 
     /// Handles an order to hold an address. The deadline is due now, because it may be earlier.
@@ -165,6 +177,7 @@ impl Deadlines {
             had_long_lifetime: false,
             families: [false; 2],
             look_at: Instant::default(),
+            closes_at: None,
         });
         followed.look_at = Instant::default();
         if !std::mem::replace(&mut followed.families[usize::from(is_ipv6)], true) {
@@ -210,7 +223,7 @@ impl Deadlines {
         let state = &mut self.sources[source as usize];
         state.expired = state.expired.max(withdrawn);
         let Some(followed) = &mut state.followed else { return Instant::default() };
-        let until = ordered.until.min(now + self.max_hold);
+        let until = ordered.until.min(now + self.max_holds[source as usize]);
         let is_enforced = if ordered.is_fenced {
             self.health == FenceHealth::Working
         } else {
@@ -245,15 +258,23 @@ impl Deadlines {
         else {
             return;
         };
-        let step = RENEWAL_TIMEOUTS.iter().rposition(|timeout| now + *timeout <= until);
-        if let Some(step) = step.filter(|_| self.has_worked) {
-            let wanted = now + RENEWAL_TIMEOUTS[step];
-            if !state.is_timer_past(wanted - MIN_RENEWAL_INTERVAL) {
-                state.timer = send(Renewal { source, step, families });
-                state.needs_start = !state.is_timer_past(wanted - MAX_TICK);
-            }
+        let fits = |timeout: &Duration| now + *timeout <= until;
+        let timeout = renewal_timeouts(self.max_holds[source as usize]).take_while(fits).last();
+        if let Some(timeout) = timeout.filter(|_| self.has_worked)
+            && !state.is_timer_past(now + timeout - MAX_TIMER_DELAY)
+        {
+            state.set_timer(send(Renewal { source, timeout, families }));
+            state.needs_start = !state.is_timer_past(now + timeout - MAX_TICK);
         }
-        state.plan_look(now);
+        // Usually the next deadline comes first. But the daemon's may be beyond `max_holds`.
+        let look_at = until.min(now + ((until - now) / 2).max(MIN_TIMEOUT));
+        state.followed.iter_mut().for_each(|followed| followed.look_at = look_at);
+    }
+
+    /// Returns for how long the fence has blocked the addresses of a source although their holds went
+    /// on, since the last call.
+    pub fn take_silence(&mut self, source: HoldSource) -> Duration {
+        std::mem::take(&mut self.sources[source as usize].silence)
     }
 
     pub fn terms(&self) -> PerSource<SourceTerms> {
@@ -326,6 +347,8 @@ impl Deadlines {
         let (Transaction { kind, timers }, started_at) = self.pending.take()?;
         for (state, until) in self.sources.iter_mut().zip(timers) {
             if let Some(until) = until.filter(|_| errno == Some(0)) {
+                let closes_at = state.followed.and_then(|followed| followed.closes_at);
+                state.silence += now - closes_at.unwrap_or(now);
                 state.on_timer_started(until, now - started_at);
             }
             // The timer may be late, and the fence may now allow another deadline.
@@ -368,16 +391,14 @@ impl SourceState {
     fn on_timer_started(&mut self, until: Instant, took: Duration) {
         let earliest = self.timer.map_or(until, |renewed| renewed.earliest.min(until));
         let latest = self.timer.map_or(until + took, |renewed| renewed.latest.max(until + took));
-        (self.timer, self.needs_start) = (Some(TimerEnd { earliest, latest }), false);
+        self.set_timer(Some(TimerEnd { earliest, latest }));
+        self.needs_start = false;
     }
 
-    /// A look at the deadline itself would be too late, because the fence has closed by then.
-    fn plan_look(&mut self, now: Instant) {
-        let Some(followed) = &mut self.followed else { return };
-        let until = followed.deadline.until;
-        let closes_at = self.timer.map(|timer| timer.earliest).filter(|end| *end > now);
-        let left = closes_at.map_or(until, |end| end.min(until)) - now;
-        let margin = (left / 3).max(MIN_RENEWAL_MARGIN).min(left / 2);
-        followed.look_at = until.min(now + (left - margin).max(MIN_RENEWAL_INTERVAL));
+    fn set_timer(&mut self, timer: Option<TimerEnd>) {
+        self.timer = timer;
+        if let Some((followed, timer)) = self.followed.as_mut().zip(timer) {
+            followed.closes_at = Some(timer.earliest);
+        }
     }
 }

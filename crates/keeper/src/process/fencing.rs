@@ -3,7 +3,7 @@
 use super::Keeper;
 use crate::decisions::{KeeperInput, PerSource, SourceTerms, TransactionKind};
 use crate::kernel::errno_of;
-use crate::messages::{HoldId, HoldSource, KeeperOrder};
+use crate::messages::{FromKeeper, HoldId, HoldSource, KeeperOrder};
 use crate::renewer::FenceRenewer;
 use crate::rules::fence::FenceRules;
 use crate::rules::table_name;
@@ -35,8 +35,15 @@ impl Keeper {
     pub(super) fn open_fence(&mut self, locked: IpAddr) {
         let [token @ .., _, _, _] = RandomState::new().hash_one(locked).to_ne_bytes(); // the kernel seeds it
         let (name, sources) = (table_name(locked), vec![HoldSource::Sessions]);
-        let rules =
-            FenceRules { name, token, sources, open_ports: Vec::new(), services_except: None };
+        let max_holds = self.config.max_holds();
+        let rules = FenceRules {
+            name,
+            token,
+            sources,
+            max_holds,
+            open_ports: Vec::new(),
+            services_except: None,
+        };
         // Without it, each renewal needs a transaction.
         self.deadlines.set_renewer(FenceRenewer::open(&rules).ok());
         self.fence = Some(Fence { rules, sent_rules: None, has_tables: false });
@@ -128,6 +135,12 @@ impl Keeper {
         }
         let state = self.deadlines.update(|it| it.finish_transaction(errno, clock::now()));
         state.into_iter().for_each(|errno| self.lifecycle.on_fence_changed(errno));
+        for source in HoldSource::ALL {
+            let time = self.deadlines.update(|deadlines| deadlines.take_silence(source));
+            if !time.is_zero() {
+                self.lifecycle.queue_report(FromKeeper::FenceWasClosed { source, time });
+            }
+        }
         self.rows.iter_mut().for_each(|row| row.decisions.finish_fence_change(has_succeeded));
     }
 }

@@ -23,6 +23,7 @@ use kube_vip_sys::clock::{self, Timer};
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::process::priority::{KEEPER_PRIORITY, WORKER_PRIORITY};
 use kube_vip_sys::process::{self, CONTROL_SIGNALS, SignalReader};
+use nix::sys::eventfd::EventFd;
 use nix::sys::signal::Signal;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -91,7 +92,7 @@ impl Keeper {
                 record: create_record(&config),
                 rows: Vec::new(),
                 lifecycle: Default::default(),
-                deadlines: DeadlineKeeper::open(config.max_hold)?,
+                deadlines: DeadlineKeeper::open(config.max_holds())?,
                 terms: Default::default(),
                 fence: None,
                 host,
@@ -121,10 +122,12 @@ impl Keeper {
     /// If the daemon isn't a `child`, it counts as ended when it closes its end of the `link`.
     pub fn run(mut self, link: KeeperLinkEnd, child: Option<DaemonProcess>) -> KeeperExit {
         self.daemon = DaemonLink { socket: Some(link.fd), process: child, ..Default::default() };
-        let worker = self.start_threads(link.deadlines, link.spread_socket).map_err(|e| {
-            self.exit.error = Some(e);
-            self.on_daemon_closed();
-        });
+        let worker = self
+            .start_threads(link.deadlines, link.new_deadline, link.spread_socket)
+            .map_err(|e| {
+                self.exit.error = Some(e);
+                self.on_daemon_closed();
+            });
         restrict_loop(child);
         if self.config.peers.is_some() {
             self.lifecycle.defend_own_address(clock::now());
@@ -142,6 +145,7 @@ impl Keeper {
     fn start_threads(
         &self,
         words: Arc<SharedDeadlines>,
+        new_deadline: Arc<EventFd>,
         daemon: OwnedFd,
     ) -> io::Result<JoinHandle<()>> {
         let (jobs, outcomes) = (self.worker.jobs.clone(), self.worker.outcomes.clone());
@@ -153,7 +157,7 @@ impl Keeper {
             DEADLINE_STACK_BYTES,
             KEEPER_PRIORITY,
             &[CAP_NET_ADMIN],
-            Box::new(move || deadlines.run()),
+            Box::new(move || deadlines.run(&new_deadline)),
         )?;
         spawn(WORKER_STACK_BYTES, WORKER_PRIORITY, &NETWORK_CAPABILITIES, Box::new(work))
     }

@@ -56,11 +56,13 @@ impl Keeper {
         self.lock_new_addresses(&config.addresses)?;
         self.config.text = config.text;
         (self.config.addresses, self.config.max_hold) = (config.addresses, config.max_hold);
-        self.deadlines.update(|deadlines| deadlines.set_max_hold(config.max_hold));
         self.rows.iter_mut().for_each(|row| row.decisions.set_max_hold(config.max_hold));
         if let Some((peers, new)) = self.config.peers.as_mut().zip(config.peers) {
             (peers.addresses, peers.max_hold) = (new.addresses, new.max_hold);
         }
+        let max_holds = self.config.max_holds();
+        self.deadlines.update(|deadlines| deadlines.set_max_holds(max_holds));
+        self.fence.iter_mut().for_each(|fence| fence.rules.max_holds = max_holds);
         // The daemon didn't know these addresses yet, so it needs all reports about them again.
         for place in std::mem::take(&mut self.config.old_services) {
             let Some(row) = self.find_row(place.address) else { continue };

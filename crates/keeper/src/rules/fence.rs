@@ -22,7 +22,7 @@
 
 use super::protocol_of;
 use super::spread::is_probe;
-use crate::decisions::{FenceEntry, PerSource, RENEWAL_TIMEOUTS};
+use crate::decisions::{FenceEntry, PerSource, renewal_timeouts};
 use crate::frames::{RENEWAL_ARP_OPERATION, RENEWAL_IP_PROTOCOL, RenewalToken};
 use crate::kernel::nft::syntax::*;
 use crate::kernel::nft::{Chain, Set, Table, TableId};
@@ -31,6 +31,7 @@ use crate::messages::HoldSource;
 use kube_vip_common::spread::SpreadPort;
 use libc::{NF_ARP_IN, NF_ARP_OUT, NF_INET_LOCAL_IN, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
 use std::net::IpAddr;
+use std::time::Duration;
 
 /// Before all other chains of the hook, so that no other program sees dropped packets.
 const FIRST_PRIORITY: i32 = -500;
@@ -53,6 +54,8 @@ pub struct FenceRules {
     pub token: [u8; 5],
     /// The sources that have had a hold.
     pub sources: Vec<HoldSource>,
+    /// How long a hold of each source lasts after a renewal.
+    pub max_holds: PerSource<Duration>,
     /// Ports that are never blocked, because all nodes serve them.
     pub open_ports: Vec<(IpAddr, Vec<SpreadPort>)>,
     /// All addresses but these belong to Kubernetes Services. `None` if there are no Services.
@@ -97,10 +100,12 @@ impl FenceRules {
         TableId { family, name: self.name.clone() }
     }
 
-    /// Returns the token of the frames that renew a timer for one of the [`RENEWAL_TIMEOUTS`].
-    pub fn renewal_token(&self, source: HoldSource, step: usize) -> RenewalToken {
-        let [a, b, c, d, e] = self.token;
-        [a, b, c, d, e, (source as usize * RENEWAL_TIMEOUTS.len() + step) as u8]
+    /// Returns the token of the frames that renew a timer. It contains the timeout, so that the rules
+    /// of an earlier lease can't choose a longer one.
+    pub fn renewal_token(&self, source: HoldSource, timeout: Duration) -> RenewalToken {
+        let ([a, b, c, d, e], [f, g, h, i]) =
+            (self.token, (timeout.as_millis() as u32).to_be_bytes());
+        [a, b, c, d, e, source as u8, f, g, h, i]
     }
 
     /// Returns the tables in the families `arp` and `inet`, without their timers.
@@ -113,7 +118,7 @@ impl FenceRules {
     fn arp_table(&self, entries: &[(IpAddr, FenceEntry)], can_change_packets: bool) -> Table {
         let mut renewing = Chain::hooked("renewing", "filter", NF_ARP_IN, FIRST_PRIORITY);
         let is_renewal = ARP_OPERATION.is(u16::from(RENEWAL_ARP_OPERATION));
-        // The token is in place of the sender's MAC address.
+        // The token is in place of the sender's addresses.
         renewing.rule(&[IIF.is(LO), is_renewal, nh(8, 5).is(&self.token[..]), goto("renewals")]);
 
         let mut leaving = Chain::hooked("leaving", "filter", NF_ARP_OUT, FIRST_PRIORITY);
@@ -130,7 +135,7 @@ impl FenceRules {
         Table {
             id: self.id(ARP),
             sets: [self.timer_sets(), addresses].concat(),
-            chains: vec![renewing, self.renewals(nh(13, 1)), leaving],
+            chains: vec![renewing, self.renewals(nh(13, 5)), leaving],
         }
     }
 
@@ -158,7 +163,7 @@ impl FenceRules {
 
         let entries = || entries.iter().filter(|(_, entry)| !entry.only_arp);
         let [ipv4, ipv6] = both.map(|ip| self.address_sets(version(ip), ip, entries()));
-        let mut chains = vec![arriving, self.renewals(th(5, 1)), leaving];
+        let mut chains = vec![arriving, self.renewals(th(5, 5)), leaving];
         chains.extend(self.services_except.as_deref().map(close_host_ports));
         Table { id: self.id(INET), sets: [self.timer_sets(), ipv4, ipv6].concat(), chains }
     }
@@ -180,14 +185,14 @@ impl FenceRules {
         }
     }
 
-    /// The last byte of the token chooses the timer and its timeout.
-    fn renewals(&self, last_byte: Field) -> Chain {
+    /// The second half of the token chooses the timer and its timeout.
+    fn renewals(&self, choice: Field) -> Chain {
         let mut chain = Chain::new("renewals");
         for &source in &self.sources {
             let alive = timer_set(source);
-            for (step, timeout) in RENEWAL_TIMEOUTS.into_iter().enumerate() {
+            for timeout in renewal_timeouts(self.max_holds[source as usize]) {
                 chain.rule(&[
-                    last_byte.is(self.renewal_token(source, step)[5]),
+                    choice.is(&self.renewal_token(source, timeout)[5..]),
                     in_set(&[META_PROTOCOL], &alive),
                     update(&alive, &[META_PROTOCOL], timeout),
                 ]);

@@ -6,7 +6,7 @@
 
 use super::{FenceJob, Outcome};
 use crate::cleanup::remove_abandoned_addresses;
-use crate::decisions::RENEWAL_TIMEOUTS;
+use crate::decisions::MIN_TIMEOUT;
 use crate::kernel::nft::{Nft, Table, TableEvent, TableId, Transaction};
 use crate::kernel::route::Route;
 use crate::locks::{LOCK_RETRY_INTERVAL, SharedLocks};
@@ -26,8 +26,8 @@ use std::time::Duration;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of datagrams with events that are read before the next job.
 const MAX_READS_PER_TURN: usize = 64;
-/// With the kernel's coarsest tick (100 Hz), a shorter timeout could become 0, which means none.
-const MIN_TIMEOUT: Duration = Duration::from_millis(10);
+/// No hold is longer.
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// What the kernel has under the name of a table.
 #[derive(Debug)]
@@ -262,8 +262,7 @@ fn start_timers(transaction: &mut Transaction, job: &FenceJob, can_set_expiratio
     for (source, until) in HoldSource::ALL.into_iter().zip(job.timers) {
         let Some(left) = until.map(|until| until - clock::now()) else { continue };
         // A later renewal may exceed the timeout, and nft(8) can't load such an element.
-        let longest = RENEWAL_TIMEOUTS[RENEWAL_TIMEOUTS.len() - 1];
-        let timeout = if can_set_expiration { left.max(longest) } else { left };
+        let timeout = if can_set_expiration { left.max(MAX_TIMEOUT) } else { left };
         let (set, elements) =
             (timer_set(source), TIMER_ELEMENTS.map(|(at, key)| (job.rules.id(at), key)));
         elements.iter().for_each(|(table, _)| transaction.flush_set(table, &set));

@@ -282,7 +282,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
 }
 
 /// Returns how often the keeper wakes per second and its CPU time in µs, while it holds the
-/// addresses with the timing of the preset `lan`.
+/// addresses with a lease of 250 ms.
 fn idle_cost(places: &[InterfaceAddress]) -> (u64, u128) {
     let config = KeeperConfig { max_hold: ms(190), ..keeper_process::config_for(places.to_vec()) };
     let mut k = KeeperProcess::up(&config, || {});

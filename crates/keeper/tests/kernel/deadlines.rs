@@ -127,7 +127,7 @@ fn expect_each(k: &mut KeeperProcess, count: usize, wanted: fn(&KeeperReport) ->
 /// with the square of this number, so many more would test how fast this machine is.
 const MANY_ADDRESSES: usize = 2000;
 
-/// With the timing of the preset `lan`.
+/// With a lease of 250 ms.
 #[test]
 fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses() {
     isolated(

@@ -44,7 +44,8 @@ fn fence(open_ports: Vec<(IpAddr, Vec<SpreadPort>)>, held: &[IpAddr]) -> Vec<Tab
     let entry = FenceEntry { source: Some(HoldSource::Sessions), only_arp: false };
     let entries: Vec<_> = held.iter().map(|address| (*address, entry)).collect();
     let services_except = (!open_ports.is_empty()).then(|| vec![ip(false, 8)]);
-    FenceRules { name, token: *b"token", sources, open_ports, services_except }
+    let max_holds = [std::time::Duration::from_millis(3200); 3]; // exact with any tick of the kernel
+    FenceRules { name, token: *b"token", sources, max_holds, open_ports, services_except }
         .tables(&entries, true)
         .into()
 }

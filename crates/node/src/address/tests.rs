@@ -72,7 +72,7 @@ fn describe(action: Action) -> Option<String> {
         Action::Source(_, HoldInput::Removed(_)) => "is gone".into(),
         Action::Source(_, offer) => format!("{offer:?}"),
         Action::Log(LogEvent::Claimed(_)) => "warn".into(),
-        Action::Log(_) | Action::Record(_) => return None,
+        Action::Log(_) | Action::Record(..) | Action::RecordSilence(..) => return None,
     })
 }
 

@@ -39,14 +39,14 @@ fn the_fence_is_open_during_the_hold_and_no_longer() {
             assert!(w.fence.timer <= w.deadline.until, "the fence outlasts the hold");
         }
         let Kernel { renewals, transactions, .. } = w.fence;
-        assert!(renewals <= 3000 / 40, "interval of {interval} ms: {renewals} renewals in 3 s");
+        assert!(renewals as u64 <= 2 * 3000 / interval, "interval of {interval} ms: {renewals} renewals in 3 s");
         assert!(loses_frames || transactions == 2, "{transactions} transactions");
     }
 }
 
 #[test]
 fn an_earlier_deadline_is_in_the_fence_before_the_address_of_the_next_hold() {
-    for (until, loses_frames) in [(60, false), (60, true), (15, false)] {
+    for (until, loses_frames) in [(60, false), (60, true), (8, false)] {
         let mut w = World::new(false);
         w.order(A, 180);
         w.fence.loses_frames = loses_frames;
@@ -218,29 +218,40 @@ fn an_address_that_cannot_be_removed_is_blocked() {
     assert!(w.ours && w.fence.is_guarded() && !w.fence.is_open(w.now));
 }
 
-/// After a change to a shorter lease, the hold is only extended shortly before its end. The keeper
-/// gets no message about that.
+/// With the default lease. The acknowledgements are late by different times.
 #[test]
-fn a_late_renewal_is_found_before_the_fence_closes() {
-    for renewed_at in [100, 130, 150, 170] {
-        let mut w = World::new(false);
-        w.order(A, 190);
-        w.run_until(renewed_at);
-        let look = w.wake.expect("a hold has an end");
-        assert!(w.fence.is_open(look + Duration::from_millis(10)), "renewed at {renewed_at} ms");
+fn a_frozen_keeper_leaves_the_fence_open_until_shortly_before_the_deadline() {
+    let max_hold = Duration::from_millis(1590);
+    let mut w = World::with(AddressKeeperConfig { max_hold, ..CONFIG });
+    for round in 0..100 {
+        w.run_until(round * 400 + round * 3);
+        w.order(A, round * 400 + 1590);
+        let early = w.deadline.until - w.fence.timer;
+        assert!(early <= Duration::from_millis(50), "the fence closes {early:?} early");
     }
+    assert_eq!((w.fence.transactions, w.deadlines.take_silence(SOURCE)), (2, Duration::ZERO));
+}
+
+#[test]
+fn a_fence_that_has_closed_during_a_hold_is_reported() {
+    let mut w = World::new(false);
+    w.order(A, 100);
+    (w.fence.loses_frames, w.fence.delay) = (true, Duration::from_millis(130));
+    w.order(A, 190);
+    assert_eq!(w.deadlines.take_silence(SOURCE), Duration::from_millis(30));
 }
 
 /// The hold for an IPv6 address arrives when the kernel has started the timer for an IPv4 address,
 /// but the result of that transaction is still on its way.
 #[test]
 fn a_timer_that_a_renewal_has_shortened_during_its_start_is_renewed_in_time() {
-    let (source, mut deadlines) = (HoldSource::Sessions, Deadlines::new(Duration::from_secs(60)));
+    let (source, mut deadlines) =
+        (HoldSource::Sessions, Deadlines::new([Duration::from_secs(60); 3]));
     let look = |deadlines: &mut Deadlines, now, timer: &mut Option<Instant>| {
         let deadline = kube_vip_holds::Deadline { until: at(1900), is_fenced: true };
         deadlines.follow(source, deadline, HoldId(0), now);
         deadlines.renew(source, now, |renewal| {
-            *timer = timer.map(|_| now + RENEWAL_TIMEOUTS[renewal.step]);
+            *timer = timer.map(|_| now + renewal.timeout);
             timer.map(|end| TimerEnd { earliest: end, latest: end })
         });
     };

@@ -48,7 +48,7 @@ impl Kernel {
     fn renew(&mut self, renewal: Renewal, now: Instant) -> Option<TimerEnd> {
         self.renewals += 1;
         if now < self.timer && !self.loses_frames {
-            self.timer = now + RENEWAL_TIMEOUTS[renewal.step];
+            self.timer = now + renewal.timeout;
         }
         (now < self.timer).then_some(TimerEnd { earliest: self.timer, latest: self.timer })
     }
@@ -112,7 +112,7 @@ impl World {
         let mut w = Self {
             keeper,
             lifecycle: KeeperLifecycle::default(),
-            deadlines: Deadlines::new(config.max_hold),
+            deadlines: Deadlines::new([config.max_hold; 3]),
             deadline: Deadline::default(),
             withdrawn: id(0),
             newest: id(0),
@@ -159,6 +159,9 @@ impl World {
         if hold > self.newest {
             self.newest = hold;
             self.send_hold(hold);
+        } else {
+            self.deadlines.on_new_deadline();
+            self.run_actions();
         }
     }
 

@@ -1,0 +1,76 @@
+//! No machine fails, but something pauses. That must move nothing, and no silence may stay a secret.
+
+use kube_vip_status::metrics::render_metrics;
+use lab::net::VIP4;
+use lab::{Cluster, Lab, Node, NodeConfig, Prober, isolated, secs, wait_for, wait_until};
+use nix::sys::signal::Signal;
+use std::thread::sleep;
+use std::time::Duration;
+
+/// Stops the keeper and the daemon for a time. The kernel goes on.
+fn stall(node: &Node, time: Duration) {
+    let signal = |signal| (node.signal(signal), node.signal_daemon(signal));
+    signal(Signal::SIGSTOP);
+    sleep(time);
+    signal(Signal::SIGCONT);
+}
+
+#[test]
+fn timed_a_stall_of_a_second_costs_no_packet() {
+    isolated("timed_a_stall_of_a_second_costs_no_packet", || {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        let holder = &cluster.nodes[cluster.wait_settled()];
+        let pings = Prober::start(&cluster.client, VIP4);
+        pings.wait_answer(secs(10));
+        // Each stall is followed by a heartbeat, so these begin at different times after one.
+        for pause in [450, 550, 650, 750, 790] {
+            stall(holder, secs(1));
+            sleep(Duration::from_millis(pause));
+        }
+        pings.wait_answer(secs(10));
+        assert!(pings.outages().is_empty(), "{:?}", pings.outages());
+        let address = &holder.wait_status().addresses[0];
+        assert_eq!((address.gains, address.silent_ms.len()), (1, 0));
+    });
+}
+
+/// Waits until the log, the history and a metric report a silence. Returns its length in ms.
+fn wait_silence(node: &Node, cause: &str, words: &str) -> u64 {
+    let reported = || node.wait_status().addresses[0].silent_ms.get(cause).copied();
+    let ms = wait_for("the silence is counted", secs(20), reported);
+    node.wait_for_log(&format!("ms without a move: {words}"), secs(5));
+    node.wait_status_says(&format!("silent ({words}"));
+    let series = format!("silent_seconds_total{{address=\"{VIP4}\",cause=\"{cause}\"}}");
+    assert!(render_metrics(&node.wait_status()).contains(&series));
+    ms
+}
+
+#[test]
+fn timed_each_silence_without_a_move_is_reported() {
+    isolated("timed_each_silence_without_a_move_is_reported", || {
+        let lab = Lab::new();
+        let cluster = Cluster::start_with(&lab, 3, false, |config: &mut NodeConfig| {
+            config.extra.push("prefer: n1".into());
+        });
+        let node = &cluster.nodes[0];
+        wait_until("n1 has the address", secs(30), || cluster.settled() == Some(0));
+        for other in ["n2", "n3"] {
+            assert!(node.run_command(&["cordon", other]).0);
+        }
+        let pings = Prober::start(&cluster.client, VIP4);
+        pings.wait_answer(secs(10));
+        stall(node, secs(3));
+        let reported = wait_silence(node, "stall", "kube-vip or its machine was paused");
+        pings.wait_answer(secs(10));
+        let seen = pings.longest_outage().as_millis() as u64;
+        assert!(reported.abs_diff(seen) < 200, "reported {reported} ms, but clients saw {seen} ms");
+
+        node.host.sh(&format!("ip address del {VIP4}/32 dev eth0"));
+        wait_silence(node, "removed", "another program");
+
+        node.host.detach();
+        wait_until("it gives up the address", secs(10), || !node.has_vip());
+        node.host.attach();
+        wait_silence(node, "no_quorum", "the other nodes");
+    });
+}
