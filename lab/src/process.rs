@@ -189,3 +189,27 @@ pub fn print_logs() {
         }
     }
 }
+
+/// What all threads of a process have used so far.
+#[derive(Default)]
+pub struct Spent {
+    pub sleeps: u64,
+    pub nanoseconds: u64,
+}
+
+pub fn spent(pid: i32) -> Spent {
+    let mut spent = Spent::default();
+    for task in std::fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten() {
+        let task = task.path().display().to_string();
+        spent.sleeps += sum(&format!("{task}/status"), "voluntary_ctxt");
+        spent.nanoseconds += sum(&format!("{task}/schedstat"), "");
+    }
+    spent
+}
+
+/// Adds up the first numbers of the lines that begin with `key`.
+pub fn sum(file: &str, key: &str) -> u64 {
+    let text = std::fs::read_to_string(file).expect("the process runs");
+    let lines = text.lines().filter(|line| line.starts_with(key));
+    lines.filter_map(|line| line.split_whitespace().find_map(|it| it.parse::<u64>().ok())).sum()
+}

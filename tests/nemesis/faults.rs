@@ -62,6 +62,7 @@ fn take_step(world: &World, step: &Step) {
     let (from, machine) = (world.now(), world.state().members[&id].clone());
     inflict(world, &machine, fault, &|| match step.length {
         Length::For(time) => sleep(time),
+        Length::Hiccup => sleep(world.plan.lease * 2 / 5),
         Length::Lasting => wait_for_steps(world, 0),
         Length::UntilTakeover => {
             wait_for_steps(world, 0);
@@ -71,7 +72,12 @@ fn take_step(world: &World, step: &Step) {
     world.say(&format!("{id}: end of {fault}"));
     let is_lasting = fault.is_grave() || world.router.is_some() && fault.suspends_router();
     let until = (!is_lasting).then(|| world.now());
-    let trouble = scope(world, fault, &id).map(|scope| Trouble { scope, from, until });
+    let scope = match step.length {
+        Length::Hiccup if *fault == Fault::Silent => Some(Scope::Frames),
+        Length::Hiccup => None,
+        _ => scope(world, fault, &id),
+    };
+    let trouble = scope.map(|scope| Trouble { scope, from, until });
     let mut state = world.state();
     state.troubles.extend(trouble);
     state.claims.retain(|claim| !claims.contains(claim));

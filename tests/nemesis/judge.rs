@@ -90,6 +90,14 @@ pub enum Scope {
     Nodes(Vec<String>),
     Addresses(Vec<IpAddr>),
     Everything,
+    /// Questions get lost, but that is no reason for a move.
+    Frames,
+}
+
+impl Trouble {
+    fn loses_frames_at(&self, at: Duration) -> bool {
+        matches!(self.scope, Scope::Frames) && self.from < at + secs(1) && Some(at) < self.until
+    }
 }
 
 pub fn doubles(ip: IpAddr, periods: &[Period]) -> Option<Finding> {
@@ -114,6 +122,7 @@ pub fn needless_loss(
         let is_return = heir != Some(old) && heir.is_some_and(|new| Some(&**new) == address.prefer);
         let is_fine = periods[n].holders.contains(old)
             || is_return
+            || heir == Some(old) && troubles.iter().any(|it| it.loses_frames_at(at))
             || has_reason(address.ip, old, at, troubles, nodes);
         let text =
             format!("{old} and a majority were well, but it lost {} at {at:.2?}", address.ip);
@@ -129,6 +138,7 @@ fn has_reason(ip: IpAddr, holder: &str, at: Duration, troubles: &[Trouble], node
     for trouble in troubles.iter().filter(is_near) {
         match &trouble.scope {
             Scope::Nodes(names) => ill.extend(names.iter().map(String::as_str)),
+            Scope::Frames => {}
             Scope::Addresses(addresses) if !addresses.contains(&ip) => {}
             Scope::Addresses(_) | Scope::Everything => return true,
         }

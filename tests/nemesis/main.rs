@@ -80,6 +80,12 @@ fn a_second_holder_and_a_crash_are_found() {
 }
 
 #[test]
+fn a_move_during_a_hiccup_is_found() {
+    let plan = "round\n0 hiccup 10.99.0.100 cable";
+    assert_finds("hiccup", plan, &[(Check::Stays, "but it lost 10.99.0.100")]);
+}
+
+#[test]
 fn a_missing_takeover_is_found() {
     let plan = "patience 1\nround
         0 0 n2 sh ip link set eth0 down

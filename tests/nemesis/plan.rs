@@ -3,10 +3,9 @@
 //!
 //! ```text
 //! nodes 3                             two nodes get a router
-
 //! witness n3
 //! spread no                           `spread` needs root
-//! lease 1600                          milliseconds
+//! lease 2000                          milliseconds
 //! patience 90                         seconds that may pass before all is well
 //!
 //! round
@@ -14,6 +13,7 @@
 //! 0.70 0.00 leader reload lease
 //! 2.00 takeover 10.99.0.100 power     at that address's holder, until the others serve
 //! 3.00 lasting n2 service off         until the other faults of the round have ended
+//! 9.00 hiccup n3 silent               for 40 % of the lease. A round of these must move nothing
 //! ```
 
 use crate::rng::Rng;
@@ -55,6 +55,8 @@ pub enum Length {
     UntilTakeover,
     /// Until the steps with a time have ended.
     Lasting,
+    /// So short that no address may move.
+    Hiccup,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -231,7 +233,7 @@ impl Default for Plan {
             nodes: 3,
             witness: None,
             has_spread: true,
-            lease: ms(1600),
+            lease: ms(2000),
             patience: secs(90),
             rounds: Vec::new(),
         }
@@ -239,13 +241,14 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Returns the plan of this seed. More rounds only add to its end, before the round that tests
-    /// `status`.
+    /// Returns the plan of this seed. More rounds only add to its end, before the rounds of hiccups
+    /// and of trust.
     pub fn from_seed(seed: u64, rounds: usize) -> Plan {
         let mut rng = Rng::new(seed);
         let (nodes, witness) = *rng.pick(&[(3, None), (3, None), (3, Some("n3")), (5, None)]);
         let mut plan = Plan { nodes, witness: witness.map(str::to_owned), ..Plan::default() };
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
+        plan.rounds.push(round_of_hiccups(&mut rng, &plan.names()));
         plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
         plan
     }
@@ -254,6 +257,7 @@ impl Plan {
     pub fn for_nodes(nodes: usize, seed: u64, rounds: usize) -> Plan {
         let (mut rng, mut plan) = (Rng::new(seed), Plan { nodes, ..Plan::default() });
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
+        plan.rounds.push(round_of_hiccups(&mut rng, &plan.names()));
         plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
         plan
     }
@@ -325,6 +329,26 @@ impl Plan {
 fn targets(names: &[String]) -> Vec<String> {
     let holders = ADDRESSES.iter().map(|address| address.ip.to_string());
     names.iter().cloned().chain(holders).chain(["leader".to_owned()]).collect()
+}
+
+/// Returns a round with one short disturbance after the other.
+fn round_of_hiccups(rng: &mut Rng, names: &[String]) -> Vec<Step> {
+    use Fault::*;
+    let faults = [
+        Freeze(Whom::Both),
+        Freeze(Whom::Daemon),
+        Freeze(Whom::Keeper),
+        Silent,
+        Isolate(Way::In),
+        Isolate(Way::Out),
+    ];
+    let step = |number: u64| Step {
+        at: ms(3000 * number + 10 * rng.below(100)),
+        length: Length::Hiccup,
+        target: rng.pick(&targets(names)).clone(),
+        fault: rng.pick(&faults).clone(),
+    };
+    (0..5).map(step).collect()
 }
 
 /// Returns a round with weaknesses that clients don't notice yet, in which `status` is taken at its
@@ -420,6 +444,7 @@ impl FromStr for Step {
         let length = match length {
             "takeover" => Length::UntilTakeover,
             "lasting" => Length::Lasting,
+            "hiccup" => Length::Hiccup,
             seconds => Length::For(time(seconds)?),
         };
         let fault = match (words.strip_prefix("sh "), FAULTS.iter().find(|row| row.0 == words)) {
@@ -458,6 +483,7 @@ impl fmt::Display for Step {
             Length::For(time) => format!("{:.2}", time.as_secs_f64()),
             Length::UntilTakeover => "takeover".to_owned(),
             Length::Lasting => "lasting".to_owned(),
+            Length::Hiccup => "hiccup".to_owned(),
         };
         write!(f, "{:.2} {length} {} {}", self.at.as_secs_f64(), self.target, self.fault)
     }

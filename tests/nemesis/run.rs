@@ -21,7 +21,7 @@ usage: scripts/test nemesis [OPTION…]
   --nodes N     2 to 9; two have a router that fails too. Default: 3 or 5, by the seed
   --rounds N    rounds of faults in each plan. Default: 3
   --hours H     go on with the next seeds for so long, or until a check fails
-  --lease MS    the lease of the nodes. Default: 1600, which suits a busy machine
+  --lease MS    the lease of the nodes. Default: 2000, as in the configuration
   --plan FILE   play this plan instead of a random one
   --shrink      if a check fails, drop faults for as long as it still does
   --print       only print the plan";

@@ -25,6 +25,26 @@ pub fn version() -> Result<String, String> {
     if out.status.success() { Ok(first) } else { Err(format!("keepalived can't run: {first}")) }
 }
 
+/// Starts keepalived on a host, with this configuration.
+pub fn launch(host: &Host, text: &str) -> Result<Process, String> {
+    let file =
+        |suffix: &str| PathBuf::from(format!("{LAB_DIR}/keepalived-{}.{suffix}", host.name()));
+    let [config, parent, child] = ["conf", "pid", "vrrp.pid"].map(file);
+    std::fs::write(&config, text).map_err(|e| format!("{}: {e}", config.display()))?;
+    // Left over from a killed process.
+    let _ = (std::fs::remove_file(&parent), std::fs::remove_file(&child));
+    let mut command = Command::new("keepalived");
+    // In the foreground, with a detailed log to stderr, VRRP only.
+    command
+        .args(["-n", "-l", "-D", "-P", "-f"])
+        .arg(config)
+        .arg("-p")
+        .arg(parent)
+        .arg("-r")
+        .arg(child);
+    Ok(host.spawn(&format!("keepalived-{}", host.name()), &command))
+}
+
 /// Three nodes with the same interval.
 pub struct Keepalived {
     setting: Setting,
@@ -58,23 +78,7 @@ impl Keepalived {
     }
 
     pub fn launch(&self, index: usize, host: &Host) -> Result<Process, String> {
-        let file =
-            |suffix: &str| PathBuf::from(format!("{LAB_DIR}/keepalived-{}.{suffix}", host.name()));
-        let [config, parent, child] = ["conf", "pid", "vrrp.pid"].map(file);
-        std::fs::write(&config, self.config(index))
-            .map_err(|e| format!("{}: {e}", config.display()))?;
-        // Left over from a killed process.
-        let _ = (std::fs::remove_file(&parent), std::fs::remove_file(&child));
-        let mut command = Command::new("keepalived");
-        // In the foreground, with a detailed log to stderr, VRRP only.
-        command
-            .args(["-n", "-l", "-D", "-P", "-f"])
-            .arg(config)
-            .arg("-p")
-            .arg(parent)
-            .arg("-r")
-            .arg(child);
-        Ok(host.spawn(&format!("keepalived-{}", host.name()), &command))
+        launch(host, &self.config(index))
     }
 
     fn parent(&self, index: usize) -> Pid {

@@ -21,10 +21,11 @@ mod table;
 mod timeline;
 mod traffic;
 mod trial;
+mod weather;
 
 use contest::{Contestant, Kind, Setting};
 use fault::Fault;
-use lab::{isolated_program, ms, secs};
+use lab::{isolated_program_with_users, ms, secs};
 use options::Options;
 use plan::{ENDLESS_ENOUGH, Plan};
 use scene::Scene;
@@ -46,11 +47,14 @@ fn main() {
         std::process::exit(64);
     });
     let limit = secs(7200);
-    isolated_program(limit, "failover", || std::process::exit(measure(&options)));
+    isolated_program_with_users(limit, "failover", || std::process::exit(measure(&options)));
 }
 
 /// Runs the requested measurements and returns the exit code.
 fn measure(options: &Options) -> i32 {
+    if options.weather {
+        return i32::from(!weather::measure(options.trials));
+    }
     if options.pair {
         return i32::from(!pair::measure(options.trials));
     }

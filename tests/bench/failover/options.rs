@@ -6,10 +6,12 @@ pub struct Options {
     pub trials: usize,
     /// Parts of the names of faults and programs. If empty, everything is measured.
     pub only: Vec<String>,
-    /// Only measure first holder, SIGTERM and cable, with the preset `lan`.
+    /// Only measure first holder, SIGTERM and cable, with the default lease.
     pub quick: bool,
     /// Only measure two machines with their router.
     pub pair: bool,
+    /// Only measure disturbances in which no machine fails.
+    pub weather: bool,
 }
 
 impl Options {
@@ -24,6 +26,7 @@ impl Options {
                     options.trials = number(&value()?)?;
                 }
                 "--pair" => options.pair = true,
+                "--weather" => options.weather = true,
                 "--trials" => options.trials = number(&value()?)?,
                 "--only" => options.only.extend(value()?.split(',').map(str::to_owned)),
                 other => return Err(format!("unknown argument {other:?}")),

@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const FAULT_TIME: Duration = ms(1600);
-/// Until then, a new holder's session still has the longer lease of a spare.
-const REST: Duration = ms(1200);
+const FAULT_TIME: Duration = secs(6);
+/// How long the observer goes on after the fault.
+const REST: Duration = secs(2);
 const QUESTIONS: Duration = ms(5);
 
 /// What happens besides the loss of frames.
@@ -98,7 +98,7 @@ pub fn measure(trials: usize) -> bool {
         Ok(_) => {
             (0..2).for_each(|index| stage.kill(index));
             stage.programs = (0..2).map(|index| stage.start_keepalived(index)).collect();
-            stage.run("keepalived 0.1 s", trials.div_ceil(5));
+            stage.run("keepalived", trials.div_ceil(5));
         }
         Err(why) => println!("{why}"),
     }
@@ -195,7 +195,7 @@ impl Stage {
         let [h, s] = [&self.hosts[holder], &self.hosts[1 - holder]];
         let at_router = match also {
             Also::LimitPings => {
-                "icmp type echo-request limit rate over 10/second burst 5 packets drop".into()
+                "icmp type echo-request limit rate over 1/second burst 2 packets drop".into()
             }
             Also::DropSpoofed => {
                 format!("ether saddr {} ip saddr {} drop", mac_text(h.mac()), s.ip4())
@@ -240,7 +240,7 @@ impl Stage {
 
     fn start_keepalived(&self, index: usize) -> Program {
         let process =
-            Keepalived::new(Setting::keepalived(ms(100))).launch(index, &self.hosts[index]);
+            Keepalived::new(Setting::keepalived(secs(1))).launch(index, &self.hosts[index]);
         Program::Theirs(process.unwrap_or_else(|why| panic!("{why}")))
     }
 }

@@ -2,11 +2,11 @@
 
 #![allow(clippy::disallowed_methods)] // it measures real time
 
-use lab::{Cluster, LAB_DIR, Lab, Process, secs};
+use lab::process::{spent, sum};
+use lab::{Cluster, LAB_DIR, Lab, secs};
 use std::collections::HashMap;
-use std::fs::{File, read_to_string};
+use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::process::Command;
 use std::thread::sleep;
 
 const SECONDS: u64 = 20;
@@ -14,9 +14,7 @@ const SECONDS: u64 = 20;
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     match &words[..] {
-        [mode, lease, sleeper, ..] if mode == "watch" => {
-            with_cluster(lease, |cluster, holder| watch(cluster, holder, sleeper));
-        }
+        [mode, lease, ..] if mode == "watch" => with_cluster(lease, watch),
         [mode, lease, ..] if mode == "count" => with_cluster(lease, count),
         _ => eprintln!("`scripts/bench size --idle` starts this"),
     }
@@ -41,15 +39,13 @@ fn role(node: usize, holder: usize) -> &'static str {
     if node == holder { "holder" } else { "another" }
 }
 
-/// Prints memory, wake-ups and CPU of each process, and of a program that only sleeps.
-fn watch(cluster: &Cluster, holder: usize, sleeper: &str) {
-    let sleeper = Process::start(Command::new(sleeper), "sleeper");
+/// Prints memory, wake-ups and CPU of each process.
+fn watch(cluster: &Cluster, holder: usize) {
     let mut processes = Vec::new();
     for (n, node) in cluster.nodes.iter().enumerate() {
         processes.push((format!("{} keeper", role(n, holder)), node.keeper_pid()));
         processes.push((format!("{} daemon", role(n, holder)), node.daemon_pid()));
     }
-    processes.push(("a sleeping loop".to_owned(), sleeper.pid()));
     let before: Vec<_> = processes.iter().map(|(_, pid)| spent(*pid)).collect();
     sleep(secs(SECONDS));
     println!("RSS, PSS, private KiB; wake-ups per second; percent of a core");
@@ -61,30 +57,6 @@ fn watch(cluster: &Cluster, holder: usize, sleeper: &str) {
         let [rss, pss, own] = ["Rss:", "Pss:", "Private_"].map(|key| sum(&memory, key));
         println!("  {label:16} {rss:5} {pss:5} {own:5} {wake_ups:7.1} {percent:7.3}");
     }
-}
-
-/// What all threads of a process have used so far.
-#[derive(Default)]
-struct Spent {
-    sleeps: u64,
-    nanoseconds: u64,
-}
-
-fn spent(pid: i32) -> Spent {
-    let mut spent = Spent::default();
-    for task in std::fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten() {
-        let task = task.path().display().to_string();
-        spent.sleeps += sum(&format!("{task}/status"), "voluntary_ctxt");
-        spent.nanoseconds += sum(&format!("{task}/schedstat"), "");
-    }
-    spent
-}
-
-/// Adds up the first numbers of the lines that begin with `key`.
-fn sum(file: &str, key: &str) -> u64 {
-    let text = read_to_string(file).expect("the process runs");
-    let lines = text.lines().filter(|line| line.starts_with(key));
-    lines.filter_map(|line| line.split_whitespace().find_map(|it| it.parse::<u64>().ok())).sum()
 }
 
 /// Prints what each emulated node executes, without the kernel's instructions.
