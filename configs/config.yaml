@@ -23,7 +23,7 @@ vip: 192.168.0.100
 # is
 #prefer:
 
-# A service that must work on the node with the address, e.g. {dns: example.com}. If it fails there, the address moves
+# A service that must work on the node with the address, e.g. dns or {tcp: 443}. If it fails there, the address moves
 #follow:
 
 # Programs to run when the address moves, e.g. {gained: /usr/local/bin/start-it}

@@ -4,7 +4,7 @@
 nodes:
   - {id: pi1, address: 192.168.0.1}
   - {id: pi2, address: 192.168.0.2}
-follow: {dns: example.com}   # a name that both can resolve, if possible from your own network
+follow: dns   # asks for `localhost`, which needs no Internet
 # For name servers that answer from the machine's own address. With firewalld, it opens the port for
 # everybody. Pi-hole and dnsmasq work without it.
 redirect: [53/udp]

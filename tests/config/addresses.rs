@@ -43,7 +43,7 @@ fn follow_can_be_set_for_one_address_or_for_all() {
         (first.follow.as_ref().expect("the file's"), second.follow.as_ref().expect("its own"));
     let [("dns", check)] = &first.checks[..] else { panic!("{first:?}") };
     assert_eq!((&check.kind, check.port), (&HealthCheckKind::Dns("a.lan".into()), Some(53)));
-    assert_eq!((check.interval.as_millis(), check.fall, first.strict), (500, 2, true));
+    assert_eq!((check.interval.as_millis(), check.fall, first.strict), (2000, 3, true));
     let [("unit", unit), ("command", command)] = &second.checks[..] else { panic!("{second:?}") };
     let program =
         HealthCheckKind::Command { command: vec!["/bin/check".into(), "a b".into()], user: None };

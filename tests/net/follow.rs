@@ -127,11 +127,11 @@ fn an_address_stays_while_all_dns_servers_are_slow() {
             (0..3).all(|i| problem(&cluster, i).is_none())
         });
         let first = cluster.wait_settled();
-        std::thread::sleep(secs(3)); // every failure is followed by a period of doubt
+        std::thread::sleep(secs(9)); // every failure is followed by a period of doubt
         let failures =
             || cluster.nodes[first].log().matches("service that fails on this node").count();
         let (before, gains) = (failures(), cluster.nodes[first].wait_status().addresses[0].gains);
-        for slow in [1200, 5000] {
+        for slow in [3000, 9000] {
             // Nothing else happens meanwhile: on a busy machine, that would lengthen the delay.
             let looked_up: Vec<_> = servers.iter().map(Dns::delay_replies).collect();
             std::thread::sleep(Duration::from_millis(slow));
@@ -142,7 +142,7 @@ fn an_address_stays_while_all_dns_servers_are_slow() {
                 gains,
                 "it has stayed"
             );
-            assert_eq!(failures() > before, slow > 2000, "one slow answer is no failure");
+            assert_eq!(failures() > before, slow > 3000, "one slow answer is no failure");
         }
     });
 }

@@ -71,6 +71,6 @@ fn timed_each_silence_without_a_move_is_reported() {
         node.host.detach();
         wait_until("it gives up the address", secs(10), || !node.has_vip());
         node.host.attach();
-        wait_silence(node, "no_quorum", "the other nodes");
+        wait_silence(node, "no_quorum", "no majority");
     });
 }

@@ -147,7 +147,7 @@ impl Silence {
     pub fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Stall => ("stall", "kube-vip or its machine was paused or overloaded"),
-            Self::NoQuorum => ("no_quorum", "the other nodes didn't answer in time"),
+            Self::NoQuorum => ("no_quorum", "no majority of the nodes answered in time"),
             Self::NoLink => ("no_link", "its interface had no link"),
             Self::Removed => ("removed", "another program removed it"),
             Self::Released => ("released", "its node released it, and no other took it"),

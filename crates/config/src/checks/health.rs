@@ -1,11 +1,10 @@
 //! Builds the checks of `follow` and `healthCheck`.
 
 use crate::diagnostics::Diagnostics;
-use crate::schema::check::{CheckKeys, DEFAULT_RISE, DEFAULT_STATUS};
+use crate::schema::check::{CheckKeys, CheckPace, DEFAULT_STATUS};
 use crate::schema::section::Section;
 use crate::types::{FollowConfig, HealthCheck, HealthCheckKind};
 use kube_vip_common::url::HttpUrl;
-use std::time::Duration;
 
 /// Keys that only work with certain types of checks, and how to name these in an error. Here, `tls`
 /// stands for tcp with `tls`, and `tcp` only for tcp without it.
@@ -26,8 +25,7 @@ pub(super) fn build_backend_checks(
     for key in ["unit", "strict"].into_iter().filter(|key| entry.location.has(key)) {
         diagnostics.add_problem(&entry.location, key, "works only in `follow`. Remove it");
     }
-    // Every node checks every backend, over the network. So these checks are rarer and more patient.
-    let build = |(_, kind, port)| entry.build(kind, port, [2000, 1000], 3);
+    let build = |(_, kind, port)| entry.pace.build(kind, port);
     list_checks(entry, diagnostics).map(build).collect()
 }
 
@@ -40,16 +38,14 @@ pub(super) fn build_follow(
         diagnostics.add_problem(&entry.location, "tcp", "needs a port here. Write e.g. {tcp: 443}");
     }
     let build = |(key, kind, port): (_, _, Option<u16>)| {
-        // A name server may have to ask others, so two checks in a row have to outlast a slow
-        // response. To start a program, a small machine needs some 50 ms of processor time.
-        let (port, times) = match kind {
-            HealthCheckKind::Dns(_) => (port.or(Some(53)), [500, 800]),
-            HealthCheckKind::Http { uses_tls: true, .. } => (port.or(Some(443)), [500, 1000]),
-            HealthCheckKind::Http { .. } => (port.or(Some(80)), [500, 1000]),
-            HealthCheckKind::Command { .. } => (None, [2000, 1000]),
-            _ => (port, [500, 500]),
+        let port = match kind {
+            HealthCheckKind::Dns(_) => port.or(Some(53)),
+            HealthCheckKind::Http { uses_tls: true, .. } => port.or(Some(443)),
+            HealthCheckKind::Http { .. } => port.or(Some(80)),
+            HealthCheckKind::Command { .. } => None,
+            _ => port,
         };
-        (key, entry.build(kind, port, times, 2))
+        (key, entry.pace.build(kind, port))
     };
     FollowConfig {
         checks: list_checks(entry, diagnostics).map(build).collect(),
@@ -127,22 +123,9 @@ fn check_keys(entry: &Section<CheckKeys>, diagnostics: &mut Diagnostics) {
     }
 }
 
-impl CheckKeys {
-    /// Creates a check. The last arguments are defaults: `interval` and `timeout` in ms, and `fall`.
-    pub(super) fn build(
-        &self,
-        kind: HealthCheckKind,
-        port: Option<u16>,
-        [interval, timeout]: [u64; 2],
-        fall: u32,
-    ) -> HealthCheck {
-        HealthCheck {
-            kind,
-            port,
-            interval: self.interval.unwrap_or(Duration::from_millis(interval)),
-            timeout: self.timeout.unwrap_or(Duration::from_millis(timeout)),
-            rise: self.rise.unwrap_or(DEFAULT_RISE),
-            fall: self.fall.unwrap_or(fall),
-        }
+impl CheckPace {
+    pub(super) fn build(self, kind: HealthCheckKind, port: Option<u16>) -> HealthCheck {
+        let Self { interval, timeout, rise, fall } = self;
+        HealthCheck { kind, port, interval, timeout, rise, fall }
     }
 }

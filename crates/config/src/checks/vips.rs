@@ -3,7 +3,7 @@
 use super::health::build_follow;
 use crate::diagnostics::{Diagnostics, SectionLocation};
 use crate::schema::balancer::Listen;
-use crate::schema::check::CheckKeys;
+use crate::schema::check::CheckPace;
 use crate::schema::file::{AddressKeys, AddressSettings, FileKeys};
 use crate::schema::section::Section;
 use crate::types::{BindAddress, FollowConfig, HealthCheck, HealthCheckKind, VipConfig};
@@ -12,6 +12,7 @@ use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use kube_vip_kubernetes::services::parse_pools;
 use std::net::IpAddr;
+use std::time::Duration;
 
 /// The types of systemd units. Without one of these endings, a name means a service.
 const UNIT_TYPES: [&str; 7] = ["service", "target", "mount", "socket", "timer", "path", "slice"];
@@ -203,8 +204,9 @@ fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Op
 /// Returns a check of all these ports, if there are any.
 fn follow_ports(spread: &[SpreadPort]) -> Option<FollowConfig> {
     let kind = HealthCheckKind::Ports(spread.to_vec());
-    let check =
-        CheckKeys { rise: Some(0), ..CheckKeys::default() }.build(kind, None, [500, 500], 0);
+    // It only asks the kernel, and no connection ends with its result. So it can be fast.
+    let interval = Duration::from_millis(500);
+    let check = CheckPace { interval, timeout: interval, rise: 0, fall: 0 }.build(kind, None);
     (!spread.is_empty()).then(|| FollowConfig { checks: vec![("spread", check)], strict: false })
 }
 

@@ -7,7 +7,6 @@ use crate::InvalidValue;
 use std::time::Duration;
 
 pub(crate) const DEFAULT_STATUS: (u16, u16) = (200, 399);
-pub(crate) const DEFAULT_RISE: u32 = 2;
 
 /// How to check a service: one that an address follows, or a backend.
 #[derive(Clone, Debug, Default)]
@@ -23,11 +22,23 @@ pub(crate) struct CheckKeys {
     pub(crate) text: Vec<String>,
     pub(crate) status: Option<(u16, u16)>,
     pub(crate) user: Option<String>,
-    pub(crate) interval: Option<Duration>,
-    pub(crate) timeout: Option<Duration>,
-    pub(crate) rise: Option<u32>,
-    pub(crate) fall: Option<u32>,
+    pub(crate) pace: CheckPace,
     pub(crate) strict: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CheckPace {
+    pub(crate) interval: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) rise: u32,
+    pub(crate) fall: u32,
+}
+
+impl Default for CheckPace {
+    /// A service may restart for 3 s, and one that stays down is found within 8 s.
+    fn default() -> Self {
+        Self { interval: Duration::from_secs(2), timeout: Duration::from_secs(1), rise: 2, fall: 3 }
+    }
 }
 
 /// A port, or `true` for the one that the service has anyway.
@@ -74,10 +85,10 @@ impl Keys for CheckKeys {
             key("text", texts(&mut self.text, validators::check_text), "With tcp or http: the response (of http, its first 64 KiB) must contain this text, or these texts in order"),
             key("status", parsed(&mut self.status, validators::parse_status_range).with_default(Some(format!("{first}-{last}"))), "With http: the good status code, or a range"),
             key("user", text(&mut self.user, validators::check_account), "Run command as this user, not without privileges. Works only if root starts kube-vip"),
-            key("interval", duration(&mut self.interval, &limits::CHECK_INTERVAL), "Time between two checks. Default: 2s for backends, unit and command, otherwise 500ms"),
-            key("timeout", duration(&mut self.timeout, &limits::CHECK_TIMEOUT), "How long a check may take. Default: 1s, but in follow 500ms for tcp and 800ms for dns"),
-            key("rise", number(&mut self.rise, &limits::CHECK_COUNT).with_default(Some(DEFAULT_RISE.to_string())), "After this many successes in a row, the service works again"),
-            key("fall", number(&mut self.fall, &limits::CHECK_COUNT), "After this many failures in a row, it has failed. Default: 3 for backends, 2 in follow"),
+            key("interval", duration(&mut self.pace.interval, &limits::CHECK_INTERVAL), "Time between two checks"),
+            key("timeout", duration(&mut self.pace.timeout, &limits::CHECK_TIMEOUT), "How long a check may take"),
+            key("rise", number(&mut self.pace.rise, &limits::CHECK_COUNT), "After this many successes in a row, the service works again"),
+            key("fall", number(&mut self.pace.fall, &limits::CHECK_COUNT), "After this many failures in a row, it has failed"),
             key("strict", switch(&mut self.strict), "Only in follow. true: if the service works on no node, none has the address. Always true with a Kubernetes Lease"),
         ]
     }
@@ -87,19 +98,22 @@ impl Keys for CheckKeys {
         let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
         // An API server without its database can't do anything about it. Other errors than 5xx are
         // fine: k3s refuses this request, and a busy server answers 429. One that has ended refuses
-        // connections at once, and a busy one gets time.
+        // connections at once, and a busy one gets time. None restarts within seconds.
         let url = format!("https://localhost:{port}/livez?exclude=etcd");
         let keys: &[_] = match &*text.to_ascii_lowercase() {
             "tcp" => &[("tcp", "true")],
             "http" => &[("http", "/")],
             "dns" => &[("dns", "localhost")],
             _ if name != "kube-apiserver" => {
-                return Err("doesn't say what to check. Write e.g. {tcp: 443}, {http: /healthz} or {dns: example.com}".into());
+                return Err(
+                    "doesn't say what to check. Write e.g. dns, {tcp: 443} or {http: /healthz}"
+                        .into(),
+                );
             }
             _ if kube_vip_kubernetes::ENABLED => {
-                &[("http", &url), ("status", "200-499"), ("timeout", "3s")]
+                &[("http", &url), ("status", "200-499"), ("interval", "1s"), ("timeout", "3s")]
             }
-            _ => &[("tcp", port), ("tls", "true"), ("timeout", "3s")],
+            _ => &[("tcp", port), ("tls", "true"), ("interval", "1s"), ("timeout", "3s")],
         };
         Ok(keys.iter().map(|(key, value)| (*key, (*value).to_owned())).collect())
     }

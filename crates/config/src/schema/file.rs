@@ -193,7 +193,7 @@ impl AddressSettings {
         vec![
             key("interface", text(&mut self.interface, validators::check_interface), "The network interface that gets the address. Default: the one in the same network"),
             key("prefer", list(&mut self.prefer.0, |id| Ok(crate::parse_node_id(id)?)), "Nodes that should have the address, the best one first, e.g. [pi1, pi2]. It moves to the first that has been ready for 10s (longer after repeated failures), unless you moved it with `kube-vip handover`. Default: it stays where it is"),
-            key("follow", section(&mut self.follow), "A service that must work on the node with the address, e.g. {dns: example.com}. If it fails there, the address moves"),
+            key("follow", section(&mut self.follow), "A service that must work on the node with the address, e.g. dns or {tcp: 443}. If it fails there, the address moves"),
             key("hooks", section(&mut self.hooks), "Programs to run when the address moves, e.g. {gained: /usr/local/bin/start-it}"),
             key("runs", text(&mut self.runs, validators::check_unit), "A systemd unit that runs only on the node with the address, e.g. postgresql. kube-vip starts it after the address has arrived, and stops it before the address leaves"),
             key("redirect", list(&mut self.redirect, hosts::parse_port), "Ports that NAT translates to the node's own address, e.g. [53/udp], for a service that answers or listens only there. firewalld lets everybody reach them"),

@@ -39,7 +39,10 @@ fn the_fence_is_open_during_the_hold_and_no_longer() {
             assert!(w.fence.timer <= w.deadline.until, "the fence outlasts the hold");
         }
         let Kernel { renewals, transactions, .. } = w.fence;
-        assert!(renewals as u64 <= 2 * 3000 / interval, "interval of {interval} ms: {renewals} renewals in 3 s");
+        assert!(
+            renewals as u64 <= 2 * 3000 / interval,
+            "interval of {interval} ms: {renewals} renewals in 3 s"
+        );
         assert!(loses_frames || transactions == 2, "{transactions} transactions");
     }
 }
