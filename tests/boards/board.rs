@@ -5,7 +5,9 @@ use super::machine::Machine;
 use kube_vip_status::NodeStatus;
 use lab::{LAB_DIR, sh, wait_for, wait_until};
 use std::fs::File;
-use std::io::Write;
+use std::io::{Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Stdio};
 
@@ -52,6 +54,10 @@ impl Board {
         Path::new(LAB_DIR).join(format!("{}.img", self.id()))
     }
 
+    fn monitor(&self) -> PathBuf {
+        Path::new(LAB_DIR).join(format!("{}.monitor", self.id()))
+    }
+
     /// Returns the path of its console log, which covers all its boots.
     fn console(&self) -> PathBuf {
         Path::new(LAB_DIR).join(format!("{}.log", self.id()))
@@ -67,6 +73,7 @@ impl Board {
         assert!(!self.is_on(), "{} is on", self.id());
         let mac = lab::net::mac_text(self.mac());
         let mut qemu = self.machine.emulator(&self.dir, &self.tap(), &mac, &self.disk());
+        qemu.arg("-monitor").arg(format!("unix:{},server,nowait", self.monitor().display()));
         qemu.arg("-append").arg(format!(
             "console=ttyAMA0,115200 quiet panic=-1 BOARD_ADDRESS=10.99.0.1{}/24",
             self.number
@@ -101,6 +108,18 @@ impl Board {
         let (mut child, _) = self.power.take().expect("only a board that is on can lose its power");
         child.kill().expect("own child can be killed");
         child.wait().expect("own child can be waited for");
+    }
+
+    /// Pauses the machine together with its clock, and returns what resumes it.
+    pub fn pause(&self) -> impl FnOnce() + use<> {
+        let mut monitor = UnixStream::connect(self.monitor()).expect("the emulator runs");
+        writeln!(monitor, "stop").expect("it reads its monitor");
+        move || {
+            writeln!(monitor, "cont").expect("it reads its monitor");
+            // It drops the commands of a client that has left.
+            monitor.shutdown(Shutdown::Write).expect("it is connected");
+            let _ = monitor.read_to_end(&mut Vec::new());
+        }
     }
 
     /// Disconnects it from the bridge. The guest's own link stays up.

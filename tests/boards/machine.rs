@@ -30,7 +30,7 @@ impl Machine {
         };
         let mut qemu = Command::new(program);
         qemu.args(["-M", "virt", "-cpu", cpu, "-m", "128"]);
-        qemu.args(["-display", "none", "-serial", "stdio", "-monitor", "none", "-no-reboot"]);
+        qemu.args(["-display", "none", "-serial", "stdio", "-no-reboot"]);
         qemu.arg("-kernel").arg(dir.join("kernel")).arg("-initrd").arg(dir.join("initrd"));
         qemu.args(["-netdev", &format!("tap,id=net,ifname={tap},script=no,downscript=no")]);
         qemu.args(["-device", &format!("virtio-net-device,netdev=net,mac={mac}")]);

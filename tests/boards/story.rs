@@ -36,6 +36,8 @@ pub fn run(options: &Options) -> i32 {
     stage.kill_processes();
     stage.partition();
     stage.power_cut();
+    stage.pause(secs(3));
+    stage.pause(secs(15));
     stage.planned_stop();
     stage.verdict()
 }
@@ -169,6 +171,27 @@ impl TestRun {
         self.returned(old, "is back");
     }
 
+    /// The clock of a paused machine stops, and so does its fence. It answers again when it resumes,
+    /// until it hears from a voter. After a long pause, it has to connect first.
+    fn pause(&mut self, time: Duration) {
+        let mut resume = None;
+        let (old, at) =
+            self.fault(&format!("a pause of {time:?} of"), |it| resume = Some(it.pause()));
+        self.view.wait_holder(Some(old), STEP_TIMEOUT);
+        std::thread::sleep(time.saturating_sub(at.elapsed()));
+        let resumed_at = Instant::now();
+        resume.expect("it was paused")();
+        self.wait_all_in();
+        wait_until("it has removed the VIP", STEP_TIMEOUT, || !self.has_vip(old));
+        self.view.excused.push(at..Instant::now());
+        let overlap = self.view.answered(old, resumed_at).map(|(_, last)| last - resumed_at);
+        self.moves.push(format!(
+            "pause of {time:?}: {} answered for {} ms after it",
+            self.boards[old].id(),
+            overlap.unwrap_or_default().as_millis()
+        ));
+    }
+
     fn planned_stop(&mut self) {
         let mut code = String::new();
         let (old, at) = self.fault("poweroff, in order, of", |board| code = board.shut_down());
@@ -280,6 +303,7 @@ impl TestRun {
             ));
         }
         self.moves.iter().for_each(|line| note(line));
+        note(&format!("pings were lost at: {}", self.view.describe_outages()));
         let (proven, all) = self.view.doubles();
         match (proven, all) {
             (0, 0) => note("no question was answered by two"),

@@ -11,6 +11,8 @@ type Mac = [u8; 6];
 
 /// Both observers, running from before the first holder until the end.
 pub struct View {
+    /// The times in which two boards may answer.
+    pub excused: Vec<std::ops::Range<Instant>>,
     watch: ArpWatch,
     prober: Prober,
     macs: Vec<Mac>,
@@ -28,6 +30,7 @@ impl View {
         let macs = boards.iter().map(Board::mac).collect();
         let watch = ArpWatch::start_every(observer, VIP4, every);
         View {
+            excused: Vec::new(),
             watch,
             prober: Prober::start_every(client, VIP4, every),
             macs,
@@ -70,6 +73,14 @@ impl View {
         since.map(|o| o.length).max().unwrap_or_default()
     }
 
+    /// Lists when pings got no answer, and for how long.
+    pub fn describe_outages(&self) -> String {
+        let outages = self.prober.outages().into_iter();
+        let texts =
+            outages.map(|it| format!("{:.1} s ({} ms)", self.at(it.from), it.length.as_millis()));
+        texts.collect::<Vec<_>>().join(", ")
+    }
+
     /// Returns the number of requests that two boards answered: those that prove two holders, and
     /// all.
     ///
@@ -82,7 +93,9 @@ impl View {
             let of_it = answers.iter().filter(|a| a.round == round && macs.contains(&a.mac));
             of_it.map(|a| a.at).max().expect("it was answered")
         };
-        let doubles = self.watch.doubles();
+        let mut doubles = self.watch.doubles();
+        let is_excused = |at| self.excused.iter().any(|time| time.contains(&at));
+        doubles.retain(|(round, _)| !is_excused(asked[*round as usize - 1]));
         let proven = doubles.iter().enumerate().filter(|(i, (round, macs))| {
             let now = asked[*round as usize - 1];
             let earlier = doubles[..*i].iter().filter(|(_, before)| before == macs);
@@ -93,12 +106,15 @@ impl View {
 
     /// Returns how often the answering board changed.
     pub fn changes(&self) -> usize {
-        self.watch.answers().windows(2).filter(|w| w[0].mac != w[1].mac).count()
+        let mut answers = self.watch.answers();
+        answers.retain(|reply| !self.excused.iter().any(|time| time.contains(&reply.at)));
+        answers.windows(2).filter(|w| w[0].mac != w[1].mac).count()
     }
 
     /// Describes which board answered when, with one line per period.
     pub fn story(&self) -> Vec<String> {
-        let answers = self.watch.answers();
+        let mut answers = self.watch.answers();
+        answers.retain(|reply| !self.excused.iter().any(|time| time.contains(&reply.at)));
         let stretches = answers.chunk_by(|a, b| a.mac == b.mac && b.at - a.at < FRESH);
         let line = |s: &[lab::observe::ArpReply]| {
             let (first, last) = (s[0], s[s.len() - 1]);
