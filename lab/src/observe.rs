@@ -9,7 +9,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -380,6 +380,9 @@ fn probe(
     socket.set_nonblocking(true).expect("a socket can be non-blocking");
     ready();
     let to = SockAddr::from(SocketAddr::new(target, 0));
+    // A raw socket also receives the replies to all other probers of its host.
+    static PROBERS: AtomicU32 = AtomicU32::new(0);
+    let mark = (std::process::id() << 10 ^ PROBERS.fetch_add(1, Ordering::Relaxed)).to_be_bytes();
     let mut next = Instant::now();
     let mut buffer = [0u8; 2048];
     while !stop.load(Ordering::Relaxed) {
@@ -389,11 +392,11 @@ fn probe(
             u32::try_from(log.len() - 1).expect("a test is short")
         };
         // Unreachable, queue full or link down: the probe counts as lost, which is what we measure.
-        let _ = socket.send_to(&echo_request(target, number), &to);
+        let _ = socket.send_to(&echo_request(target, mark, number), &to);
         next = (next + every).max(Instant::now());
         while wait_readable(&socket, next) {
             let Ok(length) = socket.read(&mut buffer) else { continue };
-            let Some(number) = echo_reply(target, &buffer[..length]) else { continue };
+            let Some(number) = echo_reply(target, mark, &buffer[..length]) else { continue };
             if let Some(p) = log.lock().expect("not poisoned").get_mut(number as usize) {
                 p.answered.get_or_insert_with(Instant::now);
             }
@@ -433,15 +436,13 @@ fn call(to: SocketAddr, log: &Mutex<Vec<Probe>>, stop: &AtomicBool, ready: &dyn 
     }
 }
 
-const ECHO_MARK: [u8; 4] = *b"kvip";
-
 /// Builds an ICMP echo request with the probe's number in its payload. The kernel fills in the
 /// ICMPv6 checksum.
-fn echo_request(target: IpAddr, number: u32) -> Vec<u8> {
+fn echo_request(target: IpAddr, mark: [u8; 4], number: u32) -> Vec<u8> {
     let kind = if target.is_ipv4() { 8 } else { 128 };
     let [_, _, hi, lo] = number.to_be_bytes();
     let mut message =
-        [&[kind, 0, 0, 0, 0x4b, 0x56, hi, lo][..], &ECHO_MARK, &number.to_be_bytes()].concat();
+        [&[kind, 0, 0, 0, 0x4b, 0x56, hi, lo][..], &mark, &number.to_be_bytes()].concat();
     if target.is_ipv4() {
         let mut sum: u32 =
             message.chunks(2).map(|c| u32::from(u16::from_be_bytes([c[0], c[1]]))).sum();
@@ -454,12 +455,12 @@ fn echo_request(target: IpAddr, number: u32) -> Vec<u8> {
 
 /// Returns the number of the probe if this packet is a reply to one of ours. Raw IPv4 sockets
 /// include the IP header, IPv6 ones don't.
-fn echo_reply(target: IpAddr, packet: &[u8]) -> Option<u32> {
+fn echo_reply(target: IpAddr, mark: [u8; 4], packet: &[u8]) -> Option<u32> {
     let (icmp, kind) = match target {
         IpAddr::V4(_) => (packet.get(usize::from(packet.first()? & 15) * 4..)?, 0),
         IpAddr::V6(_) => (packet, 129),
     };
-    (*icmp.first()? == kind && icmp.get(8..12)? == ECHO_MARK).then_some(())?;
+    (*icmp.first()? == kind && icmp.get(8..12)? == mark).then_some(())?;
     Some(u32::from_be_bytes(icmp.get(12..16)?.try_into().ok()?))
 }
 
