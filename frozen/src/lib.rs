@@ -35,8 +35,9 @@ pub fn check_values<T: Serialize + DeserializeOwned>(
     name: &str,
     values: impl IntoIterator<Item = T>,
 ) {
-    let write = |value: &T| encoding::encode(value).expect("it can be encoded");
-    check_bytes(name, values, write, |bytes| encoding::decode(bytes).ok());
+    let json = |value: &T| serde_json::to_string(value).expect("it can be encoded");
+    let samples = values.into_iter().map(|value| (json(&value), json(&value)));
+    check(name, samples.collect(), &|text| Some(json(&encoding::decode(text.as_bytes()).ok()?)));
 }
 
 /// Checks values that have a binary format of their own.

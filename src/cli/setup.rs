@@ -230,7 +230,7 @@ fn wait_for_joining_nodes(
                     let count = rejections.entry(from).or_default();
                     *count += 1;
                     match (*count, reason) {
-                        (1, ConnectionError::Protocol(ProtocolError::DifferentSecret)) => {
+                        (1, ConnectionError::Protocol(ProtocolError::SecretNotProven)) => {
                             print(&format!(
                                 "{from} has another secret: type the one above again there."
                             ));

@@ -8,10 +8,10 @@ mod world;
 
 use kube_vip_balancer::health;
 use kube_vip_cluster::consensus::ConsensusRequest;
-use kube_vip_cluster::history::{Change, History};
+use kube_vip_cluster::history::History;
 use kube_vip_cluster::peers::PeerMessage;
-use kube_vip_cluster::peers::authentication::{choose_secret, offer_secrets, verify_hello};
-use kube_vip_cluster::peers::frame::{self, MAX_FRAME_BYTES};
+use kube_vip_cluster::peers::frame::{self, FrameBody, MAX_FRAME_BYTES};
+use kube_vip_cluster::peers::noise::{Cipher, Offers, accept_offer};
 use kube_vip_common::encoding;
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_common::secret::ClusterSecret;
@@ -63,30 +63,41 @@ fn answers(data: &[u8]) {
     }
 }
 
-/// Bytes on a connection. Every frame that can be parsed must survive being encoded and parsed
-/// again.
+/// Bytes on a connection, or the payload of a frame. What can be decoded must survive being encoded
+/// and decoded again.
 fn frames(data: &[u8]) {
     let mut bytes = data.to_vec();
     let _ = frame::take_preamble(&mut bytes);
-    while let Ok(Some(payload)) = frame::take_frame(&mut bytes, MAX_FRAME_BYTES) {
-        // A field that was left out makes the payload longer.
-        if let Ok(bodies) = frame::parse_payload(&payload)
-            && let Ok(encoded) = frame::encode_payload(&bodies)
-        {
-            let bodies = frame::parse_payload(&encoded).expect("this program encoded it");
-            assert_eq!(frame::encode_payload(&bodies), Ok(encoded));
-        }
+    while let Ok(Some(_)) = frame::take_frame(&mut bytes, MAX_FRAME_BYTES) {}
+    if let Ok(encoded) = FrameBody::decode(data).and_then(|body| body.encode()) {
+        assert_eq!(FrameBody::decode(&encoded).and_then(|body| body.encode()), Ok(encoded));
     }
-    let (secrets, nonce) = ([ClusterSecret::new([1; 32])], [2; 32]);
-    assert!(choose_secret(&secrets, &nonce, data).is_err());
-    assert!(verify_hello(&secrets, &nonce, &nonce, data).is_err());
+    assert!(accept_offer(&[SECRET], &[2; 32], data).is_err());
+    CIPHER.with(|cipher| assert!(data.is_empty() || cipher.open_frame(data).is_err()));
+}
+
+const SECRET: ClusterSecret = ClusterSecret::new([1; 32]);
+
+thread_local! {
+    static CIPHER: Cipher = {
+        let (_, offers) = Offers::new(&[SECRET], &[2; 32]).expect("random numbers");
+        accept_offer(&[SECRET], &[2; 32], &offers).expect("the same secret").0
+    };
+}
+
+/// Returns the messages in the lines of an input. Each line begins with a byte for the caller.
+fn messages(data: &[u8]) -> impl Iterator<Item = (u8, PeerMessage)> {
+    data.split(|byte| *byte == b'\n').filter_map(|line| match FrameBody::decode(line.get(1..)?) {
+        Ok(FrameBody::Message(message)) => Some((line[0], message)),
+        _ => None,
+    })
 }
 
 /// The changes that other nodes pass on. None is news twice, or they would circle for ever.
-fn history(mut data: &[u8]) {
+fn history(data: &[u8]) {
     let mut history = History::default();
-    while let Ok((changes, rest)) = encoding::decode_first::<Vec<Change>>(data) {
-        data = rest;
+    for (_, message) in messages(data) {
+        let PeerMessage::History(changes) = message else { continue };
         let news = history.merge(changes);
         assert_eq!(history.merge(news), []);
         history.failures(ADDRESS, &id("a"));
@@ -94,7 +105,7 @@ fn history(mut data: &[u8]) {
 }
 
 /// A voter and a candidate receive messages from the two other members, with some time in between.
-fn holds(mut data: &[u8]) {
+fn holds(data: &[u8]) {
     let (time, run) = (Duration::from_millis, RunId([1, 1]));
     let (heartbeat, lease, removal_time) = (time(50), time(250), time(1));
     let timing = Timing { heartbeat, lease, removal_time, is_fenced: true };
@@ -113,16 +124,16 @@ fn holds(mut data: &[u8]) {
     ] {
         candidate.handle(input, now);
     }
-    while let Ok(((is_b, pause, message), rest)) = encoding::decode_first::<(bool, u8, _)>(data) {
-        (data, now) = (rest, now + time(pause.into()));
-        let from = id(if is_b { "b" } else { "c" });
+    for (choice, message) in messages(data) {
+        now += time(u64::from(choice & !1));
+        let from = id(if choice & 1 == 0 { "b" } else { "c" });
         match message {
             PeerMessage::Candidate(it) => voter.handle(VoterInput::Message(from, it), now),
             PeerMessage::Heartbeat(it) => voter.handle(VoterInput::Heartbeat(from, it), now),
             PeerMessage::Voter(it) => candidate.handle(CandidateInput::Message(from, it), now),
             PeerMessage::Ack(it) => candidate.handle(CandidateInput::Ack(from, it), now),
-            PeerMessage::History(_) => voter.handle(VoterInput::Saved, now),
-            PeerMessage::Unknown => {
+            PeerMessage::History(_) if choice & 2 == 0 => voter.handle(VoterInput::Saved, now),
+            PeerMessage::History(_) => {
                 voter.handle(VoterInput::Disconnected(from.clone()), now);
                 candidate.handle(CandidateInput::Connected(from), now);
             }
@@ -166,10 +177,7 @@ fn datagrams(data: &[u8]) {
         let encoded = encoding::encode(&message).expect("it was decoded");
         assert_eq!(encoding::decode(&encoded).ok(), Some(message));
     }
-    let (secrets, nonce) = ([ClusterSecret::new([1; 32])], [2; 32]);
-    let key = choose_secret(&secrets, &nonce, &offer_secrets(&secrets, &nonce, &nonce));
-    let (authenticator, _) = key.ok().flatten().expect("the same secret").authenticators(&[]);
-    assert!(authenticator.verify_datagram(data).is_err());
+    CIPHER.with(|cipher| assert_eq!(cipher.open_datagram(data), None));
 }
 
 /// One member repeats earlier messages with changes. Afterwards all members must agree on the same

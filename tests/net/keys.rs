@@ -39,8 +39,8 @@ fn impersonate(follower: &Node, to: &Node) {
         run: RunId([666, 0]),
         has_no_log: false,
     };
-    let payload = frame::encode_payload(&[FrameBody::Hello(hello)]).expect("it is short");
-    let bytes = [&PREAMBLE[..], &[0; 32], &frame::make_frame(None, &payload)].concat();
+    let payload = FrameBody::Hello(hello).encode().expect("it has no path");
+    let bytes = [&PREAMBLE[..], &[0; 32], &frame::make_frame(&payload)].concat();
     let address = SocketAddr::from((to.host.ip4(), RAFT_PORT));
     let mut stream = follower.host.enter(|| TcpStream::connect(address)).expect("it listens");
     let _ = stream.write_all(&bytes);

@@ -1,12 +1,10 @@
-//! The secret that the nodes of a cluster share. With it they prove their identity to each other
+//! The secret that the nodes of a cluster share. With it they recognize each other and encrypt what they send
 //! (see docs/how-it-stays-safe.md).
 //!
 //! The same file is on every node. It has one secret per line, and two nodes can connect if they
 //! have one in common. So a secret can be replaced without an interruption.
 
 use crate::os_error::OsError;
-use hmac::{Hmac, Mac};
-use sha2::Sha256;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -17,7 +15,7 @@ pub const DEFAULT_SECRET_PATH: &str = "/etc/kube-vip/secret";
 /// For containers, where a file is inconvenient.
 pub const SECRET_ENV_VAR: &str = "vip_secret";
 /// More than any replacement of secrets needs.
-const MAX_SECRETS: usize = 8;
+pub const MAX_SECRETS: usize = 8;
 
 /// 32 random bytes.
 #[derive(Clone, PartialEq, Eq)]
@@ -63,18 +61,6 @@ pub fn random_bytes() -> io::Result<[u8; 32]> {
     let mut bytes = [0; 32];
     fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(bytes)
-}
-
-/// Returns the HMAC-SHA-256 of all parts together (RFC 2104).
-pub fn hmac(key: &[u8; 32], parts: &[&[u8]]) -> Hmac<Sha256> {
-    let hmac = Hmac::new_from_slice(key).expect("keys can have any length");
-    parts.iter().fold(hmac, Mac::chain_update)
-}
-
-/// Returns the part of an HMAC that is sent.
-pub fn shorten(hmac: Hmac<Sha256>) -> [u8; 16] {
-    let hash: [u8; 32] = hmac.finalize().into_bytes().into();
-    std::array::from_fn(|n| hash[n])
 }
 
 impl ClusterSecret {

@@ -56,7 +56,8 @@ impl LastConfig {
         if Self::read(&path).as_ref() == Some(&last) {
             return Ok(());
         }
-        let bytes = encoding::encode(&last).unwrap_or_default(); // it only contains types that can be encoded
+        let bytes = encoding::encode_file(&last)
+            .map_err(|e| OsError::for_file("write", &path, e.into()))?;
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&config.state_dir);
         let written = created.and_then(|()| file::replace_private_file(&path, &bytes));
         written.map_err(|e| OsError::for_file("write", &path, e))
@@ -93,7 +94,7 @@ impl LastConfig {
     }
 
     fn read(path: &Path) -> Option<Self> {
-        let last = encoding::decode(&std::fs::read(path).ok()?).ok()?;
+        let last = encoding::decode_file(&std::fs::read(path).ok()?)?;
         Some(Self { owner: path.metadata().ok()?.uid(), path: path.to_owned(), ..last })
     }
 

@@ -22,7 +22,7 @@ pub const ARP_FRAME_LEN: usize = 42;
 pub const NEIGHBOUR_FRAME_LEN: usize = 86;
 
 /// Maximum length of the frames that this program sends.
-pub const MAX_FRAME_LEN: usize = 192;
+pub const MAX_FRAME_LEN: usize = 384;
 
 const ARP_ETHERTYPE: [u8; 2] = [0x08, 0x06];
 const IPV4_ETHERTYPE: [u8; 2] = [0x08, 0x00];

@@ -88,7 +88,7 @@ impl Sessions {
             }
             PeerMessage::Voter(it) => self.candidate.handle(CandidateInput::Message(from, it), now),
             PeerMessage::Ack(it) => self.candidate.handle(CandidateInput::Ack(from, it), now),
-            PeerMessage::History(_) | PeerMessage::Unknown => {}
+            PeerMessage::History(_) => {}
         }
     }
 

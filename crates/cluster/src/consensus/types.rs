@@ -139,9 +139,6 @@ pub enum ConsensusRequest {
     ReadRouter(RouterReads),
     /// Asks the member to try the ports of a shared address, or this one, as a client would.
     AskAsClient(IpAddr, Option<u16>),
-    /// A request that only newer versions know. Refused.
-    #[serde(other)]
-    Unknown,
 }
 
 /// A request from one openraft to another.
@@ -175,9 +172,6 @@ pub enum ConsensusResponse {
     Pair(PairReport),
     /// Answers `ReadRouter`: what has arrived at the sender. `None`: it has no kernel fence.
     RouterRead(Option<ReplyCount>),
-    /// A response that only newer versions know.
-    #[serde(other)]
-    Unknown,
 }
 
 /// Why a node can't use a router. Other nodes only show it to people.

@@ -2,10 +2,11 @@
 //!
 //! It works the same on both ends, whichever node connected.
 
+use super::channel::Channel;
 use super::error::{ConnectionError, ProtocolError};
-use super::frame::{FrameBody, MAX_FRAME_BYTES, MAX_FRAME_MESSAGES, PeerMessage};
-use super::handshake::{Channel, ChannelKeys};
+use super::frame::{FrameBody, MAX_FRAME_BYTES, PeerMessage};
 use super::network::{PeerEvent, PeerNetwork, Route};
+use super::noise::Cipher;
 use super::peer::RemotePeer;
 use super::transport::PeerStream;
 use crate::consensus::{ConsensusRequest, ConsensusResponse};
@@ -32,6 +33,9 @@ const MAX_REQUESTS_PER_PEER: usize = 16;
 /// Maximum number of messages that wait for the socket: a few for each of the most addresses.
 const MAX_QUEUED_MESSAGES: usize = 100_000;
 
+/// Maximum number of messages that are written at once.
+const MAX_BATCH: usize = 64;
+
 /// The state of a connection, without its socket.
 pub struct PeerConnection {
     /// The peer's process.
@@ -39,7 +43,7 @@ pub struct PeerConnection {
     pub opened_at: Instant,
     /// The node with the lower id has opened it.
     pub is_from_lower: bool,
-    keys: Option<Rc<ChannelKeys>>,
+    cipher: Option<Rc<Cipher>>,
     send_queue: RefCell<VecDeque<FrameBody>>,
     queued: Notify,
     last_request_number: Cell<u64>,
@@ -53,12 +57,12 @@ pub struct PeerConnection {
 }
 
 impl PeerConnection {
-    pub fn new(run: RunId, is_from_lower: bool, keys: Option<Rc<ChannelKeys>>) -> Self {
+    pub fn new(run: RunId, is_from_lower: bool, cipher: Option<Rc<Cipher>>) -> Self {
         Self {
             run,
             opened_at: now(),
             is_from_lower,
-            keys,
+            cipher,
             send_queue: RefCell::default(),
             queued: Notify::default(),
             last_request_number: Cell::new(0),
@@ -103,25 +107,25 @@ impl PeerConnection {
     /// Returns a datagram from the node `me` that is only valid while this connection lasts.
     pub fn seal_datagram(&self, me: &NodeId, message: &PeerMessage) -> Option<Vec<u8>> {
         let payload = encoding::encode(message).ok()?;
-        let tag = self.keys.as_ref().map(|keys| keys.sending.sign_datagram(&payload));
-        Some(
-            [&me.fingerprint().to_be_bytes()[..], tag.as_ref().map_or(&[], |tag| tag), &payload]
-                .concat(),
-        )
+        let payload = match &self.cipher {
+            Some(cipher) => cipher.seal_datagram(&payload)?,
+            None => payload,
+        };
+        Some([&me.fingerprint().to_be_bytes()[..], &payload].concat())
     }
 
     /// Returns the message in the rest of such a datagram, if the peer has sent it.
-    pub fn open_datagram(&self, signed: &[u8]) -> Option<PeerMessage> {
-        let payload = match &self.keys {
-            Some(keys) => keys.receiving.verify_datagram(signed).ok()?,
-            None => signed,
+    pub fn open_datagram(&self, sealed: &[u8]) -> Option<PeerMessage> {
+        let payload = match &self.cipher {
+            Some(cipher) => &cipher.open_datagram(sealed)?,
+            None => sealed,
         };
         encoding::decode(payload).ok().filter(PeerMessage::may_be_datagram)
     }
 
     /// Returns true if this connection would be accepted with these secrets.
     pub fn is_valid_with(&self, secrets: &[ClusterSecret]) -> bool {
-        self.keys.as_ref().map_or(secrets.is_empty(), |keys| secrets.contains(&keys.secret))
+        self.cipher.as_ref().map_or(secrets.is_empty(), |cipher| secrets.contains(&cipher.secret))
     }
 
     /// Ends the connection. Nothing more is delivered from it. The reason is for the log.
@@ -144,14 +148,12 @@ impl PeerConnection {
         };
         let read = async {
             loop {
-                for body in channel.receive(MAX_FRAME_BYTES).await? {
-                    self.handle_frame(network, peer, body)?;
-                }
+                self.handle_frame(network, peer, channel.receive(MAX_FRAME_BYTES).await?)?;
             }
         };
         let write = async {
             loop {
-                channel.send(&self.next_frame().await).await?;
+                channel.send(&self.next_batch().await).await?;
                 yield_now().await;
             }
         };
@@ -160,13 +162,13 @@ impl PeerConnection {
         why
     }
 
-    async fn next_frame(&self) -> Vec<FrameBody> {
+    async fn next_batch(&self) -> Vec<FrameBody> {
         while self.send_queue.borrow().is_empty() {
-            self.send_queue.borrow_mut().shrink_to(MAX_FRAME_MESSAGES);
+            self.send_queue.borrow_mut().shrink_to(MAX_BATCH);
             self.queued.wait().await;
         }
         let mut queue = self.send_queue.borrow_mut();
-        let count = queue.len().min(MAX_FRAME_MESSAGES);
+        let count = queue.len().min(MAX_BATCH);
         queue.drain(..count).collect()
     }
 
@@ -217,7 +219,7 @@ impl PeerConnection {
         peer.record_contact();
         match body {
             FrameBody::Hello(_)
-            | FrameBody::Welcome(_)
+            | FrameBody::Welcome { .. }
             | FrameBody::Refused(_)
             | FrameBody::JoinRequest { .. }
             | FrameBody::ConfigFile(_) => return Err(ProtocolError::UnexpectedFrame),
@@ -225,7 +227,7 @@ impl PeerConnection {
                 .handler
                 .on_event(&peer.member.id, PeerEvent::Message(message, Route::Connection)),
             FrameBody::Ping => self.queue(FrameBody::Pong),
-            FrameBody::Pong | FrameBody::Unknown => {}
+            FrameBody::Pong => {}
             FrameBody::Request(number, request) => {
                 self.answer_request(network, peer, number, *request)
             }
@@ -266,32 +268,4 @@ pub async fn with_timeout<T>(
     work: impl Future<Output = Result<T, ConnectionError>>,
 ) -> Result<T, ConnectionError> {
     runtime::timeout(limit, work).await.unwrap_or(Err(ConnectionError::TimedOut(limit)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_handshake_and_all_signatures_are_frozen() {
-        use crate::peers::authentication::{choose_secret, offer_secrets};
-        use crate::peers::frame::{PREAMBLE, make_frame};
-        let (secret, a, b) = (ClusterSecret::new([7; 32]), [1; 32], [2; 32]);
-        let secrets = [secret.clone()];
-        let offer = offer_secrets(&secrets, &a, &b);
-        let key = choose_secret(&secrets, &a, &offer).expect("the same").expect("a secret");
-        let (sending, receiving) = key.authenticators(b"hello");
-        let mut bytes = [&PREAMBLE[..], &a, &make_frame(None, &offer)].concat();
-        bytes.extend(make_frame(Some(key.sign_hello(b"hello")), b"hello"));
-        for side in [&receiving, &sending, &receiving] {
-            bytes.extend(make_frame(Some(side.sign_frame(b"frame")), b"frame"));
-        }
-        frozen::check_constant("handshake", &bytes);
-
-        let keys = Rc::new(ChannelKeys { secret, sending, receiving });
-        let connection = PeerConnection::new(RunId([1, 2]), true, Some(keys));
-        let me = NodeId::new("n1").expect("a name");
-        let datagram = connection.seal_datagram(&me, &PeerMessage::History(Vec::new()));
-        frozen::check_constant("datagram", &datagram.expect("it can be encoded"));
-    }
 }

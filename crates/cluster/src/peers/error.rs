@@ -77,7 +77,7 @@ pub enum ProtocolError {
     /// The node that connected didn't prove that it knows the secret.
     SecretNotProven,
     /// The frame was changed, repeated or reordered, or one before it is missing.
-    WrongFrameTag,
+    NotAuthentic,
 }
 
 impl fmt::Display for ProtocolError {
@@ -98,7 +98,7 @@ impl fmt::Display for ProtocolError {
                 "it has a different secret: copy the secret file of one node to all others, then run `sudo kube-vip reload` there",
             ),
             ProtocolError::SecretNotProven => f.write_str("it does not know this node's secret"),
-            ProtocolError::WrongFrameTag => f.write_str("a frame was changed, lost or repeated on the way"),
+            ProtocolError::NotAuthentic => f.write_str("a frame was changed, lost or repeated on the way"),
         }
     }
 }

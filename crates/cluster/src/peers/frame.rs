@@ -1,22 +1,11 @@
-//! Encodes and parses the frames between two nodes. Pure.
+//! The frames between two nodes. Pure.
 //!
-//! The node that connects sends the 8-byte [`PREAMBLE`] and a random number. The other one answers
-//! with a frame that contains its own random number and the names of its secrets (see
-//! `authentication`).
+//! Both ends of a connection begin with the [`PREAMBLE`] and a [`Challenge`]. Then they send frames:
+//! the length of the rest (`u32`, big endian), and a [`FrameBody`] in the usual [encoding]. With a
+//! secret, the first frame of each end is the handshake, and the others are encrypted (`noise`).
 //!
-//! After that, both send frames:
-//! - length of the rest: `u32`, big endian
-//! - tag: 16 bytes, only if the nodes have a secret
-//! - payload: a list of [`FrameBody`], in an [encoding] that lets nodes
-//!   of different releases understand each other
-//!
-//! A datagram has the fingerprint of its sender's name (`u64`, big endian), a tag, and a
-//! [`PeerMessage`].
-//!
-//! The protocol doesn't encrypt. Anything confidential would need a new kind of [`FrameBody`] with
-//! encrypted bytes, and a key derived like those for the tags.
+//! A datagram has the fingerprint of its sender's name (`u64`, big endian), and a [`PeerMessage`].
 
-use super::authentication::{FrameTag, Nonce};
 use super::error::ProtocolError;
 use super::hello::PeerHello;
 use crate::consensus::{ConsensusRequest, ConsensusResponse};
@@ -26,13 +15,14 @@ use kube_vip_holds::{Ack, CandidateMessage, Heartbeat, NodeId, RunId, VoterMessa
 use serde::{Deserialize, Serialize};
 
 /// Start of each connection. It never changes.
-pub const PREAMBLE: [u8; 8] = *b"kubevip\x06";
+pub const PREAMBLE: [u8; 8] = *b"kubevip\x07";
+/// A random number for one connection. Zero if its sender has no secret.
+pub type Challenge = [u8; 32];
+
 /// Maximum length of a frame without its length field. The bids for 20,000 addresses fit.
-pub const MAX_FRAME_BYTES: usize = 4608 << 10;
-/// The same before the other node is authenticated.
+pub const MAX_FRAME_BYTES: usize = 16 << 20;
+/// The same until the other node is accepted.
 pub const MAX_HELLO_BYTES: usize = 4 << 10;
-/// Maximum number of messages in a frame.
-pub const MAX_FRAME_MESSAGES: usize = 64;
 const LENGTH_FIELD_BYTES: usize = 4;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -40,7 +30,9 @@ pub enum FrameBody {
     /// First frame from the node that connects.
     Hello(PeerHello),
     /// Accepts a `Hello`, and names the sender's process.
-    Welcome(RunId),
+    Welcome {
+        run: RunId,
+    },
     /// Refuses a `Hello`, for this reason.
     Refused(String),
     /// Asks for a `Pong`, to test the connection.
@@ -57,9 +49,6 @@ pub enum FrameBody {
         witness: bool,
     },
     ConfigFile(String),
-    /// A kind of frame that only newer versions know. Ignored.
-    #[serde(other)]
-    Unknown,
 }
 
 /// What a node sends without waiting for a response.
@@ -70,9 +59,6 @@ pub enum PeerMessage {
     Heartbeat(Heartbeat),
     Ack(Ack),
     History(Vec<Change>),
-    /// A kind of message that only newer versions know. Ignored.
-    #[serde(other)]
-    Unknown,
 }
 
 impl PeerMessage {
@@ -82,32 +68,33 @@ impl PeerMessage {
     }
 }
 
-/// Encodes the payload of a frame.
-///
-/// # Errors
-/// It is longer than [`MAX_FRAME_BYTES`].
-pub fn encode_payload(bodies: &[FrameBody]) -> Result<Vec<u8>, ProtocolError> {
-    let payload = encoding::encode(bodies).ok().filter(|it| it.len() <= MAX_FRAME_BYTES);
-    payload.ok_or(ProtocolError::MalformedFrame)
+impl FrameBody {
+    pub fn encode(&self) -> Result<Vec<u8>, ProtocolError> {
+        encoding::encode(self).map_err(|_| ProtocolError::MalformedFrame)
+    }
+
+    pub fn decode(payload: &[u8]) -> Result<Self, ProtocolError> {
+        encoding::decode(payload).map_err(|_| ProtocolError::MalformedFrame)
+    }
 }
 
 /// Returns a frame with this payload.
-pub fn make_frame(tag: Option<FrameTag>, payload: &[u8]) -> Vec<u8> {
-    let tag = tag.as_ref().map_or(&[][..], |tag| tag);
-    let length = (tag.len() + payload.len()) as u32; // at most MAX_FRAME_BYTES and a tag
-    [&length.to_be_bytes(), tag, payload].concat()
+pub fn make_frame(payload: &[u8]) -> Vec<u8> {
+    // The other end refuses what is too long.
+    let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+    [&length.to_be_bytes(), payload].concat()
 }
 
-/// Removes the preamble and the random number from the front of `bytes`. Returns `None` if they
+/// Removes the preamble and the challenge from the front of `bytes`. Returns `None` if they
 /// haven't arrived completely.
-pub fn take_preamble(bytes: &mut Vec<u8>) -> Result<Option<Nonce>, ProtocolError> {
+pub fn take_preamble(bytes: &mut Vec<u8>) -> Result<Option<Challenge>, ProtocolError> {
     let Some(first) = bytes.first_chunk::<8>().copied() else { return Ok(None) };
     if first != PREAMBLE {
         return Err(ProtocolError::WrongPreamble(first));
     }
-    let Some(nonce) = bytes[8..].first_chunk::<32>().copied() else { return Ok(None) };
+    let Some(challenge) = bytes[8..].first_chunk::<32>().copied() else { return Ok(None) };
     bytes.drain(..40);
-    Ok(Some(nonce))
+    Ok(Some(challenge))
 }
 
 /// Removes the next frame from the front of `bytes`, without parsing it. Returns `None` if it
@@ -115,7 +102,6 @@ pub fn take_preamble(bytes: &mut Vec<u8>) -> Result<Option<Nonce>, ProtocolError
 pub fn take_frame(bytes: &mut Vec<u8>, max_bytes: usize) -> Result<Option<Vec<u8>>, ProtocolError> {
     let Some(length) = bytes.first_chunk::<LENGTH_FIELD_BYTES>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length);
-    let max_bytes = max_bytes + size_of::<FrameTag>();
     let end = LENGTH_FIELD_BYTES
         + Some(length as usize)
             .filter(|length| *length <= max_bytes)
@@ -126,49 +112,23 @@ pub fn take_frame(bytes: &mut Vec<u8>, max_bytes: usize) -> Result<Option<Vec<u8
     Ok(Some(frame))
 }
 
-/// Parses the payload of a frame. Verify its tag first.
-pub fn parse_payload(payload: &[u8]) -> Result<Vec<FrameBody>, ProtocolError> {
-    // Millions of short messages would need a hundred times the memory of their frame.
-    let count = encoding::decode_first::<u64>(payload).map(|(count, _)| count);
-    let bodies =
-        count.is_ok_and(|it| it <= MAX_FRAME_MESSAGES as u64).then(|| encoding::decode(payload));
-    bodies.and_then(Result::ok).ok_or(ProtocolError::MalformedFrame)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_frame_has_a_limited_number_of_messages() {
-        let is_accepted = |count| {
-            encode_payload(&vec![FrameBody::Pong; count]).and_then(|it| parse_payload(&it)).is_ok()
-        };
-        assert!(is_accepted(MAX_FRAME_MESSAGES) && !is_accepted(MAX_FRAME_MESSAGES + 1));
-    }
-
     fn encode(body: FrameBody) -> Vec<u8> {
-        make_frame(None, &encode_payload(&[body]).unwrap())
+        make_frame(&body.encode().unwrap())
     }
 
-    fn take(bytes: &mut Vec<u8>) -> Result<Option<Vec<FrameBody>>, ProtocolError> {
-        take_frame(bytes, MAX_HELLO_BYTES)?.map(|frame| parse_payload(&frame)).transpose()
-    }
-
-    #[test]
-    fn frames_have_these_bytes() {
-        assert_eq!(encode(FrameBody::Ping), [0, 0, 0, 2, 1, 6]);
-        let request = FrameBody::Request(300, Box::new(ConsensusRequest::GetMemberInfo));
-        assert_eq!(encode(request), [0, 0, 0, 6, 1, 13, 3, 0xac, 2, 0]);
+    fn take(bytes: &mut Vec<u8>) -> Result<Option<FrameBody>, ProtocolError> {
+        take_frame(bytes, MAX_HELLO_BYTES)?.map(|frame| FrameBody::decode(&frame)).transpose()
     }
 
     #[test]
-    fn frames_of_newer_versions_are_understood() {
-        let parse = |body: &[u8]| parse_payload(&[&[1], body].concat()).unwrap().remove(0);
-        assert!(matches!(parse(&[7, 1, 77]), FrameBody::Ping), "with a field");
-        assert!(matches!(parse(&[101, 3, 7, 7, 7]), FrameBody::Unknown));
-        assert!(matches!(parse(&[11, 3, 99, 1, 7]), FrameBody::Message(PeerMessage::Unknown)));
-        assert!(matches!(parse(&[13, 2, 7, 98]), FrameBody::Request(7, _)));
+    fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
+        let newer = FrameBody::decode(br#"{"Welcome":{"new":[{"x":1}],"run":[1,2]}}"#);
+        assert!(matches!(newer, Ok(FrameBody::Welcome { run: RunId([1, 2]) })));
+        assert!(FrameBody::decode(br#"{"Message":{"New":1}}"#).is_err());
     }
 
     #[test]
@@ -176,7 +136,7 @@ mod tests {
         let (mut bytes, mut all) = (Vec::new(), Vec::new());
         for byte in [encode(FrameBody::Ping), encode(FrameBody::Pong)].concat() {
             bytes.push(byte);
-            all.extend(take(&mut bytes).unwrap().into_iter().flatten());
+            all.extend(take(&mut bytes).unwrap());
         }
         assert!(bytes.is_empty() && matches!(&all[..], [FrameBody::Ping, FrameBody::Pong]));
     }
@@ -184,11 +144,9 @@ mod tests {
     #[test]
     fn invalid_frames_are_rejected() {
         let error = |bytes: &[u8]| take(&mut bytes.to_vec()).unwrap_err();
-        assert_eq!(error(&[0, 0, 0, 1, 1]), ProtocolError::MalformedFrame, "cut");
-        assert_eq!(error(&[0, 0, 0, 3, 1, 6, 0]), ProtocolError::MalformedFrame, "a byte too many");
+        assert_eq!(error(b"\0\0\0\x05\"Ping"), ProtocolError::MalformedFrame, "cut");
         assert_eq!(error(&[0, 0, 0, 0]), ProtocolError::MalformedFrame);
         assert_eq!(error(&[255, 0, 0, 2]), ProtocolError::FrameTooLong(0xff00_0002));
-        assert!(encode_payload(&[FrameBody::ConfigFile("x".repeat(MAX_FRAME_BYTES))]).is_err());
     }
 
     #[test]
@@ -202,8 +160,6 @@ mod tests {
 
     #[test]
     fn frames_are_frozen() {
-        let write = |body: &FrameBody| encode(body.clone());
-        let read = |bytes: &[u8]| take(&mut bytes.to_vec()).ok()??.pop();
-        frozen::check_bytes("frames", frozen::variants(), write, read);
+        frozen::check_type::<FrameBody>("frames");
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! Anybody can reach the same port. A refused connection costs one log line and nothing else.
 
+use super::channel::Channel;
 use super::connection::with_timeout;
 use super::error::{ConnectionError, ProtocolError};
-use super::frame::FrameBody;
-use super::handshake::{self, Channel};
+use super::frame::{FrameBody, MAX_HELLO_BYTES};
 use super::hello::{PeerHello, check_hello};
 use super::network::{MemberAddress, PeerEvent, PeerNetwork, Route};
 use super::transport::{PeerStream, PeerTransport};
@@ -17,8 +17,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long a new connection may take to introduce itself.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// With a short lease, a new connection may still take this long to introduce itself.
+const MIN_GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Accepting pauses after this many connections in a row: a flood of them must not delay
 /// heartbeats.
 const MAX_ACCEPT_BURST: u32 = 16;
@@ -31,7 +31,7 @@ const MAX_DATAGRAM_BURST: u32 = 64;
 /// Pause after a burst of datagrams, and after an error.
 const DATAGRAM_PAUSE: Duration = Duration::from_millis(1);
 
-/// Longer datagrams are cut. A heartbeat has less than 200 bytes.
+/// Longer datagrams are cut. A heartbeat has less than 400 bytes.
 const MAX_DATAGRAM_BYTES: usize = 512;
 
 /// Accepts connections from other nodes forever.
@@ -57,14 +57,14 @@ pub async fn accept_peers(network: Rc<PeerNetwork>, transport: Rc<impl PeerTrans
 }
 
 async fn run_incoming(network: &PeerNetwork, stream: impl PeerStream, from: IpAddr) {
-    match with_timeout(GREETING_TIMEOUT, greet_caller(network, stream, from)).await {
+    let limit = network.answer_timeout().max(MIN_GREETING_TIMEOUT);
+    match with_timeout(limit, greet_caller(network, stream, from)).await {
         Ok((channel, PeerHello { id, run, called_id, .. })) => {
             if let Some(peer) = network.find_peer(&id) {
                 peer.use_channel(network, channel, (run, id < called_id)).await;
             }
         }
-        // A port scan, `kube-vip check` on another node, or a node with a different secret, which
-        // logs that itself.
+        // A port scan, or `kube-vip check` on another node.
         Err(ConnectionError::Io(e)) => debug!("{from} connected and disconnected again: {e}"),
         Err(why) => log_refusal(network, from, &why.to_string()),
     }
@@ -77,9 +77,10 @@ async fn greet_caller<S: PeerStream>(
     from: IpAddr,
 ) -> Result<(Channel<S>, PeerHello), ConnectionError> {
     let secrets = network.settings.borrow().secrets.clone();
-    let (channel, hello) = match handshake::answer(stream, &secrets).await? {
-        (channel, FrameBody::Hello(hello)) => (channel, hello),
-        (channel, FrameBody::JoinRequest { .. }) if channel.keys.is_some() => {
+    let channel = Channel::answer(stream, &secrets).await?;
+    let hello = match channel.receive(MAX_HELLO_BYTES).await? {
+        FrameBody::Hello(hello) => hello,
+        FrameBody::JoinRequest { .. } if channel.cipher.is_some() => {
             return Err(send_config_file(network, &channel, from).await);
         }
         _ => return Err(ProtocolError::UnexpectedFrame.into()),
@@ -89,7 +90,7 @@ async fn greet_caller<S: PeerStream>(
         let _ = channel.send(&[FrameBody::Refused(why.to_string())]).await; // the log gets it anyway
         return Err(ConnectionError::Closed(why.to_string()));
     }
-    channel.send(&[FrameBody::Welcome(settings.run)]).await?;
+    channel.send(&[FrameBody::Welcome { run: settings.run }]).await?;
     Ok((channel, hello))
 }
 
@@ -153,11 +154,11 @@ fn handle_datagram(network: &PeerNetwork, from: IpAddr, datagram: &[u8]) -> Opti
         network.handler.on_exit(run);
         return Some(());
     }
-    let (sender, signed) = datagram.split_first_chunk()?;
+    let (sender, sealed) = datagram.split_first_chunk()?;
     let is_sender =
         |it: &MemberAddress| it.is_at(from) && it.id.fingerprint().to_be_bytes() == *sender;
     let peer = network.find_peer_by(is_sender)?;
-    let message = peer.connection()?.open_datagram(signed)?;
+    let message = peer.connection()?.open_datagram(sealed)?;
     peer.record_contact();
     network.handler.on_event(&peer.member.id, PeerEvent::Message(message, Route::Datagram));
     Some(())

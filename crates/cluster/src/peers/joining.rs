@@ -1,9 +1,9 @@
 //! Connections for commands on a machine that isn't a node yet: `kube-vip check` compares secrets,
 //! and `join` copies the configuration from a node. These connections block.
 
+use super::channel::Channel;
 use super::error::{ConnectionError, ProtocolError};
-use super::frame::{FrameBody, MAX_FRAME_BYTES};
-use super::handshake::{self, Channel};
+use super::frame::{FrameBody, MAX_FRAME_BYTES, MAX_HELLO_BYTES};
 use super::transport::PeerStream;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_holds::NodeId;
@@ -29,9 +29,7 @@ pub fn find_secret_mismatches(
     nodes: &[SocketAddr],
     secrets: &[ClusterSecret],
 ) -> Vec<(usize, ProtocolError)> {
-    let compare = |node| {
-        block_on(handshake::find_common_secret(&connect(node, SECRET_CHECK_TIMEOUT)?, secrets))
-    };
+    let compare = |node| block_on(Channel::call(connect(node, SECRET_CHECK_TIMEOUT)?, secrets));
     let check = |node| match compare(node) {
         Err(ConnectionError::Protocol(error)) => Some(error),
         _ => None,
@@ -55,7 +53,8 @@ pub fn request_config_file(
     on_waiting: impl FnOnce(),
 ) -> Result<String, ConnectionError> {
     let request = FrameBody::JoinRequest { id: me, witness };
-    let channel = block_on(handshake::call(connect(node, JOIN_TIMEOUT)?, &[secret], request))?;
+    let channel = block_on(Channel::call(connect(node, JOIN_TIMEOUT)?, &[secret]))?;
+    block_on(channel.send(&[request]))?;
     channel.stream.set_read_timeout(Some(RUNNING_NODE_TIMEOUT))?;
     if channel.stream.peek(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock) {
         on_waiting();
@@ -94,16 +93,12 @@ impl JoinListener {
         address: IpAddr,
     ) -> Result<JoiningNode, ConnectionError> {
         stream.set_read_timeout(Some(JOIN_TIMEOUT))?;
-        match block_on(handshake::answer(stream, std::slice::from_ref(&self.secret))) {
-            Ok((channel, FrameBody::JoinRequest { id, witness })) => {
+        let channel = block_on(Channel::answer(stream, std::slice::from_ref(&self.secret)))?;
+        match block_on(channel.receive(MAX_HELLO_BYTES))? {
+            FrameBody::JoinRequest { id, witness } => {
                 Ok(JoiningNode { id, address, witness, channel })
             }
-            Ok(_) => Err(ProtocolError::UnexpectedFrame.into()),
-            // Machines with another secret end the connection.
-            Err(ConnectionError::Io(e)) if e.kind() == ErrorKind::UnexpectedEof => {
-                Err(ProtocolError::DifferentSecret.into())
-            }
-            Err(e) => Err(e),
+            _ => Err(ProtocolError::UnexpectedFrame.into()),
         }
     }
 }

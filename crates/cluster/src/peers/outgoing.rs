@@ -1,9 +1,9 @@
 //! Connects to each peer whenever there is no connection to it.
 
+use super::channel::Channel;
 use super::connection::with_timeout;
 use super::error::{ConnectionError, ProtocolError};
 use super::frame::{FrameBody, MAX_HELLO_BYTES};
-use super::handshake::{self, Channel};
 use super::hello::PeerHello;
 use super::network::PeerNetwork;
 use super::peer::RemotePeer;
@@ -94,9 +94,10 @@ async fn connect_and_greet<T: PeerTransport>(
     let stream = with_timeout(connect_timeout, connect).await?;
     let greet = async {
         let hello = PeerHello::new(&settings, &peer.member.id, network.handler.has_no_log());
-        let channel = handshake::call(stream, &settings.secrets, FrameBody::Hello(hello)).await?;
+        let channel = Channel::call(stream, &settings.secrets).await?;
+        channel.send(&[FrameBody::Hello(hello)]).await?;
         match channel.receive_answer(MAX_HELLO_BYTES).await? {
-            FrameBody::Welcome(run) => Ok((channel, run)),
+            FrameBody::Welcome { run } => Ok((channel, run)),
             _ => Err(ProtocolError::UnexpectedFrame.into()),
         }
     };

@@ -1,8 +1,8 @@
 //! One of the other nodes, and the connection to it.
 
+use super::channel::Channel;
 use super::connection::PeerConnection;
 use super::error::ConnectionError;
-use super::handshake::Channel;
 use super::network::{MemberAddress, PeerEvent, PeerNetwork};
 use super::transport::PeerStream;
 use kube_vip_common::log_once::LogOnce;
@@ -87,7 +87,7 @@ impl RemotePeer {
         (run, is_from_lower): (RunId, bool),
     ) {
         let (id, address) = (&self.member.id, self.member.address);
-        let new = Rc::new(PeerConnection::new(run, is_from_lower, channel.keys.clone()));
+        let new = Rc::new(PeerConnection::new(run, is_from_lower, channel.cipher.clone()));
         let is_better = |old: Rc<PeerConnection>| {
             (old.run, old.is_from_lower, is_from_lower) == (run, true, false)
                 && new.opened_at < old.opened_at + NEW_CONNECTION_TIME

@@ -159,7 +159,8 @@ impl Net {
     fn note(&self, from: &NodeId, to: &NodeId, request: &[u8]) {
         let mut seen = self.seen.borrow_mut();
         // Ignore heartbeats, which are most of the requests.
-        if request.len() > 24 || seen.len() < 8 {
+        let is_heartbeat = String::from_utf8_lossy(request).contains(r#""entries":[]"#);
+        if !is_heartbeat || seen.len() < 8 {
             seen.push_front((from.clone(), to.clone(), request.to_vec()));
             seen.truncate(32);
         }

@@ -1,11 +1,12 @@
 //! Nodes with a secret, and attackers: some use a node's own address, others sit between two nodes.
 
-use crate::recorder::{greeting, id, note, plain_frame, spec};
+use crate::recorder::{ack, greeting, id, note, plain_frame, spec};
 use crate::virtual_time::{LEASE, MEMBERS, Node, cluster, hosts, start, until_heard};
 use crate::world::{Host, Port, World};
 use kube_vip_cluster::consensus::{ClusterCommand, ConsensusRequest};
 use kube_vip_cluster::peers::frame::{FrameBody, PREAMBLE};
 use kube_vip_cluster::peers::{PeerStream, PeerTransport, Route};
+use kube_vip_common::encoding::encode;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_sys::runtime::spawn;
 use std::cell::{Cell, RefCell};
@@ -63,11 +64,12 @@ fn a_nodes_address_is_useless_without_the_secret() {
     let harmful = [greeting_of_b(), plain_frame(FrameBody::Message(note(666)))].concat();
     for attempt in [
         harmful.clone(),
-        [&harmful[..40], &[0, 0, 16, 0], &[0xff; 4096]].concat(),
+        [&PREAMBLE[..], &[1; 32], &harmful[40..]].concat(),
+        [&PREAMBLE[..], &[1; 32], &[0, 0, 16, 0], &[0xff; 4096]].concat(),
         harmful[..40].to_vec(),
     ] {
         let heard = pose(&world, &nodes, (B, A), vec![attempt]);
-        assert_eq!(heard.len(), 4 + 32 + 16, "a random number and a name that says nothing");
+        assert!(heard.len() <= 8 + 32 + 4, "more than a challenge and an empty frame");
     }
     let heard = |nodes: &[Node; 3]| nodes[0].has_heard("b note 666");
     assert!(!heard(&nodes));
@@ -100,6 +102,18 @@ fn can_be_replayed(secrets: &[ClusterSecret]) -> bool {
 fn a_recorded_connection_can_not_be_replayed() {
     assert!(!can_be_replayed(&[ONE]));
     assert!(can_be_replayed(&[]), "without a secret it is");
+}
+
+#[test]
+fn nodes_with_a_secret_send_nothing_readable() {
+    let is_readable = |secrets| {
+        let world = Rc::new(World::default());
+        let nodes = cluster(&world, secrets);
+        let datagram = record_datagram(&world, &nodes, 1, "a");
+        let writes = world.writes.take().into_iter().map(|(_, _, bytes, _)| bytes);
+        [writes.flatten().collect(), datagram].map(|it| it.windows(4).any(|text| text == b"\":{\""))
+    };
+    assert_eq!((is_readable(&[]), is_readable(&[ONE])), ([true; 2], [false; 2]));
 }
 
 /// Applies each of these changes to the 1st, 2nd, 3rd … message from b to a.
@@ -213,7 +227,7 @@ fn a_handshake_fails_if_its_secret_is_removed_meanwhile() {
             let all = hosts(nodes.each_ref());
             world.run_for(&all, Duration::from_micros(micros));
             nodes[0].configure(|settings| settings.secrets = new.clone());
-            world.run_for(&all, Duration::from_secs(3)); // a connection outlasts its secret by 2 s
+            world.run_for(&all, LEASE);
             nodes[0].send_note("b", 7);
             nodes[1].send_note("a", 7);
             world.run_for(&all, Duration::from_millis(10));
@@ -250,7 +264,7 @@ fn a_flood_of_connections_is_accepted_slowly() {
             let (port, ended) = (Port::stolen(&world, [10, 0, 0, 66].into()), ended.clone());
             spawn(async move {
                 let Ok(stream) = port.connect((A, 10000).into()).await else { return };
-                let _ = stream.read(&mut Vec::new()).await;
+                while stream.read(&mut Vec::new()).await.is_ok() {}
                 ended.set(ended.get() + 1); // it was disconnected because it sent nothing
             });
         }
@@ -286,7 +300,7 @@ fn forged_datagrams_are_ignored() {
         (MEMBERS[2].1, good.clone()),
         (B, record_datagram(&world, &nodes, 1, "c")),
         (B, [&good[..8], &from_a[8..]].concat()), // sent back
-        (B, [&good[..8], &good[24..]].concat()),  // without its tag
+        (B, [&good[..8], &encode(&ack(7)).unwrap()].concat()), // not encrypted
     ];
     forged.extend((0..good.len()).map(|length| (B, good[..length].to_vec())));
     for bit in 0..good.len() * 8 {

@@ -93,7 +93,7 @@ pub fn ack(number: u64) -> PeerMessage {
 
 /// Returns a frame of a node without a secret.
 pub fn plain_frame(body: FrameBody) -> Vec<u8> {
-    frame::make_frame(None, &frame::encode_payload(&[body]).expect("it is short"))
+    frame::make_frame(&body.encode().expect("it has no path"))
 }
 
 /// Returns what such a node sends first when it connects.

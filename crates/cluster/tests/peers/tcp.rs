@@ -216,6 +216,11 @@ fn a_node_that_returns_is_connected_again() {
     }
 }
 
+/// Returns what a node without a secret sends first on each connection.
+fn start_without_secret() -> Vec<u8> {
+    [&kube_vip_cluster::peers::frame::PREAMBLE[..], &[0; 32]].concat()
+}
+
 #[test]
 fn idle_connections_of_strangers_do_not_block_peers() {
     let [a, b, stranger] = addresses();
@@ -228,7 +233,7 @@ fn idle_connections_of_strangers_do_not_block_peers() {
     let other = Node::start("b", &members);
     talk(("a", &one), ("b", &other));
     for stream in held {
-        assert_eq!(read_all(stream), b"", "who says nothing is told nothing");
+        assert!(start_without_secret().starts_with(&read_all(stream)), "it gets nothing else");
     }
 }
 
@@ -242,16 +247,15 @@ fn refused_connections_get_a_reason_that_is_logged_once() {
     for _ in 0..3 {
         let mut stranger = dial(stranger, a);
         stranger.write_all(&greeting(&spec("x", &members, LEASE), "a")).expect("sent");
-        // The first message of a node without a secret.
-        let offer = [&[0, 0, 0, 32][..], &[0; 32]].concat();
         let answer = read_all(stranger);
         assert!(
-            answer.starts_with(&offer) && String::from_utf8_lossy(&answer).contains(&why),
+            answer.starts_with(&start_without_secret())
+                && String::from_utf8_lossy(&answer).contains(&why.replace('"', "\\\"")),
             "{answer:?}"
         );
         let mut other_program = dial(b, a);
         other_program.write_all(b"SSH-2.0-").expect("sent");
-        assert_eq!(read_all(other_program), b"");
+        assert_eq!(read_all(other_program), start_without_secret());
     }
     assert_eq!(
         logged(&format!("from {stranger}: \"x\" at {stranger} is not in the configuration")),
@@ -309,7 +313,9 @@ fn a_peer_that_does_not_read_is_disconnected_and_blocks_nobody() {
     deaf.write_all(&greeting(&spec("b", &members, LEASE), "a")).expect("sent");
     one.wait_for_event("b connected");
     one.run(|links| {
-        (0..200_000).for_each(|_| links.send(&id("b"), PeerMessage::Unknown, Route::Connection));
+        (0..200_000).for_each(|_| {
+            links.send(&id("b"), PeerMessage::History(Vec::new()), Route::Connection)
+        });
     });
     one.wait_for_event("b disconnected");
     assert!(read_all(deaf).len() < 100, "the queue was sent");

@@ -67,7 +67,7 @@ fn a_keeper_that_misses_its_deadline_is_given_up() {
     [50, 100, 150, 200].into_iter().for_each(|ms| view.renew(ms, true));
     assert_eq!(view.next_check(), Some(at(210)));
     let why = "the kernel may have processed the fence 8 ms late, and ended it 5 ms late";
-    assert_eq!(view.declared(190 + 8 + 5, true), [], "declared too early: {why}");
+    assert!(view.declared(190 + 8 + 5, true).is_empty(), "declared too early: {why}");
     assert_eq!(view.declared(210, true), [1, 2]);
     assert_eq!(view.next_check(), None);
     assert!(!view.handle_report(address(1), removed(1), at(300)), "each end is reported once");
@@ -91,7 +91,7 @@ fn a_keeper_frozen_while_reading_a_deadline_may_still_follow_it() {
     view.renew(150, true);
     view.shared.clone().read(SOURCE, |deadline, _| {
         view.renew(200, true);
-        assert_eq!(view.declared(359, true), [], "declared too early");
+        assert!(view.declared(359, true).is_empty(), "declared too early");
         assert_eq!(view.declared(360, true), [1, 2]);
         deadline.until
     });
@@ -103,17 +103,17 @@ fn an_earlier_deadline_does_not_count_before_the_fence_has_it() {
     view.set_deadline(SOURCE, Deadline { until: at(60), is_fenced: true }, at(0));
     view.read();
     view.on_keeper_ended();
-    assert_eq!(view.declared(209, true), [], "declared too early");
+    assert!(view.declared(209, true).is_empty(), "declared too early");
     assert_eq!(view.declared(210, true), [1, 2]);
 }
 
 #[test]
 fn without_a_fence_the_address_must_disappear() {
     let mut view = held(false);
-    assert_eq!(view.declared(1000, true), [], "declared too early");
+    assert!(view.declared(1000, true).is_empty(), "declared too early");
     assert_eq!(view.take_kernel_removals(at(1100), |found| found == address(2)).len(), 1);
     let last = 210 + MAX_ADDRESS_LIFETIME.as_millis() as u64;
-    assert_eq!(view.declared(last - 100, true), []);
+    assert!(view.declared(last - 100, true).is_empty());
     assert_eq!(view.declared(last, true), [2], "its lifetime has ended");
 }
 
@@ -149,7 +149,7 @@ fn a_release_that_is_not_answered_is_confirmed_by_withdrawing_the_deadline() {
         for ms in (0..=5150).step_by(50) {
             view.renew(ms, true);
             view.read();
-            assert_eq!(view.declared(ms, true), [], "declared too early, at {ms} ms");
+            assert!(view.declared(ms, true).is_empty(), "declared too early, at {ms} ms");
         }
         assert_eq!(view.declared(5160, true), if is_answered { vec![] } else { vec![1, 2] });
     }
@@ -159,7 +159,7 @@ fn a_release_that_is_not_answered_is_confirmed_by_withdrawing_the_deadline() {
 fn a_keeper_that_is_busy_removing_addresses_reports_them_itself() {
     let mut view = held(true);
     assert!(view.handle_report(address(1), removed(1), at(205)));
-    assert_eq!(view.declared(254, true), []);
+    assert!(view.declared(254, true).is_empty());
     assert!(view.handle_report(address(2), removed(2), at(254)));
     assert_eq!(view.next_check(), None);
 }

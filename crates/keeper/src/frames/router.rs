@@ -81,7 +81,7 @@ pub fn parse_router_reply(frame: &[u8]) -> Option<RouterReply> {
     let (_, reply_type, start) = layout(frame.get(12..14)? == IPV6_ETHERTYPE);
     let icmp = frame.get(start..).filter(|icmp| icmp.first() == Some(&reply_type))?;
     let content = icmp.get(8..)?.strip_prefix(&ECHO_MAGIC)?;
-    let ((address, echo, asker), _) = encoding::decode_first(content).ok()?;
+    let (address, echo, asker) = encoding::decode(content).ok()?;
     let (to, from) = (*frame.first_chunk()?, *frame[6..].first_chunk()?);
     Some(RouterReply { from, to, address, echo, asker })
 }

@@ -15,9 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::rc::Rc;
 
-/// The first bytes of the file.
-const STATE_FILE_MAGIC: [u8; 4] = *b"kvip";
-
 /// Number of applied entries that stay in the log, for members that lack only a few. Up to twice as
 /// many are there before the next ones are purged. Each change rewrites the whole file.
 pub const RETAINED_LOG_ENTRIES: u64 = 16;
@@ -227,11 +224,7 @@ impl SavedRaftState {
 
     /// Encodes the file's contents.
     pub fn encode(&self) -> Vec<u8> {
-        let content = encoding::encode(self).expect("all of our own types can be encoded");
-        let mut file = [&STATE_FILE_MAGIC[..], &content].concat();
-        let sum = encoding::checksum(&file);
-        file.extend_from_slice(&sum.to_le_bytes());
-        file
+        encoding::encode_file(self).expect("it contains no path")
     }
 
     /// Parses the file's contents.
@@ -239,13 +232,9 @@ impl SavedRaftState {
     /// # Errors
     /// What is wrong with the file.
     pub fn decode(file: &[u8]) -> Result<Self, &'static str> {
-        let (content, sum) = file.split_last_chunk::<4>().ok_or("it is too short")?;
-        if encoding::checksum(content).to_le_bytes() != *sum {
-            return Err("its checksum doesn't match");
-        }
-        let saved = content.strip_prefix(&STATE_FILE_MAGIC).ok_or("it is another kind of file")?;
-        let saved = encoding::decode(saved).ok().filter(Self::is_valid);
-        let mut saved = saved.ok_or("its contents are inconsistent")?;
+        let saved: Self = encoding::decode_file(file).ok_or("it is damaged")?;
+        let mut saved =
+            Some(saved).filter(Self::is_valid).ok_or("its contents are inconsistent")?;
         saved.purge_old_entries();
         Ok(saved)
     }
@@ -318,22 +307,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_can_be_read_unless_a_single_bit_has_changed() {
-        assert_eq!(encoding::checksum(b"123456789"), 0xCBF4_3926); // the check value from the catalogue of CRC algorithms
+    fn a_file_can_be_read() {
         for saved in [saved(3, 0), saved(3, 2)] {
-            let good = saved.encode();
-            assert_eq!(SavedRaftState::decode(&good), Ok(saved));
-            assert!((0..good.len()).all(|len| SavedRaftState::decode(&good[..len]).is_err()));
-            let mut flipped = good.clone();
-            for bit in 0..good.len() * 8 {
-                flipped[bit / 8] ^= 1 << (bit % 8);
-                assert_eq!(
-                    SavedRaftState::decode(&flipped),
-                    Err("its checksum doesn't match"),
-                    "bit {bit} flipped"
-                );
-                flipped[bit / 8] ^= 1 << (bit % 8);
-            }
+            assert_eq!(SavedRaftState::decode(&saved.encode()), Ok(saved));
         }
     }
 
