@@ -1,5 +1,5 @@
 # Configuration of kube-vip, the same on all nodes. After a change, copy it to each, and type `sudo kube-vip reload` there.
-#   kube-vip check -c config.yaml --here    finds every problem, with its line
+#   kube-vip check -c config.yaml --here    finds problems, with their lines
 #   kube-vip start -c config.yaml           runs this node
 # All nodes also need the same secret: `kube-vip sample secret /etc/kube-vip/secret` creates it; copy that file.
 
@@ -13,14 +13,12 @@ nodes:
 # The shared address, IPv4 or IPv6, or a list of them. Choose unused ones from the nodes' network
 vip: 192.168.0.100
 
-# All other keys, with their defaults.
-
-# The network interface that gets the address. Default: the one in the same network
+# The network interface that gets the address. Without it, the one in the same network
 #interface:
 
 # Nodes that should have the address, the best one first, e.g. [pi1, pi2]. It moves to the first that has been ready
-# for 10s (longer after repeated failures), unless you moved it with `kube-vip handover`. Default: it stays where it
-# is
+# for 10s (longer after repeated failures), unless you moved it with `kube-vip handover`. Without this key, it stays
+# where it is
 #prefer:
 
 # A service that must work on the node with the address, e.g. dns or {tcp: 443}. If it fails there, the address moves
@@ -41,41 +39,38 @@ vip: 192.168.0.100
 # stay with their nodes when the address moves
 #spread:
 
-# Load balancers for TCP and UDP. Their keys: name, listen, backends, balance, healthCheck, closeWhenDown, sendProxy,
-# connectTimeout, idleTimeout
+# Load balancers for TCP and UDP, e.g. [{listen: vip:80, backends: [web1:8080, web2:8080]}]
 #loadBalancers:
-#- listen: vip:80
-#  backends: [192.168.0.70:8080, 192.168.0.71:8080]
 
-# With spread: how long a node that is stopped or cordoned waits for its open connections. Allowed: 0s to 1h
+# With spread: how long a node that is stopped or cordoned waits for its open connections
 #drainTimeout: 30s
 
 # If the node with the address fails, another one takes over after this time. Pauses and lost packets of up to half of
-# it move nothing. Allowed: 50ms to 1m
+# it move nothing. From 50ms to 1m
 #lease: 2s
 
 # With two nodes, who has the third vote: true (the default router), the address of a host in their network, or false
-# (the node with the address; the other one then never takes over by itself). Default: true, but false for an address
-# with `runs`
+# (the node with the address; the other one then never takes over by itself). Without this key: true, but false for an
+# address with `runs`
 #router:
 
 # Port, or address:port, of a read-only status page. It has /metrics for Prometheus
 #page:
 
-# File with the secret by which the nodes recognize each other. Default: /etc/kube-vip/secret, if it exists
+# File with the secret by which the nodes recognize each other. Without this key: /etc/kube-vip/secret, if it exists
 #secretFile:
 
-# Where the node remembers its votes. Default: /var/lib/kube-vip/ID, or systemd's $STATE_DIRECTORY
+# Where the node remembers its votes, instead of /var/lib/kube-vip/ID or systemd's $STATE_DIRECTORY
 #stateDir:
 
-# User of the process that talks to nodes and clients. Default: the one who starts kube-vip
+# User of the process that talks to nodes and clients, instead of the one who starts kube-vip
 #user:
 
 # Path of a kubeconfig file; not needed in a Pod. Without `nodes`, a Lease in that cluster decides who has the address
 #kubeconfig:
 
 # How long a Lease lasts: if its holder fails, nobody has the address for this time. The API server may be slow for
-# half of it. Allowed: 1s to 1h
+# half of it
 #kubernetesLease: 15s
 
 # Addresses for Kubernetes Services of type LoadBalancer, e.g. [10.0.0.200-10.0.0.250]. `public=203.0.113.8/29` names
@@ -87,5 +82,5 @@ vip: 192.168.0.100
 # for all, as in the Go program)
 #election: nodes
 
-# The TCP and UDP port of nodes that find each other through Kubernetes. Allowed: 1 to 65535
+# The TCP and UDP port of nodes that find each other through Kubernetes
 #clusterPort: 10000

@@ -1,7 +1,8 @@
 //! Commands and flags, as argh parses them. [`super::flags`] adds the spellings that argh lacks.
 
+use super::old::with_environment;
 use argh::FromArgs;
-use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, parse_node_id};
+use kube_vip_config::{ConfigOverrides, KeyOverride, parse_node_id};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -53,6 +54,62 @@ macro_rules! control_command {
     };
 }
 
+/// Defines a command whose flags set keys of the configuration.
+macro_rules! command_with_keys {
+    ($(#$about:tt)* $name:ident { $($more:tt)* }) => {
+        #[derive(FromArgs, Debug, Default, PartialEq)]
+        $(#$about)*
+        pub struct $name {
+            $($more)*
+            /// the virtual IP, or several with commas between them
+            #[argh(option, arg_name = "address")]
+            pub vip: Option<String>,
+            /// all nodes, like pi1:192.168.0.1,pi2:192.168.0.2,nas:192.168.0.3:witness
+            #[argh(option, arg_name = "list")]
+            pub nodes: Option<String>,
+            /// the network interface for the virtual IP. Default: the one in its network
+            #[argh(option, arg_name = "name")]
+            pub interface: Option<String>,
+            /// a service that must work on the node with the virtual IP, like dns or kube-apiserver
+            #[argh(option, arg_name = "check")]
+            pub follow: Option<String>,
+            /// addresses for Kubernetes Services, like 192.168.0.200-192.168.0.250
+            #[argh(option, arg_name = "ranges")]
+            pub services: Option<String>,
+            /// the credentials for Kubernetes; not needed in a Pod with a service account
+            #[argh(option, arg_name = "file")]
+            pub kubeconfig: Option<String>,
+            /// any other key of the configuration, like lease=3s or follow.tcp=443
+            #[argh(option, arg_name = "key=value", from_str_fn(parse_setting))]
+            pub set: Vec<KeyOverride>,
+        }
+
+        impl $name {
+            /// Returns the values that the flags set.
+            pub fn flags(&self) -> Vec<KeyOverride> {
+                let values = [&self.vip, &self.nodes, &self.interface, &self.follow, &self.services, &self.kubeconfig];
+                let given = KEY_FLAGS.into_iter().zip(values);
+                let given = given.filter_map(|(key, value)| Some(KeyOverride::flag(key, value.as_ref()?)));
+                given.chain(self.set.iter().cloned()).collect()
+            }
+        }
+    };
+}
+
+/// The keys that have a flag of their own.
+const KEY_FLAGS: [&str; 6] = ["vip", "nodes", "interface", "follow", "services", "kubeconfig"];
+
+/// Returns the argument that sets a key.
+pub fn format_flag(key: &str, value: &str) -> String {
+    let start = if KEY_FLAGS.contains(&key) { "--" } else { "--set=" };
+    format!("{start}{key}={value}")
+}
+
+fn parse_setting(text: &str) -> Result<KeyOverride, String> {
+    let (key, value) = text.split_once('=').ok_or("write a key and its value, like lease=3s")?;
+    Ok(KeyOverride { source: format!("--set {key}"), ..KeyOverride::flag(key, value) })
+}
+
 /// print a configuration, a manifest for Kubernetes, or a new secret
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "sample")]
@@ -69,44 +126,38 @@ pub enum SampleCommand {
     Secret(SampleSecretArgs),
 }
 
-/// print a configuration that explains every key. Flags and environment variables set values in it
-#[derive(FromArgs, Debug, Default, PartialEq)]
-#[argh(
-    subcommand,
-    name = "config",
-    note = "Every top-level key of the configuration is also a flag, e.g. --vip ADDRESS, --nodes ID:ADDRESS,ID:ADDRESS, --lease 4s.\nFlags for the first load balancer start with lb, e.g. --lbListen vip:80, --lbBackends ADDRESS:PORT,ADDRESS:PORT.",
-    example = "For three nodes, with the same file on each:\n{command_name} --interface eth0 --vip 10.0.0.100 --nodes a:10.0.0.1,b:10.0.0.2,c:10.0.0.3 > config.yaml"
-)]
-pub struct SampleConfigArgs {
-    /// KEY=VALUE, made from the flags of `sample config`
-    #[argh(option, hidden_help)]
-    pub set: Vec<String>,
+command_with_keys! {
+    /// print a configuration that explains every key. Flags set values in it
+    #[argh(
+        subcommand,
+        name = "config",
+        example = "For three nodes, with the same file on each:\n{command_name} --vip 10.0.0.100 --nodes a:10.0.0.1,b:10.0.0.2,c:10.0.0.3 > config.yaml"
+    )]
+    SampleConfigArgs {}
 }
 
-/// print a manifest that runs kube-vip in Kubernetes: a static Pod, or a DaemonSet
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(
-    note = "In the program for Kubernetes: instead of -c, you can use all flags of `sample config`.",
-    example = "An address for the API servers, before `kubeadm init`:\n{command_name} --vip 192.168.0.100 --follow kube-apiserver > /etc/kubernetes/manifests/kube-vip.yaml",
-    example = "Addresses for Services:\n{command_name} --daemonset --services 192.168.0.200-192.168.0.250 | kubectl apply -f -"
-)]
-#[argh(subcommand, name = "manifest")]
-pub struct SampleManifestArgs {
-    /// the container image. Default: the image of this release
-    #[argh(option)]
-    pub image: Option<String>,
-    /// path of the configuration on the node. Default: /etc/kube-vip/config.yaml
-    #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
-    pub config: PathBuf,
-    /// print a DaemonSet with its permissions, for `kubectl apply -f -`
-    #[argh(switch)]
-    pub daemonset: bool,
-    /// print only the permissions
-    #[argh(switch)]
-    pub rbac: bool,
-    /// KEY=VALUE, made from the flags of `sample config`
-    #[argh(option, hidden_help)]
-    pub set: Vec<String>,
+command_with_keys! {
+    /// print a manifest that runs kube-vip in Kubernetes: a static Pod, or a DaemonSet
+    #[argh(
+        subcommand,
+        name = "manifest",
+        example = "An address for the API servers, before `kubeadm init`:\n{command_name} --vip 192.168.0.100 --follow kube-apiserver > /etc/kubernetes/manifests/kube-vip.yaml",
+        example = "Addresses for Services:\n{command_name} --daemonset --services 192.168.0.200-192.168.0.250 | kubectl apply -f -"
+    )]
+    SampleManifestArgs {
+        /// the container image. Default: the image of this release
+        #[argh(option)]
+        pub image: Option<String>,
+        /// path of the configuration on the node, if no flag sets a key. Default: /etc/kube-vip/config.yaml
+        #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
+        pub config: PathBuf,
+        /// print a DaemonSet with its permissions, for `kubectl apply -f -`
+        #[argh(switch)]
+        pub daemonset: bool,
+        /// print only the permissions
+        #[argh(switch)]
+        pub rbac: bool,
+    }
 }
 
 /// create a random secret, which all nodes of a cluster share. Copy the file to all of them
@@ -118,7 +169,7 @@ pub struct SampleSecretArgs {
     pub file: Option<PathBuf>,
 }
 
-/// find all problems in a configuration. Changes nothing
+/// find the problems in a configuration. Changes nothing
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "check")]
 pub struct CheckArgs {
@@ -135,41 +186,26 @@ pub struct CheckArgs {
 #[argh(subcommand, name = "allow")]
 pub struct AllowArgs {}
 
-/// run this node until it gets SIGTERM or SIGINT. It then moves its addresses to other nodes first
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(
-    subcommand,
-    name = "start",
-    note = "You can also use all flags and environment variables of `sample config`, in addition to a configuration or instead of it. They take precedence."
-)]
-pub struct StartArgs {
-    /// the configuration. Default: /etc/kube-vip/config.yaml, unless the flags are enough without it
-    #[argh(option, short = 'c', arg_name = "file")]
-    pub config: Option<PathBuf>,
-    /// never hold an address, only run the load balancers
-    #[argh(switch, hidden_help)]
-    pub never_hold: bool,
-    /// how much to log: 1 errors, 3 warnings, 4 information, 5 debug, 6 everything. Default: 4
-    #[argh(option, default = "4", arg_name = "n", from_str_fn(parse_log_level))]
-    pub log: u8,
-    /// KEY=VALUE, made from the flags of `sample config`
-    #[argh(option, hidden_help)]
-    pub set: Vec<String>,
-}
-
-/// Returns the values from environment variables, followed by those from `--set` flags, which take
-/// precedence.
-pub fn collect_overrides(set: &[String]) -> Vec<KeyOverride> {
-    let flags = set.iter().filter_map(|flag| flag.split_once('='));
-    let flags = flags
-        .map(|(name, text)| KeyOverride { source: format!("--{name}"), value: text.to_owned() });
-    config::read_environment().into_iter().chain(flags).collect()
+command_with_keys! {
+    /// run this node until it gets SIGTERM or SIGINT. It then moves its addresses to other nodes first. Flags take precedence over the configuration
+    #[argh(subcommand, name = "start")]
+    StartArgs {
+        /// the configuration. Default: /etc/kube-vip/config.yaml, unless the flags are enough without it
+        #[argh(option, short = 'c', arg_name = "file")]
+        pub config: Option<PathBuf>,
+        /// never hold an address, only run the load balancers
+        #[argh(switch, hidden_help)]
+        pub never_hold: bool,
+        /// how much to log: 1 errors, 3 warnings, 4 information, 5 debug, 6 everything. Default: 4
+        #[argh(option, default = "4", arg_name = "n", from_str_fn(parse_log_level))]
+        pub log: u8,
+    }
 }
 
 impl StartArgs {
     /// Returns the settings that take precedence over the file.
     pub fn overrides(&self) -> ConfigOverrides {
-        ConfigOverrides { disable_vip: self.never_hold, values: collect_overrides(&self.set) }
+        ConfigOverrides { disable_vip: self.never_hold, values: with_environment(self.flags()) }
     }
 
     /// Converts `--log` to a level of the `log` crate. The numbers are those of logrus, which the Go
@@ -313,19 +349,10 @@ pub struct ReloadArgs {
     pub config: PathBuf,
 }
 
-/// set up the first machine. Prints the command for the other machines, waits for them, and starts
-#[derive(FromArgs, Debug, PartialEq)]
-#[argh(
-    subcommand,
-    name = "up",
-    note = "You can use all flags of `sample config`. With --nodes, which lists all machines, it doesn't wait for the others.",
-    example = "{command_name} --vip 192.168.0.100",
-    example = "{command_name} --vip 192.168.0.100 --nodes pi1:192.168.0.1,pi2:192.168.0.2,nas:192.168.0.3:witness"
-)]
-pub struct UpArgs {
-    /// KEY=VALUE, made from the flags of `sample config`
-    #[argh(option, hidden_help)]
-    pub set: Vec<String>,
+command_with_keys! {
+    /// set up the first machine. Prints the command for the other machines, waits for them, and starts. With --nodes, it doesn't wait
+    #[argh(subcommand, name = "up", example = "{command_name} --vip 192.168.0.100")]
+    UpArgs {}
 }
 
 /// set up another machine. It gets the configuration from the first machine, where `up` is waiting,

@@ -43,7 +43,7 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
         eprintln!("{}: warning: {text}", args.config.display());
     };
     let checked = config::check_file(&args.config, &ConfigOverrides::default())?;
-    checked.warnings.iter().chain(&checked.hints).for_each(|line| eprintln!("{line}"));
+    checked.warnings.iter().for_each(|line| eprintln!("{line}"));
     if !args.here {
         return Ok(Some(format!("no problems. {}", checked.summarize())));
     }

@@ -1,7 +1,8 @@
 //! Commands that print or create files: `sample` and `import`.
 
 use super::allow::SERVICE_USER;
-use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, collect_overrides};
+use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, format_flag};
+use super::old::with_environment;
 use super::{ProgramExit, print, print_failure, print_problems, print_usage_error};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::KeyOverride;
@@ -30,7 +31,7 @@ pub const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 /// `sample config`: prints a configuration to edit. Problems with the values from flags go to
 /// standard error.
 pub fn print_config(args: &SampleConfigArgs) -> ProgramExit {
-    let text = config::render_sample(&collect_overrides(&args.set));
+    let text = config::render_sample(&with_environment(args.flags()));
     match (
         print(text.trim_end()),
         config::check_text(Path::new("sample"), &text, &ConfigOverrides::default()),
@@ -49,13 +50,13 @@ pub fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
             "--config must be an absolute path on the node, e.g. /etc/kube-vip/config.yaml",
         );
     };
-    if args.rbac || args.daemonset || !args.set.is_empty() {
+    if args.rbac || args.daemonset || !args.flags().is_empty() {
         return if !kube_vip_kubernetes::ENABLED {
             print_usage_error(config::BUILT_WITHOUT_KUBERNETES)
         } else if args.rbac {
             print(RIGHTS.trim_end())
         } else {
-            print_manifest_from_flags(&image, &args.set, args.daemonset)
+            print_manifest_from_flags(&image, args.flags(), args.daemonset)
         };
     }
     let directory = args.config.parent().and_then(Path::to_str).unwrap_or("/");
@@ -84,25 +85,21 @@ fn render_pod(
 }
 
 /// Prints a manifest in which kube-vip is configured by flags instead of a file.
-fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) -> ProgramExit {
-    // The Pod doesn't get the environment variables of this process.
-    let overrides = |flags: &[String]| {
-        let mut values = collect_overrides(flags);
-        values.retain(|item| item.source.starts_with("--"));
-        values
-    };
-    let given = overrides(flags);
-    let is_set = |name: &str| given.iter().any(|item| item.sets(name));
-    let mut flags = flags.to_vec();
-    if !is_daemonset && !is_set("nodes") && !is_set("kubeconfig") {
-        flags.push(format!("kubeconfig={ADMIN_KUBECONFIG}"));
+fn print_manifest_from_flags(
+    image: &str,
+    mut values: Vec<KeyOverride>,
+    is_daemonset: bool,
+) -> ProgramExit {
+    let admin_kubeconfig = KeyOverride::flag("kubeconfig", ADMIN_KUBECONFIG);
+    if !is_daemonset && !values.iter().any(|item| item.sets("nodes") || item.sets("kubeconfig")) {
+        values.push(admin_kubeconfig.clone());
     }
-    let quoted_flags = flags.iter().map(|flag| config::quote_yaml(&format!("--{flag}")));
+    let quoted_flags = values.iter().map(|it| config::quote_yaml(&format_flag(&it.key, &it.value)));
     let args: String = quoted_flags.map(|flag| format!(", {flag}")).collect();
     let manifest = if is_daemonset {
         render_daemonset(image, &format!("start{args}"))
     } else {
-        let kubeconfig = flags.iter().find_map(|flag| flag.strip_prefix("kubeconfig="));
+        let kubeconfig = values.iter().find(|item| item.sets("kubeconfig")).map(|item| &item.value);
         // Mount the directory, not the file: if the file is replaced, the Pod would still see the
         // old one.
         let (directory, directory_type) =
@@ -115,11 +112,9 @@ fn print_manifest_from_flags(image: &str, flags: &[String], is_daemonset: bool) 
         render_pod(image, &args, &directory, directory_type, ", readOnly: true")
     };
     let exit = print(manifest.trim_end());
-    let mut values = overrides(&flags);
     if is_daemonset {
         // It has a service account instead. Without either, the configuration would need `nodes`.
-        let (source, value) = ("--kubeconfig".to_owned(), ADMIN_KUBECONFIG.to_owned());
-        values.push(KeyOverride { source, value });
+        values.push(admin_kubeconfig);
     }
     let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
     match config::check_text(Path::new("flags"), "", &overrides) {

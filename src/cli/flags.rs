@@ -1,43 +1,31 @@
 //! Translates between the documented flags and those that argh supports.
 //!
-//! - Case and dashes don't matter in long flags (`--drainTimeout`, `--drain-timeout`).
+//! - Case and dashes don't matter in long flags.
 //! - `--flag=value`, `-c=FILE` and `-cFILE` work. A switch may have `=true` or `=false`.
-//! - Flags for keys of the configuration become `--set NAME=VALUE`.
 
-use super::Failure;
 use super::args::CliArgs;
 use argh::FromArgs;
 use kube_vip_common::text::find_nearest;
-use kube_vip_config as config;
 
 /// Translates the arguments (without the program's name) for argh.
-///
-/// # Errors
-/// A flag for a key of the configuration has no value.
-pub(super) fn normalize_args(args: &[String]) -> Result<Vec<String>, Failure> {
-    let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    let has_key_flags = accepts_key_flags(&words);
-    let (mut out, mut rest) = (Vec::new(), args.iter());
-    while let Some(arg) = rest.next() {
+pub(super) fn normalize_args(args: &[String]) -> Vec<String> {
+    let mut out = Vec::new();
+    for arg in args {
         if let Some(long) = arg.strip_prefix("--") {
-            let (name, value) =
-                long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
-            match config::find_flag(name).filter(|_| has_key_flags) {
-                Some(key) => push_key_flag(&key, value, &mut rest, &mut out)?,
-                None => push_flag(format!("--{}", fold_flag_name(name)), value, &mut out),
-            }
+            let (name, value) = split_value(long);
+            push_flag(format!("--{}", fold_flag_name(name)), value, &mut out);
         } else if arg.starts_with('-') && arg.len() > 1 {
             expand_short_flags(&arg[1..], &mut out);
         } else {
             out.push(arg.clone());
         }
     }
-    Ok(out)
+    out
 }
 
-/// Returns true if the command accepts keys of the configuration as flags.
-pub(super) fn accepts_key_flags(words: &[&str]) -> bool {
-    matches!(words, ["start" | "up", ..] | ["sample", "config" | "manifest", ..])
+/// Splits `name=value`.
+pub(super) fn split_value(flag: &str) -> (&str, Option<&str>) {
+    flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)))
 }
 
 /// Adds a flag, except a switch with `=false`.
@@ -67,36 +55,7 @@ fn expand_short_flags(letters: &str, out: &mut Vec<String>) {
     }
 }
 
-/// Adds a flag for a key of the configuration. `value` is the text after `=`; without it, the next
-/// argument is the value. If `is_switch` is true, a missing value means `true`.
-fn push_key_flag(
-    (name, is_switch): &(String, bool),
-    value: Option<&str>,
-    rest: &mut std::slice::Iter<'_, String>,
-    out: &mut Vec<String>,
-) -> Result<(), Failure> {
-    let next_value = || {
-        rest.as_slice()
-            .first()
-            .filter(|next_value| !is_switch || *next_value == "true" || *next_value == "false")
-            .cloned()
-    };
-    let value = match (value.map(str::to_owned), next_value()) {
-        (Some(value), _) => value,
-        (None, Some(next_value)) => {
-            rest.next();
-            next_value
-        }
-        (None, None) if *is_switch => "true".to_owned(),
-        (None, None) => return Err(format!("--{name} needs a value").into()),
-    };
-    if !name.is_empty() {
-        out.extend(["--set".to_owned(), format!("{name}={value}")]);
-    }
-    Ok(())
-}
-
-fn fold_flag_name(name: &str) -> String {
+pub(super) fn fold_flag_name(name: &str) -> String {
     name.chars().filter(|c| *c != '-').flat_map(char::to_lowercase).collect()
 }
 
@@ -111,7 +70,7 @@ pub(super) fn explain_error(args: &[&str], message: &str) -> String {
         .map(|exit| exit.output)
         .unwrap_or_default();
     match (unknown, message.strip_prefix("Required positional arguments not provided:")) {
-        (Some(unknown), _) => explain_unknown_word(unknown, args, &help),
+        (Some(unknown), _) => explain_unknown_word(unknown, &help),
         (_, Some(missing)) => {
             let first = missing.split_whitespace().next().unwrap_or("word");
             format!("missing argument: {first}. {}", help.lines().next().unwrap_or_default())
@@ -121,13 +80,10 @@ pub(super) fn explain_error(args: &[&str], message: &str) -> String {
 }
 
 /// Explains an unknown flag or command.
-fn explain_unknown_word(word: &str, args: &[&str], help: &str) -> String {
+fn explain_unknown_word(word: &str, help: &str) -> String {
     let (kind, section) =
         if word.starts_with('-') { ("flag", "Options:") } else { ("command", "Commands:") };
-    let mut names = list_help_names(help, section);
-    if accepts_key_flags(args) {
-        names.extend(config::key_flags().map(|key| format!("--{key}")));
-    }
+    let names = list_help_names(help, section);
     match find_nearest(word, names.iter().map(String::as_str)) {
         Some(nearest) => format!("unknown {kind} {word}; did you mean {nearest}?"),
         None if word.ends_with(".yaml") => format!("to choose a file, use -c {word}"),
@@ -159,7 +115,7 @@ mod tests {
     /// Returns the arguments for argh, or the error message.
     fn run(line: &str) -> Result<String, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let args = normalize_args(&args).map_err(|failure| failure.0)?;
+        let args = crate::cli::old::translate(&args).map_err(|failure| failure.0)?;
         let words: Vec<&str> = args.iter().map(String::as_str).collect();
         match CliArgs::from_args(&["kube-vip"], &words) {
             Err(early) if early.status.is_err() => Err(explain_error(&words, &early.output)),
@@ -173,8 +129,11 @@ mod tests {
             ("start -c=f --LOG=5", "start -c f --log 5"),
             ("join --witness=true 10.0.0.1", "join --witness 10.0.0.1"),
             ("check --here=false", "check"),
-            ("sample config --arp --lbBindToVip=false", "sample config --set lbBindToVip=false"),
-            ("start --vip 10.0.0.9 --Prefer=a,b", "start --set vip=10.0.0.9 --set prefer=a,b"),
+            (
+                "sample config --arp --lbBindToVip=false",
+                "sample config --set loadBalancers.bindToVip=false",
+            ),
+            ("start --address 10.0.0.9 --Set=prefer=a,b", "start --vip 10.0.0.9 --set prefer=a,b"),
             ("check -h", "check --help"),
             ("handover -cf --TO=b", "handover -c f --to b"),
             ("cordon", "cordon"),
@@ -193,7 +152,7 @@ mod tests {
             ("node drian", "did you mean drain?"),
             ("start --intreface eth0", "did you mean --interface?"),
             ("uncordon -x", "unknown flag -x; there are --config, --help"),
-            ("start --vip", "--vip needs a value"),
+            ("start --lbPort", "--lbPort needs a value"),
             ("start -c", "No value provided for option '-c'"),
             ("check config.yaml", "to choose a file, use -c config.yaml"),
             ("allow extra", "unexpected argument \"extra\""),

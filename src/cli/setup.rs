@@ -1,6 +1,6 @@
 //! `up` and `join`: set up a cluster with one command per machine.
 
-use super::args::{DEFAULT_CONFIG_PATH, JoinArgs, StartArgs, UpArgs, collect_overrides};
+use super::args::{DEFAULT_CONFIG_PATH, JoinArgs, StartArgs, UpArgs};
 use super::{
     Failure, ProgramExit, files, print, print_failure, print_problems, print_usage_error, start,
 };
@@ -41,9 +41,8 @@ const SYSTEMD_UNIT_DIRS: [&str; 3] =
 /// `up`: sets up the first machine. Waits for the others, writes configuration and secret, and
 /// starts kube-vip.
 pub fn run_up(args: &UpArgs) -> ProgramExit {
-    let mut overrides = collect_overrides(&args.set);
-    let find_value =
-        |name: &str| overrides.iter().rfind(|item| item.source.starts_with('-') && item.sets(name));
+    let mut overrides = args.flags();
+    let find_value = |name: &str| overrides.iter().rfind(|item| item.sets(name));
     let Some(vip) = find_value("vip").map(|item| item.value.clone()) else {
         return print_usage_error(
             "the address to share is missing. Use an unused one of your network, e.g. `kube-vip up --vip 192.168.0.100`",
@@ -52,7 +51,7 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
     let has_nodes = find_value("nodes").is_some();
     // With a balancer or `spread`, the user has said how clients are served.
     let is_decided =
-        ["redirect", "spread", "loadBalancers", "lbListen"].iter().any(|f| find_value(f).is_some());
+        ["redirect", "spread", "loadBalancers"].iter().any(|f| find_value(f).is_some());
     if !is_decided && !Path::new(DEFAULT_CONFIG_PATH).exists() {
         overrides.extend(redirect_for_name_server(&vip));
     }
@@ -109,7 +108,7 @@ fn redirect_for_name_server(vips: &str) -> Option<KeyOverride> {
         return None;
     }
     print(&format!("{need} The configuration gets that line."));
-    Some(KeyOverride { source: "--redirect".to_owned(), value: ports })
+    Some(KeyOverride::flag("redirect", &ports))
 }
 
 /// Returns an error message that contains the machine's own addresses.
@@ -171,7 +170,7 @@ fn set_up_with_joining_nodes(
             if node.witness { ":witness" } else { "" }
         );
     }
-    overrides.push(KeyOverride { source: "--nodes".to_owned(), value: peers });
+    overrides.push(KeyOverride::flag("nodes", &peers));
     let text = config::render_file(&overrides);
     // The other machines get it first, because a node that starts alone has to wait for them.
     let failures: Vec<String> = joining_nodes
@@ -307,8 +306,8 @@ fn run_witness(node: &str, file: Option<&Path>) -> ProgramExit {
         }
         Ok(()) => {}
     }
-    let set = vec![format!("secretFile={}", secret.display())];
-    start::run(&StartArgs { config: Some(config), never_hold: false, log: 4, set })
+    let set = vec![KeyOverride::flag("secretFile", &secret.to_string_lossy())];
+    start::run(&StartArgs { config: Some(config), log: 4, set, ..StartArgs::default() })
 }
 
 /// Gets the configuration from `node`. Returns it with the cluster's secret.

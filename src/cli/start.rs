@@ -379,7 +379,7 @@ pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::args::collect_overrides;
+    use kube_vip_config::KeyOverride;
 
     #[test]
     fn the_default_file_is_read_unless_the_flags_are_enough() {
@@ -392,8 +392,8 @@ mod tests {
             (missing, "lease=3s", Some(no_file)),
             (missing, "", None),
         ] {
-            let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
-            let values = collect_overrides(&flags);
+            let pairs = flags.split_whitespace().filter_map(|flag| flag.split_once('='));
+            let values = pairs.map(|(key, value)| KeyOverride::flag(key, value)).collect();
             let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
             assert_eq!(choose_file(default, &overrides), expected, "{flags:?}");
         }

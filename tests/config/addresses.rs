@@ -85,7 +85,7 @@ fn invalid_addresses_are_refused() {
     let many: Vec<String> = (0..257).map(|n| format!("10.1.{}.{}", n / 256, n % 256)).collect();
     let many = format!("vip: [{}]", many.join(", "));
     for (more, says) in [
-        ("vip: []", "f:3: vip: is empty; write the address to share"),
+        ("vip: []", "f:3: vip: is empty. Write at least one entry"),
         (
             "vip: [10.0.0.9, 10.0.0.9]",
             "f:3: vip[1]: 10.0.0.9 is already in vip[0] (line 3). Remove one of the two",
@@ -94,7 +94,7 @@ fn invalid_addresses_are_refused() {
             "vip: [{address: 10.0.0.2}]",
             "f:3: vip[0].address: 10.0.0.2 is the own address of nodes[1] (line 1)",
         ),
-        ("vip: [{prefer: pi1}]", "f:3: vip[0].address: missing; write the address to share"),
+        ("vip: [{prefer: pi1}]", "f:3: vip[0]: has no `address`"),
         (
             "vip:\n- {address: 10.0.0.9, prefer: pi11}",
             "f:4: vip[0].prefer: there is no node pi11; did you mean pi1?",
@@ -209,7 +209,7 @@ fn output_of_the_program_of_2020_is_accepted() {
     assert_eq!(config.balancers[0].backends[0].target.to_string(), "192.168.0.70:8080");
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert!(
-        warnings[0].starts_with("f:2: warning: BGPConfig, EnableBGP, EnableLeaderElection, EnableLoadBalancer, EnablePacket, GratuitousARP, LeaseDuration, PacketAPIKey, PacketProject, StartAsLeader, VIPCIDR have no effect any more"),
+        warnings[0].starts_with("f:2: warning: BGPConfig: has no effect any more, and neither has EnableBGP, EnableLeaderElection, EnableLoadBalancer, EnablePacket, GratuitousARP, LeaseDuration, PacketAPIKey, PacketProject, StartAsLeader, VIPCIDR. Remove them"),
         "{warnings:?}"
     );
     assert!(

@@ -54,8 +54,8 @@ fn missing_keys_have_defaults() {
 fn every_key_of_a_balancer_is_read() {
     let all = sound(
         "name: web
-balance: LEASTconnections
-sendProxy: V2
+balance: leastConnections
+sendProxy: v2
 connectTimeout: 1s
 idleTimeout: 2h
 backends:
@@ -112,7 +112,7 @@ fn a_health_check_may_be_one_word() {
         },
         ..usual
     };
-    assert_eq!(checks("HTTP"), [http]);
+    assert_eq!(checks("http"), [http]);
 }
 
 fn checks(value: &str) -> Vec<HealthCheck> {
@@ -178,7 +178,7 @@ fn each_type_of_check_has_its_keys() {
 fn limits_themselves_are_valid() {
     for more in [
         "balance: roundRobin",
-        "balance: sourcehash",
+        "balance: sourceHash",
         "connectTimeout: 100ms",
         "connectTimeout: 5m",
         "idleTimeout: 30d",
@@ -203,15 +203,18 @@ const BAD: &[(&str, &str)] = &[
         "f:7: loadBalancers[0].balance: maglev is not one of roundRobin, leastConnections, sourceHash",
     ),
     ("balanse: sourceHash", "f:7: loadBalancers[0].balanse: unknown key; did you mean `balance`?"),
-    ("sendProxy: true", "f:7: loadBalancers[0].sendProxy: true is not one of v1, v2"),
-    ("connectTimeout: 301s", "is longer than 5m: the kernel gives up sooner. Allowed: 100ms to 5m"),
     (
-        "idleTimeout: 0s",
-        "is shorter than 1s: connections that only pause would be closed. Allowed: 1s to 30days",
+        "balance: sourcehash",
+        "is not one of roundRobin, leastConnections, sourceHash; did you mean sourceHash?",
     ),
-    ("idleTimeout: 31d", "31d is longer than 30days"),
+    ("idleTimeout:", "f:7: loadBalancers[0].idleTimeout: is empty. Write a value"),
+    ("idleTimeout: [1s]", "f:7: loadBalancers[0].idleTimeout: must be a single value"),
+    ("sendProxy: true", "f:7: loadBalancers[0].sendProxy: true is not one of v1, v2"),
+    ("connectTimeout: 301s", "is not allowed. Write a duration from 100ms to 5m"),
+    ("idleTimeout: 0s", "is not allowed. Write a duration from 1s to 30days"),
+    ("idleTimeout: 31d", "31d is not allowed"),
     ("healthCheck: off", "f:7: loadBalancers[0].healthCheck: off doesn't say what to check. Write"),
-    ("healthCheck: [tcp]", "is a list, but must have these keys: dns, tcp, http, unit, command,"),
+    ("healthCheck: [tcp]", "healthCheck: must be keys with values"),
     ("healthCheck: {port: 81}", "healthCheck: doesn't say what to check. Add dns, tcp, http"),
     ("healthCheck: {htp: /}", "unknown key; did you mean `http`?"),
     ("healthCheck: {tcp: true, status: 200}", "healthCheck.status: works only with http. Use that"),
@@ -235,23 +238,23 @@ const BAD: &[(&str, &str)] = &[
     ("healthCheck: {http: /, text: \"\"}", "is empty. Write a text, or remove the key"),
     (
         "healthCheck: {tcp: 0}",
-        "healthCheck.tcp: 0 is less than 1: there is no such port. Allowed: 1 to 65535",
+        "healthCheck.tcp: 0 is not allowed. Write a whole number from 1 to 65535",
     ),
     (
         "healthCheck: {tcp: true, interval: 50ms}",
-        "healthCheck.interval: 50ms is shorter than 100ms: the checks themselves would cause too much load. Allowed: 100ms to 1h",
+        "healthCheck.interval: 50ms is not allowed. Write a duration from 100ms to 1h",
     ),
     (
         "healthCheck: {tcp: true, timeout: 5ms}",
-        "5ms is shorter than 10ms: a service that is only busy would count as failed. Allowed: 10ms to 1h",
+        "5ms is not allowed. Write a duration from 10ms to 1h",
     ),
     (
         "healthCheck: {tcp: true, rise: 0}",
-        "healthCheck.rise: 0 is less than 1: at least one check is needed. Allowed: 1 to 100",
+        "healthCheck.rise: 0 is not allowed. Write a whole number from 1 to 100",
     ),
     (
         "healthCheck: {tcp: true, fall: 101}",
-        "101 is more than 100: it would take too long to react. Allowed: 1 to 100",
+        "101 is not allowed. Write a whole number from 1 to 100",
     ),
     (
         "backends: [{address: 10.0.0.300}]",
@@ -276,13 +279,10 @@ const BAD: &[(&str, &str)] = &[
     ),
     (
         "backends: [{address: a, weight: 257}]",
-        "f:6: loadBalancers[0].backends[0].weight: 257 is more than 256: only the ratio between the weights matters. Allowed: 0 to 256",
+        "f:6: loadBalancers[0].backends[0].weight: 257 is not allowed. Write a whole number from 0 to 256",
     ),
-    (
-        "backends: [{address: a, weight: -1}]",
-        "-1 is less than 0: 0 already means no new connections",
-    ),
-    ("backends: [{address: a, maxConnections: 0}]", "backends[0].maxConnections: 0 is less than 1"),
+    ("backends: [{address: a, weight: -1}]", "-1 is not allowed"),
+    ("backends: [{address: a, maxConnections: 0}]", "backends[0].maxConnections: 0 is not allowed"),
     ("backends: [{address: a, backup: maybe}]", "maybe is neither true nor false"),
     ("backends: [{address: a, weigth: 1}]", "unknown key; did you mean `weight`?"),
 ];
@@ -293,13 +293,6 @@ fn errors_say_why_a_value_is_invalid_and_how_to_fix_it() {
         let told = with(more).expect_err(more);
         assert!(told.contains(says), "{more}\n{told}\nshould contain\n{says}");
     }
-}
-
-#[test]
-fn all_problems_of_a_balancer_are_reported_at_once() {
-    let told = with("balance: x1\nsendProxy: x\nhealthCheck: {tcp: x, rise: x, http: x}\nidleTimeout: x\nbackends: [{address: x.1, weight: x, backup: x, maxConnections: x}]")
-        .expect_err("all wrong");
-    assert_eq!(told.lines().count(), 10, "{told}");
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("-h", "First steps"),
         ("help", "First steps"),
         ("node --help", "recover"),
-        ("sample config --help", "--lbListen"),
+        ("sample config --help", "--set"),
     ] {
         let (code, out, err) = run(&line.split_whitespace().collect::<Vec<_>>());
         assert_eq!((code, err.as_str()), (0, ""), "{line}: {err}");

@@ -5,8 +5,27 @@ use super::{OLD, kube_vip, load, output_of, root};
 use kube_vip_config::{ConfigOverrides, check_text};
 use std::path::Path;
 
+/// Only the first invalid value is reported. Returns the messages that follow if each line with
+/// an error is emptied in turn.
+fn later_errors(path: &Path, name: &str) -> String {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let (mut lines, mut errors) = (text.lines().collect::<Vec<_>>(), Vec::new());
+    while let Err(error) = check_text(Path::new(name), &lines.join("\n"), &Default::default()) {
+        let error = format!("{error}\n");
+        let number = error.split(':').nth(1).and_then(|line| line.parse::<usize>().ok());
+        let line = number.and_then(|n| lines.get_mut(n - 1)).filter(|line| !line.is_empty());
+        let Some(line) = line.filter(|_| !error.contains("is not valid YAML") || errors.is_empty())
+        else {
+            break;
+        };
+        *line = "";
+        errors.push(error);
+    }
+    errors.iter().skip(1).map(|error| format!("then {error}")).collect()
+}
+
 #[test]
-fn all_problems_of_a_bad_file_are_reported() {
+fn each_bad_file_gets_its_message() {
     let dir = root().join("tests/bad_configs");
     let mut seen = 0;
     let mut wrong = Vec::new();
@@ -20,6 +39,7 @@ fn all_problems_of_a_bad_file_are_reported() {
         let (code, out, err) = output_of(
             kube_vip(&["check", "-c", &name]).current_dir(&dir).output().expect("it starts"),
         );
+        let err = err + &later_errors(&path, &name);
         let expected = path.with_extension("txt");
         if std::env::var_os("BLESS").is_some() {
             std::fs::write(&expected, &err).expect("the expected text can be written");
@@ -118,7 +138,7 @@ fn peers_as_backends_of_a_node_without_address_are_no_backends() {
     assert!(
         load(text, &[])
             .expect_err("no backend")
-            .starts_with("f:7: loadBalancers[0].backends: is empty")
+            .starts_with("f:7: loadBalancers[0]: has no `backends`")
     );
     let config = load(&text.replace("{id: a}", "{id: a, address: 10.0.0.1}"), &[]).expect("sound");
     let address: std::net::SocketAddr = "10.0.0.1:81".parse().expect("an address");

@@ -19,10 +19,7 @@ fn choice(text: &str, settings: &[(&str, &str)]) -> Result<HolderChoice, String>
         resolved.map(|resolved| resolved.config.holder_choice).map_err(|e| e.to_string())
     };
     let keys: String = settings.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
-    let flag = |(key, value): &(&str, &str)| KeyOverride {
-        source: format!("--{key}"),
-        value: (*value).to_owned(),
-    };
+    let flag = |(key, value): &(&str, &str)| KeyOverride::flag(key, value);
     let (from_keys, from_flags) =
         (check(&keys, Vec::new()), check("", settings.iter().map(flag).collect()));
     assert_eq!(from_keys.as_ref().ok(), from_flags.as_ref().ok(), "{text}{keys}");
@@ -34,10 +31,8 @@ fn a_lease_is_refused_together_with_any_other_way_to_choose() {
     for kubeconfig in ["", KUBECONFIG] {
         for (nodes, single_node) in [
             (NODES, "false"),
-            (NODES, "true"),
             (LOCAL_AND_REMOTE, "false"),
             (LOCAL_AND_REMOTE, "true"),
-            ("localPeer: {id: a, address: 10.0.0.1}\n", "false"),
             ("nodes: [{id: a, address: 10.0.0.1}]\n", "true"),
             ("", "true"),
         ] {

@@ -1,7 +1,7 @@
 //! Old spellings mean the same as today's, and messages name them as they were written.
 
-use super::{kube_vip, load, output_of, root, run};
-use kube_vip_config::{ConfigOverrides, KeyOverride, check_text, diff};
+use super::{OLD, load, run};
+use kube_vip_config::{ConfigOverrides, check_text, diff};
 use std::path::Path;
 
 const PAIR: &str = "vip: [10.0.0.9, fd00::9]\nnodes: [a:10.0.0.1, b:10.0.0.2]\n";
@@ -11,7 +11,7 @@ fn assert_same(old: &str, new: &str) {
     let [old_config, new_config] = [old, new].map(|text| load(text, &["10.0.0.1"]).expect(text));
     assert_eq!(old_config, new_config, "{old}");
     let check = |text| check_text(Path::new("f"), text, &ConfigOverrides::default()).expect(text);
-    assert_eq!((check(old).warnings, check(new).hints), (vec![], vec![]), "{old}");
+    assert_eq!(check(old).warnings, [""; 0], "{old}");
 }
 
 #[test]
@@ -66,24 +66,20 @@ fn witnesses_do_not_become_backends() {
 }
 
 #[test]
-fn a_flag_replaces_a_key_in_the_other_spelling() {
-    let old = "vip: 10.0.0.9\nnodes: [a:10.0.0.1, b:10.0.0.2]\nloadBalancers: {port: 80, type: udp, bindToVip: true, backends: w:1}";
-    let new = "vip: 10.0.0.9\nnodes: [a:10.0.0.1, b:10.0.0.2]\nloadBalancers: {listen: vip:80/udp, backends: w:1}";
-    for (flag, value, from, to) in [
-        ("--nodes", "a:10.0.0.1,c:10.0.0.2", "b:10", "c:10"),
-        ("--lbPort", "81", "vip:80", "vip:81"),
-        ("--lbBindToVip", "false", "vip:80", "80"),
-        ("--lbListen", "81", "vip:80/udp", "81"),
-    ] {
-        let expected = load(&new.replace(from, to), &["10.0.0.1"]).expect(to);
-        for text in [old, new] {
-            let values = vec![KeyOverride { source: flag.to_owned(), value: value.to_owned() }];
-            let overrides = ConfigOverrides { values, ..ConfigOverrides::default() };
-            let checked = check_text(Path::new("f"), text, &overrides).expect(flag);
-            let config = checked.resolve(&[[10, 0, 0, 1].into()], None).expect("it is a").config;
-            assert_eq!(diff::list_changes(&expected, &config), Ok(String::new()), "{flag} {text}");
-        }
-    }
+fn old_keys_may_have_any_case_but_only_once() {
+    let capitals =
+        OLD.concat().replace("vip:", "VIP:").replace("id:", "ID:").replace("port:", "Port:");
+    assert_eq!(load(&format!("{capitals}    ParsedURL: null\n"), &[]), load(&OLD.concat(), &[]));
+    let twice = load(&format!("{capitals}SingleNode: true\n"), &[]).expect_err("it is there twice");
+    assert!(twice.contains("is there twice"), "{twice}");
+}
+
+#[test]
+fn values_keep_their_spelling() {
+    let text = "\u{feff}# é\nnodes: 1.10\nvip: 10.0.0.9\nhooks: {gained: [a, 0755, 0x1F, 1e3, yes, &n 1.50, *n]}";
+    let config = load(text, &[]).expect(text);
+    assert_eq!(config.local.id, "1.10");
+    assert_eq!(config.vips[0].hooks.gained, ["a", "0755", "0x1F", "1e3", "yes", "1.50", "1.50"]);
 }
 
 #[test]
@@ -94,7 +90,7 @@ fn errors_name_the_key_as_it_was_written() {
         ("localPeer: a:10.0.0.1\nremotePeers:\n- b:pi2", "f:4: remotePeers[0]: pi2 is a host name"),
         (
             "nodes: a\nloadBalancers:\n- listen: 80\n  type: udp\n  backends: w",
-            "f:5: loadBalancers[0].type: can't be combined with loadBalancers[0].listen (line 4)",
+            "f:4: loadBalancers[0].listen: can't be combined with port, type",
         ),
         (
             "nodes: a\nloadBalancers:\n- port: 80\n  backends:\n  - address: w:80\n    port: 81",
@@ -107,25 +103,15 @@ fn errors_name_the_key_as_it_was_written() {
 }
 
 #[test]
-fn check_says_how_to_write_it_today() {
-    let mut command = kube_vip(&["check", "-c", "old_spellings.yaml"]);
-    let (code, out, err) =
-        output_of(command.current_dir(root().join("tests/config")).output().expect("it starts"));
-    assert!(code == 0 && out.lines().count() == 1, "{out}{err}");
+fn old_flags_mean_the_same() {
+    let sample = |flags: &str| {
+        let (_, text, _) = run(&format!("sample config {flags}").split(' ').collect::<Vec<_>>());
+        load(&text, &[]).expect(&text)
+    };
     assert_eq!(
-        err.replace("old_spellings.yaml:", ""),
-        "2: note: nodes[0].port: now belongs in `address`, e.g. 192.168.0.1:10001. The default is 10000
-6: note: loadBalancers[0].port: write `listen: vip:53/udp` instead of port, type and bindToVip
-"
+        sample("--singleNode --lbPort 80 --lbBindToVip --lbBackendPort 81 --lbBackends w"),
+        sample(
+            "--nodes single --set loadBalancers.listen=vip:80 --set loadBalancers.backends=w:81"
+        )
     );
-}
-
-#[test]
-fn a_sample_from_old_flags_has_todays_keys() {
-    let sample =
-        |flags: &str| run(&format!("sample config {flags}").split(' ').collect::<Vec<_>>());
-    let new = sample("--nodes single --runs db --lbListen vip:80 --lbBackends w:81");
-    assert!(new.0 == 0 && new.1.contains("\n- listen: vip:80\n  backends: [w:81]\n"), "{new:?}");
-    let old = "--singleNode --runs db --lbPort 80 --lbBindToVip --lbBackendPort 81 --lbBackends w";
-    assert_eq!(sample(old), new);
 }

@@ -47,7 +47,7 @@ fn the_sample_passes_check_and_reads_back_as_given() {
         ["10.0.0.7:8443", "[2001:db8::7]:8443", "10.0.0.8:443"],
         "without a port of its own: the balancer's"
     );
-    let (_, text, _) = run(&["sample", "config", "--vip", "10.0.0.9", "--page", "8080"]);
+    let (_, text, _) = run(&["sample", "config", "--vip", "10.0.0.9", "--set", "page=8080"]);
     let config = load(&text, &["192.168.0.1"]).expect("sound");
     assert!(config.balancers.is_empty() && config.page.is_some(), "nobody asked for a balancer");
 }
@@ -87,81 +87,47 @@ fn the_sample_uses_the_environment_of_2020_and_flags_override_it() {
     );
 }
 
-/// Returns these settings from outside the file, each with its origin.
+/// Returns these keys and values as flags.
 fn overrides(all: &[(&str, &str)]) -> ConfigOverrides {
-    let said = all
-        .iter()
-        .map(|(by, text)| KeyOverride { source: (*by).to_owned(), value: (*text).to_owned() })
-        .collect();
-    ConfigOverrides { values: said, ..ConfigOverrides::default() }
+    let values = all.iter().map(|(key, value)| KeyOverride::flag(key, value)).collect();
+    ConfigOverrides { values, ..ConfigOverrides::default() }
 }
 
 #[test]
-fn flags_and_environment_override_or_replace_the_file() {
-    let judged = |text: &str, all: &[(&str, &str)]| {
-        check_text(Path::new("f"), text, &overrides(all)).map_err(|p| p.to_string())
-    };
-    let config = |text: &str, all: &[(&str, &str)]| {
-        judged(text, all).expect("sound").resolve(&[], None).expect("placed").config
-    };
-    let alone = config("", &ENVIRONMENT.map(|(by, text)| (by, text.trim_start_matches('0'))));
-    assert!(
-        alone.holder_choice == HolderChoice::SingleNode
-            && alone.vips[0].interface == "eth7"
-            && alone.balancers[0].port == 80
-    );
-    let changed = config(
-        &OLD.concat(),
-        &[
-            ("vip_address", "10.0.0.8"),
-            ("--vip", "10.0.0.9"),
-            ("--lbPort", "81"),
-            ("--page", "8080"),
-        ],
-    );
-    assert_eq!(
-        (changed.vips[0].address.to_string().as_str(), changed.balancers[0].port),
-        ("10.0.0.9", 81)
-    );
-    assert_eq!((changed.page.is_some(), changed.balancers[0].name.as_str()), (true, "API Server"));
-    for (by, text, says) in [
-        ("vip_address", "300.0.0.1", "f: vip_address: 300.0.0.1 is not an IP address"),
-        ("--lbPort", "0", "f: --lbPort: 0 is less than 1"),
+fn flags_and_variables_replace_values_and_are_named_in_messages() {
+    let check = |overrides| check_text(Path::new("f"), &OLD.concat(), &overrides);
+    let flags = [("vip", "10.0.0.8"), ("vip", "10.0.0.9"), ("loadBalancers.port", "81")];
+    let changed = check(overrides(&flags)).expect("sound").resolve(&[], None).expect("it is local");
+    let (vip, balancer) = (changed.config.vips[0].address, &changed.config.balancers[0]);
+    assert_eq!((&*vip.to_string(), balancer.port, &*balancer.name), ("10.0.0.9", 81, "API Server"));
+    for (key, value, expected) in [
+        ("vip", "300.0.0.1", "f: --vip: 300.0.0.1 is not an IP address"),
+        ("loadBalancers.port", "0", "f: --loadBalancers.port: 0 is not allowed"),
         (
-            "--vip",
+            "vip",
             "192.168.0.2",
             "f: --vip: 192.168.0.2 is the own address of remotePeers[0] (line 2)",
         ),
-        ("vip_peers", "x:192.168.0.75", "is the own address of vip_peers"),
+        ("remotePeers", "x:192.168.0.75", "is the own address of --remotePeers"),
+        ("laese", "3s", "f: --laese: unknown key; did you mean `lease`?"),
     ] {
-        let told = judged(&OLD.concat(), &[(by, text)]).expect_err(text);
-        assert!(told.contains(says), "{told}\nshould contain\n{says}");
+        let error = check(overrides(&[(key, value)])).expect_err(value).to_string();
+        assert!(error.contains(expected), "{error}\nshould contain\n{expected}");
     }
-    let draft = check_text(
-        Path::new("f"),
-        &OLD.concat(),
-        &overrides(&[("vip_address", "10.0.0.8"), ("--interface", "eth1")]),
-    )
-    .expect("sound");
-    let told: Vec<String> = draft
-        .warnings
-        .iter()
-        .map(ToString::to_string)
-        .filter(|told| told.contains("overrides"))
-        .collect();
-    let vip =
-        OLD.concat().lines().position(|line| line.starts_with("vip:")).expect("it has one") + 1;
-    let says = format!(
-        "f: warning: vip_address: this environment variable is set to 10.0.0.8, and overrides 192.168.0.75 on line {vip} of the file"
-    );
-    assert_eq!(told, [says], "a flag was typed just now, a variable may be forgotten");
+    let mut variable = overrides(&[("vip", "10.0.0.8"), ("interface", "eth1")]);
+    variable.values[0].source = "vip_address".to_owned();
+    let mut warnings = check(variable).expect("sound").warnings;
+    warnings.retain(|warning| warning.contains("overrides"));
+    let expected =
+        "f:12: warning: vip: the environment variable vip_address overrides it with 10.0.0.8";
+    assert_eq!(warnings, [expected], "a flag was typed just now, a variable may be forgotten");
     let (code, _, err) = run(&["start", "--vip", "10.0.0.9"]);
     assert!(code == 78 && err.contains("kube-vip: nodes: missing"), "{err}");
 }
 
 #[test]
 fn flags_override_the_file() {
-    let single = ConfigOverrides { disable_vip: true, ..overrides(&[("--singleNode", "true")]) };
+    let single = ConfigOverrides { disable_vip: true, ..overrides(&[("singleNode", "true")]) };
     let text = "vip: 10.0.0.9\ninterface: eth0\n";
     assert!(
         check_text(Path::new("f"), text, &ConfigOverrides::default()).is_err(),
@@ -190,7 +156,7 @@ fn flags_override_the_file() {
 fn a_sample_with_impossible_values_says_so() {
     for (flag, says) in [
         ("--vip=192.168.0.1", "is the own address of nodes[0]"),
-        ("--lbPort=70000", "port: 70000 is more than 65535"),
+        ("--lbPort=70000", "port: 70000 is not allowed"),
         ("--addPeersAsBackends=maybe", "addPeersAsBackends: maybe is neither true nor false"),
         ("--lbBackends=10.0.0.1:web", "is not an IP address"),
     ] {
@@ -224,10 +190,6 @@ fn every_key_has_a_comment_in_the_sample() {
 fn the_files_in_configs_are_what_the_program_prints_or_accepts() {
     let read = |name: &str| std::fs::read_to_string(root().join("configs").join(name)).expect(name);
     let sample = run(&["sample", "config"]).1;
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(root().join("configs/config.yaml"), &sample)
-            .expect("the sample can be written");
-    }
     assert_eq!(read("config.yaml"), sample, "kube-vip sample config > configs/config.yaml");
     let (code, pod, _) = run(&["sample", "manifest"]);
     assert_eq!(
@@ -235,12 +197,9 @@ fn the_files_in_configs_are_what_the_program_prints_or_accepts() {
         (0, &pod),
         "kube-vip sample manifest > configs/static-pod.yaml"
     );
-    let events: Vec<_> = granit_parser::Parser::new_from_str(&pod)
-        .map(|e| e.expect("the manifest is YAML").0)
-        .collect();
-    let words: Vec<&str> = events.iter().filter_map(|e| e.scalar()).map(|(text, _)| text).collect();
-    let args = words.iter().position(|w| *w == "args").expect("the container has args");
-    assert_eq!(words[args + 1..args + 4], ["start", "-c", "/etc/kube-vip/config.yaml"]);
+    let pod: serde_json::Value = serde_saphyr::from_str(&pod).expect("the manifest is YAML");
+    let args = serde_json::json!(["start", "-c", "/etc/kube-vip/config.yaml"]);
+    assert_eq!(pod["spec"]["containers"][0]["args"], args);
     for name in [
         "config.yaml",
         "dns-pair.yaml",
@@ -276,7 +235,7 @@ fn a_static_pod_with_flags_is_checked() {
         ];
         let (code, pod, err) = run(&flags);
         assert_eq!((code, err.as_str()), (0, ""));
-        let args = r#"args: ["start", "--vip=10.0.0.9", "--follow=kube-apiserver", "--interface=eth0", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
+        let args = r#"args: ["start", "--vip=10.0.0.9", "--interface=eth0", "--follow=kube-apiserver", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
         assert!(pod.contains(args), "{pod}");
         assert!(
             pod.contains("{name: config, mountPath: \"/etc/kubernetes\", readOnly: true}"),
@@ -310,7 +269,7 @@ fn a_static_pod_with_flags_is_checked() {
 
 #[test]
 fn the_file_of_up_has_only_what_was_given() {
-    let flags = [("--vip", "192.168.0.100"), ("--nodes", "pi1:192.168.0.1,pi2:192.168.0.2")];
+    let flags = [("vip", "192.168.0.100"), ("nodes", "pi1:192.168.0.1,pi2:192.168.0.2")];
     let text = kube_vip_config::render_file(&overrides(&flags).values);
     assert_eq!(
         text.split_once('\n').expect("a comment comes first").1,
@@ -320,7 +279,8 @@ fn the_file_of_up_has_only_what_was_given() {
 
 #[test]
 fn a_flag_can_have_keys_of_its_own() {
-    let flags = ["sample", "config", "--follow", "{tcp: 443}", "--hooks={gained: [/a, 'b, c']}"];
+    let flags =
+        ["sample", "config", "--follow", "{tcp: 443}", "--set=hooks={gained: [/a, 'b, c']}"];
     let (code, text, err) = run(&flags);
     assert_eq!((code, err.as_str()), (0, ""), "{text}");
     let vip = load(&text, &["192.168.0.1"]).expect("sound").vips.remove(0);

@@ -29,7 +29,8 @@ fn a_key_without_effect_is_a_warning_and_a_lone_witness_an_error() {
         "{warnings:?}"
     );
     assert!(
-        warnings[1].contains("gratuitousARP, startAsLeader have no effect any more"),
+        warnings[1]
+            .contains("gratuitousARP: has no effect any more, and neither has startAsLeader"),
         "{warnings:?}"
     );
     let refused = load(
@@ -41,8 +42,6 @@ singleNode: true
         &[],
     );
     assert!(
-        refused
-            .expect_err("a witness alone")
-            .starts_with("f:3: localPeer.witness: is true for all nodes")
+        refused.expect_err("a witness alone").starts_with("f:4: singleNode: all are witnesses")
     );
 }

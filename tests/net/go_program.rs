@@ -92,7 +92,7 @@ fn lease(name: &str) -> String {
 /// Returns true if a Lease decides who has the addresses, according to the process's arguments.
 fn uses_lease(pod: &Process) -> bool {
     let args = std::fs::read_to_string(format!("/proc/{}/cmdline", pod.pid())).expect("it runs");
-    args.contains("--election=lease")
+    args.contains("--set=election=lease")
 }
 
 /// Starts the program like the container of the DaemonSet: `variables` has a line for each one.

@@ -3,33 +3,30 @@
 use super::checks::balancers::BalancerChecker;
 use super::checks::{nodes, vips};
 use super::diagnostics::{
-    ConfigError, ConfigProblem, ConfigWarning, Diagnostics, SectionLocation, format_lines,
+    ConfigError, ConfigProblem, ConfigWarning, Diagnostics, Places, item_path,
 };
 use super::diff::SettingsDigest;
-use super::schema::file::{FileKeys, NodeKeys};
-use super::schema::section::Section;
-use super::tree::{Entry, Place, Value};
-use super::types::{
-    ClusterNode, Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig,
-};
-use super::{file, old, overrides};
+use super::schema::keys::FileKeys;
+use super::schema::{read, short_forms};
+use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
+use super::{file, old, overrides, yaml};
 use kube_vip_common::text::{join_all, join_first};
 use kube_vip_sys::host;
-use kube_vip_yaml as yaml;
 use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
+
+const DEFAULT_LEASE: Duration = Duration::from_secs(2);
+const DEFAULT_KUBERNETES_LEASE: Duration = Duration::from_secs(15);
+const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A valid file. It isn't known yet which of its nodes this machine is.
 #[derive(Clone, Debug, Default)]
 pub struct CheckedFile {
     pub warnings: Vec<ConfigWarning>,
-    /// How to write what the file has in an old spelling.
-    pub hints: Vec<String>,
     fingerprint: u64,
-    pub(super) nodes: Vec<Section<NodeKeys>>,
-    location: SectionLocation,
-    /// `interface` of the file: for addresses and nodes without their own.
-    interface: String,
+    keys: FileKeys,
+    places: Places,
     /// Everything that is the same on all nodes. `resolve` fills in the rest.
     common: Config,
 }
@@ -41,70 +38,86 @@ pub struct ResolvedConfig {
     pub warnings: Vec<ConfigWarning>,
     /// Hash of the text, to find out whether another process has read the same file.
     pub fingerprint: u64,
-    /// The top level of the file.
-    pub(crate) location: SectionLocation,
-    pub(crate) local_location: SectionLocation,
+    pub(crate) places: Places,
+    /// The path of this node's entry.
+    pub(crate) local_path: String,
 }
 
 /// Checks the text of a configuration file. `file` is only used in messages.
 ///
 /// # Errors
-/// All problems at once.
+/// The first invalid value, or else all keys that contradict each other.
 pub fn check_text(
     file: &Path,
     text: &str,
     overrides: &ConfigOverrides,
 ) -> Result<CheckedFile, ConfigError> {
-    let refuse = |problem| ConfigError::new(file, vec![problem]);
-    if let Some(explanation) = file::explain_foreign_file(text) {
-        return Err(refuse(ConfigProblem::new(None, "", explanation)));
-    }
-    let yaml = yaml::parse(text).map_err(|error| refuse(error.into()))?;
-    let (mut root, mut diagnostics) =
-        (Entry::from_yaml(yaml, Place::default(), true), Diagnostics::default());
-    overrides::apply(&mut root, &overrides.values, &mut diagnostics);
-    if matches!(root.value, Value::Empty) {
-        let text = "the file is empty. `kube-vip sample config` prints a configuration to edit";
-        return Err(refuse(ConfigProblem::new(None, "", text)));
-    }
-    let first_is_local = old::translate(&mut root, &mut diagnostics);
-    let keys = Section::read(&root, &mut diagnostics);
-    let checked = keys.map(|keys| check_keys(keys, &mut diagnostics)).unwrap_or_default();
-    let hints = format_lines(std::mem::take(&mut diagnostics.hints), file, "note");
+    let mut diagnostics = Diagnostics::default();
+    let (keys, first_is_local) = read_text(text, overrides, &mut diagnostics)
+        .map_err(|problem| ConfigError::new(file, problem))?;
     let mut common = Config {
         file: file.to_owned(),
         text: text.into(),
-        is_shared: checked.nodes.len() > 1 && !first_is_local,
+        is_shared: keys.nodes.len() > 1 && !first_is_local,
         overrides: overrides.clone(),
         disable_vip: overrides.disable_vip,
-        ..checked.common
+        ..check_keys(&keys, &mut diagnostics)
     };
-    common.digest = SettingsDigest::new(&common, &checked.nodes);
+    common.digest = SettingsDigest::new(&common, &keys.nodes);
+    let places = std::mem::take(&mut diagnostics.places);
     let (warnings, fingerprint) = (diagnostics.finish(file)?, file::text_fingerprint(text));
-    Ok(CheckedFile { warnings, hints, fingerprint, common, ..checked })
+    Ok(CheckedFile { warnings, fingerprint, keys, places, common })
 }
 
-/// Runs all checks that don't depend on this machine.
-fn check_keys(mut file: Section<FileKeys>, diagnostics: &mut Diagnostics) -> CheckedFile {
-    file.config.services = vips::check_services(&file, diagnostics);
-    file.config.holder_choice = nodes::check_holder_choice(&file, diagnostics);
-    match file.config.holder_choice {
+/// Returns the keys, and true if the first of the nodes is this machine.
+fn read_text(
+    text: &str,
+    overrides: &ConfigOverrides,
+    diagnostics: &mut Diagnostics,
+) -> Result<(FileKeys, bool), ConfigProblem> {
+    if let Some(explanation) = file::explain_foreign_file(text) {
+        return Err(ConfigProblem::new(None, "", explanation));
+    }
+    let (mut root, places) = yaml::parse(text)?;
+    diagnostics.places = places;
+    old::normalize(&mut root, diagnostics)?;
+    if root.is_null() || root.is_object() {
+        overrides::apply(&mut root, &overrides.values, diagnostics);
+    }
+    if root.is_null() {
+        let text = "the file is empty. `kube-vip sample config` prints a configuration to edit";
+        return Err(ConfigProblem::new(None, "", text));
+    }
+    short_forms::expand(&mut root, "", diagnostics)?;
+    let first_is_local = old::translate(&mut root, diagnostics)?;
+    Ok((read::read_keys(&root, &diagnostics.places)?, first_is_local))
+}
+
+/// Runs all checks that don't depend on this machine. Returns what is the same on all nodes.
+fn check_keys(keys: &FileKeys, diagnostics: &mut Diagnostics) -> Config {
+    let mut config = Config {
+        holder_choice: nodes::check_holder_choice(keys, diagnostics),
+        services: keys.services.clone(),
+        kubeconfig: keys.kubeconfig.clone(),
+        lease: keys.lease.unwrap_or(DEFAULT_LEASE),
+        kubernetes_lease: keys.kubernetes_lease.unwrap_or(DEFAULT_KUBERNETES_LEASE),
+        drain_timeout: keys.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT),
+        page: keys.page,
+        secret_file: keys.secret_file.clone(),
+        user: keys.user.clone(),
+        ..Config::default()
+    };
+    match config.holder_choice {
         HolderChoice::ListedNodes | HolderChoice::SingleNode => {
-            nodes::check_nodes(&file, diagnostics)
+            nodes::check_nodes(&keys.nodes, diagnostics)
         }
         HolderChoice::FoundNodes(_) | HolderChoice::Lease => {
-            nodes::check_kubernetes(&mut file, diagnostics)
+            nodes::check_kubernetes(keys, &mut config, diagnostics)
         }
     }
-    let vips = vips::check_vips(&file, diagnostics);
-    let balancers = BalancerChecker { file: &file, diagnostics }.check_all();
-    CheckedFile {
-        nodes: file.nodes.clone(),
-        location: file.location.clone(),
-        interface: file.settings.interface.clone(),
-        common: Config { vips, balancers, ..file.config.clone() },
-        ..CheckedFile::default()
-    }
+    config.vips = vips::check_vips(keys, &config, diagnostics);
+    config.balancers = BalancerChecker { file: keys, diagnostics }.check_all();
+    config
 }
 
 impl CheckedFile {
@@ -119,7 +132,7 @@ impl CheckedFile {
     /// Returns the configuration of this node if its id is known. Its address may be missing at the
     /// moment.
     pub(super) fn resolve_node(&self, id: &str) -> Result<ResolvedConfig, ConfigError> {
-        let node = self.nodes.iter().find(|node| node.id == id);
+        let node = self.keys.nodes.iter().find(|node| node.id == id);
         let address = node.and_then(|node| node.ip());
         self.resolve_with_addresses(address.as_slice())
     }
@@ -131,7 +144,7 @@ impl CheckedFile {
             resolved.config.find_nodes();
         }
         if resolved.config.witness {
-            resolved.use_home_directory();
+            resolved.use_home_directory(self.keys.state_dir.is_some());
         }
         Ok(resolved)
     }
@@ -153,53 +166,48 @@ impl CheckedFile {
     ) -> Result<ResolvedConfig, ConfigError> {
         let index = self
             .find_local_node(own_addresses)
-            .map_err(|problem| ConfigError::new(&self.common.file, vec![problem]))?;
-        let (mut config, mut local_location) = (self.common.clone(), SectionLocation::default());
-        let mut interface = &self.interface;
-        config.weight = 1;
-        if let Some(node) = index.and_then(|n| self.nodes.get(n)) {
-            config.local = ClusterNode::from(&**node);
-            (config.witness, config.weight) = (node.witness, node.weight as u8); // at most 100
-            local_location = node.location.clone();
-            interface = Some(&node.interface).filter(|name| !name.is_empty()).unwrap_or(interface);
+            .map_err(|problem| ConfigError::new(&self.common.file, problem))?;
+        let (mut config, node) = (self.common.clone(), index.map(|n| &self.keys.nodes[n]));
+        if let Some(node) = node {
+            (config.local, config.witness) = (node.into(), node.witness);
         }
-        config.interface.clone_from(interface);
+        config.weight = node.map_or(1, |node| node.weight);
+        let interface = node.and_then(|node| node.interface.clone());
+        config.interface = interface.or(self.keys.interface.clone()).unwrap_or_default();
         for vip in config.vips.iter_mut().filter(|vip| vip.interface.is_empty()) {
-            vip.interface.clone_from(interface);
+            vip.interface.clone_from(&config.interface);
         }
         if config.witness {
             // A witness only needs the port for other nodes.
             config.balancers.clear();
         }
-        let others = self.nodes.iter().enumerate().filter(|(n, _)| Some(*n) != index);
-        config.remotes = others.map(|(_, node)| ClusterNode::from(&**node)).collect();
+        let others = self.keys.nodes.iter().enumerate().filter(|(n, _)| Some(*n) != index);
+        config.remotes = others.map(|(_, node)| node.into()).collect();
         let id = &config.local.id;
-        if !self.location.has("stateDir") {
-            config.state_dir = match state_directory {
-                Some(dir) if dir.file_name().is_some_and(|name| name == id.as_str()) => {
-                    dir.to_owned()
-                }
-                Some(dir) => dir.join(id),
-                None => Path::new(STATE_ROOT).join(id),
-            };
-        }
+        config.state_dir = match (&self.keys.state_dir, state_directory) {
+            (Some(dir), _) => dir.clone(),
+            (None, Some(dir)) if dir.ends_with(id) => dir.to_owned(),
+            (None, Some(dir)) => dir.join(id),
+            (None, None) => Path::new(STATE_ROOT).join(id),
+        };
         config.control_socket = Path::new(RUNTIME_DIR).join(format!("{id}.sock"));
         Ok(ResolvedConfig {
             config,
             warnings: self.warnings.clone(),
             fingerprint: self.fingerprint,
-            location: self.location.clone(),
-            local_location,
+            places: self.places.clone(),
+            local_path: item_path("nodes", index.unwrap_or_default()),
         })
     }
 
     fn find_local_node(&self, own_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
         if !self.common.is_shared {
-            return Ok(self.nodes.first().map(|_| 0));
+            return Ok(self.keys.nodes.first().map(|_| 0));
         }
-        let is_local =
-            |n: &usize| self.nodes[*n].ip().is_some_and(|address| own_addresses.contains(&address));
-        let matches: Vec<usize> = (0..self.nodes.len()).filter(is_local).collect();
+        let is_local = |n: &usize| {
+            self.keys.nodes[*n].ip().is_some_and(|address| own_addresses.contains(&address))
+        };
+        let matches: Vec<usize> = (0..self.keys.nodes.len()).filter(is_local).collect();
         let text = match matches[..] {
             [index] => return Ok(Some(index)),
             [] => {
@@ -211,16 +219,16 @@ impl CheckedFile {
             _ => {
                 format!(
                     "this machine has the addresses of several nodes: {}. Each node needs its own machine",
-                    join_all(matches.iter().map(|n| &self.nodes[*n].id))
+                    join_all(matches.iter().map(|n| &self.keys.nodes[*n].id))
                 )
             }
         };
-        Err(ConfigProblem::at(&self.location.place_of("nodes"), text))
+        Err(self.places.problem("nodes", text))
     }
 
     /// Describes the configuration in one line, for `kube-vip check`.
     pub fn summarize(&self) -> String {
-        let nodes: Vec<&str> = self.nodes.iter().map(|n| n.id.as_str()).collect();
+        let nodes: Vec<&str> = self.keys.nodes.iter().map(|n| n.id.as_str()).collect();
         let nodes = match self.common.holder_choice {
             HolderChoice::FoundNodes(_) | HolderChoice::Lease => "nodes from Kubernetes".to_owned(),
             HolderChoice::SingleNode => format!("one node, {}", nodes.join(", ")),
@@ -258,8 +266,8 @@ impl ResolvedConfig {
 
     /// Any user may run a witness. If this one can't write to the usual directories, the files go
     /// into their home directory.
-    fn use_home_directory(&mut self) {
-        let Self { config, location, .. } = self;
+    fn use_home_directory(&mut self, has_state_dir: bool) {
+        let config = &mut self.config;
         let Some(home) = host::user_state_directory().map(|home| home.join(&config.local.id))
         else {
             return;
@@ -267,7 +275,7 @@ impl ResolvedConfig {
         if !host::can_write(&config.control_socket) {
             config.control_socket = home.join("control.sock");
         }
-        if !location.has("stateDir") && !host::can_write(&config.state_dir) {
+        if !has_state_dir && !host::can_write(&config.state_dir) {
             config.state_dir = home;
         }
     }

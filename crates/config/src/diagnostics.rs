@@ -1,7 +1,9 @@
-//! Problems and warnings about a configuration, and the location of each section.
+//! Problems and warnings about a configuration, and where the user wrote each key.
+//!
+//! A key is named by its path, like `loadBalancers[0].backends[1]`. The whole file has the empty path.
 
-use crate::tree::Place;
-use kube_vip_yaml::YamlError;
+use kube_vip_common::text::printable_value;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -28,56 +30,92 @@ impl From<InvalidValue> for String {
     }
 }
 
-/// Maximum number of problems to print. A file with more is probably not a configuration.
-const MAX_PRINTED_PROBLEMS: usize = 100;
+/// Returns the path of a key in the section at `section`.
+pub(crate) fn key_path(section: &str, key: &str) -> String {
+    let dot = if section.is_empty() { "" } else { "." };
+    format!("{section}{dot}{}", printable_value(key))
+}
+
+/// Returns the path of an item in the list at `list`.
+pub(crate) fn item_path(list: &str, index: usize) -> String {
+    format!("{list}[{index}]")
+}
+
+/// Where the user wrote each key, so that messages can name it as it was written.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Places {
+    lines: BTreeMap<String, u64>,
+    /// The old and the new path of everything that was rewritten, in that order.
+    moves: Vec<(String, String)>,
+}
+
+impl Places {
+    pub(crate) fn set_line(&mut self, path: &str, line: u64) {
+        self.lines.insert(path.to_owned(), line);
+    }
+
+    /// Records that the value at `to` came from the path, flag or variable `from`.
+    pub(crate) fn record_move(&mut self, from: &str, to: &str) {
+        self.moves.push((from.to_owned(), to.to_owned()));
+    }
+
+    /// Returns the line of a key, and its path as it was written. A missing key is on the line of
+    /// its section. Flags and variables have no line.
+    fn find(&self, path: &str) -> (Option<u64>, String) {
+        let mut path = path.to_owned();
+        for (from, to) in self.moves.iter().rev() {
+            if ancestors(&path).any(|ancestor| ancestor == to) {
+                path.replace_range(..to.len(), from);
+            }
+        }
+        let line = ancestors(&path).find_map(|ancestor| self.lines.get(ancestor));
+        (line.copied(), path)
+    }
+
+    /// Names a key for a sentence: `nodes[1] (line 3)`.
+    pub(crate) fn describe(&self, path: &str) -> String {
+        match self.find(path) {
+            (Some(line), path) => format!("{path} (line {line})"),
+            (None, path) => path,
+        }
+    }
+
+    pub(crate) fn problem(&self, path: &str, text: impl Into<String>) -> ConfigProblem {
+        let (line, key) = self.find(path);
+        ConfigProblem::new(line, key, text)
+    }
+}
+
+/// Returns the path itself, and those of the lists and sections that contain it.
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(path), |path| Some(&path[..path.rfind(['.', '['])?]))
+}
 
 /// A problem in a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigProblem {
-    /// Line in the file, starting at 1. `None` if the problem isn't on a certain line.
-    pub line: Option<u32>,
-    /// Column, starting at 1. Only set for syntax errors.
-    pub column: Option<u32>,
-    /// Path of the key, e.g. `loadBalancers[0].backends[1]`. Empty for syntax errors.
-    pub key: String,
+pub(crate) struct ConfigProblem {
+    /// Starts at 1. `None` if the problem isn't on a certain line.
+    pub(crate) line: Option<u64>,
+    /// Empty for syntax errors.
+    pub(crate) key: String,
     /// The value, what is wrong with it, and how to fix it.
-    pub text: String,
+    pub(crate) text: String,
     /// True if kube-vip lacks a privilege. The exit code is then 77 instead of 78.
-    pub is_missing_privilege: bool,
-}
-
-impl From<YamlError> for ConfigProblem {
-    fn from(error: YamlError) -> Self {
-        Self::syntax(error.line, error.column, error.reason)
-    }
+    pub(crate) is_missing_privilege: bool,
 }
 
 impl ConfigProblem {
-    /// Creates a problem with a key.
-    pub(crate) fn new(line: Option<u32>, key: impl Into<String>, text: impl Into<String>) -> Self {
-        Self { line, column: None, key: key.into(), text: text.into(), is_missing_privilege: false }
+    pub(crate) fn new(line: Option<u64>, key: impl Into<String>, text: impl Into<String>) -> Self {
+        Self { line, key: key.into(), text: text.into(), is_missing_privilege: false }
     }
 
-    pub(crate) fn at(place: &Place, text: impl Into<String>) -> Self {
-        Self::new(place.line, &*place.path, text)
-    }
-
-    /// Creates a syntax error. 0 means that the line or column isn't known.
-    pub(crate) fn syntax(line: u32, column: u32, text: impl Into<String>) -> Self {
-        let known = |n: u32| (n > 0).then_some(n);
-        Self { column: known(column), ..Self::new(known(line), "", text) }
-    }
-
-    /// Formats the problem as `file:line:column: severity: key: text`.
+    /// Formats the problem as `file:line: severity: key: text`.
     fn format_line(&self, file: &Path, severity: &str) -> String {
         let name = if file.as_os_str().is_empty() { Path::new("kube-vip") } else { file };
-        let position =
-            [self.line, self.column].into_iter().flatten().map(|number| format!("{number}:"));
-        let labels = [severity, &self.key]
-            .into_iter()
-            .filter(|label| !label.is_empty())
-            .map(|label| format!(" {label}:"));
-        format!("{}:{} {}", name.display(), position.chain(labels).collect::<String>(), self.text)
+        let line = self.line.map(|line| format!("{line}:")).unwrap_or_default();
+        let labels = [severity, &self.key].into_iter().filter(|label| !label.is_empty());
+        let labels: String = labels.map(|label| format!(" {label}:")).collect();
+        format!("{}:{line}{labels} {}", name.display(), self.text)
     }
 }
 
@@ -88,16 +126,9 @@ pub struct ConfigError {
     problems: Vec<ConfigProblem>,
 }
 
-/// Sorts by line, with those that have no line at the end.
-fn sort_by_place(problems: &mut [ConfigProblem]) {
-    problems.sort_by_key(|p| (p.line.unwrap_or(u32::MAX), p.column));
-}
-
 impl ConfigError {
-    /// There must be at least one problem.
-    pub(crate) fn new(file: &Path, mut problems: Vec<ConfigProblem>) -> Self {
-        sort_by_place(&mut problems);
-        Self { file: file.to_owned(), problems }
+    pub(crate) fn new(file: &Path, problem: ConfigProblem) -> Self {
+        Self { file: file.to_owned(), problems: vec![problem] }
     }
 
     /// Returns true if missing privileges are the only problems.
@@ -110,130 +141,43 @@ impl std::error::Error for ConfigError {}
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let lines: Vec<String> = self
-            .problems
-            .iter()
-            .take(MAX_PRINTED_PROBLEMS)
-            .map(|problem| problem.format_line(&self.file, ""))
-            .collect();
-        f.write_str(&lines.join("\n"))?;
-        match self.problems.len().saturating_sub(MAX_PRINTED_PROBLEMS) {
-            0 => Ok(()),
-            count => write!(f, "\n{}: … and at least {count} more problems", self.file.display()),
-        }
+        f.write_str(&format_lines(&self.problems, &self.file, "").join("\n"))
     }
 }
 
 /// A formatted warning: the configuration works, but probably not as intended.
 pub type ConfigWarning = String;
 
-/// Maximum number of problems to collect. A file with more is probably not a configuration.
-const MAX_CONFIG_PROBLEMS: usize = 1000;
-
-/// Where a section is in the file, and which keys it has.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SectionLocation {
-    pub(crate) place: Place,
-    /// The keys in the file: name, place, and true if the value is valid. Invalid values were
-    /// already reported, so nothing else reports these keys as missing.
-    pub(crate) keys: Vec<(&'static str, Place, bool)>,
-}
-
-impl SectionLocation {
-    /// Returns where a key is. A missing one is on the section's line.
-    pub(crate) fn place_of(&self, name: &str) -> Place {
-        let found = self.keys.iter().find(|(key, ..)| *key == name);
-        found.map_or_else(|| self.place.of_key(name), |(_, place, _)| place.clone())
-    }
-
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.keys.iter().any(|(key, ..)| *key == name)
-    }
-
-    pub(crate) fn has_valid(&self, name: &str) -> bool {
-        self.keys.iter().any(|(key, _, is_valid)| *key == name && *is_valid)
-    }
-}
+/// Maximum number of problems, and of warnings. More wouldn't help anybody.
+const MAX_PROBLEMS: usize = 100;
 
 /// Collects problems, which prevent a start, and warnings, which don't.
 #[derive(Debug, Default)]
 pub(crate) struct Diagnostics {
+    pub(crate) places: Places,
     pub(crate) problems: Vec<ConfigProblem>,
     pub(crate) warnings: Vec<ConfigProblem>,
-    /// How to write something that has an old spelling.
-    pub(crate) hints: Vec<ConfigProblem>,
 }
 
 impl Diagnostics {
-    /// Returns true if there are so many problems that more wouldn't help anybody.
-    pub(crate) fn is_full(&self) -> bool {
-        self.problems.len() >= MAX_CONFIG_PROBLEMS
+    pub(crate) fn new(places: Places) -> Self {
+        Self { places, ..Self::default() }
     }
 
-    pub(crate) fn add_problem_at(&mut self, place: &Place, text: impl Into<String>) {
-        let problem = ConfigProblem::at(place, text);
-        if !self.is_full() && self.problems.last() != Some(&problem) {
-            self.problems.push(problem);
+    pub(crate) fn add_problem(&mut self, path: &str, text: impl Into<String>) {
+        if self.problems.len() < MAX_PROBLEMS {
+            self.problems.push(self.places.problem(path, text));
         }
     }
 
-    pub(crate) fn add_problem(
-        &mut self,
-        location: &SectionLocation,
-        key: &str,
-        text: impl Into<String>,
-    ) {
-        self.add_problem_at(&location.place_of(key), text);
-    }
-
-    /// Adds a problem that is caused by a missing privilege.
     pub(crate) fn add_missing_privilege(&mut self, text: String) {
-        self.problems.push(ConfigProblem {
-            is_missing_privilege: true,
-            ..ConfigProblem::new(None, "", text)
-        });
+        let problem = ConfigProblem::new(None, "", text);
+        self.problems.push(ConfigProblem { is_missing_privilege: true, ..problem });
     }
 
-    pub(crate) fn add_warning_at(&mut self, place: &Place, text: impl Into<String>) {
-        if self.warnings.len() < MAX_CONFIG_PROBLEMS {
-            self.warnings.push(ConfigProblem::at(place, text));
-        }
-    }
-
-    pub(crate) fn add_warning(
-        &mut self,
-        location: &SectionLocation,
-        key: &str,
-        text: impl Into<String>,
-    ) {
-        self.add_warning_at(&location.place_of(key), text);
-    }
-
-    /// Adds a hint, unless the same one was given for another place.
-    pub(crate) fn add_hint(&mut self, place: &Place, text: &str) {
-        if self.hints.len() < MAX_PRINTED_PROBLEMS && self.hints.iter().all(|it| it.text != text) {
-            self.hints.push(ConfigProblem::at(place, text));
-        }
-    }
-
-    /// Adds a problem if a key is missing. `advice` says what to write.
-    pub(crate) fn require_key(&mut self, location: &SectionLocation, key: &str, advice: &str) {
-        if !location.has(key) {
-            self.add_problem(location, key, format!("missing; {advice}"));
-        }
-    }
-
-    /// Like [`Self::require_key`] for a list, which also counts as missing if it is empty.
-    pub(crate) fn require_items<T>(
-        &mut self,
-        items: &[T],
-        location: &SectionLocation,
-        key: &str,
-        advice: &str,
-    ) {
-        self.require_key(location, key, advice);
-        if items.is_empty() && location.has_valid(key) {
-            self.add_problem(location, key, format!("is empty; {advice}"));
+    pub(crate) fn add_warning(&mut self, path: &str, text: impl Into<String>) {
+        if self.warnings.len() < MAX_PROBLEMS {
+            self.warnings.push(self.places.problem(path, text));
         }
     }
 
@@ -243,36 +187,15 @@ impl Diagnostics {
     /// All problems.
     pub(crate) fn finish(self, file: &Path) -> Result<Vec<ConfigWarning>, ConfigError> {
         match self.problems.is_empty() {
-            true => Ok(format_lines(self.warnings, file, "warning")),
-            false => Err(ConfigError::new(file, self.problems)),
+            true => Ok(format_lines(&self.warnings, file, "warning")),
+            false => Err(ConfigError { file: file.to_owned(), problems: self.problems }),
         }
     }
 }
 
-/// Formats one line for each, in the order of the file.
-pub(crate) fn format_lines(
-    mut all: Vec<ConfigProblem>,
-    file: &Path,
-    severity: &str,
-) -> Vec<String> {
-    sort_by_place(&mut all);
-    all.iter().map(|problem| problem.format_line(file, severity)).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sorted_by_line_with_the_whole_file_last() {
-        let list = vec![
-            ConfigProblem::new(None, "vip", "missing"),
-            ConfigProblem::new(Some(3), "a", "x"),
-            ConfigProblem::syntax(2, 5, "y"),
-        ];
-        assert_eq!(
-            ConfigError::new(Path::new("f"), list).to_string(),
-            "f:2:5: y\nf:3: a: x\nf: vip: missing"
-        );
-    }
+/// Formats one line for each, in the order of the file. Those that have no line come last.
+fn format_lines(problems: &[ConfigProblem], file: &Path, severity: &str) -> Vec<String> {
+    let mut sorted: Vec<_> = problems.iter().collect();
+    sorted.sort_by_key(|problem| problem.line.unwrap_or(u64::MAX));
+    sorted.iter().map(|problem| problem.format_line(file, severity)).collect()
 }

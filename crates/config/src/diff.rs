@@ -1,8 +1,7 @@
 //! Compares two configurations: the running one with a new one, or those of two nodes.
 
 use super::file::text_fingerprint;
-use super::schema::file::NodeKeys;
-use super::schema::section::Section;
+use super::schema::keys::NodeKeys;
 use super::types::{Config, VipConfig};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +32,7 @@ pub enum RefusedChange {
 }
 
 impl SettingsDigest {
-    pub(crate) fn new(config: &Config, nodes: &[Section<NodeKeys>]) -> Self {
+    pub(crate) fn new(config: &Config, nodes: &[NodeKeys]) -> Self {
         let of_nodes = |value: fn(&NodeKeys) -> u64| {
             let values = nodes.iter().map(|node| (&node.id, value(node)));
             hash_set(values.filter(|(_, value)| *value != 0))

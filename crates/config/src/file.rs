@@ -50,29 +50,12 @@ pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
 }
 
 fn decode_text(bytes: Vec<u8>) -> Result<String, ConfigProblem> {
-    if bytes.starts_with(&[0xFF, 0xFE]) || bytes.starts_with(&[0xFE, 0xFF]) {
-        return Err(file_problem("is encoded as UTF-16. Save it as UTF-8"));
+    let is_text = |line: &[u8]| !line.contains(&0) && str::from_utf8(line).is_ok();
+    if let Some(n) = bytes.split(|byte| *byte == b'\n').position(|line| !is_text(line)) {
+        let text = "is not text in UTF-8 here. Save the file as UTF-8";
+        return Err(ConfigProblem::new(Some(n as u64 + 1), "", text));
     }
-    if let Some(at) = bytes.iter().position(|b| *b == 0) {
-        return Err(ConfigProblem::syntax(
-            line_number(&bytes, at),
-            0,
-            "has a NUL byte here, so it isn't a text file. Create it again",
-        ));
-    }
-    String::from_utf8(bytes).map_err(|e| {
-        let at = e.utf8_error().valid_up_to();
-        ConfigProblem::syntax(
-            line_number(e.as_bytes(), at),
-            0,
-            "is not valid UTF-8 here. Save the file as UTF-8",
-        )
-    })
-}
-
-fn line_number(bytes: &[u8], at: usize) -> u32 {
-    let before = bytes[..at].iter().filter(|b| **b == b'\n').count();
-    u32::try_from(before).unwrap_or(u32::MAX - 1) + 1
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn read_problem(error: &std::io::Error) -> ConfigProblem {
@@ -90,30 +73,4 @@ fn read_problem(error: &std::io::Error) -> ConfigProblem {
 
 fn file_problem(text: impl Into<String>) -> ConfigProblem {
     ConfigProblem::new(None, "", text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn explains_files_that_are_not_text() {
-        for (bytes, expected) in
-            [(&b"\xFF\xFEv\0"[..], "UTF-16"), (b"a\nb\0", "NUL"), (b"a: \xE4\n", "not valid UTF-8")]
-        {
-            let problem = decode_text(bytes.to_vec()).expect_err(expected);
-            assert!(problem.text.contains(expected), "{problem:?}");
-        }
-        assert_eq!(decode_text(b"a\nb\0".to_vec()).map_err(|p| p.line), Err(Some(2)));
-    }
-
-    #[test]
-    fn explains_files_that_cannot_be_read() {
-        let missing = read(Path::new("/nonexistent/config.yaml")).expect_err("missing");
-        assert!(missing.text.contains("sample config"), "{missing:?}");
-        let directory = read(Path::new("/")).expect_err("a directory");
-        assert!(directory.text.contains("the path of the file in it"), "{directory:?}");
-        let endless = read(Path::new("/dev/zero")).expect_err("endless");
-        assert!(endless.text.contains("1 MiB"), "{endless:?}");
-    }
 }

@@ -1,10 +1,11 @@
 //! Reads and checks the configuration.
 //!
 //! ```text
-//! text, flags ─▶ tree ─ old, schema ─▶ values ─ checks ─▶ CheckedFile ─ resolve ─▶ this node's Config
+//! text, flags ─ yaml, old, schema ─▶ keys ─ checks ─▶ CheckedFile ─ resolve ─▶ this node's Config
 //! ```
 //!
-//! All problems are reported together, each with its line and how to fix it. A [`CheckedFile`] is
+//! The first invalid value is reported, or else all keys that contradict each other, each with its
+//! line and how to fix it. A [`CheckedFile`] is
 //! valid on its own and the same on every machine; [`CheckedFile::resolve_here`] finds out which of
 //! its nodes this machine is. `preflight` checks whether this machine can run it.
 
@@ -20,33 +21,31 @@ mod overrides; // values from command-line flags and environment variables
 pub mod preflight; // checks whether this machine can run a configuration
 mod sample; // writes a file with the values of flags
 mod schema; // all keys, with their descriptions
-mod tree; // the values as the user wrote them, with their places
 mod types; // the checked configuration, as the rest of the program uses it
+mod yaml; // parses YAML
 
 pub use checked_file::{CheckedFile, ResolvedConfig, check_text};
 pub use checks::vips::MAX_VIPS;
 pub(crate) use diagnostics::Diagnostics;
 pub use diagnostics::{ConfigError, ConfigWarning, InvalidValue};
 pub use last_config::LastConfig;
-pub use old::flags::read_environment;
-pub use overrides::{find_flag, key_flags};
 pub use sample::{quote_yaml, render_file, render_sample};
+pub use schema::keys::Hooks;
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, FollowConfig,
-    HealthCheck, HealthCheckKind, HolderChoice, Hooks, KeyOverride, ListenKey, MAX_LEASE,
-    PreferredNodes, ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT, VipConfig,
-    VoterNames,
+    HealthCheck, HealthCheckKind, HolderChoice, KeyOverride, ListenKey, MAX_LEASE, PreferredNodes,
+    ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT, VipConfig, VoterNames,
 };
 
+use kube_vip_holds::NodeId;
 use std::path::Path;
 
 /// Checks of single values, for programs that write a configuration. An error message continues a
 /// sentence that starts with the value.
 pub mod values {
-    pub use crate::schema::balancer::Listen;
-    pub use crate::schema::hosts::{parse_host_address, parse_host_name, parse_vip};
+    pub use crate::schema::hosts::{Listen, parse_host_address, parse_host_name, parse_vip};
     pub use crate::schema::limits::{self, format_duration};
     pub use crate::schema::validators::{
         check_account, check_http_target, check_interface, check_text, check_unit,
@@ -59,7 +58,7 @@ pub mod values {
 /// # Errors
 /// All problems of the file.
 pub fn check_file(path: &Path, overrides: &ConfigOverrides) -> Result<CheckedFile, ConfigError> {
-    let text = file::read(path).map_err(|problem| ConfigError::new(path, vec![problem]))?;
+    let text = file::read(path).map_err(|problem| ConfigError::new(path, problem))?;
     check_text(path, &text, overrides)
 }
 
@@ -74,5 +73,5 @@ pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, 
 
 /// Checks the id of a node. An error message continues a sentence that starts with the id.
 pub fn parse_node_id(text: &str) -> Result<String, String> {
-    schema::validators::check_id(text).map(|()| text.to_owned()).map_err(Into::into)
+    NodeId::new(text).map(|_| text.to_owned()).map_err(|reason| reason.to_string())
 }

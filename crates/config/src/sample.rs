@@ -1,142 +1,74 @@
 //! Writes a configuration file with the values of flags.
 
 use crate::diagnostics::Diagnostics;
-use crate::schema::balancer::BalancerKeys;
-use crate::schema::file::{FileKeys, NodeKeys};
-use crate::schema::key::{Key, Shape};
-use crate::schema::section::{Keys, expanded};
-use crate::tree::{Entry, Value};
+use crate::overrides;
+use crate::schema::short_forms::{LISTS, expand_node};
 use crate::types::KeyOverride;
-use crate::{old, overrides};
 use kube_vip_common::spread::SpreadPort;
-use kube_vip_common::text::{join_all, wrap_line};
+use kube_vip_common::text::join_all;
+use serde_json::{Map, Value};
 
 const FILE_HEADER: &str =
     "# `kube-vip sample config` explains every key. After a change, type `sudo kube-vip reload`.\n";
-const SAMPLE_HEADER: &str = "\
-# Configuration of kube-vip, the same on all nodes. After a change, copy it to each, and type `sudo kube-vip reload` there.
-#   kube-vip check -c config.yaml --here    finds every problem, with its line
-#   kube-vip start -c config.yaml           runs this node
-# All nodes also need the same secret: `kube-vip sample secret /etc/kube-vip/secret` creates it; copy that file.
-";
-/// For required keys without a flag.
-const EXAMPLES: [(&str, &str); 2] = [
-    ("nodes", "server1:192.168.0.1,server2:192.168.0.2,server3:192.168.0.3"),
-    ("vip", "192.168.0.100"),
-];
-const EXAMPLE_BALANCER: &str =
-    "\n#- listen: vip:80\n#  backends: [192.168.0.70:8080, 192.168.0.71:8080]";
+/// A header, and a paragraph for each key. A test writes it from the structs of the keys.
+const SAMPLE: &str = include_str!("../../../configs/config.yaml");
 
 /// Renders a file with nothing but the given values.
 pub fn render_file(overrides: &[KeyOverride]) -> String {
-    let root = collect(overrides);
-    let lines = root.keys().iter().map(|(name, entry)| format_key(name, entry));
-    lines.fold(FILE_HEADER.to_owned(), |text, line| text + &line)
+    format!("{FILE_HEADER}{}", format_keys(overrides))
 }
 
-/// Renders a file to edit, with an explanation of each key. The given values come first, and the
-/// other keys follow as comments.
+/// Renders a file to edit. The given values come first, and the other keys follow with an
+/// explanation.
 pub fn render_sample(overrides: &[KeyOverride]) -> String {
-    let missing = EXAMPLES
-        .iter()
-        .filter(|(name, _)| !overrides.iter().any(|it| it.sets(name) && it.value != "false"));
-    let examples = missing.map(|(name, value)| KeyOverride {
-        source: format!("--{name}"),
-        value: (*value).to_owned(),
-    });
-    let root = collect(&examples.chain(overrides.iter().cloned()).collect::<Vec<_>>());
-    let mut file = FileKeys::default();
-    let keys = file.keys();
-    let mut text = SAMPLE_HEADER.to_owned();
-    for (name, entry) in root.keys() {
-        text += &keys.iter().find(|key| key.name == name).map(explain).unwrap_or_default();
-        text += &format_key(name, entry);
+    let is_given = |paragraph: &str| {
+        let line = paragraph.lines().find(|line| !line.starts_with("# "));
+        let key = line.and_then(|line| line.trim_start_matches('#').split(':').next());
+        key.is_some_and(|key| overrides.iter().any(|item| item.sets(key)))
+    };
+    let given = format_keys(overrides);
+    let mut paragraphs: Vec<&str> = SAMPLE.split("\n\n").filter(|it| !is_given(it)).collect();
+    if !given.is_empty() {
+        paragraphs.insert(1, given.trim_end());
     }
-    text += "\n# All other keys, with their defaults.\n";
-    for key in keys.iter().filter(|key| root.get(key.name).is_none()) {
-        let line = match key.name {
-            "loadBalancers" => format!("#{}:{EXAMPLE_BALANCER}", key.name),
-            _ => format!("#{}: {}", key.name, key.field.default),
-        };
-        text += &format!("{}{}\n", explain(key), line.trim_end());
-    }
-    text
+    paragraphs.join("\n\n")
 }
 
-/// Returns the values as a file in the order of the keys, and if possible in today's spelling.
-fn collect(overrides: &[KeyOverride]) -> Entry {
-    let (mut root, mut diagnostics) = (Entry::default(), Diagnostics::default());
-    overrides::apply(&mut root, overrides, &mut diagnostics);
-    let mut translated = root.clone();
-    old::translate(&mut translated, &mut diagnostics);
-    // Invalid values stay as they are, so that a check of the file finds them.
-    if diagnostics.problems.is_empty() && !old::needs_old_keys(&root) {
-        root = translated;
-    }
-    sort_keys(&mut root, &FileKeys::default().keys());
-    for balancer in root.get_mut("loadBalancers").map(Entry::items_mut).unwrap_or_default() {
-        sort_keys(balancer, &BalancerKeys::default().keys());
-    }
-    root
-}
-
-/// Also turns the values of lists into lists, except a single shared address.
-fn sort_keys(section: &mut Entry, keys: &[Key<'_>]) {
-    let Some(entries) = section.keys_mut() else { return };
-    entries.sort_by_key(|(name, _)| keys.iter().position(|key| key.name == name));
-    for (name, entry) in entries {
-        let is_list = keys.iter().any(|key| key.name == name && key.field.shape == Shape::List);
-        let items = entry.items();
-        if is_list && (name != "vip" || items.len() != 1) {
-            entry.value = Value::List(items);
+/// Each key gets a line, and each node.
+fn format_keys(overrides: &[KeyOverride]) -> String {
+    let mut root = Value::Object(Map::new());
+    overrides::apply(&mut root, overrides, &mut Diagnostics::default());
+    let format_node = |node: &str| format!("- {}\n", format_value(&expand_node(node.trim())));
+    let format_key = |(key, value): (&String, &Value)| match value {
+        Value::String(nodes) if key == "nodes" => {
+            format!("nodes:\n{}", nodes.split(',').map(format_node).collect::<String>())
         }
-    }
+        _ => format!("{}\n", format_pair((key, value))),
+    };
+    root.as_object().into_iter().flat_map(sorted).map(format_key).collect()
 }
 
-/// Returns the comment above a key.
-fn explain(key: &Key<'_>) -> String {
-    let more = match key.name {
-        "loadBalancers" => {
-            format!(
-                ". Their keys: {}",
-                join_all(BalancerKeys::default().keys().iter().map(|key| key.name))
-            )
-        }
-        _ if key.field.allowed.is_empty() => String::new(),
-        _ => format!(". Allowed: {}", key.field.allowed),
-    };
-    format!("\n# {}\n", wrap_line(&format!("{}{more}", key.meaning), 116, 0).replace('\n', "\n# "))
+/// Returns the keys of a section, the most important ones first.
+fn sorted(keys: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
+    let is_first = |(key, _): &(&String, _)| ["nodes", "vip", "id", "listen"].contains(&&***key);
+    keys.iter().filter(is_first).chain(keys.iter().filter(move |pair| !is_first(pair)))
 }
 
-/// Formats a key of the top level. Each node gets a line, and each key of a load balancer.
-fn format_key(name: &str, entry: &Entry) -> String {
-    let format_node = |node: &Entry| match node.text().map(NodeKeys::expand) {
-        Some(Ok(keys)) => format!("\n- {}", format_value(&expanded(node, keys))),
-        _ => format!("\n- {}", format_value(node)),
+fn format_pair((key, value): (&String, &Value)) -> String {
+    let value = match value.as_str().filter(|text| text.contains(',') && LISTS.contains(&&**key)) {
+        Some(list) => &list.split(',').map(str::trim).collect(),
+        None => value,
     };
-    let format_balancer = |balancer: &Entry| match balancer.keys() {
-        [] => format!("\n- {}", format_value(balancer)),
-        keys => format!("\n- {}", keys.iter().map(format_pair).collect::<Vec<_>>().join("\n  ")),
-    };
-    let value: String = match name {
-        _ if old::lists_nodes(name) => entry.items().iter().map(format_node).collect(),
-        "loadBalancers" => entry.items().iter().map(format_balancer).collect(),
-        _ => format!(" {}", format_value(entry)),
-    };
-    format!("{name}:{value}\n")
-}
-
-fn format_pair((name, entry): &(String, Entry)) -> String {
-    format!("{}: {}", quote_yaml(name), format_value(entry))
+    format!("{}: {}", quote_yaml(key), format_value(value))
 }
 
 /// Formats a value on one line.
-fn format_value(entry: &Entry) -> String {
-    match &entry.value {
-        Value::Empty | Value::Refused => "null".to_owned(),
-        Value::Text(text) => quote_yaml(text),
-        Value::List(items) => format!("[{}]", join_all(items.iter().map(format_value))),
-        Value::Map(keys) => format!("{{{}}}", join_all(keys.iter().map(format_pair))),
+fn format_value(value: &Value) -> String {
+    match value {
+        Value::String(text) => quote_yaml(text),
+        Value::Array(items) => format!("[{}]", join_all(items.iter().map(format_value))),
+        Value::Object(keys) => format!("{{{}}}", join_all(sorted(keys).map(format_pair))),
+        other => other.to_string(),
     }
 }
 

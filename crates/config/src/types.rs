@@ -1,8 +1,10 @@
 //! The checked configuration. Other parts of the program use it without checking anything again.
 
 use crate::diff::SettingsDigest;
+use crate::schema::keys::Hooks;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::spread::{SpreadPort, SpreadPorts};
+use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -32,6 +34,8 @@ pub struct ConfigOverrides {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyOverride {
     pub source: String,
+    /// Like `vip`, or `loadBalancers.name` for a key of the first load balancer.
+    pub key: String,
     pub value: String,
 }
 
@@ -158,33 +162,6 @@ impl RouterChoice {
 /// Ids of nodes, the best one first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PreferredNodes(pub Vec<String>);
-
-/// Programs, with their arguments, that run when a node gets or loses the address. Empty if there
-/// is none.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hooks {
-    /// Runs before the node gets the address.
-    pub gaining: Vec<String>,
-    /// Runs after the node got the address.
-    pub gained: Vec<String>,
-    /// Runs before the node loses the address.
-    pub losing: Vec<String>,
-    /// Runs after the node lost the address.
-    pub lost: Vec<String>,
-    /// Runs when a fault prevents the node from having the address.
-    pub unable: Vec<String>,
-    /// The user that they run as. `None`: the daemon's user.
-    pub user: Option<String>,
-    /// A program that takes longer is ended.
-    pub timeout: Duration,
-}
-
-impl Default for Hooks {
-    fn default() -> Self {
-        let [gaining, gained, losing, lost, unable] = Default::default();
-        Self { gaining, gained, losing, lost, unable, user: None, timeout: Duration::from_secs(2) }
-    }
-}
 
 /// A program in the configuration, and the section that names it.
 #[derive(Clone, Copy, Debug)]
@@ -393,7 +370,8 @@ pub enum BackendTarget {
 }
 
 /// How to choose the backend of a connection.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub enum BalancePolicy {
     #[default]
     RoundRobin,
@@ -456,7 +434,8 @@ pub enum HealthCheckKind {
 }
 
 /// Versions of the PROXY protocol (HAProxy's proxy-protocol.txt).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub enum ProxyVersion {
     #[default]
     V1,

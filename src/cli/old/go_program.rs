@@ -4,10 +4,11 @@
 //! They are translated into flags of `start`. [`SETTINGS`] lists them all, for this module, the log
 //! and `docs/from-go-kube-vip.md`.
 
+use crate::cli::args::format_flag;
 use crate::cli::files::ADMIN_KUBECONFIG;
+use crate::cli::flags::split_value;
 use crate::cli::{Failure, ProgramExit, print_failure, print_usage_error};
 use kube_vip_common::secret::SECRET_ENV_VAR;
-use kube_vip_config as config;
 use kube_vip_kubernetes::api::{
     ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace,
 };
@@ -120,7 +121,7 @@ fn settings() -> impl Iterator<Item = (&'static str, &'static str, Treatment, &'
 fn parse_flags(args: &[String]) -> (GoValues, Vec<String>) {
     let (mut values, mut other_args, mut rest) = (GoValues::new(), Vec::new(), args.iter());
     while let Some(arg) = rest.next() {
-        let (name, value) = arg.split_once('=').map_or((&arg[..], None), |(n, v)| (n, Some(v)));
+        let (name, value) = split_value(arg);
         let name = name.strip_prefix("--").unwrap_or_default();
         let known =
             settings().find(|(_, flag, ..)| !flag.is_empty() && flag.eq_ignore_ascii_case(name));
@@ -155,7 +156,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
         }
     }
     let mut flags = Vec::new();
-    let mut add = |flag: &str, value: &str| flags.push(format!("--{flag}={value}"));
+    let mut add = |key: &str, value: &str| flags.push(format_flag(key, value));
     let api_port = get("port").unwrap_or(API_PORT);
     let has_vip = is_true("cp_enable") || !is_true("svc_enable");
     if let Some(address) = get("address").or(get("vip_address")).filter(|_| has_vip) {
@@ -175,8 +176,8 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
         add("services", if is_true("svc_enable") { "requested" } else { services });
     }
     if let Some(port) = get("lb_port").filter(|port| is_true("lb_enable") && *port != api_port) {
-        add("lbListen", &format!("vip:{port}"));
-        add("lbBackends", &format!("127.0.0.1:{api_port}"));
+        add("loadBalancers.listen", &format!("vip:{port}"));
+        add("loadBalancers.backends", &format!("127.0.0.1:{api_port}"));
     }
     if let Some(seconds) = get("vip_leaseduration").filter(|text| *text != "0") {
         add("kubernetesLease", &format!("{seconds}s"));
@@ -234,7 +235,7 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     if let Some(file) = kubeconfig {
         flags.push(format!("--kubeconfig={}", file.display()));
     }
-    flags.push("--election=lease".to_owned());
+    flags.push(format_flag("election", "lease"));
     flags.extend(other_args);
     for (variable, _, treatment, text) in settings() {
         let value = values.get(variable).filter(|value| !DEFAULT_VALUES.contains(&value.as_str()));
@@ -245,7 +246,7 @@ pub(super) fn run_manager(args: &[String]) -> ProgramExit {
     for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         let is_known = settings().any(|(variable, ..)| variable == name)
             || name == SECRET_ENV_VAR
-            || config::read_environment().iter().any(|own| own.source == name);
+            || super::SETTINGS.iter().any(|(variable, ..)| *variable == name);
         if !is_known && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             eprintln!("kube-vip: {name} has no effect: this program has nothing like it");
         }
@@ -323,7 +324,7 @@ mod tests {
             ),
             (
                 "--controlplane --enableLoadBalancer --lbPort 8443 --prometheusHTTPServer :2112",
-                "--lbListen=vip:8443 --lbBackends=127.0.0.1:6443 --page=2112",
+                "--set=loadBalancers.listen=vip:8443 --set=loadBalancers.backends=127.0.0.1:6443 --set=page=2112",
             ),
             (
                 "--enableLoadBalancer --lbPort 6443 --namespace kube-system --leaseName=plndr-cp-lock",

@@ -3,9 +3,41 @@
 
 mod go_program; // the flags and environment variables of the Go program of the same name
 
+use super::args::format_flag;
 use super::{Failure, ProgramExit, flags};
 use kube_vip_config::{self as config, ConfigOverrides, KeyOverride, ResolvedConfig};
 use std::path::Path;
+
+/// The settings of 2020: the environment variable, the flag, and the key that they set.
+const SETTINGS: [(&str, &str, &str); 12] = [
+    ("vip_address", "address", "vip"),
+    ("vip_interface", "interface", "interface"),
+    ("vip_localpeer", "localpeer", "localPeer"),
+    ("vip_peers", "remotepeers", "remotePeers"),
+    ("vip_singlenode", "singlenode", "singleNode"),
+    ("vip_addpeerstolb", "addpeersasbackends", "addPeersAsBackends"),
+    ("lb_name", "lbname", "loadBalancers.name"),
+    ("lb_type", "lbtype", "loadBalancers.type"),
+    ("lb_port", "lbport", "loadBalancers.port"),
+    ("lb_bindtovip", "lbbindtovip", "loadBalancers.bindToVip"),
+    ("lb_backendport", "lbbackendport", "loadBalancers.backendPort"),
+    ("lb_backends", "lbbackends", "loadBalancers.backends"),
+];
+/// The flags of 2020 that need no value. Those that aren't in [`SETTINGS`] have no effect any more.
+const SWITCHES: [&str; 5] =
+    ["singlenode", "addpeersasbackends", "lbbindtovip", "arp", "startasleader"];
+
+/// Returns the values from the environment variables of 2020, followed by `flags`, which take
+/// precedence.
+pub(super) fn with_environment(flags: Vec<KeyOverride>) -> Vec<KeyOverride> {
+    let read = |(variable, _, key): (&str, &str, &str)| {
+        let text = std::env::var(variable).ok().filter(|text| !text.is_empty())?;
+        // Ports with a leading zero were common in 2020, and meant decimal numbers.
+        let value = text.parse::<u16>().map_or(text, |number| number.to_string());
+        Some(KeyOverride { source: variable.to_owned(), key: key.to_owned(), value })
+    };
+    SETTINGS.into_iter().filter_map(read).chain(flags).collect()
+}
 
 /// If this is the command of a Pod of the Go program, replaces this process by the `start` that
 /// means the same. Returns the exit code if that fails.
@@ -20,8 +52,37 @@ pub(super) fn run_manager(args: &[String]) -> Option<ProgramExit> {
 /// # Errors
 /// A flag has no value, or this program can't do what the Go program would.
 pub(super) fn translate(args: &[String]) -> Result<Vec<String>, Failure> {
-    let args = flags::normalize_args(&translate_command(args)?)?;
+    let args = translate_command(args)?;
+    if !matches!(as_words(&args)[..], ["start" | "up", ..] | ["sample", "config" | "manifest", ..])
+    {
+        return Ok(flags::normalize_args(&args));
+    }
+    let args = flags::normalize_args(&translate_settings(&args)?);
     Ok(translate_flags(&as_words(&args)))
+}
+
+/// Translates the flags of [`SETTINGS`], and removes those without an effect.
+fn translate_settings(args: &[String]) -> Result<Vec<String>, Failure> {
+    let (mut out, mut rest) = (Vec::new(), args.iter().map(String::as_str).peekable());
+    while let Some(arg) = rest.next() {
+        let (name, value) = flags::split_value(arg.strip_prefix("--").unwrap_or_default());
+        let name = flags::fold_flag_name(name);
+        let key = SETTINGS.iter().find(|(_, flag, _)| *flag == name).map(|(.., key)| key);
+        let value = match SWITCHES.contains(&&*name) {
+            true => value
+                .or_else(|| rest.next_if(|it| ["true", "false"].contains(it)))
+                .unwrap_or("true"),
+            false if key.is_some() => {
+                value.or_else(|| rest.next()).ok_or(format!("{arg} needs a value"))?
+            }
+            false => {
+                out.push(arg.to_owned());
+                continue;
+            }
+        };
+        out.extend(key.map(|key| format_flag(key, value)));
+    }
+    Ok(out)
 }
 
 fn translate_command(args: &[String]) -> Result<Vec<String>, Failure> {
@@ -54,7 +115,7 @@ fn translate_flags(words: &[&str]) -> Vec<String> {
     let translate = |word| match word {
         "-d" | "--disablevip" if is_start => vec!["--never-hold"],
         "-s" if is_start => vec!["--set", "singleNode=true"],
-        "-l" if flags::accepts_key_flags(words) => Vec::new(), // `startAsLeader` has no effect
+        "-l" => Vec::new(), // `startAsLeader` has no effect
         word => vec![word],
     };
     words.iter().copied().flat_map(translate).map(str::to_owned).collect()
@@ -62,7 +123,7 @@ fn translate_flags(words: &[&str]) -> Vec<String> {
 
 /// Reads a file that is only valid for a node that was started with `-s`.
 pub(super) fn load_as_single_node(file: &Path) -> Option<ResolvedConfig> {
-    let values = vec![KeyOverride { source: "--singleNode".to_owned(), value: "true".to_owned() }];
+    let values = vec![KeyOverride::flag("singleNode", "true")];
     config::load(file, &ConfigOverrides { values, ..ConfigOverrides::default() }).ok()
 }
 
@@ -102,7 +163,7 @@ mod tests {
             ("start -dc f", "start --never-hold -c f"),
             ("start -dsl --log=5", "start --never-hold --set singleNode=true --log 5"),
             ("start --singleNode", "start --set singleNode=true"),
-            ("sample config -l --arp false --vip -s", "sample config --set vip=-s"),
+            ("sample config -l --arp false --vip -s", "sample config --vip -s"),
         ] {
             assert_eq!(run(line).as_deref(), Ok(want), "{line}");
         }
@@ -114,13 +175,11 @@ mod tests {
         let line = "kubeadm init --interface eth0 --vip 10.0.0.9 --leaderElection --startAsLeader";
         assert_eq!(
             run(line).as_deref(),
-            Ok(
-                "sample manifest --set vip=10.0.0.9 --set follow=kube-apiserver --set interface=eth0"
-            )
+            Ok("sample manifest --vip 10.0.0.9 --follow kube-apiserver --interface eth0")
         );
         assert_eq!(
             run("manifest daemonset --image x --inCluster --vip=::9").as_deref(),
-            Ok("sample manifest --daemonset --set vip=::9 --set follow=kube-apiserver --image x")
+            Ok("sample manifest --daemonset --vip ::9 --follow kube-apiserver --image x")
         );
         assert_eq!(run("manifest rbac").as_deref(), Ok("sample manifest --rbac"));
         assert_eq!(run("manifest").as_deref(), Ok("sample manifest --help"));

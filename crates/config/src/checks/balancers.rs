@@ -2,12 +2,10 @@
 //! other.
 
 use super::health::build_backend_checks;
-use crate::diagnostics::Diagnostics;
-use crate::schema::balancer::{BalancerKeys, Listen};
-use crate::schema::file::FileKeys;
-use crate::schema::section::Section;
-use crate::tree::Place;
-use crate::types::{BackendConfig, BackendTarget, BalancerConfig, BindAddress};
+use crate::diagnostics::{Diagnostics, item_path, key_path};
+use crate::schema::hosts::Listen;
+use crate::schema::keys::{BackendKeys, BalancerKeys, FileKeys};
+use crate::types::{BackendConfig, BackendTarget, BalancerConfig, BalancerTimeouts, BindAddress};
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::{join_all, printable_value};
 use std::net::IpAddr;
@@ -18,22 +16,23 @@ const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Checks load balancers, and builds their configuration.
 pub(crate) struct BalancerChecker<'a> {
-    pub(crate) file: &'a Section<FileKeys>,
+    pub(crate) file: &'a FileKeys,
     pub(crate) diagnostics: &'a mut Diagnostics,
 }
 
-impl<'a> BalancerChecker<'a> {
+impl BalancerChecker<'_> {
     /// Checks all load balancers. The returned list is only complete if there is no problem.
     pub(crate) fn check_all(mut self) -> Vec<BalancerConfig> {
-        let entries = &self.file.balancers;
+        let entries = &self.file.load_balancers;
         self.check_page_port();
         let mut balancers: Vec<BalancerConfig> = Vec::new();
         for (n, entry) in entries.iter().enumerate() {
-            if let Some(text) = entry.listen.and_then(|it| self.find_conflict(it, &entries[..n])) {
-                self.diagnostics.add_problem(&entry.location, "listen", text);
+            let path = item_path("loadBalancers", n);
+            if let Some(text) = self.find_conflict(entry.listen, &entries[..n]) {
+                self.diagnostics.add_problem(&key_path(&path, "listen"), text);
             }
-            let mut balancer = self.build_balancer(entry);
-            self.assign_name(&mut balancer, &balancers, entry);
+            let mut balancer = self.build_balancer(entry, &path);
+            self.assign_name(&mut balancer, &balancers, &path);
             balancers.push(balancer);
         }
         balancers
@@ -45,15 +44,10 @@ impl<'a> BalancerChecker<'a> {
         &mut self,
         balancer: &mut BalancerConfig,
         earlier: &[BalancerConfig],
-        entry: &Section<BalancerKeys>,
+        path: &str,
     ) {
-        let configured: String = entry
-            .config
-            .name
-            .chars()
-            .map(|c| if c.is_control() { ' ' } else { c })
-            .take(64)
-            .collect();
+        let one_line = balancer.name.chars().map(|c| if c.is_control() { ' ' } else { c });
+        let configured: String = one_line.take(64).collect();
         let prefix = if balancer.udp { "udp" } else { "port" };
         balancer.name = if configured.is_empty() {
             format!("{prefix}-{}", balancer.port)
@@ -69,30 +63,30 @@ impl<'a> BalancerChecker<'a> {
                 printable_value(&configured),
                 printable_value(&balancer.name)
             );
-            self.diagnostics.add_warning(&entry.location, "name", text);
+            self.diagnostics.add_warning(&key_path(path, "name"), text);
         }
     }
 
     fn vips(&self) -> impl Iterator<Item = IpAddr> {
-        self.file.vip.iter().filter_map(|vip| vip.address())
+        self.file.vip.iter().map(|vip| vip.address.addr())
     }
 
     /// Returns the node that listens for the others on this port.
-    fn find_node_with(&self, port: u16) -> Option<&'a Place> {
-        let mut nodes = self.file.nodes.iter();
-        let node = nodes.find(|node| node.address.is_some_and(|address| address.port() == port));
-        node.map(|node| &node.location.place)
+    fn find_node_with(&self, port: u16) -> Option<String> {
+        let mut addresses = self.file.nodes.iter().map(|node| node.address);
+        let n = addresses.position(|address| address.is_some_and(|it| it.port() == port))?;
+        Some(self.diagnostics.places.describe(&item_path("nodes", n)))
     }
 
     /// Returns why a balancer can't listen there.
-    fn find_conflict(&self, listen: Listen, earlier: &[Section<BalancerKeys>]) -> Option<String> {
+    fn find_conflict(&self, listen: Listen, earlier: &[BalancerKeys]) -> Option<String> {
         let Listen { bind, port } = listen;
         let overlaps = |other: Listen| match (bind, other.bind) {
             (BindAddress::Vip(own), BindAddress::Vip(others)) if own != others => false,
             _ => other.port == port,
         };
-        if let Some(other) = earlier.iter().find(|other| other.listen.is_some_and(overlaps)) {
-            let other = &other.location.place;
+        if let Some(n) = earlier.iter().position(|other| overlaps(other.listen)) {
+            let other = self.diagnostics.places.describe(&item_path("loadBalancers", n));
             return Some(format!("port {port} is already used by {other}. Choose another port"));
         }
         match bind {
@@ -108,56 +102,60 @@ impl<'a> BalancerChecker<'a> {
 
     /// The status page needs a port that no node and no TCP balancer uses.
     fn check_page_port(&mut self) {
-        let Some(port) = self.file.config.page.map(|address| address.port()) else { return };
-        let uses_it = |listen: Listen| listen.port == SpreadPort { port, is_udp: false };
-        let balancer = self.file.balancers.iter().find(|it| it.listen.is_some_and(uses_it));
-        if let Some(other) = self.find_node_with(port).or(balancer.map(|it| &it.location.place)) {
+        let Some(port) = self.file.page.map(|address| address.port()) else { return };
+        let uses_it = |it: &BalancerKeys| it.listen.port == SpreadPort { port, is_udp: false };
+        let balancer = self.file.load_balancers.iter().position(uses_it);
+        let balancer =
+            balancer.map(|n| self.diagnostics.places.describe(&item_path("loadBalancers", n)));
+        if let Some(other) = self.find_node_with(port).or(balancer) {
             let text = format!("{port} is already used by {other}. Choose another port");
-            self.diagnostics.add_problem(&self.file.location, "page", text);
+            self.diagnostics.add_problem("page", text);
         }
     }
 
-    fn build_balancer(&mut self, entry: &Section<BalancerKeys>) -> BalancerConfig {
-        let (location, mut balancer) = (&entry.location, entry.config.clone());
-        let advice = "write the port that clients connect to, e.g. `listen: vip:80`";
-        self.diagnostics.require_key(location, "listen", advice);
-        if let Some(Listen { bind, port }) = entry.listen {
-            (balancer.bind, balancer.port, balancer.udp) = (bind, port.port, port.is_udp);
+    fn build_balancer(&mut self, entry: &BalancerKeys, path: &str) -> BalancerConfig {
+        let Listen { bind, port: SpreadPort { port, is_udp } } = entry.listen;
+        if is_udp && entry.send_proxy.is_some() {
+            let text = "works with TCP only. Remove it";
+            self.diagnostics.add_problem(&key_path(path, "sendProxy"), text);
         }
-        if balancer.udp && location.has("sendProxy") {
-            self.diagnostics.add_problem(location, "sendProxy", "works with TCP only. Remove it");
-        }
-        if balancer.udp && !location.has("idleTimeout") {
-            balancer.timeouts.idle = UDP_IDLE_TIMEOUT;
-        }
-        if let Some(keys) = &entry.health_check {
-            balancer.health_checks = build_backend_checks(keys, self.diagnostics);
-        }
-        if balancer.close_when_down && !location.has("healthCheck") {
+        if entry.close_when_down && entry.health_check.is_none() {
             let text = "has no effect without `healthCheck`. Add that, or remove this key";
-            self.diagnostics.add_problem(location, "closeWhenDown", text);
+            self.diagnostics.add_problem(&key_path(path, "closeWhenDown"), text);
         }
-        balancer.backends = self.build_backends(entry, balancer.port);
-        balancer
+        let checks = entry.health_check.as_ref().map(|keys| {
+            build_backend_checks(keys, &key_path(path, "healthCheck"), self.diagnostics)
+        });
+        let usual = BalancerTimeouts::default();
+        let usual_idle = if is_udp { UDP_IDLE_TIMEOUT } else { usual.idle };
+        BalancerConfig {
+            name: entry.name.clone(),
+            udp: is_udp,
+            port,
+            bind,
+            backends: self.build_backends(entry, &key_path(path, "backends")),
+            balance: entry.balance,
+            health_checks: checks.unwrap_or_default(),
+            close_when_down: entry.close_when_down,
+            send_proxy: entry.send_proxy,
+            timeouts: BalancerTimeouts {
+                connect: entry.connect_timeout.unwrap_or(usual.connect),
+                idle: entry.idle_timeout.unwrap_or(usual_idle),
+            },
+        }
     }
 
-    /// Returns the valid backends of a balancer.
-    fn build_backends(&mut self, entry: &Section<BalancerKeys>, port: u16) -> Vec<BackendConfig> {
-        let advice = "list at least one server, e.g. `backends: [192.168.0.70:8080]`";
-        self.diagnostics.require_items(&entry.backends, &entry.location, "backends", advice);
+    fn build_backends(&mut self, entry: &BalancerKeys, path: &str) -> Vec<BackendConfig> {
         let mut backends = Vec::new();
-        for keys in &entry.backends {
-            let advice = "write the backend's IP address or host name";
-            self.diagnostics.require_key(&keys.location, "address", advice);
-            let Some(target) = keys.address.as_ref().map(|it| it.target(port)) else { continue };
-            if entry.listen.is_some_and(|listen| self.is_itself(listen, &target)) {
+        for (n, keys) in entry.backends.iter().enumerate() {
+            let target = keys.address.target(entry.listen.port.port);
+            if self.is_itself(entry.listen, &target) {
                 let text = format!(
                     "{target} is the load balancer itself, so connections would go in circles. Write the address and port of the server behind it"
                 );
-                self.diagnostics.add_problem_at(&keys.location.place, text);
+                self.diagnostics.add_problem(&item_path(path, n), text);
             }
-            let (weight, backup, max_connections) =
-                (keys.weight, keys.backup, keys.max_connections);
+            let BackendKeys { weight, backup, max_connections, .. } = *keys;
             backends.push(BackendConfig { target, weight, backup, max_connections });
         }
         backends

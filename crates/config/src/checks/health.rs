@@ -1,42 +1,36 @@
 //! Builds the checks of `follow` and `healthCheck`.
 
-use crate::diagnostics::Diagnostics;
-use crate::schema::check::{CheckKeys, CheckPace, DEFAULT_STATUS};
-use crate::schema::section::Section;
+use crate::diagnostics::{Diagnostics, key_path};
+use crate::schema::keys::CheckKeys;
 use crate::types::{FollowConfig, HealthCheck, HealthCheckKind};
 use kube_vip_common::url::HttpUrl;
+use std::time::Duration;
 
-/// Keys that only work with certain types of checks, and how to name these in an error. Here, `tls`
-/// stands for tcp with `tls`, and `tcp` only for tcp without it.
-const KEYS_BY_TYPE: [(&str, &[&str], &str); 6] = [
-    ("port", &["dns", "http", "command"], "dns, http or command"),
-    ("status", &["http"], "http"),
-    ("tls", &["tcp", "tls"], "tcp"),
-    ("send", &["tcp"], "tcp, and without `tls`"),
-    ("text", &["tcp", "http"], "http, or with tcp and without `tls`"),
-    ("user", &["command"], "command"),
-];
-
-/// Checks `healthCheck` of a load balancer.
+/// Checks the `healthCheck` of a load balancer, which is at `path`.
 pub(super) fn build_backend_checks(
-    entry: &Section<CheckKeys>,
+    entry: &CheckKeys,
+    path: &str,
     diagnostics: &mut Diagnostics,
 ) -> Vec<HealthCheck> {
-    for key in ["unit", "strict"].into_iter().filter(|key| entry.location.has(key)) {
-        diagnostics.add_problem(&entry.location, key, "works only in `follow`. Remove it");
+    for (key, is_set) in [("unit", entry.unit.is_some()), ("strict", entry.strict)] {
+        if is_set {
+            diagnostics.add_problem(&key_path(path, key), "works only in `follow`. Remove it");
+        }
     }
-    let build = |(_, kind, port)| entry.pace.build(kind, port);
-    list_checks(entry, diagnostics).map(build).collect()
+    check_keys(entry, path, diagnostics);
+    list_checks(entry).map(|(_, kind, port)| build_check(entry, kind, port)).collect()
 }
 
-/// Checks `follow`, of the file or of an address.
+/// Checks the `follow` at `path`, of the file or of an address.
 pub(super) fn build_follow(
-    entry: &Section<CheckKeys>,
+    entry: &CheckKeys,
+    path: &str,
     diagnostics: &mut Diagnostics,
 ) -> FollowConfig {
     if entry.tcp.as_ref().is_some_and(|port| port.0.is_none()) {
-        diagnostics.add_problem(&entry.location, "tcp", "needs a port here. Write e.g. {tcp: 443}");
+        diagnostics.add_problem(&key_path(path, "tcp"), "needs a port here. Write e.g. {tcp: 443}");
     }
+    check_keys(entry, path, diagnostics);
     let build = |(key, kind, port): (_, _, Option<u16>)| {
         let port = match kind {
             HealthCheckKind::Dns(_) => port.or(Some(53)),
@@ -45,20 +39,27 @@ pub(super) fn build_follow(
             HealthCheckKind::Command { .. } => None,
             _ => port,
         };
-        (key, entry.pace.build(kind, port))
+        (key, build_check(entry, kind, port))
     };
-    FollowConfig {
-        checks: list_checks(entry, diagnostics).map(build).collect(),
-        strict: entry.strict,
+    FollowConfig { checks: list_checks(entry).map(build).collect(), strict: entry.strict }
+}
+
+/// With the defaults, a service may restart for 3 s, and one that stays down is found within 8 s.
+fn build_check(entry: &CheckKeys, kind: HealthCheckKind, port: Option<u16>) -> HealthCheck {
+    HealthCheck {
+        kind,
+        port,
+        interval: entry.interval.unwrap_or(Duration::from_secs(2)),
+        timeout: entry.timeout.unwrap_or(Duration::from_secs(1)),
+        rise: entry.rise.unwrap_or(2),
+        fall: entry.fall.unwrap_or(3),
     }
 }
 
 /// Returns each check of the section: its key, what it does, and its port if the file names one.
 fn list_checks(
-    entry: &Section<CheckKeys>,
-    diagnostics: &mut Diagnostics,
-) -> impl Iterator<Item = (&'static str, HealthCheckKind, Option<u16>)> + use<> {
-    check_keys(entry, diagnostics);
+    entry: &CheckKeys,
+) -> impl Iterator<Item = (&'static str, HealthCheckKind, Option<u16>)> {
     // If both types of checks could use `text`, it belongs to `send`, or else to http.
     let (expected, text) = match entry.http.is_none() || !entry.send.is_empty() {
         true => (entry.text.clone(), Vec::new()),
@@ -75,7 +76,7 @@ fn list_checks(
             path: url.map_or(target, |url| url.path).to_owned(),
             host: url.map(|url| url.authority.to_owned()).filter(|host| !host.is_empty()),
             uses_tls: url.is_some_and(|url| url.is_https),
-            status: entry.status.unwrap_or(DEFAULT_STATUS),
+            status: entry.status.unwrap_or((200, 399)),
             text,
         };
         let named = url.filter(|url| url.authority.ends_with(&format!(":{}", url.port)));
@@ -96,36 +97,40 @@ fn list_checks(
 }
 
 /// Reports keys that don't belong to any of the checks, and keys that are missing.
-fn check_keys(entry: &Section<CheckKeys>, diagnostics: &mut Diagnostics) {
-    let location = &entry.location;
-    let has_key = |name: &str| location.has(name);
-    if !["dns", "tcp", "http", "unit", "command"].into_iter().any(has_key) {
+fn check_keys(entry: &CheckKeys, path: &str, diagnostics: &mut Diagnostics) {
+    if list_checks(entry).next().is_none() {
         let text = "doesn't say what to check. Add dns, tcp, http, unit or command";
-        return diagnostics.add_problem_at(&location.place, text);
+        return diagnostics.add_problem(path, text);
     }
-    let has_type = |name: &str| match name {
-        "tls" | "tcp" => has_key("tcp") && entry.tls.is_on == (name == "tls"),
-        _ => has_key(name),
-    };
-    for (key, types, type_text) in KEYS_BY_TYPE {
-        if has_key(key) && !types.iter().copied().any(has_type) {
-            let text = format!("works only with {type_text}. Use that, or remove this key");
-            diagnostics.add_problem(location, key, text);
+    let (has_http, has_command) = (entry.http.is_some(), !entry.command.is_empty());
+    let is_plain_tcp = entry.tcp.is_some() && !entry.tls.is_on;
+    // Each key, whether it is set, whether it works, and with what.
+    for (key, is_set, works, types) in [
+        (
+            "port",
+            entry.port.is_some(),
+            entry.dns.is_some() || has_http || has_command,
+            "dns, http or command",
+        ),
+        ("status", entry.status.is_some(), has_http, "http"),
+        ("tls", entry.tls.is_on, entry.tcp.is_some(), "tcp"),
+        (
+            "send",
+            !entry.send.is_empty(),
+            is_plain_tcp && !entry.text.is_empty(),
+            "tcp and `text`, and without `tls`",
+        ),
+        (
+            "text",
+            !entry.text.is_empty(),
+            is_plain_tcp || has_http,
+            "http, or with tcp and without `tls`",
+        ),
+        ("user", entry.user.is_some(), has_command, "command"),
+    ] {
+        if is_set && !works {
+            let text = format!("works only with {types}. Use that, or remove this key");
+            diagnostics.add_problem(&key_path(path, key), text);
         }
-    }
-    if has_key("command") {
-        let advice = "write the program to run, e.g. `command: /usr/local/bin/check`";
-        diagnostics.require_items(&entry.command, location, "command", advice);
-    }
-    if has_type("tcp") && !entry.send.is_empty() {
-        let advice = "write the text that must come back after `send`";
-        diagnostics.require_items(&entry.text, location, "text", advice);
-    }
-}
-
-impl CheckPace {
-    pub(super) fn build(self, kind: HealthCheckKind, port: Option<u16>) -> HealthCheck {
-        let Self { interval, timeout, rise, fall } = self;
-        HealthCheck { kind, port, interval, timeout, rise, fall }
     }
 }

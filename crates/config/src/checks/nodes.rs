@@ -1,36 +1,29 @@
 //! Checks the nodes, and how they decide who has an address: with heartbeats between them, or with
 //! a Lease in a Kubernetes cluster.
 
-use crate::diagnostics::Diagnostics;
-use crate::schema::file::{Election, FileKeys, NodeKeys};
-use crate::schema::section::Section;
+use crate::diagnostics::{Diagnostics, item_path, key_path};
+use crate::schema::keys::{Election, FileKeys, NodeKeys};
 use crate::schema::validators::BUILT_WITHOUT_KUBERNETES;
-use crate::types::{ClusterNode, HolderChoice, VoterNames};
+use crate::types::{ClusterNode, Config, DEFAULT_NODE_PORT, HolderChoice, VoterNames};
 use kube_vip_sys::host;
 
 /// Finds out who decides which node has an address, and refuses keys that contradict each other.
-pub(crate) fn check_holder_choice(
-    file: &Section<FileKeys>,
-    diagnostics: &mut Diagnostics,
-) -> HolderChoice {
-    let location = &file.location;
-    let is_kubernetes = location.has("kubeconfig") || host::is_pod();
-    let mut settings = file.vip.iter().map(|vip| &vip.settings).chain([&file.settings]);
-    let needs_nodes = location.has("services") || settings.any(|it| !it.spread.is_empty());
+pub(crate) fn check_holder_choice(file: &FileKeys, diagnostics: &mut Diagnostics) -> HolderChoice {
+    let is_kubernetes = file.kubeconfig.is_some() || host::is_pod();
+    let mut spread = file.vip.iter().flat_map(|vip| &vip.spread).chain([&file.spread]);
+    let needs_nodes = file.services.is_some() || spread.any(|ports| !ports.is_empty());
     let mut refuse_lease = |why: &str| {
         if file.election == Election::Lease {
-            diagnostics.add_problem(location, "election", why);
+            diagnostics.add_problem("election", why);
         }
     };
-    if location.has("nodes") {
-        refuse_lease(&format!(
-            "lease can't be combined with {}: listed nodes decide by themselves who has the address. Remove election, or remove the list of nodes to let Kubernetes decide",
-            location.place_of("nodes").path
-        ));
-        return if file.nodes.len() == 1 {
-            HolderChoice::SingleNode
-        } else {
-            HolderChoice::ListedNodes
+    if !file.nodes.is_empty() {
+        refuse_lease(
+            "lease can't be combined with a list of nodes, which decide by themselves who has the address. Remove election, or remove the nodes to let Kubernetes decide",
+        );
+        return match file.nodes.len() {
+            1 => HolderChoice::SingleNode,
+            _ => HolderChoice::ListedNodes,
         };
     }
     if !is_kubernetes {
@@ -46,23 +39,21 @@ pub(crate) fn check_holder_choice(
 }
 
 /// Checks all listed nodes.
-pub(crate) fn check_nodes(file: &Section<FileKeys>, diagnostics: &mut Diagnostics) {
-    let nodes = &file.nodes;
-    let advice = "list all nodes with their id and address, e.g. `nodes: [pi1:192.168.0.1, pi2:192.168.0.2]`";
-    diagnostics.require_items(nodes, &file.location, "nodes", advice);
+pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
+    if nodes.is_empty() {
+        let text = "missing; list all nodes with their id and address, e.g. `nodes: [pi1:192.168.0.1, pi2:192.168.0.2]`";
+        return diagnostics.add_problem("nodes", text);
+    }
     for (n, node) in nodes.iter().enumerate() {
-        let advice = "give each node a unique name, e.g. `id: server1`";
-        diagnostics.require_key(&node.location, "id", advice);
-        if nodes.len() > 1 {
-            let advice =
-                "write the node's own IP address, e.g. `{id: server1, address: 192.168.0.1}`";
-            diagnostics.require_key(&node.location, "address", advice);
+        if nodes.len() > 1 && node.address.is_none() {
+            let text = "has no `address`. Write the node's own one, e.g. `{id: server1, address: 192.168.0.1}`";
+            diagnostics.add_problem(&item_path("nodes", n), text);
         }
         check_duplicate(node, &nodes[..n], diagnostics);
     }
-    if let Some(last) = nodes.last().filter(|_| nodes.iter().all(|node| node.witness)) {
-        let text = "is true for all nodes: nobody would ever have the address. Remove it from at least one node";
-        diagnostics.add_problem(&last.location, "witness", text);
+    if nodes.iter().all(|node| node.witness) {
+        let text = "all are witnesses, so nobody would ever have the address. Remove `witness` from at least one";
+        diagnostics.add_problem("nodes", text);
     }
     // A pair has a tie-breaker.
     if let count @ 3.. = nodes.len()
@@ -73,37 +64,30 @@ pub(crate) fn check_nodes(file: &Section<FileKeys>, diagnostics: &mut Diagnostic
             count / 2 - 1,
             count - 1
         );
-        diagnostics.add_warning(&file.location, "nodes", text);
+        diagnostics.add_warning("nodes", text);
     }
 }
 
 /// Checks that no earlier node has the same id, or the same address and port.
-fn check_duplicate(
-    node: &Section<NodeKeys>,
-    earlier: &[Section<NodeKeys>],
-    diagnostics: &mut Diagnostics,
-) {
-    let same_id = earlier.iter().find(|other| !node.id.is_empty() && other.id == node.id);
-    if let Some(other) = same_id {
-        let is_same = other.address == node.address;
-        let advice = if is_same { "Remove this entry" } else { "Each node needs its own" };
-        let text = format!("{} is also the id of {}. {advice}", node.id, other.location.place);
-        diagnostics.add_problem(&node.location, "id", text);
-    }
-    let Some(address) = node.ip().filter(|_| same_id.is_none()) else { return };
+fn check_duplicate(node: &NodeKeys, earlier: &[NodeKeys], diagnostics: &mut Diagnostics) {
+    let path = |key| key_path(&item_path("nodes", earlier.len()), key);
     let find = |is_same: &dyn Fn(&NodeKeys) -> bool| {
-        let other = earlier.iter().find(|other| is_same(other))?;
-        Some(format!("{address} is also the address of {}", other.location.place))
+        let other = earlier.iter().position(is_same)?;
+        Some(diagnostics.places.describe(&item_path("nodes", other)))
     };
-    if let Some(start) = find(&|other| other.address == node.address) {
-        diagnostics.add_problem(
-            &node.location,
-            "address",
-            format!("{start}. Each node needs its own"),
+    if let Some(other) = find(&|other| other.id == node.id) {
+        let text = format!("{} is also the id of {other}. Each node needs its own", node.id);
+        return diagnostics.add_problem(&path("id"), text);
+    }
+    let Some(ip) = node.ip() else { return };
+    if let Some(other) = find(&|other| other.address == node.address) {
+        let text = format!("{ip} is also the address of {other}. Each node needs its own");
+        diagnostics.add_problem(&path("address"), text);
+    } else if let Some(other) = find(&|other| other.ip() == Some(ip) && !ip.is_loopback()) {
+        let text = format!(
+            "{ip} is also the address of {other}. If that machine fails, both nodes are lost"
         );
-    } else if let Some(start) = find(&|other| other.ip() == node.ip() && !address.is_loopback()) {
-        let text = format!("{start}. If that machine fails, both nodes are lost");
-        diagnostics.add_warning(&node.location, "address", text);
+        diagnostics.add_warning(&path("address"), text);
     }
 }
 
@@ -115,27 +99,28 @@ impl From<&NodeKeys> for ClusterNode {
 }
 
 /// Checks a file without a list of nodes, and fills in this node's name and port.
-pub(crate) fn check_kubernetes(file: &mut Section<FileKeys>, diagnostics: &mut Diagnostics) {
-    let location = &file.location;
+pub(crate) fn check_kubernetes(
+    file: &FileKeys,
+    config: &mut Config,
+    diagnostics: &mut Diagnostics,
+) {
     if !kube_vip_kubernetes::ENABLED {
-        let key = if location.has("kubeconfig") { "kubeconfig" } else { "nodes" };
+        let key = if file.kubeconfig.is_some() { "kubeconfig" } else { "nodes" };
         let text = format!("{BUILT_WITHOUT_KUBERNETES}. Or list the nodes in `nodes`");
-        return diagnostics.add_problem(location, key, text);
+        return diagnostics.add_problem(key, text);
     }
-    if file.config.kubernetes_lease.subsec_nanos() > 0 {
-        diagnostics.add_problem(location, "kubernetesLease", "must be whole seconds, e.g. 5s");
+    if config.kubernetes_lease.subsec_nanos() > 0 {
+        diagnostics.add_problem("kubernetesLease", "must be whole seconds, e.g. 5s");
     }
-    if file.config.holder_choice == HolderChoice::Lease && location.has("lease") {
+    if config.holder_choice == HolderChoice::Lease && file.lease.is_some() {
         let text = "has no effect on a Lease in Kubernetes. Set kubernetesLease, or list the nodes in `nodes`";
-        diagnostics.add_warning(location, "lease", text);
+        diagnostics.add_warning("lease", text);
     }
-    let sections = file.vip.iter().map(|vip| &vip.location).chain([location]);
-    for location in sections.filter(|it| it.has("prefer")) {
+    if !file.prefer.is_empty() || file.vip.iter().any(|vip| !vip.prefer.is_empty()) {
         let text =
             "has no effect on a Lease: the first node that asks gets it. List the nodes in `nodes`";
-        diagnostics.add_warning(location, "prefer", text);
+        diagnostics.add_warning("prefer", text);
     }
-    let port = file.cluster_port;
-    file.config.local.address.set_port(port);
-    file.config.local.id = host::node_name();
+    config.local.address.set_port(file.cluster_port.unwrap_or(DEFAULT_NODE_PORT));
+    config.local.id = host::node_name();
 }

@@ -1,16 +1,15 @@
 //! Checks the shared addresses.
 
 use super::health::build_follow;
-use crate::diagnostics::{Diagnostics, SectionLocation};
-use crate::schema::balancer::Listen;
-use crate::schema::check::CheckPace;
-use crate::schema::file::{AddressKeys, AddressSettings, FileKeys};
-use crate::schema::section::Section;
-use crate::types::{BindAddress, FollowConfig, HealthCheck, HealthCheckKind, VipConfig};
+use crate::diagnostics::{Diagnostics, item_path, key_path};
+use crate::schema::hosts::Listen;
+use crate::schema::keys::{AddressKeys, FileKeys};
+use crate::types::{
+    BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig,
+};
 use kube_vip_common::ip_network::{is_ipv6_link_local, is_single_address};
 use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
-use kube_vip_kubernetes::services::parse_pools;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -23,33 +22,53 @@ const MAX_REDIRECT_PORTS: usize = 16;
 
 /// Checks all shared addresses. The returned list is only complete if there is no problem.
 pub(crate) fn check_vips(
-    file: &Section<FileKeys>,
+    file: &FileKeys,
+    common: &Config,
     diagnostics: &mut Diagnostics,
 ) -> Vec<VipConfig> {
-    let (location, vips) = (&file.location, &file.vip);
-    if !location.has("services") || location.has("vip") {
-        let advice = "write the address to share, an unused one from the nodes' network";
-        diagnostics.require_items(vips, location, "vip", advice);
+    let vips = &file.vip;
+    if vips.is_empty() && file.services.is_none() {
+        let text = "missing; write the address to share, an unused one from the nodes' network";
+        diagnostics.add_problem("vip", text);
     }
     if vips.len() > MAX_VIPS {
-        diagnostics.add_problem(
-            location,
-            "vip",
-            format!("has {} addresses; the maximum is {MAX_VIPS}", vips.len()),
-        );
+        let text = format!("has {} addresses; the maximum is {MAX_VIPS}", vips.len());
+        diagnostics.add_problem("vip", text);
         return Vec::new();
     }
     check_router(file, diagnostics);
-    check_settings(&file.settings, location, None, file, diagnostics);
-    let follow = file.settings.follow.as_ref().map(|entry| build_follow(entry, diagnostics));
+    // The settings for one address, or for all.
+    let mut check_settings = |path: &str, address, prefer: &[String], spread, redirect| {
+        let prefer = prefer.iter().map(|id| ("prefer", find_prefer_problem(id, file)));
+        let ports = [
+            ("spread", find_spread_problem(spread, file, common)),
+            ("redirect", find_redirect_problem(redirect, address, file)),
+        ];
+        for (key, text) in prefer.chain(ports) {
+            text.into_iter().for_each(|text| diagnostics.add_problem(&key_path(path, key), text));
+        }
+    };
+    check_settings("", None, &file.prefer, &file.spread, &file.redirect);
+    for (n, vip) in vips.iter().enumerate() {
+        let [spread, redirect] =
+            [&vip.spread, &vip.redirect].map(|it| it.as_deref().unwrap_or_default());
+        check_settings(
+            &item_path("vip", n),
+            Some(vip.address.addr()),
+            &vip.prefer,
+            spread,
+            redirect,
+        );
+    }
+    let follow = file.follow.as_ref().map(|entry| build_follow(entry, "follow", diagnostics));
     let mut checked = Vec::new();
     for (n, vip) in vips.iter().enumerate() {
-        let Some(mut config) = check_vip(n, file, diagnostics) else { continue };
+        let mut config = check_vip(n, file, diagnostics);
         config.follow = config.follow.or_else(|| follow.clone());
         // A node without the service must not get clients.
         config.follow = config.follow.or_else(|| follow_ports(&config.spread.ports));
         // With a Lease, no node knows whether the service works on another one.
-        config.follow.iter_mut().for_each(|follow| follow.strict |= file.config.has_lease());
+        config.follow.iter_mut().for_each(|follow| follow.strict |= common.has_lease());
         // The unit of a group runs with its first address.
         let has_same_unit = |other: &VipConfig| {
             config.group.is_some() && (other.group, &other.unit) == (config.group, &config.unit)
@@ -57,40 +76,25 @@ pub(crate) fn check_vips(
         if checked.iter().any(has_same_unit) {
             config.unit = None;
         }
-        let unit_location = if vip.settings.runs.is_some() { &vip.location } else { location };
-        check_unit(&config, &checked, unit_location, diagnostics);
+        let section = if vip.runs.is_some() { &item_path("vip", n) } else { "" };
+        check_unit(&config, &checked, &key_path(section, "runs"), diagnostics);
         checked.push(config);
     }
     let count = checked.iter().filter(|vip| !vip.spread.ports.is_empty()).count();
     if count > MAX_SPREAD_ADDRESSES {
         let text =
             format!("has {count} addresses with spread; the maximum is {MAX_SPREAD_ADDRESSES}");
-        diagnostics.add_problem(location, "vip", text);
+        diagnostics.add_problem("vip", text);
     }
     checked
 }
 
-/// Returns the ranges of `services`, separated by commas.
-pub(crate) fn check_services(
-    file: &Section<FileKeys>,
-    diagnostics: &mut Diagnostics,
-) -> Option<String> {
-    let ranges: Vec<&str> =
-        file.services.iter().map(String::as_str).filter(|it| !it.is_empty()).collect();
-    let text = ranges.join(",");
-    if file.location.has_valid("services") && (ranges.is_empty() || parse_pools(&text).is_err()) {
-        let advice = "must be ranges like 10.0.0.200-10.0.0.250, or only the word `requested`";
-        diagnostics.add_problem(&file.location, "services", advice);
-    }
-    (!text.is_empty()).then_some(text)
-}
-
 /// Checks that a host which is named as the third vote is a third machine.
-fn check_router(file: &Section<FileKeys>, diagnostics: &mut Diagnostics) {
+fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
     let Some(host) = file.router.named() else { return };
     let what = if file.nodes.iter().any(|node| node.ip() == Some(host)) {
         "one of the nodes"
-    } else if file.vip.iter().any(|vip| vip.address() == Some(host)) {
+    } else if file.vip.iter().any(|vip| vip.address.addr() == host) {
         "a shared address"
     } else if host.is_unspecified() || host.is_loopback() || host.is_multicast() {
         "no other machine"
@@ -100,23 +104,18 @@ fn check_router(file: &Section<FileKeys>, diagnostics: &mut Diagnostics) {
     let text = format!(
         "{host} is {what}, so it can't be the third vote. Name another host that is always on, or remove the key to use the default router"
     );
-    diagnostics.add_problem(&file.location, "router", text);
+    diagnostics.add_problem("router", text);
 }
 
 /// Checks that the unit belongs to one address, and that nodes without it can get the address.
-fn check_unit(
-    vip: &VipConfig,
-    earlier: &[VipConfig],
-    location: &SectionLocation,
-    diagnostics: &mut Diagnostics,
-) {
+fn check_unit(vip: &VipConfig, earlier: &[VipConfig], path: &str, diagnostics: &mut Diagnostics) {
     let Some(unit) = &vip.unit else { return };
     if let Some(other) = earlier.iter().find(|other| other.unit == vip.unit) {
         let text = format!(
             "{unit} already runs where {} is, and {} may be on another node. A unit can only have one address, or a `group` of them",
             other.address, vip.address
         );
-        diagnostics.add_problem(location, "runs", text);
+        diagnostics.add_problem(path, text);
     }
     let follows_it = |(key, check): &(&str, HealthCheck)| match &check.kind {
         HealthCheckKind::Command { command, .. } if *key == "unit" => {
@@ -128,7 +127,7 @@ fn check_unit(
         let text = format!(
             "{unit} only runs on the node with the address, so `follow` would find it on no other node. Remove it there: the address moves anyway if the unit fails"
         );
-        diagnostics.add_problem(location, "runs", text);
+        diagnostics.add_problem(path, text);
     }
 }
 
@@ -141,64 +140,54 @@ fn full_unit_name(unit: &str) -> String {
 }
 
 /// Checks the address at this position in the list.
-fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Option<VipConfig> {
-    let (earlier, vip) = (&file.vip[..index], &file.vip[index]);
-    diagnostics.require_key(&vip.location, "address", "write the address to share");
-    let (own, common, nodes) = (&vip.settings, &file.settings, &file.nodes);
-    let network = vip.network?;
-    let address = network.addr();
-    let has_interface = !(own.interface.is_empty() && common.interface.is_empty())
-        || nodes.iter().any(|node| !node.interface.is_empty());
+fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> VipConfig {
+    let vip = &file.vip[index];
+    let (address, path) = (vip.address.addr(), |key| key_path(&item_path("vip", index), key));
+    let has_interface = vip.interface.is_some()
+        || file.interface.is_some()
+        || file.nodes.iter().any(|node| node.interface.is_some());
     if is_ipv6_link_local(address) && !has_interface {
         let text = format!("{address} is link-local, so it fits every interface. Set `interface`");
-        diagnostics.add_problem(&vip.location, "address", text);
+        diagnostics.add_problem(&path("address"), text);
     }
-    if let Some(node) = nodes.iter().find(|node| node.ip() == Some(address)) {
+    if let Some(n) = file.nodes.iter().position(|node| node.ip() == Some(address)) {
+        let node = diagnostics.places.describe(&item_path("nodes", n));
         let text = format!(
-            "{address} is the own address of {}. Choose an address that no machine uses",
-            node.location.place
+            "{address} is the own address of {node}. Choose an address that no machine uses"
         );
-        diagnostics.add_problem(&vip.location, "address", text);
+        diagnostics.add_problem(&path("address"), text);
     }
-    if let Some(other) = earlier.iter().find(|other| other.address() == Some(address)) {
-        diagnostics.add_problem(
-            &vip.location,
-            "address",
-            format!("{address} is already in {}. Remove one of the two", other.location.place),
-        );
+    if let Some(n) = file.vip[..index].iter().position(|other| other.address.addr() == address) {
+        let other = diagnostics.places.describe(&item_path("vip", n));
+        let text = format!("{address} is already in {other}. Remove one of the two");
+        diagnostics.add_problem(&path("address"), text);
     }
-    check_settings(own, &vip.location, Some(address), file, diagnostics);
-    let settings_for = |key| if vip.location.has_valid(key) { own } else { common };
-    let is_together = |other: &&Section<AddressKeys>| {
-        std::ptr::eq(*other, vip) || !vip.group.is_empty() && other.group == vip.group
-    };
-    let mut group = file.vip.iter().filter(is_together);
-    let first = group.clone().find_map(|other| other.address());
+    let is_in_group = |other: &&AddressKeys| !vip.group.is_empty() && other.group == vip.group;
+    let group = file.vip.iter().filter(is_in_group);
     // What one address of a group prefers counts for all.
-    let chooser = group.find(|other| !other.settings.prefer.0.is_empty());
-    if let Some(chooser) = chooser.filter(|chooser| own.prefer != chooser.settings.prefer)
-        && !own.prefer.0.is_empty()
-    {
+    let chooser = group.clone().chain([vip]).find(|other| !other.prefer.is_empty());
+    if let Some(chooser) = chooser.filter(|it| !vip.prefer.is_empty() && it.prefer != vip.prefer) {
         let text = format!(
-            "differs from {}, but both addresses are in the group {}, so they are on the same node. Remove one of the two",
-            chooser.location.place,
+            "differs from that of {}, but both addresses are in the group {}, so they are on the same node. Remove one of the two",
+            chooser.address.addr(),
             printable_value(&vip.group)
         );
-        diagnostics.add_problem(&vip.location, "prefer", text);
+        diagnostics.add_problem(&path("prefer"), text);
     }
-    Some(VipConfig {
+    let ports = vip.spread.as_ref().unwrap_or(&file.spread).clone();
+    VipConfig {
         address,
-        prefix_len: (!is_single_address(network)).then_some(network.prefix_len()),
-        interface: own.interface.clone(),
-        prefer: chooser.map_or(common, |chooser| &chooser.settings).prefer.clone(),
-        group: first.filter(|_| !vip.group.is_empty()),
-        follow: own.follow.as_ref().map(|entry| build_follow(entry, diagnostics)),
-        hooks: settings_for("hooks").hooks.as_deref().cloned().unwrap_or_default(),
-        unit: settings_for("runs").runs.as_deref().map(full_unit_name),
-        spread: SpreadPorts { ports: settings_for("spread").spread.clone(), is_service: false },
-        redirect: settings_for("redirect").redirect.clone(),
+        prefix_len: (!is_single_address(vip.address)).then_some(vip.address.prefix_len()),
+        interface: vip.interface.clone().unwrap_or_default(),
+        prefer: PreferredNodes(chooser.map_or(&file.prefer, |chooser| &chooser.prefer).clone()),
+        group: group.map(|first| first.address.addr()).next(),
+        follow: vip.follow.as_ref().map(|entry| build_follow(entry, &path("follow"), diagnostics)),
+        hooks: vip.hooks.as_ref().or(file.hooks.as_ref()).cloned().unwrap_or_default(),
+        unit: vip.runs.as_deref().or(file.runs.as_deref()).map(full_unit_name),
+        spread: SpreadPorts { ports, is_service: false },
+        redirect: vip.redirect.as_ref().unwrap_or(&file.redirect).clone(),
         router: file.router,
-    })
+    }
 }
 
 /// Returns a check of all these ports, if there are any.
@@ -206,26 +195,8 @@ fn follow_ports(spread: &[SpreadPort]) -> Option<FollowConfig> {
     let kind = HealthCheckKind::Ports(spread.to_vec());
     // It only asks the kernel, and no connection ends with its result. So it can be fast.
     let interval = Duration::from_millis(500);
-    let check = CheckPace { interval, timeout: interval, rise: 0, fall: 0 }.build(kind, None);
+    let check = HealthCheck { kind, interval, timeout: interval, ..HealthCheck::default() };
     (!spread.is_empty()).then(|| FollowConfig { checks: vec![("spread", check)], strict: false })
-}
-
-/// Checks the settings for one address, or for all.
-fn check_settings(
-    settings: &AddressSettings,
-    location: &SectionLocation,
-    address: Option<IpAddr>,
-    file: &FileKeys,
-    diagnostics: &mut Diagnostics,
-) {
-    let prefer = settings.prefer.0.iter().map(|id| ("prefer", find_prefer_problem(id, file)));
-    let ports = [
-        ("spread", find_spread_problem(&settings.spread, file)),
-        ("redirect", find_redirect_problem(&settings.redirect, address, file)),
-    ];
-    for (key, text) in prefer.chain(ports) {
-        text.into_iter().for_each(|text| diagnostics.add_problem(location, key, text));
-    }
 }
 
 /// Returns the first of these ports on which a balancer listens only at the shared `address`, or at
@@ -240,15 +211,15 @@ fn find_bound_port(
             && *bind != BindAddress::All
             && address.is_none_or(|it| bind.includes(it))
     };
-    file.balancers.iter().filter_map(|it| it.listen).find(is_bound).map(|listen| listen.port)
+    file.load_balancers.iter().map(|it| it.listen).find(is_bound).map(|listen| listen.port)
 }
 
 /// Returns why not all nodes can serve these ports.
-fn find_spread_problem(ports: &[SpreadPort], file: &FileKeys) -> Option<String> {
+fn find_spread_problem(ports: &[SpreadPort], file: &FileKeys, common: &Config) -> Option<String> {
     if ports.len() > MAX_SPREAD_PORTS {
         return Some(format!("has {} ports; the maximum is {MAX_SPREAD_PORTS}", ports.len()));
     }
-    if !ports.is_empty() && !file.config.has_cluster() {
+    if !ports.is_empty() && !common.has_cluster() {
         return Some(
             "needs several nodes that agree with each other. Remove it, or list them in `nodes`"
                 .into(),

@@ -20,7 +20,7 @@ pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagno
     let problems: BTreeSet<_> =
         resolved.config.programs().filter_map(|program| find_program_problem(&program)).gather();
     for (key, text) in problems {
-        diagnostics.add_warning(&resolved.location, key, text);
+        diagnostics.add_warning(key, text);
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) fn check_program_users(
     for (key, reason) in
         users.iter().filter_map(|(key, user)| Some((key, capabilities::find_login(user).err()?)))
     {
-        diagnostics.add_problem(&resolved.location, key, reason.to_string());
+        diagnostics.add_problem(key, reason.to_string());
     }
     let describe_replaceable = |program: ConfiguredProgram<'_>| {
         let user = program.user?;
@@ -87,11 +87,11 @@ pub(super) fn check_program_users(
         Some((program.key, text))
     };
     for (key, text) in config.programs().filter_map(describe_replaceable).gather::<BTreeSet<_>>() {
-        diagnostics.add_problem(&resolved.location, key, text);
+        diagnostics.add_problem(key, text);
     }
     if daemon.is_root() {
         let reason = "programs can only have their own `user` if the daemon doesn't run as root. Add `user: kube-vip`, or another user, at the top level of the file";
-        diagnostics.add_problem(&resolved.location, first_key, reason);
+        diagnostics.add_problem(first_key, reason);
     }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn check_directories(
             let text = format!(
                 "can't write to {path}: {error}. Until that works, this node forgets its votes when it restarts, and then has to wait before it can vote again"
             );
-            diagnostics.add_warning(&resolved.location, key, text);
+            diagnostics.add_warning(key, text);
             continue;
         }
         let existing = quote_path(existing);
@@ -158,10 +158,10 @@ pub(super) fn check_directories(
         );
         if key.is_empty() {
             // The control socket can be in another directory.
-            diagnostics.add_warning(&resolved.location, key, text);
+            diagnostics.add_warning(key, text);
             continue;
         }
-        diagnostics.add_problem(&resolved.location, key, text);
+        diagnostics.add_problem(key, text);
         if let (io::ErrorKind::PermissionDenied, Some(problem)) =
             (error.kind(), diagnostics.problems.last_mut())
         {

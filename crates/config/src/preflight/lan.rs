@@ -34,7 +34,7 @@ pub(super) fn warn_unreachable_vips(
                 "{0} has no other address, so its holder has no route to the network of {1}. Add the prefix length of that network, like {1}/24",
                 vip.interface, vip.address
             );
-            diagnostics.add_warning(&resolved.location, "vip", text);
+            diagnostics.add_warning("vip", text);
         } else if !interface.networks.is_empty() && !interface.is_in_network_of(vip.address) {
             let own_addresses: Vec<IpAddr> =
                 interface.networks.iter().map(|own| own.addr()).collect();
@@ -45,7 +45,7 @@ pub(super) fn warn_unreachable_vips(
                 vip.interface,
                 join_first(&own_addresses, ", ")
             );
-            diagnostics.add_warning(&resolved.location, "vip", text);
+            diagnostics.add_warning("vip", text);
         }
     }
 }
@@ -68,7 +68,7 @@ pub(super) fn check_networks(
         {
             // Several addresses of one network cause the same warning.
             if !reported.contains(&text) {
-                diagnostics.add_warning(&resolved.location, "interface", &text);
+                diagnostics.add_warning("interface", &text);
                 reported.push(text);
             }
         }

@@ -35,7 +35,7 @@ pub fn check_machine(
     mut resolved: ResolvedConfig,
     running: Option<&Config>,
 ) -> Result<ResolvedConfig, ConfigError> {
-    let mut diagnostics = Diagnostics::default();
+    let mut diagnostics = Diagnostics::new(resolved.places.clone());
     let facts = gather_facts(&resolved, running, &mut diagnostics);
     let named = with_kernel_names(&resolved);
     requirements::check_requirements(&named, &facts, running, &mut diagnostics);
@@ -46,7 +46,7 @@ pub fn check_machine(
 
 /// Returns a warning for each shared address that other machines in the network can't reach.
 pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
-    let mut diagnostics = Diagnostics::default();
+    let mut diagnostics = Diagnostics::new(resolved.places.clone());
     lan::warn_unreachable_vips(
         &with_kernel_names(resolved),
         &host::list_interfaces().unwrap_or_default(),
@@ -112,10 +112,10 @@ fn gather_facts(
     let config = &resolved.config;
     let StartRights { capabilities, is_root, can_change_user } = StartRights::get();
     let user_ids = capabilities::find_user_ids(config.user.as_deref())
-        .map_err(|e| diagnostics.add_problem(&resolved.location, "user", e.to_string()));
+        .map_err(|e| diagnostics.add_problem("user", e.to_string()));
 
     let secrets = find_secrets(config, running)
-        .map_err(|reason| diagnostics.add_problem(&resolved.location, "secretFile", reason))
+        .map_err(|reason| diagnostics.add_problem("secretFile", reason))
         .unwrap_or_default();
     let daemon_ids = user_ids.unwrap_or((geteuid(), getegid()));
     // The directories can't change without a restart.
@@ -126,7 +126,7 @@ fn gather_facts(
         && running.is_none()
         && let Some(problem) = rights::find_state_problem(config, daemon_ids.0)
     {
-        diagnostics.add_problem(&resolved.location, "stateDir", problem);
+        diagnostics.add_problem("stateDir", problem);
     }
     files::check_programs(resolved, diagnostics);
     files::check_program_users(resolved, daemon_ids.0, diagnostics);

@@ -3,6 +3,7 @@
 
 use super::MachineFacts;
 use super::lan;
+use crate::diagnostics::key_path;
 use crate::{Config, Diagnostics, ResolvedConfig, VipConfig};
 use kube_vip_common::gather::Gather;
 use kube_vip_common::secret::{self, ClusterSecrets};
@@ -64,8 +65,8 @@ fn check_interfaces(
         .gather();
     for (key, text, is_new) in problems {
         match is_new {
-            true => diagnostics.add_problem(&resolved.location, key, text),
-            false => diagnostics.add_warning(&resolved.location, key, text),
+            true => diagnostics.add_problem(key, text),
+            false => diagnostics.add_warning(key, text),
         }
     }
 }
@@ -117,8 +118,8 @@ fn check_own_address(
         );
         match resolved.config.file_problem {
             // This node has worked with the address before, so it waits for it.
-            Some(_) => diagnostics.add_warning(&resolved.local_location, "address", text),
-            None => diagnostics.add_problem(&resolved.local_location, "address", text),
+            Some(_) => diagnostics.add_warning(&key_path(&resolved.local_path, "address"), text),
+            None => diagnostics.add_problem(&key_path(&resolved.local_path, "address"), text),
         }
     }
 }
@@ -189,14 +190,14 @@ fn check_secrets(resolved: &ResolvedConfig, facts: &MachineFacts, diagnostics: &
         let text = format!(
             "every user of this machine can read the secret in {file}, and could pretend to be a node. To prevent that, run `sudo chmod 640 {file}`"
         );
-        diagnostics.add_warning(&resolved.location, "secretFile", text);
+        diagnostics.add_warning("secretFile", text);
     } else if all.is_empty() {
         let text = format!(
             "the nodes have no secret, so any machine could pretend to be one. Run `sudo kube-vip sample secret {}`, copy that file to all nodes, then run \
              `sudo kube-vip reload`",
             secret::DEFAULT_SECRET_PATH
         );
-        diagnostics.add_warning(&resolved.location, "secretFile", text);
+        diagnostics.add_warning("secretFile", text);
     }
 }
 
@@ -250,7 +251,7 @@ loadBalancers:
     }
 
     fn check(resolved: &ResolvedConfig, facts: &MachineFacts) -> Diagnostics {
-        let mut diagnostics = Diagnostics::default();
+        let mut diagnostics = Diagnostics::new(resolved.places.clone());
         check_requirements(resolved, facts, None, &mut diagnostics);
         diagnostics
     }

@@ -2,10 +2,11 @@
 //! value.
 
 use super::limits;
-use crate::{BackendTarget, DEFAULT_NODE_PORT, InvalidValue};
+use crate::{BackendTarget, BindAddress, DEFAULT_NODE_PORT, InvalidValue};
 use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local};
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::url::HttpUrl;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Parses an IP address that a machine can have: no multicast, broadcast or link-local address.
@@ -34,6 +35,42 @@ impl ServerAddress {
         match &self.host {
             ServerHost::Address(ip) => BackendTarget::Address(SocketAddr::new(*ip, port)),
             ServerHost::Name(host) => BackendTarget::Name { host: host.clone(), port },
+        }
+    }
+}
+
+/// The value of `listen`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listen {
+    pub bind: BindAddress,
+    pub port: SpreadPort,
+}
+
+impl Listen {
+    pub const fn new(bind: BindAddress, port: u16, is_udp: bool) -> Self {
+        Self { bind, port: SpreadPort { port, is_udp } }
+    }
+
+    /// Parses `80`, `vip:80` or `192.168.0.100:80`, each with `/udp` if it isn't TCP.
+    pub(crate) fn parse(text: &str) -> Result<Self, InvalidValue> {
+        const ADVICE: &str = "is not a place to listen. Write a port from 1 to 65535, e.g. 80, 53/udp, vip:80 (on the shared addresses) or 192.168.0.100:80 (on one of them)";
+        let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
+        let bind = match host.trim_matches(['[', ']']) {
+            "" => BindAddress::All,
+            "vip" => BindAddress::Vips,
+            host => BindAddress::Vip(parse_host_address(host).map_err(|_| ADVICE)?),
+        };
+        Ok(Self { bind, port: SpreadPort::parse(port).ok_or(ADVICE)? })
+    }
+}
+
+impl fmt::Display for Listen {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.bind {
+            BindAddress::All => write!(f, "{}", self.port),
+            BindAddress::Vips => write!(f, "vip:{}", self.port),
+            BindAddress::Vip(IpAddr::V4(address)) => write!(f, "{address}:{}", self.port),
+            BindAddress::Vip(IpAddr::V6(address)) => write!(f, "[{address}]:{}", self.port),
         }
     }
 }

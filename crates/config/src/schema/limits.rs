@@ -1,6 +1,8 @@
 //! The numbers and durations that the keys allow.
 
 use crate::{InvalidValue, MAX_LEASE};
+use std::fmt::Display;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// The smallest and the largest value of a key.
@@ -8,12 +10,10 @@ use std::time::Duration;
 pub struct Limits<T> {
     pub min: T,
     pub max: T,
-    /// Why no smaller value makes sense, and no larger one. May be empty.
-    reasons: [&'static str; 2],
 }
 
-const fn limits<T>(min: T, max: T, too_small: &'static str, too_large: &'static str) -> Limits<T> {
-    Limits { min, max, reasons: [too_small, too_large] }
+const fn between<T>(min: T, max: T) -> Limits<T> {
+    Limits { min, max }
 }
 
 const fn millis(count: u64) -> Duration {
@@ -22,103 +22,39 @@ const fn millis(count: u64) -> Duration {
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
-const NO_PORT: &str = "there is no such port";
-const ONLY_RATIO: &str = "only the ratio between the weights matters";
-const TOO_RARE: &str = "clients would notice a failure long before";
 
-pub const PORT: Limits<u16> = limits(1, u16::MAX, NO_PORT, NO_PORT);
-pub const NODE_WEIGHT: Limits<u16> =
-    limits(1, 100, "`kube-vip cordon` keeps clients away from a node", ONLY_RATIO);
-pub const BACKEND_WEIGHT: Limits<u16> =
-    limits(0, 256, "0 already means no new connections", ONLY_RATIO);
-pub const CONNECTIONS: Limits<u32> = limits(
-    1,
-    1_000_000,
-    "no client could connect. For no limit, remove the key",
-    "this machine can't open that many",
-);
-pub const CHECK_COUNT: Limits<u32> =
-    limits(1, 100, "at least one check is needed", "it would take too long to react");
-pub const CHECK_INTERVAL: Limits<Duration> =
-    limits(millis(100), HOUR, "the checks themselves would cause too much load", TOO_RARE);
-pub const CHECK_TIMEOUT: Limits<Duration> =
-    limits(millis(10), HOUR, "a service that is only busy would count as failed", TOO_RARE);
-pub const CONNECT_TIMEOUT: Limits<Duration> = limits(
-    millis(100),
-    Duration::from_secs(300),
-    "one lost packet causes a longer delay",
-    "the kernel gives up sooner",
-);
-pub const IDLE_TIMEOUT: Limits<Duration> = limits(
-    SECOND,
-    HOUR.saturating_mul(30 * 24),
-    "connections that only pause would be closed",
-    "TCP keepalive finds dead connections within minutes anyway",
-);
-pub const HOOK_TIMEOUT: Limits<Duration> = limits(
-    millis(10),
-    Duration::from_secs(60),
-    "no program is that fast",
-    "a move of the address could take that long",
-);
-pub const LEASE: Limits<Duration> = limits(
-    millis(50),
-    MAX_LEASE,
-    "even an idle machine is often later than that",
-    "if a node failed, nobody would have the address for that long",
-);
-pub const DRAIN_TIMEOUT: Limits<Duration> = limits(Duration::ZERO, HOUR, "", "");
-pub const KUBERNETES_LEASE: Limits<Duration> = limits(SECOND, HOUR, "", "");
+pub const PORT: Limits<u16> = between(1, u16::MAX);
+pub const NODE_WEIGHT: Limits<u8> = between(1, 100);
+pub const BACKEND_WEIGHT: Limits<u16> = between(0, 256);
+pub const CONNECTIONS: Limits<u32> = between(1, 1_000_000);
+pub const CHECK_COUNT: Limits<u32> = between(1, 100);
+pub const CHECK_INTERVAL: Limits<Duration> = between(millis(100), HOUR);
+pub const CHECK_TIMEOUT: Limits<Duration> = between(millis(10), HOUR);
+pub const CONNECT_TIMEOUT: Limits<Duration> = between(millis(100), Duration::from_secs(300));
+pub const IDLE_TIMEOUT: Limits<Duration> = between(SECOND, HOUR.saturating_mul(30 * 24));
+pub const HOOK_TIMEOUT: Limits<Duration> = between(millis(10), Duration::from_secs(60));
+pub const LEASE: Limits<Duration> = between(millis(50), MAX_LEASE);
+pub const DRAIN_TIMEOUT: Limits<Duration> = between(Duration::ZERO, HOUR);
+pub const KUBERNETES_LEASE: Limits<Duration> = between(SECOND, HOUR);
 
-impl<T: Copy + Into<i64> + TryFrom<i64>> Limits<T> {
+impl<T: Copy + Display + FromStr + Ord> Limits<T> {
+    /// Refuses `010`, which is eight in YAML 1.1 and ten elsewhere.
     pub(crate) fn parse_number(&self, text: &str) -> Result<T, InvalidValue> {
-        let (number, min, max) = (parse_decimal(text)?, self.min.into(), self.max.into());
-        let (comparison, limit, reason) = match T::try_from(number) {
-            Ok(value) if (min..=max).contains(&number) => return Ok(value),
-            _ if number < min => ("less", min, self.reasons[0]),
-            _ => ("more", max, self.reasons[1]),
-        };
-        Err(explain(comparison, &limit.to_string(), reason, &self.describe_numbers()))
-    }
-
-    pub(crate) fn describe_numbers(&self) -> String {
-        format!("{} to {}", self.min.into(), self.max.into())
+        let Self { min, max } = self;
+        match text.parse().ok().filter(|number| (min..=max).contains(&number)) {
+            Some(number) if number.to_string() == text => Ok(number),
+            Some(number) => Err(format!("is ambiguous. Write {number}").into()),
+            None => Err(format!("is not allowed. Write a whole number from {min} to {max}").into()),
+        }
     }
 }
 
 impl Limits<Duration> {
     pub(crate) fn parse_duration(&self, text: &str) -> Result<Duration, InvalidValue> {
-        let (comparison, limit, reason) = match parse_duration(text)? {
-            time if time < self.min => ("shorter", self.min, self.reasons[0]),
-            time if time > self.max => ("longer", self.max, self.reasons[1]),
-            time => return Ok(time),
-        };
-        Err(explain(comparison, &format_duration(limit), reason, &self.describe_durations()))
+        let time = Some(parse_duration(text)?).filter(|time| (self.min..=self.max).contains(time));
+        let [min, max] = [self.min, self.max].map(format_duration);
+        Ok(time.ok_or(format!("is not allowed. Write a duration from {min} to {max}"))?)
     }
-
-    pub(crate) fn describe_durations(&self) -> String {
-        format!("{} to {}", format_duration(self.min), format_duration(self.max))
-    }
-}
-
-fn explain(comparison: &str, limit: &str, reason: &str, allowed: &str) -> InvalidValue {
-    let colon = if reason.is_empty() { "" } else { ": " };
-    format!("is {comparison} than {limit}{colon}{reason}. Allowed: {allowed}").into()
-}
-
-/// Parses a plain decimal integer. Refuses ambiguous ones: `010` is eight in YAML 1.1 and ten
-/// elsewhere.
-fn parse_decimal(text: &str) -> Result<i64, InvalidValue> {
-    let digits = text.strip_prefix('-').unwrap_or(text);
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err("is not a whole number. Use digits only".into());
-    }
-    if digits.len() > 1 && digits.starts_with('0') {
-        return Err(
-            "starts with 0, so some programs read it as an octal number. Remove the 0".into()
-        );
-    }
-    text.parse().map_err(|_| "is much too large".into())
 }
 
 fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
@@ -143,14 +79,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decimals_are_unambiguous() {
-        for (text, want) in [("0", Some(0)), ("10000", Some(10000)), ("-3", Some(-3))] {
-            assert_eq!(parse_decimal(text).ok(), want);
-        }
-        for bad in
-            ["", "-", "010", "0x10", "1e3", "1.0", "1_000", "٣", "99999999999999999999", "+1", " 1"]
-        {
-            assert!(parse_decimal(bad).is_err(), "{bad}");
+    fn numbers_are_unambiguous() {
+        assert_eq!(PORT.parse_number("10000"), Ok(10000));
+        for bad in ["", "-", "0", "010", "0x10", "1e3", "1.0", "1_000", "٣", "65536", "+1", " 1"] {
+            assert!(PORT.parse_number(bad).is_err(), "{bad}");
         }
     }
 

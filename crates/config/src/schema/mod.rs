@@ -1,13 +1,11 @@
-//! The keys of the configuration file. Each has one row, from which come its parser, its flag,
-//! `kube-vip sample config` and `docs/configuration.md`.
+//! The keys of the configuration file, and how each one is read.
 
-pub(crate) mod balancer; // keys of load balancers
-pub(crate) mod check; // keys of `follow` and `healthCheck`
-pub(crate) mod file; // all other keys
 pub(crate) mod hosts; // parses addresses and host names
-pub(crate) mod key; // a key, and the types of values
+pub(crate) mod keys; // the structs that a file is read into
 pub mod limits; // the allowed numbers and durations
+pub(crate) mod read; // reads the structs, and explains what doesn't fit
+pub(crate) mod short_forms; // expands `pi1:192.168.0.1` and the like
+pub(crate) mod validators; // checks names, texts and paths
+
 #[cfg(test)]
-mod reference; // writes docs/configuration.md
-pub(crate) mod section; // reads maps of keys
-pub(crate) mod validators; // checks names and paths
+mod tests;

@@ -1,11 +1,10 @@
 //! Checks and parses single values: names, texts, paths. Each error message continues a
 //! sentence that starts with the value.
 
-use super::hosts;
+use super::{hosts, limits};
 use crate::{InvalidValue, RouterChoice};
 use kube_vip_common::url::HttpUrl;
-use kube_vip_holds::NodeId;
-use kube_vip_kubernetes::services::AddressRange;
+use kube_vip_kubernetes::services::parse_pools;
 use std::path::{Path, PathBuf};
 
 /// Some servers refuse longer paths.
@@ -16,10 +15,6 @@ const MAX_TEXT_BYTES: usize = 1024;
 const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`, which checks whether the server begins a TLS handshake";
 /// Explains where to get a program with Kubernetes support.
 pub const BUILT_WITHOUT_KUBERNETES: &str = "this program was built without Kubernetes support. Use the program `kube-vip-kubernetes` of a release, or the container image";
-
-pub(crate) fn check_id(text: &str) -> Result<(), InvalidValue> {
-    NodeId::new(text).map(drop).map_err(|e| e.to_string().into())
-}
 
 /// Checks the name of a network interface, which may be an alternative name, with the kernel's
 /// rules (`dev_valid_name`, net/core/dev.c, and ALTIFNAMSIZ).
@@ -46,6 +41,34 @@ pub(crate) fn parse_switch(text: &str) -> Result<bool, InvalidValue> {
         "true" | "yes" | "on" | "y" | "t" | "1" => Ok(true),
         "false" | "no" | "off" | "n" | "f" | "0" => Ok(false),
         _ => Err("is neither true nor false".into()),
+    }
+}
+
+/// A port, or `true` for the one that the service has anyway.
+#[derive(Clone, Debug)]
+pub(crate) struct PortOrOwn(pub(crate) Option<u16>);
+
+impl PortOrOwn {
+    pub(super) fn parse(text: &str) -> Result<Self, InvalidValue> {
+        (text != "true").then(|| limits::PORT.parse_number(text)).transpose().map(Self)
+    }
+}
+
+/// `true`, `false`, or the host name that a TLS handshake asks for.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TlsChoice {
+    pub(crate) is_on: bool,
+    pub(crate) host: Option<String>,
+}
+
+impl TlsChoice {
+    pub(super) fn parse(text: &str) -> Result<Self, InvalidValue> {
+        match parse_switch(text) {
+            Ok(is_on) => Ok(Self { is_on, host: None }),
+            Err(_) => {
+                hosts::parse_server(text).map(|_| Self { is_on: true, host: Some(text.into()) })
+            }
+        }
     }
 }
 
@@ -154,14 +177,14 @@ pub fn check_text(text: &str) -> Result<(), InvalidValue> {
     }
 }
 
-/// Checks one entry of `services`.
-pub(crate) fn parse_pool(text: &str) -> Result<String, InvalidValue> {
+/// Checks the ranges of `services`, separated by commas.
+pub(crate) fn parse_services(text: &str) -> Result<String, InvalidValue> {
     if !kube_vip_kubernetes::ENABLED {
         return Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}").into());
     }
-    match AddressRange::parse_list(text) {
-        Ok(_) => Ok(text.to_owned()),
-        Err(_) => Err("is not a range of addresses. Write it like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200".into()),
+    match parse_pools(text) {
+        Ok(_) if !text.is_empty() => Ok(text.to_owned()),
+        _ => Err("must be ranges like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200, or only the word `requested`".into()),
     }
 }
 
@@ -172,10 +195,10 @@ mod tests {
     #[test]
     fn names() {
         for good in ["server1", "1", "_a", "A.b-c", &"x".repeat(64)] {
-            assert!(check_id(good).is_ok(), "{good}");
+            assert!(crate::parse_node_id(good).is_ok(), "{good}");
         }
         for bad in ["", "a b", "ä", "..", "-a", "a/b", &"x".repeat(65)] {
-            assert!(check_id(bad).is_err(), "{bad}");
+            assert!(crate::parse_node_id(bad).is_err(), "{bad}");
         }
         for good in ["eth0", "br-1234567890ab", "wlan0.5", "enp3s0", "enx0123456789abcdef"] {
             assert!(check_interface(good).is_ok(), "{good}");

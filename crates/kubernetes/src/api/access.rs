@@ -7,7 +7,7 @@ use super::tls::{Certificate, PrivateKey, parse_certificates, parse_private_key}
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::url::HttpUrl;
-use kube_vip_yaml::{YamlNode, YamlValue, parse};
+use serde_json::Value;
 use std::fs::read_to_string;
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
@@ -163,13 +163,14 @@ fn read_file(path: &Path) -> Result<String, AccessError> {
 
 fn read_kubeconfig(path: &Path) -> Result<ApiAccess, AccessError> {
     let folder = path.parent().unwrap_or(Path::new("/"));
-    let read = parse(&read_file(path)?)
-        .map_err(|error| AccessError::Syntax(error.reason))
+    let read = serde_saphyr::from_str(&read_file(path)?)
+        // An excerpt could show a key.
+        .map_err(|error| AccessError::Syntax(error.without_snippet().to_string()))
         .and_then(|root| parse_kubeconfig(&root, folder));
     read.map_err(|why| AccessError::InFile(path.to_owned(), why.into()))
 }
 
-fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, AccessError> {
+fn parse_kubeconfig(root: &Value, folder: &Path) -> Result<ApiAccess, AccessError> {
     let current =
         get_text(root, "current-context").ok_or(AccessError::Missing("current-context"))?;
     let context = find_entry(root, "context", current)?;
@@ -179,7 +180,7 @@ fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, AccessE
         get_text(cluster, "server").ok_or(AccessError::Missing("server in its cluster"))?,
     )?;
     if let Some(key) =
-        ["exec", "auth-provider", "username"].into_iter().find(|key| get_value(user, key).is_some())
+        ["exec", "auth-provider", "username"].into_iter().find(|key| !user[key].is_null())
     {
         return Err(AccessError::Unsupported(key));
     }
@@ -213,7 +214,7 @@ fn parse_kubeconfig(root: &YamlNode, folder: &Path) -> Result<ApiAccess, AccessE
 
 /// Returns the decoded `KEY-data`, or the contents of the file in `KEY`.
 fn read_data_or_file(
-    node: &YamlNode,
+    node: &Value,
     key: &'static str,
     folder: &Path,
 ) -> Result<Option<String>, AccessError> {
@@ -231,37 +232,19 @@ pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD_NO_PAD.decode(digits.trim_end_matches('=')).ok()
 }
 
-fn get_value<'a>(node: &'a YamlNode, key: &str) -> Option<&'a YamlNode> {
-    let YamlValue::Map(entries) = &node.value else { return None };
-    let is_key = |node: &YamlNode| matches!(&node.value, YamlValue::Scalar(name) if name == key);
-    entries
-        .iter()
-        .find(|(name, _)| is_key(name))
-        .map(|(_, value)| value)
-        .filter(|node| node.value != YamlValue::Null)
-}
-
-fn get_text<'a>(node: &'a YamlNode, key: &str) -> Option<&'a str> {
-    match &get_value(node, key)?.value {
-        YamlValue::Scalar(text) if !text.is_empty() => Some(text),
-        _ => None,
-    }
+fn get_text<'a>(node: &'a Value, key: &str) -> Option<&'a str> {
+    node[key].as_str().filter(|text| !text.is_empty())
 }
 
 /// Finds an entry by its name in one of the lists in a kubeconfig.
 fn find_entry<'a>(
-    root: &'a YamlNode,
+    root: &'a Value,
     kind: &'static str,
     name: &str,
-) -> Result<&'a YamlNode, AccessError> {
-    let missing = || AccessError::NoEntry { kind, name: name.into() };
-    let Some(YamlValue::Seq(entries)) =
-        get_value(root, &format!("{kind}s")).map(|node| &node.value)
-    else {
-        return Err(missing());
-    };
-    let entry = entries.iter().find(|entry| get_text(entry, "name") == Some(name));
-    entry.and_then(|entry| get_value(entry, kind)).ok_or_else(missing)
+) -> Result<&'a Value, AccessError> {
+    let mut entries = root[format!("{kind}s")].as_array().into_iter().flatten();
+    let entry = entries.find(|entry| entry["name"] == name).and_then(|entry| entry.get(kind));
+    entry.ok_or_else(|| AccessError::NoEntry { kind, name: name.into() })
 }
 
 /// Returns host and port of a URL like `https://10.0.0.1:6443`.
@@ -324,9 +307,10 @@ mod tests {
                 "can't read /nowhere/ca.crt",
             ),
         ] {
-            let error = parse_kubeconfig(&parse(&text).expect("YAML"), Path::new("/"))
-                .expect_err(why)
-                .to_string();
+            let error =
+                parse_kubeconfig(&serde_saphyr::from_str(&text).expect("YAML"), Path::new("/"))
+                    .expect_err(why)
+                    .to_string();
             assert!(error.contains(why), "{error}");
         }
     }

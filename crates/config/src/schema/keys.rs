@@ -1,0 +1,317 @@
+//! The keys of the configuration file.
+//!
+//! A field is a key, and its comment goes into `docs/configuration.md` and `kube-vip sample config`:
+//! `BLESS=1 cargo test reference` writes these. [`read`] has the parsers for single values.
+
+use super::hosts::{Listen, ServerAddress};
+use super::read;
+use super::validators::{PortOrOwn, TlsChoice};
+use crate::types::{BalancePolicy, ProxyVersion, RouterChoice};
+use kube_vip_common::ip_network::IpNet;
+use kube_vip_common::spread::SpreadPort;
+use serde::Deserialize;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Required: `nodes` and `vip`, except in Kubernetes.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct FileKeys {
+    /// All nodes. Each one finds itself in the list by its own IP address. With only one entry, the
+    /// node takes the shared address without asking anybody.
+    #[serde(deserialize_with = "read::non_empty")]
+    pub nodes: Vec<NodeKeys>,
+    /// The shared address, IPv4 or IPv6, or a list of them. Choose unused ones from the nodes'
+    /// network.
+    #[serde(deserialize_with = "read::non_empty")]
+    pub vip: Vec<AddressKeys>,
+    /// The network interface that gets the address. Without it, the one in the same network.
+    #[serde(deserialize_with = "read::interface")]
+    pub interface: Option<String>,
+    /// Nodes that should have the address, the best one first, e.g. [pi1, pi2]. It moves to the
+    /// first that has been ready for 10s (longer after repeated failures), unless you moved it with
+    /// `kube-vip handover`. Without this key, it stays where it is.
+    #[serde(deserialize_with = "read::node_ids")]
+    pub prefer: Vec<String>,
+    /// A service that must work on the node with the address, e.g. dns or {tcp: 443}. If it fails
+    /// there, the address moves.
+    pub follow: Option<CheckKeys>,
+    /// Programs to run when the address moves, e.g. {gained: /usr/local/bin/start-it}.
+    pub hooks: Option<Hooks>,
+    /// A systemd unit that runs only on the node with the address, e.g. postgresql. kube-vip starts
+    /// it after the address has arrived, and stops it before the address leaves.
+    #[serde(deserialize_with = "read::unit")]
+    pub runs: Option<String>,
+    /// Ports that NAT translates to the node's own address, e.g. [53/udp], for a service that
+    /// answers or listens only there. firewalld lets everybody reach them.
+    #[serde(deserialize_with = "read::ports")]
+    pub redirect: Vec<SpreadPort>,
+    /// Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run
+    /// on every node. Clients stay with their nodes when the address moves.
+    #[serde(deserialize_with = "read::ports")]
+    pub spread: Vec<SpreadPort>,
+    /// Load balancers for TCP and UDP, e.g. [{listen: vip:80, backends: [web1:8080, web2:8080]}].
+    pub load_balancers: Vec<BalancerKeys>,
+    /// With spread: how long a node that is stopped or cordoned waits for its open connections.
+    /// Default: `30s`.
+    #[serde(deserialize_with = "read::drain_timeout")]
+    pub drain_timeout: Option<Duration>,
+    /// If the node with the address fails, another one takes over after this time. Pauses and lost
+    /// packets of up to half of it move nothing. From 50ms to 1m. Default: `2s`.
+    #[serde(deserialize_with = "read::lease")]
+    pub lease: Option<Duration>,
+    /// With two nodes, who has the third vote: true (the default router), the address of a host in
+    /// their network, or false (the node with the address; the other one then never takes over by
+    /// itself). Without this key: true, but false for an address with `runs`.
+    #[serde(deserialize_with = "read::router")]
+    pub router: RouterChoice,
+    /// Port, or address:port, of a read-only status page. It has /metrics for Prometheus.
+    #[serde(deserialize_with = "read::page")]
+    pub page: Option<SocketAddr>,
+    /// File with the secret by which the nodes recognize each other. Without this key:
+    /// /etc/kube-vip/secret, if it exists.
+    #[serde(deserialize_with = "read::path")]
+    pub secret_file: Option<PathBuf>,
+    /// Where the node remembers its votes, instead of /var/lib/kube-vip/ID or systemd's
+    /// $STATE_DIRECTORY.
+    #[serde(deserialize_with = "read::path")]
+    pub state_dir: Option<PathBuf>,
+    /// User of the process that talks to nodes and clients, instead of the one who starts kube-vip.
+    #[serde(deserialize_with = "read::account")]
+    pub user: Option<String>,
+    /// Path of a kubeconfig file; not needed in a Pod. Without `nodes`, a Lease in that cluster
+    /// decides who has the address.
+    #[serde(deserialize_with = "read::path")]
+    pub kubeconfig: Option<PathBuf>,
+    /// How long a Lease lasts: if its holder fails, nobody has the address for this time. The API
+    /// server may be slow for half of it. Default: `15s`.
+    #[serde(deserialize_with = "read::kubernetes_lease")]
+    pub kubernetes_lease: Option<Duration>,
+    /// Addresses for Kubernetes Services of type LoadBalancer, e.g. [10.0.0.200-10.0.0.250].
+    /// `public=203.0.113.8/29` names a range; `requested` after it keeps it for Services that
+    /// request it. `requested` alone allows any address of the nodes' networks.
+    #[serde(deserialize_with = "read::services")]
+    pub services: Option<String>,
+    /// Who chooses the node for a Service: nodes (they themselves, even while no API server
+    /// answers), or lease (one Lease for all, as in the Go program). Default: `nodes`.
+    pub election: Election,
+    /// The TCP and UDP port of nodes that find each other through Kubernetes. Default: `10000`.
+    #[serde(deserialize_with = "read::port")]
+    pub cluster_port: Option<u16>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Election {
+    #[default]
+    Nodes,
+    Lease,
+}
+
+/// In `nodes`. Short form: `pi1:192.168.0.1`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NodeKeys {
+    /// A unique name.
+    #[serde(deserialize_with = "read::node_id")]
+    pub id: String,
+    /// The node's own IP address, optionally with the TCP and UDP port that the others connect to
+    /// instead of 10000. A single node has none.
+    #[serde(default, deserialize_with = "read::node_address")]
+    pub address: Option<SocketAddr>,
+    /// true: the node only votes and never gets the address. It needs no root. Default: `false`.
+    #[serde(default, deserialize_with = "read::switch")]
+    pub witness: bool,
+    /// With spread: the node's share of the clients, up to 100. Default: `1`.
+    #[serde(default = "one", deserialize_with = "read::node_weight")]
+    pub weight: u8,
+    /// Replaces `interface` of the file on this node.
+    #[serde(default, deserialize_with = "read::interface")]
+    pub interface: Option<String>,
+}
+
+impl NodeKeys {
+    pub(crate) fn ip(&self) -> Option<IpAddr> {
+        self.address.map(|address| address.ip())
+    }
+}
+
+/// In `vip`. Short form: only the address.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddressKeys {
+    /// The shared address. If the interface has no other one in its network, add the prefix length,
+    /// like 203.0.113.10/29.
+    #[serde(deserialize_with = "read::vip")]
+    pub address: IpNet,
+    /// Any name. Addresses with the same one stay on the same node, e.g. the two of a router.
+    #[serde(default)]
+    pub group: String,
+    /// Replaces that of the file for this address. So do the following keys.
+    #[serde(default, deserialize_with = "read::interface")]
+    pub interface: Option<String>,
+    #[serde(default, deserialize_with = "read::node_ids")]
+    pub prefer: Vec<String>,
+    pub follow: Option<CheckKeys>,
+    pub hooks: Option<Hooks>,
+    #[serde(default, deserialize_with = "read::unit")]
+    pub runs: Option<String>,
+    #[serde(default, deserialize_with = "read::ports")]
+    pub redirect: Option<Vec<SpreadPort>>,
+    #[serde(default, deserialize_with = "read::ports")]
+    pub spread: Option<Vec<SpreadPort>>,
+}
+
+/// In `follow` and `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`,
+/// `http` (for `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.
+///
+/// With `healthCheck`, each node checks all backends. With `follow`, it checks its own services, at
+/// 127.0.0.1 or else at its own address. The address only moves to a node whose latest checks were
+/// successful.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct CheckKeys {
+    /// The server must answer a query for this name, with anything but SERVFAIL and REFUSED.
+    #[serde(deserialize_with = "read::host_name")]
+    pub dns: Option<String>,
+    /// This port must accept connections. true: the backend's own.
+    #[serde(deserialize_with = "read::port_or_own")]
+    pub tcp: Option<PortOrOwn>,
+    /// The server must answer a request for this path or URL. The host of a URL only goes into the
+    /// Host header. https needs kube-vip-kubernetes, and accepts any certificate.
+    #[serde(deserialize_with = "read::http_target")]
+    pub http: Option<String>,
+    /// Only in follow: this systemd unit must be active.
+    pub unit: Option<String>,
+    /// This program must exit with code 0. It finds a backend in KUBE_VIP_BACKEND and
+    /// KUBE_VIP_BACKEND_PORT.
+    #[serde(deserialize_with = "read::non_empty")]
+    pub command: Vec<String>,
+    /// With dns, http or command: instead of the port of the URL, the backend or the protocol.
+    #[serde(deserialize_with = "read::port")]
+    pub port: Option<u16>,
+    /// With tcp: true, or the host name to ask for. The port must begin a TLS handshake.
+    #[serde(deserialize_with = "read::tls")]
+    pub tls: TlsChoice,
+    /// With tcp: send this text, e.g. "PING\r\n". `text` must come back.
+    #[serde(deserialize_with = "read::text")]
+    pub send: String,
+    /// With tcp or http: the response (of http, its first 64 KiB) must contain this text, or these
+    /// texts in order.
+    #[serde(deserialize_with = "read::texts")]
+    pub text: Vec<String>,
+    /// With http: the good status code, or a range. Default: `200-399`.
+    #[serde(deserialize_with = "read::status_range")]
+    pub status: Option<(u16, u16)>,
+    /// Run command as this user, not without privileges. Works only if root starts kube-vip.
+    #[serde(deserialize_with = "read::account")]
+    pub user: Option<String>,
+    /// Time between two checks. Default: `2s`.
+    #[serde(deserialize_with = "read::check_interval")]
+    pub interval: Option<Duration>,
+    /// How long a check may take. Default: `1s`.
+    #[serde(deserialize_with = "read::check_timeout")]
+    pub timeout: Option<Duration>,
+    /// After this many successes in a row, the service works again. Default: `2`.
+    #[serde(deserialize_with = "read::check_count")]
+    pub rise: Option<u32>,
+    /// After this many failures in a row, it has failed. Default: `3`.
+    #[serde(deserialize_with = "read::check_count")]
+    pub fall: Option<u32>,
+    /// Only in follow. true: if the service works on no node, none has the address. Always true
+    /// with a Kubernetes Lease. Default: `false`.
+    #[serde(deserialize_with = "read::switch")]
+    pub strict: bool,
+}
+
+/// In `hooks`. They run one after another, and without privileges unless `user` is set. Their
+/// environment has `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`.
+/// `gained` also gets `_TEXT`, a sentence about the move.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Hooks {
+    /// Runs before the node gets the address, which waits for it.
+    pub gaining: Vec<String>,
+    /// Runs when the node has got the address.
+    pub gained: Vec<String>,
+    /// Runs before the address leaves, which waits for it. Doesn't run if the node fails.
+    pub losing: Vec<String>,
+    /// Runs when the address is gone from the node.
+    pub lost: Vec<String>,
+    /// Runs when a fault, such as a broken link, keeps the address from the node.
+    pub unable: Vec<String>,
+    /// Run the programs as this user. Works only if root starts kube-vip.
+    #[serde(deserialize_with = "read::account")]
+    pub user: Option<String>,
+    /// A program that takes longer is stopped; after 3s at most while the node shuts down.
+    /// Default: `2s`.
+    #[serde(deserialize_with = "read::hook_timeout")]
+    pub timeout: Duration,
+}
+
+impl Default for Hooks {
+    fn default() -> Self {
+        let [gaining, gained, losing, lost, unable] = Default::default();
+        Self { gaining, gained, losing, lost, unable, user: None, timeout: Duration::from_secs(2) }
+    }
+}
+
+/// In `loadBalancers`. Required: `listen` and `backends`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct BalancerKeys {
+    /// Name in the log and in `kube-vip status`, instead of one like port-80.
+    #[serde(default)]
+    pub name: String,
+    /// `80`: this port on all addresses of every node, always. `vip:80`: on the shared addresses,
+    /// while the node has them. `192.168.0.100:80`: on this shared address only. For UDP, add `/udp`.
+    #[serde(deserialize_with = "read::listen")]
+    pub listen: Listen,
+    /// The servers that get the connections.
+    #[serde(deserialize_with = "read::non_empty")]
+    pub backends: Vec<BackendKeys>,
+    /// roundRobin (each backend in turn), leastConnections, or sourceHash (a client always gets the
+    /// same one). Default: `roundRobin`.
+    #[serde(default)]
+    pub balance: BalancePolicy,
+    /// How to check the backends, e.g. tcp or {http: /healthz}. Without it, a backend is down only
+    /// after a client couldn't be connected to it.
+    pub health_check: Option<CheckKeys>,
+    /// true: reset the connections of a backend that healthCheck takes down, or that is removed, so
+    /// that the clients of a database reach the new primary. A backup never has clients at the same
+    /// time as the others. Default: `false`.
+    #[serde(default, deserialize_with = "read::switch")]
+    pub close_when_down: bool,
+    /// v1 or v2: send the client's address in a PROXY protocol header. The backends must expect it.
+    pub send_proxy: Option<ProxyVersion>,
+    /// How long to wait for a backend before trying the next one. Default: `2s`.
+    #[serde(default, deserialize_with = "read::connect_timeout")]
+    pub connect_timeout: Option<Duration>,
+    /// Close connections after this time without data. With UDP, the default is 2m. Default: `1h`.
+    #[serde(default, deserialize_with = "read::idle_timeout")]
+    pub idle_timeout: Option<Duration>,
+}
+
+/// In `backends`. Short form: only the address, e.g. `web1` or `192.168.0.70:8080`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct BackendKeys {
+    /// IP address or host name, with a port unless it is that of listen. All addresses of a name
+    /// are used.
+    #[serde(deserialize_with = "read::server")]
+    pub address: ServerAddress,
+    /// The backend's share of the connections, up to 256. 0: no new ones. Default: `1`.
+    #[serde(default = "one", deserialize_with = "read::backend_weight")]
+    pub weight: u16,
+    /// true: gets connections only while no other backend can take any. Default: `false`.
+    #[serde(default, deserialize_with = "read::switch")]
+    pub backup: bool,
+    /// For each address of the backend. When all backends are full, new clients wait.
+    #[serde(default, deserialize_with = "read::connections")]
+    pub max_connections: Option<u32>,
+}
+
+fn one<T: From<u8>>() -> T {
+    1.into()
+}

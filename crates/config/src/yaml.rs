@@ -1,0 +1,83 @@
+//! Parses YAML. No other file of this crate knows the library.
+
+use crate::diagnostics::{ConfigProblem, Places, item_path, key_path};
+use kube_vip_common::text::to_printable;
+use serde_json::Value;
+use serde_saphyr::path_map::{PathKey, PathMap};
+use serde_saphyr::{Error, Location, NonFiniteFloatPolicy, UserMessageFormatter};
+
+/// Parses one document, and returns it with the line of each key.
+///
+/// All single values are strings, as they were written: `1.10` is a fine id, and `0755` a fine
+/// argument. Each key has a parser of its own.
+///
+/// # Errors
+/// The first syntax error.
+pub(crate) fn parse(text: &str) -> Result<(Value, Places), ConfigProblem> {
+    let options = serde_saphyr::options! {
+        budget: serde_saphyr::budget! { max_depth: 8 },
+        non_finite_float_policy: NonFiniteFloatPolicy::AsString,
+        with_snippet: false,
+    };
+    let (mut root, paths) =
+        serde_saphyr::with_deserializer_from_str_with_options(text, options, |document| {
+            document.deserialize_with_path_map()
+        })
+        .map_err(|error| explain(&error))?;
+    let mut source = Source { text, paths, places: Places::default() };
+    source.visit(&mut root, &PathKey::new(), "");
+    Ok((root, source.places))
+}
+
+struct Source<'a> {
+    text: &'a str,
+    paths: PathMap,
+    places: Places,
+}
+
+impl Source<'_> {
+    /// Records the lines of everything in `value`, and restores the spelling of numbers and booleans.
+    fn visit(&mut self, value: &mut Value, key: &PathKey, path: &str) {
+        let place = self.paths.locations_exact(key);
+        if let Some(start) = self.paths.key_locations_exact(key).or(place) {
+            self.places.set_line(path, start.reference_location.line());
+        }
+        match value {
+            Value::Object(keys) => {
+                for (name, value) in keys {
+                    self.visit(value, &key.clone().join_key(name), &key_path(path, name));
+                }
+            }
+            Value::Array(items) => {
+                for (n, item) in items.iter_mut().enumerate() {
+                    self.visit(item, &key.clone().join_index(n), &item_path(path, n));
+                }
+            }
+            Value::Number(_) | Value::Bool(_) => {
+                let written = place.and_then(|place| self.text_at(place.defined_location));
+                *value = written.map_or_else(|| value.to_string(), str::to_owned).into();
+            }
+            Value::String(_) | Value::Null => {}
+        }
+    }
+
+    fn text_at(&self, location: Location) -> Option<&str> {
+        let start = location.span().byte_offset()? as usize;
+        self.text.get(start..)?.get(..location.span().byte_len()? as usize)
+    }
+}
+
+fn explain(error: &Error) -> ConfigProblem {
+    let message = to_printable(&error.render_with_formatter(&UserMessageFormatter));
+    let reason = message.split_once(" at line ").map_or(&*message, |(reason, _)| reason);
+    let advice = match error {
+        Error::DuplicateMappingKey { .. } => "Remove one of the two",
+        Error::MultipleDocuments { .. } => "Remove the `---` line and everything after it",
+        Error::Budget { .. } => "`kube-vip sample config` prints a configuration to edit",
+        _ => {
+            "Check this line and the one before it. Indent with spaces, and put one after each colon"
+        }
+    };
+    let line = error.location().map(|location| location.line());
+    ConfigProblem::new(line, "", format!("is not valid YAML: {reason}. {advice}"))
+}
