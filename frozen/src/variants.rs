@@ -6,16 +6,16 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, Visitor};
 use std::any::type_name;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Returns values that together contain each variant of each enum in `T`, however deep, except
-/// `Unknown`. Each `Option` and each list has one element, and numbers and texts all differ.
+/// Returns values that together contain each variant of each enum in `T`, however deep.
+/// Each `Option` and each list has one element, and numbers and texts all differ.
 pub fn variants<T: DeserializeOwned>() -> Vec<T> {
     let (mut values, mut known) = (Vec::new(), BTreeSet::new());
     let mut waiting = VecDeque::from([Choices::new()]);
     while let Some(choices) = waiting.pop_front() {
-        let mut maker = Maker { choices, enums: Vec::new(), count: 0 };
+        let mut maker = Maker { choices, enums: Vec::new(), count: 0, is_fixed: false };
         values.push(T::deserialize(&mut maker).expect("the type accepts any numbers and names"));
         for (name, variants) in maker.enums.into_iter().filter(|(name, _)| known.insert(*name)) {
-            for (index, _) in (0..).zip(variants).skip(1).filter(|(_, it)| **it != "Unknown") {
+            for index in 1..variants.len() as u32 {
                 waiting
                     .push_back(maker.choices.clone().into_iter().chain([(name, index)]).collect());
             }
@@ -33,11 +33,13 @@ struct Maker {
     enums: Vec<(&'static str, &'static [&'static str])>,
     /// How many numbers and texts there are so far.
     count: u16,
+    /// The next ones are all the same.
+    is_fixed: bool,
 }
 
 impl Maker {
     fn next(&mut self) -> u16 {
-        self.count += 1;
+        self.count += u16::from(!self.is_fixed);
         self.count
     }
 }
@@ -77,7 +79,20 @@ impl<'de> de::Deserializer<'de> for &mut Maker {
         deserialize_map() => visitor.visit_map(Elements(self, 1));
         deserialize_tuple(count: usize) => visitor.visit_seq(Elements(self, count));
         deserialize_tuple_struct(_name: Name, count: usize) => self.deserialize_tuple(count, visitor);
-        deserialize_struct(_name: Name, fields: &'static [Name]) => self.deserialize_tuple(fields.len(), visitor);
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: Name,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        // openraft's list of members only accepts voters that are among its nodes.
+        let was_fixed = self.is_fixed;
+        self.is_fixed |= name.contains("Membership") && fields.contains(&"nodes");
+        let value = self.deserialize_tuple(fields.len(), visitor);
+        self.is_fixed = was_fixed;
+        value
     }
 
     fn deserialize_enum<V: Visitor<'de>>(

@@ -2,7 +2,7 @@
 //! two.
 
 use kube_vip_status::NodeRole;
-use lab::process::alive;
+use lab::process::{alive, spent};
 use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
 
@@ -44,6 +44,20 @@ fn three_nodes_elect_one_holder() {
             assert!(status.disk_ok);
         }
         watch.assert_one_holder();
+    });
+}
+
+/// A task that wakes itself breaks nothing else. `scripts/bench` has the real figure.
+#[test]
+fn no_idle_node_spins() {
+    isolated("no_idle_node_spins", || {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        cluster.wait_settled();
+        let read = || cluster.nodes.iter().map(|node| spent(node.daemon_pid()).nanoseconds).sum();
+        let before: u64 = read();
+        never_within("the nodes use a quarter of a core", secs(4), || {
+            Some(read() - before).filter(|nanoseconds| *nanoseconds > 1_000_000_000)
+        });
     });
 }
 

@@ -4,12 +4,12 @@ use super::membership_rules::{self, MembershipChange};
 use super::raft_supervisor::{RaftSupervisor, run_to_completion};
 use super::recovery::{RecoveryAction, must_yield};
 use super::store::Raft;
-use super::types::{ConsensusRequest, ConsensusResponse, MemberInfo, NodeId, StoredMembership};
+use super::types::{ConsensusRequest, ConsensusResponse, MemberInfo, Membership, NodeId, StoredMembership};
 use kube_vip_common::gather::Gather;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, now, sleep};
 use log::{debug, info, warn};
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, EntryPayload, Precondition};
 use openraft::async_runtime::watch::WatchReceiver;
 use smol::future::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -208,14 +208,8 @@ impl RaftSupervisor {
         }
         let description = change.to_string();
         let keeps_learners = configured.voter_choice.is_some();
-        match runtime::timeout(
-            MEMBERSHIP_CHANGE_TIMEOUT,
-            run_to_completion(async move {
-                raft.change_membership(change.into_raft_change(), keeps_learners).await
-            }),
-        )
-        .await
-        {
+        let written = write_change(raft, stored, change, keeps_learners);
+        match runtime::timeout(MEMBERSHIP_CHANGE_TIMEOUT, run_to_completion(written)).await {
             Ok(Ok(Ok(_))) => {
                 info!("members: {description}");
                 return FIRST_MEMBERSHIP_INTERVAL;
@@ -248,18 +242,36 @@ fn is_learner_caught_up(raft: &Raft, id: &NodeId, list: &StoredMembership) -> bo
     matched.is_some_and(|matched| Some(&matched) >= list.log_id().as_ref())
 }
 
-impl MembershipChange {
-    fn into_raft_change(self) -> ChangeMembers<NodeId, ()> {
-        match self {
-            MembershipChange::FinishChange(voters) => ChangeMembers::ReplaceAllVoters(voters),
-            MembershipChange::AddLearners(ids) => {
-                ChangeMembers::SetNodes(ids.into_iter().map(|id| (id, ())).gather())
-            }
-            MembershipChange::AddVoter(id) => ChangeMembers::AddVoterIds([id].into()),
-            MembershipChange::RemoveVoter(id) => ChangeMembers::RemoveVoters([id].into()),
-            MembershipChange::RemoveLearner(id) => ChangeMembers::RemoveNodes([id].into()),
+/// Writes a change of the list `old`, and waits until it is committed.
+///
+/// If a voter joins or leaves, a joint list comes first. Raft wouldn't need that, and openraft leaves it
+/// out. But a pair may only become a single node when both have stored that: see
+/// [`Members`](kube_vip_holds::Members).
+async fn write_change(
+    raft: Raft,
+    old: StoredMembership,
+    change: MembershipChange,
+    keeps_learners: bool,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let old_voters: BTreeSet<NodeId> = old.voter_ids().collect();
+    let change = match change {
+        MembershipChange::AddVoter(id) | MembershipChange::RemoveVoter(id) => {
+            let voters = &old_voters ^ &[id].into();
+            let nodes: BTreeMap<_, _> = old.nodes().map(|(id, ())| (id.clone(), ())).collect();
+            let joint = Membership::new(vec![old_voters, voters.clone()], nodes)?;
+            let last_membership_log_id = old.log_id().clone();
+            let is_unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
+            raft.append_membership(joint, EntryPayload::Blank, [is_unchanged]).await?;
+            ChangeMembers::ReplaceAllVoters(voters)
         }
-    }
+        MembershipChange::FinishChange(voters) => ChangeMembers::ReplaceAllVoters(voters),
+        MembershipChange::AddLearners(ids) => {
+            ChangeMembers::SetNodes(ids.into_iter().map(|id| (id, ())).collect())
+        }
+        MembershipChange::RemoveLearner(id) => ChangeMembers::RemoveNodes([id].into()),
+    };
+    raft.change_membership(change, keeps_learners).await?;
+    Ok(())
 }
 
 impl std::fmt::Display for MembershipChange {

@@ -88,7 +88,7 @@ pub fn next_change<'a>(
     };
     let learner_removal = || {
         let is_surplus = |id: &NodeId| !configured.ids.contains(id);
-        list.learner_ids().find(is_surplus).map(MembershipChange::RemoveLearner)
+        list.non_write_voter_ids().find(is_surplus).map(MembershipChange::RemoveLearner)
     };
     change.or_else(learner_removal)
 }

@@ -5,7 +5,7 @@ use super::cluster_state::ClusterState;
 use super::membership_rules::voters_fingerprint_for;
 use super::store::RaftStore;
 use super::types::{
-    AppendEntriesRequest, AppendEntriesResponse, ConfiguredNodes, ConsensusRequest,
+    AppendEntriesRequest, AppendError, ConfiguredNodes, ConsensusRequest,
     ConsensusResponse, NodeId, RPCError, RaftRequest, RaftSnapshot, SnapshotResponse,
     StreamingError, TypeConfig, Unreachable, Vote, VoteRequest, VoteResponse,
 };
@@ -15,6 +15,7 @@ use kube_vip_sys::runtime::{Notify, now, sleep};
 use log::warn;
 use openraft::errors::ReplicationClosed;
 use openraft::network::RPCOption;
+use openraft::raft::AppendResult;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -159,17 +160,15 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         &mut self,
         rpc: AppendEntriesRequest,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse, RPCError> {
-        let sent = AppendEntriesRequest { entries: Vec::new(), ..rpc.clone() };
+    ) -> Result<AppendResult<TypeConfig>, RPCError> {
+        let sent = rpc.clone();
         let answer = |response| match response {
             ConsensusResponse::Append(answer) => {
                 validate::check_append_response(&sent, &answer)?;
-                Ok(match answer {
-                    AppendEntriesResponse::HigherVote(vote) => {
-                        AppendEntriesResponse::HigherVote(self.attribute_vote(vote))
-                    }
-                    answer => answer,
-                })
+                Ok(answer.map_err(|error| match error {
+                    AppendError::HigherVote(vote) => AppendError::HigherVote(self.attribute_vote(vote)).into(),
+                    conflict => conflict.into(),
+                }))
             }
             _ => Err(None),
         };

@@ -7,7 +7,7 @@ use super::recovery::{RecoveryAction, majorities_overlap};
 use super::runtime::AsyncMutex;
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
-    AppendEntriesResponse, ClusterCommand, ConsensusRequest, ConsensusResponse, EntryId,
+    AppendError, ClusterCommand, ConsensusRequest, ConsensusResponse, EntryId,
     MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse,
     StoredMembership, Vote, VoteRequest,
 };
@@ -238,7 +238,10 @@ impl RaftSupervisor {
             if has_all {
                 self.client.store.mark_caught_up().await;
             }
-            raft.runtime_config().elect(self.can_lead());
+            // This call changes the metrics, so without the condition the loop would never rest.
+            if raft.runtime_config().is_elect_enabled() != self.can_lead() {
+                raft.runtime_config().elect(self.can_lead());
+            }
             if last_view != view {
                 last_view = view;
                 self.client.store.notify_change();
@@ -464,7 +467,8 @@ impl RaftSupervisor {
         }
         let answer = match request {
             RaftRequest::Append(rpc) => {
-                raft.append_entries(rpc).await.map(ConsensusResponse::Append)
+                let answer = raft.append_entries(rpc).await;
+                answer.map(|answer| ConsensusResponse::Append(answer.map_err(Into::into)))
             }
             RaftRequest::Vote(rpc) => raft.vote(rpc).await.map(ConsensusResponse::Vote),
             RaftRequest::PreVote(rpc) => raft.pre_vote(rpc).await.map(ConsensusResponse::Vote),
@@ -475,7 +479,7 @@ impl RaftSupervisor {
                 .map_err(Into::into),
         };
         // A leader's heartbeats succeed even if its entries are refused, so this isn't enough.
-        if matches!(answer, Ok(ConsensusResponse::Append(AppendEntriesResponse::Success)))
+        if matches!(answer, Ok(ConsensusResponse::Append(Ok(_))))
             && has_all_committed(&raft.metrics().borrow_watched())
         {
             self.last_followed.set(now());
@@ -525,7 +529,7 @@ fn answer_outvoted(request: &RaftRequest, own: Option<&Vote>) -> Option<Consensu
     let own = own?;
     match request {
         RaftRequest::Append(rpc) if rpc.vote < *own => {
-            Some(ConsensusResponse::Append(AppendEntriesResponse::HigherVote(own.clone())))
+            Some(ConsensusResponse::Append(Err(AppendError::HigherVote(own.clone()))))
         }
         RaftRequest::Snapshot(vote, ..) if vote < own => {
             Some(ConsensusResponse::Snapshot(SnapshotResponse { vote: own.clone() }))
@@ -564,7 +568,7 @@ fn raft_config(can_lead: bool) -> Arc<Config> {
         max_in_snapshot_log_to_keep: RETAINED_LOG_ENTRIES,
         max_payload_entries: 64,
         install_snapshot_timeout: 2000,
-        backoff: "50ms 100ms 200ms ...1s".to_string(),
+        backoff: Some("50ms 100ms 200ms ...1s".to_string()),
         api_channel_size: Some(256),
         notification_channel_size: Some(256),
         state_machine_channel_size: Some(256),

@@ -50,7 +50,9 @@ pub type RPCError = openraft::errors::RPCError<TypeConfig>;
 pub type StreamingError = openraft::errors::StreamingError<TypeConfig>;
 /// A heartbeat, or new log entries.
 pub type AppendEntriesRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-pub type AppendEntriesResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
+/// The last entry that the member has accepted, or why it hasn't.
+pub type AppendEntriesResponse = openraft::raft::StreamAppendResult<TypeConfig>;
+pub type AppendError = openraft::raft::StreamAppendError<TypeConfig>;
 /// Asks for a vote, or (pre-vote) whether the member would give it.
 pub type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;

@@ -6,7 +6,7 @@
 use super::cluster_state::ClusterState;
 use super::store::SavedRaftState;
 use super::types::{
-    AppendEntriesRequest, AppendEntriesResponse, LogEntry, LogId, Membership, NodeId, RaftRequest,
+    AppendEntriesRequest, AppendEntriesResponse, AppendError, LogEntry, LogId, Membership, NodeId, RaftRequest,
     SnapshotMeta, Vote, VoteResponse,
 };
 use openraft::EntryPayload;
@@ -134,11 +134,10 @@ pub fn check_append_response(
     response: &AppendEntriesResponse,
 ) -> Result<(), RaftRefusal> {
     let is_valid = match response {
-        AppendEntriesResponse::Success => true,
         // No version of this program accepts only some of the entries.
-        AppendEntriesResponse::PartialSuccess(_) => false,
-        AppendEntriesResponse::Conflict => request.prev_log_id.is_some(),
-        AppendEntriesResponse::HigherVote(vote) => {
+        Ok(last) => last.as_ref() == entry_ids(request).last(),
+        Err(AppendError::Conflict(id)) => request.prev_log_id.as_ref() == Some(id),
+        Err(AppendError::HigherVote(vote)) => {
             *vote > request.vote && vote.leader_id.term < MAX_TERM_OR_INDEX
         }
     };

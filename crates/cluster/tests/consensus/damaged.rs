@@ -3,7 +3,7 @@
 
 use crate::world::{ADDRESS, Forge, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::types::{
-    AppendEntriesRequest, AppendEntriesResponse, LeaderId, LogId, Membership, NodeId, RaftRequest,
+    AppendEntriesRequest, AppendError, LeaderId, LogId, Membership, NodeId, RaftRequest,
     SnapshotMeta, StoredMembership, Vote, VoteResponse,
 };
 use kube_vip_cluster::consensus::{
@@ -131,7 +131,7 @@ impl Random {
                 0 => rpc.vote.leader_id.term = self.number(rpc.vote.leader_id.term),
                 1 => rpc.last_log_id.iter_mut().for_each(|id| self.twist_id(id)),
                 2 => rpc.vote.committed ^= true,
-                _ => rpc.leadership_transfer ^= true,
+                _ => rpc.leadership_transfer_from = Some(rpc.vote.clone()),
             },
             RaftRequest::Snapshot(vote, meta, _) => match self.below(3) {
                 0 => vote.leader_id.term = self.number(vote.leader_id.term),
@@ -206,7 +206,8 @@ fn damaged_replies_crash_no_member() {
     let forge: [(&str, Forge); 4] = [
         ("conflict", |response| match response {
             ConsensusResponse::Append(_) => {
-                ConsensusResponse::Append(AppendEntriesResponse::Conflict)
+                let id = LogId { leader_id: LeaderId { term: 1, node_id: id("a") }, index: 0 };
+                ConsensusResponse::Append(Err(AppendError::Conflict(id)))
             }
             other => other,
         }),
@@ -214,13 +215,13 @@ fn damaged_replies_crash_no_member() {
             ConsensusResponse::Append(_) => {
                 let last =
                     LogId { leader_id: LeaderId { term: 1, node_id: id("a") }, index: 1 << 20 };
-                ConsensusResponse::Append(AppendEntriesResponse::PartialSuccess(Some(last)))
+                ConsensusResponse::Append(Ok(Some(last)))
             }
             other => other,
         }),
         ("the last of all terms", |response| match response {
             ConsensusResponse::Append(_) => {
-                ConsensusResponse::Append(AppendEntriesResponse::HigherVote(vote(u64::MAX)))
+                ConsensusResponse::Append(Err(AppendError::HigherVote(vote(u64::MAX))))
             }
             ConsensusResponse::Vote(_) => {
                 ConsensusResponse::Vote(VoteResponse::new(vote(u64::MAX), None, true))

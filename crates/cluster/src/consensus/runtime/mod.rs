@@ -43,6 +43,14 @@ impl openraft::async_runtime::Instant for RaftInstant {
     fn now() -> Self {
         Self(now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        Some(*self + duration).filter(|later| *later - *self == duration)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        Some(*self - duration).filter(|earlier| *self - *earlier == duration)
+    }
 }
 
 impl Add<Duration> for RaftInstant {

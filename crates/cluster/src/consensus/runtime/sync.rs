@@ -8,11 +8,11 @@ use futures_channel::oneshot;
 use openraft::async_runtime as rt;
 use rt::watch::RecvError;
 use rt::{SendError, TryRecvError};
-use smol::channel::{self, Receiver, Sender, WeakSender};
+use smol::channel::{self, Receiver, Sender};
 use smol::lock::{Semaphore, SemaphoreGuard};
 use std::cell::{Cell, Ref, RefCell, RefMut};
-use std::ops::{Deref, DerefMut};
-use std::rc::Rc;
+use std::ops::{Deref, DerefMut, RangeInclusive};
+use std::rc::{Rc, Weak};
 
 /// A mutex that a task may keep locked across an await.
 ///
@@ -78,31 +78,38 @@ impl<T> rt::OneshotSender<T> for OneshotSender<T> {
 }
 
 /// A bounded queue with several senders and one receiver.
+///
+/// smol's own weak senders can't be upgraded after the receiver is gone, which openraft expects.
 pub struct MpscChannel;
 
 impl rt::Mpsc for MpscChannel {
-    type Sender<T> = Sender<T>;
+    type Sender<T> = Rc<Sender<T>>;
     type Receiver<T> = MpscReceiver<T>;
-    type WeakSender<T> = WeakSender<T>;
+    type WeakSender<T> = Weak<Sender<T>>;
 
-    fn channel<T>(buffer: usize) -> (Sender<T>, MpscReceiver<T>) {
+    fn channel<T>(buffer: usize) -> (Rc<Sender<T>>, MpscReceiver<T>) {
         let (sender, receiver) = channel::bounded(buffer.max(1));
-        (sender, MpscReceiver(receiver))
+        (sender.into(), MpscReceiver(receiver))
+    }
+
+    /// smol allocates the whole buffer at once.
+    fn buffer_size_range() -> RangeInclusive<usize> {
+        1..=1 << 16
     }
 }
 
-impl<T> rt::MpscSender<MpscChannel, T> for Sender<T> {
+impl<T> rt::MpscSender<MpscChannel, T> for Rc<Sender<T>> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        self.send(message).await.map_err(|error| SendError(error.0))
+        Sender::send(self, message).await.map_err(|error| SendError(error.0))
     }
 
-    fn downgrade(&self) -> WeakSender<T> {
-        self.downgrade()
+    fn downgrade(&self) -> Weak<Sender<T>> {
+        Rc::downgrade(self)
     }
 }
 
-impl<T> rt::MpscWeakSender<MpscChannel, T> for WeakSender<T> {
-    fn upgrade(&self) -> Option<Sender<T>> {
+impl<T> rt::MpscWeakSender<MpscChannel, T> for Weak<Sender<T>> {
+    fn upgrade(&self) -> Option<Rc<Sender<T>>> {
         self.upgrade()
     }
 }

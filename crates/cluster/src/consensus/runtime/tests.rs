@@ -78,20 +78,6 @@ fn a_dropped_receiver_fails_waiting_senders_and_drops_what_was_queued() {
 }
 
 #[test]
-fn a_weak_sender_does_not_keep_the_queue_open() {
-    run(async {
-        let (tx, mut rx) = MpscChannel::channel::<u8>(1);
-        let weak = tx.downgrade();
-        let upgraded = weak.upgrade().expect("a sender exists");
-        drop(tx);
-        assert!(upgraded.send(1).await.is_ok());
-        drop(upgraded);
-        assert!(weak.clone().upgrade().is_none());
-        assert_eq!((rx.recv().await, rx.recv().await), (Some(1), None));
-    });
-}
-
-#[test]
 fn the_receiver_wakes_when_the_last_sender_is_dropped() {
     run(async {
         let (tx, mut rx) = MpscChannel::channel::<u8>(1);

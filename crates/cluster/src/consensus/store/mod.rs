@@ -194,7 +194,7 @@ impl RaftStore {
             // Each founder may have written the first list itself.
             version: (id.index > 0).then(|| entry_id(id)),
             voter_sets: newest.membership().get_joint_config().clone(),
-            others: newest.membership().learner_ids().gather(),
+            others: newest.membership().non_write_voter_ids().gather(),
         }
     }
 
