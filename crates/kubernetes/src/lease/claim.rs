@@ -144,6 +144,8 @@ pub struct LeaseClaim {
     watching_since: Option<Instant>,
     /// Who had the addresses, by the last write of another process that was seen to happen.
     last_holder: Option<LastHolder>,
+    /// When a write of another process was last found.
+    pub(super) other_wrote_at: Instant,
     renew_at: Instant,
     retry_after: Instant,
 }
@@ -160,6 +162,7 @@ impl LeaseClaim {
             must_read_first: false,
             watching_since,
             last_holder: None,
+            other_wrote_at: now,
             renew_at: now,
             retry_after: now,
         }
@@ -267,7 +270,7 @@ impl LeaseClaim {
         // A Lease that somebody deleted is made again, while others wait.
         let mine = version == 0 && self.newest_hold.is_some();
         if !mine {
-            self.newest_hold = None;
+            (self.newest_hold, self.other_wrote_at) = (None, now);
         }
         let released = record.holder.is_none() && version > 0;
         let free = released && looked;

@@ -171,7 +171,7 @@ impl LeaseHolds {
         for (ip, address) in &mut self.addresses {
             if address.hold == Hold::Absent && address.obstacle().is_none() {
                 address.hold = Hold::Acquired;
-                let departure = address.departure(now, &self.me, self.claim.last_holder());
+                let departure = address.departure(now, &self.me, &self.claim);
                 self.events.push_back(HoldEvent::Acquire(*ip, departure));
             }
         }
@@ -293,15 +293,11 @@ impl Address {
         }
     }
 
-    /// Returns the later of this node's own last hold and that of the `other` one.
-    fn departure(
-        &self,
-        now: Instant,
-        me: &NodeId,
-        other: Option<&LastHolder>,
-    ) -> Option<Departure> {
-        let own = self.left.map(|(until, reason)| LastHolder { node: me.clone(), reason, until });
-        let other = other.filter(|other| self.offered_at <= other.until).cloned();
+    /// Returns the later of this node's own last hold and that of the other one. `None` leads to a probe.
+    fn departure(&self, now: Instant, me: &NodeId, claim: &LeaseClaim) -> Option<Departure> {
+        let own = self.left.filter(|(until, _)| *until > claim.other_wrote_at);
+        let own = own.map(|(until, reason)| LastHolder { node: me.clone(), reason, until });
+        let other = claim.last_holder().filter(|other| self.offered_at <= other.until).cloned();
         let last = own.into_iter().chain(other).max_by_key(|last| last.until)?;
         Some(Departure { node: last.node, reason: last.reason, ago: now - last.until })
     }
