@@ -1,9 +1,11 @@
 //! Nodes that authenticate each other with a secret, and a witness that runs without privileges.
 
-use kube_vip_cluster::peers::PeerHello;
 use kube_vip_cluster::peers::frame::{self, FrameBody, PREAMBLE};
+use kube_vip_cluster::peers::{PeerHello, joining};
+use kube_vip_common::secret::read_secrets;
 use kube_vip_holds::{NodeId, RunId};
 use lab::node::{RAFT_PORT, kube_vip, write_config};
+use lab::packet::PacketSocket;
 use lab::{
     Cluster, Host, LAB_DIR, Lab, Node, NodeConfig, isolated, never_within, secs, wait_for,
     wait_until,
@@ -13,6 +15,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 pub fn keygen(host: &Host, name: &str) -> PathBuf {
     let file = Path::new(LAB_DIR).join(name);
@@ -106,6 +109,67 @@ fn only_nodes_with_the_secret_are_accepted() {
             cluster.nodes.iter().all(|n| n.wait_status().peers.iter().all(|p| p.problem.is_none()))
         });
         assert!(holder.has_vip() && holder.wait_status().addresses[0].gains == 1);
+    });
+}
+
+#[test]
+fn a_recording_of_join_shows_nothing_and_its_replay_moves_nothing() {
+    isolated("a_recording_of_join_shows_nothing_and_its_replay_moves_nothing", || {
+        let lab = Lab::new();
+        let file = keygen(&lab.host("maker"), "secret");
+        let cluster = Cluster::start_with(&lab, 3, false, |config| {
+            config.extra.push(format!("secretFile: {}", file.display()));
+        });
+        let holder = cluster.wait_settled();
+        let (holder, other) = (&cluster.nodes[holder], &cluster.nodes[(holder + 1) % 3]);
+        let address = SocketAddr::from((holder.host.ip4(), RAFT_PORT));
+        let secret = read_secrets(Some(&file)).expect("it was just made").all.remove(0);
+        let (text, frames) = cluster.client.enter(move || {
+            let (socket, id) = (PacketSocket::open(), NodeId::new("new").expect("a name"));
+            let text = joining::request_config_file(address, secret, id, false, || ());
+            let mut buffer = vec![0; 1 << 16];
+            let next = || {
+                socket
+                    .receive(&mut buffer, Instant::now() + lab::ms(100))
+                    .map(|n| buffer[..n].to_vec())
+            };
+            (text.expect("it has the secret"), std::iter::from_fn(next).collect::<Vec<_>>())
+        });
+        // Ethernet, IPv4 without options, and TCP.
+        let payloads = |port_at: usize| -> Vec<u8> {
+            let is_wanted = |frame: &&Vec<u8>| {
+                frame.len() > 54 && frame[port_at..][..2] == RAFT_PORT.to_be_bytes()
+            };
+            let payload = |frame: &Vec<u8>| frame[34 + usize::from(frame[46] >> 4) * 4..].to_vec();
+            frames.iter().filter(is_wanted).flat_map(payload).collect()
+        };
+        let (received, sent) = (payloads(34), payloads(36));
+        assert!(
+            received.len() > text.len()
+                && text.contains("secretFile")
+                && sent.starts_with(&PREAMBLE)
+        );
+        assert!(!String::from_utf8_lossy(&received).contains("secretFile"), "the file is readable");
+
+        // From the address of a node, which may connect more often than a stranger.
+        let host = &other.host;
+        let replay = || {
+            let (sent, end) = (sent.clone(), Instant::now() + secs(5));
+            host.enter(move || {
+                while Instant::now() < end {
+                    let stream = TcpStream::connect_timeout(&address, lab::ms(100));
+                    let _ = stream.and_then(|mut stream| {
+                        stream.write_all(&sent)?;
+                        stream.set_read_timeout(Some(lab::ms(100)))?;
+                        stream.read_to_end(&mut Vec::new())
+                    });
+                }
+            })
+        };
+        std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(replay))));
+        holder.wait_for_log("it does not know this node's secret", secs(5));
+        let address = &holder.wait_status().addresses[0];
+        assert_eq!((address.held, address.gains, address.silent_ms.len()), (true, 1, 0));
     });
 }
 
@@ -220,7 +284,7 @@ fn up_redirects_only_a_name_server_that_needs_it() {
                 .find(|line| line.starts_with("redirect"))
                 .map(str::to_owned)
         };
-        assert_eq!(redirect_line("dns", 53).as_deref(), Some("redirect: [53/udp]"));
+        assert_eq!(redirect_line("dns", 53).as_deref(), Some("redirect: 53/udp"));
         assert_eq!(redirect_line("snmp", 161), None);
         lab::sh("mkdir /run/firewalld");
         assert_eq!(redirect_line("guarded", 53), None);
