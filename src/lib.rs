@@ -15,7 +15,6 @@
 //! | `config` | reads and checks the configuration, and whether this machine can run it |
 //! | `kubernetes` | holders elected by a Lease, and addresses for Services |
 //! | `sys` | system calls, the event loop and child processes; the only crate with `unsafe` |
-//! | `yaml` | YAML as a tree with line numbers. The keeper never depends on it |
 //! | `common` | formats and small decisions that several parts share |
 //! | `holds` | why an address has at most one holder: sessions, bids and grants. Begin here |
 //!

@@ -325,12 +325,8 @@ pub(crate) fn import_random(name: &str, sample: &str) {
     // Tells which program the file belongs to.
     let start = sample.lines().nth(1).expect("a second line");
     let rounds = std::env::var("ROUNDS").map_or(200, |rounds| rounds.parse().expect("a number"));
-    let mut random: u64 = rounds;
-    let mut next = |end: usize| {
-        random =
-            random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (random >> 33) as usize % end.max(1)
-    };
+    let mut random = fastrand::Rng::with_seed(rounds);
+    let mut next = |end: usize| random.usize(..end.max(1));
     let parts: Vec<&str> = sample.split_inclusive([' ', '\n']).collect();
     let odd = [
         "{",

@@ -197,14 +197,9 @@ pub struct Pattern {
 impl Pattern {
     /// Creates a stream of this many bytes.
     pub fn new(bytes: u64) -> Pattern {
-        let mut state = 0x9e37_79b9_7f4a_7c15u64;
-        let noise = (0..64 << 10).map(|_| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state as u8
-        });
-        let mut pattern = Pattern { left: bytes, block: noise.collect(), number: 0, at: 0 };
+        let mut block = vec![0; 64 << 10];
+        fastrand::Rng::with_seed(1).fill(&mut block);
+        let mut pattern = Pattern { left: bytes, block, number: 0, at: 0 };
         pattern.stamp();
         pattern
     }

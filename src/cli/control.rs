@@ -6,7 +6,6 @@ use super::{
     ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, print_untrusted, setup,
 };
-use kube_vip_common::gather::Gather;
 use kube_vip_config::preflight;
 use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
 use kube_vip_status::protocol::{ControlCommand, EXIT_NO_ANSWER, OutputFormat, StatusQuery};
@@ -34,7 +33,7 @@ pub fn find_socket(file: Option<&Path>) -> Result<PathBuf, ProgramExit> {
             [] => Err(print_failure(&explain_no_socket())),
             sockets => {
                 let options: BTreeSet<String> =
-                    sockets.iter().map(|socket| format!("-c {}", socket.display())).gather();
+                    sockets.iter().map(|socket| format!("-c {}", socket.display())).collect();
                 Err(print_failure(&format!(
                     "several nodes run on this machine. Choose one with {}",
                     Vec::from_iter(options).join(" or ")

@@ -1,6 +1,5 @@
 //! Whole files: valid ones, invalid ones, and those of 2020.
 
-use super::hostile::Rng;
 use super::{OLD, kube_vip, load, output_of, root};
 use kube_vip_config::{ConfigOverrides, check_text};
 use std::path::Path;
@@ -55,7 +54,7 @@ fn each_bad_file_gets_its_message() {
 
 #[test]
 fn a_document_of_2020_loads_in_any_order() {
-    let mut rng = Rng(2020);
+    let mut rng = fastrand::Rng::with_seed(2020);
     let mut blocks = OLD.to_vec();
     let first = load(&blocks.concat(), &[]).expect("the document of 2020 loads");
     assert_eq!(
@@ -65,9 +64,7 @@ fn a_document_of_2020_loads_in_any_order() {
     assert_eq!(first.balancers[0].backends[1].target.to_string(), "192.168.0.71:6444");
     assert!(first.has_cluster() && first.balancers[0].bind == kube_vip_config::BindAddress::Vips);
     for _ in 0..200 {
-        for n in (1..blocks.len()).rev() {
-            blocks.swap(n, rng.below(n + 1));
-        }
+        rng.shuffle(&mut blocks);
         let text = blocks.concat();
         assert_eq!(load(&text, &[]).as_ref(), Ok(&first), "in this order:\n{text}");
     }

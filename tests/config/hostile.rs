@@ -1,6 +1,7 @@
 //! Files that no person would write: random changes, and endless files.
 
 use super::{OLD, load, root, run};
+use fastrand::Rng;
 use kube_vip_config::{Config, HealthCheckKind};
 use std::time::Duration;
 
@@ -16,18 +17,6 @@ const BALANCER: &str = "- name: new
   - {address: 192.168.0.72, port: 80, weight: 3, maxConnections: 7}
   - {address: web1.lan, port: 80, backup: true}
 ";
-
-/// xorshift64*, so that the changes are the same on every machine.
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn below(&mut self, bound: usize) -> usize {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) as usize % bound.max(1)
-    }
-}
 
 const WORDS: [&str; 37] = [
     "\n",
@@ -70,16 +59,16 @@ const WORDS: [&str; 37] = [
 ];
 
 fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
-    let at = rng.below(bytes.len() + 1);
-    let end = (at + rng.below(12)).min(bytes.len());
-    match rng.below(6) {
+    let at = rng.usize(..bytes.len() + 1);
+    let end = (at + rng.usize(..12)).min(bytes.len());
+    match rng.usize(..6) {
         0 => drop(bytes.drain(at..end)),
-        1 => drop(bytes.splice(at..at, WORDS[rng.below(WORDS.len())].bytes())),
-        2 => drop(bytes.splice(at..end, WORDS[rng.below(WORDS.len())].bytes())),
-        3 if at < bytes.len() => bytes[at] = rng.below(256) as u8,
+        1 => drop(bytes.splice(at..at, WORDS[rng.usize(..WORDS.len())].bytes())),
+        2 => drop(bytes.splice(at..end, WORDS[rng.usize(..WORDS.len())].bytes())),
+        3 if at < bytes.len() => bytes[at] = rng.usize(..256) as u8,
         4 => {
             let copy = bytes[at..end].to_vec();
-            let to = rng.below(bytes.len() + 1);
+            let to = rng.usize(..bytes.len() + 1);
             bytes.splice(to..to, copy);
         }
         _ => bytes.truncate(at.max(bytes.len() / 2)),
@@ -92,11 +81,11 @@ fn no_mutation_of_a_configuration_makes_it_panic() {
         std::fs::read_to_string(root().join("tests/bad_configs/everything_at_once.yaml"))
             .expect("the file");
     let seeds = [OLD.concat(), run(&["sample", "config"]).1, everything, OLD.concat() + BALANCER];
-    let mut rng = Rng(0x5EED);
+    let mut rng = Rng::with_seed(0x5EED);
     let (mut sound, mut refused) = (0, 0);
     for round in 0..4000 {
         let mut bytes = seeds[round % seeds.len()].clone().into_bytes();
-        for _ in 0..=rng.below(6) {
+        for _ in 0..=rng.usize(..6) {
             mutate(&mut bytes, &mut rng);
         }
         let text = String::from_utf8_lossy(&bytes);

@@ -13,7 +13,6 @@ use super::resolve::{self, Resolver};
 use super::service_monitor::{FailingService, FailingServices, ServiceMonitor, ServiceNotifier};
 use super::task_spawner::TaskSpawner;
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
-use kube_vip_common::gather::Gather;
 use kube_vip_config::BalancerConfig;
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::clock::now;
@@ -184,7 +183,7 @@ impl Forwarder {
         if new_names.is_empty() {
             return;
         }
-        self.0.resolver.set_names(&old_names.union(&names).cloned().gather());
+        self.0.resolver.set_names(&old_names.union(&names).cloned().collect());
         let deadline = now() + NEW_NAMES_TIMEOUT;
         while now() < deadline
             && !new_names.iter().all(|host| self.engine().host_addresses.contains_key(*host))
@@ -272,7 +271,7 @@ impl Forwarder {
 
 fn backend_host_names(balancers: &[BalancerConfig]) -> BTreeSet<String> {
     let backends = balancers.iter().flat_map(|balancer| &balancer.backends);
-    backends.filter_map(|backend| backend.target.host().map(str::to_owned)).gather()
+    backends.filter_map(|backend| backend.target.host().map(str::to_owned)).collect()
 }
 
 #[cfg(test)]

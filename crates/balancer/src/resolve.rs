@@ -102,7 +102,7 @@ impl NameLookup {
             }
             let pause =
                 if failing { self.interval.min(RESOLVE_RETRY_INTERVAL) } else { self.interval };
-            sleep(pause.mul_f64(0.9 + 0.2 * self.spawner.random_fraction())).await;
+            sleep(pause.mul_f64(0.9 + 0.2 * fastrand::f64())).await;
         }
     }
 

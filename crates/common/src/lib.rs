@@ -2,11 +2,9 @@
 
 pub mod encoding; // the format of messages and files, in which unknown fields can be skipped
 pub mod exit_notice; // proves that a daemon has ended and its addresses are gone
-pub mod gather; // fills sorted maps and sets
 pub mod ip_network; // networks in CIDR notation
 pub mod log_once; // limits repeated log lines
 pub mod os_error; // errors of the operating system that say what was tried
-pub mod random; // pseudo-random numbers and bit mixing
 pub mod secret; // the secret that the nodes of a cluster share
 pub mod spread; // which node serves which clients, if all nodes serve an address
 pub mod text; // formats text for people: suggestions for typos, shortened lists

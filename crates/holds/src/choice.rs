@@ -4,7 +4,7 @@
 //! however outdated their own configuration is. The best candidate that reaches a majority is
 //! then the choice of that majority, and votes can't stay split.
 
-use crate::{NodeId, RunId, fingerprint};
+use crate::{NodeId, RunId, fingerprint, mix_bits};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -138,16 +138,13 @@ impl<'a> Bidder<'a> {
 
 /// Returns the weight for rendezvous hashing, which spreads addresses evenly over equal nodes.
 ///
-/// All versions of the program have to use the same function. It ends like SplitMix64.
+/// All versions of the program have to use the same function.
 fn rendezvous(address: IpAddr, node: &NodeId) -> u64 {
     let octets = match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     };
-    let mut hash = fingerprint(node.as_str().bytes().chain(octets));
-    hash = (hash ^ hash >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    hash = (hash ^ hash >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    hash ^ hash >> 31
+    mix_bits(fingerprint(node.as_str().bytes().chain(octets)))
 }
 
 #[cfg(test)]

@@ -63,6 +63,13 @@ impl NodeId {
     }
 }
 
+/// SplitMix64's output function: each bit of the input changes half of the output's bits.
+pub const fn mix_bits(mut x: u64) -> u64 {
+    x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ x >> 31
+}
+
 /// Returns a 64-bit hash (FNV-1a) that detects mistakes, but not forgery.
 pub fn fingerprint(bytes: impl Iterator<Item = u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {

@@ -66,7 +66,7 @@ pub use candidate::{
 };
 pub use choice::{Bid, Bidder, Fitness, Reason, Stance};
 pub use hold::{Deadline, Departure, HoldEvent, HoldInput, Offer, Release};
-pub use ids::{NodeId, NodeIdError, RunId, SessionId, fingerprint};
+pub use ids::{NodeId, NodeIdError, RunId, SessionId, fingerprint, mix_bits};
 pub use members::{EntryId, Members};
 pub use message::{Ack, CandidateMessage, Grant, Heartbeat, Recall, VoterMessage};
 pub use tie_breaker::{Agreement, Agreements, Router, Statement, Terms, TieBreaker};

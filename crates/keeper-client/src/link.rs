@@ -1,7 +1,6 @@
 //! The daemon's end of the connection to the keeper.
 
 use crate::keeper_view::KeeperView;
-use kube_vip_common::gather::Gather;
 use kube_vip_holds::Deadline;
 use kube_vip_keeper::kernel::route::Route;
 use kube_vip_keeper::messages::{receive_message, send_message};
@@ -206,7 +205,7 @@ impl KeeperClient for KeeperLink {
 
 fn list_host_addresses() -> io::Result<BTreeSet<IpAddr>> {
     let all = Route::open()?.all_addresses()?;
-    Ok(all.into_iter().map(|found| found.network.addr()).gather())
+    Ok(all.into_iter().map(|found| found.network.addr()).collect())
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use crate::kernel::route::{HostAddress, OUR_ADDRESS_PROTO, Route};
 use crate::locks::{self, AddressLocks};
 use crate::ownership::{self, KERNEL_WITH_OWNERS, OwnershipRecord, OwnershipRule};
 use crate::rules::{SPREAD_SUFFIX, table_address};
-use kube_vip_common::gather::Gather;
 use kube_vip_sys::{clock, host};
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +82,7 @@ fn ownership_rules(
         let (vip, interface_index) = (place.address, link.map_or(0, |link| link.index));
         (vip, OwnershipRule { vip, interface_index, has_record })
     };
-    Ok(places.iter().map(rule).gather())
+    Ok(places.iter().map(rule).collect())
 }
 
 /// Removes addresses of earlier runs, and verifies that they are gone. Returns them, and those of
@@ -126,7 +125,7 @@ fn remove_dead_tables(
     }
     tables.retain(|id| !is_kept(&id.name));
     nft.delete(&tables)?;
-    Ok(tables.into_iter().map(|id| id.name).gather())
+    Ok(tables.into_iter().map(|id| id.name).collect())
 }
 
 /// Removes the addresses that dead keepers left. Returns true if there were any: they need their fence

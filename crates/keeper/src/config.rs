@@ -90,7 +90,7 @@ impl Reader {
     pub fn start<T: Serialize>(read: impl FnOnce() -> T) -> io::Result<Self> {
         let (socket, sender) = UnixStream::pair()?;
         process::fork_task(&sender, || {
-            if capabilities::keep_only_capabilities(&[]).is_ok() {
+            if capabilities::keep_only_capabilities(capabilities::CapabilitySet::empty()).is_ok() {
                 // The receiver notices if this fails.
                 let _ = (&sender).write_all(&encoding::encode(&read()).unwrap_or_default());
             }

@@ -18,7 +18,6 @@ use crate::{settings, stored};
 use event_listener::{Event, EventListener};
 use kube_vip_balancer::{FailingService, ForwarderHandle};
 use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
-use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, HolderChoice, VipConfig};
 use kube_vip_holds::{Instant, Members, NodeId, RunId};
 use kube_vip_keeper::{FromKeeper, HoldSource, KeeperReloadError, MAX_NODE_ADDRESSES, ToKeeper};
@@ -264,7 +263,7 @@ impl Node {
             }
             (wish != Wish::default()).then_some((vip.address, wish))
         };
-        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).gather();
+        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).collect();
         self.handle(Input::Wishes(wishes));
     }
 

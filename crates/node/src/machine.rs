@@ -7,7 +7,6 @@ use crate::snapshot::to_millis;
 use crate::spread::Spread;
 use crate::{Node, settings, unit};
 use kube_vip_balancer::FailingService;
-use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
@@ -98,9 +97,9 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
         address: config.local.address.to_string(),
         last_contact_ms: Some(0),
         is_reachable: true,
-        connected: Some(present.map(|peer| peer.id.to_string()).gather()),
+        connected: Some(present.map(|peer| peer.id.to_string()).collect()),
         quiet: node.core().is_quiet(),
-        obstacles: config.vips.iter().filter_map(obstacle).gather(),
+        obstacles: config.vips.iter().filter_map(obstacle).collect(),
         problems: list_problems(node),
         balancers: node.services.balancers.borrow().clone(),
         own_backends: list_own_backends(&node.services.balancers.borrow()),

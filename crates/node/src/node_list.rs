@@ -6,7 +6,6 @@ use super::commands::cluster_with_majority;
 use super::daemon::Daemon;
 use super::error::{CommandError, NodeChangeError};
 use super::settings;
-use kube_vip_common::gather::Gather;
 use kube_vip_config::Config;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -19,7 +18,7 @@ impl Daemon {
         let (config, status) = (self.config(), self.node_snapshot());
         let configured = settings::all_nodes(&config).map(|node| &node.id);
         let mut table = String::new();
-        for id in configured.chain(&status.voters).gather::<BTreeSet<_>>() {
+        for id in configured.chain(&status.voters).collect::<BTreeSet<_>>() {
             let address = settings::all_nodes(&config)
                 .find(|node| node.id == *id)
                 .map_or_else(|| "leaving".to_owned(), |node| node.address.ip().to_string());

@@ -3,7 +3,6 @@
 use crate::address::{AddressSettings, Hook};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
-use kube_vip_common::gather::Gather;
 use kube_vip_config::{ClusterNode, Config, HolderChoice, VipConfig};
 use kube_vip_holds::{NodeId, RunId, Timing};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
@@ -28,7 +27,7 @@ pub fn node_id(name: &str) -> NodeId {
 
 /// Returns the nodes that should belong to the cluster.
 pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
-    let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).gather();
+    let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).collect();
     let voter_choice = config.voter_names().map(|names| VoterChoice {
         founding: names.founding,
         published_index: names.published_index,
@@ -36,7 +35,7 @@ pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
         founders: to_ids(&names.founders),
         preferred: to_ids(&names.preferred),
     });
-    ConfiguredNodes { ids: all_nodes(config).map(|node| node_id(&node.id)).gather(), voter_choice }
+    ConfiguredNodes { ids: all_nodes(config).map(|node| node_id(&node.id)).collect(), voter_choice }
 }
 
 pub fn peer_network_settings(config: &Config, run: RunId) -> PeerNetworkSettings {

@@ -8,7 +8,6 @@ use crate::{Node, core, machine, settings};
 use kube_vip_cluster::consensus::NodeReport;
 use kube_vip_cluster::history::{Arrival, Change, Event};
 use kube_vip_cluster::peers::PeerView;
-use kube_vip_common::gather::Gather;
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Bidder, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
@@ -100,7 +99,7 @@ pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
         Some((holder, (now - since).as_secs()))
     };
     NodeReport {
-        addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).gather(),
+        addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).collect(),
         machine: machine::describe(node),
         has_log: !cluster.consensus.raft_status().has_no_log,
         settings: config.digest.clone(),
@@ -191,7 +190,7 @@ fn address_status(
         third_vote: node.pair.status(node, vip),
         lease: node.leases.status(local.settings.source),
         gains: local.tally.gains,
-        silent_ms: local.tally.silences.iter().map(to_silent_ms).gather(),
+        silent_ms: local.tally.silences.iter().map(to_silent_ms).collect(),
         fit: obstacle.is_none(),
         obstacle,
         link_down: !local.has_link(),

@@ -1,113 +1,59 @@
 //! Users and capabilities (capabilities(7)): drops all privileges that the program doesn't need.
 
-use super::{check, host};
+use super::host;
 use nix::unistd::{
     Gid, Uid, User, geteuid, getgid, getgrouplist, getgroups, getuid, setgroups, setresgid,
     setresuid,
 };
+pub use rustix::thread::CapabilitySet;
+use rustix::thread::{self, CapabilitySets, set_keep_capabilities};
 use std::ffi::CString;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// To send signals to any process.
-pub const CAP_KILL: u32 = 5;
-pub const CAP_SETGID: u32 = 6;
-pub const CAP_SETUID: u32 = 7;
-/// To bind ports below 1024.
-pub const CAP_NET_BIND_SERVICE: u32 = 10;
-pub const CAP_NET_ADMIN: u32 = 12;
-pub const CAP_NET_RAW: u32 = 13;
-
-// The sets have 64 bits. The kernel returns EINVAL for capabilities that it doesn't know.
-const LAST_CAPABILITY: u32 = 63;
-
-#[repr(C)]
-struct CapabilityHeader {
-    version: u32,
-    pid: libc::c_int,
-}
-
-#[repr(C)]
-#[derive(Clone, Copy, Default)]
-struct CapabilityWords {
-    effective: u32,
-    permitted: u32,
-    inheritable: u32,
-}
-
-const fn capability_header() -> CapabilityHeader {
-    CapabilityHeader { version: 0x2008_0522, pid: 0 } // _LINUX_CAPABILITY_VERSION_3, this thread
-}
-
-/// Returns this process's effective capabilities as a bit mask.
-pub fn effective_capabilities() -> io::Result<u64> {
-    Ok(join_words(get_capabilities()?.map(|word| word.effective)))
-}
-
-fn join_words([low, high]: [u32; 2]) -> u64 {
-    u64::from(low) | u64::from(high) << 32
-}
-
-fn get_capabilities() -> io::Result<[CapabilityWords; 2]> {
-    let mut words = [CapabilityWords::default(); 2];
-    // SAFETY: version 3 reads one header and writes two `CapabilityWords`.
-    check(unsafe { libc::syscall(libc::SYS_capget, &capability_header(), words.as_mut_ptr()) })?;
-    Ok(words)
-}
-
-fn set_capabilities(mask: u64) -> io::Result<()> {
-    let word = |bits: u64| CapabilityWords {
-        effective: bits as u32,
-        permitted: bits as u32,
-        inheritable: 0,
-    };
-    let words = [word(mask), word(mask >> 32)];
-    // SAFETY: version 3 reads one header and two `CapabilityWords`.
-    check(unsafe { libc::syscall(libc::SYS_capset, &capability_header(), words.as_ptr()) })
-        .map(drop)
-}
-
-fn prctl(option: libc::c_int, argument: libc::c_ulong) -> io::Result<()> {
-    let zero: libc::c_ulong = 0;
-    // SAFETY: the options used here take integers, no pointers.
-    check(unsafe { libc::prctl(option, argument, zero, zero, zero) }).map(drop)
+/// Returns this thread's effective capabilities.
+pub fn effective_capabilities() -> io::Result<CapabilitySet> {
+    Ok(thread::capabilities(None)?.effective)
 }
 
 /// Drops all other capabilities, and makes sure that this process and its programs can't get new
 /// ones: it clears the inheritable, ambient and bounding sets and sets no_new_privs.
 ///
 /// Applies only to the calling thread, so call it before starting others.
-pub fn keep_only_capabilities(capabilities: &[u32]) -> io::Result<()> {
+pub fn keep_only_capabilities(wanted: CapabilitySet) -> io::Result<()> {
     empty_bounding_set();
     clear_ambient();
-    let wanted =
-        capabilities.iter().filter(|c| **c <= LAST_CAPABILITY).fold(0, |mask, c| mask | 1u64 << c);
-    set_capabilities(join_words(get_capabilities()?.map(|word| word.permitted)) & wanted)?;
-    prctl(libc::PR_SET_NO_NEW_PRIVS, 1)
+    let permitted = thread::capabilities(None)?.permitted & wanted;
+    let inheritable = CapabilitySet::empty();
+    thread::set_capabilities(
+        None,
+        CapabilitySets { effective: permitted, permitted, inheritable },
+    )?;
+    Ok(thread::set_no_new_privs(true)?)
 }
 
 /// Clears the ambient set, so that programs which this process starts as other users don't inherit
 /// its capabilities.
 pub fn clear_ambient() {
     // fails only before Linux 4.3, which has no ambient set
-    let _ = prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL as libc::c_ulong);
+    let _ = thread::clear_ambient_capability_set();
 }
 
 fn empty_bounding_set() {
-    for capability in 0..=LAST_CAPABILITY {
+    for capability in (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit)) {
         // Fails with EPERM without CAP_SETPCAP, and with EINVAL for unknown capabilities. That does
         // no harm, because with no_new_privs the bounding set has no effect anyway.
-        let _ = prctl(libc::PR_CAPBSET_DROP, capability.into());
+        let _ = thread::remove_capability_from_bounding_set(capability);
     }
 }
 
 /// Returns true if this process is root and may become other users. Root in a container often may
 /// not, and neither may root in a user namespace with only one user.
 pub fn can_change_user() -> bool {
-    let needed = 1 << CAP_SETUID | 1 << CAP_SETGID;
+    let needed = CapabilitySet::SETUID | CapabilitySet::SETGID;
     geteuid().is_root()
-        && effective_capabilities().is_ok_and(|available| available & needed == needed)
+        && effective_capabilities().is_ok_and(|available| available.contains(needed))
         && host::read_proc("self/setgroups").is_none_or(|text| text != "deny")
 }
 
@@ -118,7 +64,7 @@ pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
 
     empty_bounding_set(); // needs CAP_SETPCAP, which is lost below
     if (uid, gid) != (getuid(), getgid()) {
-        prctl(libc::PR_SET_KEEPCAPS, 1)
+        set_keep_capabilities(true)
             .map_err(error_context("keep capabilities when changing the user"))?;
         setgroups(&[])
             .map_err(error_context("leave all supplementary groups (needs CAP_SETGID)"))?;
@@ -126,9 +72,10 @@ pub fn drop_privileges(user: Option<&str>) -> io::Result<()> {
             .map_err(error_context(&format!("become group {gid} (needs CAP_SETGID)")))?;
         setresuid(uid, uid, uid)
             .map_err(error_context(&format!("become user {uid} (needs CAP_SETUID)")))?;
-        prctl(libc::PR_SET_KEEPCAPS, 0).map_err(error_context("stop keeping capabilities"))?;
+        set_keep_capabilities(false).map_err(error_context("stop keeping capabilities"))?;
     }
-    keep_only_capabilities(&[CAP_NET_BIND_SERVICE]).map_err(error_context("drop capabilities"))
+    keep_only_capabilities(CapabilitySet::NET_BIND_SERVICE)
+        .map_err(error_context("drop capabilities"))
 }
 
 /// Returns the user's ID and the ID of its primary group. `user` is a name or number. By default,

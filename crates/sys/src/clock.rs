@@ -5,6 +5,7 @@
 
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use nix::time;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, SystemTime};
@@ -13,15 +14,12 @@ use std::time::{Duration, SystemTime};
 pub use kube_vip_holds::Instant;
 
 pub fn now() -> Instant {
-    Instant::from_nanos(read_nanos(libc::CLOCK_BOOTTIME))
+    Instant::from_nanos(read_nanos(time::ClockId::CLOCK_BOOTTIME))
 }
 
-fn read_nanos(clock: libc::clockid_t) -> u64 {
-    let mut ts = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `ts` is a valid, writable timespec. Our clocks exist since Linux 2.6.39, so the call
-    // can't fail.
-    unsafe { libc::clock_gettime(clock, &mut ts) };
-    ts.tv_sec as u64 * 1_000_000_000 + ts.tv_nsec as u64
+fn read_nanos(clock: time::ClockId) -> u64 {
+    let time = clock.now().expect("these clocks exist since Linux 2.6.39");
+    Duration::from(time).as_nanos() as u64
 }
 
 /// Returns the time since 1970 on the wall clock, only for people to read.
@@ -49,7 +47,7 @@ pub fn format_utc(since_1970: Duration) -> String {
 
 /// Returns microseconds on CLOCK_MONOTONIC, which service managers use (sd_notify(3)).
 pub fn monotonic_usec() -> u64 {
-    read_nanos(libc::CLOCK_MONOTONIC) / 1000
+    read_nanos(time::ClockId::CLOCK_MONOTONIC) / 1000
 }
 
 /// A timer on CLOCK_BOOTTIME. If its instant passes while the machine is suspended, it fires right

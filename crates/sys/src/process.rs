@@ -5,6 +5,8 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
+use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::process::{getpriority_process, setpriority_process};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::process::CommandExt;
@@ -169,7 +171,7 @@ pub fn raise_fd_limit() -> io::Result<rlim_t> {
 pub fn lock_memory() -> io::Result<()> {
     let mut stack = [1u8; 64 * 1024]; // maps the part of the stack that the caller will need
     std::hint::black_box(&mut stack);
-    mlockall(libc::MCL_CURRENT)
+    Ok(mlockall(MlockAllFlags::CURRENT)?)
 }
 
 /// Locks the memory that this process uses now and later, each page when it is first used.
@@ -185,12 +187,7 @@ pub fn lock_growing_memory() -> io::Result<()> {
     if limit != RLIM_INFINITY {
         return Err(io::Error::other(format!("locked memory is limited to {} KiB", limit >> 10)));
     }
-    mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT)
-}
-
-fn mlockall(flags: libc::c_int) -> io::Result<()> {
-    // SAFETY: mlockall takes no pointers.
-    super::check(unsafe { libc::mlockall(flags) }).map(drop)
+    Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
 }
 
 /// Gives the calling thread real-time priority (SCHED_RR), from 1 to 99. The threads and processes
@@ -206,12 +203,9 @@ pub fn set_realtime_priority(priority: u8) -> io::Result<()> {
 /// have been started with. Does nothing if that isn't allowed.
 pub fn set_normal_priority() {
     let _ = set_scheduler(libc::SCHED_OTHER, 0);
-    // SAFETY: neither takes pointers. 0 is the calling thread: in Linux, each has its own nice
-    // value.
-    unsafe {
-        if libc::getpriority(libc::PRIO_PROCESS, 0) < 0 {
-            libc::setpriority(libc::PRIO_PROCESS, 0, 0);
-        }
+    // In Linux, each thread has its own nice value.
+    if getpriority_process(None).is_ok_and(|nice| nice < 0) {
+        let _ = setpriority_process(None, 0);
     }
 }
 
@@ -253,9 +247,8 @@ mod tests {
     #[test]
     fn set_normal_priority_removes_inherited_priorities() {
         let raised = std::thread::spawn(|| {
-            // SAFETY: takes no pointers.
-            let nice = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, -20) };
-            let allowed = nice == 0 && set_scheduler(libc::SCHED_RR, 1).is_ok();
+            let allowed =
+                setpriority_process(None, -20).is_ok() && set_scheduler(libc::SCHED_RR, 1).is_ok();
             assert!(!allowed || scheduling() == ("2".into(), "-20".into()), "{:?}", scheduling());
             std::thread::spawn(|| {
                 set_normal_priority();

@@ -16,14 +16,8 @@ pub struct Pattern(Vec<u8>);
 
 impl Pattern {
     pub fn new() -> Self {
-        let mut x = 88_172_645_463_325_252_u64;
-        let step = |_| {
-            x ^= x << 13;
-            x ^= x >> 7;
-            x ^= x << 17;
-            (x >> 24) as u8
-        };
-        let mut bytes: Vec<u8> = (0..PERIOD).map(step).collect();
+        let mut bytes = vec![0; PERIOD as usize];
+        fastrand::Rng::with_seed(1).fill(&mut bytes);
         bytes.extend_from_within(..PIECE);
         Pattern(bytes)
     }

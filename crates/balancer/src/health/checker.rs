@@ -140,9 +140,7 @@ impl HealthChecker {
             let key = (subject, probes);
             let start = || {
                 let (subject, probes) = key.clone();
-                let delay = start_spread
-                    .min(probes[0].check.interval)
-                    .mul_f64(self.context.spawner.random_fraction());
+                let delay = start_spread.min(probes[0].check.interval).mul_f64(fastrand::f64());
                 let counter =
                     if was_up { RiseFallCounter::KNOWN_UP } else { RiseFallCounter::default() };
                 let check = HealthCheckTask {
@@ -175,7 +173,7 @@ impl HealthCheckTask {
         loop {
             sleep_until(next_start).await;
             let slot = context.check_slots.acquire().await;
-            let jitter = 0.9 + 0.2 * context.spawner.random_fraction();
+            let jitter = 0.9 + 0.2 * fastrand::f64();
             next_start = now() + self.probes[0].check.interval.mul_f64(jitter);
             let outcome = or(self.run_probes(), self.report_slow_response(&context)).await;
             drop(slot);

@@ -4,8 +4,8 @@
 
 use super::backend::PoolBackend;
 use crate::client_address::{ClientAddress, ipv6_mapped_octets};
-use kube_vip_common::random::mix_bits;
 use kube_vip_config::BalancePolicy;
+use kube_vip_holds::{fingerprint, mix_bits};
 use std::net::SocketAddr;
 
 /// A backend that can take the connection.
@@ -105,10 +105,8 @@ fn pick_by_weighted_hash(
 // Other nodes and later versions must send a client to the same backend, so the functions below
 // must never return other values.
 
-/// FNV-1a, followed by [`mix_bits`].
 fn hash_bytes(bytes: impl IntoIterator<Item = u8>) -> u64 {
-    let fnv = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    mix_bits(bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, fnv))
+    mix_bits(fingerprint(bytes.into_iter()))
 }
 
 /// Hashes a client's address without its port.

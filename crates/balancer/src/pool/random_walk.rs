@@ -3,7 +3,7 @@
 
 use super::tests::*;
 use super::*;
-use kube_vip_common::random::SeededRandom;
+use fastrand::Rng;
 use kube_vip_config::BackendConfig;
 
 struct OpenConnection {
@@ -18,8 +18,8 @@ fn connections_are_counted_correctly_in_any_sequence() {
         let balance =
             [BalancePolicy::RoundRobin, BalancePolicy::LeastConnections, BalancePolicy::SourceHash]
                 [seed as usize % 3];
-        let mut rig = Rig::new(balance, random_backends(&mut SeededRandom::new(seed)));
-        let (mut random, mut open) = (SeededRandom::new(seed), Vec::new());
+        let mut rig = Rig::new(balance, random_backends(&mut Rng::with_seed(seed)));
+        let (mut random, mut open) = (Rng::with_seed(seed), Vec::new());
         for step in 0..2000 {
             random_step(&mut rig, &mut random, &mut open);
             check_pool(&rig, &open, &format!("seed {seed}, step {step}"));
@@ -34,20 +34,20 @@ fn connections_are_counted_correctly_in_any_sequence() {
     }
 }
 
-fn random_backends(random: &mut SeededRandom) -> Vec<BackendConfig> {
-    let included: Vec<_> = (0..8).filter(|_| random.next_below(2) == 0).collect();
+fn random_backends(random: &mut Rng) -> Vec<BackendConfig> {
+    let included: Vec<_> = (0..8).filter(|_| random.u64(..2) == 0).collect();
     let random_backend = |i| BackendConfig {
-        backup: random.next_below(4) == 0,
-        max_connections: (random.next_below(2) == 0).then(|| 1 + random.next_below(4) as u32),
-        ..backend(i, [0, 1, 1, 1, 5][random.next_below(5) as usize])
+        backup: random.u64(..4) == 0,
+        max_connections: (random.u64(..2) == 0).then(|| 1 + random.u64(..4) as u32),
+        ..backend(i, [0, 1, 1, 1, 5][random.u64(..5) as usize])
     };
     included.into_iter().map(random_backend).collect()
 }
 
-fn random_step(rig: &mut Rig, random: &mut SeededRandom, open: &mut Vec<OpenConnection>) {
-    let any = random.next_below(open.len() as u64) as usize;
-    let i = random.next_below(8) as usize;
-    match random.next_below(12) {
+fn random_step(rig: &mut Rig, random: &mut Rng, open: &mut Vec<OpenConnection>) {
+    let any = random.u64(..open.len().max(1) as u64) as usize;
+    let i = random.u64(..8) as usize;
+    match random.u64(..12) {
         0..5 => open_connection(rig, random, open),
         5 if !open.is_empty() && open[any].is_connecting => {
             rig.pool.on_connected(open[any].slot);
@@ -57,15 +57,15 @@ fn random_step(rig: &mut Rig, random: &mut SeededRandom, open: &mut Vec<OpenConn
             drop(rig.pool.on_connect_failed(open.remove(any).slot, rig.now, String::new))
         }
         7 if !open.is_empty() => rig.pool.on_connection_closed(open.remove(any).slot),
-        8 => drop(rig.report_check(i, random.next_below(2) == 0)),
-        10 if random.next_below(4) == 0 => drop(rig.configure(random_backends(random))),
-        _ => rig.now += std::time::Duration::from_millis(random.next_below(700)),
+        8 => drop(rig.report_check(i, random.u64(..2) == 0)),
+        10 if random.u64(..4) == 0 => drop(rig.configure(random_backends(random))),
+        _ => rig.now += std::time::Duration::from_millis(random.u64(..700)),
     }
 }
 
-fn open_connection(rig: &mut Rig, random: &mut SeededRandom, open: &mut Vec<OpenConnection>) {
+fn open_connection(rig: &mut Rig, random: &mut Rng, open: &mut Vec<OpenConnection>) {
     let mut tried = TriedBackends::default();
-    let Some(slot) = rig.pick(client(random.next_below(50) as u32), &mut tried) else {
+    let Some(slot) = rig.pick(client(random.u64(..50) as u32), &mut tried) else {
         let is_usable =
             |backend: &PoolBackend| backend.can_take_connections() && !backend.is_full();
         assert!(!rig.pool.backends().any(is_usable));

@@ -132,11 +132,15 @@ fn two_thousand_connections_of_random_size_arrive_intact() {
         for worker in 0..16u64 {
             let (pattern, left, rig) = (pattern.clone(), left.clone(), &rig);
             scope.spawn(move || {
-                let mut x = worker * 7919 + 1;
+                let mut random = fastrand::Rng::with_seed(worker);
                 while left.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)).is_ok() {
-                    x = x.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                    let len = (x >> 33) % [10, 1000, 70_000, 400_000][(x >> 20) as usize % 4];
-                    check_echo(&pattern, rig.connect(), x >> 40, len);
+                    let longest = [10, 1000, 70_000, 400_000][random.usize(..4)];
+                    check_echo(
+                        &pattern,
+                        rig.connect(),
+                        random.u64(..1 << 24),
+                        random.u64(..longest),
+                    );
                 }
             });
         }

@@ -258,14 +258,8 @@ pub struct Pattern(pub Vec<u8>);
 
 impl Pattern {
     pub fn new(seed: u64) -> Self {
-        let mut x = seed | 1;
-        let step = |_| {
-            x ^= x << 13;
-            x ^= x >> 7;
-            x ^= x << 17;
-            (x >> 24) as u8
-        };
-        let mut bytes: Vec<u8> = (0..1_000_003).map(step).collect();
+        let mut bytes = vec![0; 1_000_003];
+        fastrand::Rng::with_seed(seed).fill(&mut bytes);
         bytes.extend_from_within(..1 << 18);
         Pattern(bytes)
     }

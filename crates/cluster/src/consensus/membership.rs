@@ -4,13 +4,14 @@ use super::membership_rules::{self, MembershipChange};
 use super::raft_supervisor::{RaftSupervisor, run_to_completion};
 use super::recovery::{RecoveryAction, must_yield};
 use super::store::Raft;
-use super::types::{ConsensusRequest, ConsensusResponse, MemberInfo, Membership, NodeId, StoredMembership};
-use kube_vip_common::gather::Gather;
+use super::types::{
+    ConsensusRequest, ConsensusResponse, MemberInfo, Membership, NodeId, StoredMembership,
+};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, now, sleep};
 use log::{debug, info, warn};
-use openraft::{ChangeMembers, EntryPayload, Precondition};
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{ChangeMembers, EntryPayload, Precondition};
 use smol::future::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -57,7 +58,7 @@ impl MembershipHistory {
     /// Returns the nodes that have been silent for `timeout`.
     fn silent_nodes(&self, ids: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
         let last_answer = |id| *self.last_answers.get(id).unwrap_or(&self.term_start);
-        ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().gather()
+        ids.iter().filter(|id| now() - last_answer(*id) >= timeout).cloned().collect()
     }
 }
 
@@ -104,7 +105,7 @@ impl RaftSupervisor {
                 answers.insert(id, info);
             }
         }
-        self.last_answered.replace(answers.keys().cloned().gather());
+        self.last_answered.replace(answers.keys().cloned().collect());
         answers
     }
 

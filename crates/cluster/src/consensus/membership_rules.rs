@@ -5,7 +5,6 @@
 //! 5 of them vote, and the others only have the log. Of two nodes both vote, and a Lease breaks ties.
 
 use super::types::{ConfiguredNodes, MemberInfo, Membership, NodeId, VoterChoice};
-use kube_vip_common::gather::Gather;
 use kube_vip_holds::{MAX_LEASE, fingerprint};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,7 +67,7 @@ pub fn next_change<'a>(
     }
     if !has_majority_with(&configured.ids, voters, answers) {
         // The file of a node that leaves still lists it.
-        let others = configured.ids.iter().filter(|id| *id != me).cloned().gather();
+        let others = configured.ids.iter().filter(|id| *id != me).cloned().collect();
         let must_leave =
             configured.voter_choice.is_none() && has_majority_with(&others, voters, answers);
         return must_leave.then(|| MembershipChange::RemoveVoter(me.clone()));
@@ -79,7 +78,7 @@ pub fn next_change<'a>(
             // A third node takes the tie-breaker away, so it should get a vote soon.
             let is_welcome = |id| voters.len() != 2 || answers.contains_key(id);
             let is_new = |id: &&'a NodeId| list.get_node(id).is_none() && is_welcome(*id);
-            let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().gather();
+            let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().collect();
             let facts = VoterFacts { me, list, voters, ids: &configured.ids, answers, lost };
             (!new.is_empty()).then_some(MembershipChange::AddLearners(new)).or_else(|| {
                 facts.next_chosen_voter(choice).filter(|_| choice.published_index == index)
@@ -95,7 +94,7 @@ pub fn next_change<'a>(
 
 /// Returns true if the list is what the configuration asks for, as long as no node fails.
 pub fn is_complete(list: &Membership, configured: &ConfiguredNodes) -> bool {
-    let voters: BTreeSet<NodeId> = list.voter_ids().gather();
+    let voters: BTreeSet<NodeId> = list.voter_ids().collect();
     match configured.voter_choice.as_ref() {
         None => voters == configured.ids,
         Some(_) => {
@@ -201,7 +200,7 @@ impl VoterFacts<'_> {
                 *id,
             )
         });
-        candidates.into_iter().take(count).cloned().gather()
+        candidates.into_iter().take(count).cloned().collect()
     }
 }
 
@@ -240,7 +239,7 @@ pub fn voters_fingerprint_for(list: &Membership, id: &NodeId) -> Option<u64> {
 
 /// Returns a fingerprint that differs for different sets of nodes.
 pub fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
-    let ids: BTreeSet<NodeId> = ids.into_iter().gather();
+    let ids: BTreeSet<NodeId> = ids.into_iter().collect();
     fingerprint(ids.iter().flat_map(|id| id.as_str().bytes().chain([0])))
 }
 

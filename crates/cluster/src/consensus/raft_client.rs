@@ -5,9 +5,9 @@ use super::cluster_state::ClusterState;
 use super::membership_rules::voters_fingerprint_for;
 use super::store::RaftStore;
 use super::types::{
-    AppendEntriesRequest, AppendError, ConfiguredNodes, ConsensusRequest,
-    ConsensusResponse, NodeId, RPCError, RaftRequest, RaftSnapshot, SnapshotResponse,
-    StreamingError, TypeConfig, Unreachable, Vote, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, ConfiguredNodes, ConsensusRequest, ConsensusResponse,
+    NodeId, RPCError, RaftRequest, RaftSnapshot, SnapshotResponse, StreamingError, TypeConfig,
+    Unreachable, Vote, VoteRequest, VoteResponse,
 };
 use super::validate::{self, RaftRefusal};
 use kube_vip_common::log_once::LogOnce;
@@ -166,7 +166,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             ConsensusResponse::Append(answer) => {
                 validate::check_append_response(&sent, &answer)?;
                 Ok(answer.map_err(|error| match error {
-                    AppendError::HigherVote(vote) => AppendError::HigherVote(self.attribute_vote(vote)).into(),
+                    AppendError::HigherVote(vote) => {
+                        AppendError::HigherVote(self.attribute_vote(vote)).into()
+                    }
                     conflict => conflict.into(),
                 }))
             }

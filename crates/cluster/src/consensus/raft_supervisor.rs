@@ -7,9 +7,9 @@ use super::recovery::{RecoveryAction, majorities_overlap};
 use super::runtime::AsyncMutex;
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
-    AppendError, ClusterCommand, ConsensusRequest, ConsensusResponse, EntryId,
-    MemberInfo, NodeId, RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse,
-    StoredMembership, Vote, VoteRequest,
+    AppendError, ClusterCommand, ConsensusRequest, ConsensusResponse, EntryId, MemberInfo, NodeId,
+    RaftMetrics, RaftRequest, RaftSnapshot, ServerState, SnapshotResponse, StoredMembership, Vote,
+    VoteRequest,
 };
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};

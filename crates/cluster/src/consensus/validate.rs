@@ -6,8 +6,8 @@
 use super::cluster_state::ClusterState;
 use super::store::SavedRaftState;
 use super::types::{
-    AppendEntriesRequest, AppendEntriesResponse, AppendError, LogEntry, LogId, Membership, NodeId, RaftRequest,
-    SnapshotMeta, Vote, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, AppendError, LogEntry, LogId, Membership, NodeId,
+    RaftRequest, SnapshotMeta, Vote, VoteResponse,
 };
 use openraft::EntryPayload;
 

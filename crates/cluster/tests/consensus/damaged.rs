@@ -42,24 +42,20 @@ fn agree_on_more(world: &mut World) {
     world.write(&leader, hand_over(ADDRESS, "a")).unwrap();
 }
 
-/// A simple random number generator. The same seed gives the same choices.
+/// The same seed gives the same choices.
 struct Random {
-    seed: u64,
+    numbers: fastrand::Rng,
     /// The nodes that frames can mention.
     names: Vec<NodeId>,
 }
 
 impl Random {
     fn new(seed: u64, names: Vec<NodeId>) -> Self {
-        Self { seed, names }
+        Self { numbers: fastrand::Rng::with_seed(seed), names }
     }
 
     fn below(&mut self, n: usize) -> usize {
-        self.seed = self
-            .seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.seed >> 33) as usize % n.max(1)
+        self.numbers.usize(..n.max(1))
     }
 
     fn pick<T: Clone>(&mut self, of: &[T]) -> T {

@@ -110,7 +110,7 @@ impl Drop for Sleep {
 struct Run {
     clock: Rc<Clock>,
     executor: LocalExecutor<'static>,
-    random: Cell<u64>,
+    random: RefCell<fastrand::Rng>,
 }
 
 impl RuntimeEnv for Run {
@@ -124,13 +124,7 @@ impl RuntimeEnv for Run {
         self.executor.spawn(task).detach();
     }
     fn random_u64(&self) -> u64 {
-        self.random.set(
-            self.random
-                .get()
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407),
-        );
-        self.random.get() ^ self.random.get() >> 33
+        self.random.borrow_mut().u64(..)
     }
     fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {
         job();
@@ -257,7 +251,7 @@ impl World {
             let run = Rc::new(Run {
                 clock: self.clock.clone(),
                 executor: LocalExecutor::new(),
-                random: Cell::new(self.seed << 32),
+                random: fastrand::Rng::with_seed(self.seed).into(),
             });
             self.runs.insert(me.clone(), run);
             self.configured.get_mut().insert(me.clone(), members.clone());

@@ -312,10 +312,9 @@ mod tests {
     #[test]
     fn shares_follow_the_weights_whatever_happens() {
         let state = &mut SpreadState::default();
-        let mut random = 1u32;
+        let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..1000 {
-            random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            let [n, weight, kind, _] = (random >> 8).to_le_bytes();
+            let [n, weight, kind, _] = random.u32(..).to_le_bytes();
             let n = n % 25 + 1;
             match kind % 8 {
                 0 => _ = change(state, n, SlotChange::Reach(node(1), false)),

@@ -1,7 +1,6 @@
 //! A simulation of nodes that serve an address together. The slots change by the rules in
 //! `crates/common/src/spread`, while the log, the kernels and the clients are late by random times.
 
-use kube_vip_common::random::SeededRandom;
 use kube_vip_common::spread::{
     AddressFacts, BusySlots, ProbeHistory, SLOT_COUNT, Slots, SpreadChange, SpreadState,
 };
@@ -64,11 +63,11 @@ struct World {
     connection_count: u64,
 }
 
-struct Rng(SeededRandom);
+struct Rng(fastrand::Rng);
 
 impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
-        self.0.next_below(bound)
+        self.0.u64(..bound.max(1))
     }
 
     fn within(&mut self, low: u64, high: u64) -> u64 {
@@ -76,7 +75,7 @@ impl Rng {
     }
 
     fn unit(&mut self) -> f64 {
-        self.0.next_u64() as f64 / u64::MAX as f64
+        self.0.f64()
     }
 
     fn chance(&mut self, probability: f64) -> bool {
@@ -97,7 +96,7 @@ fn own_address(node: usize) -> IpAddr {
 fn simulate(seed: u64) -> Result<u64, String> {
     let id = |n| NodeId::new(&format!("n{n}")).expect("a valid name");
     let mut world = World {
-        rng: Rng(SeededRandom::new(seed)),
+        rng: Rng(fastrand::Rng::with_seed(seed)),
         now: 0,
         ids: (0..NODES).map(id).collect(),
         nodes: (0..NODES).map(|_| Node { weight: 1, ..Node::default() }).collect(),

@@ -3,7 +3,6 @@
 //! Both are checked as this process sees them: the systemd unit hides some directories.
 
 use crate::{ConfiguredProgram, Diagnostics, HolderChoice, ResolvedConfig};
-use kube_vip_common::gather::Gather;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{OpenPlace, Writer, find_open_place, quote_path};
 use nix::errno::Errno;
@@ -18,7 +17,7 @@ use std::path::{Path, PathBuf};
 /// when they fail.
 pub(super) fn check_programs(resolved: &ResolvedConfig, diagnostics: &mut Diagnostics) {
     let problems: BTreeSet<_> =
-        resolved.config.programs().filter_map(|program| find_program_problem(&program)).gather();
+        resolved.config.programs().filter_map(|program| find_program_problem(&program)).collect();
     for (key, text) in problems {
         diagnostics.add_warning(key, text);
     }
@@ -70,7 +69,7 @@ pub(super) fn check_program_users(
 ) {
     let config = &resolved.config;
     let users_by_key = config.programs().filter_map(|program| Some((program.key, program.user?)));
-    let users: BTreeSet<(&'static str, &str)> = users_by_key.gather();
+    let users: BTreeSet<(&'static str, &str)> = users_by_key.collect();
     let Some((first_key, _)) = users.first() else { return };
     for (key, reason) in
         users.iter().filter_map(|(key, user)| Some((key, capabilities::find_login(user).err()?)))
@@ -86,7 +85,7 @@ pub(super) fn check_program_users(
         );
         Some((program.key, text))
     };
-    for (key, text) in config.programs().filter_map(describe_replaceable).gather::<BTreeSet<_>>() {
+    for (key, text) in config.programs().filter_map(describe_replaceable).collect::<BTreeSet<_>>() {
         diagnostics.add_problem(key, text);
     }
     if daemon.is_root() {

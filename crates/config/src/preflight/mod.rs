@@ -15,7 +15,7 @@ use crate::{
     Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, LastConfig, ResolvedConfig,
 };
 use kube_vip_common::secret::{self, ClusterSecrets};
-use kube_vip_sys::capabilities;
+use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::host::{self, HostInterface};
 use nix::unistd::{getegid, geteuid};
 use std::fs::File;
@@ -70,7 +70,7 @@ fn with_kernel_names(resolved: &ResolvedConfig) -> ResolvedConfig {
 /// start has them again.
 #[derive(Clone, Copy, Debug)]
 struct StartRights {
-    capabilities: Option<u64>,
+    capabilities: Option<CapabilitySet>,
     is_root: bool,
     can_change_user: bool,
 }
@@ -92,8 +92,8 @@ impl StartRights {
 struct MachineFacts {
     /// The network interfaces. `None` if the kernel didn't return them; they aren't checked then.
     pub interfaces: Option<Vec<HostInterface>>,
-    /// Effective capabilities as a bit set. `None` if unknown.
-    pub capabilities: Option<u64>,
+    /// Effective capabilities. `None` if unknown.
+    pub capabilities: Option<CapabilitySet>,
     /// True if this process is root.
     pub is_root: bool,
     /// Ports below this need CAP_NET_BIND_SERVICE (sysctl net.ipv4.ip_unprivileged_port_start).

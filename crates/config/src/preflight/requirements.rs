@@ -5,24 +5,15 @@ use super::MachineFacts;
 use super::lan;
 use crate::diagnostics::key_path;
 use crate::{Config, Diagnostics, ResolvedConfig, VipConfig};
-use kube_vip_common::gather::Gather;
 use kube_vip_common::secret::{self, ClusterSecrets};
 use kube_vip_common::text::join_first;
-use kube_vip_sys::capabilities;
+use kube_vip_sys::capabilities::CapabilitySet;
 use kube_vip_sys::host::HostInterface;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-type NamedCapability = (u32, &'static str);
-const SETGID_CAPABILITY: NamedCapability = (capabilities::CAP_SETGID, "SETGID");
-const SETUID_CAPABILITY: NamedCapability = (capabilities::CAP_SETUID, "SETUID");
-const KILL_CAPABILITY: NamedCapability = (capabilities::CAP_KILL, "KILL");
 /// Capabilities that `start` needs if it doesn't run as root.
-const REQUIRED_CAPABILITIES: [NamedCapability; 3] = [
-    (capabilities::CAP_NET_ADMIN, "NET_ADMIN"),
-    (capabilities::CAP_NET_RAW, "NET_RAW"),
-    (capabilities::CAP_NET_BIND_SERVICE, "NET_BIND_SERVICE"),
-];
+const REQUIRED_CAPABILITIES: [&str; 3] = ["NET_ADMIN", "NET_RAW", "NET_BIND_SERVICE"];
 
 /// Reports everything that prevents the configuration from working on this machine, and warnings.
 pub(super) fn check_requirements(
@@ -62,7 +53,7 @@ fn check_interfaces(
             let key = if vip.interface.is_empty() { "vip" } else { "interface" };
             Some((key, find_interface_problem(vip, interfaces)?, is_new))
         })
-        .gather();
+        .collect();
     for (key, text, is_new) in problems {
         match is_new {
             true => diagnostics.add_problem(key, text),
@@ -146,8 +137,7 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
     }
     if facts.changes_user {
         required.extend(
-            [SETUID_CAPABILITY, SETGID_CAPABILITY]
-                .map(|c| (c, "to run the daemon as another `user`".to_owned())),
+            ["SETUID", "SETGID"].map(|c| (c, "to run the daemon as another `user`".to_owned())),
         );
     }
     if config.can_hold() && !config.programs_with_user().is_empty() {
@@ -158,7 +148,7 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
             ));
         } else {
             required.extend(
-                [SETUID_CAPABILITY, SETGID_CAPABILITY, KILL_CAPABILITY]
+                ["SETUID", "SETGID", "KILL"]
                     .map(|c| (c, format!("to run programs as their own `user` ({hint})"))),
             );
         }
@@ -167,10 +157,9 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
         privileged_port
             .map(|port| (bind, format!("to listen on port {port}, below {first_free_port}"))),
     );
-    for ((_, name), reason) in
-        required.into_iter().filter(|((bit, _), _)| available & (1 << bit) == 0)
-    {
-        let mut names: Vec<&str> = REQUIRED_CAPABILITIES.iter().map(|(_, name)| *name).collect();
+    let has = |name| CapabilitySet::from_name(name).is_some_and(|it| available.contains(it));
+    for (name, reason) in required.into_iter().filter(|(name, _)| !has(name)) {
+        let mut names = REQUIRED_CAPABILITIES.to_vec();
         names.extend((!names.contains(&name)).then_some(name));
         let advice =
             format!("Start kube-vip as root, or with the capabilities {}", names.join(", "));
@@ -243,7 +232,7 @@ loadBalancers:
             ClusterSecrets { all: vec![ClusterSecret::new([1; 32])], world_readable_file: None };
         MachineFacts {
             interfaces,
-            capabilities: Some(u64::MAX),
+            capabilities: Some(CapabilitySet::all()),
             first_unprivileged_port: 1024,
             secrets,
             ..MachineFacts::default()
@@ -329,8 +318,11 @@ loadBalancers:
     #[test]
     fn reports_each_missing_privilege() {
         let missing = |resolved: &ResolvedConfig, have: u64, changes_user| {
-            let facts =
-                MachineFacts { capabilities: Some(have), changes_user, ..suitable_machine() };
+            let facts = MachineFacts {
+                capabilities: Some(CapabilitySet::from_bits_retain(have)),
+                changes_user,
+                ..suitable_machine()
+            };
             let diagnostics = check(resolved, &facts);
             assert!(diagnostics.problems.iter().all(|p| p.is_missing_privilege
                 && p.text.contains("NET_ADMIN, NET_RAW, NET_BIND_SERVICE")));
@@ -362,7 +354,7 @@ loadBalancers:
             []
         );
         let low_ports_free = MachineFacts {
-            capabilities: Some(1 << 12 | 1 << 13),
+            capabilities: Some(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW),
             first_unprivileged_port: 80,
             ..suitable_machine()
         };

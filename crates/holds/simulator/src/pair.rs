@@ -54,7 +54,7 @@ pub fn calm_pair(seed: u64, addresses: u32, tie_breaker: TieBreaker) -> World {
 
 /// Simulates one world. What has gone wrong is in [`World::failure`].
 pub fn run_pair(seed: u64) -> World {
-    let mut random = Random(seed ^ 0x5eed);
+    let mut random = Random::new(seed ^ 0x5eed);
     let count = random.pick(&[1, 1, 2, 3]);
     let addresses: Vec<IpAddr> = (0..count).map(address).collect();
     let mut world = calm_pair(seed, count, router(250));
@@ -84,7 +84,7 @@ pub fn run_pair(seed: u64) -> World {
 }
 
 fn inject(world: &mut World, fault: Fault, address: IpAddr) {
-    let mut random = Random(world.random.number());
+    let mut random = Random::new(world.random.number());
     let (node, way) = (random.index(2), random.index(2));
     world.trace(|| format!("=== {fault:?} {node} {address}"));
     match fault {

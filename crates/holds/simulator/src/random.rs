@@ -1,19 +1,19 @@
 //! Random numbers that depend only on a seed.
 
-/// SplitMix64.
-pub struct Random(pub u64);
+pub struct Random(fastrand::Rng);
 
 impl Random {
+    pub fn new(seed: u64) -> Self {
+        Self(fastrand::Rng::with_seed(seed))
+    }
+
     pub fn number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let x = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ x >> 31
+        self.0.u64(..)
     }
 
     /// Returns a number below `end`, or 0 if there is none.
     pub fn below(&mut self, end: u64) -> u64 {
-        self.number() % end.max(1)
+        self.0.u64(..end.max(1))
     }
 
     pub fn index(&mut self, len: usize) -> usize {

@@ -3,7 +3,7 @@
 use crate::scene;
 use kube_vip_holds::{Departure, Fitness, Reason};
 use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS};
-use kube_vip_holds_simulator::{FIRST, MS, SECOND, Time, World, micros, name};
+use kube_vip_holds_simulator::{FIRST, MS, Random, SECOND, Time, World, micros, name};
 
 /// Expects that the newest holder has learned this, with an error of at most 300 ms.
 #[track_caller]
@@ -77,7 +77,7 @@ fn the_only_holder_was_frozen_and_its_heartbeat_overtakes_its_bid() {
     for seed in 0..8 {
         let mut world = only_bidder((3, 3));
         let left_at = world.now;
-        world.random.0 = seed;
+        world.random = Random::new(seed);
         world.freeze(0, 10 * SECOND);
         world.run_for(10 * SECOND - MS);
         (1..3).for_each(|voter| world.paths[0][voter].stalls_streams = true);

@@ -43,7 +43,7 @@ struct Forger {
 
 impl Forger {
     fn new(seed: u64) -> Self {
-        Self { random: Random(seed), now: Instant::default(), session: SessionId(0) }
+        Self { random: Random::new(seed), now: Instant::default(), session: SessionId(0) }
     }
 
     fn number(&mut self) -> u64 {

@@ -213,7 +213,7 @@ fn lend_lease(world: &mut World, node: usize, renewals: u64) {
 fn a_lease_from_outside_is_one_vote_whatever_fails() {
     let mut acquired = 0;
     for seed in 0..40 {
-        let (mut world, mut random) = (pair_without_terms(seed), Random(seed));
+        let (mut world, mut random) = (pair_without_terms(seed), Random::new(seed));
         for _ in 0..40 {
             let node = random.index(2);
             match random.below(8) {

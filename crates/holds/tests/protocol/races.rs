@@ -3,7 +3,7 @@
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, OwnVote};
 use kube_vip_holds_simulator::{
-    CUT, FIRST, FIT, MS, SECOND, Time, World, address, members, timing,
+    CUT, FIRST, FIT, MS, Random, SECOND, Time, World, address, members, timing,
 };
 
 #[test]
@@ -221,7 +221,7 @@ fn a_long_lease_is_wanted_again_while_a_short_one_is_written() {
     // The write reaches the disk in some of these.
     for seed in 0..8 {
         let mut world = holder_without_a_vote();
-        world.random.0 = seed;
+        world.random = Random::new(seed);
         world.set_timing(1, timing(5000, true));
         world.run_for(3 * SECOND);
         world.machines[0].is_disk_full = true;

@@ -571,13 +571,8 @@ fn a_report_of_a_removal_is_never_dropped() {
 #[test]
 fn random_faults_break_no_rule() {
     for seed in 1..=200u64 {
-        let mut rng = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mut pick = move |n: u64| {
-            rng ^= rng << 13;
-            rng ^= rng >> 7;
-            rng ^= rng << 17;
-            rng % n
-        };
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut pick = move |n: u64| random.u64(..n);
         let mut w = World::with(AddressKeeperConfig { announce: true, has_peers: true, ..CONFIG });
         let (mut term, mut ordered) = (1, 0);
         for _ in 0..300 {

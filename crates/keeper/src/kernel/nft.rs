@@ -5,7 +5,6 @@ pub mod syntax;
 
 use super::{netfilter_attributes, netfilter_request};
 use attributes::*;
-use kube_vip_common::gather::Gather;
 use kube_vip_sys::netlink::{
     Message, Netlink, Protocol, Request, attribute, find, nested, read_text, text,
 };
@@ -59,7 +58,7 @@ pub struct Chain {
 
 impl Set {
     pub fn new(name: &str, key: DataType, keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
-        let elements = keys.into_iter().map(|key| (key, None)).gather();
+        let elements = keys.into_iter().map(|key| (key, None)).collect();
         Self { name: name.to_owned(), key, value: None, flags: 0, size: None, elements }
     }
 }

@@ -8,7 +8,6 @@ use crate::messages::{
     FromKeeper, KeeperOrder, KeeperReport, RefusalReason, RemovalReason, ToKeeper, receive_message,
 };
 use crate::worker::Outcome;
-use kube_vip_common::gather::Gather;
 use kube_vip_common::ip_network::is_single_address;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::epoll::{self, PollInterest};
@@ -165,7 +164,7 @@ impl Keeper {
         if self.host.needs_links
             && let Ok(links) = self.host.route.links()
         {
-            self.host.known.links = links.into_iter().map(|link| (link.index, link)).gather();
+            self.host.known.links = links.into_iter().map(|link| (link.index, link)).collect();
             self.host.needs_links = false;
         }
         let mut has_found = false;

@@ -15,10 +15,7 @@ use crate::shared_deadlines::SharedDeadlines;
 use crate::worker::{Job, Worker};
 use crate::{MAX_KEEPER_ADDRESSES, cleanup, sandbox};
 use kube_vip_common::exit_notice::ExitSecret;
-use kube_vip_common::gather::Gather;
-use kube_vip_sys::capabilities::{
-    self, CAP_KILL, CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, CAP_NET_RAW,
-};
+use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::clock::{self, Timer};
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::process::priority::{KEEPER_PRIORITY, WORKER_PRIORITY};
@@ -156,20 +153,21 @@ impl Keeper {
         spawn(
             DEADLINE_STACK_BYTES,
             KEEPER_PRIORITY,
-            &[CAP_NET_ADMIN],
+            CapabilitySet::NET_ADMIN,
             Box::new(move || deadlines.run(&new_deadline)),
         )?;
-        spawn(WORKER_STACK_BYTES, WORKER_PRIORITY, &NETWORK_CAPABILITIES, Box::new(work))
+        spawn(WORKER_STACK_BYTES, WORKER_PRIORITY, NETWORK_CAPABILITIES, Box::new(work))
     }
 }
 
-const NETWORK_CAPABILITIES: [u32; 3] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_NET_BIND_SERVICE];
+const NETWORK_CAPABILITIES: CapabilitySet =
+    CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW).union(CapabilitySet::NET_BIND_SERVICE);
 
 /// Priorities and capabilities belong to threads. The loop logs the same errors.
 fn spawn(
     stack_bytes: usize,
     priority: u8,
-    needed: &'static [u32],
+    needed: CapabilitySet,
     run: Box<dyn FnOnce() + Send>,
 ) -> io::Result<JoinHandle<()>> {
     let is_ready = Arc::new(Barrier::new(2));
@@ -197,10 +195,10 @@ fn restrict_loop(daemon: Option<DaemonProcess>) {
             "the keeper runs without real-time priority: {e}; it may react late on a busy machine (needs CAP_SYS_NICE or LimitRTPRIO={KEEPER_PRIORITY}, and RestrictRealtime=no with systemd)"
         );
     }
-    let kill = daemon.filter(|daemon| daemon.other_user).map(|_| CAP_KILL);
-    if let Err(e) =
-        capabilities::keep_only_capabilities(&[&NETWORK_CAPABILITIES, kill.as_slice()].concat())
-    {
+    let kill = daemon
+        .filter(|daemon| daemon.other_user)
+        .map_or(CapabilitySet::empty(), |_| CapabilitySet::KILL);
+    if let Err(e) = capabilities::keep_only_capabilities(NETWORK_CAPABILITIES | kill) {
         log::warn!("can't drop capabilities that the keeper doesn't need: {e}");
     }
     if let Err(e) = sandbox::enter_sandbox(daemon.map(|daemon| daemon.pid)) {
@@ -215,7 +213,7 @@ impl HostWatch {
         // While interfaces keep changing, the loop has to try again.
         let links = route.links();
         let needs_links = links.is_err();
-        known.links = links.into_iter().flatten().map(|link| (link.index, link)).gather();
+        known.links = links.into_iter().flatten().map(|link| (link.index, link)).collect();
         let own_family = config.peers.as_ref().map(|peers| peers.own_address.is_ipv6());
         let needs_addresses = [false, true].map(|is_ipv6| own_family == Some(is_ipv6));
         Ok(Self {

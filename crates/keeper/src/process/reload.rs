@@ -6,7 +6,6 @@ use crate::config::{InterfaceAddress, KeeperConfig, Reader};
 use crate::decisions::{AddressKeeper, AddressKeeperConfig, KeeperInput};
 use crate::messages::{FromKeeper, KeeperReloadError, KeeperReport};
 use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRule, is_kernel_at_least};
-use kube_vip_common::gather::Gather;
 use kube_vip_sys::{clock, process};
 use std::collections::BTreeSet;
 use std::io;
@@ -77,7 +76,7 @@ impl Keeper {
 
     /// Locks all new addresses, or none if another keeper has one of them.
     fn lock_new_addresses(&self, places: &[InterfaceAddress]) -> Result<(), KeeperReloadError> {
-        let known: BTreeSet<IpAddr> = self.config.addresses.iter().map(|it| it.address).gather();
+        let known: BTreeSet<IpAddr> = self.config.addresses.iter().map(|it| it.address).collect();
         let new = places.iter().map(|place| place.address).filter(|it| !known.contains(it));
         let mut locks = self.locks.get();
         let Some(taken) = new.clone().find(|address| locks.lock(*address).is_err()) else {
@@ -103,7 +102,7 @@ impl Keeper {
                 self.lifecycle.queue_report(FromKeeper::Address(place.address, report));
             }
         }
-        let configured: BTreeSet<IpAddr> = places.iter().map(|place| place.address).gather();
+        let configured: BTreeSet<IpAddr> = places.iter().map(|place| place.address).collect();
         for row in &mut self.rows {
             row.tell(KeeperInput::Configured(configured.contains(&row.place.address)));
         }
@@ -162,7 +161,7 @@ impl Keeper {
     /// Updates everything that depends on the configuration of the rows.
     pub(super) fn on_rows_changed(&mut self) {
         let places = self.rows.iter().map(|row| &row.place);
-        self.host.row_interfaces = places.clone().map(|place| place.interface.clone()).gather();
+        self.host.row_interfaces = places.clone().map(|place| place.interface.clone()).collect();
         if let Some(fence) = &mut self.fence {
             let spread = self.rows.iter().filter(|row| !row.lasting_ports().is_empty());
             fence.rules.open_ports =

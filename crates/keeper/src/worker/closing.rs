@@ -8,7 +8,6 @@ use crate::kernel::conntrack::Conntrack;
 use crate::kernel::nft::{Nft, TableId, Transaction};
 use crate::kernel::sockets::{Connection, Sockets};
 use crate::rules::resets::{self, EndingConnections};
-use kube_vip_common::gather::Gather;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::packet::PacketSender;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +64,7 @@ impl ConnectionCloser {
         let end = clock::now() + limit;
         let possible = ending.iter().filter(|it| it.is_present || self.senders.is_none());
         let ending: BTreeMap<IpAddr, &EndingConnections> =
-            possible.map(|it| (it.address, it)).gather();
+            possible.map(|it| (it.address, it)).collect();
         let (mut reset_tables, mut last_count) = (Vec::new(), usize::MAX);
         while clock::now() < end {
             let open = self.list(&ending, end);
@@ -114,7 +113,7 @@ impl ConnectionCloser {
         if ending.is_empty() {
             return Vec::new();
         }
-        let own: BTreeSet<IpAddr> = ending.values().filter_map(|it| it.redirected_to).gather();
+        let own: BTreeSet<IpAddr> = ending.values().filter_map(|it| it.redirected_to).collect();
         let listed = self.sockets.list(&ending.keys().chain(&own).copied().collect::<Vec<_>>());
         let mut find_reason = |connection: &Connection| {
             let Connection { local, remote, .. } = connection;

@@ -348,7 +348,7 @@ fn cleanup_is_refused_while_a_keeper_runs() {
 fn clear_errors_before_anything_is_touched() {
     isolated("clear_errors_before_anything_is_touched", || {
         network();
-        capabilities::keep_only_capabilities(&[capabilities::CAP_NET_RAW])
+        capabilities::keep_only_capabilities(capabilities::CapabilitySet::NET_RAW)
             .expect("dropping is allowed");
         let e = Keeper::open(spec(VIP), keeper_process::exit_secret(), Box::new(|_| None))
             .err()
@@ -357,7 +357,8 @@ fn clear_errors_before_anything_is_touched() {
             e.kind == KeeperOpenErrorKind::Privileges && e.to_string().contains("CAP_NET_ADMIN"),
             "{e}"
         );
-        capabilities::keep_only_capabilities(&[]).expect("dropping is allowed");
+        capabilities::keep_only_capabilities(capabilities::CapabilitySet::empty())
+            .expect("dropping is allowed");
         let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false);
         assert!(e.is_ok(), "nothing to remove needs no rights: {e:?}");
         let lock = keeper::lock_address(VIP.parse().expect("an address")).map_err(|e| e.kind());

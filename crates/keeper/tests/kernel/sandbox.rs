@@ -53,7 +53,7 @@ fn forbidden_calls_fail_and_kill_nobody() {
 #[test]
 fn the_reader_has_no_capabilities() {
     isolated("sandbox::the_reader_has_no_capabilities", || {
-        let read = || effective_capabilities().ok();
+        let read = || effective_capabilities().ok().map(|set| set.bits());
         assert!(read() > Some(0));
         let in_reader = Reader::start(read).and_then(|mut reader| reader.result());
         assert_eq!(in_reader.ok(), Some(Some(0u64)));

@@ -209,11 +209,8 @@ mod tests {
     /// address when a node closed the Lease, or got it later. `is_impatient`: the nodes close a Lease
     /// as soon as it is released.
     fn has_two_holders(seed: u64, is_impatient: bool) -> bool {
-        let mut random = seed;
-        let mut one_in = |n: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (random >> 33).is_multiple_of(n)
-        };
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut one_in = |n: u64| random.u64(..n) == 0;
         let (mut lease, mut version): (FoundLease, u64) = (None, 0);
         let mut pods = [(); 3].map(|()| GoPod::default());
         let mut observers = [(); 2].map(|()| LeaseObserver::default());

@@ -49,7 +49,7 @@ impl Log {
 
 struct World {
     now: u64,
-    random: u64,
+    random: fastrand::Rng,
     /// All versions.
     secret: Vec<FoundNodes>,
     deleted: BTreeSet<String>,
@@ -105,18 +105,17 @@ fn is_majority<'a>(nodes: impl Iterator<Item = &'a Node>, voters: &BTreeSet<Stri
 }
 
 impl World {
-    /// SplitMix64.
     fn below(&mut self, limit: u64) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.random ^ self.random >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb).rotate_right(31) % limit
+        self.random.u64(..limit)
     }
 
     fn start(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         if !node.runs && !node.is_dead {
             (node.runs, node.writer.own.has_left) = (true, false);
-            (node.grant, node.view.1) = ((None, self.now + LEASE), self.now);
+            node.grant = (None, self.now + LEASE);
+            // A new process begins with a consistent read, so it never sees an older version.
+            node.view = (self.secret.len() - 1, self.now);
         }
     }
 
@@ -277,7 +276,8 @@ impl World {
 fn simulate(seed: u64) -> usize {
     let nodes = (1..=NODES).map(Node::new).collect();
     let (secret, deleted, logs) = (vec![FoundNodes::default()], BTreeSet::new(), BTreeMap::new());
-    let mut world = World { now: 0, random: seed, secret, deleted, nodes, logs };
+    let mut world =
+        World { now: 0, random: fastrand::Rng::with_seed(seed), secret, deleted, nodes, logs };
     let pace = 1 + world.below(8);
     for _ in 0..600 {
         if world.below(pace) == 0 {

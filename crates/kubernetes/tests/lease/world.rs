@@ -57,7 +57,7 @@ enum Event {
 
 struct World {
     now: u64,
-    chance: u64,
+    chance: fastrand::Rng,
     scene: Scene,
     queue: BTreeMap<(u64, u64), (usize, Box<Event>)>,
     count: u64,
@@ -82,7 +82,7 @@ struct World {
 pub fn run(seed: u64, scene: Scene) -> Outcome {
     let mut world = World {
         now: 0,
-        chance: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ scene as u64,
+        chance: fastrand::Rng::with_seed(seed << 8 | scene as u64),
         scene,
         queue: BTreeMap::new(),
         count: 0,
@@ -115,10 +115,7 @@ pub fn run(seed: u64, scene: Scene) -> Outcome {
 
 impl World {
     fn below(&mut self, n: u64) -> u64 {
-        self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.chance ^ (self.chance >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % n.max(1)
+        self.chance.u64(..n.max(1))
     }
 
     fn is_bad(&self) -> bool {

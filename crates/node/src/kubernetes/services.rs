@@ -9,7 +9,6 @@ use crate::daemon::Daemon;
 use crate::error::{NodeError, ReloadError};
 use crate::fitness::Obstacle;
 use crate::{settings, snapshot};
-use kube_vip_common::gather::Gather;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::spread::{MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_common::text::{join_first, join_with};
@@ -401,7 +400,7 @@ impl Daemon {
     fn claimed_addresses(&self) -> BTreeMap<IpAddr, MacAddress> {
         let (is_allocator, core) = (self.is_service_allocator(), self.node.core());
         let known = core.addresses().filter(|it| is_allocator || it.held_since().is_some());
-        known.filter_map(|it| Some((it.settings.address, it.tally.stranger?))).gather()
+        known.filter_map(|it| Some((it.settings.address, it.tally.stranger?))).collect()
     }
 }
 

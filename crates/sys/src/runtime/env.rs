@@ -7,7 +7,6 @@
 use super::blocking::{self, BlockingJob};
 use crate::clock::{self, Instant};
 use crate::reactor;
-use kube_vip_common::random::SeededRandom;
 use smol::LocalExecutor;
 use std::cell::RefCell;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -93,12 +92,12 @@ pub fn random_jitter(max: Duration) -> Duration {
 pub fn real_env(executor: Rc<LocalExecutor<'static>>) -> Rc<dyn RuntimeEnv> {
     // The kernel seeds RandomState once per thread, and each instance differs.
     let seed = RandomState::new().build_hasher().finish();
-    Rc::new(RealEnv { executor, random: RefCell::new(SeededRandom::new(seed)) })
+    Rc::new(RealEnv { executor, random: RefCell::new(fastrand::Rng::with_seed(seed)) })
 }
 
 struct RealEnv {
     executor: Rc<LocalExecutor<'static>>,
-    random: RefCell<SeededRandom>,
+    random: RefCell<fastrand::Rng>,
 }
 
 impl RuntimeEnv for RealEnv {
@@ -115,7 +114,7 @@ impl RuntimeEnv for RealEnv {
     }
 
     fn random_u64(&self) -> u64 {
-        self.random.borrow_mut().next_u64()
+        self.random.borrow_mut().u64(..)
     }
 
     fn run_blocking(&self, job: BlockingJob) -> LocalFuture<()> {

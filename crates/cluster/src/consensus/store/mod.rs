@@ -16,7 +16,6 @@ use super::cluster_state::entry_id;
 use super::runtime::AsyncMutex;
 use super::types::{ClusterCommand, ConfiguredNodes, NodeId, StoredMembership};
 use super::{StorageError, WriteError};
-use kube_vip_common::gather::Gather;
 use kube_vip_holds::Members;
 use kube_vip_sys::runtime::{self, LocalFuture, Notify};
 use kube_vip_sys::{clock, file};
@@ -194,7 +193,7 @@ impl RaftStore {
             // Each founder may have written the first list itself.
             version: (id.index > 0).then(|| entry_id(id)),
             voter_sets: newest.membership().get_joint_config().clone(),
-            others: newest.membership().non_write_voter_ids().gather(),
+            others: newest.membership().non_write_voter_ids().collect(),
         }
     }
 

@@ -7,7 +7,6 @@ use crate::consensus::types::{
 };
 use crate::consensus::validate::{are_consecutive, is_valid_membership, is_valid_snapshot};
 use kube_vip_common::encoding;
-use kube_vip_common::gather::Gather;
 use kube_vip_sys::runtime;
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
@@ -263,7 +262,7 @@ impl SavedRaftState {
 }
 
 fn membership_of(voters: &BTreeSet<NodeId>, others: &BTreeSet<NodeId>) -> Membership {
-    let nodes: BTreeMap<_, _> = voters.iter().chain(others).map(|id| (id.clone(), ())).gather();
+    let nodes: BTreeMap<_, _> = voters.iter().chain(others).map(|id| (id.clone(), ())).collect();
     Membership::new(vec![voters.clone()], nodes).unwrap_or_default() // only fails without voters
 }
 

@@ -101,7 +101,7 @@ impl Chaos {
     }
 
     fn new(seed: u64, plan: &Plan) -> Self {
-        let mut random = Random(seed ^ 0x5eed);
+        let mut random = Random::new(seed ^ 0x5eed);
         let voters = random.pick(&[1, 2, 3, 3, 3, 3, 4, 5, 5]);
         let nodes = plan.nodes.unwrap_or(voters + random.pick(&[0, 0, 1, 2, 3]));
         let voters = voters.min(nodes);
@@ -275,7 +275,7 @@ impl Chaos {
     fn make_offer(&self, node: usize, number: u32) -> Option<Offer> {
         let (wishes, health) = (&self.copies[node], self.health[node]);
         let anchor = number - number % (wishes.followers + 1);
-        let draw = |seed: u64| Random(seed ^ u64::from(anchor) << 20 ^ node as u64);
+        let draw = |seed: u64| Random::new(seed ^ u64::from(anchor) << 20 ^ node as u64);
         let all = [
             Fitness::Fit,
             Fitness::Fit,

@@ -224,7 +224,7 @@ impl World {
         };
         Self {
             now: 0,
-            random: Random(seed),
+            random: Random::new(seed),
             machines: (0..nodes).map(machine).collect(),
             paths: vec![vec![Path::default(); nodes]; nodes],
             router: RouterHost::default(),
