@@ -49,10 +49,13 @@ vip: 192.168.0.100
 # it move nothing. From 50ms to 1m
 #lease: 2s
 
-# With two nodes, who has the third vote: true (the default router), the address of a host in their network, or false
-# (the node with the address; the other one then never takes over by itself). Without this key: true, but false for an
-# address with `runs`
+# With two nodes, the tiebreaker: true (the default router), the address of a host in one of their networks, or false
+# (none, and so no failover). Without this key: true, but an address with `runs` doesn't fail over
 #router:
+
+# With two nodes whose router has no IPv6: an unused address in its network, outside the DHCP range. Its ARP entry is
+# their lock. Without this key: a link-local IPv6 address
+#lockAddress:
 
 # Port, or address:port, of a read-only status page. It has /metrics for Prometheus
 #page:

@@ -1,6 +1,6 @@
 # Two name servers, e.g. Pi-hole, with two addresses for clients. Each address has its own machine. If
 # the name server there fails, the address moves to the other machine, so both always answer.
-# Either machine may fail: their router is the third vote.
+# Either machine may fail: their router is the tiebreaker.
 nodes:
   - {id: pi1, address: 192.168.0.1}
   - {id: pi2, address: 192.168.0.2}

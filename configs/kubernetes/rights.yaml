@@ -12,7 +12,7 @@ rules:
   # The Go program kube-vip has addresses as long as it has one of these.
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [plndr-cp-lock, plndr-svcs-lock], verbs: [get, list, watch, update]}
-  # The third vote of two nodes.
+  # The tiebreaker of two nodes.
   - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [kube-vip-tie-breaker], verbs: [get, list, watch, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [kubevip], verbs: [list, watch]}
 ---

@@ -83,7 +83,10 @@ fn all_machines_get_the_same_nodes() {
     assert!(one.contains("\nprefer: node1\n") && !two.contains("\nprefer"), "{two}");
     // Two machines are enough, and the backup prefers the other one.
     let (pair, summary) = import(&machine(2, &[1], "state BACKUP\npriority 100"));
-    assert_has(&pair, &["\nprefer: node1\n", "default router is the third vote"]);
+    assert_has(
+        &pair,
+        &["\nprefer: node1\n", "default router is the tiebreaker", "there is no failover"],
+    );
     assert!(
         summary.contains("seems to be the backup") && !summary.contains("Fill in"),
         "{summary}"

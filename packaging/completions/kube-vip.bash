@@ -13,7 +13,7 @@ _kube_vip() {
     'cordon '*) words='--config --force --help' ;;
     'uncordon '*) words='--config --help' ;;
     'node list '*) words='--config --help' ;;
-    'node recover '*) words='--config --help' ;;
+    'node recover '*) words='--config --yes --help' ;;
     'node drain '*) words='--config --help' ;;
     'node cleanup '*) words='--config --help' ;;
     'node '*) words='list recover drain cleanup' ;;

@@ -26,7 +26,7 @@ function __kube_vip
         case 'node list *'
             set words --config --help
         case 'node recover *'
-            set words --config --help
+            set words --config --yes --help
         case 'node drain *'
             set words --config --help
         case 'node cleanup *'

@@ -12,7 +12,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 vip=192.168.0.100 config=/etc/kube-vip/config.yaml
 nodes=(pi1 pi2 pi3)
 day=(installed confined reconfigured forwarded replaced upgraded stopped networks_restarted drained all_rebooted
-    secret_replaced programs_as_root service_moved service_watched advice_followed removed as_pair all_typed)
+    secret_replaced programs_as_root service_moved service_watched advice_followed removed as_pair without_ipv6 all_typed)
 
 main() {
     local home=$here/target/booted release parts=("${day[@]}")
@@ -148,6 +148,7 @@ install_by_ssh() {
 }
 
 # Types `up` on the first node and `join` on the others, then presses Enter on the first.
+# up_and_join [ANSWER]: the answer is for a question after Enter.
 up_and_join() {
     local name enter pid pids=() up=$box_home/typed.${nodes[0]}
     rm -f "$box_home/enter" "$up"
@@ -161,7 +162,7 @@ up_and_join() {
         pids+=($!)
     done
     wait_for 'the others have joined' 20 have_joined "$up"
-    echo >&"$enter"
+    printf '\n%s\n' "$@" >&"$enter"
     exec {enter}>&-
     for pid in "${pids[@]}"; do wait "$pid" || exit 1; done
 }
@@ -578,7 +579,7 @@ as_pair() {
     wait_for 'one machine has the address after a power cut' 30 answers
     install_by_ssh c 3
     start_name_server c
-    typed b 'kube-vip node recover'
+    echo yes | typed b 'kube-vip node recover'
     on b sed -i 's/192\.168\.0\.1\b/192.168.0.3/' "$config"
     reload b
     on b cat /etc/kube-vip/secret | typed c 'kube-vip join 192.168.0.2'
@@ -590,6 +591,22 @@ as_pair() {
     "$here/scripts/install" --purge pi@192.168.0.3 >/dev/null </dev/null || fail 'scripts/install --purge'
     nothing_left c
     ok 'the new machine takes over, and scripts/install --purge leaves nothing'
+}
+
+# The same behind a router that has no IPv6.
+without_ipv6() {
+    each unplug
+    sysctl -qw net.ipv6.conf.all.disable_ipv6=1
+    nodes=(a b)
+    boot a b
+    install_by_ssh a 1
+    install_by_ssh b 2
+    up_and_join 192.168.0.99
+    grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "up ends with: $(tail -n3 "$box_home/typed.a")"
+    move_to a
+    unplug a
+    wait_for 'the address answers without a' 10 answers
+    ok 'up asks for lockAddress, and the pair fails over'
 }
 
 start_name_server() { on "$1" sh -c 'echo address=/example.com/192.0.2.1 >/etc/dnsmasq.d/test; systemctl --quiet enable --now dnsmasq'; }

@@ -320,9 +320,13 @@ control_command! {
 }
 
 control_command! {
-    /// with two nodes: go on alone. You promise that the other one is off, not only cut off. Otherwise: repair the cluster if `status` says that the nodes can't agree
+    /// go on without a quorum, if the other nodes are off. Or repair the cluster, if `status` says that the nodes can't agree
     #[argh(subcommand, name = "recover")]
-    RecoverArgs {}
+    RecoverArgs {
+        /// don't ask: you promise that the nodes without a connection are off, and will reach this one when they start
+        #[argh(switch)]
+        pub yes: bool,
+    }
 }
 
 control_command! {

@@ -1,14 +1,16 @@
 //! Commands that ask or change the running node over its control socket: `status`, `handover`,
 //! `cordon`, `uncordon`, `reload` and `node`.
 
-use super::args::{DEFAULT_CONFIG_PATH, ReloadArgs, StatusArgs};
+use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs};
 use super::{
     ProgramExit, load_config, load_running_config, print, print_failure, print_problems,
     print_result, print_untrusted, setup,
 };
 use kube_vip_config::preflight;
 use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
-use kube_vip_status::protocol::{ControlCommand, EXIT_NO_ANSWER, OutputFormat, StatusQuery};
+use kube_vip_status::protocol::{
+    ControlCommand, EXIT_NO_ANSWER, OutputFormat, PROMISE_QUESTION, StatusQuery,
+};
 use kube_vip_status::{control_socket, table};
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
@@ -83,6 +85,26 @@ pub fn send_command(file: Option<PathBuf>, command: ControlCommand) -> ProgramEx
     match find_socket(file.as_deref()) {
         Ok(socket) => print_result(control_socket::send_command(&socket, command)),
         Err(exit) => exit,
+    }
+}
+
+/// `node recover`: asks for the administrator's promise, if the node needs one.
+pub fn recover(args: &RecoverArgs) -> ProgramExit {
+    let socket = match find_socket(args.config.as_deref()) {
+        Ok(socket) => socket,
+        Err(exit) => return exit,
+    };
+    let send = |is_promised| {
+        control_socket::send_command(&socket, ControlCommand::Recover { is_promised })
+    };
+    match send(args.yes) {
+        Err(question) if question.to_string().ends_with(PROMISE_QUESTION) => {
+            match setup::ask(&format!("kube-vip: {question} Type yes:")).as_str() {
+                "yes" => print_result(send(true)),
+                _ => print_failure("nothing was changed. In a script, add --yes"),
+            }
+        }
+        result => print_result(result),
     }
 }
 

@@ -134,7 +134,7 @@ fn run_command(command: CliCommand) -> ProgramExit {
 fn run_node_command(command: NodeCommand) -> ProgramExit {
     match command {
         NodeCommand::List(args) => send_command(args.config, ControlCommand::ListNodes),
-        NodeCommand::Recover(args) => send_command(args.config, ControlCommand::Recover),
+        NodeCommand::Recover(args) => control::recover(&args),
         NodeCommand::Drain(args) => send_command(args.config, ControlCommand::Drain),
         NodeCommand::Cleanup(args) => start::clean_up(&args),
     }

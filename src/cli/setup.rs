@@ -9,11 +9,15 @@ use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
-use kube_vip_config::{self as config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride};
+use kube_vip_config::{
+    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, RouterChoice,
+};
 use kube_vip_holds::NodeId;
-use kube_vip_keeper_client::describe_conflict;
-use kube_vip_status::control_socket::{self, query_status};
-use kube_vip_status::protocol::{ControlCommand, OutputFormat, StatusQuery};
+use kube_vip_keeper::frames::link_local_lock;
+use kube_vip_keeper_client::{describe_conflict, list_default_routers, locate_router, try_router};
+use kube_vip_status::control_socket::query_status;
+use kube_vip_status::pair;
+use kube_vip_status::protocol::{OutputFormat, StatusQuery};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::{epoll, host, tcp};
 use std::collections::BTreeMap;
@@ -29,10 +33,8 @@ use std::time::Duration;
 const RUNNING_NODE_ATTEMPTS: u32 = 5;
 /// How long to wait until all nodes are connected and the address has a holder.
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same until two nodes have also tested their router.
-const ROUTER_TEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a pair may need after that until it survives the loss of a machine.
-const PAIR_READY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Two nodes may need this much longer to test their router.
+const ROUTER_TEST_TIMEOUT: Duration = Duration::from_secs(50);
 /// Exists if firewalld has run since the machine was started.
 const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
 const SYSTEMD_UNIT_DIRS: [&str; 3] =
@@ -78,7 +80,11 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
             .map_or_else(Failure::print, |()| ProgramExit::Success);
     }
     let set_up = || -> Result<_, Failure> {
-        let (text, secret) = (config::render_file(&overrides), read_or_create_secret()?);
+        let text = match io::stdin().is_terminal() {
+            true => render_file(overrides),
+            false => config::render_file(&overrides),
+        };
+        let secret = read_or_create_secret()?;
         Ok((install_and_start(&text, &secret)?, secret))
     };
     match set_up() {
@@ -109,6 +115,60 @@ fn redirect_for_name_server(vips: &str) -> Option<KeyOverride> {
     }
     print(&format!("{need} The configuration gets that line."));
     Some(KeyOverride::flag("redirect", &ports))
+}
+
+/// Returns the line that the user types, without spaces around it. Empty at the end of the input.
+pub(super) fn ask(question: &str) -> String {
+    eprint!("{question} ");
+    let mut answer = String::new();
+    let _ = io::stdin().read_line(&mut answer);
+    answer.trim().to_owned()
+}
+
+/// Returns the text of the configuration, with `lockAddress` if that is needed and the user names one.
+fn render_file(mut overrides: Vec<KeyOverride>) -> String {
+    let text = config::render_file(&overrides);
+    let Some(router) = find_router_without_ipv6(&text) else { return text };
+    print(&format!(
+        "The router {router} doesn't answer over IPv6. To fail over, two machines then need one more address of its network, which no machine has."
+    ));
+    loop {
+        let answer =
+            ask("An unused IPv4 address outside the DHCP range (or Enter, for no failover):");
+        let Ok(lock) = answer.parse() else {
+            match answer.is_empty() {
+                true => return text,
+                false => continue,
+            }
+        };
+        overrides.push(KeyOverride::flag("lockAddress", &answer));
+        let text = config::render_file(&overrides);
+        match (check_new_file(&text), locate_router(router, lock, "")) {
+            (Err(Failure(why)), _) => print(&why),
+            (_, Err(why)) => print(&why.to_string()),
+            _ => return text,
+        };
+        overrides.pop();
+    }
+}
+
+/// Returns the router of a pair with this file, if it could only vote with `lockAddress`.
+fn find_router_without_ipv6(text: &str) -> Option<IpAddr> {
+    let config = check_new_file(text).ok()?;
+    let is_pair = config.remotes.len() == 1 && !config.witness && !config.remotes[0].witness;
+    if !is_pair || config.router == RouterChoice::Off || config.lock_address.is_some() {
+        return None;
+    }
+    let default = || Some(list_default_routers().first()?.0);
+    let router = config.router.named().or_else(default).filter(IpAddr::is_ipv4)?;
+    let (interface, entry) = locate_router(router, link_local_lock(0), "").ok()?;
+    (!try_router(&interface, entry)?).then_some(router)
+}
+
+fn check_new_file(text: &str) -> Result<Config, Failure> {
+    let checked =
+        config::check_text(Path::new(DEFAULT_CONFIG_PATH), text, &ConfigOverrides::default())?;
+    Ok(checked.resolve_here()?.config)
 }
 
 /// Returns an error message that contains the machine's own addresses.
@@ -171,7 +231,7 @@ fn set_up_with_joining_nodes(
         );
     }
     overrides.push(KeyOverride::flag("nodes", &peers));
-    let text = config::render_file(&overrides);
+    let text = render_file(overrides);
     // The other machines get it first, because a node that starts alone has to wait for them.
     let failures: Vec<String> = joining_nodes
         .into_iter()
@@ -422,7 +482,6 @@ fn check_config_writable() -> Result<(), Failure> {
 /// A machine that was set up.
 struct InstalledNode {
     address: IpAddr,
-    is_pair: bool,
     /// `None` if kube-vip has to be started by hand.
     control_socket: Option<PathBuf>,
 }
@@ -435,15 +494,14 @@ impl InstalledNode {
                 "This machine is configured. Start kube-vip with: sudo kube-vip start -c {DEFAULT_CONFIG_PATH}"
             ));
         };
-        let timeout = if self.is_pair {
-            prove_router(socket);
-            PAIR_READY_TIMEOUT
-        } else {
-            FIRST_ELECTION_TIMEOUT
-        };
-        let deadline = now() + timeout;
+        let (deadline, mut is_announced) = (now() + FIRST_ELECTION_TIMEOUT, false);
         loop {
             let result = query_status(socket, StatusQuery::Summary, OutputFormat::Table);
+            let is_testing = result.as_ref().is_ok_and(|(text, _)| text.contains(pair::TESTING));
+            if is_testing && !std::mem::replace(&mut is_announced, true) {
+                print("Testing whether the router can be the tiebreaker of these two machines.");
+            }
+            let deadline = if is_testing { deadline + ROUTER_TEST_TIMEOUT } else { deadline };
             match result {
                 Ok((text, 0)) => return print(text.trim_end()),
                 Ok((text, _)) if now() >= deadline => return print(text.trim_end()),
@@ -451,23 +509,6 @@ impl InstalledNode {
                 _ => std::thread::sleep(Duration::from_millis(200)),
             }
         }
-    }
-}
-
-/// Waits for the test of a pair's router, and moves an address once if the router has passed it.
-fn prove_router(socket: &Path) {
-    print("Testing whether the router can be the third vote of these two machines.");
-    let deadline = now() + ROUTER_TEST_TIMEOUT;
-    while now() < deadline {
-        if let Ok((unproved, _)) = query_status(socket, StatusQuery::Unproved, OutputFormat::Table)
-        {
-            let Some(address) = unproved.lines().find_map(|line| line.parse().ok()) else { break };
-            // The other machine may do the same. The summary shows if neither has succeeded.
-            let command = ControlCommand::HandOver { address: Some(address), to: None };
-            let _ = control_socket::send_command(socket, command);
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(200));
     }
 }
 
@@ -498,9 +539,7 @@ fn install_file(file: &str, text: &str) -> Result<(), Failure> {
 
 /// Writes configuration and secret, and starts kube-vip.
 fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode, Failure> {
-    let checked =
-        config::check_text(Path::new(DEFAULT_CONFIG_PATH), text, &ConfigOverrides::default())?;
-    let config = checked.resolve_here()?.config;
+    let config = check_new_file(text)?;
     install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))?;
     install_file(DEFAULT_CONFIG_PATH, text)?;
     config::load(Path::new(DEFAULT_CONFIG_PATH), &ConfigOverrides::default())
@@ -513,7 +552,6 @@ fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode
     let is_started = start_service()?;
     Ok(InstalledNode {
         address: own_address,
-        is_pair: config.remotes.len() == 1,
         control_socket: is_started.then_some(config.control_socket),
     })
 }

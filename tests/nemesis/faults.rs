@@ -298,8 +298,8 @@ fn upset_interface(machine: &Machine, words: &str, last: &dyn Fn()) {
     machine.add_routes();
 }
 
-/// How long the nodes ping a router to see if it is fast enough, and a second for the last replies.
-const ROUTER_TRIAL_TIME: Duration = Duration::from_secs(6);
+/// How long a test of the router takes.
+const ROUTER_TEST_TIME: Duration = Duration::from_secs(9);
 
 fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
     let (Some(router), nft) = (&world.router, world.nft.display()) else { return };
@@ -322,7 +322,7 @@ fn upset_router(world: &World, fault: RouterFault, last: &dyn Fn()) {
         }
     }
     // A test that has begun meanwhile still fails, and nothing shows that before its end.
-    sleep(ROUTER_TRIAL_TIME);
+    sleep(ROUTER_TEST_TIME);
 }
 
 /// Edits the file on this machine only, and reloads it. The files differ until the round has ended.
@@ -382,7 +382,7 @@ fn replace(world: &World, old: &Machine) {
         old.power_off();
         world.state().unapplied.remove(&old.id);
         if world.router.is_some() {
-            insist(world, &["node", "recover"]);
+            insist(world, &["node", "recover", "--yes"]);
         }
         let new = world.add_machine(Some(&old.id));
         join(world, &new);

@@ -4,9 +4,8 @@
 use crate::faults;
 use crate::judge::{self, Check, Finding, Holders, Period, Scope, Trouble};
 use crate::machine::Machine;
-use crate::plan::{Edit, Fault, Plan, Step};
+use crate::plan::{Plan, Step};
 use crate::setup::{self, ADDRESSES, GAINS, ROUTERS, SECRET, v4, v6};
-use kube_vip_status::{AddressStatus, NodeStatus};
 use lab::node::kube_vip;
 use lab::{ArpWatch, Backend, Host, Kind, LAB_DIR, Lab, ms, patient, secs};
 use serde_json::Value;
@@ -124,25 +123,7 @@ impl World {
         }
         // A plan may be impatient with its faults, but never with the start.
         let patience = self.plan.patience.max(Plan::default().patience);
-        if self.router.is_some() {
-            self.prove_router(patience);
-        }
         self.heal(patience);
-    }
-
-    /// Moves an address of each family, as the setup of a pair does.
-    fn prove_router(&self, patience: Duration) {
-        let machine = &self.members()[0];
-        self.wait(patience, || {
-            let status = machine.command(&["status"]).unwrap_or_else(|text| text);
-            let has_moved =
-                |n: usize| self.command(machine, &["handover", &ADDRESSES[n].ip.to_string()]);
-            let is_done = status.contains("no move has shown")
-                && !status.contains("nobody")
-                && !status.contains("until the router")
-                && [3, 4].into_iter().all(has_moved);
-            Vec::from_iter((!is_done).then(|| Check::Status.fails("the router doesn't vote")))
-        });
     }
 
     fn play_round(&self, steps: &[Step]) {
@@ -152,31 +133,7 @@ impl World {
         faults::play(self, steps);
         self.expect_service_with_different_files();
         self.heal(self.plan.patience);
-        if self.router.is_some() && steps.iter().any(|it| it.fault == Fault::Reload(Edit::Lease)) {
-            self.wait_for_router_tests();
-            self.heal(self.plan.patience);
-        }
         self.judge_since(begin);
-    }
-
-    /// With a new lease, the terms of an address change after its next test. That needs both nodes.
-    fn wait_for_router_tests(&self) {
-        let (machine, begin) = (&self.members()[0], Instant::now());
-        self.wait(self.plan.patience, || {
-            let waited = begin.elapsed().as_secs();
-            let is_tested = |it: &AddressStatus| {
-                it.third_vote
-                    .as_ref()
-                    .and_then(|it| it.tested_secs_ago)
-                    .is_some_and(|ago| ago < waited)
-            };
-            let json = machine.command(&["status", "--json"]).unwrap_or_default();
-            let is_done = serde_json::from_str::<NodeStatus>(&json)
-                .is_ok_and(|it| it.addresses.iter().all(is_tested));
-            Vec::from_iter(
-                (!is_done).then(|| Check::Status.fails("the router wasn't tested again")),
-            )
-        });
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {

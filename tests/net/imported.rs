@@ -91,7 +91,7 @@ fn pi_holes_of_keepalived_answer_after_each_failure() {
         wait_answer_of(&machines[1]);
         let _first = follow::dnsmasq(&machines[0]);
         let has_router =
-            |node: &Node| node.run_command(&["status"]).1.contains("belongs to the router");
+            |node: &Node| node.run_command(&["status"]).1.contains("is the tiebreaker");
         wait_until("the router votes", MOVE, || cluster.nodes.iter().all(has_router));
         machines[1].unplug();
         wait_answer_of(&machines[0]);

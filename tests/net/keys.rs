@@ -461,3 +461,39 @@ fn the_first_machine_waits_for_others_with_the_secret() {
         again.wait_for_log("never on this node: it is a witness", secs(10));
     });
 }
+
+#[test]
+fn up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6() {
+    isolated("up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6", || {
+        let lab = Lab::new();
+        let (router, printer) = (lab.host("router"), lab.host("printer"));
+        let set_up = |names: [&str; 2], answers: &str| {
+            let [first, second] = names.map(|name| lab.host(name));
+            first.sh(&format!("ip route add default via {}", router.ip4()));
+            let keyboard = etc_of(&first).with_extension("typed");
+            first.sh(&format!("mkfifo {}", keyboard.display()));
+            let vip = lab::net::VIP4.to_string();
+            let up = first.spawn(names[0], &with_own_etc(&first, &["up", "--vip", &vip]));
+            let mut keyboard =
+                std::fs::File::options().write(true).open(keyboard).expect("somebody reads");
+            up.wait_for_log("press Enter", secs(10));
+            let secret = std::fs::read_to_string(etc_of(&first).join("kube-vip/secret"));
+            set_typed_input(&second, secret.expect("it is written first").trim());
+            let join = with_own_etc(&second, &["join", &first.ip4().to_string()]);
+            let join = second.spawn(names[1], &join);
+            up.wait_for_log("is there", secs(10));
+            std::io::Write::write_all(&mut keyboard, answers.as_bytes()).expect("it reads");
+            assert!(join.wait_exit(secs(30)).success() && up.wait_exit(secs(30)).success());
+            let file = std::fs::read_to_string(etc_of(&second).join("kube-vip/config.yaml"));
+            (file.expect("a file"), up.output())
+        };
+        assert!(!set_up(["a1", "a2"], "\n").0.contains("lockAddress"));
+        router.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
+        let answers = format!("\n{}\n192.0.2.9\n10.99.0.100\n10.99.0.99\n", printer.ip4());
+        let (file, said) = set_up(["b1", "b2"], &answers);
+        assert!(file.contains("\nlockAddress: 10.99.0.99\n"), "{file}");
+        for words in ["a host answers for", "is not in the network", "is a virtual IP"] {
+            assert!(said.contains(words), "{said}");
+        }
+    });
+}

@@ -36,7 +36,7 @@ mod own_address; // the holder's own address next to the VIP
 mod own_file; // each machine owns its configuration file
 mod packet_size; // paths that drop long packets
 mod page; // the status page, for browsers and Prometheus
-mod pair; // two machines, and their third vote
+mod pair; // two machines, and their tiebreaker
 mod peers; // strangers and damaged frames on the peers' port
 mod reload; // configuration changes while a node runs
 mod rights; // what the daemon's user can make root do

@@ -91,8 +91,7 @@ fn a_pair_moves_to_another_router() {
         let cluster = Cluster::start_with(&lab, 2, false, |it| it.extra.push(setting.clone()));
         let wait_for_vote = |router: String| {
             let votes = |status: NodeStatus| {
-                let vote = status.addresses[0].third_vote.as_ref();
-                vote.is_some_and(|vote| vote.router.as_ref() == Some(&router))
+                status.tiebreaker.is_some_and(|it| it.router.as_ref() == Some(&router))
             };
             wait_until(&format!("{router} votes"), PATIENCE, || {
                 cluster.nodes.iter().all(|node| node.status().is_some_and(votes))
@@ -104,9 +103,7 @@ fn a_pair_moves_to_another_router() {
         new.sh(&format!("ip -4 addr flush dev eth0; ip addr add {address}/24 dev eth0"));
         let holder = follow_advice(&cluster);
         wait_for_vote(address);
-        let (has_worked, _, why) = cluster.nodes[holder].run_command(&["handover"]);
-        assert!(has_worked, "{why}");
-        assert_survives(&cluster, 1 - holder);
+        assert_survives(&cluster, holder);
     });
 }
 

@@ -1,8 +1,8 @@
-//! Two machines, with their router as the third vote or without one.
+//! Two machines, with their router as the tiebreaker or without one.
 
 use crate::forward::{connect, read_text};
 use crate::keys::keygen;
-use kube_vip_status::{NodeStatus, ThirdVoteStatus};
+use kube_vip_status::{NodeStatus, TiebreakerStatus};
 use lab::backend::{Backend, Kind};
 use lab::net::VIP4;
 use lab::node::write_config;
@@ -18,7 +18,10 @@ use std::time::Duration;
 
 /// Longer than a holder could go on without a vote, and than a takeover.
 const A_WHILE: Duration = secs(6);
-const PATIENCE: Duration = secs(60);
+/// Longer than the pause between two tests of the router, and two tests.
+const PATIENCE: Duration = secs(100);
+const LOCK: &str = "10.99.0.99";
+const IPV4_LOCK: &str = "lockAddress: 10.99.0.99";
 
 struct Pair {
     cluster: Cluster,
@@ -51,26 +54,32 @@ impl Pair {
 
     /// As in most networks, the IPv6 router is known by its link-local address.
     fn add_routes(&self, host: &Host) {
-        self.router.sh("ip addr replace fe80::1/64 dev eth0");
-        let router = self.router.ip4();
-        host.sh(&format!(
-            "ip route add default via {router}; ip route add default via fe80::1 dev eth0"
-        ));
+        if self.cluster.vip.is_ipv6() {
+            self.router.sh("ip addr replace fe80::1/64 dev eth0");
+            host.sh("ip route add default via fe80::1 dev eth0");
+        } else {
+            host.sh(&format!("ip route add default via {}", self.router.ip4()));
+        }
+    }
+
+    /// Waits until both nodes have no router, for a reason with these words. Returns the holder.
+    #[track_caller]
+    fn wait_refusal(&self, words: &str) -> usize {
+        self.wait_vote(|it| it.router.is_none() && has_problem(it, words))
     }
 
     fn node(&self, index: usize) -> &Node {
         &self.cluster.nodes[index]
     }
 
-    /// Waits until both nodes say this about the third votes. Returns the first address's holder.
+    /// Waits until both nodes say this about their tiebreaker. Returns the first address's holder.
     #[track_caller]
-    fn wait_vote(&self, is_wanted: impl Fn(&ThirdVoteStatus) -> bool) -> usize {
+    fn wait_vote(&self, is_wanted: impl Fn(&TiebreakerStatus) -> bool) -> usize {
         wait_vote(&self.cluster, is_wanted)
     }
 
     fn power_off(&self, index: usize) {
-        self.node(index).host.power_off();
-        self.node(index).wait_exit(PATIENCE);
+        power_off(self.node(index));
     }
 
     fn power_on(&self, index: usize) {
@@ -119,10 +128,9 @@ impl Pair {
 }
 
 #[track_caller]
-fn wait_vote(cluster: &Cluster, is_wanted: impl Fn(&ThirdVoteStatus) -> bool) -> usize {
-    let says_so =
-        |s: NodeStatus| s.addresses.iter().all(|a| a.third_vote.as_ref().is_some_and(&is_wanted));
-    wait_for("both nodes agree on the third vote", PATIENCE, || {
+fn wait_vote(cluster: &Cluster, is_wanted: impl Fn(&TiebreakerStatus) -> bool) -> usize {
+    let says_so = |s: NodeStatus| s.tiebreaker.is_some_and(|it| it.is_agreed && is_wanted(&it));
+    wait_for("both nodes agree on the tiebreaker", PATIENCE, || {
         cluster
             .nodes
             .iter()
@@ -131,6 +139,17 @@ fn wait_vote(cluster: &Cluster, is_wanted: impl Fn(&ThirdVoteStatus) -> bool) ->
     })
 }
 
+fn has_problem(tiebreaker: &TiebreakerStatus, words: &str) -> bool {
+    tiebreaker.problem.as_ref().is_some_and(|why| why.contains(words))
+}
+
+fn power_off(node: &Node) {
+    node.host.power_off();
+    node.wait_exit(PATIENCE);
+}
+
+const RECOVER: [&str; 3] = ["node", "recover", "--yes"];
+
 #[track_caller]
 fn run(node: &Node, words: &[&str]) -> String {
     let (has_worked, output, error) = node.run_command(words);
@@ -138,11 +157,10 @@ fn run(node: &Node, words: &[&str]) -> String {
     output
 }
 
-fn survives_each_power_cut(is_ipv6: bool) {
-    let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), is_ipv6, "") else { return };
-    assert!(pair.status(spare).contains("no move has shown yet"), "{}", pair.status(spare));
-    run(pair.node(holder), &["handover"]);
-    let (holder, spare) = (spare, holder);
+fn survives_each_power_cut(is_ipv6: bool, extra: &str) {
+    let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), is_ipv6, extra) else {
+        return;
+    };
     (0..2).for_each(|node| pair.wait_status(node, "survives the loss of any one machine"));
 
     pair.power_off(holder);
@@ -150,7 +168,7 @@ fn survives_each_power_cut(is_ipv6: bool) {
     Prober::start(&pair.router, pair.cluster.vip).wait_answer(PATIENCE);
     pair.wait_status(spare, "or the router fails, nobody has");
     let (has_worked, _, why) = pair.node(spare).run_command(&["handover"]);
-    assert!(!has_worked && why.contains("needs both machines"), "{why}");
+    assert!(!has_worked && why.contains("2 are needed"), "{why}");
 
     pair.power_on(holder);
     pair.wait_status(spare, "survives the loss of any one machine");
@@ -166,13 +184,67 @@ fn survives_each_power_cut(is_ipv6: bool) {
 
 #[test]
 fn a_pair_survives_each_power_cut() {
-    isolated_for(secs(300), "a_pair_survives_each_power_cut", || survives_each_power_cut(false));
+    isolated_for(secs(300), "a_pair_survives_each_power_cut", || {
+        survives_each_power_cut(false, "")
+    });
 }
 
 #[test]
 fn a_pair_survives_each_power_cut_with_ipv6() {
     isolated_for(secs(300), "a_pair_survives_each_power_cut_with_ipv6", || {
-        survives_each_power_cut(true)
+        survives_each_power_cut(true, "")
+    });
+}
+
+#[test]
+fn a_pair_survives_each_power_cut_with_a_lock_address() {
+    isolated_for(secs(300), "a_pair_survives_each_power_cut_with_a_lock_address", || {
+        survives_each_power_cut(false, IPV4_LOCK)
+    });
+}
+
+/// Linux drops the entry sooner.
+#[test]
+fn a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
+    isolated_for(secs(300), "a_pair_with_a_long_lease_fails_over_and_keeps_the_address", || {
+        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        for node in &pair.cluster.nodes {
+            let edit = |text: String| text.replace("lease:", "#lease:") + "\nlease: 10s\n";
+            node.reload_with(edit).expect("a valid lease");
+        }
+        wait_until("the lock's lease has followed", PATIENCE, || {
+            let file = |node: &Node| std::fs::read_to_string(node.state_dir().join("pair"));
+            pair.cluster.nodes.iter().all(|it| file(it).is_ok_and(|it| it.contains(r#""secs":3"#)))
+        });
+        pair.wait_vote(|vote| vote.router.is_some());
+        pair.power_off(holder);
+        pair.wait_holder(spare);
+        let pings = Prober::start(&pair.cluster.client, VIP4);
+        pings.wait_answer(PATIENCE);
+        (0..2).for_each(|_| pair.assert_stays(spare, || {}));
+        assert!(pings.outages().is_empty(), "{:?}", pings.outages());
+    });
+}
+
+#[test]
+fn addresses_in_a_network_without_a_router_fail_over_too() {
+    isolated("addresses_in_a_network_without_a_router_fail_over_too", || {
+        let Some((pair, ..)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        let others: Vec<IpAddr> = (1..=12).map(|n| [192, 0, 2, n].into()).collect();
+        let list: String =
+            others.iter().map(|it| format!(", {{address: {it}, interface: lo}}")).collect();
+        for node in &pair.cluster.nodes {
+            let edit = |text: String| text.replace("vip:", &format!("vip: [{VIP4}{list}]\n#"));
+            node.reload_with(edit).expect("valid addresses");
+        }
+        let has = |node: usize, it: &IpAddr| {
+            !pair.node(node).host.sh(&format!("ip -o addr show to {it}")).is_empty()
+        };
+        wait_until("both have some", PATIENCE, || {
+            (0..2).all(|n| others.iter().any(|it| has(n, it)))
+        });
+        pair.power_off(0);
+        wait_until("the survivor has all", PATIENCE, || others.iter().all(|it| has(1, it)));
     });
 }
 
@@ -183,19 +255,13 @@ fn in_a_split_the_holder_stays_even_if_the_switch_floods() {
         let pings = Prober::start(&pair.router, VIP4);
         pings.wait_answer(PATIENCE);
         pair.assert_stays(holder, || pair.split(true));
-        pair.wait_status(spare, "the two can't reach each other");
+        pair.wait_status(spare, "doesn't know the holder");
+        let (status, log) = (pair.status(spare), || pair.node(spare).log());
+        wait_until("the log says so", PATIENCE, || log().contains("doesn't know the holder"));
+        assert!(status.contains("port 10000") && !(status + &log()).contains("NOBODY"));
         assert!(pings.outages().is_empty(), "{:?}", pings.outages());
-        // Now the spare gets no objection, and sees every reply that is meant for the holder.
-        let Some(nft) = find_program("nft", "nftables") else { return };
-        let (mac, own) =
-            (lab::net::mac_text(pair.node(holder).host.mac()), pair.node(spare).host.ip4());
-        let rule =
-            format!("type filter hook input priority 0; ether saddr {mac} ip saddr {own} drop;");
-        pair.assert_stays(holder, || {
-            pair.router
-                .sh(&format!("{} 'table inet t {{ chain c {{ {rule} }}; }}'", nft.display()));
-            lab::sh("ip link set br0 type bridge ageing_time 0");
-        });
+        // Now the spare sees every reply that is meant for the holder.
+        pair.assert_stays(holder, || drop(lab::sh("ip link set br0 type bridge ageing_time 0")));
     });
 }
 
@@ -249,10 +315,8 @@ fn with_one_machine_a_balancer_serves_even_after_a_restart() {
 fn assert_refused(name: &str, prepare: impl Fn(&Host), extra: &str, words: &str) {
     isolated(name, || {
         let Some(pair) = Pair::start(&Lab::new(), false, prepare, extra) else { return };
-        let holder = pair.wait_vote(|vote| {
-            vote.node.is_some() && vote.problem.as_ref().is_some_and(|why| why.contains(words))
-        });
-        assert!(pair.status(holder).contains("would wait for `sudo kube-vip node recover`"));
+        let holder = pair.wait_refusal(words);
+        assert!(pair.status(holder).contains("such as a witness"));
         pair.assert_stays(holder, || pair.power_off(1 - holder));
     });
 }
@@ -270,33 +334,62 @@ fn a_router_that_ignores_pings_does_not_vote() {
     assert_refused(
         "a_router_that_ignores_pings_does_not_vote",
         prepare,
-        "",
+        IPV4_LOCK,
         "doesn't answer pings",
     );
 }
 
 #[test]
-fn the_third_vote_does_not_change_until_a_restarted_spare_votes() {
-    isolated("the_third_vote_does_not_change_until_a_restarted_spare_votes", || {
-        let ignore_pings = |router: &Host, value: u8| {
-            router.sh(&format!("echo {value} > /proc/sys/net/ipv4/icmp_echo_ignore_all"));
-        };
-        let Some(pair) = Pair::start(&Lab::new(), false, |it| ignore_pings(it, 1), "") else {
-            return;
-        };
-        let holder = pair.wait_vote(|vote| vote.node.is_some());
-        let spare = pair.node(1 - holder);
+fn a_router_without_ipv6_needs_a_lock_address_that_no_host_has() {
+    isolated_for(secs(300), "a_router_without_ipv6_needs_a_lock_address_that_no_host_has", || {
+        let lab = Lab::new();
+        let prepare =
+            |router: &Host| drop(router.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6"));
+        let Some(pair) = Pair::start(&lab, false, prepare, "") else { return };
+        pair.wait_refusal("Set `lockAddress`");
+        let phone = lab.host("phone");
+        phone.sh(&format!("ip addr add {LOCK}/24 dev eth0"));
+        for node in &pair.cluster.nodes {
+            node.reload_with(|text| format!("{text}\n{IPV4_LOCK}\n")).expect("a valid address");
+        }
+        pair.wait_refusal("a host answers for `lockAddress`");
+        assert_eq!(pair.router.sh(&format!("ip neigh show to {LOCK}")), "", "it was used");
+        phone.power_off();
+        pair.wait_vote(|vote| vote.router.is_some());
+    });
+}
 
-        // The spare can't save the new terms, so they are still proposed when it restarts.
-        let obstacle = spare.state_dir().join("pair.new");
-        std::fs::create_dir(&obstacle).expect("the lab's directory is writable");
-        ignore_pings(&pair.router, 0);
-        pair.node(holder).wait_for_log("has passed its test", PATIENCE);
+#[test]
+fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
+    isolated_for(secs(400), "a_silent_router_keeps_its_vote_and_a_new_one_is_adopted", || {
+        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        let read_disk =
+            || std::fs::read(pair.node(spare).state_dir().join("pair")).expect("a file");
+        let before = read_disk();
+        pair.router.detach();
+        pair.wait_vote(|vote| vote.router.is_some() && has_problem(vote, "doesn't answer pings"));
+        assert!(pair.status(holder).contains("WARNING") && read_disk() == before);
+        pair.router.sh("ip link set eth0 down; ip link set eth0 address 02:00:00:00:77:77 up");
+        pair.router.attach();
+        pair.wait_vote(|vote| {
+            vote.router.is_some() && vote.problem.is_none() && read_disk() != before
+        });
+        pair.power_off(holder);
+        pair.wait_holder(spare);
+    });
+}
+
+#[test]
+fn the_tiebreaker_does_not_change_until_a_restarted_standby_votes() {
+    isolated("the_tiebreaker_does_not_change_until_a_restarted_standby_votes", || {
+        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        let spare = pair.node(spare);
         pair.assert_stays(holder, || {
             spare.stop(Signal::SIGTERM);
-            std::fs::remove_dir(&obstacle).expect("it is empty");
+            let edit = |text: String| text + "\nrouter: false\n";
+            pair.node(holder).reload_with(edit).expect("a valid key");
             spare.restart();
-            pair.wait_vote(|vote| vote.router.is_some());
+            pair.wait_refusal("router");
         });
     });
 }
@@ -308,58 +401,45 @@ fn a_router_that_limits_pings_does_not_vote() {
     let prepare = |router: &Host| {
         drop(router.sh(&format!("{} 'table inet t {{ chain c {{ {rule} }}; }}'", nft.display())))
     };
-    assert_refused("a_router_that_limits_pings_does_not_vote", prepare, "", "A longer `lease`");
+    assert_refused(
+        "a_router_that_limits_pings_does_not_vote",
+        prepare,
+        IPV4_LOCK,
+        "A longer `lease`",
+    );
 }
 
 #[test]
 fn a_router_is_not_called_slow_because_of_one_disturbance() {
     isolated("a_router_is_not_called_slow_because_of_one_disturbance", || {
         let Some(nft) = find_program("nft", "nftables") else { return };
-        let rule = "type filter hook input priority 0; icmp type echo-request numgen inc mod 1000000 8-15 drop;";
+        let rule = "type filter hook input priority 0; icmp type echo-request numgen inc mod 1000000 2-12 drop;";
         let prepare = |router: &Host| {
             router.sh(&format!("{} 'table inet t {{ chain c {{ {rule} }}; }}'", nft.display()));
         };
-        let Some(pair) = Pair::start(&Lab::new(), false, prepare, "") else { return };
-        let log = pair.node(pair.wait_vote(|vote| vote.router.is_some())).log();
+        let Some(pair) = Pair::start(&Lab::new(), false, prepare, IPV4_LOCK) else { return };
+        pair.wait_vote(|vote| vote.router.is_some());
+        let log = pair.node(0).log();
         assert!(!log.contains("answers only"), "{log}");
     });
 }
 
 #[test]
-fn a_router_is_not_called_silent_because_of_one_lost_arp_request() {
-    isolated("a_router_is_not_called_silent_because_of_one_lost_arp_request", || {
+fn a_router_is_not_blamed_for_a_lost_arp_request_or_a_frozen_keeper() {
+    isolated("a_router_is_not_blamed_for_a_lost_arp_request_or_a_frozen_keeper", || {
         let Some(nft) = find_program("nft", "nftables") else { return };
-        let Some((pair, holder, _)) = Pair::with_router(&Lab::new(), false, "") else { return };
-        let (node, router) = (pair.node(holder), pair.router.ip4());
-        let rule = format!(
-            "type filter hook ingress device eth0 priority 0; \
-             arp saddr ip {} arp daddr ip {router} numgen inc mod 1000000 0 drop;",
-            node.host.ip4()
-        );
-        pair.router.sh(&format!("{} 'table netdev t {{ chain c {{ {rule} }}; }}'", nft.display()));
-        node.host.sh(&format!("ip neigh flush to {router}"));
-        run(node, &["reload"]); // it looks for the router again
-        wait_until("the kernel has asked again", PATIENCE, || {
-            node.host.sh(&format!("ip neigh show to {router}")).contains("lladdr")
+        let prepare = |router: &Host| {
+            let rule = "type filter hook ingress device eth0 priority 0; ether type arp numgen inc mod 1000000 0 drop;";
+            router.sh(&format!("{} 'table netdev t {{ chain c {{ {rule} }}; }}'", nft.display()));
+        };
+        let Some(pair) = Pair::start(&Lab::new(), false, prepare, "") else { return };
+        pair.wait_vote(|vote| vote.router.is_none());
+        pair.node(1).signal(Signal::SIGSTOP);
+        never_within("the router is blamed", secs(25), || {
+            pair.node(0).wait_status().tiebreaker?.problem.filter(|it| it.contains("answer"))
         });
-        let log = node.log();
-        assert!(!log.contains("doesn't answer pings"), "{log}");
-    });
-}
-
-#[test]
-fn a_router_is_not_blamed_for_a_frozen_keeper() {
-    isolated("a_router_is_not_blamed_for_a_frozen_keeper", || {
-        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
-        pair.node(spare).signal(Signal::SIGSTOP);
-        wait_until("a test is long overdue", PATIENCE, || {
-            let vote = pair.node(holder).wait_status().addresses.remove(0).third_vote.unwrap();
-            assert_eq!(vote.problem, None);
-            vote.tested_secs_ago > Some(16)
-        });
-        pair.power_off(holder);
-        pair.node(spare).signal(Signal::SIGCONT);
-        pair.wait_holder(spare);
+        pair.node(1).signal(Signal::SIGCONT);
+        pair.wait_vote(|vote| vote.router.is_some());
     });
 }
 
@@ -371,13 +451,14 @@ fn a_router_that_is_turned_off_in_the_file_does_not_vote() {
 
 #[test]
 fn a_router_that_answers_the_wrong_machine_loses_its_vote() {
-    isolated("a_router_that_answers_the_wrong_machine_loses_its_vote", || {
-        let Some((pair, _, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+    isolated_for(secs(300), "a_router_that_answers_the_wrong_machine_loses_its_vote", || {
+        let Some((pair, _, spare)) = Pair::with_router(&Lab::new(), false, IPV4_LOCK) else {
+            return;
+        };
         let mac = lab::net::mac_text(pair.node(spare).host.mac());
-        pair.router.sh(&format!("ip neigh replace {VIP4} lladdr {mac} dev eth0 nud permanent"));
-        pair.wait_vote(|vote| vote.node.is_some());
-        pair.wait_status(spare, "doesn't send its replies to the machine that has the address");
-        pair.router.sh(&format!("ip neigh del {VIP4} dev eth0"));
+        pair.router.sh(&format!("ip neigh replace {LOCK} lladdr {mac} dev eth0 nud permanent"));
+        pair.wait_refusal("doesn't send its replies");
+        pair.router.sh(&format!("ip neigh del {LOCK} dev eth0"));
         pair.wait_vote(|vote| vote.router.is_some());
     });
 }
@@ -395,12 +476,12 @@ fn the_file_can_name_another_host() {
 }
 
 #[test]
-fn without_a_router_a_node_that_stops_passes_its_vote_on() {
-    isolated("without_a_router_a_node_that_stops_passes_its_vote_on", || {
+fn without_a_router_a_holder_that_stops_hands_over() {
+    isolated("without_a_router_a_holder_that_stops_hands_over", || {
         let cluster = Cluster::start(&Lab::new(), 2);
         let watch = ArpWatch::start(&cluster.client, VIP4);
         for _ in 0..2 {
-            let holder = wait_vote(&cluster, |vote| vote.node.is_some());
+            let holder = wait_vote(&cluster, |vote| vote.router.is_none());
             let (old, new) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
             assert!(old.stop(Signal::SIGTERM).success());
             never_within("the other one has no address", A_WHILE, || {
@@ -417,27 +498,31 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
     isolated_for(secs(300), "recover_goes_on_alone_until_the_other_machine_returns", || {
         let cluster = Cluster::start(&Lab::new(), 2);
         let watch = ArpWatch::start(&cluster.client, VIP4);
-        let holder = wait_vote(&cluster, |vote| vote.node.is_some());
+        let holder = wait_vote(&cluster, |vote| vote.router.is_none());
         let (old, new) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
-        assert!(!new.run_command(&["node", "recover"]).0, "both run");
-        old.host.power_off();
-        old.wait_exit(PATIENCE);
+        assert!(!new.run_command(&RECOVER).0, "both run");
+        power_off(old);
         never_within("the spare takes over unasked", A_WHILE, || new.has_vip().then_some(()));
         let (_, status, _) = new.run_command(&["status"]);
         assert!(status.contains("kube-vip node recover"), "{status}");
+        let (has_worked, _, why) = new.run_command(&["node", "recover"]);
+        assert!(!has_worked && why.contains(&format!("no connection to {}", old.id())), "{why}");
+        cluster.client.sh(&format!("ip addr add {VIP4}/32 dev eth0"));
+        assert!(new.run_command(&RECOVER).2.contains("answers on another machine"));
+        cluster.client.sh(&format!("ip addr del {VIP4}/32 dev eth0"));
         let state = new.state_dir().display().to_string();
         new.host.sh(&format!("mv {state} {state}.away; touch {state}"));
-        let (has_worked, _, why) = new.run_command(&["node", "recover"]);
+        let (has_worked, _, why) = new.run_command(&RECOVER);
         assert!(!has_worked && why.contains("couldn't write"), "{why}");
         new.host.sh(&format!("rm {state}; mv {state}.away {state}"));
         // On a slow machine, the decision may reach the disk after the command has ended.
         wait_until("the disk works again", PATIENCE, || {
-            new.has_vip() || new.run_command(&["node", "recover"]).1.contains("You have promised")
+            new.has_vip() || new.run_command(&RECOVER).0
         });
         watch.wait_answer_by(&new.host, PATIENCE);
         old.host.power_on();
         old.restart();
-        assert_eq!(wait_vote(&cluster, |vote| vote.node.as_deref() == Some(new.id())), 1 - holder);
+        assert_eq!(wait_vote(&cluster, |vote| vote.router.is_none()), 1 - holder);
         run(old, &["handover"]);
         watch.assert_one_holder();
     });
@@ -452,54 +537,82 @@ fn two_machines_that_have_both_gone_on_alone_become_a_pair_again() {
             let Some(pair) = Pair::start(&Lab::new(), false, |_| {}, "router: false") else {
                 return;
             };
-            pair.wait_vote(|vote| vote.node.is_some());
+            pair.wait_vote(|vote| vote.router.is_none());
             pair.split(true);
             for node in &pair.cluster.nodes {
-                wait_until("it goes on alone", PATIENCE, || {
-                    node.run_command(&["node", "recover"]).0
-                });
+                wait_until("it goes on alone", PATIENCE, || node.run_command(&RECOVER).0);
             }
             wait_until("the promise was broken", PATIENCE, || pair.cluster.holders().len() == 2);
             pair.split(false);
-            (0..2).for_each(|node| {
-                pair.wait_status(node, "the third vote for 10.99.0.100 belongs to n")
-            });
+            (0..2).for_each(|node| pair.wait_status(node, "such as a witness"));
             assert_eq!(pair.cluster.holders().len(), 1);
         },
     );
 }
 
-/// As at the end of a UPS's battery.
 #[test]
-fn after_both_have_stopped_the_last_holder_starts_alone() {
-    isolated("after_both_have_stopped_the_last_holder_starts_alone", || {
-        let cluster = Cluster::start(&Lab::new(), 2);
-        let holder = wait_vote(&cluster, |vote| vote.node.is_some());
-        let (first, last) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
-        first.signal(Signal::SIGTERM);
-        let has_begun = |s: NodeStatus| {
-            s.addresses[0]
-                .third_vote
-                .as_ref()
-                .is_some_and(|it| it.node.as_deref() != Some(first.id()))
+fn the_last_of_three_goes_on_and_the_others_return_together() {
+    isolated_for(secs(300), "the_last_of_three_goes_on_and_the_others_return_together", || {
+        let cluster = Cluster::start(&Lab::new(), 3);
+        cluster.wait_settled();
+        let (watch, [last, gone @ ..]) =
+            (ArpWatch::start(&cluster.client, VIP4), &cluster.nodes[..])
+        else {
+            unreachable!("there are three")
         };
-        wait_until("the vote begins to move", PATIENCE, || last.status().is_some_and(has_begun));
-        last.stop(Signal::SIGTERM);
-        first.wait_exit(PATIENCE);
-        last.restart();
-        wait_until("it has the address", PATIENCE, || last.has_vip());
+        gone.iter().for_each(power_off);
+        assert!(run(last, &RECOVER).contains("going on without n2, n3"));
+        watch.wait_answer_by(&last.host, PATIENCE);
+        // Not even a probe would tell them.
+        if let Some(nft) = find_program("nft", "nftables") {
+            let rule = "type filter hook forward priority 0; arp saddr ip 0.0.0.0 drop;";
+            lab::sh(&format!("{} 'table bridge t {{ chain c {{ {rule} }}; }}'", nft.display()));
+        }
+        gone.iter().for_each(|node| node.host.power_on());
+        gone.iter().for_each(Node::restart);
+        wait_until("all vote again", PATIENCE, || last.wait_status().voters.len() == 3);
+        cluster.wait_settled();
+        watch.assert_one_holder();
     });
 }
 
 #[test]
-fn a_move_away_and_back_does_not_prove_a_static_entry() {
-    isolated("a_move_away_and_back_does_not_prove_a_static_entry", || {
-        let Some((pair, holder, _)) = Pair::with_router(&Lab::new(), false, "") else { return };
-        let mac = lab::net::mac_text(pair.node(holder).host.mac());
-        pair.router.sh(&format!("ip neigh replace {VIP4} lladdr {mac} dev eth0 nud permanent"));
-        (0..2).for_each(|_| drop(run(pair.node(holder), &["handover"])));
-        pair.wait_vote(|vote| vote.router.is_some());
-        pair.wait_status(holder, "no move has shown yet");
+fn recover_is_refused_if_a_connected_node_can_not_write() {
+    isolated("recover_is_refused_if_a_connected_node_can_not_write", || {
+        let cluster = Cluster::start(&Lab::new(), 2);
+        let holder = wait_vote(&cluster, |_| true);
+        let (holder, spare) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
+        let state = spare.state_dir().display().to_string();
+        spare.host.sh(&format!("mv {state} {state}.away; touch {state}"));
+        holder.run_command(&["cordon", spare.id()]);
+        wait_until("its disk has failed", PATIENCE, || !spare.wait_status().disk_ok);
+        let (has_worked, _, why) = holder.run_command(&RECOVER);
+        assert!(!has_worked && why.contains("can't write to its disk"), "{why}");
+    });
+}
+
+#[test]
+fn a_removed_partner_stays_out_once_it_has_had_contact() {
+    isolated_for(secs(300), "a_removed_partner_stays_out_once_it_has_had_contact", || {
+        let Some((pair, holder, former)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
+        let (kept, id) = (pair.node(holder), pair.node(former).id());
+        pair.power_off(former);
+        run(kept, &RECOVER);
+        kept.stop(Signal::SIGTERM);
+        let text = std::fs::read_to_string(kept.file()).expect("a file");
+        write_config(kept.id(), &lab::node::without_node(text, id));
+        kept.restart();
+        wait_until("the single node has the address", PATIENCE, || kept.has_vip());
+        pair.power_on(former);
+        pair.node(former).wait_for_log("has gone on without this node", PATIENCE);
+        pair.split(true);
+        pair.power_off(former);
+        pair.power_on(former);
+        never_within("it takes the address", A_WHILE * 2, || {
+            pair.node(former).has_vip().then_some(())
+        });
     });
 }
 
@@ -519,7 +632,7 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
         let replace = |text| lab::node::with_node(text, &id, &host);
         let why = pair.node(spare).reload_with(replace).expect_err("it has no quorum");
         assert!(why.contains("kube-vip node recover"), "{why}");
-        pair.assert_stays(spare, || drop(run(pair.node(spare), &["node", "recover"])));
+        pair.assert_stays(spare, || drop(run(pair.node(spare), &RECOVER)));
         run(pair.node(spare), &["reload"]);
         std::fs::remove_dir_all(pair.node(holder).state_dir()).expect("the old disk");
         let file =

@@ -48,7 +48,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
         let count_lines = |text| left.log()[start_log..].matches(text).count();
         let lost: Vec<&Node> = cluster.nodes.iter().filter(|node| node.id() != left.id()).collect();
         lost.iter().for_each(|node| node.kill_both());
-        wait_until("it knows that nobody holds", LONG, || {
+        wait_until("it knows no holder", LONG, || {
             output_of(left, &["status", "--holder"]) == (2, String::new())
         });
         wait_until("and who is missing", LONG, || {
@@ -58,7 +58,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
                 format!("{} and {} don't answer: start one of them", lost[0].id(), lost[1].id());
             let why = format!(". 1 of 3 nodes is available, but 2 are needed. {missing}");
             code == 2
-                && text.starts_with("10.99.0.100: NOBODY HOLDS IT for ")
+                && text.starts_with("10.99.0.100: this node has no quorum")
                 && text.contains(&why)
         });
         let mut s = left.wait_status();
@@ -67,7 +67,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
             (address.holder, address.held_since, s.leader, s.majority),
             (None, None, None, false)
         );
-        wait_until("the log says so", LONG, || count_lines("NOBODY HOLDS IT") > 0);
+        wait_until("the log says so", LONG, || count_lines("doesn't know the holder") > 0);
         let (done, _, why) = left.run_command(&["handover"]);
         assert!(
             !done
@@ -88,7 +88,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
         wait_until("the log names a holder", LONG, || count_lines("didn't know who had it") > 0);
         let (code, text) = output_of(left, &["status", "--holder"]);
         assert!(code < 2, "{text}\n{}", left.log());
-        assert_eq!(count_lines("NOBODY HOLDS IT"), 1, "{}", left.log());
+        assert_eq!(count_lines("doesn't know the holder"), 1, "{}", left.log());
     });
 }
 
@@ -360,7 +360,7 @@ fn history_tells_a_lost_majority_from_a_lost_holder() {
         let before = holder.wait_status().addresses[0].moves.len();
         let others = || cluster.nodes.iter().filter(|node| node.id() != holder.id());
         others().for_each(Node::kill_both);
-        holder.wait_for_log("NOBODY HOLDS IT for", LONG);
+        holder.wait_for_log("doesn't know the holder", LONG);
         others().for_each(Node::restart);
         let moved = wait_for("the outage is in the history", LONG, || {
             holder.status()?.addresses[0].moves.get(before).cloned()

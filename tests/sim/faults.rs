@@ -454,7 +454,7 @@ impl World {
 
     pub fn recover(&self, node: usize) {
         self.hub.note(node, "recover", 0, 0);
-        self.command(node, async |node| commands::recover(&node).await);
+        self.command(node, async |node| commands::recover(&node, false).await);
     }
 
     pub fn fail_service(&mut self, node: usize, vip: usize, lasts: Time) {

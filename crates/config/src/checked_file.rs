@@ -100,6 +100,8 @@ fn check_keys(keys: &FileKeys, diagnostics: &mut Diagnostics) -> Config {
         services: keys.services.clone(),
         kubeconfig: keys.kubeconfig.clone(),
         lease: keys.lease.unwrap_or(DEFAULT_LEASE),
+        router: keys.router,
+        lock_address: keys.lock_address,
         kubernetes_lease: keys.kubernetes_lease.unwrap_or(DEFAULT_KUBERNETES_LEASE),
         drain_timeout: keys.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT),
         page: keys.page,

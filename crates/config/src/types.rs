@@ -75,6 +75,9 @@ pub struct Config {
     pub balancers: Vec<BalancerConfig>,
     /// How long after a holder's last heartbeat another node may take over.
     pub lease: Duration,
+    pub router: RouterChoice,
+    /// The address whose entry in the router is the lock of a pair. `None`: a link-local one.
+    pub lock_address: Option<IpAddr>,
     /// The duration of a Lease in Kubernetes, in whole seconds.
     pub kubernetes_lease: Duration,
     /// This node votes, but never holds an address.
@@ -137,19 +140,17 @@ pub struct VipConfig {
     pub spread: SpreadPorts,
     /// The ports whose packets are translated to the holder's own address.
     pub redirect: Vec<SpreadPort>,
-    pub router: RouterChoice,
 }
 
-/// Which host may have the third vote if there are two nodes.
+/// Which host may be the tiebreaker of two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RouterChoice {
-    /// The default router, unless the address has a unit.
+    /// The default router, but it lets no node take an address that has a unit.
     #[default]
     Unset,
     Off,
     /// The default router.
     On,
-    /// For addresses in other networks, this is like `On`.
     Named(IpAddr),
 }
 

@@ -51,6 +51,8 @@ pub struct Offer {
     pub preference: u8,
     /// How long this node must be ready before its preference displaces a holder.
     pub probation: Duration,
+    /// In a pair, the router's vote isn't enough to take it.
+    pub needs_partner: bool,
 }
 
 /// Why a holder has to remove an address.

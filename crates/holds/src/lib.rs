@@ -28,7 +28,7 @@
 //! 5. A voter renews no session of a candidate that counts its majority by an older list of
 //!    members.
 //!
-//! Two nodes have a third vote, which `tie_breaker.rs` explains.
+//! Two nodes have a tiebreaker, which `tiebreaker.rs` and `candidate/lock.rs` explain.
 //!
 //! Which node *should* hold an address is a separate question, and `choice.rs` answers it. A wrong
 //! answer there can cause an outage, but never two holders.
@@ -48,7 +48,7 @@
 //! - Nothing from a connection is delivered after a newer one to the same node has begun.
 //! - [`VoterInput::Exited`] is only reported when all addresses of that process are gone.
 //! - The [`Members`] change as described there.
-//! - A router gets a node's frames once, and in order with all its others that claim the address.
+//! - A router gets a node's frames at most once, and in order. Nothing else writes the lock.
 #![forbid(unsafe_code)]
 
 mod candidate;
@@ -57,18 +57,18 @@ mod hold;
 mod ids;
 mod members;
 mod message;
-mod tie_breaker;
+mod tiebreaker;
 mod time;
 mod voter;
 
-pub use candidate::{
-    Candidate, CandidateInput, CandidateOutput, Echo, EchoKind, OwnVote, RouterFrame,
-};
+pub use candidate::{Candidate, CandidateInput, CandidateOutput, Echo, OwnVote, Rank, RouterFrame};
 pub use choice::{Bid, Bidder, Fitness, Reason, Stance};
 pub use hold::{Deadline, Departure, HoldEvent, HoldInput, Offer, Release};
 pub use ids::{NodeId, NodeIdError, RunId, SessionId, fingerprint, mix_bits};
 pub use members::{EntryId, Members};
 pub use message::{Ack, CandidateMessage, Grant, Heartbeat, Recall, VoterMessage};
-pub use tie_breaker::{Agreement, Agreements, Router, Statement, Terms, TieBreaker};
+pub use tiebreaker::{
+    Agreement, Epoch, Negotiator, Router, RouterEntry, RouterProblem, Statement, Tiebreaker, Trial,
+};
 pub use time::{Instant, MAX_LEASE, Timing};
 pub use voter::{Voter, VoterInput, VoterOutput};

@@ -13,11 +13,17 @@ pub struct EntryId {
     pub index: u64,
 }
 
+impl EntryId {
+    /// If nodes go on without a quorum, they continue in the next multiple of this term. The others
+    /// may return together and hold elections, but never get that far.
+    pub const TERMS_PER_RECOVERY: u64 = 1_000_000;
+}
+
 /// The nodes of a cluster. The default is an empty list, with which nothing is granted or held.
 ///
 /// Only one voter may join or leave at a time. The next change has to wait until a majority of the
 /// new list has stored it, and then for the longest lease. A third voter is first listed under
-/// `others`, which is such a change too: it takes the tie-breaker away. A pair only becomes a single
+/// `others`, which is such a change too: it takes the tiebreaker away. A pair only becomes a single
 /// node if both have stored that, or if the other one is off for good.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Members {
@@ -34,11 +40,16 @@ impl Members {
         self.voter_sets.is_empty()
     }
 
+    /// Returns how often nodes have gone on without a quorum before this list was written.
+    pub(crate) fn recoveries(&self) -> u64 {
+        self.version.as_ref().map_or(0, |it| it.term / EntryId::TERMS_PER_RECOVERY)
+    }
+
     pub fn has_vote(&self, node: &NodeId) -> bool {
         self.voter_sets.iter().any(|set| set.contains(node))
     }
 
-    /// Returns true if there are two voters and no other nodes. Only they can have a tie-breaker.
+    /// Returns true if there are two voters and no other nodes. Only they can have a tiebreaker.
     pub fn is_pair(&self) -> bool {
         matches!(&self.voter_sets[..], [voters] if voters.len() == 2) && self.others.is_empty()
     }

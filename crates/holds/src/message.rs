@@ -34,6 +34,8 @@ pub enum VoterMessage {
         grants: Vec<(Grant, Option<Recall>)>,
         /// No earlier acknowledgement binds the voter any more.
         has_expired: bool,
+        /// How often nodes have gone on without a quorum, according to the voter's list of members.
+        recoveries: u64,
     },
     Grant(Grant),
     /// Asks the candidate to return a grant, or withdraws that request.

@@ -8,5 +8,5 @@ mod spread_check; // whether all nodes could serve an address
 
 pub use link::{KeeperClient, KeeperLink};
 pub use probe::{OwnerProbe, describe_conflict, is_address_present};
-pub use router::{RouterProblem, find_router};
+pub use router::{list_default_routers, locate_router, try_router};
 pub use spread_check::{check_spread, describe_spread_refusal};

@@ -1,11 +1,13 @@
-//! Finds the router of a network, which could be the third vote of a pair.
+//! Finds the router that could be the tiebreaker of a pair.
 
-use kube_vip_holds::Router;
-use kube_vip_keeper::frames::MacAddress;
+use kube_vip_holds::{Echo, RouterEntry, RouterFrame, RouterProblem};
+use kube_vip_keeper::frames::{self, MacAddress};
 use kube_vip_keeper::kernel::octets;
 use kube_vip_keeper::kernel::route::Route;
+use kube_vip_sys::clock::now;
 use kube_vip_sys::host;
 use kube_vip_sys::netlink::{Message, Netlink, Protocol, Request, find, read_u32};
+use kube_vip_sys::packet::FrameSender;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
@@ -16,8 +18,8 @@ const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 /// RFC 863
 const DISCARD_PORT: u16 = 9;
-/// How long a router may take to answer.
-const ANSWER_TIME: Duration = Duration::from_millis(200);
+/// How long a host may take to answer. The kernel asks twice in this time.
+const ANSWER_TIME: Duration = Duration::from_millis(1200);
 
 /// MAC addresses that several routers share begin like this: VRRP and CARP (RFC 9568 §7.3), HSRP in
 /// versions 1 and 2 and for IPv6, and GLBP.
@@ -30,59 +32,84 @@ const VIRTUAL_MACS: [&[u8]; 6] = [
     &[0x00, 0x07, 0xb4],
 ];
 
-/// Why a router can't vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RouterProblem {
-    #[error("its network has no default router. `router: ADDRESS` names any other host there")]
-    Missing,
-    #[error("the router {0} doesn't answer pings")]
-    Silent(IpAddr),
-    #[error("the router {0} has a virtual MAC address, so it may be two machines")]
-    Virtual(IpAddr),
-    #[error("the router {0} doesn't send its replies to the machine that has the address")]
-    Misdirects(IpAddr),
-    #[error("the router {0} answers only {1} of {2} pings. A longer `lease` needs fewer")]
-    Slow(IpAddr, u32, u32),
+/// Returns the default routers with their interfaces, those for IPv6 first.
+pub fn list_default_routers() -> Vec<(IpAddr, String)> {
+    let mut found = Vec::new();
+    for interface in host::list_interfaces().into_iter().flatten() {
+        for is_ipv6 in [true, false] {
+            let find = || {
+                let own = interface.networks.iter().find(|it| it.addr().is_ipv6() == is_ipv6)?;
+                Route::open().ok()?.router(host::find_interface_index(&interface.name)?, own.addr())
+            };
+            found.extend(find().map(|router| (router, interface.name.clone())));
+        }
+    }
+    found.sort_by_key(|(router, _)| router.is_ipv4());
+    found
 }
 
-/// Returns the default router in the network of an address, or the `named` host. Blocks for a moment,
-/// and needs no privileges.
+/// Returns this machine's interface to a router, and that router's entry for `lock`. A link-local
+/// router without a default route is expected on `usual_interface`.
+///
+/// Blocks for about a second, and needs no privileges.
 ///
 /// # Errors
-/// Why there is none that could vote.
-pub fn find_router(
-    interface: &str,
-    near: IpAddr,
-    named: Option<IpAddr>,
-    lease: Duration,
-) -> Result<Router, RouterProblem> {
-    let index = host::find_interface_index(interface);
-    let own = host::find_interface_for(near).map(|(_, own)| own);
-    let (index, own) = index.zip(own).ok_or(RouterProblem::Missing)?;
-    let named = named.filter(|host| is_meant_for(*host, own));
-    let default = || Route::open().ok()?.router(index, own);
-    let address = named.or_else(default).ok_or(RouterProblem::Missing)?;
-    // Any packet makes the kernel look for the router's MAC address.
-    let target = match address {
-        IpAddr::V6(address) => SocketAddrV6::new(address, DISCARD_PORT, 0, index).into(),
-        address => SocketAddr::new(address, DISCARD_PORT),
-    };
-    let _ = UdpSocket::bind((own, 0)).and_then(|socket| socket.send_to(&[], target));
-    sleep(ANSWER_TIME);
-    match find_neighbour(index, address) {
-        None => Err(RouterProblem::Silent(address)),
-        Some(mac) if VIRTUAL_MACS.iter().any(|start| mac.starts_with(start)) => {
-            Err(RouterProblem::Virtual(address))
+/// Why it can't vote.
+pub fn locate_router(
+    router: IpAddr,
+    lock: IpAddr,
+    usual_interface: &str,
+) -> Result<(String, RouterEntry), RouterProblem> {
+    let network = |address| host::find_interface_for(address).map(|(name, _)| name);
+    let interface = match list_default_routers().into_iter().find(|(it, _)| *it == router) {
+        Some((_, interface)) => interface,
+        None if matches!(router, IpAddr::V6(it) if it.is_unicast_link_local()) => {
+            usual_interface.to_owned()
         }
-        Some(mac) => Ok(Router { address, mac, lease }),
+        None => network(router).ok_or(RouterProblem::Silent(router))?,
+    };
+    let is_near = lock.is_ipv6() == router.is_ipv6() && network(lock).as_ref() == Some(&interface);
+    if !is_near && !frames::is_link_local_lock(lock) {
+        return Err(RouterProblem::LockElsewhere(lock, router));
     }
+    let index = host::find_interface_index(&interface).ok_or(RouterProblem::Silent(router))?;
+    [router, lock].into_iter().for_each(|address| start_resolving(index, address));
+    sleep(ANSWER_TIME);
+    let mac = find_neighbour(index, router).ok_or(RouterProblem::Silent(router))?;
+    if VIRTUAL_MACS.iter().any(|start| mac.starts_with(start)) {
+        return Err(RouterProblem::Virtual(router));
+    } else if find_neighbour(index, lock).is_some() {
+        return Err(RouterProblem::LockInUse(lock));
+    }
+    // Most hosts make their link-local address from their MAC address (RFC 4291, appendix A).
+    let [a, b, c, d, e, f] = mac;
+    let link_local = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f].into();
+    let router = if lock.is_ipv6() == router.is_ipv6() { router } else { link_local };
+    Ok((interface, RouterEntry { lock, router, mac }))
 }
 
-/// A host that the configuration names only votes in its own network.
-fn is_meant_for(host: IpAddr, own: IpAddr) -> bool {
-    let is_link_local = matches!(host, IpAddr::V6(host) if host.is_unicast_link_local());
-    host.is_ipv6() == own.is_ipv6()
-        && (is_link_local || host::find_interface_for(host).is_none_or(|(_, near)| near == own))
+/// Writes and reads an entry a few times, and returns whether the router answers. Blocks. Returns
+/// `None` without CAP_NET_RAW.
+pub fn try_router(interface: &str, entry: RouterEntry) -> Option<bool> {
+    let link = Route::open().ok()?.links().ok()?.into_iter().find(|it| it.is_named(interface))?;
+    let (sender, listener) =
+        (FrameSender::open().ok()?, frames::listen_for_router(entry.lock).ok()?);
+    let read = RouterFrame::Read(Echo { asker: 0, sent_at: now(), rank: None });
+    for frame in [RouterFrame::Write, read].repeat(3) {
+        let frame = frames::build_for_router(frame, link.mac?, entry)?;
+        sender.send(link.index, frame.as_bytes()).ok()?;
+        sleep(ANSWER_TIME / 12);
+    }
+    Some(listener.receive(&mut [0; frames::MAX_FRAME_LEN]).is_ok())
+}
+
+/// Any packet makes the kernel look for the MAC address of its destination.
+fn start_resolving(index: u32, address: IpAddr) {
+    let (any, target) = match address {
+        IpAddr::V6(it) => ("[::]:0", SocketAddrV6::new(it, DISCARD_PORT, 0, index).into()),
+        IpAddr::V4(_) => ("0.0.0.0:0", SocketAddr::new(address, DISCARD_PORT)),
+    };
+    let _ = UdpSocket::bind(any).and_then(|socket| socket.send_to(&[], target));
 }
 
 fn find_neighbour(index: u32, address: IpAddr) -> Option<MacAddress> {

@@ -60,6 +60,8 @@ pub struct Peers {
     pub addresses: Vec<SocketAddr>,
     /// Maximum duration of a hold by their votes. One by a Kubernetes Lease can be much longer.
     pub max_hold: Duration,
+    /// `lockAddress`
+    pub lock_address: Option<IpAddr>,
 }
 
 impl KeeperConfig {

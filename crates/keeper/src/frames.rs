@@ -2,9 +2,12 @@
 //! discovery), and decodes the claims of other hosts. Also builds the other packets that the
 //! keeper sends.
 
-mod router; // for the third vote of a pair
+mod router; // for the lock of a pair
 
-pub use router::{RouterReply, build_for_router, listen_for_router, parse_router_reply};
+pub use router::{
+    RouterReply, build_for_router, is_link_local_lock, link_local_lock, listen_for_router,
+    parse_router_reply,
+};
 
 use crate::kernel::{octets, parse_octets};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

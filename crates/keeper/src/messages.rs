@@ -4,7 +4,7 @@
 use crate::frames::RouterReply;
 use kube_vip_common::encoding;
 use kube_vip_common::spread::{BusySlots, Contact, SpreadState};
-use kube_vip_holds::{NodeId, Router, RouterFrame};
+use kube_vip_holds::{NodeId, RouterEntry, RouterFrame};
 use kube_vip_sys::ipc;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
@@ -53,8 +53,8 @@ pub enum ToKeeper {
     ReloadLists,
     /// The daemon needs this much longer to stop, because it waits for its clients.
     DelayStop(Duration),
-    /// Send a frame about a shared address to the router of a pair.
-    Router(IpAddr, Router, RouterFrame),
+    /// Send a frame to the router of a pair, on the interface with this index.
+    Router(u32, RouterEntry, RouterFrame),
     /// The reply is [`FromKeeper::Pong`].
     Ping,
 }
@@ -112,7 +112,7 @@ pub enum FromKeeper {
         source: HoldSource,
         time: Duration,
     },
-    /// It has arrived on the interface of its address, for this node's MAC address.
+    /// It was sent to the MAC address of the interface on which it has arrived.
     Router(RouterReply),
     /// Reply to [`ToKeeper::Ping`].
     Pong,
@@ -382,14 +382,13 @@ mod tests {
     fn the_longest_messages_fit() {
         for address in [V4, V6] {
             assert_sent_unchanged(longest_order(address));
-            let router = Router { address, mac: [255; 6], lease: TOOK };
-            let kind = kube_vip_holds::EchoKind::Objection(address);
-            let echo = kube_vip_holds::Echo {
-                kind,
-                asker: u64::MAX,
-                sent_at: kube_vip_holds::Instant::NEVER,
-            };
-            assert_sent_unchanged(ToKeeper::Router(address, router, RouterFrame::Echo(echo)));
+            let entry = RouterEntry { lock: address, router: address, mac: [255; 6] };
+            let (most, some) = (u64::MAX, u32::MAX);
+            let echo = format!(
+                r#"{{"asker":{most},"sent_at":{most},"rank":{{"fitness":{some},"tenure":{most}}}}}"#
+            );
+            let read = RouterFrame::Read(encoding::decode(echo.as_bytes()).expect("an echo"));
+            assert_sent_unchanged(ToKeeper::Router(some, entry, read));
             longest_reports(address).into_iter().for_each(assert_sent_unchanged);
         }
     }

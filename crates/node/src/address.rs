@@ -23,7 +23,7 @@ use std::time::Duration;
 const FREE_TIME: Duration = Duration::from_secs(3);
 /// How long other hosts may take to answer a probe. The keeper asks twice in this time, because a
 /// frame can get lost and a host can be asleep.
-const PROBE_TIME: Duration = Duration::from_millis(900);
+pub const PROBE_TIME: Duration = Duration::from_millis(900);
 /// The same for a host that has answered before, and for the keeper's reply to the order.
 const LONG_PROBE_TIME: Duration = Duration::from_secs(3);
 /// Pause before such a host is asked again.
@@ -57,6 +57,8 @@ pub struct AddressSettings {
     pub anchor: Option<IpAddr>,
     /// Greater the earlier this node comes in `prefer`, and 0 if it isn't listed.
     pub preference: u8,
+    /// In a pair, the router's vote isn't enough to take it.
+    pub needs_partner: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,6 +109,8 @@ pub enum AddressInput {
     Obstacle(Obstacle, Option<Scope>),
     /// It was silent for this time without a move.
     Silent(Duration, Silence),
+    /// Ask the network anew. After [`PROBE_TIME`], [`Tally::stranger`] is the answer.
+    Probe,
     Timeout,
 }
 
@@ -282,6 +286,10 @@ impl Address {
             (AddressInput::Silent(time, why), _) => {
                 *self.tally.silences.entry(why).or_default() += time;
                 self.actions.push(Action::Log(LogEvent::Silent(time, why)));
+            }
+            (AddressInput::Probe, _) => {
+                self.tally.stranger = None;
+                self.actions.push(Action::Keeper(KeeperOrder::Probe));
             }
             (AddressInput::Timeout, _) => self.on_timeout(now),
             _ => {} // it belongs to an earlier stage

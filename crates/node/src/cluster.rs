@@ -17,7 +17,7 @@ use kube_vip_cluster::peers::{
 use kube_vip_config::{ClusterNode, Config};
 use kube_vip_holds::{Instant, Members, NodeId, RunId};
 use kube_vip_sys::runtime::{self, LocalFuture, now};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -29,16 +29,20 @@ pub struct Cluster {
     pub network: Rc<PeerNetwork>,
     pub consensus: Consensus,
     pub spread: SpreadWork,
+    /// When this node has last found that it has no quorum.
+    pub no_quorum_at: Cell<Instant>,
     /// What each peer last reported about itself, and when.
     pub reports: RefCell<BTreeMap<NodeId, (NodeReport, Instant)>>,
 }
 
+pub fn start_network(node: &Rc<Node>, transport: impl PeerTransport) -> Rc<PeerNetwork> {
+    let settings = settings::peer_network_settings(&node.config(), node.run);
+    PeerNetwork::start(transport, settings, Rc::new(Handler(Rc::downgrade(node))))
+}
+
 /// Connects to the peers and reads the log. From then on the node takes part in the cluster.
 pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), StorageError> {
-    let config = node.config();
-    let network_settings = settings::peer_network_settings(&config, node.run);
-    let network =
-        PeerNetwork::start(transport, network_settings, Rc::new(Handler(Rc::downgrade(node))));
+    let (config, network) = (node.config(), start_network(node, transport));
     let network = node.network.get_or_init(|| network).clone();
     let settings = ConsensusSettings {
         me: node.me.clone(),
@@ -51,6 +55,7 @@ pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), 
         consensus: Consensus::start(settings, network.clone()).await?,
         network,
         spread: SpreadWork::default(),
+        no_quorum_at: Cell::new(now()),
         reports: RefCell::default(),
     });
     let cluster = node.cluster.get_or_init(|| cluster);
@@ -111,6 +116,9 @@ impl Cluster {
             pause = (pause * 2).min(REPORT_INTERVAL[1]);
             let config = node.config();
             node.ping_keeper();
+            if !snapshot::has_majority(&node) {
+                self.no_quorum_at.set(now());
+            }
             self.update_reports(&node).await;
             let in_use = node.core().longest_lease();
             self.consensus.set_longest_lease(in_use.max(settings::longest_lease(&config)));
@@ -218,6 +226,10 @@ impl PeerHandler for Handler {
         self.0.upgrade().into_iter().for_each(|node| node.handle(Input::Exited(run)));
     }
 
+    fn on_refusal(&self) {
+        self.0.upgrade().into_iter().for_each(|node| node.notify_change());
+    }
+
     fn answer_request(
         &self,
         from: &NodeId,
@@ -233,14 +245,14 @@ impl PeerHandler for Handler {
                 ConsensusRequest::AwaitSlots(version) => spread.confirm_slots(version).await,
                 ConsensusRequest::Pair(theirs) => {
                     if pair::partner(node).as_ref() == Some(&from) {
-                        node.pair.on_report(node, theirs);
+                        node.pair.on_report(node, *theirs);
                     }
-                    ConsensusResponse::Pair(node.pair.report(node))
+                    ConsensusResponse::Pair(node.pair.report(node).into())
                 }
-                ConsensusRequest::ReadRouter(reads)
+                ConsensusRequest::TestRouter(step)
                     if pair::partner(node).as_ref() == Some(&from) =>
                 {
-                    router_test::send_reads(node, reads).await
+                    router_test::do_step(node, *step).await
                 }
                 ConsensusRequest::GetReport => {
                     machine::refresh(node).await;

@@ -1,18 +1,19 @@
 //! Commands that users send to the running node over the control socket: hand over an address,
 //! cordon a node, apply a configuration and others.
 
-use crate::address::Address;
+use crate::address::{Address, AddressInput, PROBE_TIME};
 use crate::cluster::Cluster;
 use crate::daemon::Daemon;
 use crate::error::{CommandError, HandoverError};
 use crate::reload::to_one_line;
 use crate::spread::Spread;
 use crate::{Node, drill, journal, settings, snapshot};
-use kube_vip_cluster::consensus::ClusterCommand;
+use kube_vip_cluster::consensus::{ClusterCommand, RecoveryAction};
 use kube_vip_cluster::history::Event;
 use kube_vip_common::text::join_all;
 
 use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
+use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::control_socket::{self, ControlHandler};
 use kube_vip_status::protocol::{CommandResult, ControlCommand, Refusal};
 use kube_vip_status::{NodeStatus, explanation};
@@ -114,7 +115,7 @@ impl Daemon {
             ControlCommand::ListNodes
             | ControlCommand::Drain
             | ControlCommand::AskAsClient { .. } => self.list_nodes().await,
-            ControlCommand::Recover => recover(&self.node).await,
+            ControlCommand::Recover { is_promised } => recover(&self.node, is_promised).await,
         }
     }
 
@@ -198,12 +199,25 @@ pub(crate) fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, Command
     Ok(cluster)
 }
 
-/// Repairs a log in which the members can't agree on anything any more, or lets one node of a pair
-/// go on alone. Returns what was done.
-pub async fn recover(node: &Rc<Node>) -> Result<String, CommandError> {
-    let pair = node.cluster().filter(|it| it.consensus.members().voters().len() <= 2);
-    let cluster = pair.map_or_else(|| cluster_with_majority(node), |it| Ok(it))?;
-    Ok(cluster.consensus.recover().await?)
+/// Repairs a log in which the members can't agree on anything any more. Or goes on without a quorum,
+/// if it `is_promised` that the other nodes are off. Returns what was done.
+pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, CommandError> {
+    let consensus = &node.cluster().ok_or(CommandError::NoCluster)?.consensus;
+    let plan = consensus.plan_recovery().await?;
+    if let RecoveryAction::GoOnWithout { off, .. } = &plan {
+        node.config()
+            .vips
+            .iter()
+            .for_each(|it| node.handle_address(it.address, AddressInput::Probe));
+        runtime::sleep(PROBE_TIME).await;
+        let find_claim = |it: &Address| Some((it.settings.address, it.tally.stranger?));
+        if let Some((address, mac)) = node.core().addresses().find_map(find_claim) {
+            return Err(CommandError::AnswersElsewhere(address, format_mac(mac)));
+        } else if !is_promised {
+            return Err(CommandError::NoPromise(join_all(off)));
+        }
+    }
+    Ok(consensus.recover(plan).await?)
 }
 
 /// Moves an address and its group to the given node, or to the best other one. Returns the new

@@ -15,8 +15,8 @@ use crate::log_lines::LogEvent;
 use crate::sessions::{SessionOutput, Sessions};
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
-    Bidder, CandidateInput, Deadline, Echo, Fitness, HoldEvent, HoldInput, Instant, Members,
-    NodeId, Offer, OwnVote, Router, RouterFrame, RunId, Terms, Timing, Voter, VoterInput,
+    Bidder, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Members, NodeId,
+    Offer, OwnVote, Router, RouterFrame, RunId, Timing, Voter, VoterInput,
 };
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
@@ -56,12 +56,8 @@ pub enum Input {
     /// Sets or removes an obstacle for all addresses, including those that are added later.
     Obstacle(Obstacle, bool),
     Address(IpAddr, AddressInput),
-    /// The tie-breaker of an address, in a pair.
-    Terms(IpAddr, Option<Terms>),
-    /// See [`CandidateInput::Echo`].
-    Echo(IpAddr, Echo, IpAddr),
-    /// See [`CandidateInput::Lease`].
-    TieLease(Instant),
+    /// News about the tiebreaker of a pair.
+    Tiebreaker(CandidateInput),
     /// The cluster was founded anew. A holder of the old one may still answer.
     Founded,
     Lease(HoldSource, HoldEvent),
@@ -73,8 +69,7 @@ pub enum Output {
     Deadline(HoldSource, Deadline),
     /// Write this to disk, and report [`Input::Saved`].
     Save(Duration),
-    ToRouter(IpAddr, Router, RouterFrame),
-    RouterFollows(IpAddr, Router),
+    ToRouter(Router, RouterFrame),
     Address(IpAddr, Action),
 }
 
@@ -349,13 +344,7 @@ impl Core {
                 }
                 self.tell_address(address, input, now);
             }
-            (Input::Terms(address, terms), _) => {
-                self.tell_candidate(CandidateInput::Terms(address, terms), now)
-            }
-            (Input::Echo(address, echo, asker), _) => {
-                self.tell_candidate(CandidateInput::Echo(address, echo, asker), now)
-            }
-            (Input::TieLease(until), _) => self.tell_candidate(CandidateInput::Lease(until), now),
+            (Input::Tiebreaker(input), _) => self.tell_candidate(input, now),
             (Input::Founded, _) => {
                 self.entries.values_mut().for_each(|it| it.address.require_probe())
             }
@@ -463,11 +452,8 @@ impl Core {
                 self.outputs.push_back(Output::Send(to, message, route))
             }
             SessionOutput::Hold(event) => self.on_hold_event(HoldSource::Sessions, event, now),
-            SessionOutput::ToRouter(address, router, frame) => {
-                self.urgent_outputs.push_back(Output::ToRouter(address, router, frame))
-            }
-            SessionOutput::RouterFollows(address, router) => {
-                self.outputs.push_back(Output::RouterFollows(address, router))
+            SessionOutput::ToRouter(router, frame) => {
+                self.urgent_outputs.push_back(Output::ToRouter(router, frame))
             }
             SessionOutput::Save(lease) => self.outputs.push_back(Output::Save(lease)),
             SessionOutput::Holder(address, it) => {
@@ -544,7 +530,8 @@ impl Core {
     /// Tells the source of an address what this node offers for it, and forgets one that is gone.
     fn update_offer(&mut self, ip: IpAddr, now: Instant) {
         let Some(entry) = self.entries.get(&ip) else { return };
-        let AddressSettings { source, anchor, preference, .. } = entry.address.settings;
+        let AddressSettings { source, anchor, preference, needs_partner, .. } =
+            entry.address.settings;
         let (obstacle, fault) = (self.obstacle(&entry.address), self.fault(&entry.address));
         let takes_part = obstacle.is_none_or(|it| it > Obstacle::NoKeeper);
         let group =
@@ -555,7 +542,8 @@ impl Core {
         let limit = self.group_obstacle(&entry.address).map(|_| Obstacle::Group);
         let fitness = self.own_fitness(entry).min(limit.map_or(Fitness::Fit, Obstacle::fitness));
         let Wish { handover, failures, .. } = self.wishes.get(&ip).copied().unwrap_or_default();
-        let offer = Offer { fitness, anchor, handover, preference, probation: probation(failures) };
+        let probation = probation(failures);
+        let offer = Offer { fitness, anchor, handover, preference, probation, needs_partner };
 
         self.version += 1;
         let Some(entry) = self.entries.get_mut(&ip) else { return };

@@ -9,7 +9,7 @@ use crate::kubernetes::found_nodes::Registration;
 use crate::pair::{self, router_test};
 use crate::spread::Spread;
 use crate::systemd_notifier::SystemdNotifier;
-use crate::{Node, NodeParts, machine, settings, snapshot};
+use crate::{Node, NodeParts, cluster, machine, settings, snapshot};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
@@ -165,6 +165,14 @@ impl Daemon {
             run,
         };
         let node = Node::start(&config, parts, peer_sockets).await?;
+        // The last node of a pair keeps listening, so that its former partner learns of that.
+        if config.holder_choice == HolderChoice::SingleNode
+            && !config.local.address.ip().is_unspecified()
+            && config.state_dir.join(pair::FILE_NAME).exists()
+            && let Ok(sockets) = PeerSockets::open(config.local.address)
+        {
+            cluster::start_network(&node, sockets);
+        }
         if let Some(socket) = spread_socket.filter(|_| config.has_cluster()) {
             let node = node.clone();
             runtime::spawn(async move {
@@ -317,7 +325,7 @@ impl Daemon {
             self.pass_on_only_vote().await;
         }
         if result.is_ok() && pair::partner(&self.node).is_some() {
-            self.pass_on_third_votes().await;
+            self.wait_for_partner().await;
         }
         match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
             Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
@@ -331,15 +339,13 @@ impl Daemon {
         result
     }
 
-    /// Lets the other node of a pair go on without this one, if no router does that.
-    async fn pass_on_third_votes(&self) {
+    /// Lets the other node of a pair go on without this one.
+    async fn wait_for_partner(&self) {
         let limit = settings::longest_lease(&self.node.config()) * 2;
         self.node.send_to_keeper(ToKeeper::DelayStop(limit));
         self.systemd_notifier.extend_timeout(limit + STOP_TIMEOUT);
-        if runtime::timeout(limit, pair::wait_until_settled(&self.node)).await.is_err() {
-            warn!(
-                "the other node hasn't got the third vote. It may need this one, or `kube-vip node recover`"
-            );
+        if runtime::timeout(limit, pair::wait_for_partner(&self.node)).await.is_err() {
+            warn!("the other node hasn't taken over in time. It may need this one for that");
         }
     }
 

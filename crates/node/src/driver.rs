@@ -181,8 +181,8 @@ impl Node {
     /// Returns true if the keeper must read its files again before this node can use `new`.
     pub(crate) fn concerns_keeper(&self, new: &Config) -> bool {
         let old = self.config();
-        (&old.vips, &old.interface, &old.remotes, old.lease)
-            != (&new.vips, &new.interface, &new.remotes, new.lease)
+        (&old.vips, &old.interface, &old.remotes, old.lease, old.lock_address)
+            != (&new.vips, &new.interface, &new.remotes, new.lease, new.lock_address)
     }
 
     /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper
@@ -378,12 +378,7 @@ impl Node {
             Output::Deadline(source, deadline) => {
                 self.parts.keeper.iter().for_each(|keeper| keeper.set_deadline(source, deadline));
             }
-            Output::ToRouter(address, router, frame) => {
-                self.send_to_keeper(ToKeeper::Router(address, router, frame))
-            }
-            Output::RouterFollows(address, router) => {
-                self.pair.on_router_follows(self, address, router)
-            }
+            Output::ToRouter(router, frame) => self.pair.send_to_router(self, &router, frame),
             Output::Save(lease) => drop(runtime::spawn(self.clone().save_lease(lease))),
             Output::Address(address, action) => match action {
                 Action::Keeper(order) => self.send_to_keeper(ToKeeper::Address(address, order)),

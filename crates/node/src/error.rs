@@ -12,6 +12,7 @@ use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
 use kube_vip_kubernetes::api::NoApiAccess;
 use kube_vip_status::control_socket::BindError;
+use kube_vip_status::protocol::PROMISE_QUESTION;
 use kube_vip_sys::programs::launcher::LauncherEnded;
 use kube_vip_sys::runtime::NoResult;
 use nix::unistd::{getegid, geteuid};
@@ -49,6 +50,14 @@ pub enum NodeError {
 pub enum CommandError {
     #[error("no other node can ask at the address now. Wait until all nodes are connected")]
     NoAsker,
+    #[error(
+        "{0} answers on another machine ({1}), so that one isn't off. Repair the connection between the nodes instead"
+    )]
+    AnswersElsewhere(IpAddr, String),
+    #[error(
+        "there is no connection to {0}. If that is only cut off, going on is split brain. {PROMISE_QUESTION}"
+    )]
+    NoPromise(String),
     #[error("{0} gets no answer at {1}")]
     NoAnswer(NodeId, String),
     #[error("another command is running: try again when it has finished")]

@@ -26,7 +26,7 @@ mod journal; // keeps the history of moves, and passes it on
 mod kubernetes; // Leases, Services, and nodes that find each other
 mod log_lines; // what the log says about addresses
 mod machine; // this machine's row in the picture of the cluster
-mod pair; // the third vote of two nodes
+mod pair; // the tiebreaker of two nodes
 mod spread; // writes to the log which nodes serve an address together
 mod stored; // small files in the state directory
 mod unit; // runs a systemd unit only where the address is

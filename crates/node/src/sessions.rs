@@ -13,8 +13,7 @@ pub enum SessionOutput {
     Send(NodeId, PeerMessage, Route),
     Hold(HoldEvent),
     Save(Duration),
-    ToRouter(IpAddr, Router, RouterFrame),
-    RouterFollows(IpAddr, Router),
+    ToRouter(Router, RouterFrame),
     /// The other node that has the address.
     Holder(IpAddr, Option<NodeId>),
 }
@@ -125,11 +124,8 @@ impl Sessions {
                 self.send(to, PeerMessage::Heartbeat(heartbeat), Route::Datagram, now);
             }
             CandidateOutput::Hold(event) => self.outputs.push_back(SessionOutput::Hold(event)),
-            CandidateOutput::ToRouter(address, router, frame) => {
-                self.outputs.push_back(SessionOutput::ToRouter(address, router, frame))
-            }
-            CandidateOutput::RouterFollows(address, router) => {
-                self.outputs.push_back(SessionOutput::RouterFollows(address, router))
+            CandidateOutput::ToRouter(router, frame) => {
+                self.outputs.push_back(SessionOutput::ToRouter(router, frame))
             }
         }
     }

@@ -3,7 +3,7 @@
 use crate::address::{AddressSettings, Hook};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
-use kube_vip_config::{ClusterNode, Config, HolderChoice, VipConfig};
+use kube_vip_config::{ClusterNode, Config, HolderChoice, RouterChoice, VipConfig};
 use kube_vip_holds::{NodeId, RunId, Timing};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
 use std::collections::BTreeSet;
@@ -67,6 +67,9 @@ pub fn address_settings(config: &Config) -> Vec<AddressSettings> {
             is_service,
             anchor: vip.group,
             preference: place.map_or(0, |place| u8::MAX - place.min(254) as u8),
+            // Anybody in the network can forge a router's answers.
+            needs_partner: config.router == RouterChoice::Off
+                || config.router == RouterChoice::Unset && vip.unit.is_some(),
         }
     };
     config.vips.iter().map(settings).collect()
@@ -121,6 +124,7 @@ pub fn keeper_peers(config: &Config) -> Option<Peers> {
     config.has_cluster().then(|| Peers {
         own_address: config.local.address.ip(),
         max_hold: hold_time(config.lease),
+        lock_address: config.lock_address,
         addresses: config.remotes.iter().map(|node| node.address).collect(),
     })
 }

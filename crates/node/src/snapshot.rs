@@ -113,9 +113,16 @@ fn is_joining(cluster: &Cluster) -> bool {
         && !cluster.consensus.is_permanent_learner()
 }
 
-/// Returns true if the node has had no leader for long, although it has a majority.
+/// Returns true if the node has had no leader for long, although it has had a quorum, and no disk is to
+/// blame.
 pub(crate) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
-    cluster.consensus.is_stuck() && has_majority(node) && !is_joining(cluster)
+    let reports = cluster.reports.borrow();
+    let mut problems = reports.values().flat_map(|(report, _)| &report.machine.problems);
+    cluster.consensus.is_stuck(cluster.no_quorum_at.get())
+        && has_majority(node)
+        && !is_joining(cluster)
+        && cluster.consensus.raft_status().is_disk_ok
+        && !problems.any(|problem| problem.topic == "disk")
 }
 
 fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
@@ -141,6 +148,8 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     status.disk_ok = raft.is_disk_ok;
     status.stuck = is_stuck(node, cluster);
     status.voters = members.voters().iter().map(NodeId::to_string).collect();
+    status.tiebreaker = node.pair.status(node);
+    status.are_nodes_listed = config.voter_names().is_none();
     status.lease_votes = node.leases.could_break_ties(node);
     status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
 }
@@ -160,9 +169,8 @@ fn address_status(
         let (_, secs) = report.addresses.get(&vip.address)?.as_ref().filter(|(it, _)| it == id)?;
         Some(to_unix_secs(*at).saturating_sub(*secs))
     };
-    // An isolated node can't know whether another node holds the address.
     let is_nobodys =
-        holder.is_none() && (local.is_leased() || explanation::explain_isolation(of).is_none());
+        holder.is_none() && (local.is_leased() || explanation::explain_exclusion(of).is_none());
     let (address, config) = (vip.address.to_string(), node.config());
     let own = of.machine.obstacles.get(&address);
     let obstacle = own.filter(|it| it.keeps_away()).map(|it| it.reason.clone());
@@ -187,7 +195,7 @@ fn address_status(
         wanted_on: Bidder::choose(&core.bidders(vip.address)).map(|best| best.node.to_string()),
         held: local.held_since().is_some(),
         hold_left_ms: local.held_since().map(|_| to_millis(core.deadline(local) - now)),
-        third_vote: node.pair.status(node, vip),
+        needs_partner: local.settings.needs_partner,
         lease: node.leases.status(local.settings.source),
         gains: local.tally.gains,
         silent_ms: local.tally.silences.iter().map(to_silent_ms).collect(),

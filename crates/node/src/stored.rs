@@ -26,7 +26,7 @@ mod tests {
     fn all_files_of_the_state_directory_are_frozen() {
         frozen::check_type::<std::time::Duration>("state-longest-lease");
         frozen::check_type::<kube_vip_cluster::history::History>("state-history");
-        frozen::check_type::<crate::pair::Saved>("state-pair");
+        frozen::check_type::<kube_vip_holds::Agreement>("state-pair");
         frozen::check_type::<kube_vip_config::LastConfig>("state-last-config");
         for name in kube_vip_config::STATE_FILES {
             assert!(frozen::path(&format!("state-{name}")).exists(), "{name} has no samples");

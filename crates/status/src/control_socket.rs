@@ -234,13 +234,6 @@ fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) 
             Some(why) => Err(Refusal(format!("this node isn't ready: {why}"))),
             None => Ok(("ready".to_owned(), 0)),
         },
-        (StatusQuery::Unproved, _) => {
-            let unproved = crate::pair::find_unproved(status);
-            Ok((
-                unproved.ok_or(Refusal::new("the test of the router hasn't ended yet"))?.join("\n"),
-                0,
-            ))
-        }
     }
 }
 

@@ -4,7 +4,7 @@
 use crate::outlook::list_obstacles;
 use crate::picture::MachineStatus;
 use crate::protocol::{DrillPlan, Refusal};
-use crate::{AddressStatus, LeaseStatus, NodeRole, NodeStatus, ServerStatus, pair};
+use crate::{AddressStatus, LeaseStatus, NodeRole, NodeStatus, ServerStatus};
 use kube_vip_common::text::{join_all, join_first, join_with};
 
 /// A start and a takeover are shorter than this many seconds.
@@ -97,7 +97,17 @@ pub(crate) fn explain_no_answer(s: &NodeStatus, a: &AddressStatus) -> Option<Str
 
 /// If this node can't know who has an address, although other nodes may know it, returns the reason
 /// and what to do.
-pub fn explain_isolation(s: &NodeStatus) -> Option<String> {
+fn explain_isolation(s: &NodeStatus) -> Option<String> {
+    let explain_no_quorum = || {
+        let why = s.addresses.iter().find(|a| a.link_down).map(explain_no_link);
+        let why = why.unwrap_or_else(|| explain_no_majority(s));
+        format!("this node has no quorum, so it doesn't know the holder. {why}")
+    };
+    explain_exclusion(s).or_else(|| (!s.majority && !s.peers.is_empty()).then(explain_no_quorum))
+}
+
+/// Returns why this node can't take part although the others may run, and what to do.
+pub fn explain_exclusion(s: &NodeStatus) -> Option<String> {
     if let Some(address) = s.lost_address.as_ref().filter(|_| !s.majority) {
         // Network managers remove the addresses of an interface without a link.
         if let Some(a) = s.addresses.iter().find(|a| a.link_down && !a.interface_missing) {
@@ -154,7 +164,7 @@ fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
         return "This node can't read its Lease. Check the API servers; the log has their last error".to_owned();
     }
     if a.lease.is_none() && !s.majority {
-        return pair::explain_no_holder(s, a).unwrap_or_else(|| explain_no_majority(s));
+        return explain_no_majority(s);
     }
     if let Some(mac) = &a.last_claim {
         return format!(
@@ -235,15 +245,8 @@ pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, Refusa
 /// Returns e.g. `1 of 3 nodes is available, but 2 are needed. pi1 and pi3 don't answer: start one
 /// of them`.
 pub fn explain_no_majority(s: &NodeStatus) -> String {
-    if let Some(reason) = explain_isolation(s) {
+    if let Some(reason) = explain_exclusion(s) {
         return reason;
-    }
-    if let Some(partner) = pair::partner(s).filter(|it| !it.is_reachable) {
-        return format!(
-            "that needs both machines, and {} doesn't answer. {}",
-            partner.id,
-            pair::RECOVER_ADVICE
-        );
     }
     // Until the nodes have agreed on the members, the configured ones count.
     let configured: Vec<&str> =
@@ -274,8 +277,13 @@ pub fn explain_no_majority(s: &NodeStatus) -> String {
             join_with(removed, "and")
         ),
     };
+    let port = s.machine.address.rsplit(':').next().unwrap_or_default();
+    let recover = match s.are_nodes_listed && !voters.is_empty() {
+        true => ". To go on without nodes that are off, run `sudo kube-vip node recover`",
+        false => "",
+    };
     format!(
-        "{available} of {} nodes {} available, but {needed} are needed. {advice}{removed}",
+        "{available} of {} nodes {} available, but {needed} are needed. {advice}, or check that no firewall blocks port {port}{removed}{recover}",
         members.len(),
         if available == 1 { "is" } else { "are" }
     )

@@ -37,7 +37,11 @@ pub struct NodeStatus {
     pub stuck: bool,
     /// The nodes that have a vote. Empty until the nodes have agreed on them.
     pub voters: Vec<String>,
-    /// A Lease in Kubernetes is the third vote of the two voters.
+    /// False if the nodes find each other through Kubernetes.
+    pub are_nodes_listed: bool,
+    /// `None` unless two nodes are listed.
+    pub tiebreaker: Option<TiebreakerStatus>,
+    /// A Lease in Kubernetes is the tiebreaker of the two voters.
     pub lease_votes: bool,
     pub health: Health,
     /// What happens to the addresses if a machine fails now. `None` if this node can't know that.
@@ -98,7 +102,7 @@ pub struct AddressStatus {
     pub holder: Option<String>,
     /// Since when the holder has it, in seconds since 1970.
     pub held_since: Option<u64>,
-    /// Since when nobody has had it. `None` if this node can't know.
+    /// Since when this node has known of no holder. `None` if the others don't let it take part.
     pub nobody_since: Option<u64>,
     /// Why its clients get no answer, and what to do.
     pub problem: Option<String>,
@@ -113,8 +117,8 @@ pub struct AddressStatus {
     pub moves_with: Option<String>,
     /// The node that should have it, according to the members.
     pub wanted_on: Option<String>,
-    /// `None` unless there are two nodes.
-    pub third_vote: Option<ThirdVoteStatus>,
+    /// In a pair, the router's vote isn't enough to take it.
+    pub needs_partner: bool,
     /// True if this node has it, according to the keeper.
     pub held: bool,
     /// How long this node may keep it without another acknowledged heartbeat, in ms.
@@ -164,19 +168,15 @@ pub enum LeaseStatus {
     NoApiServer,
 }
 
-/// Who has the third vote for an address of two nodes. While they agree on that, nobody has.
+/// The tiebreaker of two nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ThirdVoteStatus {
-    /// The router's address, if it has the vote.
+pub struct TiebreakerStatus {
+    /// Until both nodes have agreed on the router, or on having none, the addresses need both.
+    pub is_agreed: bool,
+    /// The address of the router that votes.
     pub router: Option<String>,
-    /// A move has shown that the router follows the address.
-    pub is_proved: bool,
-    /// The node that has the vote instead.
-    pub node: Option<String>,
-    /// The age of the last test of the router.
-    pub tested_secs_ago: Option<u64>,
-    /// Why the router can't vote, according to that test.
+    /// Why the last test has failed. A router that is only silent keeps its vote.
     pub problem: Option<String>,
 }
 

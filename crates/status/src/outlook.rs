@@ -55,9 +55,7 @@ pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Outlook> {
     }
     let failing = s.addresses.iter().filter(|a| a.problem.is_some()).map(|a| &a.address);
     let weakness = match &failing.collect::<Vec<_>>()[..] {
-        [] => pair::explain_missing_vote(s)
-            .or_else(|| describe_first_loss(s, bids))
-            .or_else(|| pair::explain_unproved(s)),
+        [] => pair::explain_missing_vote(s).or_else(|| describe_first_loss(s, bids)),
         failing => Some(format!("clients of {} get no answer", join_first(failing, ", "))),
     };
     let is_safe = weakness.is_none();
@@ -174,8 +172,8 @@ fn find_survivors<'a>(
     s: &'a NodeStatus,
     failing: &MachineStatus,
 ) -> Result<Vec<Survivor<'a>>, Loss> {
-    let has_third_vote = s.lease_votes || pair::partner(s).is_some();
-    let needed = s.voters.len() / 2 + usize::from(!has_third_vote);
+    let has_tiebreaker = s.lease_votes || pair::partner(s).is_some();
+    let needed = s.voters.len() / 2 + usize::from(!has_tiebreaker);
     let left = || s.machines().filter(|it| it.is_running && it.id != failing.id);
     let (quiet, voters): (Vec<_>, Vec<_>) =
         left().filter(|it| has_vote(s, it)).partition(|it| it.quiet);

@@ -9,6 +9,10 @@ use std::net::IpAddr;
 /// Maximum size of a request: a command and two names.
 pub const MAX_CONTROL_REQUEST_BYTES: u64 = 2048;
 
+/// The end of the refusal with which `node recover` asks for a promise.
+pub const PROMISE_QUESTION: &str =
+    "Do you promise that each is off, and will reach this node when it starts?";
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlRequest {
     Query(StatusQuery, OutputFormat),
@@ -42,9 +46,6 @@ pub enum StatusQuery {
     /// Where the addresses are, and what happens if a machine fails, in one line. The exit code is
     /// 0 if each address has a holder and survives the loss of any one machine.
     Summary,
-    /// The addresses of a pair whose routers no move has proved yet, one in each line. An error while
-    /// that isn't known.
-    Unproved,
     /// If this node does its part, so that another one may stop. An error says why not.
     Ready,
 }
@@ -85,8 +86,11 @@ pub enum ControlCommand {
         fingerprint: Option<u64>,
     },
     ListNodes,
-    /// Repair the cluster if the nodes can't agree on changes any more.
-    Recover,
+    /// Repair the cluster if the nodes can't agree on changes any more, or go on without a quorum.
+    Recover {
+        /// The answer to [`PROMISE_QUESTION`].
+        is_promised: bool,
+    },
     /// Take no new clients of ports that all nodes serve, and wait for open connections.
     Drain,
     /// Have a node that doesn't hold the address ask at its ports, or at this one.
@@ -148,7 +152,7 @@ impl ControlCommand {
             Self::Uncordon { node } => format!("uncordon{}", optional_word(" ", node)),
             Self::Reload { .. } => "reload".to_owned(),
             Self::ListNodes => "node list".to_owned(),
-            Self::Recover => "node recover".to_owned(),
+            Self::Recover { .. } => "node recover".to_owned(),
             Self::Drain => "node drain".to_owned(),
             Self::AskAsClient { .. } => "drill".to_owned(),
         };

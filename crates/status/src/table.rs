@@ -2,9 +2,7 @@
 
 use crate::explanation::{self, format_elapsed};
 use crate::picture::{DrainStatus, Impact, MachineStatus, ObstacleStatus, Severity};
-use crate::{
-    AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, outlook, pair,
-};
+use crate::{AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, outlook};
 use kube_vip_common::text::{join_first, to_printable, wrap_line};
 use std::fmt::{Display, Write};
 
@@ -27,7 +25,9 @@ pub fn render_table(s: &NodeStatus) -> String {
     out.add_machine(s, &s.machine);
     s.peers.iter().for_each(|peer| out.add_machine(s, peer));
     s.addresses.iter().for_each(|a| out.add_address_details(a));
-    pair::describe_votes(s).iter().for_each(|votes| out.add_line("votes", votes));
+    if let Some(router) = s.tiebreaker.as_ref().and_then(|it| it.router.as_ref()) {
+        out.add_line("votes", format!("the router {router} is the tiebreaker"));
+    }
     let is_explained =
         |link: &String| s.outlook.iter().any(|outlook| outlook.text.ends_with(link.as_str()));
     for link in outlook::broken_links(s).iter().filter(|link| !is_explained(link)) {
@@ -301,7 +301,7 @@ WARNING: if a fails, clients of 10.0.0.100 get no answer: it fails on b (dns:
         assert!(text.lines().all(|line| line.chars().count() <= TABLE_WIDTH), "{text}");
         assert!(
             text.starts_with(
-                "10.0.0.100: NOBODY HOLDS IT. 1 of 3 nodes is available, but 2 are needed. b and\n          c don't answer:"
+                "10.0.0.100: this node has no quorum, so it doesn't know the holder. 1 of 3 nodes\n          is available,"
             )
         );
     }

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 const ARP_PROTOCOL: u16 = 0x0806;
 const IPV6_PROTOCOL: u16 = 0x86dd;
 /// A few long frames would fill a socket.
-const MAX_SHORT_FRAME_BYTES: u32 = 256;
+pub const MAX_SHORT_FRAME_BYTES: u32 = 256;
 
 /// Sends Ethernet frames. Receives nothing, so traffic never wakes it.
 #[derive(Debug)]

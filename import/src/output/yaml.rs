@@ -323,11 +323,12 @@ impl Config {
             return;
         }
         if self.vips.iter().any(|vip| vip.unit.is_some()) {
-            page.fill_in("whether the router may be the third vote, although the unit in `runs` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
+            page.fill_in("whether the router may be the tiebreaker, although the unit in `runs` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
             page.line("#router: true");
         } else {
-            page.comment("Their default router is the third vote. If they are the routers, name any host: `router: ADDRESS`");
+            page.comment("Their default router is the tiebreaker. If they are the routers, name any host: `router: ADDRESS`");
         }
+        page.comment("Without such a host, as with two rented servers, there is no failover. Add a witness then.");
     }
 
     fn write_vips(&self, page: &mut Page) {

@@ -56,7 +56,7 @@ fn measure(options: &Options) -> i32 {
         return i32::from(!weather::measure(options.trials));
     }
     if options.pair {
-        return i32::from(!pair::measure(options.trials));
+        return i32::from(!pair::measure(options));
     }
     let started = Instant::now();
     let plan = match Plan::new(options) {

@@ -1,11 +1,12 @@
-//! Two machines and their router under 13 faults. An observer that no fault affects asks who has
+//! Two machines and their router under 14 faults. An observer that no fault affects asks who has
 //! the address.
 
 use super::contest::Setting;
 use super::keepalived::{self, Keepalived};
+use super::options::Options;
 use super::scene::until;
 use kube_vip_status::NodeRole;
-use lab::net::{VIP4, mac_text};
+use lab::net::VIP4;
 use lab::process::children;
 use lab::{ArpWatch, Host, Lab, Node, NodeConfig, Process, ms, secs, sh};
 use nix::sys::signal::{Signal, kill};
@@ -28,7 +29,7 @@ enum Also {
     Freeze,
     Forget,
     LimitPings,
-    DropSpoofed,
+    Flood,
 }
 
 /// The name, the frames that the switch drops, and the rest. `hr` are those from the holder to the
@@ -46,7 +47,7 @@ const FAULTS: [(&str, &str, Also); 14] = [
     ("split, and the router forgets", "hs sh", Also::Forget),
     ("split, and 30 % loss to the router", "hs sh hr30 rh30 sr30 rs30", Also::Nothing),
     ("split, and the router limits pings", "hs sh", Also::LimitPings),
-    ("split, and the router drops objections", "hs sh", Also::DropSpoofed),
+    ("split, and the switch floods", "hs sh", Also::Flood),
     ("all three are cut off", "hs sh hr rh sr rs", Also::Nothing),
 ];
 
@@ -71,7 +72,10 @@ struct Seen {
 }
 
 /// Prints the table. Returns false if kube-vip had two holders.
-pub fn measure(trials: usize) -> bool {
+pub fn measure(options: &Options) -> bool {
+    let trials = options.trials;
+    let is_chosen =
+        |name: &str| options.only.is_empty() || options.only.iter().any(|it| name.contains(it));
     let lab = Lab::new();
     let (router, observer) = (lab.host("router"), lab.host("observer"));
     let mut stage = Stage {
@@ -87,19 +91,25 @@ pub fn measure(trials: usize) -> bool {
         "| fault | program | two holders | moved | takeover: median, max | longest gap: median, max |"
     );
     println!("|---|---|---:|---:|---:|---:|");
-    let ours = |host| NodeConfig::member(host, &stage.hosts, false);
-    stage.programs = stage
-        .hosts
-        .iter()
-        .map(|host| Program::Ours(Node::start(host, &ours(host)).into()))
-        .collect();
-    let doubles = stage.run("kube-vip", trials);
+    let mut doubles = 0;
+    let locks =
+        [("kube-vip, link-local lock", ""), ("kube-vip, IPv4 lock", "lockAddress: 10.99.0.99")];
+    for (name, key) in locks.into_iter().filter(|(name, _)| is_chosen(name)) {
+        let start = |host| {
+            let mut config = NodeConfig::member(host, &stage.hosts, false);
+            config.extra.push(key.to_owned());
+            Program::Ours(Node::start(host, &config).into())
+        };
+        stage.programs = stage.hosts.iter().map(start).collect();
+        doubles += stage.run(name, trials);
+        (0..2).for_each(|index| stage.kill(index));
+    }
     match keepalived::version() {
-        Ok(_) => {
-            (0..2).for_each(|index| stage.kill(index));
+        Ok(_) if is_chosen("keepalived") => {
             stage.programs = (0..2).map(|index| stage.start_keepalived(index)).collect();
             stage.run("keepalived", trials.div_ceil(5));
         }
+        Ok(_) => {}
         Err(why) => println!("{why}"),
     }
     doubles == 0
@@ -171,9 +181,7 @@ impl Stage {
     fn settle(&self) -> usize {
         let is_ready = |program: &Program| match program {
             Program::Ours(node) => node.status().is_some_and(|s| {
-                let has_router =
-                    s.addresses[0].third_vote.as_ref().is_some_and(|it| it.router.is_some());
-                has_router
+                s.tiebreaker.is_some_and(|it| it.router.is_some())
                     && s.majority
                     && s.role != NodeRole::Quiet
                     && s.addresses[0].holder.is_some()
@@ -195,13 +203,14 @@ impl Stage {
         let [h, s] = [&self.hosts[holder], &self.hosts[1 - holder]];
         let at_router = match also {
             Also::LimitPings => {
-                "icmp type echo-request limit rate over 1/second burst 2 packets drop".into()
+                "meta l4proto { icmp, icmpv6 } limit rate over 1/second burst 2 packets drop"
             }
-            Also::DropSpoofed => {
-                format!("ether saddr {} ip saddr {} drop", mac_text(h.mac()), s.ip4())
-            }
-            _ => "accept".into(),
+            _ => "accept",
         };
+        sh(&format!(
+            "ip link set br0 type bridge ageing_time {}",
+            if also == Also::Flood { 0 } else { 30000 }
+        ));
         self.router.sh(&format!("nft 'table inet t {{ chain c {{ type filter hook input priority 0; {at_router}; }}; }}'"));
         let port = |letter: &str| match letter {
             "h" => h.port(),

@@ -103,7 +103,6 @@ impl Plan {
         format!(
             "{}, load at the start {}.\n\
              Three nodes in namespaces on one bridge; pings every 2 ms, an ARP question every 10 ms, faults spread evenly over one heartbeat.\n\
-             kube-vip: lan is a heartbeat of 50 ms and a lease of 250 ms, fast 15 ms and 60 ms.\n\
              {}Estimated: {:.1} min.",
             self.machine(),
             load.split(' ').next().unwrap_or_default(),

@@ -196,8 +196,7 @@ impl Contender {
     fn calm_holder(&self) -> Option<usize> {
         let is_ready = |program: &Program| match program {
             Program::Ours(node) => node.status().is_some_and(|status| {
-                let vote = status.addresses[0].third_vote.as_ref();
-                status.majority && vote.is_none_or(|vote| vote.router.is_some())
+                status.majority && status.tiebreaker.is_none_or(|it| it.router.is_some())
             }),
             Program::Theirs(_) => true,
         };

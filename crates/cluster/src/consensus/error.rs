@@ -91,8 +91,12 @@ pub enum WriteError {
 pub enum RecoveryError {
     #[error("this node can't report its own state")]
     NoOwnState,
-    #[error("nothing to recover: this node and most others follow the same leader")]
+    #[error("nothing to recover: a quorum of the nodes follows the same leader")]
     NotNeeded,
+    #[error(
+        "{0} runs, but can't take part: it can't write to its disk, or refuses this node. `kube-vip status` says which. Repair that instead"
+    )]
+    Unable(NodeId),
     #[error(
         "{answering} of {all} nodes answer and have the same `nodes` in their configuration, but \
          more than half are needed: start more nodes, or correct their `nodes`"

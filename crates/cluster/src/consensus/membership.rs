@@ -225,7 +225,7 @@ impl RaftSupervisor {
     }
 }
 
-/// Learners don't change what a majority is, except in a pair: there they turn off the tie-breaker.
+/// Learners don't change what a majority is, except in a pair: there they turn off the tiebreaker.
 fn have_same_majorities(old: &StoredMembership, new: &StoredMembership) -> bool {
     let has_same_voters =
         old.membership().get_joint_config() == new.membership().get_joint_config();

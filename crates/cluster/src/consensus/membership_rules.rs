@@ -75,7 +75,7 @@ pub fn next_change<'a>(
     let change = match configured.voter_choice.as_ref() {
         None => next_listed_voter(list, voters, &configured.ids, answers),
         Some(choice) => {
-            // A third node takes the tie-breaker away, so it should get a vote soon.
+            // A third node takes the tiebreaker away, so it should get a vote soon.
             let is_welcome = |id| voters.len() != 2 || answers.contains_key(id);
             let is_new = |id: &&'a NodeId| list.get_node(id).is_none() && is_welcome(*id);
             let new: BTreeSet<_> = configured.ids.iter().filter(is_new).cloned().collect();
@@ -209,7 +209,7 @@ fn voter_count_for(count: usize) -> usize {
     if count == 2 { count } else { odd_voter_count(count) }
 }
 
-/// The same without a tie-breaker. An even number tolerates no more failures than the odd one below it.
+/// The same without a tiebreaker. An even number tolerates no more failures than the odd one below it.
 fn odd_voter_count(count: usize) -> usize {
     let count = count.min(MAX_CHOSEN_VOTERS);
     count - usize::from(count > 0 && count.is_multiple_of(2))
@@ -429,7 +429,7 @@ mod tests {
         let table = [
             ("nothing to do", ("abc", ""), "abc", ("", ""), ""),
             ("a pair", ("a", "b"), "ab", ("", ""), "+b"),
-            ("two of three would have no tie-breaker", ("a", "bc"), "abc", ("c", ""), ""),
+            ("two of three would have no tiebreaker", ("a", "bc"), "abc", ("c", ""), ""),
             ("three votes", ("a", "bc"), "abc", ("", ""), "+b +c"),
             ("a fourth vote doesn't help", ("abc", "d"), "abcd", ("", ""), ""),
             ("up to five", ("abc", "defgh"), "abc", ("", ""), "+d +e"),

@@ -25,12 +25,13 @@ mod validate; // rejects data that would crash openraft
 
 pub use cluster_state::ClusterState;
 pub use error::{RecoveryError, RequestError, StorageError, WriteError};
+pub use recovery::RecoveryAction;
 pub use types::{
     ClusterCommand, ConfiguredNodes, ConsensusRequest, ConsensusResponse, MemberInfo, NodeReport,
-    Objection, PairReport, ReplyCount, RouterReads, RouterTest, VoterChoice,
+    PairReport, RouterCounts, RouterSettings, TestStep, VoterChoice,
 };
 
-use kube_vip_holds::{EntryId, Members, NodeId};
+use kube_vip_holds::{EntryId, Instant, Members, NodeId};
 use kube_vip_status::NodeRole;
 use kube_vip_sys::runtime::{LocalFuture, now, sleep, spawn};
 use raft_supervisor::RaftSupervisor;
@@ -43,6 +44,8 @@ use std::time::Duration;
 const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new leader is elected within this time, even if the first attempt fails.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// Without a leader for longer than this, the members are stuck.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The usual [`ConsensusSettings::lost_voter_timeout`]. Large servers need several minutes to
 /// restart.
 pub const LOST_VOTER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -77,6 +80,11 @@ pub trait ConsensusTransport {
     /// Returns true if a running node refuses this one because their files list other nodes or
     /// addresses, or if that isn't known yet.
     fn may_be_refused(&self) -> bool {
+        false
+    }
+
+    /// Returns true if a node has a working connection to this one, or refuses one.
+    fn is_running(&self, _: &NodeId) -> bool {
         false
     }
 }
@@ -248,18 +256,26 @@ impl Consensus {
         self.0.has_leader()
     }
 
-    /// Returns true if the members can't agree on anything any more although most of them are
-    /// running. Then [`recover`](Self::recover) is needed.
-    pub fn is_stuck(&self) -> bool {
-        self.0.is_stuck()
+    /// Returns true if the members can't agree on anything any more, although most of them have been
+    /// running `since` then. Then [`recover`](Self::recover) is needed.
+    pub fn is_stuck(&self, since: Instant) -> bool {
+        self.0.leaderless_time().min(now() - since) > STUCK_TIMEOUT
     }
 
-    /// Does what `kube-vip node recover` orders, and returns a description of it.
+    /// Returns what `kube-vip node recover` would do. Changes nothing.
     ///
     /// # Errors
     /// Why it isn't possible, and what to do instead.
-    pub async fn recover(&self) -> Result<String, RecoveryError> {
-        self.0.recover().await
+    pub async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
+        self.0.plan_recovery().await
+    }
+
+    /// Carries out such a plan, and returns a description of it.
+    ///
+    /// # Errors
+    /// The plan is outdated, or the disk can't be written.
+    pub async fn recover(&self, plan: RecoveryAction) -> Result<String, RecoveryError> {
+        self.0.recover(plan).await
     }
 
     /// Writes the vote and the log again, after somebody has deleted them.

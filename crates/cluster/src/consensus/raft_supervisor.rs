@@ -38,9 +38,6 @@ const BORROW_INTERVAL: Duration = Duration::from_millis(250);
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A leader counts as lost if it was silent, or not confirmed by a majority, for longer than this.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Without a leader for longer than this, the members are stuck. An election takes only a few
-/// seconds.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// This node's member, whether or not raft is running.
 pub struct RaftSupervisor {
@@ -161,7 +158,7 @@ impl RaftSupervisor {
         let (store, voters) = (&self.client.store, self.voters_after_recovery());
         let action = self.recovery.take();
         // The log or the configuration may have changed since this was ordered.
-        match (action, store.newest_membership()) {
+        match (&action, store.newest_membership()) {
             (Some(RecoveryAction::StartLog), None) => {
                 store.create_log(&self.client.configured.borrow())
             }
@@ -169,10 +166,10 @@ impl RaftSupervisor {
             (Some(RecoveryAction::ContinueLog), Some(list))
                 if majorities_overlap(list.membership(), &voters) =>
             {
-                store.continue_log(&voters).await
+                store.continue_log(&voters, 1).await
             }
-            (Some(RecoveryAction::GoOnAlone), Some(_)) => {
-                store.continue_log(&[self.client.me.clone()].into()).await
+            (Some(RecoveryAction::GoOnWithout { voters, .. }), Some(_)) => {
+                store.continue_log(voters, EntryId::TERMS_PER_RECOVERY).await
             }
             _ => {}
         }
@@ -321,7 +318,7 @@ impl RaftSupervisor {
     /// Returns how long ago this node followed a leader, or was one with a majority.
     ///
     /// An elected leader that can't commit anything doesn't count.
-    fn leaderless_time(&self) -> Duration {
+    pub fn leaderless_time(&self) -> Duration {
         let last_acked = |m: RaftMetrics| {
             // The only voter gets no replies, so openraft doesn't update that time.
             let is_alone = m.membership_config.voter_ids().count() == 1;
@@ -333,12 +330,6 @@ impl RaftSupervisor {
 
     pub fn has_leader(&self) -> bool {
         self.leaderless_time() < LEADER_TIMEOUT
-    }
-
-    /// Returns true if there has been no leader for so long that none will be elected, provided
-    /// that most nodes are running.
-    pub fn is_stuck(&self) -> bool {
-        self.leaderless_time() > STUCK_TIMEOUT
     }
 
     pub fn configured_ids(&self) -> BTreeSet<NodeId> {

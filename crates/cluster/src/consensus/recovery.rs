@@ -8,19 +8,20 @@
 //! - no majority has agreed on a newer list, and
 //! - no node holds an address according to an older list any more.
 //!
-//! One node of a pair can't know any of that. It relies on the administrator's promise that the
-//! other one is off.
+//! Nodes without a quorum can't know any of that. They rely on the administrator's promise that the
+//! others are off.
 
 use super::membership_rules::time_to_outlast_holds;
 use super::raft_supervisor::RaftSupervisor;
 use super::types::{MemberInfo, Membership, NodeId};
 use super::{LOG_WRITE_TIMEOUT, RecoveryError};
+use kube_vip_common::text::join_all;
 use kube_vip_sys::runtime::{now, sleep};
 use log::warn;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What to do with this node's log before raft starts again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
     /// No node has a log: start one, with the members in this node's configuration.
     StartLog,
@@ -29,9 +30,9 @@ pub enum RecoveryAction {
     /// No node can become leader: continue this node's log so that it is newer than all others,
     /// with the members in its configuration.
     ContinueLog,
-    /// The other node of a pair is off: the same, with this node as the only member. The other one
-    /// is added again when it answers, like any configured node.
-    GoOnAlone,
+    /// There is no quorum, and the nodes in `off` have no connection: the same, with these voters. The
+    /// others are added again when they answer, like any configured node.
+    GoOnWithout { off: BTreeSet<NodeId>, voters: BTreeSet<NodeId> },
 }
 
 /// Decides how to recover. `configured`: the nodes in this node's configuration. `answers`: what
@@ -80,6 +81,27 @@ fn find_recovery_action(
     Ok(RecoveryAction::ContinueLog)
 }
 
+/// Decides how listed nodes go on that are no quorum of the `list`.
+fn plan_without_quorum(
+    me: &NodeId,
+    list: &Membership,
+    answers: &BTreeMap<NodeId, MemberInfo>,
+) -> Result<RecoveryAction, RecoveryError> {
+    // Another node may reach more of them.
+    if answers.iter().any(|(id, info)| id != me && info.has_leader) {
+        return Err(RecoveryError::NotNeeded);
+    }
+    let newest = answers.iter().max_by_key(|(id, info)| (&info.last_entry, *id == me));
+    if let Some((id, _)) = newest.filter(|(id, _)| *id != me) {
+        return Err(RecoveryError::NewerLog(id.clone()));
+    }
+    // A node without the log would accept no leader with these voters. It gets its vote soon after.
+    let has_log = |id: &NodeId| answers.get(id).is_some_and(|info| info.caught_up);
+    let voters = list.voter_ids().filter(has_log).chain([me.clone()]).collect();
+    let off = list.nodes().map(|(id, ())| id.clone()).filter(|id| !answers.contains_key(id));
+    Ok(RecoveryAction::GoOnWithout { off: off.collect(), voters })
+}
+
 /// Returns true if both nodes of a pair have gone on alone, and this one did so first. Raft can't
 /// join their logs, so this one has to copy the other's.
 pub fn must_yield(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
@@ -111,20 +133,22 @@ impl RaftSupervisor {
         }
     }
 
-    async fn find_recovery_action(&self) -> Result<RecoveryAction, RecoveryError> {
+    pub async fn plan_recovery(&self) -> Result<RecoveryAction, RecoveryError> {
         let (mut answers, list) =
             (self.query_members().await, self.client.store.newest_membership());
-        let voters = self.voters_after_recovery();
+        let (voters, members) = (self.voters_after_recovery(), self.client.store.members());
         let is_listed = self.client.configured.borrow().voter_choice.is_none();
-        let needs_partner = list.as_ref().is_some_and(|list| {
-            let nodes = list.nodes().filter(|(id, ())| **id != self.client.me);
-            nodes.count() == 1 && list.voter_ids().any(|id| id != self.client.me)
-        });
-        if is_listed && needs_partner && answers.len() == 1 {
-            return Ok(RecoveryAction::GoOnAlone);
+        let is_unable =
+            |id: &NodeId| !answers.contains_key(id) && self.client.transport.is_running(id);
+        if let Some(id) = members.voters().into_iter().find(is_unable) {
+            return Err(RecoveryError::Unable(id));
         }
-        if self.client.configured.borrow().voter_choice.is_some() {
+        if !is_listed {
             answers.retain(|id, _| voters.contains(id) || *id == self.client.me);
+        } else if let Some(list) = &list
+            && !members.has_majority(|id| answers.contains_key(id))
+        {
+            return plan_without_quorum(&self.client.me, list.membership(), &answers);
         }
         find_recovery_action(
             &self.client.me,
@@ -134,39 +158,38 @@ impl RaftSupervisor {
         )
     }
 
-    /// Does what `kube-vip node recover` orders, and returns a description of it.
-    pub async fn recover(&self) -> Result<String, RecoveryError> {
-        let (action, list) =
-            (self.find_recovery_action().await?, self.client.store.newest_membership());
-        let description = if action == RecoveryAction::CopyFromOthers {
-            "this node's log conflicts with the cluster's: discarding it and copying theirs"
-        } else if action == RecoveryAction::GoOnAlone {
-            "this node goes on alone. You have promised that the other machine is off, and will reach this one when it starts: \
-             otherwise both may have an address. They then become a pair again by themselves"
-        } else {
+    pub async fn recover(&self, action: RecoveryAction) -> Result<String, RecoveryError> {
+        let list = self.client.store.newest_membership();
+        if action == RecoveryAction::ContinueLog {
             // after this, no node holds an address according to an older list
             sleep(time_to_outlast_holds(&self.query_members().await)).await;
-            if self.find_recovery_action().await? != action
-                || self.client.store.newest_membership() != list
-            {
-                return Err(RecoveryError::Overtaken);
+        }
+        if self.plan_recovery().await? != action || self.client.store.newest_membership() != list {
+            return Err(RecoveryError::Overtaken);
+        }
+        let description = match &action {
+            RecoveryAction::CopyFromOthers => {
+                "this node's log conflicts with the cluster's: discarding it and copying theirs".to_owned()
             }
-            "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
-             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip node recover` again to copy their log"
+            RecoveryAction::GoOnWithout { off, .. } => {
+                format!("going on without {}. Each gets its vote back when it returns", join_all(off))
+            }
+            _ => "continuing this node's log with the members in its configuration. Handovers and cordons that only other nodes had are lost. \
+             Check `kube-vip status` in a minute: if the others agree without this node, run `kube-vip node recover` again to copy their log".to_owned(),
         };
         warn!("recover: {description}");
-        self.restart(action);
+        self.restart(action.clone());
         // The new list is only used once it is on the disk.
         let end = now() + LOG_WRITE_TIMEOUT;
-        while action == RecoveryAction::GoOnAlone
-            && !(self.member_info().is_sole_voter && self.has_leader())
+        while let RecoveryAction::GoOnWithout { voters, .. } = &action
+            && !(self.client.store.members().voters() == *voters && self.has_leader())
         {
             if now() >= end {
                 return Err(RecoveryError::NotSaved);
             }
             sleep(LOG_WRITE_TIMEOUT / 100).await;
         }
-        Ok(description.to_string())
+        Ok(description)
     }
 }
 

@@ -7,7 +7,7 @@ use kube_vip_common::spread::SpreadChange;
 use kube_vip_config::diff::SettingsDigest;
 use kube_vip_holds::RunId;
 pub use kube_vip_holds::{EntryId, NodeId};
-use kube_vip_holds::{Router, Statement, TieBreaker};
+use kube_vip_holds::{Router, RouterEntry, RouterProblem, Statement};
 use kube_vip_status::picture::MachineStatus;
 pub use openraft::ServerState;
 use openraft::alias;
@@ -136,9 +136,9 @@ pub enum ConsensusRequest {
     /// Waits until the member's kernel has this version of the slots for `spread`.
     AwaitSlots(u64),
     /// Tells the other node of a pair, and asks for the same.
-    Pair(PairReport),
+    Pair(Box<PairReport>),
     /// Asks the other node of a pair to help with a test of their router.
-    ReadRouter(RouterReads),
+    TestRouter(Box<TestStep>),
     /// Asks the member to try the ports of a shared address, or this one, as a client would.
     AskAsClient(IpAddr, Option<u16>),
 }
@@ -171,56 +171,50 @@ pub enum ConsensusResponse {
     /// Answers `GetDecisions`, and names the leader that the member follows.
     Decisions(Option<AppliedState>, Option<NodeId>),
     Report(Box<NodeReport>),
-    Pair(PairReport),
-    /// Answers `ReadRouter`: what has arrived at the sender. `None`: it has no kernel fence.
-    RouterRead(Option<ReplyCount>),
+    Pair(Box<PairReport>),
+    /// Answers [`TestStep::Locate`] with the member's interface to the router.
+    RouterLocated(Result<(String, RouterEntry), RouterProblem>),
+    /// Answers the other steps.
+    RouterCounts(RouterCounts),
 }
 
-/// Why a node can't use a router. Other nodes only show it to people.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(transparent)]
-#[error("{0}")]
-pub struct Objection(pub String);
-
-/// What a node of a pair knows about the tie-breakers of their addresses.
+/// What a node of a pair tells its partner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairReport {
-    /// The version of its list of members.
-    pub members: Option<EntryId>,
-    pub statements: Vec<Statement>,
-    /// What it proposes for the addresses that it has.
-    pub proposals: Vec<(IpAddr, TieBreaker)>,
-    /// With their ages.
-    pub tests: Vec<(RouterTest, Duration)>,
-    /// The routers that have followed an address in a move.
-    pub proved: Vec<Router>,
+    pub statement: Statement,
+    pub settings: RouterSettings,
+    /// How its last test of the router has ended.
+    pub test: Option<Result<(), RouterProblem>>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouterTest {
-    pub address: IpAddr,
-    pub holder: NodeId,
-    /// The router that may vote for it, or why none may.
-    pub result: Result<Router, Objection>,
-}
-
-/// Pings from a shared address, whose replies should arrive at its holder.
+/// What a node's file says about the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouterReads {
-    pub address: IpAddr,
-    pub router: Router,
-    /// A random number for all of them.
-    pub number: u64,
-    pub count: u32,
-    pub interval: Duration,
+pub struct RouterSettings {
+    pub is_off: bool,
+    pub host: Option<IpAddr>,
+    pub lock_address: Option<IpAddr>,
 }
 
-/// The replies of a router that have arrived at one node.
+/// One node's part in a test of the router.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum TestStep {
+    /// Finds the router, and probes the lock's address.
+    Locate {
+        host: IpAddr,
+        lock: IpAddr,
+    },
+    Write(Router),
+    Read(Router),
+    Count,
+}
+
+/// Counted since the start of a process.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct ReplyCount {
-    pub reads: u32,
-    /// To pings from the node's own address.
-    pub pings: u32,
+pub struct RouterCounts {
+    pub writes: u64,
+    /// Replies to its own reads in tests, and to those of its partner.
+    pub own_replies: u32,
+    pub other_replies: u32,
 }
 
 /// What only the node itself knows, for `status` on the other nodes. No hold depends on it.

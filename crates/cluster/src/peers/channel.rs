@@ -105,7 +105,9 @@ impl<S: PeerStream> Channel<S> {
     /// Receives the answer to the first frame.
     pub async fn receive_answer(&self, max_bytes: usize) -> Result<FrameBody, ConnectionError> {
         match self.receive(max_bytes).await? {
-            FrameBody::Refused(why) => Err(ProtocolError::Refused(to_printable(&why)).into()),
+            FrameBody::Refused { why, is_excluded } => {
+                Err(ProtocolError::Refused { why: to_printable(&why), is_excluded }.into())
+            }
             answer => Ok(answer),
         }
     }

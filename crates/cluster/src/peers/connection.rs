@@ -220,7 +220,7 @@ impl PeerConnection {
         match body {
             FrameBody::Hello(_)
             | FrameBody::Welcome { .. }
-            | FrameBody::Refused(_)
+            | FrameBody::Refused { .. }
             | FrameBody::JoinRequest { .. }
             | FrameBody::ConfigFile(_) => return Err(ProtocolError::UnexpectedFrame),
             FrameBody::Message(message) => network

@@ -31,7 +31,7 @@ impl From<ProtocolError> for ConnectionError {
 
 impl ConnectionError {
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::Protocol(ProtocolError::Refused(_)))
+        matches!(self, Self::Protocol(ProtocolError::Refused { .. }))
     }
 }
 
@@ -60,8 +60,8 @@ impl fmt::Display for ConnectionError {
 pub enum ProtocolError {
     /// The connection doesn't start with kube-vip's preamble.
     WrongPreamble([u8; 8]),
-    /// The peer refused the connection, for this reason.
-    Refused(String),
+    /// The peer refused the connection. If its file doesn't list this node here, that `is_excluded`.
+    Refused { why: String, is_excluded: bool },
     /// The frame is longer than allowed. Its length in bytes.
     FrameTooLong(u32),
     /// The frame can't be parsed.
@@ -84,7 +84,7 @@ impl fmt::Display for ProtocolError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ProtocolError::WrongPreamble(bytes) => write!(f, "it is not kube-vip (it sent \"{}\")", bytes.escape_ascii()),
-            ProtocolError::Refused(why) => f.write_str(why),
+            ProtocolError::Refused { why, .. } => f.write_str(why),
             ProtocolError::FrameTooLong(length) => write!(f, "it sent a frame of {length} bytes, which is too long"),
             ProtocolError::MalformedFrame => f.write_str("it sent an invalid frame"),
             ProtocolError::UnexpectedFrame => f.write_str("it sent an unexpected kind of frame"),

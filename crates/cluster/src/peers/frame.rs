@@ -33,8 +33,12 @@ pub enum FrameBody {
     Welcome {
         run: RunId,
     },
-    /// Refuses a `Hello`, for this reason.
-    Refused(String),
+    /// Refuses a `Hello`.
+    Refused {
+        why: String,
+        /// The file doesn't list the caller, or not at its address.
+        is_excluded: bool,
+    },
     /// Asks for a `Pong`, to test the connection.
     Ping,
     Pong,

@@ -56,6 +56,10 @@ enum Mismatch {
 }
 
 impl HelloRefusal {
+    pub fn is_exclusion(&self) -> bool {
+        matches!(self.mismatch, Mismatch::NotListed | Mismatch::OtherAddress(_))
+    }
+
     fn describe(&self) -> String {
         let Self { called, mismatch, .. } = self;
         match mismatch {

@@ -87,7 +87,8 @@ async fn greet_caller<S: PeerStream>(
     };
     let settings = network.settings.borrow().clone();
     if let Err(why) = check_hello(&hello, from, &settings, network.handler.has_no_log()) {
-        let _ = channel.send(&[FrameBody::Refused(why.to_string())]).await; // the log gets it anyway
+        let refusal = FrameBody::Refused { why: why.to_string(), is_excluded: why.is_exclusion() };
+        let _ = channel.send(&[refusal]).await; // the log gets it anyway
         return Err(ConnectionError::Closed(why.to_string()));
     }
     channel.send(&[FrameBody::Welcome { run: settings.run }]).await?;

@@ -69,6 +69,9 @@ pub trait PeerHandler {
     /// Called when a keeper has proved that this process has ended, and that its addresses are gone.
     fn on_exit(&self, run: RunId);
 
+    /// Called when a peer has refused this node.
+    fn on_refusal(&self) {}
+
     /// Answers a request. Several requests can be in progress at once, even from the same peer.
     fn answer_request(
         &self,
@@ -242,6 +245,15 @@ impl ConsensusTransport for PeerNetwork {
 
     fn request_timeout(&self) -> Duration {
         self.settings.borrow().lease.max(MIN_REQUEST_TIMEOUT)
+    }
+
+    fn is_running(&self, id: &NodeId) -> bool {
+        // A voter sends five heartbeats in the time of one request.
+        let recently = runtime::now() - self.request_timeout() / 2;
+        let peer = self.find_peer(id).map(|peer| peer.view(self));
+        peer.is_some_and(|it| {
+            it.refuses || it.problem.is_none() && it.last_contact > Some(recently)
+        })
     }
 
     fn may_be_refused(&self) -> bool {

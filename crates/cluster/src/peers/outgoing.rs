@@ -75,6 +75,9 @@ async fn keep_connected(
                 if !(peer.has_refused() && network.handler.has_no_log()) || why.is_refusal() {
                     peer.problem.replace(why);
                 }
+                if peer.has_refused() {
+                    network.handler.on_refusal();
+                }
             }
         }
         sleep(backoff / 2 + random_jitter(backoff / 2)).await;

@@ -2,7 +2,7 @@
 
 use super::channel::Channel;
 use super::connection::PeerConnection;
-use super::error::ConnectionError;
+use super::error::{ConnectionError, ProtocolError};
 use super::network::{MemberAddress, PeerEvent, PeerNetwork};
 use super::transport::PeerStream;
 use kube_vip_common::log_once::LogOnce;
@@ -34,6 +34,8 @@ pub struct PeerView {
     pub is_present: bool,
     /// It can be reached, but one of the two nodes rejects the other.
     pub refuses: bool,
+    /// Its file doesn't list this node, or not at this address.
+    pub excludes_this_node: bool,
     /// Why this node has no connection to it.
     pub problem: Option<String>,
 }
@@ -154,6 +156,11 @@ impl RemotePeer {
             last_contact: self.last_contact(),
             is_present: self.last_contact().is_some_and(|at| now() < at + max_silence),
             refuses: !is_connected && matches!(*problem, ConnectionError::Protocol(_)),
+            excludes_this_node: !is_connected
+                && matches!(
+                    *problem,
+                    ConnectionError::Protocol(ProtocolError::Refused { is_excluded: true, .. })
+                ),
             problem: (!is_connected).then(|| problem.to_string()),
         }
     }

@@ -53,7 +53,7 @@ fn a_node_whose_disk_is_full_learns_decisions_and_sends_commands() {
                 });
                 world.run(Duration::from_secs(70));
                 let agree = world.agree(full);
-                assert!(!world.on(&id(full), async move { agree.is_stuck() }));
+                assert!(!world.on(&id(full), async move { agree.is_stuck(Default::default()) }));
 
                 lab::sh(&format!("rm {disk}/fill"));
                 write(&mut world, "b", hand_over(ADDRESS, "d"));

@@ -38,12 +38,14 @@ fn begin(names: &str) -> World {
 /// Runs `kube-vip node recover` on a member.
 fn recover(world: &mut World, name: &str) -> Result<String, String> {
     let agree = world.agree(name);
-    world.on(&id(name), async move { agree.recover().await }).map_err(|e| e.to_string())
+    world
+        .on(&id(name), async move { agree.recover(agree.plan_recovery().await?).await })
+        .map_err(|e| e.to_string())
 }
 
 fn is_stuck(world: &mut World, name: &str) -> bool {
     let agree = world.agree(name);
-    world.on(&id(name), async move { agree.is_stuck() })
+    world.on(&id(name), async move { agree.is_stuck(Default::default()) })
 }
 
 /// Checks that each of these members reports after a minute that it is stuck. Then recovers them on

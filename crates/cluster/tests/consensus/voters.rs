@@ -68,7 +68,7 @@ fn the_first_node_is_not_stuck_while_it_is_alone() {
     world.until_leader();
     world.run(Duration::from_secs(120));
     let consensus = world.agree("a").clone();
-    assert!(!world.on(&ids("a")[0], async move { consensus.is_stuck() }));
+    assert!(!world.on(&ids("a")[0], async move { consensus.is_stuck(Default::default()) }));
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
         let text = "all are witnesses, so nobody would ever have the address. Remove `witness` from at least one";
         diagnostics.add_problem("nodes", text);
     }
-    // A pair has a tie-breaker.
+    // A pair has a tiebreaker.
     if let count @ 3.. = nodes.len()
         && count.is_multiple_of(2)
     {

@@ -89,22 +89,31 @@ pub(crate) fn check_vips(
     checked
 }
 
-/// Checks that a host which is named as the third vote is a third machine.
+/// Checks that the router and the lock of a pair have addresses of their own.
 fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
-    let Some(host) = file.router.named() else { return };
-    let what = if file.nodes.iter().any(|node| node.ip() == Some(host)) {
-        "one of the nodes"
-    } else if file.vip.iter().any(|vip| vip.address.addr() == host) {
-        "a shared address"
-    } else if host.is_unspecified() || host.is_loopback() || host.is_multicast() {
-        "no other machine"
-    } else {
-        return;
-    };
-    let text = format!(
-        "{host} is {what}, so it can't be the third vote. Name another host that is always on, or remove the key to use the default router"
-    );
-    diagnostics.add_problem("router", text);
+    let router = file.router.named();
+    for (key, address, advice) in [
+        (
+            "router",
+            router,
+            "Name another host that is always on, or remove the key to use the default router",
+        ),
+        ("lockAddress", file.lock_address, "Choose an unused address outside the DHCP range"),
+    ] {
+        let Some(address) = address else { continue };
+        let what = if file.nodes.iter().any(|node| node.ip() == Some(address)) {
+            "one of the nodes"
+        } else if file.vip.iter().any(|vip| vip.address.addr() == address) {
+            "a virtual IP"
+        } else if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+            "no address of a host in the network"
+        } else if key != "router" && Some(address) == router {
+            "the router"
+        } else {
+            continue;
+        };
+        diagnostics.add_problem(key, format!("{address} is {what}. {advice}"));
+    }
 }
 
 /// Checks that the unit belongs to one address, and that nodes without it can get the address.
@@ -186,7 +195,6 @@ fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Vi
         unit: vip.runs.as_deref().or(file.runs.as_deref()).map(full_unit_name),
         spread: SpreadPorts { ports, is_service: false },
         redirect: vip.redirect.as_ref().unwrap_or(&file.redirect).clone(),
-        router: file.router,
     }
 }
 

@@ -61,11 +61,15 @@ pub(crate) struct FileKeys {
     /// packets of up to half of it move nothing. From 50ms to 1m. Default: `2s`.
     #[serde(deserialize_with = "read::lease")]
     pub lease: Option<Duration>,
-    /// With two nodes, who has the third vote: true (the default router), the address of a host in
-    /// their network, or false (the node with the address; the other one then never takes over by
-    /// itself). Without this key: true, but false for an address with `runs`.
+    /// With two nodes, the tiebreaker: true (the default router), the address of a host in one of their
+    /// networks, or false (none, and so no failover). Without this key: true, but an address with
+    /// `runs` doesn't fail over.
     #[serde(deserialize_with = "read::router")]
     pub router: RouterChoice,
+    /// With two nodes whose router has no IPv6: an unused address in its network, outside the DHCP
+    /// range. Its ARP entry is their lock. Without this key: a link-local IPv6 address.
+    #[serde(deserialize_with = "read::lock_address")]
+    pub lock_address: Option<IpAddr>,
     /// Port, or address:port, of a read-only status page. It has /metrics for Prometheus.
     #[serde(deserialize_with = "read::page")]
     pub page: Option<SocketAddr>,

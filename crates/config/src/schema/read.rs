@@ -12,7 +12,7 @@ use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use serde::de::{Deserialize, Deserializer, Error};
 use serde_json::Value;
 use serde_path_to_error::Segment;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -98,6 +98,7 @@ readers! {
     kubernetes_lease: Duration = single(|text| limits::KUBERNETES_LEASE.parse_duration(text));
     lease: Duration = single(|text| limits::LEASE.parse_duration(text));
     listen: Listen = single(Listen::parse);
+    lock_address: IpAddr = single(|text| Ok(text.parse().or(Err("is not an IP address"))?));
     node_address: SocketAddr = single(hosts::parse_node_address);
     node_id: String = single(|text| Ok(parse_node_id(text)?));
     node_ids: Vec<String> = set(|text| Ok(parse_node_id(text)?));

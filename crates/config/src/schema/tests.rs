@@ -167,7 +167,7 @@ fn exactly_the_listed_keys_need_a_restart() {
     for Key { name, .. } in parse_struct("FileKeys").1 {
         let (text, value) = match &*name {
             "nodes" => (LISTED, "[{id: a, address: 10.0.0.1}, b:10.0.0.3]"),
-            "vip" | "router" => (LISTED, "10.0.0.8"),
+            "vip" | "router" | "lockAddress" => (LISTED, "10.0.0.8"),
             "prefer" | "interface" | "runs" | "user" => (LISTED, "b"),
             "follow" => (LISTED, "{tcp: 443}"),
             "hooks" => (LISTED, "{gained: [/bin/echo, a b]}"),

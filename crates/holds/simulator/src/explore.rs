@@ -237,7 +237,7 @@ impl State {
                 CandidateOutput::Hold(HoldEvent::Deadline(it)) => side.fence = it.until,
                 CandidateOutput::Hold(HoldEvent::Acquire(..)) => side.is_present = true,
                 CandidateOutput::Hold(HoldEvent::Release(..)) => side.is_releasing = true,
-                CandidateOutput::ToRouter(..) | CandidateOutput::RouterFollows(..) => {}
+                CandidateOutput::ToRouter(..) => {}
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Two machines and a router under random faults. Then the faults end, one machine loses power, and
 //! the other one must get all addresses.
 
-use crate::{FIT, MS, Path, Random, SECOND, Time, World, address, name, timing};
-use kube_vip_holds::{Fitness, Offer, OwnVote, Router, TieBreaker};
+use crate::{FIT, MS, Path, Random, SECOND, Time, World, address, timing};
+use kube_vip_holds::{Fitness, Offer, OwnVote, Router, RouterEntry, Tiebreaker};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -19,34 +19,37 @@ enum Fault {
     Loss,
     Delay,
     Forget,
-    /// A holder's kernel sends ARP.
-    Arp,
+    /// A node writes the lock to test the router.
+    Test,
     Health,
     Expire,
     Doubt,
-    /// A node proposes another tie-breaker.
+    /// A node proposes another tiebreaker.
     Proposal,
     Lease,
 }
 
 use Fault::*;
 const FAULTS: [Fault; 16] = [
-    Kill, PowerCut, LostDisk, FullDisk, Freeze, Split, OneWay, Loss, Delay, Forget, Arp, Health,
+    Kill, PowerCut, LostDisk, FullDisk, Freeze, Split, OneWay, Loss, Delay, Forget, Test, Health,
     Expire, Doubt, Proposal, Lease,
 ];
 
-pub fn router(lease_ms: u64) -> TieBreaker {
-    let (address, lease) = (address(0xfffe), Duration::from_millis(lease_ms));
-    TieBreaker::Router(Router { address, mac: [2; 6], lease })
+pub const LOCK: IpAddr = address(0xfffd);
+
+pub fn router(lease_ms: u64) -> Router {
+    let (host, lease) = (address(0xfffe), Duration::from_millis(lease_ms));
+    let entry = RouterEntry { lock: LOCK, router: host, mac: [2; 6] };
+    Router { host, entry, interfaces: Default::default(), lease }
 }
 
-/// Returns a calm pair that has agreed on this tie-breaker for all addresses.
-pub fn calm_pair(seed: u64, addresses: u32, tie_breaker: TieBreaker) -> World {
+/// Returns a calm pair that has agreed on this tiebreaker.
+pub fn calm_pair(seed: u64, addresses: u32, tiebreaker: Tiebreaker) -> World {
     let mut world = World::new(seed, 2, 2);
     for (node, address) in (0..addresses).flat_map(|it| [(0, address(it)), (1, address(it))]) {
         world.set_offer(node, address, Some(FIT));
-        world.propose(node, address, (node == 0).then(|| tie_breaker.clone()));
     }
+    world.propose(0, tiebreaker);
     (0..2).for_each(|node| world.start(node));
     world.advance(4 * SECOND);
     world
@@ -57,17 +60,15 @@ pub fn run_pair(seed: u64) -> World {
     let mut random = Random::new(seed ^ 0x5eed);
     let count = random.pick(&[1, 1, 2, 3]);
     let addresses: Vec<IpAddr> = (0..count).map(address).collect();
-    let mut world = calm_pair(seed, count, router(250));
+    let mut world = calm_pair(seed, count, Tiebreaker::Router(router(250)));
     for node in 0..2 {
         world.cut_power(node);
         world.machines[node].rate = random.pick(&[900, 1000, 1100]);
-        addresses.iter().for_each(|address| world.propose(node, *address, None));
     }
     (world.jitter, world.echoes) = (random.pick(&[0, MS, 8 * MS]), random.pick(&[0, 20]));
     world.removal = random.pick(&[MS, 10 * MS, 300 * MS]);
-    world.router.drops_objections = random.percent(70);
     let mut faults = Vec::from_iter(FAULTS.into_iter().filter(|_| random.percent(40)));
-    faults.extend([Split, Split, Arp]);
+    faults.extend([Split, Split, Health]);
     let pace = random.pick(&[20 * MS, 100 * MS, 300 * MS, SECOND]);
     while world.now < 30 * SECOND && world.failure.is_none() {
         (0..2).filter(|_| random.percent(50)).for_each(|node| world.start(node));
@@ -88,7 +89,7 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
     let (node, way) = (random.index(2), random.index(2));
     world.trace(|| format!("=== {fault:?} {node} {address}"));
     match fault {
-        Kill | Expire | Doubt | Lease if world.machines[node].frozen_until > world.now => {}
+        Kill | Expire | Doubt | Lease | Test if world.machines[node].frozen_until > world.now => {}
         Kill if random.percent(50) => world.kill_daemon(node),
         Kill => world.kill_both(node),
         PowerCut => world.cut_power(node),
@@ -100,7 +101,7 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
         Loss => world.router.cables[node].loss[way] = random.pick(&[10, 30, 100]),
         Delay => world.router.cables[node].delay[way] = random.pick(&[20, 100, 400]) * MS,
         Forget => world.router.entries.clear(),
-        Arp => (0..2).for_each(|node| world.send_arp(node, address)),
+        Test => world.write_for_test(node, &router(250)),
         Health => {
             let fitness =
                 random.pick(&[Fitness::Unable, Fitness::Poor, Fitness::Fit, Fitness::Fit]);
@@ -108,13 +109,11 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
         }
         Expire => world.expire(node),
         Doubt => world.set_own_vote(node, random.pick(&[OwnVote::Counts, OwnVote::OnlyKeeps])),
+        Proposal if random.percent(40) => world.propose(node, Tiebreaker::NoRouter),
         Proposal => {
-            let proposal = match random.below(3) {
-                0 => router(random.pick(&[100, 250, 600])),
-                _ => TieBreaker::Node(name(way)),
-            };
-            world.propose(node, address, Some(proposal));
-            world.propose(1 - node, address, None);
+            let mut router = router(random.pick(&[100, 250, 600]));
+            router.entry.lock = random.pick(&[LOCK, crate::address(0xfffc)]);
+            world.propose(node, Tiebreaker::Router(router));
         }
         Lease => world.set_timing(node, timing(random.pick(&[100, 250, 600]), true)),
     }
@@ -131,10 +130,10 @@ fn check_liveness(world: &mut World, addresses: &[IpAddr]) {
         world.set_own_vote(node, OwnVote::Counts);
         for &address in addresses {
             world.set_offer(node, address, Some(FIT));
-            world.propose(node, address, (node == 0).then(|| router(250)));
         }
         world.start(node);
     }
+    world.propose(0, Tiebreaker::Router(router(250)));
     world.advance(8 * SECOND);
     let lost = world.random.index(2);
     world.cut_power(lost);

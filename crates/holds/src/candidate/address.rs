@@ -11,7 +11,7 @@ use std::net::IpAddr;
 #[derive(Clone, Copy)]
 pub(super) struct Quorum<'a> {
     pub members: &'a Members,
-    /// This node, if it has the tie-breaker. Its own grant is then enough.
+    /// This node, if it has the tiebreaker. Its own grant is then enough.
     pub tie_broken_by: Option<&'a NodeId>,
 }
 
@@ -61,6 +61,10 @@ impl Address {
         self.offer?.anchor
     }
 
+    pub fn needs_partner(&self) -> bool {
+        self.offer.is_some_and(|offer| offer.needs_partner)
+    }
+
     pub fn fitness(&self) -> Fitness {
         self.offer.unwrap_or_default().fitness
     }
@@ -88,8 +92,6 @@ impl Address {
             Urgency::Calm => false,
             // This address holds back the deadline of the others.
             Urgency::Near => outlook.has_majority && !is_granted,
-            // Each address has its own read, so it gets time for that.
-            Urgency::Critical => (outlook.has_majority || !outlook.ties.is_empty()) && !is_granted,
             Urgency::Expired => true,
         };
         let reason = match self.state {

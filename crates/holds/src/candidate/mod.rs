@@ -3,24 +3,23 @@
 mod address;
 mod fence;
 mod link;
-mod router;
+mod lock;
 mod sweep;
 mod ties;
 
 use crate::{
-    Ack, CandidateMessage, Deadline, Grant, Heartbeat, HoldEvent, HoldInput, Instant, Members,
-    NodeId, Offer, Reason, Recall, Router, RunId, Terms, Timing, VoterMessage,
+    Ack, CandidateMessage, Deadline, Epoch, Grant, Heartbeat, HoldEvent, HoldInput, Instant,
+    Members, NodeId, Offer, Reason, Recall, Router, RunId, Timing, VoterMessage,
 };
 use address::{Address, AddressState, Granted, Quorum};
-use fence::{Cohort, Fence};
+use fence::Fence;
 use link::{Link, LinkState};
-use router::WriteBudget;
-pub use router::{Echo, EchoKind, RouterFrame};
+use lock::Lock;
+pub use lock::{Echo, Rank, RouterFrame};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 use sweep::Sweep;
-use ties::Tie;
 
 /// While heartbeats aren't answered, this many are sent in the time of one.
 const REPEATS_PER_HEARTBEAT: u32 = 8;
@@ -41,14 +40,16 @@ pub enum CandidateInput {
     Members(Members),
     OwnVote(OwnVote),
     Timing(Timing),
-    /// The terms that are in force for an address.
-    Terms(IpAddr, Option<Terms>),
-    /// Until then this node has the tie-breaker of all addresses, which is a lease from outside. Both
-    /// nodes of a pair must use the same one, and no [`Terms`]. The other node must not get it before
-    /// [`Timing::removal_time`] has passed, too.
+    /// The epoch that is in force in a pair.
+    Epoch(Option<Epoch>),
+    /// Until then this node has a Kubernetes Lease that is the tiebreaker. Both nodes of a pair must use
+    /// the same one, and no [`Epoch`]. The partner must not get it before [`Timing::removal_time`] has
+    /// passed, too.
     Lease(Instant),
-    /// The router's reply to a ping about the first address. The last one is its asker's own.
-    Echo(IpAddr, Echo, IpAddr),
+    /// A reply of the router.
+    Echo(Echo),
+    /// This node is about to write the lock, for a test of the router.
+    TestWrite,
     Timeout,
 }
 
@@ -63,10 +64,7 @@ pub enum CandidateOutput {
         is_repeat: bool,
     },
     Hold(HoldEvent),
-    /// It has to leave before the address is announced.
-    ToRouter(IpAddr, Router, RouterFrame),
-    /// The address has come from the other node, and after a write the router names this one.
-    RouterFollows(IpAddr, Router),
+    ToRouter(Router, RouterFrame),
 }
 
 /// Whether the vote of the candidate's own node counts.
@@ -98,12 +96,14 @@ pub struct Candidate {
     addresses: BTreeMap<IpAddr, Address>,
     /// The other addresses of each anchor's group.
     groups: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
-    ties: BTreeMap<IpAddr, Tie>,
+    /// The greatest [`Members::recoveries`] that a voter has reported.
+    recoveries: u64,
+    epoch: Option<Epoch>,
+    lock: Option<Lock>,
     /// The last [`CandidateInput::Lease`].
     lease_until: Instant,
-    write_budget: WriteBudget,
-    /// When the next frame for a router is due.
-    next_frame: Instant,
+    /// The addresses that this node doesn't hold, and that only its own voter grants.
+    wanted: BTreeSet<IpAddr>,
     fence: Fence,
     outlook: Outlook,
     last_heartbeat: Instant,
@@ -120,11 +120,8 @@ pub struct Candidate {
 struct Outlook {
     /// The voters whose grants last for at least one more heartbeat.
     fresh: BTreeSet<NodeId>,
-    /// The addresses whose tie-breaker this node has for at least one more read.
-    ties: Vec<IpAddr>,
-    /// The lease that breaks all ties lasts for at least one more heartbeat.
-    has_lease: bool,
-    disputed: Vec<IpAddr>,
+    /// The tiebreaker lasts for at least one more heartbeat.
+    has_tie: bool,
     has_majority: bool,
     urgency: Urgency,
 }
@@ -136,8 +133,6 @@ enum Urgency {
     Calm,
     /// Less than one heartbeat is left, or the kernel fence has come or gone since it was set.
     Near,
-    /// Less than a quarter of one is left, and there are tie-breakers.
-    Critical,
     Expired,
 }
 
@@ -165,10 +160,11 @@ impl Candidate {
             links: BTreeMap::new(),
             addresses: BTreeMap::new(),
             groups: BTreeMap::new(),
-            ties: BTreeMap::new(),
+            recoveries: 0,
+            epoch: None,
+            lock: None,
             lease_until: Instant::default(),
-            write_budget: WriteBudget::default(),
-            next_frame: Instant::NEVER,
+            wanted: BTreeSet::new(),
             fence: Fence::default(),
             outlook: Outlook::default(),
             last_heartbeat: Instant::default(),
@@ -181,7 +177,7 @@ impl Candidate {
     }
 
     pub fn handle(&mut self, input: CandidateInput, now: Instant) {
-        let could_acquire = (self.can_acquire(), self.could_break_a_tie());
+        let could_acquire = (self.can_acquire(), self.could_take_alone());
         self.record_input(input, now);
         self.update_outlook(now);
         self.changed.extend(self.sweep.take_some(&self.addresses));
@@ -189,9 +185,9 @@ impl Candidate {
             self.review_address(address, now);
         }
         self.greet_voters();
-        self.next_frame = self.use_routers(now);
+        self.use_lock(now);
         self.extend_deadline();
-        if (self.can_acquire(), self.could_break_a_tie()) != could_acquire {
+        if (self.can_acquire(), self.could_take_alone()) != could_acquire {
             self.pace = Pace::AtOnce;
         }
         if now >= self.next_heartbeat() {
@@ -210,16 +206,14 @@ impl Candidate {
         let interval = self.heartbeat_interval();
         let fence = self.fence.deadline().and_then(|deadline| match self.outlook.urgency {
             Urgency::Calm => Some(deadline.until - interval),
-            Urgency::Near if !self.ties.is_empty() => Some(deadline.until - interval / 4),
-            Urgency::Near | Urgency::Critical => Some(deadline.until),
+            Urgency::Near => Some(deadline.until),
             Urgency::Expired => None,
         });
         let voters = self.outlook.fresh.iter().map(|voter| self.grant_limit(voter) - interval);
         let timer = self.timers.first().map(|(at, _)| *at);
-        let ties = self.outlook.ties.iter().map(|id| self.tie_freshness(*id));
-        let next = self.next_heartbeat().min(self.next_frame);
-        let lease = self.outlook.has_lease.then(|| self.lease_until - interval);
-        voters.chain(ties).chain(lease).chain(fence).chain(timer).fold(next, Instant::min)
+        let tie = self.outlook.has_tie.then(|| self.tie_limit() - interval);
+        let others = [fence, timer, tie, self.next_frame()].into_iter().flatten();
+        voters.chain(others).fold(self.next_heartbeat(), Instant::min)
     }
 
     /// Returns true if this node reaches a majority of the voters, and could use their grants now.
@@ -255,9 +249,13 @@ impl Candidate {
             CandidateInput::Members(members) => self.count_by(members, self.own_vote),
             CandidateInput::OwnVote(own_vote) => self.count_by(self.members.clone(), own_vote),
             CandidateInput::Timing(timing) => (self.timing, self.pace) = (timing, Pace::AtOnce),
-            CandidateInput::Terms(id, terms) => self.record_terms(id, terms),
+            CandidateInput::Epoch(epoch) => self.record_epoch(epoch, now),
             CandidateInput::Lease(until) => self.lease_until = until,
-            CandidateInput::Echo(id, echo, from) => self.record_echo(id, echo, from, now),
+            CandidateInput::Echo(echo) => {
+                self.lock.iter_mut().for_each(|lock| lock.handle_echo(echo, now));
+                self.changed.extend(&self.wanted);
+            }
+            CandidateInput::TestWrite => self.lock.iter_mut().for_each(Lock::reset),
             CandidateInput::Timeout => {
                 while self.timers.first().is_some_and(|(at, _)| *at <= now) {
                     self.changed.extend(self.timers.pop_first().map(|(_, address)| address));
@@ -319,7 +317,8 @@ impl Candidate {
     fn record_message(&mut self, voter: NodeId, message: VoterMessage, now: Instant) {
         let Some(link) = self.links.get_mut(&voter).filter(|link| link.has_bids()) else { return };
         match message {
-            VoterMessage::Welcome { session, grants, has_expired } => {
+            VoterMessage::Welcome { session, grants, has_expired, recoveries } => {
+                self.recoveries = self.recoveries.max(recoveries);
                 let was_open = link.session().is_some();
                 (link.state, link.was_welcomed) = (LinkState::Open(session), true);
                 if has_expired && now < link.valid_until {
@@ -381,11 +380,13 @@ impl Candidate {
         self.addresses.entry(id).or_default()
     }
 
-    /// Returns the time between heartbeats. A voter with a full disk may need more of them.
+    /// Returns the time between heartbeats. A voter with a full disk may need more of them, and
+    /// the lock may have a shorter lease.
     fn heartbeat_interval(&self) -> Duration {
         let Timing { heartbeat, removal_time, .. } = self.timing;
         let links = self.members.voter_sets.iter().flatten().filter_map(|it| self.links.get(it));
-        links.filter_map(|link| link.needed_interval(removal_time)).fold(heartbeat, Duration::min)
+        let needed = links.filter_map(|link| link.needed_interval(removal_time));
+        needed.chain(self.lock().map(|it| it.router.read_interval())).fold(heartbeat, Duration::min)
     }
 
     fn next_heartbeat(&self) -> Instant {
@@ -403,33 +404,26 @@ impl Candidate {
         valid_until.unwrap_or_default() - self.timing.removal_time
     }
 
-    /// Returns until when this node may hold the addresses of a cohort.
-    fn hold_limit(&self, Cohort { voters, tie }: &Cohort) -> Deadline {
+    /// Returns until when this node may hold an address that these voters grant.
+    fn hold_limit(&self, voters: &[NodeId]) -> Deadline {
         let limit = |voter: &NodeId| voters.contains(voter).then(|| self.grant_limit(voter));
-        let tie_limit = tie.map_or(self.lease_limit(), |id| self.tie_limit(id));
-        let with_tie = Some(tie_limit).min(limit(&self.node));
+        let with_tie = Some(self.tie_limit()).min(limit(&self.node));
         let until = self.keeping.quorum_value(limit).max(with_tie).unwrap_or_default();
         Deadline { until, is_fenced: self.timing.is_fenced }
     }
 
     fn update_outlook(&mut self, now: Instant) {
-        let interval = self.heartbeat_interval();
-        let soon = now + interval;
+        let soon = now + self.heartbeat_interval();
         let mut fresh = self.members.voters();
         fresh.retain(|voter| self.grant_limit(voter) > soon);
         let has_majority = self.keeping.has_majority(|voter| fresh.contains(voter));
         let urgency = match self.fence.deadline() {
             Some(deadline) if deadline.until <= now => Urgency::Expired,
-            Some(deadline) if deadline.until <= now + interval / 4 && !self.ties.is_empty() => {
-                Urgency::Critical
-            }
             Some(deadline) if deadline.until <= soon => Urgency::Near,
             Some(deadline) if deadline.is_fenced != self.timing.is_fenced => Urgency::Near,
             _ => Urgency::Calm,
         };
-        let (ties, disputed) = (self.fresh_ties(now), self.disputed_ties(now));
-        let has_lease = self.lease_limit() > soon;
-        let outlook = Outlook { fresh, ties, has_lease, disputed, has_majority, urgency };
+        let outlook = Outlook { fresh, has_tie: self.tie_limit() > soon, has_majority, urgency };
         if outlook != self.outlook {
             self.outlook = outlook;
             self.sweep.restart();
@@ -440,36 +434,31 @@ impl Candidate {
     fn review_address(&mut self, id: IpAddr, now: Instant) {
         let Some(mut address) = self.addresses.remove(&id) else { return };
         let was_held = address.is_held();
-        let voters = address.grants.keys().cloned().collect();
-        let cohort = Cohort { voters, tie: self.ties.contains_key(&id).then_some(id) };
-        let has_tie = self.outlook.has_lease || self.outlook.ties.contains(&id);
-        let tie_broken_by = has_tie.then_some(&self.node);
+        let cohort: Vec<NodeId> = address.grants.keys().cloned().collect();
+        let tie_broken_by = self.outlook.has_tie.then_some(&self.node);
         let keeping = Quorum { members: &self.keeping, tie_broken_by };
-        // A copy of this machine would have the tie-breaker, too.
-        let tie_broken_by = tie_broken_by.filter(|_| self.own_vote == OwnVote::Counts);
+        let tie_broken_by = self.may_take_alone(&address, now).then_some(&self.node);
         let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
+        // Others have gone on without this node, and its quorum of returning nodes means nothing.
+        let is_left_behind = self.recoveries > self.members.recoveries();
         if let Some(release) = address.find_release(keeping, &self.outlook) {
             address.start_release(release.reason);
             self.emit(HoldEvent::Release(id, release));
-        } else if address.should_acquire(acquiring, &self.outlook)
-            && !self.outlook.disputed.contains(&id)
-        {
+        } else if address.should_acquire(acquiring, &self.outlook) && !is_left_behind {
             address.state = AddressState::Acquired;
             let deadline = self.fence.tighten_to(self.hold_limit(&cohort));
             self.emit_deadline(deadline);
-            let previous = address.previous(&self.outlook, now);
-            if previous.as_ref().is_some_and(|it| it.node != self.node) {
-                self.prove_router(id, now);
-            }
-            self.emit(HoldEvent::Acquire(id, previous));
+            self.emit(HoldEvent::Acquire(id, address.previous(&self.outlook, now)));
         }
         if was_held != address.is_held() {
             self.changed.extend(self.groups.get(&id).into_iter().flatten());
         }
         address.update_readiness(&self.outlook, now);
         self.send_bid(id, &mut address, now);
+        self.wanted.remove(&id);
         if address.state == AddressState::Idle {
             self.return_grants(id, &mut address);
+            self.wanted.extend(address.grants.keys().eq([&self.node]).then_some(id));
         }
         self.fence.track_address(id, (address.state != AddressState::Idle).then_some(cohort));
         if let Some(at) = address.timer {
@@ -532,8 +521,8 @@ impl Candidate {
     /// Only open links get heartbeats. Otherwise, a grant that can't be returned would never end.
     fn send_heartbeats(&mut self, now: Instant) {
         let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
-        // With a tie-breaker, this node's own grant is enough.
-        let own_is_enough = self.outlook.urgency != Urgency::Expired && self.could_break_a_tie();
+        // With a tiebreaker, this node's own grant is enough.
+        let own_is_enough = self.outlook.urgency != Urgency::Expired && self.could_take_alone();
         let is_asked = |node: &NodeId| self.members.has_vote(node);
         for (voter, link) in self.links.iter_mut().filter(|(node, _)| is_asked(node)) {
             let Some(session) = link.session() else { continue };

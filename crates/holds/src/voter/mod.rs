@@ -264,7 +264,8 @@ impl Voter {
         let session = session.id;
         let own = self.grants.iter().filter(|(_, granted)| granted.to == run);
         let grants = own.map(|(address, it)| (self.make_grant(*address, now), it.recall.clone()));
-        let welcome = VoterMessage::Welcome { session, grants: grants.collect(), has_expired };
+        let (grants, recoveries) = (grants.collect(), self.members.recoveries());
+        let welcome = VoterMessage::Welcome { session, grants, has_expired, recoveries };
         self.outputs.push_back(VoterOutput::Message(node, welcome));
         let sessions = self.sessions.values();
         self.holders.keep_only(|address| sessions.clone().any(|it| it.bids.contains_key(address)));

@@ -159,8 +159,14 @@ impl Forger {
             20..30 => {
                 let (fitness, anchor, probation) =
                     (self.fitness(), Some(self.address()), self.duration());
-                let offer =
-                    Offer { fitness, anchor, probation, preference: 1, handover: self.number() };
+                let offer = Offer {
+                    fitness,
+                    anchor,
+                    probation,
+                    preference: 1,
+                    handover: self.number(),
+                    ..FIT
+                };
                 return CandidateInput::Hold(HoldInput::Offer(address, Some(offer)));
             }
             30..60 => {
@@ -174,6 +180,7 @@ impl Forger {
                 let grants =
                     (0..self.random.below(4)).map(|_| (self.grant(), self.recall())).collect();
                 VoterMessage::Welcome {
+                    recoveries: 0,
                     session: self.session(),
                     grants,
                     has_expired: self.random.percent(50),
@@ -199,9 +206,10 @@ fn a_voter_survives_any_input() {
             assert!(voter.next_deadline().is_none_or(|at| at > forger.now), "spins: seed {seed}");
             while let Some(output) = voter.poll_output() {
                 match output {
-                    VoterOutput::Message(_, VoterMessage::Welcome { session, .. }) => {
-                        forger.session = session
-                    }
+                    VoterOutput::Message(
+                        _,
+                        VoterMessage::Welcome { recoveries: 0, session, .. },
+                    ) => forger.session = session,
                     VoterOutput::Message(_, VoterMessage::Grant(_)) => grants += 1,
                     VoterOutput::Ack(_, ack) => assert!(ack.lease <= MAX_LEASE),
                     _ => {}
@@ -268,7 +276,7 @@ impl Target {
         self.voter.handle(input, self.now);
         while let Some(output) = self.voter.poll_output() {
             match output {
-                VoterOutput::Message(_, VoterMessage::Welcome { session, .. }) => {
+                VoterOutput::Message(_, VoterMessage::Welcome { recoveries: 0, session, .. }) => {
                     self.session = session
                 }
                 VoterOutput::Message(_, VoterMessage::Grant(_)) => self.grants += 1,

@@ -1,19 +1,43 @@
-//! Two machines and their tie-breaker.
+//! Two machines and their tiebreaker.
 
-use kube_vip_holds::{OwnVote, TieBreaker};
-use kube_vip_holds_simulator::pair::{calm_pair, router, run_pair};
+use kube_vip_holds::{EntryId, Fitness, Members, Offer, OwnVote, RouterProblem, Tiebreaker};
+use kube_vip_holds_simulator::pair::{LOCK, calm_pair, router, run_pair};
 use kube_vip_holds_simulator::{
     CUT, FIRST, FIT, MS, Random, SECOND, World, address, members, name, timing,
 };
 use std::time::Duration;
 
-/// Returns a pair with a router, its holder and its spare.
+/// Returns a pair with a router, its holder and its standby.
 fn pair(seed: u64) -> (World, usize, usize) {
-    let mut world = calm_pair(seed, 1, router(250));
+    let mut world = calm_pair(seed, 1, Tiebreaker::Router(router(250)));
     world.run_for(seed * 7 * MS);
     let holder = world.holder(FIRST).expect("a calm pair has a holder");
     (world.router.writes, world.router.pings) = (0, 0);
+    world.router.entries.clear();
     (world, holder, 1 - holder)
+}
+
+/// Returns a pair in which each node has the address with its own number.
+fn two_servers() -> World {
+    let mut world = calm_pair(1, 2, Tiebreaker::Router(router(250)));
+    for node in 0..2 {
+        world.set_offer(node, address(node as u32), Some(Offer { handover: 1, ..FIT }));
+    }
+    world.run_for(SECOND);
+    world.released.clear();
+    world
+}
+
+fn wait_for_entry(world: &mut World, node: usize) {
+    while world.router.entries.get(&LOCK) != Some(&node) {
+        world.run_for(MS);
+    }
+}
+
+/// Returns the list after these nodes have gone on without a quorum.
+fn recovered(voters: &[usize]) -> Members {
+    let version = EntryId { term: EntryId::TERMS_PER_RECOVERY, leader: name(voters[0]), index: 1 };
+    Members { version: Some(version), ..members(0, 0, &[voters]) }
 }
 
 #[test]
@@ -31,166 +55,215 @@ fn a_calm_pair_leaves_the_router_alone() {
 }
 
 #[test]
-fn the_spare_takes_over_within_two_leases_and_a_knock() {
+fn the_standby_takes_over_within_a_lease_and_one_and_a_half_heartbeats() {
     for seed in 0..10 {
-        let (mut world, holder, spare) = pair(seed);
+        let (mut world, holder, standby) = pair(seed);
         world.cut_power(holder);
-        world.run_for(560 * MS);
-        assert_eq!(world.holder(FIRST), Some(spare), "too slow");
+        world.run_for(330 * MS);
+        assert_eq!(world.holder(FIRST), Some(standby), "too slow");
         world.run_for(10 * SECOND);
         assert_eq!(world.released.len(), 0);
     }
 }
 
 #[test]
-fn the_loss_of_the_spare_costs_nothing_even_if_the_router_forgets() {
-    let (mut world, _, spare) = pair(0);
-    world.cut_power(spare);
+fn one_lost_reply_does_not_restart_the_wait() {
+    let (mut world, holder, standby) = pair(0);
+    world.cut_power(holder);
+    wait_for_entry(&mut world, standby);
+    world.run_for(90 * MS);
+    world.router.cables[standby].loss[1] = 100;
+    world.run_for(20 * MS);
+    world.router.cables[standby].repair();
+    world.run_for(145 * MS);
+    assert_eq!(world.holder(FIRST), Some(standby), "too slow");
+}
+
+#[test]
+fn the_survivor_keeps_its_own_address_even_if_the_router_forgets() {
+    let mut world = two_servers();
+    world.cut_power(0);
     for _ in 0..20 {
         world.run_for(530 * MS);
-        world.router.entries.insert(FIRST, spare);
+        world.router.entries.clear();
     }
-    world.start(spare);
-    world.run_for(5 * SECOND);
+    assert_eq!([0, 1].map(|it| world.holder(address(it))), [Some(1); 2], "the holder gave up");
+    // At first, its partner acknowledges heartbeats but grants nothing.
+    world.machines[0].saved_lease = Duration::from_secs(2);
+    world.set_offer(0, FIRST, Some(FIT));
+    world.start(0);
+    world.run_for(1900 * MS);
     assert!(world.released.is_empty(), "the holder gave up");
 }
 
 #[test]
-fn a_split_takes_no_client_from_the_holder() {
-    let (mut world, ..) = pair(0);
-    world.cut_between(0, 1);
+fn a_lock_with_a_shorter_lease_than_the_nodes_is_enough() {
+    let (mut world, holder, standby) = pair(0);
+    (0..2).for_each(|node| world.set_timing(node, timing(5000, true)));
+    world.run_for(10 * SECOND);
+    world.cut_power(holder);
     world.run_for(20 * SECOND);
-    assert!(world.released.is_empty() && world.router.writes <= 1, "the spare writes");
+    assert_eq!((world.holder(FIRST), world.released.len()), (Some(standby), 0));
 }
 
 #[test]
-fn a_spare_that_does_not_hear_the_router_does_not_write() {
-    let (mut world, _, spare) = pair(0);
+fn a_lasting_split_moves_nothing() {
+    for mut world in [pair(0).0, pair(3).0, two_servers()] {
+        world.cut_between(0, 1);
+        world.run_for(20 * SECOND);
+        assert!(world.released.is_empty(), "the holder gave up");
+    }
+}
+
+#[test]
+fn of_two_nodes_that_start_in_a_split_one_gets_the_address() {
+    let (mut world, ..) = pair(0);
+    (0..2).for_each(|node| world.cut_power(node));
     world.cut_between(0, 1);
-    world.router.cables[spare].loss[1] = 100;
-    world.run_for(20 * SECOND);
-    assert!(world.released.is_empty() && world.router.writes <= 1, "the spare writes");
+    (0..2).for_each(|node| world.start(node));
+    world.run_for(SECOND);
+    assert!(world.holder(FIRST).is_some(), "neither gives way");
+}
+
+#[test]
+fn a_group_leaves_a_node_that_has_lost_a_cable_and_its_partner() {
+    let mut world = two_servers();
+    world.cut_between(0, 1);
+    world.set_offer(0, address(1), Some(Offer { fitness: Fitness::Unable, ..FIT }));
+    world.run_for(SECOND);
+    assert_eq!([0, 1].map(|it| world.holder(address(it))), [Some(1); 2], "neither gives way");
+}
+
+#[test]
+fn a_deaf_holder_is_replaced() {
+    let (mut world, holder, standby) = pair(0);
+    world.paths[standby][holder] = CUT;
+    world.paths[holder][standby].stalls_streams = true;
+    world.router.cables[holder].loss[1] = 100;
+    world.run_for(1100 * MS);
+    assert_eq!(world.holder(FIRST), Some(standby), "too slow");
 }
 
 /// The holder's last read is answered just before a slow write arrives.
 #[test]
 fn a_late_write_does_not_shorten_the_wait() {
-    for seed in 0..20 {
-        let (mut world, holder, spare) = pair(seed);
+    for seed in 0..40 {
+        let (mut world, holder, standby) = pair(seed);
         world.cut_between(0, 1);
-        world.router.drops_objections = true;
-        world.router.cables[spare].delay[0] = 190 * MS;
-        while world.router.entries[&FIRST] != spare {
-            world.run_for(MS);
-        }
+        world.router.cables[standby].delay[0] = 90 * MS;
+        wait_for_entry(&mut world, standby);
         world.router.cables[holder].loss[0] = 100;
-        world.router.cables[spare].repair();
+        world.router.cables[standby].repair();
         world.run_for(3 * SECOND);
-        assert_eq!(world.holder(FIRST), Some(spare));
+        assert_eq!(world.holder(FIRST), Some(standby));
     }
 }
 
+/// Between two reads of the standby, the holder gets the entry and an answer.
 #[test]
-fn a_deaf_holder_is_replaced_before_its_connections_end() {
-    let (mut world, holder, spare) = pair(0);
-    world.paths[spare][holder] = CUT;
-    world.paths[holder][spare].stalls_streams = true;
-    world.router.cables[holder].loss[1] = 100;
-    world.run_for(900 * MS);
-    assert_eq!(world.holder(FIRST), Some(spare), "too slow");
+fn a_write_for_a_test_restarts_the_wait() {
+    for seed in 0..10 {
+        let (mut world, holder, standby) = pair(seed);
+        world.cut_between(0, 1);
+        for _ in 0..1000 {
+            world.run_for(MS);
+            if world.router.entries.get(&LOCK) == Some(&holder) {
+                world.write_for_test(standby, &router(250));
+            }
+        }
+    }
 }
 
 #[test]
 fn one_machine_starts_alone_after_a_power_cut() {
-    let (mut world, _, spare) = pair(0);
+    let (mut world, _, standby) = pair(0);
     (0..2).for_each(|node| world.cut_power(node));
-    world.router.entries.clear();
-    world.start(spare);
-    world.run_for(2 * SECOND);
-    assert_eq!(world.holder(FIRST), Some(spare));
+    world.start(standby);
+    world.run_for(SECOND);
+    assert_eq!(world.holder(FIRST), Some(standby));
 }
 
 #[test]
-fn eight_addresses_need_fewer_than_ten_writes_a_second() {
-    let mut world = calm_pair(1, 8, router(250));
-    world.cut_between(0, 1);
-    world.router.drops_objections = true;
-    world.router.cables.iter_mut().for_each(|cable| cable.loss[1] = 30);
-    let (writes, holds) = (world.router.writes, world.tally.acquired);
-    world.run_for(20 * SECOND);
-    let announcements = world.tally.acquired - holds;
-    assert!(world.router.writes - writes - announcements < 2 * 20 * 10, "too many writes");
-}
-
-#[test]
-fn an_address_without_the_tie_breaker_does_not_take_the_others_with_it() {
-    let mut world = calm_pair(1, 2, TieBreaker::Node(name(0)));
-    world.propose(0, address(1), Some(TieBreaker::Node(name(1))));
-    world.set_offer(1, FIRST, None);
-    world.set_offer(1, address(1), None);
-    world.run_for(4 * SECOND);
-    world.released.clear();
-    world.cut_power(1);
-    world.run_for(2 * SECOND);
-    let released = Vec::from_iter(world.released.iter().map(|it| it.address));
-    assert_eq!(released, [address(1)], "both were lost");
-}
-
-#[test]
-fn only_the_node_with_the_third_vote_goes_on_alone() {
-    for lost in 0..2 {
-        let mut world = calm_pair(1, 1, TieBreaker::Node(name(0)));
-        world.cut_power(lost);
+fn without_a_router_the_holder_keeps_the_address_and_nobody_takes_it() {
+    for is_holder_lost in [false, true] {
+        let mut world = calm_pair(1, 1, Tiebreaker::NoRouter);
+        let holder = world.holder(FIRST).expect("a calm pair has a holder");
+        world.cut_power(if is_holder_lost { holder } else { 1 - holder });
         world.run_for(2 * SECOND);
-        assert_eq!(world.holder(FIRST), (lost == 1).then_some(0));
+        assert_eq!(world.holder(FIRST), (!is_holder_lost).then_some(holder));
     }
 }
 
 #[test]
-fn the_router_has_no_vote_under_another_list_or_without_a_fence_or_beside_a_copy() {
+fn the_router_has_no_vote_under_another_list_or_for_a_unit_or_beside_a_copy() {
     let changes: [fn(&mut World, usize); 3] = [
         |world, node| world.set_members(node, members(1, 2, &[&[0, 1]])),
-        |world, node| world.set_timing(node, timing(250, false)),
+        |world, node| world.set_offer(node, FIRST, Some(Offer { needs_partner: true, ..FIT })),
         |world, node| world.set_own_vote(node, OwnVote::OnlyKeeps),
     ];
     for change in changes {
-        let (mut world, holder, spare) = pair(0);
+        let (mut world, holder, standby) = pair(0);
         world.cut_power(holder);
-        change(&mut world, spare);
+        change(&mut world, standby);
         world.run_for(5 * SECOND);
         assert_eq!(world.holder(FIRST), None, "the router has voted");
     }
 }
 
 #[test]
-fn a_node_that_goes_on_alone_keeps_its_old_partner_from_the_router() {
-    let (mut world, holder, spare) = pair(0);
-    world.cut_power(spare);
-    world.propose(0, FIRST, None);
-    world.set_members(holder, members(1, 0, &[&[holder]]));
-    world.run_for(2 * SECOND);
+fn a_router_that_answers_whoever_asks_loses_its_vote() {
+    let (mut world, ..) = pair(0);
+    assert_eq!(world.test_router(&router(250)), Ok(()));
+    world.router.is_mirror = true;
+    let result = world.test_router(&router(250));
+    world.run_for(SECOND);
     world.cut_between(0, 1);
-    world.router.drops_objections = true;
+    world.run_for(2 * SECOND);
+    assert!(matches!(result, Err(RouterProblem::Misdirects(_))) && world.released.is_empty());
+}
 
-    world.start(spare);
-    world.run_for(20 * SECOND);
-    assert_eq!(world.holder(FIRST), Some(holder));
-    // It restarts, and its partner is faster.
-    world.router.drops_objections = false;
+#[test]
+fn a_silent_router_keeps_its_vote() {
+    let (mut world, holder, standby) = pair(0);
+    world.router.cables.iter_mut().for_each(|cable| cable.loss = [100; 2]);
+    assert!(matches!(world.test_router(&router(250)), Err(RouterProblem::Silent(_))));
+    world.run_for(SECOND);
     world.cut_power(holder);
+    world.run_for(SECOND);
+    world.router.cables[standby].repair();
     world.run_for(2 * SECOND);
-    world.start(holder);
+    assert_eq!(world.holder(FIRST), Some(standby), "the router has lost its vote");
+}
+
+#[test]
+fn a_former_partner_stays_out_once_it_has_had_contact() {
+    let (mut world, holder, former) = pair(0);
+    world.cut_power(former);
+    world.set_members(holder, recovered(&[holder]));
+    world.run_for(SECOND);
+    world.start(former);
+    world.run_for(200 * MS);
+    world.cut_power(former);
+    world.cut_between(0, 1);
+    world.start(former);
     world.run_for(20 * SECOND);
-    assert_eq!(world.holder(FIRST), Some(spare));
-    // It needs no router.
-    world.cut_power(spare);
-    world.router.cables[holder].loss = [100; 2];
-    world.run_for(2 * SECOND);
     assert_eq!(world.holder(FIRST), Some(holder));
 }
 
-/// Returns a calm pair without terms.
-fn pair_without_terms(seed: u64) -> World {
+#[test]
+fn two_of_three_that_return_together_are_no_quorum() {
+    let mut world = World::new(0, 3, 3);
+    (0..3).for_each(|node| world.set_offer(node, FIRST, Some(FIT)));
+    world.set_members(0, recovered(&[0]));
+    world.start(0);
+    world.run_for(SECOND);
+    (1..3).for_each(|node| world.start(node));
+    world.run_for(5 * SECOND);
+    assert_eq!(world.holder(FIRST), Some(0));
+}
+
+/// Returns a calm pair without an epoch.
+fn pair_without_epoch(seed: u64) -> World {
     let mut world = World::new(seed, 2, 2);
     for node in 0..2 {
         world.set_offer(node, FIRST, Some(FIT));
@@ -213,7 +286,7 @@ fn lend_lease(world: &mut World, node: usize, renewals: u64) {
 fn a_lease_from_outside_is_one_vote_whatever_fails() {
     let mut acquired = 0;
     for seed in 0..40 {
-        let (mut world, mut random) = (pair_without_terms(seed), Random::new(seed));
+        let (mut world, mut random) = (pair_without_epoch(seed), Random::new(seed));
         for _ in 0..40 {
             let node = random.index(2);
             match random.below(8) {
@@ -233,7 +306,7 @@ fn a_lease_from_outside_is_one_vote_whatever_fails() {
 #[test]
 fn a_lease_from_outside_only_helps_a_pair() {
     for (nodes, is_held) in [(2, true), (3, false)] {
-        let mut world = pair_without_terms(0);
+        let mut world = pair_without_epoch(0);
         let holder = world.holder(FIRST).expect("a calm pair has a holder");
         world.set_members(1 - holder, members(1, nodes, &[&[0, 1]]));
         world.cut_power(holder);

@@ -228,8 +228,8 @@ impl Keeper {
             ToKeeper::Address(address, order) => (address, order),
             ToKeeper::Reload => return self.start_reload(true),
             ToKeeper::ReloadLists => return self.start_reload(false),
-            ToKeeper::Router(address, router, frame) => {
-                return self.send_to_router(address, router, frame);
+            ToKeeper::Router(index, entry, frame) => {
+                return self.send_to_router(index, entry, frame);
             }
             ToKeeper::DelayStop(delay) => return self.lifecycle.delay_exit(delay),
             ToKeeper::Ping => return self.lifecycle.queue_report(FromKeeper::Pong),

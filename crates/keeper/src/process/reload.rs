@@ -2,7 +2,7 @@
 
 use super::{AddressRow, Keeper};
 use crate::MAX_KEEPER_ADDRESSES;
-use crate::config::{InterfaceAddress, KeeperConfig, Reader};
+use crate::config::{InterfaceAddress, KeeperConfig, Peers, Reader};
 use crate::decisions::{AddressKeeper, AddressKeeperConfig, KeeperInput};
 use crate::messages::{FromKeeper, KeeperReloadError, KeeperReport};
 use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRule, is_kernel_at_least};
@@ -57,7 +57,7 @@ impl Keeper {
         (self.config.addresses, self.config.max_hold) = (config.addresses, config.max_hold);
         self.rows.iter_mut().for_each(|row| row.decisions.set_max_hold(config.max_hold));
         if let Some((peers, new)) = self.config.peers.as_mut().zip(config.peers) {
-            (peers.addresses, peers.max_hold) = (new.addresses, new.max_hold);
+            *peers = Peers { own_address: peers.own_address, ..new };
         }
         let max_holds = self.config.max_holds();
         self.deadlines.update(|deadlines| deadlines.set_max_holds(max_holds));

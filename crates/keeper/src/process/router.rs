@@ -1,18 +1,15 @@
-//! Passes frames between the daemon and a router that has the third vote of a pair.
-//!
-//! The loop sends them itself, because they must leave in order with its announcements.
+//! Passes frames between the daemon and the router of a pair.
 
 use super::Keeper;
-use crate::frames::{self, MAX_FRAME_LEN, RouterReply};
+use crate::frames::{self, MAX_FRAME_LEN};
 use crate::messages::{FromKeeper, send_message};
-use kube_vip_holds::{Router, RouterFrame};
+use kube_vip_holds::{RouterEntry, RouterFrame};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::packet::FrameListener;
-use std::net::IpAddr;
 use std::time::Duration;
 
-/// Any machine can send replies, so at most this many are read in each interval. Eight addresses
-/// with the fastest preset get 70.
+/// Any machine can send replies, so at most this many are read in each interval. With the
+/// shortest lease, the router sends 40.
 const MAX_REPLIES: usize = 256;
 const REPLY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,17 +28,21 @@ impl RouterReplies {
 }
 
 impl Keeper {
-    /// A frame that can't be sent is like one that gets lost.
-    pub(super) fn send_to_router(&mut self, address: IpAddr, router: Router, frame: RouterFrame) {
-        let Some(row) = self.find_row(address).map(|row| &self.rows[row]) else { return };
-        let listener = &mut self.router_replies.listeners[usize::from(address.is_ipv6())];
-        if listener.is_none() {
-            *listener = frames::listen_for_router(address).ok();
+    /// A frame that can't be sent is like one that gets lost. A write for any other address than the
+    /// lock's would let the daemon steal that host's traffic.
+    pub(super) fn send_to_router(&mut self, index: u32, entry: RouterEntry, frame: RouterFrame) {
+        let configured = self.config.peers.as_ref().and_then(|peers| peers.lock_address);
+        if !frames::is_link_local_lock(entry.lock) && configured != Some(entry.lock) {
+            return;
         }
-        if let (Some(sockets), Some(mac), Some(own)) = (&self.frames, row.mac, row.situation.own)
-            && let Some(frame) = frames::build_for_router(frame, mac, [address, own.addr()], router)
-        {
-            let _ = sockets.sender.send(row.ownership.interface_index, frame.as_bytes());
+        let listener = &mut self.router_replies.listeners[usize::from(entry.lock.is_ipv6())];
+        if listener.is_none() {
+            *listener = frames::listen_for_router(entry.lock).ok();
+        }
+        let mac = self.host.known.links.get(&index).and_then(|link| link.mac);
+        let frame = mac.and_then(|mac| frames::build_for_router(frame, mac, entry));
+        if let Some((sockets, frame)) = self.frames.as_ref().zip(frame) {
+            let _ = sockets.sender.send(index, frame.as_bytes());
         }
     }
 
@@ -58,13 +59,9 @@ impl Keeper {
                 && let Ok((len, index)) = listener.receive(&mut buffer)
             {
                 count += 1;
-                let is_for_row = |reply: &RouterReply| {
-                    let row = self.find_row(reply.address).map(|row| &self.rows[row]);
-                    row.is_some_and(|row| {
-                        row.ownership.interface_index == index && row.mac == Some(reply.to)
-                    })
-                };
-                let reply = frames::parse_router_reply(&buffer[..len]).filter(is_for_row);
+                let mac = self.host.known.links.get(&index).and_then(|link| link.mac);
+                let reply =
+                    frames::parse_router_reply(&buffer[..len]).filter(|it| mac == Some(it.to));
                 if let Some((reply, daemon)) = reply.zip(self.daemon.socket.as_ref()) {
                     let _ = send_message(daemon, &FromKeeper::Router(reply));
                 }

@@ -579,6 +579,7 @@ fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone()
         let peers = [0, 1].map(|_| UdpSocket::bind("10.9.0.1:0").expect("a port"));
         let config = Peers {
             max_hold: HOLD,
+            lock_address: None,
             own_address: "10.9.0.1".parse().expect("an address"),
             addresses: peers.iter().map(|p| p.local_addr().expect("bound")).collect(),
         };

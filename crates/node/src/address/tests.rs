@@ -13,6 +13,7 @@ const PLAIN: AddressSettings = AddressSettings {
     is_service: false,
     anchor: None,
     preference: 0,
+    needs_partner: false,
 };
 
 fn at(ms: u64) -> Instant {

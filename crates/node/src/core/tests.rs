@@ -29,6 +29,7 @@ fn plain(last: u8) -> AddressSettings {
         is_service: false,
         anchor: None,
         preference: 0,
+        needs_partner: false,
     }
 }
 
@@ -131,7 +132,7 @@ impl Scene {
                 let event = PeerEvent::Message(message, route);
                 self.tell(to.as_str().parse().unwrap(), Input::Peer(id(node), event));
             }
-            Output::ToRouter(..) | Output::RouterFollows(..) => {}
+            Output::ToRouter(..) => {}
             Output::Save(_) => _ = self.tell(node, Input::Saved(true)),
             Output::Address(address, Action::Keeper(order)) => self.obey(node, address, order),
             Output::Address(address, Action::Serve(false)) => {

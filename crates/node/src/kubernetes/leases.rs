@@ -7,7 +7,7 @@ use crate::core::Input;
 use crate::error::{HandoverError, NodeError};
 use crate::fitness::Obstacle;
 use kube_vip_config::{Config, HolderChoice};
-use kube_vip_holds::{HoldInput, Instant, NodeId, RunId};
+use kube_vip_holds::{CandidateInput, HoldInput, Instant, NodeId, RunId};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
 use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
@@ -111,7 +111,7 @@ impl Leases {
             let is_unused = is_stopping && node.core().is_idle();
             let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_ADDRESS_LIFETIME;
             let (mut next, until) = lease.want(is_wanted);
-            node.handle(Input::TieLease(until.min(needed_until)));
+            node.handle(Input::Tiebreaker(CandidateInput::Lease(until.min(needed_until))));
             let is_mine = lease.holds.borrow().is_mine();
             if std::mem::replace(&mut was_mine, is_mine) != is_mine {
                 node.notify_change();

@@ -144,7 +144,6 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
             unit: None,
             spread: spread_ports(&service.spread),
             redirect: Vec::new(),
-            router: Default::default(),
         })
         .collect()
 }

@@ -1,267 +1,215 @@
-//! Tests whether a router may vote. That changes nothing for clients.
+//! Tests whether a router may vote. No client notices that.
 //!
-//! The node without the address sends a read. The reply must arrive at the holder, and not at the
-//! sender. At first it sends as many as a node that is alone would, because routers limit pings.
+//! One node writes the lock, and the other one reads it as often as a node that is alone would. The
+//! replies must reach only the writer. Then they change roles.
 
-use super::{addresses, ask, is_held, partner};
-use crate::Node;
-use kube_vip_cluster::consensus::{
-    ConsensusRequest, ConsensusResponse, Objection, ReplyCount, RouterReads, RouterTest,
+use super::{ask, is_steady, partner, router_settings};
+use crate::core::Input;
+use crate::{Node, settings};
+use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, RouterCounts, TestStep};
+use kube_vip_holds::{
+    CandidateInput, Echo, NodeId, Router, RouterFrame, RouterProblem, Trial, fingerprint,
 };
-use kube_vip_common::text::to_printable;
-use kube_vip_config::{RouterChoice, VipConfig};
-use kube_vip_holds::{Echo, EchoKind, NodeId, Router, RouterFrame};
-use kube_vip_keeper::ToKeeper;
-use kube_vip_keeper::frames::RouterReply;
-use kube_vip_keeper_client::{RouterProblem, find_router};
+use kube_vip_keeper::frames::link_local_lock;
+use kube_vip_keeper_client::{list_default_routers, locate_router};
 use kube_vip_sys::runtime::{self, now};
+use log::info;
 use smol::future::FutureExt;
-use std::cell::RefCell;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Each address costs a router five pings per lease while a node is alone.
-const MAX_ADDRESSES: usize = 8;
-const TEST_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of unanswered questions in a row after which a router counts as silent.
-const ATTEMPTS: usize = 4;
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Number of failed trials in a row after which a router counts as slow. One also fails if a node or
-/// its cable has trouble meanwhile, and then the router's vote may be needed soon.
-const TRIALS: usize = 2;
-/// Number of pings that a node sends from its own address during a test.
-const OWN_PINGS: u32 = 3;
-/// How long the last reply may take.
-const REPLY_TIME: Duration = Duration::from_millis(300);
-const MAX_TEST_TIME: Duration = Duration::from_secs(20);
+const TEST_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a frame may take.
+const FRAME_TIME: Duration = Duration::from_millis(100);
+/// No step takes longer.
+const STEP_TIME: Duration = Duration::from_secs(5);
 
-/// Why the router doesn't vote for an address.
-#[derive(Debug, thiserror::Error)]
-enum Refusal {
-    #[error("the configuration has `router: false`")]
-    Off,
-    #[error(
-        "it has `runs`, and anybody could forge a router's answers. `router: true` accepts that"
-    )]
-    Unit,
-    #[error("a router votes for at most {MAX_ADDRESSES} addresses")]
-    TooMany,
-    #[error("{0} is a witness, or has no kernel fence")]
-    NoFence(NodeId),
-    #[error(transparent)]
-    Router(#[from] RouterProblem),
-}
+/// `None`: a node was disturbed, so nothing is known about the router.
+type Outcome<T> = Result<T, Option<RouterProblem>>;
 
-/// The tests that run, and how many of their replies have arrived here.
-#[derive(Default)]
-pub struct ReplyCounts(RefCell<Vec<(RouterReads, ReplyCount)>>);
-
-impl ReplyCounts {
-    pub fn count(&self, reply: &RouterReply) {
-        for (reads, count) in &mut *self.0.borrow_mut() {
-            if (reply.echo.asker, reply.from) == (reads.number, reads.router.mac) {
-                count.reads += u32::from(reply.echo.kind == EchoKind::Test);
-                count.pings += u32::from(reply.echo.kind == EchoKind::Ping);
-            }
-        }
-    }
-
-    fn begin(&self, reads: RouterReads) {
-        self.0.borrow_mut().push((reads, ReplyCount::default()));
-    }
-
-    fn end(&self, reads: RouterReads) -> ReplyCount {
-        let mut all = self.0.borrow_mut();
-        all.iter()
-            .position(|(it, _)| *it == reads)
-            .map(|at| all.swap_remove(at).1)
-            .unwrap_or_default()
-    }
-}
-
-/// Tests the routers of the addresses that this node has.
+/// Tests the router regularly, after each new connection, and after a change of its settings.
 pub async fn keep_testing(node: Rc<Node>) {
-    // The routers that are fast enough, each for this number of addresses.
-    let (mut measured, mut config) = (Vec::new(), node.config());
-    let mut configured_at = now();
+    let situation = || {
+        let partner = partner(&node).filter(|partner| node.me < *partner && is_steady(&node))?;
+        let theirs = node.pair.theirs.borrow().as_ref()?.settings;
+        Some((partner, theirs, router_settings(&node), node.config().lease))
+    };
     loop {
-        let partner = node.wait_for(|| partner(&node)).await;
-        let changed = node.next_change();
-        if !Rc::ptr_eq(&config, &node.config()) {
-            (config, configured_at) = (node.config(), now());
+        let before = node.wait_for(situation).await;
+        let mut result = match before {
+            (_, _, own, _) if own.is_off => Err(Some(RouterProblem::Off)),
+            (_, theirs, own, _) if theirs != own => Err(Some(RouterProblem::OtherSettings)),
+            _ => test_routers(&node, &before.0).await,
+        };
+        // One disturbance of the network is no reason to alarm anybody.
+        if let Err(Some(
+            RouterProblem::Silent(_)
+            | RouterProblem::NoIpv6(_)
+            | RouterProblem::Slow(..)
+            | RouterProblem::Misdirects(_),
+        )) = result
+        {
+            result = test_routers(&node, &before.0).await;
         }
-        let mut pause = TEST_INTERVAL;
-        for vip in addresses(&node) {
-            let last = node.pair.test(vip.address).filter(|(_, at)| *at >= configured_at);
-            let is_due = last
-                .as_ref()
-                .is_none_or(|(test, at)| test.holder != node.me || now() >= *at + TEST_INTERVAL);
-            let known = last.and_then(|(test, _)| test.result.ok());
-            // Silence proves nothing if the address was away meanwhile.
-            let held_since = || node.core().address(vip.address)?.held_since();
-            let Some(since) = held_since().filter(|_| is_due) else { continue };
-            if let Some(result) = test(&node, &partner, &vip, known, &mut measured).await
-                && held_since() == Some(since)
-            {
-                let result = result.map_err(|why| Objection(to_printable(&why.to_string())));
-                node.pair.record_test(
-                    RouterTest { address: vip.address, holder: node.me.clone(), result },
-                    now(),
-                );
-                node.pair.is_report_due.set(true);
-                node.notify_change();
-            } else {
-                pause = RETRY_PAUSE;
+        let pause = match result {
+            _ if situation().as_ref() != Some(&before) => continue,
+            Ok(_) => TEST_INTERVAL,
+            Err(Some(_)) => TEST_INTERVAL / 4,
+            Err(None) => TEST_INTERVAL / 60,
+        };
+        if let Some(result) = result.map_or_else(|why| why.map(Err), |router| Some(Ok(router))) {
+            record(&node, result);
+        }
+        let has_changed = || (situation().as_ref() != Some(&before)).then_some(());
+        node.wait_for(has_changed).or(runtime::sleep(pause)).await;
+    }
+}
+
+fn record(node: &Node, result: Result<Router, RouterProblem>) {
+    if node.pair.test.replace(Some(result.clone())).as_ref() != Some(&result) {
+        match result {
+            Ok(router) => info!("the router {} has passed its test as the tiebreaker", router.host),
+            Err(why) => info!("no router has passed the test as the tiebreaker: {why}"),
+        }
+        node.notify_change();
+    }
+}
+
+/// A pair with other nodes has another lock, so a former partner doesn't get in its way.
+fn lock_address(node: &Node) -> IpAddr {
+    let config = node.config();
+    let number = |text: String| fingerprint(text.bytes()) as u32;
+    let numbers = settings::all_nodes(&config).map(|it| number(it.address.to_string()));
+    config.lock_address.unwrap_or(link_local_lock(numbers.fold(0, u32::wrapping_add)))
+}
+
+/// Returns the router on the disk, if the configuration still allows it.
+pub(super) fn allowed_router(node: &Node) -> Option<Router> {
+    let named = node.config().router.named();
+    let is_allowed = |it: &Router| {
+        named.is_none_or(|host| host == it.host) && it.entry.lock == lock_address(node)
+    };
+    node.pair.saved_router().filter(is_allowed)
+}
+
+/// Returns the first router that passes, or else the problem of the first one. That is the one which
+/// votes, if there is any.
+async fn test_routers(node: &Node, partner: &NodeId) -> Outcome<Router> {
+    let (mut hosts, lock) = (Vec::from_iter(node.config().router.named()), lock_address(node));
+    if hosts.is_empty() {
+        let defaults = runtime::run_blocking(list_default_routers).await.map_err(|_| None)?;
+        let current = allowed_router(node).map(|it| it.host);
+        let is_other = |it: &IpAddr| Some(*it) != current && (lock.is_ipv6() || it.is_ipv4());
+        hosts.extend(current.into_iter().chain(defaults.iter().map(|it| it.0).filter(is_other)));
+    }
+    let mut first_problem = None;
+    for host in hosts {
+        match test_router(node, partner, host, lock).await {
+            Err(Some(why)) => first_problem.get_or_insert(why),
+            result => return result,
+        };
+    }
+    Err(first_problem.or(Some(RouterProblem::Missing)))
+}
+
+async fn test_router(node: &Node, partner: &NodeId, host: IpAddr, lock: IpAddr) -> Outcome<Router> {
+    let locate = async |on| match run_step(node, on, TestStep::Locate { host, lock }).await {
+        Some(ConsensusResponse::RouterLocated(result)) => result.map_err(Some),
+        _ => Err(None),
+    };
+    let (own, theirs) = smol::future::zip(locate(&node.me), locate(partner)).await;
+    let ((own, entry), (theirs, their_entry)) = (own?, theirs?);
+    if entry != their_entry {
+        return Err(Some(RouterProblem::Misdirects(host)));
+    }
+    let interfaces = [(node.me.clone(), own), (partner.clone(), theirs)].into();
+    let lease = node.config().lease.min(Router::MAX_LEASE);
+    let router = Router { host, entry, interfaces, lease };
+    // The holder writes last. If it fails soon after, the standby's write begins a new entry, which
+    // Linux doesn't drop in the middle of the wait.
+    let [standby, holder] =
+        if node.core().is_idle() { [&node.me, partner] } else { [partner, &node.me] };
+    let first = run_trial(node, &router, standby, holder).await.ok_or(None)?;
+    let second = run_trial(node, &router, holder, standby).await.ok_or(None)?;
+    match router.judge([first, second]) {
+        Err(RouterProblem::Silent(_)) if entry.router != host && allowed_router(node).is_none() => {
+            Err(Some(RouterProblem::NoIpv6(host)))
+        }
+        result => result.map(|()| router).map_err(Some),
+    }
+}
+
+async fn run_trial(
+    node: &Node,
+    router: &Router,
+    writer: &NodeId,
+    reader: &NodeId,
+) -> Option<Trial> {
+    let count = async |on, step| match run_step(node, on, step).await? {
+        ConsensusResponse::RouterCounts(counts) => Some(counts),
+        _ => None,
+    };
+    let reader_before = count(reader, TestStep::Count).await?;
+    let writer_before = count(writer, TestStep::Write(router.clone())).await?;
+    let reader_after = count(reader, TestStep::Read(router.clone())).await?;
+    let writer_after = count(writer, TestStep::Count).await?;
+    let trial = Trial {
+        at_writer: writer_after.other_replies.checked_sub(writer_before.other_replies)?,
+        at_reader: reader_after.own_replies.checked_sub(reader_before.own_replies)?,
+    };
+    // The reader may have needed the lock meanwhile.
+    (reader_after.writes == reader_before.writes).then_some(trial)
+}
+
+async fn run_step(node: &Node, on: &NodeId, step: TestStep) -> Option<ConsensusResponse> {
+    match *on == node.me {
+        true => Some(do_step(node, step).await),
+        false => ask(node, on, ConsensusRequest::TestRouter(step.into()), STEP_TIME).await,
+    }
+}
+
+/// Does this node's part of a test.
+pub async fn do_step(node: &Node, step: TestStep) -> ConsensusResponse {
+    let send = |router: &Router, frame| node.pair.send_to_router(node, router, frame);
+    match step {
+        // Without the fence, an address needs longer to go than the lock lasts.
+        _ if node.parts.keeper.is_none() || node.core().fence_errno.is_some_and(|it| it != 0) => {
+            return ConsensusResponse::RouterLocated(Err(RouterProblem::NoFence));
+        }
+        TestStep::Locate { host, lock } => {
+            let usual = node.config().vips.first().map(|vip| vip.interface.clone());
+            let locate = move || locate_router(host, lock, &usual.unwrap_or_default());
+            if let Ok(result) = runtime::run_blocking(locate).await {
+                return ConsensusResponse::RouterLocated(result);
             }
         }
-        runtime::sleep(RETRY_PAUSE / 5).await; // changes can come by the thousand
-        changed.or(runtime::sleep_between(now() + pause, now() + pause * 6 / 5)).await;
+        TestStep::Write(router) => {
+            // After a lost write, the replies would seem misdirected.
+            for _ in 0..3 {
+                node.handle(Input::Tiebreaker(CandidateInput::TestWrite));
+                send(&router, RouterFrame::Write);
+                runtime::sleep(FRAME_TIME).await;
+            }
+        }
+        TestStep::Read(router) if router.is_valid() => {
+            for _ in 0..router.test_reads() {
+                let echo = Echo { asker: node.run.0[0], sent_at: now(), rank: None };
+                send(&router, RouterFrame::Read(echo));
+                runtime::sleep(router.read_interval()).await;
+            }
+        }
+        TestStep::Read(_) | TestStep::Count => {}
+    }
+    // Silence is only the router's fault if the keeper has sent the frames, and passed on the replies.
+    match node.is_keeper_alive_during(FRAME_TIME).await {
+        true => ConsensusResponse::RouterCounts(*node.pair.counts.borrow()),
+        false => ConsensusResponse::Refused("its keeper process is late".to_owned()),
     }
 }
 
-/// Returns `None` if the other node doesn't help. `known` has passed the last test.
-async fn test(
-    node: &Node,
-    partner: &NodeId,
-    vip: &VipConfig,
-    known: Option<Router>,
-    measured: &mut Vec<(Router, u32)>,
-) -> Option<Result<Router, Refusal>> {
-    node.core().can_acquire().then_some(())?;
-    let router = match (check_settings(node, vip), known) {
-        (Err(why), _) => return Some(Err(why)),
-        (Ok(()), Some(router)) => router,
-        (Ok(()), None) => match look_for_router(node, vip).await? {
-            Ok(router) => router,
-            Err(why) => return Some(Err(why.into())),
-        },
-    };
-    let reads =
-        RouterReads { address: vip.address, router, number: 0, count: 1, interval: Duration::ZERO };
-    let mut result = Ok(0);
-    for _ in 0..ATTEMPTS {
-        result = count_replies(node, partner, reads).await?;
-        if matches!(result, Ok(1..)) {
-            break;
-        }
-        runtime::sleep(RETRY_PAUSE).await;
-    }
-    let wanted = addresses(node).iter().filter(|vip| may_use_router(vip).is_ok()).count();
-    let share = wanted.clamp(1, MAX_ADDRESSES) as u32;
-    match result {
-        Err(why) => return Some(Err(why)),
-        Ok(0) => return Some(Err(RouterProblem::Silent(router.address).into())),
-        Ok(_) if measured.contains(&(router, share)) => return Some(Ok(router)),
-        Ok(_) => {}
-    }
-    let (count, interval) = (router.trial_reads(share), router.read_interval() / share);
-    let mut answered = 0;
-    for _ in 0..TRIALS {
-        answered =
-            match count_replies(node, partner, RouterReads { count, interval, ..reads }).await? {
-                Ok(answered) => answered,
-                Err(why) => return Some(Err(why)),
-            };
-        if Router::passes_trial(answered, count) {
-            measured.push((router, share));
-            return Some(Ok(router));
-        }
-    }
-    Some(Err(RouterProblem::Slow(router.address, answered, count).into()))
-}
-
-/// One lost frame must not cost the router its vote.
-async fn look_for_router(node: &Node, vip: &VipConfig) -> Option<Result<Router, RouterProblem>> {
-    let mut found = None;
-    for _ in 0..ATTEMPTS {
-        let (vip, lease) = (vip.clone(), node.config().lease);
-        let find = move || find_router(&vip.interface, vip.address, vip.router.named(), lease);
-        found = runtime::run_blocking(find).await.ok();
-        if !matches!(found, Some(Err(RouterProblem::Silent(_)))) {
-            break;
-        }
-        runtime::sleep(RETRY_PAUSE).await;
-    }
-    found
-}
-
-fn may_use_router(vip: &VipConfig) -> Result<(), Refusal> {
-    match vip.router {
-        RouterChoice::Off => Err(Refusal::Off),
-        RouterChoice::Unset if vip.unit.is_some() => Err(Refusal::Unit),
-        _ => Ok(()),
-    }
-}
-
-fn check_settings(node: &Node, vip: &VipConfig) -> Result<(), Refusal> {
-    may_use_router(vip)?;
-    let mut first =
-        addresses(node).into_iter().filter(|it| may_use_router(it).is_ok()).take(MAX_ADDRESSES);
-    match (first.any(|it| it.address == vip.address), node.core().fence_errno) {
-        (false, _) => Err(Refusal::TooMany),
-        (true, Some(0)) => Ok(()),
-        (true, _) => Err(Refusal::NoFence(node.me.clone())),
-    }
-}
-
-/// Lets the other node send reads, and returns how many replies arrive here.
-///
-/// The holder writes first, in case an earlier challenger has left its MAC address in the entry.
-async fn count_replies(
-    node: &Node,
-    partner: &NodeId,
-    reads: RouterReads,
-) -> Option<Result<u32, Refusal>> {
-    let reads = RouterReads { number: runtime::random_u64(), ..reads };
-    let write = || {
-        let message = ToKeeper::Router(reads.address, reads.router, RouterFrame::Write);
-        is_held(node, reads.address).then(|| node.send_to_keeper(message))
-    };
-    write()?;
-    node.pair.replies.begin(reads);
-    let work = reads.interval * reads.count + REPLY_TIME;
-    let response = ask(node, partner, ConsensusRequest::ReadRouter(reads), work).await;
-    let arrived = node.pair.replies.end(reads);
-    Some(match response? {
-        // A node that doesn't hear the router would never take over.
-        ConsensusResponse::RouterRead(Some(ReplyCount { reads: 0, pings })) => {
-            Ok(if pings > 0 { arrived.reads } else { 0 })
-        }
-        ConsensusResponse::RouterRead(Some(_)) => {
-            write()?;
-            Err(RouterProblem::Misdirects(reads.router.address).into())
-        }
-        ConsensusResponse::RouterRead(None) => Err(Refusal::NoFence(partner.clone())),
-        _ => return None,
-    })
-}
-
-/// Sends the reads that the holder asks for, and reports the replies that have come back here.
-pub async fn send_reads(node: &Node, reads: RouterReads) -> ConsensusResponse {
-    if node.parts.keeper.is_none() || node.core().fence_errno.is_some_and(|errno| errno != 0) {
-        return ConsensusResponse::RouterRead(None);
-    }
-    node.pair.replies.begin(reads);
-    let (end, interval) =
-        (now() + MAX_TEST_TIME, reads.interval.clamp(Duration::from_millis(1), MAX_TEST_TIME));
-    let send = |kind| {
-        let frame = RouterFrame::Echo(Echo { kind, asker: reads.number, sent_at: now() });
-        node.send_to_keeper(ToKeeper::Router(reads.address, reads.router, frame));
-    };
-    for number in (0..reads.count).take_while(|_| now() < end) {
-        if number < OWN_PINGS {
-            send(EchoKind::Ping);
-        }
-        send(EchoKind::Test);
-        runtime::sleep(interval).await;
-    }
-    // Silence is only the router's fault if the keeper has sent the reads, and then listened.
-    let has_sent = node.is_keeper_alive_during(REPLY_TIME / 2).await;
-    let has_listened = node.is_keeper_alive_during(REPLY_TIME / 2).await;
-    let replies = node.pair.replies.end(reads);
-    if has_sent && has_listened {
-        ConsensusResponse::RouterRead(Some(replies))
-    } else {
-        ConsensusResponse::Refused("its keeper process is late".to_string())
-    }
+pub(super) fn count_reply(node: &Node, echo: Echo) {
+    let RouterCounts { own_replies, other_replies, .. } = &mut *node.pair.counts.borrow_mut();
+    let count = if echo.asker == node.run.0[0] { own_replies } else { other_replies };
+    *count = count.wrapping_add(1);
 }

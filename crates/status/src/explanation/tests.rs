@@ -3,6 +3,7 @@ use crate::NodeRole;
 use crate::picture::Impact;
 use crate::picture::tests::{healthy, judged, obstruct, stop};
 
+const UNKNOWN: &str = "10.0.0.100: this node has no quorum, so it doesn't know the holder. ";
 const NOBODY: &str = "10.0.0.100: NOBODY HOLDS IT for 20 s. ";
 
 /// Returns the status of `a` while nobody has the address, and the nodes in `stopped` are off.
@@ -38,15 +39,17 @@ fn describes_where_an_address_is_or_what_to_do() {
             "bcde",
             "1 of 5 nodes is available, but 3 are needed. b, c, d and e don't answer: start 2 of them",
         ),
-        ("abc", "c", "A node is about to take it"),
     ] {
-        assert_eq!(first_line(&without_holder(nodes, stopped)), format!("{NOBODY}{expected}"));
+        let expected = format!("{UNKNOWN}{expected}, or check that no firewall blocks port 10000");
+        assert_eq!(first_line(&without_holder(nodes, stopped)), expected);
     }
+    let expected = format!("{NOBODY}A node is about to take it");
+    assert_eq!(first_line(&without_holder("abc", "c")), expected);
     let mut s = without_holder("abc", "bc");
     (s.addresses[0].link_down, s.addresses[0].interface) = (true, "eth0".into());
-    for majority in [false, true] {
+    for (majority, start) in [(false, UNKNOWN), (true, NOBODY)] {
         s.majority = majority;
-        assert!(first_line(&s).starts_with(&format!("{NOBODY}eth0 has no link here. Check its")));
+        assert!(first_line(&s).starts_with(&format!("{start}eth0 has no link here. Check its")));
     }
     assert_eq!(first_line(&healthy("abc")), "10.0.0.100 has been on a for 20 s");
     assert_eq!(summarize_addresses(&healthy("abc")), "10.0.0.100 is on a");

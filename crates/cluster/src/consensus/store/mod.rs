@@ -98,9 +98,9 @@ impl RaftStore {
     /// newer than the logs of all other nodes.
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
-    pub async fn continue_log(&self, members: &BTreeSet<NodeId>) {
+    pub async fn continue_log(&self, members: &BTreeSet<NodeId>, term_step: u64) {
         // `save_all` reports an error
-        let _ = self.0.change_durably(|saved| saved.continue_log(members)).await;
+        let _ = self.0.change_durably(|saved| saved.continue_log(members, term_step)).await;
     }
 
     /// Makes the log one of this founding: by continuing it alone, or by deleting it.
@@ -110,7 +110,7 @@ impl RaftStore {
         self.0.borrowed.take();
         let enter = |saved: &mut SavedRaftState| {
             match continues && saved.caught_up {
-                true => saved.continue_log(&[saved.node.clone()].into()),
+                true => saved.continue_log(&[saved.node.clone()].into(), 1),
                 false => saved.forget(),
             }
             saved.founding = founding;

@@ -206,12 +206,10 @@ impl SavedRaftState {
     }
 
     /// Replaces the log by its result, committed or not, with these members. It then counts as
-    /// newer than the logs of all other nodes.
-    pub fn continue_log(&mut self, members: &BTreeSet<NodeId>) {
-        let vote = Vote::new(
-            self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1,
-            self.node.clone(),
-        );
+    /// newer than the logs of all other nodes. The term becomes the next multiple of `term_step`.
+    pub fn continue_log(&mut self, members: &BTreeSet<NodeId>, term_step: u64) {
+        let term = self.vote.as_ref().map_or(0, |vote| vote.leader_id.term) + 1;
+        let vote = Vote::new(term.next_multiple_of(term_step), self.node.clone());
         let index = self.log.last().map_or(0, |last| last.index + RECOVERY_INDEX_GAP);
         let last = LogId { leader_id: vote.leader_id.clone(), index };
         let members = StoredMembership::new(Some(last.clone()), membership_of(members, members));
@@ -362,7 +360,7 @@ mod tests {
     #[test]
     fn a_continued_log_is_newer_than_all_others() {
         let mut saved = saved(3, 2);
-        saved.continue_log(&[node("a"), node("c")].into());
+        saved.continue_log(&[node("a"), node("c")].into(), 1);
         let last = id(4, 3 + RECOVERY_INDEX_GAP);
         assert_eq!((saved.log.last(), saved.last_committed().as_ref()), (Some(&last), Some(&last)));
         assert_eq!(

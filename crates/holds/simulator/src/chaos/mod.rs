@@ -292,6 +292,7 @@ impl Chaos {
             handover: if (anchor, node) == (0, wishes.handover.1) { wishes.handover.0 } else { 0 },
             preference: if wishes.prefer == 0 { 0 } else { draw(wishes.prefer).below(3) as u8 },
             probation: Duration::from_micros(self.probation),
+            needs_partner: false,
         };
         (number < wishes.addresses && self.witnesses >> node & 1 == 0).then_some(offer)
     }

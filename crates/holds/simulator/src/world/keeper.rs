@@ -57,10 +57,6 @@ impl World {
         self.machines.iter().position(|it| it.kernel.answers(address, self.now))
     }
 
-    pub(super) fn answers(&self, node: usize, address: IpAddr) -> bool {
-        self.machines[node].kernel.answers(address, self.now)
-    }
-
     /// The keeper removes all addresses unasked, as if a renewal had reached it too late.
     pub fn expire(&mut self, node: usize) {
         let addresses = &self.machines[node].kernel.addresses;
@@ -100,7 +96,6 @@ impl World {
             return self.finish_removal(node, address, serial);
         }
         slot.is_added = true;
-        self.send_arp(node, address);
         self.tell_candidate(node, CandidateInput::Hold(HoldInput::Added(address)));
     }
 

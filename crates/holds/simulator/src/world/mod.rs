@@ -10,8 +10,8 @@ use crate::Random;
 use keeper::Kernel;
 pub use keeper::{Acquired, Released};
 use kube_vip_holds::{
-    Agreement, Agreements, Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput,
-    Instant, Members, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement, TieBreaker, Timing,
+    Agreement, Candidate, CandidateInput, CandidateOutput, EntryId, Fitness, HoldInput, Instant,
+    Members, Negotiator, NodeId, Offer, OwnVote, RouterFrame, RunId, Statement, Tiebreaker, Timing,
     Voter, VoterInput, VoterMessage, VoterOutput,
 };
 use network::Connection;
@@ -34,6 +34,7 @@ pub const FIT: Offer = Offer {
     handover: 0,
     preference: 0,
     probation: Duration::from_secs(10),
+    needs_partner: false,
 };
 
 pub const fn address(number: u32) -> IpAddr {
@@ -81,6 +82,8 @@ pub struct World {
     /// By sender and receiver.
     pub paths: Vec<Vec<Path>>,
     pub router: RouterHost,
+    /// Only in a pair: which node proposes which tiebreaker.
+    proposal: Option<(usize, Tiebreaker)>,
     pub delay: Time,
     pub jitter: Time,
     /// Percent of datagrams that are lost, and that are repeated much later.
@@ -125,9 +128,7 @@ pub struct Machine {
     pub saved_lease: Duration,
     pub saving: Option<Duration>,
     pub is_disk_full: bool,
-    /// Only in a pair: what is on its disk, and what it proposes for each address.
-    agreements: Vec<(IpAddr, Agreement)>,
-    proposals: BTreeMap<IpAddr, Option<TieBreaker>>,
+    agreement: Option<Agreement>,
     own_vote: OwnVote,
     booted: Time,
     kernel: Kernel,
@@ -138,9 +139,7 @@ pub struct Process {
     pub candidate: Candidate,
     /// What the voter has reported with [`VoterOutput::Holder`].
     pub holders: BTreeMap<IpAddr, NodeId>,
-    agreements: Agreements,
-    /// Those of the other node of a pair.
-    statements: Vec<Statement>,
+    negotiator: Negotiator,
     run: RunId,
     /// The current connection to each voter, and from each candidate.
     dialed: BTreeMap<usize, usize>,
@@ -180,8 +179,8 @@ enum Event {
 enum OwnEvent {
     Timer,
     Members,
-    Agree,
-    Statements(Vec<Statement>),
+    /// With a statement of the other node of a pair. Otherwise it is time to send one.
+    Agree(Option<Box<Statement>>),
     Dial(usize),
     Write,
     /// The address, and the number of its acquisition.
@@ -216,8 +215,7 @@ impl World {
             saved_lease: timing.lease,
             saving: None,
             is_disk_full: false,
-            agreements: Vec::new(),
-            proposals: BTreeMap::new(),
+            agreement: None,
             own_vote: OwnVote::Counts,
             booted: 0,
             kernel: Kernel::default(),
@@ -228,6 +226,7 @@ impl World {
             machines: (0..nodes).map(machine).collect(),
             paths: vec![vec![Path::default(); nodes]; nodes],
             router: RouterHost::default(),
+            proposal: None,
             delay: MS / 4,
             jitter: 0,
             loss: 0,
@@ -300,8 +299,7 @@ impl World {
             voter: Voter::new(run, machine.saved_lease, machine.clock(self.now)),
             candidate: Candidate::new(name(machine.node), run, machine.timing),
             holders: BTreeMap::new(),
-            agreements: Agreements::default(),
-            statements: Vec::new(),
+            negotiator: Negotiator::default(),
             run,
             dialed: BTreeMap::new(),
             accepted: BTreeMap::new(),
@@ -314,7 +312,7 @@ impl World {
             self.tell_candidate(node, CandidateInput::Hold(HoldInput::Offer(address, Some(offer))));
         }
         self.schedule_own(list_delay, node, OwnEvent::Members);
-        self.agree(node);
+        self.agree(node, None);
         (0..self.machines.len()).for_each(|to| self.schedule_own(0, node, OwnEvent::Dial(to)));
     }
 
@@ -344,7 +342,7 @@ impl World {
     pub fn lose_disk(&mut self, node: usize) {
         self.cut_power(node);
         self.machines[node].saved_lease = Duration::from_micros(self.longest_lease);
-        self.machines[node].agreements.clear();
+        self.machines[node].agreement = None;
     }
 
     pub fn freeze(&mut self, node: usize, duration: Time) {
@@ -447,8 +445,7 @@ impl World {
         match event {
             OwnEvent::Timer => self.fire_timer(node),
             OwnEvent::Members => self.set_members(node, self.machines[node].members.clone()),
-            OwnEvent::Agree => self.agree(node),
-            OwnEvent::Statements(all) => self.process(node).statements = all,
+            OwnEvent::Agree(theirs) => self.agree(node, theirs.map(|it| *it)),
             OwnEvent::Dial(to) => self.dial(node, to),
             OwnEvent::Write => self.finish_write(node),
             OwnEvent::Added(address, serial) => self.finish_adding(node, address, serial),
@@ -515,10 +512,9 @@ impl World {
                     self.send_heartbeat(node, &to, heartbeat, is_repeat);
                 }
                 CandidateOutput::Hold(event) => self.order_keeper(node, event),
-                CandidateOutput::ToRouter(address, _, frame) => {
-                    self.send_to_router(node, address, frame)
+                CandidateOutput::ToRouter(router, frame) => {
+                    self.send_to_router(node, &router, frame)
                 }
-                CandidateOutput::RouterFollows(..) => {}
             }
         }
         self.set_timer(node);

@@ -1,23 +1,24 @@
-//! A router with a neighbour entry for each address, and the agreements of a pair.
+//! A router with an entry for each lock, its test, and the agreement of a pair.
 
-use super::{Event, MS, OwnEvent, Time, World, address};
-use kube_vip_holds::{CandidateInput, EchoKind, RouterFrame, Statement, TieBreaker};
+use super::{Event, MS, OwnEvent, Time, World, micros};
+use kube_vip_holds::{
+    CandidateInput, Echo, Instant, Router, RouterFrame, RouterProblem, Statement, Tiebreaker, Trial,
+};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Machines have their own addresses from here on.
-const OWN_ADDRESSES: u32 = 0xff00;
-
 #[derive(Default)]
 pub struct RouterHost {
-    /// The machine that each entry names.
+    /// The machine that the entry of each lock names.
     pub entries: BTreeMap<IpAddr, usize>,
     /// By machine.
     pub cables: [Cable; 2],
-    /// It drops pings from an address that isn't their sender's.
-    pub drops_objections: bool,
+    /// It answers whoever asks.
+    pub is_mirror: bool,
     pub writes: u64,
     pub pings: u64,
+    /// The replies in a test that have reached each machine.
+    test_replies: [u32; 2],
 }
 
 /// The way between a machine and the router. Frames don't overtake each other on their way there.
@@ -36,88 +37,94 @@ impl Cable {
 }
 
 impl World {
-    /// A kernel writes the entry whenever it sends ARP from an address.
-    pub fn send_arp(&mut self, node: usize, address: IpAddr) {
-        if self.answers(node, address) && !self.machines[node].agreements.is_empty() {
-            self.send_to_router(node, address, RouterFrame::Write);
-        }
-    }
-
-    pub(super) fn send_to_router(&mut self, node: usize, address: IpAddr, frame: RouterFrame) {
+    pub(super) fn send_to_router(&mut self, node: usize, router: &Router, frame: RouterFrame) {
         let cable = &mut self.router.cables[node];
         if !self.random.percent(cable.loss[0]) {
             let delay = self.delay + self.random.below(cable.delay[0]);
             cable.last_arrival = cable.last_arrival.max(self.now + delay);
             let delay = cable.last_arrival - self.now;
-            self.schedule(delay, node, Event::AtRouter(address, frame));
+            self.schedule(delay, node, Event::AtRouter(router.entry.lock, frame));
         }
     }
 
-    pub(super) fn arrive_at_router(&mut self, from: usize, shared: IpAddr, frame: RouterFrame) {
-        self.trace(|| format!("router < {from} {shared} {frame:?}"));
-        let RouterFrame::Echo(echo) = frame else {
+    /// Nobody answers for a lock, so without an entry the reply is lost.
+    pub(super) fn arrive_at_router(&mut self, from: usize, lock: IpAddr, frame: RouterFrame) {
+        self.trace(|| format!("router < {from} {lock} {frame:?}"));
+        let RouterFrame::Read(echo) = frame else {
             self.router.writes += 1;
-            self.router.entries.insert(shared, from);
+            self.router.entries.insert(lock, from);
             return;
         };
         self.router.pings += 1;
-        let to = match echo.kind {
-            EchoKind::Ping => Some(from),
-            EchoKind::Objection(_) => Some(1 - from).filter(|_| !self.router.drops_objections),
-            EchoKind::Read | EchoKind::Knock | EchoKind::Test => self.resolve(shared),
-        };
-        if let Some(to) = to.filter(|to| !self.random.percent(self.router.cables[*to].loss[1])) {
-            let delay = self.delay + self.random.below(self.router.cables[to].delay[1]);
-            let input = CandidateInput::Echo(shared, echo, address(OWN_ADDRESSES + from as u32));
-            self.schedule(delay, to, Event::ToCandidate(input));
+        let named = self.router.entries.get(&lock).copied();
+        let to = if self.router.is_mirror { Some(from) } else { named };
+        match to.filter(|to| !self.random.percent(self.router.cables[*to].loss[1])) {
+            Some(to) if echo.rank.is_none() => self.router.test_replies[to] += 1,
+            Some(to) => {
+                let delay = self.delay + self.random.below(self.router.cables[to].delay[1]);
+                self.schedule(delay, to, Event::ToCandidate(CandidateInput::Echo(echo)));
+            }
+            None => {}
         }
     }
 
-    /// Without an entry, the router asks the network, and the ping is lost.
-    fn resolve(&mut self, address: IpAddr) -> Option<usize> {
-        let known = self.router.entries.get(&address).copied();
-        if known.is_none() {
-            (0..2).for_each(|node| self.send_arp(node, address));
+    /// A node writes the lock for a test, whatever else it is doing.
+    pub fn write_for_test(&mut self, node: usize, router: &Router) {
+        if self.machines[node].process.is_some() {
+            self.tell_candidate(node, CandidateInput::TestWrite);
+            self.send_to_router(node, router, RouterFrame::Write);
         }
-        known
     }
 
-    /// Lets a node propose a tie-breaker for an address, until it proposes another or none.
-    pub fn propose(&mut self, node: usize, address: IpAddr, proposal: Option<TieBreaker>) {
-        self.machines[node].proposals.insert(address, proposal);
+    /// Tests a router both ways, and lets the first node propose what follows from that.
+    pub fn test_router(&mut self, router: &Router) -> Result<(), RouterProblem> {
+        let trials = [0, 1].map(|writer| {
+            self.write_for_test(writer, router);
+            self.router.test_replies = [0; 2];
+            for _ in 0..router.test_reads() {
+                self.advance(micros(router.read_interval()));
+                let echo = Echo { asker: 0, sent_at: Instant::default(), rank: None };
+                self.send_to_router(1 - writer, router, RouterFrame::Read(echo));
+            }
+            self.advance(100 * MS);
+            let replies = self.router.test_replies;
+            Trial { at_writer: replies[writer], at_reader: replies[1 - writer] }
+        });
+        let result = router.judge(trials);
+        let current =
+            self.machines[0].agreement.as_ref().and_then(|it| it.epoch.tiebreaker.router());
+        let proposal = Tiebreaker::after_test(current, Some(&result.map(|()| router.clone())));
+        self.propose(0, proposal);
+        result
     }
 
-    /// Saves new terms, uses those in force, and tells the other node.
-    pub(super) fn agree(&mut self, node: usize) {
+    /// Lets a node propose a tiebreaker, until one of the two proposes another.
+    pub fn propose(&mut self, node: usize, tiebreaker: Tiebreaker) {
+        self.proposal = Some((node, tiebreaker));
+    }
+
+    /// Saves a new agreement, uses the epoch in force, and tells the other node.
+    pub(super) fn agree(&mut self, node: usize, theirs: Option<Statement>) {
+        let Some((proposer, proposal)) = self.proposal.clone() else { return };
         let machine = &mut self.machines[node];
-        if machine.proposals.is_empty() {
-            return;
+        let (now, version) = (machine.clock(self.now), machine.members.version.clone());
+        let negotiator = &mut machine.process.as_mut().expect("it runs").negotiator;
+        if let Some(theirs) = &theirs {
+            let revised = negotiator.revise(theirs, &version);
+            if !machine.is_disk_full || revised.is_none() {
+                machine.agreement = revised;
+            }
         }
-        let now = machine.clock(self.now);
-        let process = machine.process.as_mut().expect("only running machines get events");
-        let revise = |(address, proposal): (&IpAddr, &Option<TieBreaker>)| {
-            let theirs = process.statements.iter().find(|it| it.address == *address);
-            let version = &machine.members.version;
-            Some((
-                *address,
-                process.agreements.revise(*address, theirs, version, proposal.clone())?,
-            ))
-        };
-        let is_starting =
-            process.agreements.statements(now).is_empty() && !machine.agreements.is_empty();
-        if !machine.is_disk_full && !is_starting {
-            machine.agreements = machine.proposals.iter().filter_map(revise).collect();
+        negotiator.use_saved(machine.agreement.clone(), machine.saved_lease, now);
+        let statement = negotiator.statement(version, (proposer == node).then_some(proposal), now);
+        let in_force = negotiator.in_force().cloned();
+        self.tell_candidate(node, CandidateInput::Epoch(in_force));
+        if theirs.is_none() {
+            if let Some(run) = self.machines[1 - node].process.as_ref().map(|it| it.run) {
+                let event = || Event::Own(run, OwnEvent::Agree(Some(statement.clone().into())));
+                self.send_datagram(node, 1 - node, event);
+            }
+            self.schedule_own(100 * MS, node, OwnEvent::Agree(None));
         }
-        process.agreements.use_saved(machine.agreements.clone(), machine.saved_lease, now);
-        let statements: Vec<Statement> = process.agreements.statements(now);
-        for Statement { address, .. } in &statements {
-            let terms = self.process(node).agreements.in_force(*address).cloned();
-            self.tell_candidate(node, CandidateInput::Terms(*address, terms));
-        }
-        if let Some(run) = self.machines[1 - node].process.as_ref().map(|it| it.run) {
-            let event = || Event::Own(run, OwnEvent::Statements(statements.clone()));
-            self.send_datagram(node, 1 - node, event);
-        }
-        self.schedule_own(100 * MS, node, OwnEvent::Agree);
     }
 }

@@ -1,0 +1,246 @@
+//! The tiebreaker of a pair, and how the two nodes agree on it.
+//!
+//! Together with a node's own vote, the tiebreaker is a quorum:
+//!
+//! | in force | a node keeps an address without its partner | it takes one |
+//! |---|---|---|
+//! | a router | while the router answers its reads | after it has had the lock for a lease |
+//! | no router | always | never |
+//! | nothing | never | never |
+//!
+//! Two different tiebreakers would be two quorums. So each choice has a numbered [`Epoch`], and a node
+//! only uses one that its partner has on its disk. Each node saves the greatest that it hears of. It
+//! confirms that a lease later, when none of its holds rests on an older one any more.
+//! A Kubernetes Lease needs no epoch, because it is the same one for ever.
+
+use crate::{EntryId, Instant, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Tiebreaker {
+    NoRouter,
+    Router(Router),
+}
+
+/// A host in a network of both nodes that answers pings, and runs nothing of this program.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Router {
+    /// The address in the configuration, or in the default route.
+    pub host: IpAddr,
+    pub entry: RouterEntry,
+    /// Where each node reaches it. On another link, it would have another entry.
+    pub interfaces: BTreeMap<NodeId, String>,
+    /// How long an answered read counts. A router can't say that, so both nodes use the same.
+    pub lease: Duration,
+}
+
+/// The ARP or NDP entry that is the lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RouterEntry {
+    /// The address that the entry is for. No machine has it.
+    pub lock: IpAddr,
+    /// The router's address in the same family.
+    pub router: IpAddr,
+    pub mac: [u8; 6],
+}
+
+/// One choice of a tiebreaker. Later ones are greater.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Epoch {
+    pub number: u64,
+    /// The [`Members::version`](crate::Members::version) of the pair. A router doesn't learn of
+    /// another list, so it has no vote there.
+    pub members: Option<EntryId>,
+    pub tiebreaker: Tiebreaker,
+}
+
+/// What a node keeps on its disk.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Agreement {
+    pub epoch: Epoch,
+    /// The partner has confirmed the epoch, so this node may use it.
+    pub is_in_force: bool,
+}
+
+/// What a node tells its partner. It may arrive late, but only at the process that it was sent to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Statement {
+    /// The version of the sender's list of members.
+    pub members: Option<EntryId>,
+    pub agreement: Option<Agreement>,
+    /// None of the sender's holds rests on an older epoch.
+    pub confirms: bool,
+    /// The partner saves this first. Only one node should make proposals, or the epochs never end.
+    pub proposal: Option<Tiebreaker>,
+}
+
+/// One node's side of the agreement.
+///
+/// The caller asks [`Self::revise`] for changes, writes them to the disk, and then calls
+/// [`Self::use_saved`]. It passes the epoch in force to its [`Candidate`](crate::Candidate) at once,
+/// because the wait for the end of older holds begins then.
+#[derive(Clone, Debug, Default, Hash)]
+pub struct Negotiator {
+    saved: Option<Agreement>,
+    confirm_at: Instant,
+}
+
+/// Why a router doesn't vote. Each text continues a sentence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum RouterProblem {
+    #[error("the configuration has `router: false`")]
+    Off,
+    #[error("the files of the nodes differ in `router` or `lockAddress`")]
+    OtherSettings,
+    #[error("one of the nodes is a witness, or has no kernel fence")]
+    NoFence,
+    #[error("there is no default router. `router: ADDRESS` names any other host that is always on")]
+    Missing,
+    #[error("the router {0} doesn't answer pings")]
+    Silent(IpAddr),
+    #[error(
+        "the router {0} doesn't answer over IPv6. Set `lockAddress` on both nodes to an unused IPv4 address of its network, outside the DHCP range"
+    )]
+    NoIpv6(IpAddr),
+    #[error("the router {0} answers only {1} of {2} pings. A longer `lease` needs fewer")]
+    Slow(IpAddr, u32, u32),
+    #[error("the router {0} has a virtual MAC address, so it may be two machines")]
+    Virtual(IpAddr),
+    #[error("the router {0} doesn't send its replies where its ARP or NDP entry should point")]
+    Misdirects(IpAddr),
+    #[error("`lockAddress` {0} is not in the network of the router {1}")]
+    LockElsewhere(IpAddr, IpAddr),
+    #[error("a host answers for `lockAddress` {0}. Choose an unused address")]
+    LockInUse(IpAddr),
+}
+
+/// Half of a router's test: one node writes the entry, and the other one sends
+/// [`Router::test_reads`] reads. This is how many replies have arrived where.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Trial {
+    pub at_writer: u32,
+    pub at_reader: u32,
+}
+
+impl Router {
+    /// Linux drops an entry after 8 s of use if nobody answers for it, and a whole lease has to fit in.
+    pub const MAX_LEASE: Duration = Duration::from_secs(3);
+    /// No router gets more than 500 reads a second.
+    const MIN_LEASE: Duration = Duration::from_millis(10);
+    /// Routers that limit pings allow a burst first. Two trials outlast that.
+    const TRIAL_TIME: Duration = Duration::from_secs(3);
+
+    /// Returns false if the lease is out of range. Another node may have sent it.
+    pub fn is_valid(&self) -> bool {
+        (Self::MIN_LEASE..=Self::MAX_LEASE).contains(&self.lease)
+    }
+
+    /// Returns the time between two reads.
+    pub fn read_interval(&self) -> Duration {
+        self.lease / 5
+    }
+
+    /// Returns the number of reads in a [`Trial`].
+    pub fn test_reads(&self) -> u32 {
+        Self::TRIAL_TIME.div_duration_f32(self.read_interval()).ceil() as u32
+    }
+
+    /// Judges a test, in which each node was the writer once.
+    ///
+    /// # Errors
+    /// A reply has reached the reader, or more than a fifth are missing.
+    pub fn judge(&self, trials: [Trial; 2]) -> Result<(), RouterProblem> {
+        let (answered, sent) = (trials.map(|it| it.at_writer), self.test_reads());
+        match answered[0].min(answered[1]) {
+            _ if trials.iter().any(|it| it.at_reader > 0) => {
+                Err(RouterProblem::Misdirects(self.host))
+            }
+            0 => Err(RouterProblem::Silent(self.host)),
+            least if least < sent * 4 / 5 => Err(RouterProblem::Slow(self.host, least, sent)),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Tiebreaker {
+    pub fn router(&self) -> Option<&Router> {
+        if let Self::Router(router) = self { Some(router) } else { None }
+    }
+
+    /// Returns what to propose after a test, if there has been one.
+    ///
+    /// Silence changes nothing. A router that is only rebooting may soon be needed, and a node that is
+    /// alone by then couldn't give it its vote back.
+    pub fn after_test(
+        current: Option<&Router>,
+        test: Option<&Result<Router, RouterProblem>>,
+    ) -> Self {
+        use RouterProblem::{Missing, NoIpv6, Silent, Slow};
+        let router = match test {
+            Some(Ok(router)) => Some(router),
+            None | Some(Err(Missing | Silent(_) | NoIpv6(_) | Slow(..))) => current,
+            Some(Err(_)) => None,
+        };
+        router.cloned().map_or(Self::NoRouter, Self::Router)
+    }
+}
+
+impl Negotiator {
+    pub fn saved(&self) -> Option<&Agreement> {
+        self.saved.as_ref()
+    }
+
+    pub fn in_force(&self) -> Option<&Epoch> {
+        self.saved().filter(|it| it.is_in_force).map(|it| &it.epoch)
+    }
+
+    /// Returns what should be on the disk after a statement of the partner. `members` is the version of
+    /// this node's list.
+    pub fn revise(&self, theirs: &Statement, members: &Option<EntryId>) -> Option<Agreement> {
+        if theirs.members > *members {
+            return None; // it may have gone on alone
+        } else if theirs.members < *members {
+            return self.saved.clone();
+        }
+        let is_valid = |it: &Epoch| it.tiebreaker.router().is_none_or(Router::is_valid);
+        let their_epoch = theirs.agreement.as_ref().map(|it| &it.epoch).filter(|it| is_valid(it));
+        let newest = self.saved().map(|it| &it.epoch).max(their_epoch);
+        let is_new = |proposal: &Tiebreaker| {
+            newest.is_none_or(|it| (&it.members, &it.tiebreaker) != (members, proposal))
+        };
+        let proposed = theirs.proposal.clone().filter(is_new).and_then(|tiebreaker| {
+            let number = newest.map_or(0, |it| it.number).checked_add(1)?;
+            Some(Epoch { number, members: members.clone(), tiebreaker })
+        });
+        let epoch = proposed.filter(is_valid).or(newest.cloned())?;
+        let is_in_force =
+            self.in_force() == Some(&epoch) || theirs.confirms && their_epoch == Some(&epoch);
+        Some(Agreement { epoch, is_in_force })
+    }
+
+    /// Uses what is on the disk now. `lease` is the longest one that this node's voter allows: no hold
+    /// outlasts this node's own vote.
+    pub fn use_saved(&mut self, saved: Option<Agreement>, lease: Duration, now: Instant) {
+        if self.saved().map(|it| &it.epoch) != saved.as_ref().map(|it| &it.epoch) {
+            self.confirm_at = self.confirm_at.max(now + lease);
+        }
+        self.saved = saved;
+    }
+
+    pub fn statement(
+        &self,
+        members: Option<EntryId>,
+        proposal: Option<Tiebreaker>,
+        now: Instant,
+    ) -> Statement {
+        Statement {
+            members,
+            agreement: self.saved.clone(),
+            confirms: self.confirm_at <= now,
+            proposal,
+        }
+    }
+}
