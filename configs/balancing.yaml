@@ -20,3 +20,8 @@ loadBalancers:
     listen: vip:53/udp
     healthCheck: dns
     backends: [192.168.0.73, 192.168.0.74]
+  # Clients ask again over TCP if an answer is large.
+  - name: dns-tcp
+    listen: vip:53
+    healthCheck: dns
+    backends: [192.168.0.73, 192.168.0.74]

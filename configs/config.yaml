@@ -17,8 +17,7 @@ vip: 192.168.0.100
 #interface:
 
 # Nodes that should have the address, the best one first, e.g. [pi1, pi2]. It moves to the first that has been ready
-# for 10s (longer after repeated failures), unless you moved it with `kube-vip handover`. Without this key, it stays
-# where it is
+# for 10s (longer after repeated failures), also after `kube-vip handover`. Without this key, it stays where it is
 #prefer:
 
 # A service that must work on the node with the address, e.g. dns or {tcp: 443}. If it fails there, the address moves

@@ -8,4 +8,5 @@ vip: 192.168.0.100
 loadBalancers:
   - name: kubernetes-api
     listen: vip:8443
+    healthCheck: {tcp: true, tls: true}
     backends: [192.168.0.1:6443, 192.168.0.2:6443, 192.168.0.3:6443]

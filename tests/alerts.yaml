@@ -34,10 +34,14 @@ tests:
   - {series: 'kube_vip_peer_up{peer="pi2",instance="pi3"}', values: '1x120'}
   - {series: 'kube_vip_survives_failure{instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_survives_failure{instance="pi2"}', values: '1x120'}
+  - {series: 'kube_vip_backend_up{balancer="web",backend="10.0.0.7:80",instance="pi1"}', values: '0x120'}
+  - {series: 'kube_vip_backend_up{balancer="web",backend="10.0.0.8:80",instance="pi1"}', values: '1x120'}
   promql_expr_test:
   - expr: sum by (alertname) (ALERTS{alertstate="firing"})
     eval_time: 1h
     exp_samples:
+    - {labels: '{alertname="KubeVipAllNodesDown"}', value: 1}
+    - {labels: '{alertname="KubeVipBackendDown"}', value: 1}
     - {labels: '{alertname="KubeVipNobodyHolds"}', value: 1}
     - {labels: '{alertname="KubeVipMovesOften"}', value: 1}
     - {labels: '{alertname="KubeVipNodeMissing"}', value: 1}

@@ -2,6 +2,20 @@
 groups:
 - name: kube-vip
   rules:
+  - alert: KubeVipAllNodesDown
+    expr: absent(kube_vip_healthy)
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: "No node of kube-vip reports any more"
+      description: "All nodes are down, or Prometheus can't reach them. Try `systemctl status kube-vip` on one."
+  - alert: KubeVipBackendDown
+    expr: max by (balancer, backend) (kube_vip_backend_up) == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "Backend {{ $labels.backend }} of {{ $labels.balancer }} is down"
+      description: "`kube-vip status` on any node shows why its check fails."
   - alert: KubeVipNobodyHolds
     expr: sum by (address) (kube_vip_address_held) == 0
     for: 30s

@@ -183,7 +183,6 @@ mod tests {
     enum Outer {
         Plain,
         Nested { inner: Vec<Result<u16, Result<String, ()>>> },
-        Unknown,
     }
 
     #[test]

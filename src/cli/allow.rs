@@ -34,6 +34,23 @@ AmbientCapabilities=CAP_SETUID CAP_SETGID CAP_KILL CAP_CHOWN
 SystemCallFilter=@setuid @chown
 ";
 
+/// Added for programs that run as root. They share the daemon's sandbox, so that has to go.
+const NO_SANDBOX: &str = "\
+# A program with `user: root` can do all that root can.
+CapabilityBoundingSet=~
+SystemCallFilter=
+SystemCallArchitectures=
+RestrictAddressFamilies=
+DevicePolicy=auto
+KeyringMode=shared
+ProtectProc=default
+";
+/// The switches of that sandbox, see systemd.exec(5).
+const SANDBOX_SWITCHES: &str = "NoNewPrivileges RestrictNamespaces RestrictRealtime RestrictSUIDSGID \
+    LockPersonality MemoryDenyWriteExecute PrivateTmp PrivateMounts PrivateDevices ProtectSystem \
+    ProtectHome ProtectClock ProtectControlGroups ProtectHostname ProtectKernelLogs \
+    ProtectKernelModules ProtectKernelTunables";
+
 /// Why `allow` has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AllowError {
@@ -106,7 +123,18 @@ pub fn run() -> Result<(), AllowError> {
         run_command(&["systemctl", "disable", "--quiet", "--", unit])?;
     }
     let programs = config.programs_with_user();
-    allow_programs(!programs.is_empty())?;
+    let mut drop_in = DROP_IN.to_owned();
+    if programs
+        .iter()
+        .any(|(user, _)| capabilities::find_user(user).is_ok_and(|(uid, _)| uid.is_root()))
+    {
+        drop_in += NO_SANDBOX;
+        drop_in.extend(SANDBOX_SWITCHES.split(' ').map(|key| format!("{key}=no\n")));
+        print(
+            "For programs as root, the service loses systemd's sandbox. The daemon still runs without privileges.",
+        );
+    }
+    allow_programs(Some(drop_in).filter(|_| !programs.is_empty()))?;
     if !units.is_empty() {
         print(&format!("kube-vip may start, stop and kill {}.", units.join(", ")));
     }
@@ -146,17 +174,17 @@ polkit.addRule(function(action, subject) {{
 }
 
 /// Makes the service start as root, or no longer.
-fn allow_programs(is_needed: bool) -> Result<(), AllowError> {
-    if is_needed == Path::new(DROP_IN_FILE).exists() {
+fn allow_programs(drop_in: Option<String>) -> Result<(), AllowError> {
+    if drop_in == fs::read_to_string(DROP_IN_FILE).ok() {
         return Ok(());
     }
     let state = Command::new("systemctl").args(["is-active", "kube-vip"]).output()?.stdout;
     run_command(&["systemctl", "stop", "kube-vip"])?;
-    if is_needed && Path::new(STATE_ROOT).exists() {
+    if drop_in.is_some() && Path::new(STATE_ROOT).exists() {
         // The daemon has written these copies, and systemd would make them root's.
         run_command(&["find", STATE_ROOT, "-name", "last-config", "-delete"])?;
     }
-    set_file(DROP_IN_FILE, is_needed.then_some(DROP_IN))?;
+    set_file(DROP_IN_FILE, drop_in.as_deref())?;
     let _ = fs::remove_dir(DROP_IN_DIRECTORY); // only if it is empty
     run_command(&["systemctl", "daemon-reload"])?;
     if state != b"inactive\n" {

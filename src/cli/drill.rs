@@ -218,7 +218,7 @@ impl AddressDrill {
             Ok(Some(send_command(&self.socket, command)?))
         })?;
         if let Some(text) = moved {
-            print(&text); // ignore a closed pipe: the address still has to move back
+            print(text.lines().next().unwrap_or_default()); // ignore a closed pipe: the address still has to move back
             *moves += 1;
         }
         Ok(())

@@ -87,6 +87,7 @@ healthCheck: {http: http://web.lan/healthz, status: 200-299, text: ok, port: 808
         timeout: ms(500),
         rise: 1,
         fall: 5,
+        ..Default::default()
     };
     assert_eq!(all.health_checks, [check]);
 }
@@ -100,6 +101,7 @@ fn a_health_check_may_be_one_word() {
         timeout: ms(1000),
         rise: 2,
         fall: 3,
+        ..Default::default()
     };
     assert_eq!(checks("tcp"), std::slice::from_ref(&usual));
     let http = HealthCheck {
@@ -179,7 +181,7 @@ fn limits_themselves_are_valid() {
     for more in [
         "balance: roundRobin",
         "balance: sourceHash",
-        "connectTimeout: 100ms",
+        "connectTimeout: 1s",
         "connectTimeout: 5m",
         "idleTimeout: 30d",
         "idleTimeout: 30s",
@@ -210,7 +212,7 @@ const BAD: &[(&str, &str)] = &[
     ("idleTimeout:", "f:7: loadBalancers[0].idleTimeout: is empty. Write a value"),
     ("idleTimeout: [1s]", "f:7: loadBalancers[0].idleTimeout: must be a single value"),
     ("sendProxy: true", "f:7: loadBalancers[0].sendProxy: true is not one of v1, v2"),
-    ("connectTimeout: 301s", "is not allowed. Write a duration from 100ms to 5m"),
+    ("connectTimeout: 301s", "is not allowed. Write a duration from 1s to 5m"),
     ("idleTimeout: 0s", "is not allowed. Write a duration from 1s to 30days"),
     ("idleTimeout: 31d", "31d is not allowed"),
     ("healthCheck: off", "f:7: loadBalancers[0].healthCheck: off doesn't say what to check. Write"),

@@ -2,7 +2,7 @@
 
 use crate::judge::{Check, Scope, Trouble};
 use crate::machine::{Machine, send};
-use crate::plan::{Disk, Edit, Fault, Length, RouterFault, Step, Way};
+use crate::plan::{Dependency, Disk, Edit, Fault, Length, RouterFault, Step, Way};
 use crate::rng::Rng;
 use crate::setup::{self, ADDRESSES};
 use crate::world::World;
@@ -116,7 +116,7 @@ fn claims(fault: &Fault, id: &str) -> Vec<Claim> {
         // covered" in docs/how-it-stays-safe.md.
         FlushFirewall => vec![part("program")],
         Cable => vec![part("cable")],
-        Service => vec![part("service")],
+        Service | FailsHere(_) | FailsEverywhere(_) => vec![part("service")],
         FlushAddresses | InterfaceDown => vec![part("interface")],
         FullDisk => vec![part("disk")],
         Cordon => vec![part("cordon")],
@@ -143,7 +143,7 @@ fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
         _ if world.router.is_some() && fault.suspends_router() => {
             Some(Scope::Nodes(vec!["router".to_owned()]))
         }
-        FlushFirewall | FullDisk | Reload(_) | Shell(_) => None,
+        FlushFirewall | FullDisk | Reload(_) | Shell(_) | FailsEverywhere(_) => None,
         Grow | Replace => Some(Scope::Everything),
         Handover(n) => {
             let named = &ADDRESSES[*n];
@@ -200,6 +200,27 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
             last();
             machine.set_service(true);
         }
+        Fault::FailsHere(dependency) => {
+            set_dependency(world, machine, *dependency, false);
+            world.wait(world.plan.patience, || {
+                let (ip, mut holders) = (dependency.address(), world.holders());
+                let stays = holders.remove(&ip).is_none_or(|holder| holder == id);
+                Vec::from_iter(stays.then(|| Check::Takeover.fails(format!("{ip} stays on {id}"))))
+            });
+            set_dependency(world, machine, *dependency, true);
+        }
+        Fault::FailsEverywhere(dependency) => {
+            // The holder is the first to fail, and the last to recover.
+            let mut all = world.members();
+            all.sort_by_key(|it| it.id != id);
+            let set = |machine: &Machine, works| {
+                set_dependency(world, machine, *dependency, works);
+                sleep(ms(200));
+            };
+            all.iter().for_each(|machine| set(machine, false));
+            last();
+            all.iter().rev().for_each(|machine| set(machine, true));
+        }
         Fault::FlushFirewall => {
             sleep(patient(secs(1))); // for a keeper that was frozen until now
             machine.sh(&format!("{} flush ruleset", world.nft.display()));
@@ -228,6 +249,16 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
         Fault::Shell(line) => {
             machine.sh(line);
             last();
+        }
+    }
+}
+
+fn set_dependency(world: &World, machine: &Machine, dependency: Dependency, works: bool) {
+    match dependency {
+        Dependency::Service => machine.set_service(works),
+        Dependency::Backend => {
+            let verb = if works { "del" } else { "add" };
+            world.server.sh(&format!("ip route {verb} blackhole {}", machine.host.ip4()));
         }
     }
 }

@@ -27,7 +27,7 @@ pub enum Check {
     Hooks,
     /// An address stays and answers while its holder and a majority are well.
     Stays,
-    /// While one machine is away, the others serve all addresses.
+    /// While one machine is away, or its service or backend fails, the others serve all addresses.
     Takeover,
     /// After the faults, commands work and all addresses serve, also while the files differ.
     Heals,

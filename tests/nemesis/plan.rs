@@ -78,6 +78,10 @@ pub enum Fault {
     Loss(u8),
     /// The service that addresses follow or spread is off.
     Service,
+    /// The clients of an address get no answer on this node, so it must move.
+    FailsHere(Dependency),
+    /// The same on all nodes, one after another, so it must stay.
+    FailsEverywhere(Dependency),
     /// When only lasting faults are left: as soon as `status` says that the cluster survives the loss
     /// of any machine, this one loses power, and all clients must get an answer.
     TrustStatus,
@@ -99,6 +103,20 @@ pub enum Fault {
     Router(RouterFault),
     /// Any command, of which the judge knows nothing. It shows that the checks can fail.
     Shell(String),
+}
+
+/// What clients need besides a holder.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Dependency {
+    Service,
+    /// The way to the balancer's backend.
+    Backend,
+}
+
+impl Dependency {
+    pub fn address(self) -> std::net::IpAddr {
+        ADDRESSES[if self == Self::Service { 0 } else { ADDRESSES.len() - 1 }].ip
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -167,6 +185,10 @@ const FAULTS: &[(&str, u64, Fault)] = &[
     ("lose 20%", 3, Fault::Loss(20)),
     ("lose 50%", 3, Fault::Loss(50)),
     ("service off", 6, Fault::Service),
+    ("service fails here", 0, Fault::FailsHere(Dependency::Service)),
+    ("backend fails here", 0, Fault::FailsHere(Dependency::Backend)),
+    ("service fails everywhere", 0, Fault::FailsEverywhere(Dependency::Service)),
+    ("backend fails everywhere", 0, Fault::FailsEverywhere(Dependency::Backend)),
     ("trust status", 0, Fault::TrustStatus),
     ("flush firewall", 6, Fault::FlushFirewall),
     ("flush addresses", 6, Fault::FlushAddresses),
@@ -241,14 +263,15 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Returns the plan of this seed. More rounds only add to its end, before the rounds of hiccups
-    /// and of trust.
+    /// Returns the plan of this seed. More rounds only add to its end, before the rounds of hiccups,
+    /// health and trust.
     pub fn from_seed(seed: u64, rounds: usize) -> Plan {
         let mut rng = Rng::new(seed);
         let (nodes, witness) = *rng.pick(&[(3, None), (3, None), (3, Some("n3")), (5, None)]);
         let mut plan = Plan { nodes, witness: witness.map(str::to_owned), ..Plan::default() };
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
         plan.rounds.push(round_of_hiccups(&mut rng, &plan.names()));
+        plan.rounds.push(round_of_health(&mut rng));
         plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
         plan
     }
@@ -258,6 +281,7 @@ impl Plan {
         let (mut rng, mut plan) = (Rng::new(seed), Plan { nodes, ..Plan::default() });
         plan.rounds = (0..rounds).map(|_| random_round(&mut rng, &plan.names())).collect();
         plan.rounds.push(round_of_hiccups(&mut rng, &plan.names()));
+        plan.rounds.push(round_of_health(&mut rng));
         plan.rounds.push(round_of_trust(&mut Rng::new(!seed), &plan.names()));
         plan
     }
@@ -349,6 +373,15 @@ fn round_of_hiccups(rng: &mut Rng, names: &[String]) -> Vec<Step> {
         fault: rng.pick(&faults).clone(),
     };
     (0..5).map(step).collect()
+}
+
+/// Returns a round in which a service or a backend fails, and nothing else.
+fn round_of_health(rng: &mut Rng) -> Vec<Step> {
+    let dependency = *rng.pick(&[Dependency::Service, Dependency::Backend]);
+    let fault =
+        rng.pick(&[Fault::FailsHere(dependency), Fault::FailsEverywhere(dependency)]).clone();
+    let (at, target) = (ms(10 * rng.below(200)), dependency.address().to_string());
+    vec![Step { at, length: Length::For(secs(20)), target, fault }]
 }
 
 /// Returns a round with weaknesses that clients don't notice yet, in which `status` is taken at its

@@ -2,11 +2,11 @@
 
 use lab::net::VIP4;
 use lab::{
-    ArpWatch, Cluster, Dns, Host, Lab, Node, NodeConfig, Process, isolated, never_within, secs,
-    skip, wait_for, wait_until,
+    ArpWatch, Backend, Cluster, Dns, Host, Kind, Lab, Node, NodeConfig, Process, isolated,
+    never_within, secs, skip, wait_for, wait_until,
 };
 use nix::sys::signal::Signal;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
@@ -119,7 +119,7 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
 fn an_address_stays_while_all_dns_servers_are_slow() {
     isolated("an_address_stays_while_all_dns_servers_are_slow", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.extra.push("follow: {dns: server.lan}".into());
+            config.extra.push("follow: {dns: server.lan, localhost: true}".into());
         });
         let servers: Vec<Dns> =
             cluster.nodes.iter().map(|node| Dns::start(&node.host, &[node.host.ip4()])).collect();
@@ -200,5 +200,93 @@ fn a_check_command_runs_without_privileges() {
             host.sh("ls /proc/self/fd").split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(why, format!("command: exit status: 3: {inherited} CapEff: 0000000000000000"));
         wait_until("a node alone has the address all the same", MOVE, || node.has_vip());
+    });
+}
+
+fn exit_code(node: &Node) -> i32 {
+    let (code, text) = node.status_text();
+    let last = text.lines().last().unwrap_or_default();
+    assert_eq!(last.starts_with("WARNING"), code != 0, "exit code {code}: {text}");
+    code
+}
+
+fn follow_with(lines: &[&str]) -> Cluster {
+    Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.extra.extend(lines.iter().map(|line| line.to_string()));
+    })
+}
+
+fn listen(node: &Node, ip: Ipv4Addr) -> TcpListener {
+    node.host.sh("sysctl -qw net.ipv4.ip_nonlocal_bind=1");
+    node.host.enter(|| TcpListener::bind((ip, 80)).expect("a free port"))
+}
+
+#[test]
+fn a_service_may_listen_only_on_the_shared_address() {
+    isolated("a_service_may_listen_only_on_the_shared_address", || {
+        let cluster = follow_with(&["follow: {tcp: 80, interval: 200ms}"]);
+        let mut services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, VIP4)).collect();
+        let first = cluster.wait_settled();
+        wait_until("all is well", MOVE, || exit_code(&cluster.nodes[first]) == 0);
+        let first = cluster.wait_settled();
+        services.remove(first);
+        let second = cluster.wait_holder_other_than(first);
+        let line = format!("{VIP4}: n{} → n{}", first + 1, second + 1);
+        cluster.nodes.iter().for_each(|node| _ = node.wait_for_log(&line, MOVE));
+        assert_ne!(exit_code(&cluster.nodes[second]), 0);
+    });
+}
+
+#[test]
+fn an_address_does_not_circle_among_services_that_ignore_it() {
+    isolated("an_address_does_not_circle_among_services_that_ignore_it", || {
+        let cluster = follow_with(&["follow: {tcp: 80, interval: 100ms}", "prefer: n1"]);
+        let _services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, it.host.ip4())).collect();
+        let is_deaf = |i| problem(&cluster, i).is_some_and(|it| it.contains("shared address"));
+        wait_until("each has tried", MOVE, || (0..3).all(is_deaf));
+        let last = cluster.wait_settled();
+        never_within("it moves", secs(12), || (cluster.holders() != [last]).then_some(()));
+    });
+}
+
+#[test]
+fn with_strict_a_failing_standby_is_normal() {
+    isolated("with_strict_a_failing_standby_is_normal", || {
+        let cluster = follow_with(&["follow: {tcp: 80, localhost: true, strict: true}"]);
+        let _primary = listen(&cluster.nodes[1], Ipv4Addr::LOCALHOST);
+        assert_eq!(cluster.wait_settled(), 1);
+        wait_until("all is well", MOVE, || cluster.nodes.iter().all(|it| exit_code(it) == 0));
+    });
+}
+
+#[test]
+fn prefer_counts_again_after_a_handover() {
+    isolated("prefer_counts_again_after_a_handover", || {
+        let cluster = follow_with(&["prefer: [n1, n2]"]);
+        wait_until("n1 has it", MOVE, || cluster.settled() == Some(0));
+        let (_, text, _) = cluster.nodes[0].run_command(&["handover", "--to", "n3"]);
+        assert!(text.contains("kube-vip cordon n1"), "{text}");
+        never_within("it returns at once", secs(3), || (cluster.holders() != [2]).then_some(()));
+        assert_eq!(cluster.wait_holder_other_than(2), 0);
+    });
+}
+
+#[test]
+fn an_address_moves_to_a_node_that_reaches_a_backend_and_stays_if_none_does() {
+    isolated("an_address_moves_to_a_node_that_reaches_a_backend_and_stays_if_none_does", || {
+        let lab = Lab::new();
+        let server = lab.host("server");
+        let backend = Backend::start(&server, 90, Kind::Name);
+        let cluster = Cluster::start_with(&lab, 3, false, |config| {
+            config.extra.push(format!(
+                "loadBalancers: [{{listen: 'vip:80', healthCheck: {{tcp: true, interval: 200ms}}, backends: ['{}']}}]",
+                backend.address()
+            ));
+        });
+        let first = cluster.wait_settled();
+        server.sh(&format!("ip route add blackhole {}", cluster.nodes[first].host.ip4()));
+        let second = cluster.wait_holder_other_than(first);
+        backend.kill(&server);
+        never_within("it moves", secs(14), || (cluster.holders() != [second]).then_some(()));
     });
 }

@@ -22,7 +22,7 @@ log=/run/lab/hooks.log
 here() { test -n "$(ip -o addr show to 10.99.0.100)" && echo there || echo away; }
 say() { echo "$(date +%s%N) $KUBE_VIP_NODE $KUBE_VIP_HOOK $1 $(here) $KUBE_VIP_FROM-$KUBE_VIP_TO" >> $log; }
 say begins
-test $KUBE_VIP_HOOK = gained && echo "$KUBE_VIP_TEXT" >> /run/lab/moves.log
+test $KUBE_VIP_HOOK = gained && echo "$KUBE_VIP_TEXT" >> /run/lab/moves.log && exit
 case $(($(wc -l < $log) % 17)) in
     3) sleep 1000 ;;
     7) head -c 1000000 /dev/zero | tr '\0' x ;;
@@ -46,6 +46,10 @@ fn hooks_run_in_order_in_every_move() {
         });
         let mut order = vec![cluster.wait_settled()];
         for n in 0..MOVES {
+            wait_until("`gained` has run", secs(20), || {
+                let moves = std::fs::read_to_string(format!("{LAB_DIR}/moves.log"));
+                moves.is_ok_and(|text| text.lines().count() > n)
+            });
             let (from, to) = (order[n], (order[n] + 1 + n % 2) % 3);
             let (good, _, why) =
                 cluster.nodes[from].run_command(&["handover", "--to", cluster.nodes[to].id()]);
@@ -74,7 +78,7 @@ fn hooks_run_in_order_in_every_move() {
             cluster.nodes.iter().map(|node| node.wait_status().addresses[0].hook_failures).sum();
         let told: usize =
             cluster.nodes.iter().map(|node| node.log().matches(" failed: ").count()).sum();
-        assert!(failures > 10 && told as u64 == failures, "{failures} failures, {told} told");
+        assert!(failures > 5 && told as u64 == failures, "{failures} failures, {told} told");
     });
 }
 
@@ -242,4 +246,56 @@ fn without_the_process_that_runs_hooks_a_node_stops_normally_and_logs_why() {
             );
         },
     );
+}
+
+#[test]
+fn gained_runs_until_it_succeeds_and_after_a_repair() {
+    isolated("gained_runs_until_it_succeeds_and_after_a_repair", || {
+        let host = Lab::new().host("n1");
+        let mut config = NodeConfig::single(&host);
+        let [api, calls] = ["api", "calls"].map(|name| format!("{LAB_DIR}/{name}"));
+        config
+            .extra
+            .push(format!("hooks: {{gained: [sh, -c, 'test -e {api} && echo >> {calls}']}}"));
+        let node = Node::start(&host, &config);
+        let count = || std::fs::read(&calls).map_or(0, |text| text.len());
+        node.wait_status_says("will run again");
+        assert_eq!((node.status_text().0, node.has_vip()), (3, true));
+        std::fs::write(api, "").expect("the lab's directory is writable");
+        wait_until("it has succeeded", secs(20), || count() == 1 && node.status_text().0 == 0);
+        host.sh(&format!("ip addr del {VIP4}/32 dev eth0"));
+        wait_until("it has run again", secs(20), || count() == 2);
+    });
+}
+
+#[test]
+fn gained_is_stopped_when_the_address_leaves() {
+    isolated("gained_is_stopped_when_the_address_leaves", || {
+        let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+            let program = format!("echo $$ > {LAB_DIR}/$KUBE_VIP_NODE.pid; exec sleep 1000");
+            config.extra.push(format!(
+                "hooks: {{gained: [sh, -c, '{program}'], losing: /bin/true, timeout: 10m}}"
+            ));
+        });
+        let first = &cluster.nodes[cluster.wait_settled()];
+        first.wait_status_says("is still running");
+        let pid = std::fs::read_to_string(format!("{LAB_DIR}/{}.pid", first.id())).expect("a file");
+        assert!(first.run_command(&["handover"]).0);
+        wait_until("it has ended", secs(20), || !alive(pid.trim().parse().expect("a number")));
+    });
+}
+
+#[test]
+fn a_node_that_stops_waits_for_losing() {
+    isolated("a_node_that_stops_waits_for_losing", || {
+        let host = Lab::new().host("n1");
+        let mut config = NodeConfig::single(&host);
+        let program = format!("sleep 7; ip -o addr show to {VIP4} > {LAB_DIR}/seen");
+        config.extra.push(format!("hooks: {{losing: [sh, -c, '{program}'], timeout: 30s}}"));
+        let node = Node::start(&host, &config);
+        wait_until("it has the address", secs(20), || node.held());
+        node.signal(Signal::SIGTERM);
+        assert!(node.wait_exit(secs(30)).success());
+        assert!(std::fs::read(format!("{LAB_DIR}/seen")).is_ok_and(|text| !text.is_empty()));
+    });
 }

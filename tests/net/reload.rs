@@ -272,20 +272,12 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
         // them after a signal.
         rig.write(|c, names, _| {
             c.balancer("web", 80, true, &names[2..]);
-            c.balancers.push(
-                "{name: more, listen: 0, balance: leastConn, backends: [{address: 10.0.0.300}]}"
-                    .into(),
-            );
+            c.balancers
+                .push("{name: more, listen: 81, balance: leastConn, backends: [10.0.0.3]}".into());
         });
         let (code, error) = rig.run_err(&["reload"]);
-        let problems = [
-            "n1.yaml:9: loadBalancers[1].listen: 0 is not a place to listen",
-            "n1.yaml:9: loadBalancers[1].balance: leastConn is not one of",
-        ];
-        assert!(
-            code == 78 && error.lines().count() == 3 && problems.iter().all(|p| error.contains(p)),
-            "{code}: {error}"
-        );
+        let problems = ["n1.yaml:9: loadBalancers[1].balance: leastConn is not one of"];
+        assert!(code == 78 && problems.iter().all(|p| error.contains(p)), "{code}: {error}");
         rig.node.signal(Signal::SIGHUP);
         let line = rig.node.wait_for_log("the change was refused: ", secs(10));
         assert!(line.contains("ERROR") && problems.iter().all(|p| line.contains(p)), "{line}");

@@ -442,7 +442,9 @@ impl World {
                 && self.setup.vips.get(vip) == Some(&None)
         };
         let wrong = self.check.tracks.iter().enumerate().find_map(|(vip, track)| {
-            if must_leave && track.event.is_some() && track.answering == [node] {
+            // `prefer` may have brought it back.
+            let is_back = name == "planned move" && track.moved.is_some();
+            if must_leave && !is_back && track.event.is_some() && track.answering == [node] {
                 return Some(format!("node{} still has address {vip} after: {name}", node + 1));
             }
             (must_return(vip) && track.moved.is_some())

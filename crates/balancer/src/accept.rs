@@ -1,7 +1,9 @@
 //! Accepts clients: a few from each socket per turn, and none while a resource is exhausted.
 
 use super::client_address::ClientAddress;
-use super::connection::{ConnectionSide, ConnectionStage, ForwardedConnection, NO_VIP};
+use super::connection::{
+    CONNECT_RETRIES, ConnectionSide, ConnectionStage, ForwardedConnection, NO_VIP,
+};
 use super::engine::ForwardingEngine;
 use super::listener::{ListenSocket, ListenerState};
 use super::pool::{BackendPool, NO_BACKEND_SLOT, TriedBackends};
@@ -27,12 +29,14 @@ impl ForwardingEngine {
         }
     }
 
-    /// Returns true if clients may be waiting at socket `s` and a backend can take them. While all
-    /// backends are at their `maxConnections`, new clients wait in the kernel's backlog.
+    /// Returns true if clients may be waiting at socket `s` and a backend can take them. Before the
+    /// first checks, and while all backends are at their `maxConnections`, new clients wait in the
+    /// kernel's backlog.
     pub(super) fn can_accept(&self, s: usize) -> bool {
         !self.accept_paused
             && self.sockets[s].as_ref().is_some_and(|socket| {
-                socket.has_clients() && !self.listeners[socket.listener].pool.is_full(self.now)
+                let pool = &self.listeners[socket.listener].pool;
+                socket.has_clients() && !pool.awaits_checks() && !pool.is_full(self.now)
             })
     }
 
@@ -126,6 +130,7 @@ impl ForwardingEngine {
             backend_slot: NO_BACKEND_SLOT,
             stage: ConnectionStage::Connecting,
             flags: 0,
+            retries_left: CONNECT_RETRIES,
         };
         let key = self.connections.insert(conn);
         match self.register_side(key, ConnectionSide::Client) {

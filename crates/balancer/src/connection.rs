@@ -12,6 +12,7 @@ use kube_vip_config::BalancerTimeouts;
 use kube_vip_sys::tcp;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionSide {
@@ -23,6 +24,8 @@ pub enum ConnectionSide {
 pub enum ConnectionStage {
     /// Waiting for a backend to accept the connection.
     Connecting,
+    /// All backends have refused it. They are tried again at the next sweep.
+    Refused,
     Open,
 }
 
@@ -37,6 +40,10 @@ pub const CONN_EXPIRED: u8 = 1 << 2;
 pub const CONN_MUST_TUNE: u8 = 1 << 3;
 /// The socket options for long connections are set.
 pub const CONN_TUNED: u8 = 1 << 4;
+
+/// How often backends that refuse a connection are tried again, as with HAProxy's `retries`. So
+/// clients wait through a restart.
+pub const CONNECT_RETRIES: u8 = 3;
 
 /// The [`ForwardedConnection::vip`] of a client that doesn't depend on a VIP.
 pub const NO_VIP: u16 = u16::MAX;
@@ -63,6 +70,7 @@ pub struct ForwardedConnection {
     pub backend_slot: u16,
     pub stage: ConnectionStage,
     pub flags: u8,
+    pub retries_left: u8,
 }
 
 /// What to do with a connection after its turn.
@@ -142,6 +150,7 @@ impl ForwardedConnection {
         let inactive_ms = u128::from(now_ms.wrapping_sub(self.last_active_ms));
         let timeout = match self.stage {
             ConnectionStage::Connecting => timeouts.connect,
+            ConnectionStage::Refused => Duration::ZERO,
             ConnectionStage::Open => timeouts.idle,
         };
         if inactive_ms >= timeout.as_millis() {
@@ -156,14 +165,19 @@ impl ForwardedConnection {
 }
 
 impl ForwardingEngine {
-    /// Starts to connect to the next backend that this connection hasn't tried. Resets the client
-    /// if there is none.
+    /// Starts to connect to the next backend that this connection hasn't tried. If there is
+    /// none, the client waits for a retry, or is reset.
     pub(super) fn connect_next_backend(&mut self, key: SlabKey) {
         while let Some(conn) = self.connections.get_mut(key) {
             let listener = &mut self.listeners[usize::from(conn.listener)];
             let mut request =
                 PickRequest { now: self.now, client: &conn.client_address, tried: &mut conn.tried };
             let Some(slot) = listener.pool.pick_backend(&mut request) else {
+                if conn.retries_left > 0 && listener.pool.has_usable_backend() {
+                    (conn.stage, conn.tried) = (ConnectionStage::Refused, TriedBackends::default());
+                    conn.retries_left -= 1;
+                    return;
+                }
                 listener.counters.no_backend += 1;
                 return self.end_connection(key, true);
             };
@@ -230,6 +244,9 @@ impl ForwardingEngine {
 
     fn on_connect_failed(&mut self, key: SlabKey, e: &io::Error) {
         let Some(conn) = self.connections.get_mut(key) else { return };
+        if e.kind() != io::ErrorKind::ConnectionRefused {
+            conn.retries_left = 0;
+        }
         let slot = std::mem::replace(&mut conn.backend_slot, NO_BACKEND_SLOT);
         self.listeners[usize::from(conn.listener)].on_backend_failed(slot, self.now, e);
     }
@@ -250,11 +267,17 @@ impl ForwardingEngine {
         if conn.has_flag(CONN_MUST_TUNE) {
             conn.flags = conn.flags & !CONN_MUST_TUNE | CONN_TUNED;
             if let Some(fd) = conn.backend.fd() {
-                tcp::set_timeouts(fd, self.limits.user_timeout);
+                tcp::set_keepalive(fd, Some(self.limits.user_timeout));
             }
         }
         match conn.stage {
             ConnectionStage::Connecting => return self.run_connecting(key),
+            ConnectionStage::Refused if conn.has_flag(CONN_EXPIRED) => {
+                conn.stage = ConnectionStage::Connecting;
+                conn.flags &= !CONN_EXPIRED;
+                self.connect_next_backend(key)
+            }
+            ConnectionStage::Refused => {}
             ConnectionStage::Open if conn.has_flag(CONN_EXPIRED) => self.end_connection(key, true),
             ConnectionStage::Open => return self.run_open(key),
         }

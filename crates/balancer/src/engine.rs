@@ -56,6 +56,7 @@ pub struct ForwardingEngine {
     pub(super) spare_fd: Option<OwnedFd>,
     /// Connections refer to a VIP by its index, so none is ever removed.
     pub(super) vips: Vec<VipState>,
+    pub(super) node_addresses: Vec<IpAddr>,
     pub(super) serve_vip_always: bool,
     /// The forwarder is shutting down and accepts no more connections.
     pub(super) stopped: bool,
@@ -109,6 +110,7 @@ impl ForwardingEngine {
             limits,
             spare_fd: None,
             vips: Vec::new(),
+            node_addresses: Vec::new(),
             serve_vip_always,
             stopped: false,
             inbox,

@@ -36,6 +36,8 @@ use std::time::Duration;
 /// How long a new configuration waits for the addresses of new host names.
 const NEW_NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 const NEW_NAMES_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How soon a program is killed when nobody waits for it any more.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often to try again to open the ports that other programs use.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -196,7 +198,8 @@ impl Forwarder {
     /// start, such a listener is tried again later.
     pub fn apply_config(&self, config: ForwarderConfig) -> Result<(), ListenError> {
         let names = backend_host_names(&config.balancers);
-        let (follow, node_address) = (config.follow.clone(), config.node_address);
+        let (follow, node_address) =
+            (config.follow.clone(), config.node_addresses.first().copied());
         let applied = self.engine().apply_config(config.clone());
         if applied.is_ok() {
             self.retry_closed_sockets(config);
@@ -258,9 +261,24 @@ impl Forwarder {
         program: ProgramSpec,
         reply: ReplySender<Result<String, ProgramError>>,
     ) {
-        if let Some(task) = self.0.spawner.spawn(async move { reply.send(program.run().await) }) {
+        let run = async move {
+            let cancelled = async {
+                while reply.is_awaited() {
+                    sleep(CANCEL_POLL_INTERVAL).await;
+                }
+                Err(ProgramError::Cancelled)
+            };
+            let result = smol::future::or(cancelled, program.run()).await;
+            reply.send(result)
+        };
+        if let Some(task) = self.0.spawner.spawn(run) {
             task.detach();
         }
+    }
+
+    /// See [`ForwarderHandle::check_services`](super::ForwarderHandle::check_services).
+    pub(super) fn check_services(&self) {
+        self.0.service_monitor.check_now();
     }
 
     /// See [`ForwarderHandle::counters`](super::ForwarderHandle::counters).

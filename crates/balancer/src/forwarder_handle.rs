@@ -22,7 +22,7 @@ use std::thread::JoinHandle;
 /// No method blocks: each puts a message into a bounded queue and wakes the forwarder. An `async`
 /// method completes when the reply arrives, and must be awaited in the [`reactor`]
 /// of the calling thread. If its future is dropped, the forwarder still does the work, except for
-/// [`ForwarderHandle::apply_config`].
+/// [`ForwarderHandle::apply_config`] and [`ForwarderHandle::run_program`].
 ///
 /// Messages about an address have to be sent in this order:
 ///
@@ -167,7 +167,12 @@ impl ForwarderHandle {
         }
     }
 
-    /// Runs a program without privileges and with normal priority, as for a `follow` command.
+    /// Checks the followed services now, because an address has arrived.
+    pub async fn check_services(&self) {
+        self.query_forwarder(Forwarder::check_services).await;
+    }
+
+    /// Runs a program with normal priority. Dropping the future kills it.
     ///
     /// # Errors
     /// Returns an error if the program can't be started or fails.

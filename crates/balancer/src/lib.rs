@@ -70,18 +70,19 @@ pub struct ForwarderConfig {
     pub vips: Vec<IpAddr>,
     /// The services on this node that each VIP follows.
     pub follow: Vec<(IpAddr, FollowConfig)>,
-    /// This node's own address. The followed services may listen there.
-    pub node_address: Option<IpAddr>,
+    /// The nodes' own addresses, beginning with this one's.
+    pub node_addresses: Vec<IpAddr>,
 }
 
 impl From<&Config> for ForwarderConfig {
     fn from(config: &Config) -> Self {
         let followed = config.vips.iter().filter(|_| config.can_hold());
+        let nodes = std::iter::once(&config.local).chain(&config.remotes);
         Self {
             balancers: config.balancers.clone(),
             vips: config.vips.iter().map(|vip| vip.address).collect(),
             follow: followed.filter_map(|vip| Some((vip.address, vip.follow.clone()?))).collect(),
-            node_address: Some(config.local.address.ip()),
+            node_addresses: nodes.map(|node| node.address.ip()).collect(),
         }
     }
 }
@@ -99,7 +100,7 @@ impl From<&Config> for ForwarderOptions {
 /// Limits that all balancers share. The limits of a single balancer are in its configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwarderLimits {
-    /// How long sent data may stay unacknowledged, or undelivered because the receiver doesn't read
+    /// How long data for a backend may stay unacknowledged, or undelivered because it doesn't read
     /// (TCP_USER_TIMEOUT). The default of 120 s is the time that keepalive needs to detect a dead
     /// peer (60 s + 6 × 10 s).
     pub user_timeout: Duration,

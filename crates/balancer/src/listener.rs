@@ -54,7 +54,7 @@ impl ListenSocket {
             reason: explain_listen_error(balancer, address, &e),
         })?;
         if !balancer.udp {
-            tcp::set_timeouts(&fd, limits.user_timeout);
+            tcp::set_keepalive(&fd, None); // a client may pause
         }
         Ok(Self { listener: 0, vip, port: balancer.port, udp: balancer.udp, fd, ready: false })
     }

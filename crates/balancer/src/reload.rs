@@ -9,8 +9,8 @@ use super::listener::{
 };
 use super::pool::{PoolBackend, PoolChanges};
 use super::{CheckedBackend, ForwarderConfig, udp_sessions};
-use kube_vip_config::BalancerConfig;
-use kube_vip_sys::tcp;
+use kube_vip_config::{BalancerConfig, BindAddress};
+use kube_vip_sys::{host, tcp};
 use std::io;
 use std::net::IpAddr;
 
@@ -28,7 +28,7 @@ impl ForwardingEngine {
     /// configuration again to try them again. Later, nothing changes if a new socket can't be
     /// opened, because that is more likely a mistake in the file.
     pub fn apply_config(&mut self, config: ForwarderConfig) -> Result<(), ListenError> {
-        let ForwarderConfig { balancers, vips, .. } = config;
+        let ForwarderConfig { balancers, vips, node_addresses, .. } = config;
         let old = self.listeners.iter().enumerate().filter(|(_, l)| l.state == ListenerState::Open);
         let old: Vec<_> = old.map(|(i, l)| (i, l.config.listen_key())).collect();
         let kept = listener::match_listeners(&old, &balancers);
@@ -49,7 +49,7 @@ impl ForwardingEngine {
         }
         // Nothing can fail from here on.
         self.log_closed_sockets(&closed);
-        self.closed_sockets = Some(closed);
+        (self.closed_sockets, self.node_addresses) = (Some(closed), node_addresses);
         let socket_count = sockets.iter().map(Vec::len).sum();
         self.max_connections = self.connection_limit(&balancers, socket_count);
         self.accept_paused = false; // the next accept checks the new limit
@@ -72,6 +72,7 @@ impl ForwardingEngine {
                 None if self.stopped => continue,
                 None => self.add_listener(balancer),
             };
+            self.exclude_loops(i);
             self.listener_order.push(i);
             self.attach_sockets(i, sockets);
         }
@@ -276,7 +277,38 @@ impl ForwardingEngine {
         for i in self.listener_order.clone() {
             if has_backend_host(&self.listeners[i].config, host) {
                 self.update_backends(i);
+                self.exclude_loops(i);
             }
+        }
+    }
+
+    /// Returns true if a host name leads back to this balancer, here or on another node. The
+    /// configuration can only refuse that for addresses.
+    fn is_loop(&self, balancer: &BalancerConfig, backend: &PoolBackend) -> bool {
+        let ip = backend.address.ip();
+        let is_own = || {
+            ip.is_loopback()
+                || ip.is_unspecified()
+                || self.node_addresses.contains(&ip)
+                || host::list_addresses().contains(&ip)
+        };
+        backend.target.host().is_some()
+            && backend.address.port() == balancer.port
+            && (balancer.bind.includes(ip) && self.vips.iter().any(|vip| vip.address == ip)
+                || balancer.bind == BindAddress::All && is_own())
+    }
+
+    /// Marks such backends of listener `i` as down. They aren't checked, so they stay down.
+    fn exclude_loops(&mut self, i: usize) {
+        let BalancerListener { config, pool, .. } = &self.listeners[i];
+        let loops = pool.backends().filter(|backend| self.is_loop(config, backend));
+        let loops: Vec<_> = loops.map(|it| (it.address, it.target.clone())).collect();
+        for (address, target) in loops {
+            let (listener, reason) =
+                (&mut self.listeners[i], "its name leads to the balancer itself");
+            let changes =
+                listener.pool.on_health_result((address, &target), false, reason, self.now);
+            listener.log_backend_changes(changes);
         }
     }
 
@@ -293,7 +325,9 @@ impl ForwardingEngine {
                 send_proxy: config.send_proxy,
                 is_in_use: backend.is_usable() && backend.open_connections > 0,
             };
-            all.extend(pool.backends().filter(|backend| !backend.draining).map(checked));
+            all.extend(
+                pool.backends().filter(|it| !it.draining && !self.is_loop(config, it)).map(checked),
+            );
         }
         all
     }

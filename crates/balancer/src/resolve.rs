@@ -1,8 +1,5 @@
 //! Looks up the host names of backends at regular intervals. Each lookup gets its own thread,
 //! because the system's resolver blocks.
-//!
-//! All addresses are used, even IPv6 addresses on a machine that can't reach them: connects and
-//! health checks detect that.
 
 use super::task_spawner::TaskSpawner;
 use kube_vip_common::text::join_all;

@@ -4,15 +4,22 @@
 use super::health::{self, CheckSubject, HealthChecker, HealthFinding};
 use super::task_spawner::TaskSpawner;
 use kube_vip_config::FollowConfig;
+use kube_vip_sys::clock::{Instant, now};
+use kube_vip_sys::host;
 use kube_vip_sys::reactor::ReplySender;
-use log::{info, warn};
+use log::{Level, info, log};
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// After a start, a service counts as failing until its first check succeeds, so that no address
 /// comes to a node whose services may not work.
 const NOT_CHECKED_YET: &str = "not checked yet";
+
+/// Shortest and longest time for which a failure at the shared address counts after that has left. A
+/// standby can't check it, and each try is a move. It is four times as long each time.
+const RETRY_PAUSE: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(3600)];
 
 pub type FailingServices = Vec<FailingService>;
 
@@ -78,6 +85,9 @@ struct FollowedService {
     /// Why the service fails, or None if it works.
     failure: Option<String>,
     in_doubt: bool,
+    /// How often in a row it has failed at the shared address only, and until when that counts.
+    holder_failures: u32,
+    retry_at: Option<Instant>,
 }
 
 /// Checks the services that addresses follow.
@@ -100,11 +110,14 @@ impl ServiceMonitor {
             {
                 match finding {
                     HealthFinding::InDoubt(in_doubt) => service.in_doubt = in_doubt,
+                    HealthFinding::Up if service.must_wait() => {}
                     HealthFinding::Up if service.record_result(None) => {
                         info!("{address} follows a service that works on this node: {key}")
                     }
                     HealthFinding::Down(reason) if service.record_result(Some(reason)) => {
-                        warn!(
+                        // With `strict`, that is the normal state of a standby.
+                        log!(
+                            if service.strict { Level::Info } else { Level::Warn },
                             "{address} follows a service that fails on this node: {key}: {reason}"
                         )
                     }
@@ -119,6 +132,10 @@ impl ServiceMonitor {
             notifier,
             started: Cell::default(),
         }
+    }
+
+    pub fn check_now(&self) {
+        self.checker.check_now();
     }
 
     /// Replaces the set of services to check. They are expected at `node_address`.
@@ -137,7 +154,15 @@ impl ServiceMonitor {
                     Some(index) => FollowedService { strict, ..old_services.swap_remove(index) },
                     None => {
                         let failure = (!is_reload).then(|| NOT_CHECKED_YET.to_owned());
-                        FollowedService { address, key, strict, failure, in_doubt: false }
+                        FollowedService {
+                            address,
+                            key,
+                            strict,
+                            failure,
+                            in_doubt: false,
+                            holder_failures: 0,
+                            retry_at: None,
+                        }
                     }
                 };
                 let works = service.failure.is_none();
@@ -159,9 +184,26 @@ impl FollowedService {
         (self.address, self.key) == (address, key)
     }
 
+    /// For a check that has passed: returns true if it says nothing about the last failure yet.
+    fn must_wait(&mut self) -> bool {
+        if self.holder_failures == 0 {
+            return false;
+        }
+        if host::list_addresses().contains(&self.address) {
+            (self.holder_failures, self.retry_at) = (0, None);
+            return false;
+        }
+        let pause = RETRY_PAUSE[0] * 4_u32.pow(self.holder_failures.min(4) - 1);
+        self.failure.as_ref().is_some_and(|it| it.starts_with(health::ONLY_AT_OWN_ADDRESS))
+            && now() < *self.retry_at.get_or_insert(now() + pause.min(RETRY_PAUSE[1]))
+    }
+
     /// Records the result of a check. Returns true if it should be logged: the first result, and
     /// each change between working and failing.
     fn record_result(&mut self, failure: Option<&str>) -> bool {
+        if failure.is_some_and(|it| it.starts_with(health::ONLY_AT_OWN_ADDRESS)) {
+            (self.holder_failures, self.retry_at) = (self.holder_failures.saturating_add(1), None);
+        }
         let before = std::mem::replace(&mut self.failure, failure.map(str::to_owned));
         before.is_some() != failure.is_some()
             || before.is_some_and(|reason| reason == NOT_CHECKED_YET)
@@ -170,7 +212,7 @@ impl FollowedService {
 
 fn failing_services(services: &[FollowedService]) -> FailingServices {
     let mut failing = Vec::new();
-    for FollowedService { address, key, strict, failure, in_doubt } in services {
+    for FollowedService { address, key, strict, failure, in_doubt, .. } in services {
         let reason = failure.as_ref().map(|failure| format!("{key}: {failure}"));
         if reason.is_some() || *in_doubt {
             failing.push(FailingService { address: *address, strict: *strict, reason });

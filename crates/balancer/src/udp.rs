@@ -8,7 +8,6 @@
 //! ```
 
 use super::engine::ForwardingEngine;
-use super::listener::ListenSocket;
 use super::slab::SlabKey;
 use super::udp_sessions::{BackendContact, FlowKey};
 use kube_vip_sys::udp::{self, Endpoints, MAX_DATAGRAM_BYTES};
@@ -22,8 +21,14 @@ const DATAGRAMS_PER_TURN: usize = 16;
 impl ForwardingEngine {
     /// Returns true if datagrams may be waiting.
     pub(super) fn has_session_work(&self) -> bool {
-        !self.sessions.queue.is_empty()
-            || self.sockets.iter().flatten().any(ListenSocket::has_datagrams)
+        !self.sessions.queue.is_empty() || (0..self.sockets.len()).any(|s| self.can_receive(s))
+    }
+
+    /// Before the first checks, datagrams wait in the socket.
+    fn can_receive(&self, s: usize) -> bool {
+        self.sockets[s].as_ref().is_some_and(|socket| {
+            socket.has_datagrams() && !self.listeners[socket.listener].pool.awaits_checks()
+        })
     }
 
     /// Gives one turn to each socket with datagrams.
@@ -44,10 +49,8 @@ impl ForwardingEngine {
 
     fn receive_from_clients(&mut self, s: usize, buffer: &mut [u8]) {
         for _ in 0..DATAGRAMS_PER_TURN {
-            let Some(socket) = self.sockets[s].as_mut().filter(|socket| socket.has_datagrams())
-            else {
-                return;
-            };
+            let can_receive = self.can_receive(s);
+            let Some(socket) = self.sockets[s].as_mut().filter(|_| can_receive) else { return };
             let Ok((len, endpoints)) = udp::receive(socket.fd.as_fd(), buffer) else {
                 socket.ready = false;
                 return;

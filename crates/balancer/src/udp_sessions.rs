@@ -20,13 +20,6 @@ use std::os::fd::{AsFd, OwnedFd};
 /// Maximum number of bytes that a session stores of its client's first datagrams. If the backend
 /// can't be reached, another one gets them.
 const MAX_REPLAY_BYTES: usize = 4 << 10;
-/// After this many ms without datagrams, a session ends if its client has sent only one, as with
-/// NTP, or if the backend has never answered. There can be very many such sessions, even as an
-/// attack.
-///
-/// For a service that never answers, such as syslog, the next datagram starts a new session. With
-/// `sourceHash` it gets the same backend.
-const SHORT_SESSION_TIMEOUT_MS: u128 = 10_000;
 /// After this many ms without an error, a backend counts as reachable even if it hasn't answered.
 /// The kernel looks for its hardware address three times, for 1 s each, before it reports an error.
 const UNREACHABLE_DELAY_MS: u128 = 4000;
@@ -382,12 +375,7 @@ impl ForwardingEngine {
             .map(|listener| listener.config.timeouts.idle.as_millis())
             .collect();
         self.end_sessions_where(|session| {
-            let idle_timeout = idle_timeouts[usize::from(session.listener)];
-            let timeout = match session.is_dialogue() {
-                true => idle_timeout,
-                false => idle_timeout.min(SHORT_SESSION_TIMEOUT_MS),
-            };
-            age(session.last_active_ms) >= timeout
+            age(session.last_active_ms) >= idle_timeouts[usize::from(session.listener)]
         });
     }
 }

@@ -187,17 +187,18 @@ impl VipConfig {
         commands.map(move |command| ConfiguredProgram { key: "hooks", command, user })
     }
 
-    /// Returns how long a move of the address may wait for its `losing` program and its unit. Up to
-    /// three other programs may have to end first.
-    pub fn max_release_time(&self) -> Duration {
-        let program_count = if self.hooks.losing.is_empty() { 0 } else { 4 };
-        self.hooks.timeout * (program_count + u32::from(self.unit.is_some()))
+    /// Returns how long a move of the address may wait for its unit, and for its programs: `losing`,
+    /// `gaining`, and one before each.
+    fn max_move_time(&self) -> Duration {
+        let hook_count = if self.hook_programs().next().is_some() { 4 } else { 0 };
+        self.hooks.short_timeout() * hook_count
+            + self.hooks.unit_stop_timeout() * self.unit.is_some().into()
     }
 }
 
 /// Services that must work on the node with the address.
 ///
-/// Each node checks itself, at `127.0.0.1` or else at its own address.
+/// Each node checks itself: the holder at the shared address, and a standby at its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FollowConfig {
     /// The checks, each with its key in the file. All must succeed.
@@ -217,6 +218,11 @@ impl Config {
     /// Returns the systemd units that this node runs when it has their addresses.
     pub fn units(&self) -> impl Iterator<Item = &String> {
         self.vips.iter().filter_map(|vip| vip.unit.as_ref()).filter(|_| self.can_hold())
+    }
+
+    /// Returns how long the slowest move of an address may wait for programs and units.
+    pub fn max_move_time(&self) -> Duration {
+        self.vips.iter().map(VipConfig::max_move_time).max().unwrap_or_default()
     }
 
     /// Returns true if this node talks to other nodes, even if it hasn't found any yet.
@@ -362,7 +368,8 @@ pub struct BackendConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum BackendTarget {
     Address(SocketAddr),
-    /// A host name. It is looked up regularly, and all its addresses are used.
+    /// A host name. It is looked up regularly, and all its IPv4 addresses are used, or else all
+    /// its IPv6 addresses.
     Name {
         /// A name from DNS or `/etc/hosts`.
         host: String,
@@ -397,6 +404,11 @@ pub struct HealthCheck {
     pub rise: u32,
     /// Failed checks in a row until a service counts as down.
     pub fall: u32,
+    /// Only in `follow`: the service isn't meant for clients, and is asked at 127.0.0.1 or else at the
+    /// node's own address.
+    pub is_private: bool,
+    /// Only in `follow`: clients arrive at the node's own address, even on the holder.
+    pub is_redirected: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

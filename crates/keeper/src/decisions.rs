@@ -22,9 +22,9 @@ pub use deadlines::{
 pub use fencing::{FenceEntry, FenceState};
 pub use lifecycle::KeeperLifecycle;
 pub use types::{
-    ADDRESS_LIFETIME, AddressKeeperConfig, AddressPresence, DAEMON_STOP_TIMEOUT, KeeperAction,
-    KeeperInput, MAX_ADDRESS_LIFETIME, MAX_CLOSING_TIME, MAX_UNFENCED_ADDRESS_LIFETIME,
-    RENEWAL_MARGIN, UNFENCED_ADDRESS_LIFETIME,
+    ADDRESS_LIFETIME, AddressKeeperConfig, AddressPresence, KeeperAction, KeeperInput,
+    MAX_ADDRESS_LIFETIME, MAX_CLOSING_TIME, MAX_UNFENCED_ADDRESS_LIFETIME, RENEWAL_MARGIN,
+    UNFENCED_ADDRESS_LIFETIME,
 };
 
 use super::messages::{
@@ -123,7 +123,7 @@ pub struct AddressKeeper {
     link: Option<(bool, bool)>,
     reports: ReportQueue,
     next_error_report_at: Instant,
-    stop_at: Option<Instant>,
+    is_stopping: bool,
     /// The address was removed from the configuration.
     not_configured: bool,
     /// There is nothing to do before, unless there is an input. The default means that this isn't
@@ -226,7 +226,7 @@ impl AddressKeeper {
             KeeperInput::AddressEvent => self.on_address_event(now),
             KeeperInput::Link { present, up } => self.on_link_changed(present, up, now),
             KeeperInput::Claim(mac) => self.on_claim(mac, now),
-            KeeperInput::Stop => self.begin_stop(now),
+            KeeperInput::Stop => self.is_stopping = true,
             KeeperInput::DaemonClosed | KeeperInput::DaemonEnded => self.on_daemon_closed(now),
             KeeperInput::Configured(is_configured) => self.set_configured(is_configured, now),
             KeeperInput::ReportSent => self.reports.remove_sent(),
@@ -504,7 +504,6 @@ impl AddressKeeper {
             Some(self.dump_at),
             self.next_frame_time(),
             self.closing_until(),
-            self.stop_at,
         ];
         times.into_iter().flatten().filter(|at| *at > now).min()
     }

@@ -51,7 +51,7 @@ pub enum ToKeeper {
     /// The same, but read only the lists of Services and nodes that come from Kubernetes. The
     /// configuration file may have changes that nobody has asked to apply.
     ReloadLists,
-    /// The daemon needs this much longer to stop, because it waits for its clients.
+    /// The daemon needs this much longer to stop, because it waits for clients, units or peers.
     DelayStop(Duration),
     /// Send a frame to the router of a pair, on the interface with this index.
     Router(u32, RouterEntry, RouterFrame),
@@ -88,8 +88,7 @@ pub enum KeeperOrder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromKeeper {
     Address(IpAddr, KeeperReport),
-    /// The keeper has to stop. The daemon must hand over its addresses within
-    /// [`super::decisions::DAEMON_STOP_TIMEOUT`] and exit soon after.
+    /// The keeper has to stop. The daemon must hand over its addresses and exit.
     Stopping,
     /// Another machine claims this node's own address. Sent at most every 10 s for each machine.
     OwnAddressClaimed {
@@ -169,8 +168,6 @@ pub enum RemovalReason {
     Released,
     /// The hold expired.
     Deadline,
-    /// The keeper has to stop, and the daemon didn't release the address in time.
-    Stopping,
     InterfaceRemoved,
     /// Another program took the address over with `ip addr replace`. The keeper leaves it alone.
     Foreign,
@@ -187,7 +184,7 @@ impl RemovalReason {
     /// Returns true if this node has given the address up, so the connections to it are over.
     /// Otherwise they continue if it gets the address back.
     pub fn ends_connections(self) -> bool {
-        matches!(self, Self::Released | Self::Stopping | Self::NotConfigured)
+        matches!(self, Self::Released | Self::NotConfigured)
     }
 }
 
@@ -237,7 +234,6 @@ impl fmt::Display for RemovalReason {
         f.write_str(match self {
             Self::Released => "requested by the daemon",
             Self::Deadline => "the permission to have it expired",
-            Self::Stopping => "kube-vip is stopping",
             Self::InterfaceRemoved => "the interface was removed",
             Self::Foreign => "another program on this host took it over",
             Self::Refused => "it could not be added",

@@ -209,6 +209,8 @@ pub struct Tally {
     pub silences: BTreeMap<Silence, Duration>,
     /// Refusals by the keeper since the address was last held.
     refusals: u32,
+    /// Another node was seen with the address.
+    knows_holder: bool,
 }
 
 /// What this node knows and has decided about one address.
@@ -489,6 +491,12 @@ impl Address {
             self.obstacles.remove(&Obstacle::LastHolder);
         }
         if holder != self.holder.0 {
+            // Later, each move has its own line.
+            if let Some(holder) =
+                holder.clone().filter(|_| !std::mem::replace(&mut self.tally.knows_holder, true))
+            {
+                self.actions.push(Action::Log(LogEvent::HeldBy(holder)));
+            }
             self.must_probe &= holder.is_none();
             self.holder = (holder, now);
         }
@@ -522,6 +530,8 @@ impl Address {
                 LogEvent::Foreign { present }
             }
             KeeperReport::Restored { took } => {
+                // The kernel has deleted the routes that depended on it.
+                self.run_hook(Hook::Gained);
                 return self.actions.push(Action::RecordSilence(took, Silence::Removed));
             }
             KeeperReport::KernelError { task, errno } => LogEvent::KeeperError { task, errno },

@@ -157,6 +157,11 @@ impl Cluster {
             }
             self.reports.borrow_mut().insert(id, (report, now()));
         }
+        let reports = self.reports.borrow();
+        machine::compare_backends(
+            node,
+            &Vec::from_iter(reports.values().map(|(it, _)| &it.machine)),
+        );
         // A node without a vote gets no bids, so it only knows the holders from the voters.
         for vip in node.config().vips.iter().filter(|_| members.others.contains(&node.me)) {
             let holder = holders.remove(&vip.address);

@@ -55,7 +55,8 @@ impl ControlHandler for Daemon {
             ControlCommand::Reload { .. } => Level::Error,
             _ => Level::Warn,
         };
-        let timeout = control_socket::command_timeout(&command, self.config().lease);
+        let timeout = control_socket::command_timeout(&command, self.config().lease)
+            + self.config().max_move_time();
         let cordoned = match &command {
             ControlCommand::Cordon { node, .. } => {
                 self.find_node_id(node.as_deref().unwrap_or(&self.config().local.id)).ok()
@@ -135,7 +136,16 @@ impl Daemon {
             (true, None) => self.node.leases.hand_over(&self.node, address).await?,
             (true, Some(_)) => return Err(HandoverError::LeaseHasNoChoice.into()),
         };
-        Ok(format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis()))
+        let text =
+            format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis());
+        let config = self.config();
+        let vip = config.vips.iter().find(|vip| vip.address == address);
+        Ok(match vip.and_then(|vip| vip.prefer.0.first()).filter(|id| *id != holder.as_str()) {
+            Some(id) => format!(
+                "{text}\nBecause of `prefer`, it will return to {id} if that is healthy. `kube-vip cordon {id}` keeps it away"
+            ),
+            None => text,
+        })
     }
 
     /// Returns the address that the user means. It can be omitted if there is only one.

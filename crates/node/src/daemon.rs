@@ -315,11 +315,17 @@ impl Daemon {
         }
         self.stopping.set(true);
         let started = now();
+        let config = self.config();
+        self.announce_stop_time(&config);
         self.node.handle(Input::Obstacle(Obstacle::Stopping, true));
         self.set_draining(true);
         self.systemd_notifier.report(true, &self.node_snapshot());
         if let Some(spread) = self.draining(&self.node.me).filter(|_| result.is_ok()) {
             self.drain_before_stop(&spread, &signals).await;
+        }
+        if result.is_ok() {
+            let released = self.node.wait_for(|| self.node.core().is_idle().then_some(()));
+            let _ = runtime::timeout(config.max_move_time(), released).await;
         }
         if kube_vip_kubernetes::ENABLED && result.is_ok() {
             self.pass_on_only_vote().await;
@@ -339,11 +345,17 @@ impl Daemon {
         result
     }
 
+    /// Tells the keeper and systemd how long all steps of a stop may take together.
+    fn announce_stop_time(&self, config: &Config) {
+        let lease = settings::longest_lease(config).max(self.node.core().longest_lease());
+        let time = config.drain_timeout + config.max_move_time() + lease * 4 + STOP_TIMEOUT;
+        self.node.send_to_keeper(ToKeeper::DelayStop(time));
+        self.systemd_notifier.extend_timeout(time + STOP_TIMEOUT);
+    }
+
     /// Lets the other node of a pair go on without this one.
     async fn wait_for_partner(&self) {
         let limit = settings::longest_lease(&self.node.config()) * 2;
-        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
-        self.systemd_notifier.extend_timeout(limit + STOP_TIMEOUT);
         if runtime::timeout(limit, pair::wait_for_partner(&self.node)).await.is_err() {
             warn!("the other node hasn't taken over in time. It may need this one for that");
         }
@@ -356,8 +368,6 @@ impl Daemon {
             "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
             limit.as_secs()
         );
-        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
-        self.systemd_notifier.extend_timeout(limit + STOP_TIMEOUT);
         let next_signal = || self.wait_for_stop_signal(signals).or(self.node.wait_for_end());
         let second_signal = async {
             // The first one may arrive twice: here, and through the keeper.

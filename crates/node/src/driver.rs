@@ -393,6 +393,10 @@ impl Node {
                 Action::RunHook(hook, hold) => hooks::queue(self, address, hook, &hold),
                 Action::Source(source, input) => self.leases.handle(source, input),
                 Action::Record(hold, silence) => {
+                    if self.hooks.has_follow(address) {
+                        let balancer = self.parts.balancer.clone();
+                        runtime::spawn(async move { balancer.check_services().await });
+                    }
                     journal::record_arrival(self, address, &hold, silence)
                 }
                 Action::RecordSilence(time, why) => {

@@ -30,6 +30,8 @@ pub enum Obstacle {
     Witness,
     Cordoned,
     Service,
+    /// A balancer has no working backend here, but on another node.
+    NoBackend,
     /// The Kubernetes Service only uses Pods on the holder, and this node has none.
     NoPod,
     /// Those on this node terminate. They still serve the clients that they have.
@@ -66,7 +68,7 @@ impl Obstacle {
     }
 
     pub fn is_service(self) -> bool {
-        matches!(self, Self::RequiredService | Self::Service | Self::NoPod)
+        matches!(self, Self::RequiredService | Self::Service | Self::NoBackend | Self::NoPod)
     }
 
     /// Returns true if something is broken on this machine. The `unable` hook reports that.
@@ -91,6 +93,7 @@ impl fmt::Display for Obstacle {
             Self::RequiredService | Self::Service => {
                 "the service that the address follows fails there"
             }
+            Self::NoBackend => "its balancer reaches no backend",
             Self::InUse => "another machine uses the address",
             Self::Full => "it has as many other addresses as a node can have",
             Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",

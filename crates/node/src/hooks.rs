@@ -1,15 +1,17 @@
 //! Runs the programs of `hooks` when an address comes to this node or leaves it, or can't come any
-//! more. The programs of one address run one after another.
+//! more. The programs of one address run one after another, but none waits for `gained`: that is
+//! stopped instead.
 
-use crate::address::{AddressInput, Hold, Hook};
+use crate::address::{AddressInput, Hold, Hook, Stage, backoff};
 use crate::{Node, journal, log_lines};
 use kube_vip_config::{Hooks, VipConfig};
-use kube_vip_holds::NodeId;
+use kube_vip_holds::{Instant, NodeId};
 use kube_vip_keeper::HoldId;
 use kube_vip_status::explanation::format_outage;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime::{self, now};
 use log::{debug, warn};
+use smol::future::FutureExt;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,6 +20,12 @@ use std::time::Duration;
 
 /// How much longer than the program's own timeout to wait for its result.
 const HOOK_GRACE_TIME: Duration = Duration::from_millis(100);
+/// How often `gained` runs again after a failure.
+const GAINED_RETRIES: u32 = 10;
+/// Shortest and longest pause before that. It doubles each time.
+const GAINED_BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+/// `status` warns if `gained` hasn't succeeded after this time.
+const GAINED_PATIENCE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct HookQueues {
@@ -25,6 +33,9 @@ pub struct HookQueues {
     /// because `lost` runs after that.
     vips: RefCell<BTreeMap<IpAddr, VipConfig>>,
     counts: RefCell<BTreeMap<IpAddr, HookCounts>>,
+    /// Each `gained` that hasn't succeeded during the current hold: from when that is a problem,
+    /// and its state.
+    pending: RefCell<BTreeMap<IpAddr, (Instant, String)>>,
 }
 
 /// The programs of one address.
@@ -33,6 +44,8 @@ struct HookCounts {
     queued: u64,
     finished: u64,
     failed: u64,
+    /// Only the newest request for `gained` is carried out.
+    gained: u64,
 }
 
 impl HookQueues {
@@ -50,6 +63,17 @@ impl HookQueues {
 
     pub fn failure_count(&self, address: IpAddr) -> u64 {
         self.counts.borrow().get(&address).map_or(0, |counts| counts.failed)
+    }
+
+    pub fn has_follow(&self, address: IpAddr) -> bool {
+        self.vips.borrow().get(&address).is_some_and(|vip| vip.follow.is_some())
+    }
+
+    /// Returns why `gained` hasn't succeeded yet.
+    pub fn find_problem(&self, address: IpAddr) -> Option<String> {
+        let pending = self.pending.borrow();
+        let (_, state) = pending.get(&address).filter(|(since, _)| now() >= *since)?;
+        Some(format!("`gained` of {address} {state}"))
     }
 
     fn update(&self, address: IpAddr, change: impl FnOnce(&mut HookCounts)) -> HookCounts {
@@ -78,35 +102,89 @@ impl Hook {
 
 /// Queues the program for this hook. [`AddressInput::HookEnded`] follows when it has ended.
 pub fn queue(node: &Rc<Node>, address: IpAddr, hook: Hook, hold: &Hold) {
-    let vips = node.hooks.vips.borrow();
-    let Some(vip) = vips.get(&address).filter(|vip| !hook.command(&vip.hooks).is_empty()) else {
+    let Some(program) = find_program(node, address, hook, hold) else {
         return node.handle_address(address, AddressInput::HookEnded(hook, hold.id));
     };
-    let program = ProgramSpec {
+    let (node, hold) = (node.clone(), hold.id);
+    if hook == Hook::Gained {
+        let counts = node.hooks.update(address, |counts| counts.gained += 1);
+        node.notify_change();
+        runtime::spawn(keep_gained(node, (address, hold), counts, program));
+        return;
+    }
+    let place = node.hooks.update(address, |counts| counts.queued += 1).queued;
+    runtime::spawn(async move {
+        wait_for_programs(&node, address, place - 1).await;
+        let _ = run(&node, address, hook, program).await;
+        node.hooks.update(address, |counts| counts.finished += 1);
+        node.handle_address(address, AddressInput::HookEnded(hook, hold));
+        node.notify_change();
+    });
+}
+
+fn find_program(node: &Node, address: IpAddr, hook: Hook, hold: &Hold) -> Option<ProgramSpec> {
+    let vips = node.hooks.vips.borrow();
+    let vip = vips.get(&address).filter(|vip| !hook.command(&vip.hooks).is_empty())?;
+    Some(ProgramSpec {
         command: hook.command(&vip.hooks).to_vec(),
         user: vip.hooks.user.clone(),
         variables: list_variables(node, vip, hook, hold),
-        timeout: vip.hooks.timeout,
-    };
-    let place = node.hooks.update(address, |counts| counts.queued += 1).queued;
-    runtime::spawn(run(node.clone(), address, (hook, hold.id), place, program));
+        timeout: match hook {
+            Hook::Gained => vip.hooks.gained_timeout(),
+            _ => vip.hooks.short_timeout(),
+        },
+    })
 }
 
-/// Runs a program after those that were queued before it.
-async fn run(
+/// Waits until this many programs of the address have ended.
+async fn wait_for_programs(node: &Node, address: IpAddr, count: u64) {
+    node.wait_for(|| (node.hooks.update(address, |_| {}).finished >= count).then_some(())).await
+}
+
+/// Runs `gained` until it succeeds, the address begins to leave, or a newer request replaces it.
+async fn keep_gained(
     node: Rc<Node>,
-    address: IpAddr,
-    (hook, hold): (Hook, HoldId),
-    place: u64,
+    (address, hold): (IpAddr, HoldId),
+    counts: HookCounts,
     program: ProgramSpec,
 ) {
-    node.wait_for(|| (node.hooks.update(address, |_| {}).finished + 1 == place).then_some(()))
-        .await;
+    let is_newest = || node.hooks.update(address, |_| {}).gained == counts.gained;
+    let is_held = || {
+        node.core().address(address).is_some_and(|it| (it.stage, it.hold.id) == (Stage::Held, hold))
+    };
+    let report = |since, state| node.hooks.pending.borrow_mut().insert(address, (since, state));
+    let attempts = async {
+        report(now() + GAINED_PATIENCE, "is still running".to_owned());
+        wait_for_programs(&node, address, counts.queued).await;
+        for retries in 0.. {
+            let Err(why) = run(&node, address, Hook::Gained, program.clone()).await else { return };
+            if retries == GAINED_RETRIES {
+                report(now(), format!("has failed: {why}. Repair it, and restart kube-vip there"));
+                return std::future::pending().await;
+            }
+            report(now(), format!("has failed, and will run again: {why}"));
+            runtime::sleep(backoff(GAINED_BACKOFF, retries)).await;
+        }
+    };
+    node.wait_for(|| (!is_newest() || !is_held()).then_some(())).or(attempts).await;
+    if is_newest() {
+        node.hooks.pending.borrow_mut().remove(&address);
+    }
+}
+
+/// Runs a program once, and logs its result.
+async fn run(
+    node: &Node,
+    address: IpAddr,
+    hook: Hook,
+    program: ProgramSpec,
+) -> Result<(), ProgramError> {
     let (started, key, name) = (now(), hook.key(), program.command[0].clone());
     // The process that runs the program may hang. The address must not wait for it.
     let limit = program.timeout + HOOK_GRACE_TIME;
     let result = runtime::timeout(limit, (node.parts.run_program)(program)).await;
-    match result.unwrap_or(Err(ProgramError::TimedOut(limit))) {
+    let result = result.unwrap_or(Err(ProgramError::TimedOut(limit)));
+    match &result {
         Ok(_) => {
             debug!("{address}: hook `{key}` ({name}) took {} ms", (now() - started).as_millis())
         }
@@ -115,9 +193,7 @@ async fn run(
             node.hooks.update(address, |counts| counts.failed += 1);
         }
     }
-    node.hooks.update(address, |counts| counts.finished += 1);
-    node.handle_address(address, AddressInput::HookEnded(hook, hold));
-    node.notify_change();
+    result.map(drop)
 }
 
 /// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.

@@ -1,13 +1,14 @@
 //! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
 
 use crate::address::{AddressInput, Hold, Silence};
-use crate::{Node, settings, stored};
+use crate::{Node, settings, snapshot, stored};
 use kube_vip_cluster::history::{Arrival, Change, Event, History};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::text::to_printable;
 use kube_vip_holds::{NodeId, Reason};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
+use log::{Level, log};
 use std::cell::RefCell;
 use std::net::IpAddr;
 use std::path::Path;
@@ -19,6 +20,9 @@ const FILE_NAME: &str = "history";
 /// How long arrivals are collected, so that addresses that move together are one change. Thousands
 /// of Services take longer than the addresses of the configuration.
 const COLLECTING_TIME: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
+
+/// A failover that a node learns of later than this is no warning any more.
+const NEWS_TIME: Duration = Duration::from_secs(60);
 
 /// Addresses that have come for the same reason.
 type Arrived = (Vec<IpAddr>, Arrival);
@@ -170,6 +174,22 @@ fn pass_on(node: &Node, from: &NodeId, news: Vec<Change>) {
     for peer in node.peers().iter().filter(|peer| peer.id != *from) {
         node.send(&peer.id, PeerMessage::History(news.clone()), Route::Connection);
     }
+    news.iter().for_each(|change| log_move(node, change));
     node.journal.unsaved.notify();
     node.update_wishes();
+}
+
+/// Logs a move, unless it is outdated. The holder has logged its own silences already.
+fn log_move(node: &Node, change: &Change) {
+    let Event::Moved(addresses, arrival) = &change.event else { return };
+    let history = node.journal.history.borrow();
+    let last = addresses.first().and_then(|address| history.moves(*address).next_back());
+    let is_own_silence =
+        change.node == node.me && arrival.from.as_ref().is_some_and(|(id, _)| *id == node.me);
+    if last.is_some_and(|(last, _)| last == change) && !is_own_silence {
+        let status = snapshot::change_status(change);
+        let is_alarm = status.is_failure
+            && wall_time() < Duration::from_secs(change.unix_secs).saturating_add(NEWS_TIME);
+        log!(if is_alarm { Level::Warn } else { Level::Info }, "{}", to_printable(&status.text));
+    }
 }

@@ -3,7 +3,7 @@
 use crate::address::{Hold, Silence};
 use crate::{Node, journal, machine};
 use kube_vip_common::log_once::LogOnce;
-use kube_vip_holds::{Instant, Reason, Release};
+use kube_vip_holds::{Instant, NodeId, Reason, Release};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
 use kube_vip_status::explanation::format_elapsed;
@@ -27,6 +27,8 @@ pub enum LogEvent {
     /// This node may add the address.
     Taking(Box<Hold>),
     Releasing(Release),
+    /// Another node has the address.
+    HeldBy(NodeId),
     /// The address is on its interface.
     Held {
         /// Time since the keeper got the order.
@@ -88,6 +90,7 @@ impl LogEvent {
             Self::Releasing(ref release) => {
                 format!("releasing {name}: {}", describe_release(node, address, release))
             }
+            Self::HeldBy(ref holder) => format!("{address} is on {holder}"),
             Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),
             Self::Released { why, took, held_for } => format!(
                 "released {name} after {}: {why} (removed in {} ms)",

@@ -1,21 +1,22 @@
 //! This machine's row in the picture of the cluster: what it can't serve and why, and what else is
 //! wrong with it. The other nodes show it as it is.
 
+use crate::address::AddressInput;
 use crate::fitness::{Obstacle, Scope};
 use crate::log_lines::LoopDelay;
 use crate::snapshot::to_millis;
 use crate::spread::Spread;
 use crate::{Node, settings, unit};
 use kube_vip_balancer::FailingService;
-use kube_vip_config::{Config, VipConfig};
+use kube_vip_config::{BalancerConfig, Config, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::picture::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
-use kube_vip_status::{BackendState, BalancerStatus, explanation};
+use kube_vip_status::{BackendState, BackendStatus, BalancerStatus, explanation};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::{self, now};
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub struct Services {
     /// The services that fail or are in doubt, and since when.
     failing: RefCell<Vec<(FailingService, Instant)>>,
     balancers: RefCell<Vec<BalancerStatus>>,
+    /// The addresses whose backends only other nodes reach, and since when.
+    without_backend: RefCell<BTreeMap<IpAddr, Instant>>,
 }
 
 impl Services {
@@ -80,6 +83,42 @@ pub async fn refresh(node: &Node) {
     node.services.balancers.replace(balancers);
 }
 
+/// Lowers the bid for each address with a balancer that has no working backend here, but on one of
+/// the `peers`.
+///
+/// If a backend fails or recovers, the nodes notice that one after another. So an address only leaves
+/// when the difference has outlasted two more checks.
+pub fn compare_backends(node: &Node, peers: &[&MachineStatus]) {
+    let (config, own) = (node.config(), node.services.balancers.borrow());
+    let before = node.services.without_backend.take();
+    let is_listed = |vip: &&VipConfig| !vip.spread.is_service && !config.has_lease();
+    for VipConfig { address, .. } in config.vips.iter().filter(is_listed) {
+        let find_patience = |balancer: &BalancerConfig| {
+            let check =
+                balancer.health_checks.first().filter(|_| balancer.bind.includes(*address))?;
+            let find = |all: &'_ [BalancerStatus], condition: fn(&BackendStatus) -> bool| {
+                let found = all.iter().find(|it| it.name == balancer.name)?;
+                Some(found.backends.iter().any(condition))
+            };
+            let works_on = |peer: &&MachineStatus| {
+                !peer.obstacles.get(&address.to_string()).is_some_and(ObstacleStatus::keeps_away)
+                    && find(&peer.balancers, |it| it.weight > 0 && it.state == BackendState::Up)
+                        == Some(true)
+            };
+            let is_worse = !find(&own, BackendStatus::takes_clients)? && peers.iter().any(works_on);
+            is_worse.then(|| check.interval * 2 + check.timeout)
+        };
+        let scope = config.balancers.iter().filter_map(find_patience).min().map(|patience| {
+            let since = before.get(address).copied().unwrap_or_else(now);
+            node.services.without_backend.borrow_mut().insert(*address, since);
+            if now() < since + patience { Scope::Taking } else { Scope::Always }
+        });
+        if scope.is_some() || before.contains_key(address) {
+            node.handle_address(*address, AddressInput::Obstacle(Obstacle::NoBackend, scope));
+        }
+    }
+}
+
 fn list_own_backends(balancers: &[BalancerStatus]) -> Vec<String> {
     let own = if balancers.is_empty() { Vec::new() } else { host::list_addresses() };
     let is_own = |at: SocketAddr| at.ip().is_loopback() || own.contains(&at.ip());
@@ -124,6 +163,12 @@ pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
         // A spare may get a Pod when the holder's is gone. That is up to Kubernetes.
         if obstacle == Obstacle::NoPod && local.held_since().is_some() {
             status.impact = Impact::Failing;
+        }
+        if obstacle == Obstacle::RequiredService
+            && local.held_since().is_none()
+            && !local.is_leased()
+        {
+            status.impact = Impact::Waiting;
         }
         return Some(status);
     }
@@ -230,6 +275,9 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
                 ),
             );
         }
+        if let Some(text) = node.hooks.find_problem(vip.address) {
+            add(Warning, "hook", text);
+        }
         if let Some(reason) = Spread::of(node).and_then(|spread| spread.find_problem(vip)) {
             add(
                 Warning,
@@ -258,7 +306,7 @@ impl Obstacle {
         match self {
             Self::Stopping | Self::NoKeeper | Self::Witness | Self::Cordoned => Impact::Excluded,
             _ if self.fitness() < Fitness::Poor => Impact::Unable,
-            Self::Service | Self::Unit => Impact::Failing,
+            Self::Service | Self::NoBackend | Self::Unit => Impact::Failing,
             _ => Impact::LastChoice,
         }
     }

@@ -237,9 +237,6 @@ fn describe_return_delay(
     let better = vip.prefer.0.iter().take_while(|id| *id != holder.as_str());
     let mut failed = better.map(|id| (id, history.failures(address, &settings::node_id(id))));
     let (id, (count, failed_at)) = failed.find(|(_, (count, _))| *count > 1)?;
-    if node.core().bidders(address).iter().any(|it| it.node == holder && it.bid.handover > 0) {
-        return None; // it stays there
-    }
     let probation = core::probation(count).as_secs();
     let earliest =
         match failed_at.saturating_add(probation).saturating_sub(unix_secs).min(probation) {
@@ -279,7 +276,7 @@ fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) ->
     row
 }
 
-fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
+pub(crate) fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
     let text = match event {
         Event::Moved(addresses, arrival) => {
             let first = addresses.first().map(IpAddr::to_string).unwrap_or_default();

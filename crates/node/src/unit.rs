@@ -13,7 +13,7 @@ use crate::fitness::{Obstacle, Scope};
 use crate::unit_parts::{COMMAND_TIMEOUT, UnitError, WholeUnit};
 use crate::unit_supervisor::{Supervisor, UnitAction, UnitInput};
 use crate::{Node, ProgramRunner};
-use kube_vip_config::{Config, VipConfig};
+use kube_vip_config::{Config, Hooks, VipConfig};
 use kube_vip_keeper::HoldId;
 use kube_vip_sys::capabilities::UserLogin;
 use kube_vip_sys::programs::ProgramError;
@@ -141,7 +141,8 @@ impl Manager<'_> {
                     self.next_order().or(look).await
                 }
             };
-            action = supervisor.handle(input, self.hook_timeout().unwrap_or_default(), now());
+            action =
+                supervisor.handle(input, self.hooks().unwrap_or_default().short_timeout(), now());
             self.publish(&supervisor, &mut published);
         }
     }
@@ -171,11 +172,11 @@ impl Manager<'_> {
     }
 
     /// Returns `None` if the unit doesn't belong to the address any more.
-    fn hook_timeout(&self) -> Option<Duration> {
+    fn hooks(&self) -> Option<Hooks> {
         let is_it = |vip: &&VipConfig| {
             vip.address == self.address && vip.unit.as_deref() == Some(self.unit)
         };
-        self.node.config().vips.iter().find(is_it).map(|vip| vip.hooks.timeout)
+        self.node.config().vips.iter().find(is_it).map(|vip| vip.hooks.clone())
     }
 
     /// Returns the stage of the address while this node may have it. After a freeze, the core may
@@ -189,7 +190,7 @@ impl Manager<'_> {
     fn order(&self) -> Order {
         match self.stage() {
             Some((Stage::StoppingUnit, hold)) => Order::Stop(hold),
-            _ if self.hook_timeout().is_none() => Order::End,
+            _ if self.hooks().is_none() => Order::End,
             Some((Stage::Held | Stage::Losing, hold)) => Order::Run(hold),
             _ => Order::StayOff,
         }
@@ -231,7 +232,8 @@ impl Manager<'_> {
         let mut result = Err(UnitError::AddressLost);
         if is_here() {
             let lost = self.node.wait_for(|| (!is_here()).then_some(Err(UnitError::AddressLost)));
-            result = whole.stop(self.hook_timeout().unwrap_or(COMMAND_TIMEOUT)).or(lost).await;
+            result =
+                whole.stop(self.hooks().unwrap_or_default().unit_stop_timeout()).or(lost).await;
             if let Err(why) = &result
                 && self.is_started.get()
             {

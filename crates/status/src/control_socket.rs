@@ -319,9 +319,12 @@ pub fn query_drill_plans(
 /// Sends a command to the running daemon, waits until it is finished, and returns what was done.
 /// Blocks; only for the command line.
 pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, ControlError> {
-    // The daemon uses its own lease here, which can't be longer.
-    let may_drain = matches!(command, ControlCommand::Cordon { .. } | ControlCommand::Drain);
-    let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * may_drain.into();
+    // The daemon has the real limits: its lease, and those for clients, hooks and units.
+    let may_wait = matches!(
+        command,
+        ControlCommand::HandOver { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain
+    );
+    let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * 2 * may_wait.into();
     send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)
         .map(|(text, _): (String, u8)| text)
 }

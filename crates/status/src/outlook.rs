@@ -5,7 +5,7 @@
 //! For each machine, it asks [`Bidder::choose`] who gets an address without it, and then the picture
 //! whether clients would get an answer there.
 
-use crate::picture::MachineStatus;
+use crate::picture::{Impact, MachineStatus};
 use crate::{AddressStatus, NodeStatus, pair};
 use kube_vip_common::text::{join_first, join_with};
 use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
@@ -109,7 +109,11 @@ fn find_loss(
 ) -> Option<Loss> {
     let able = || survivors.iter().filter(|(_, cut)| cut.is_none()).map(|(machine, _)| *machine);
     let holder = able().find(|it| a.holder.as_ref() == Some(&it.id));
-    let Some(next) = holder.or_else(|| choose_successor(a, able(), bids)) else {
+    let is_waiting = |it: &&MachineStatus| {
+        it.obstacles.get(&a.address).is_some_and(|it| it.impact == Impact::Waiting)
+    };
+    let next = holder.or_else(|| choose_successor(a, able(), bids));
+    let Some(next) = next.or_else(|| able().find(is_waiting)) else {
         return Some(Loss::NoHolder(explain_no_successor(a, survivors)));
     };
     let fault = next.fault(&a.address).map(|reason| format!("it fails on {} ({reason})", next.id));

@@ -61,6 +61,8 @@ pub struct ObstacleStatus {
 pub enum Impact {
     /// The machine doesn't take the address, and an administrator wants it so.
     Excluded,
+    /// It takes the address when its `strict` check passes, like the replica of a database.
+    Waiting,
     /// It can't take the address.
     Unable,
     /// It may take the address, but clients would get no answer.
@@ -118,7 +120,7 @@ impl ObstacleStatus {
 
     /// Returns true if the machine doesn't bid for the address.
     pub fn keeps_away(&self) -> bool {
-        matches!(self.impact, Impact::Excluded | Impact::Unable)
+        matches!(self.impact, Impact::Excluded | Impact::Waiting | Impact::Unable)
     }
 
     /// Returns true if something is broken.

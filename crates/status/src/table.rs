@@ -1,7 +1,7 @@
 //! Renders the status as a table for people.
 
 use crate::explanation::{self, format_elapsed};
-use crate::picture::{DrainStatus, Impact, MachineStatus, ObstacleStatus, Severity};
+use crate::picture::{DrainStatus, Health, Impact, MachineStatus, ObstacleStatus, Severity};
 use crate::{AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, outlook};
 use kube_vip_common::text::{join_first, to_printable, wrap_line};
 use std::fmt::{Display, Write};
@@ -44,8 +44,24 @@ pub fn render_table(s: &NodeStatus) -> String {
         );
     }
     out.add_balancers(s);
-    s.outlook.iter().for_each(|outlook| out.add_sentence(outlook.to_sentence()));
+    out.add_sentence(conclude(s));
     out.text
+}
+
+/// Returns the last line. It is a warning unless the exit code is 0.
+fn conclude(s: &NodeStatus) -> String {
+    match (&s.outlook, s.health) {
+        (Some(outlook), health) if !outlook.is_safe || health == Health::Good => {
+            outlook.to_sentence()
+        }
+        (_, Health::Good) => "Nothing needs attention".to_owned(),
+        (_, Health::Weak) => {
+            "WARNING: clients get an answer, but something above needs attention".to_owned()
+        }
+        (_, Health::Failing) => {
+            "WARNING: clients get no answer, or this node can't know. See above".to_owned()
+        }
+    }
 }
 
 /// Breaks long lines between words, to the width of a terminal.
@@ -105,6 +121,7 @@ impl TableText {
         for (ObstacleStatus { impact, reason, .. }, addresses) in group_obstacles(machine) {
             let text = match impact {
                 Impact::Excluded => format!("{id} doesn't take {addresses}"),
+                Impact::Waiting => format!("{id} takes {addresses} when its check passes"),
                 Impact::Unable => format!("ERROR: {id} can't have {addresses}"),
                 Impact::Failing => format!("ERROR: {addresses} fails on {id}"),
                 Impact::LastChoice => format!("{id} is the last choice for {addresses}"),
@@ -247,7 +264,7 @@ balancer  web  10.0.0.100:80  2 open, 9 accepted on b
   backend 10.0.0.9:80  up: 2 open, 0 connected, 0 failed
   backend 10.0.0.8:80 (b.lan)  down [status 500], weight 3: 2 open, 0 connected,
           0 failed
-This cluster survives the loss of any one machine
+WARNING: clients get an answer, but something above needs attention
 ";
         assert_eq!(render(&s), expected);
     }

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 pub struct HostInterface {
     pub name: String,
     pub up: bool,
+    /// False for loopback, and for interfaces without ARP.
+    pub has_neighbors: bool,
     /// The interface's addresses, each with the prefix length of its network.
     pub networks: Vec<IpNet>,
     /// The kernel answers ARP requests for addresses behind other interfaces (`proxy_arp`). Set by
@@ -90,6 +92,9 @@ pub fn list_interfaces() -> Option<Vec<HostInterface>> {
             None => interfaces.push(HostInterface {
                 name,
                 up,
+                has_neighbors: !entry
+                    .flags
+                    .intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP),
                 networks: network.into_iter().collect(),
                 ..HostInterface::default()
             }),

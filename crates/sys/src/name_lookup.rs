@@ -5,19 +5,15 @@ use std::ffi::c_int;
 use std::io;
 use std::net::IpAddr;
 
-/// Returns the addresses of a host. Those that are more likely to be reachable come first. Blocks.
+/// Returns the IPv4 addresses of a host, or its IPv6 addresses if it has none. Blocks.
 ///
-/// Some name servers never answer questions for IPv6 addresses, or refuse them. Then musl's
-/// resolver finds nothing at all, so this asks for each kind of address separately.
+/// So a server with both kinds counts once, and may listen on IPv4 alone.
 ///
 /// # Errors
 /// The reason why there are no addresses.
 pub fn look_up_host(name: &str) -> io::Result<Vec<IpAddr>> {
-    look_up_addresses(name, libc::AF_UNSPEC).or_else(|e| {
-        look_up_addresses(name, libc::AF_INET)
-            .or_else(|_| look_up_addresses(name, libc::AF_INET6))
-            .map_err(|_| e)
-    })
+    look_up_addresses(name, libc::AF_INET)
+        .or_else(|e| look_up_addresses(name, libc::AF_INET6).map_err(|_| e))
 }
 
 /// Calls getaddrinfo(3). `family` limits the kind of addresses.

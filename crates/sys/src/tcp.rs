@@ -16,7 +16,7 @@ use std::time::Duration;
 /// With `freebind`, this machine doesn't need to have the address yet (IP_FREEBIND). The IPv6
 /// wildcard address also accepts IPv4, and only IPv4 on a kernel without IPv6 (ipv6.disable=1).
 ///
-/// Accepted sockets inherit TCP_NODELAY, SO_OOBINLINE, and the options of [`set_timeouts`].
+/// Accepted sockets inherit TCP_NODELAY, SO_OOBINLINE, and the options of [`set_keepalive`].
 pub fn listen(address: SocketAddr, freebind: bool, backlog: i32) -> io::Result<OwnedFd> {
     open_with_ipv4_fallback(address, |address| {
         let socket = bind_socket(Type::STREAM, address, freebind)?;
@@ -82,16 +82,17 @@ pub(super) fn set_freebind(socket: &Socket, address: SocketAddr) -> io::Result<(
     if address.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }
 }
 
-/// Limits how long sent bytes may stay unacknowledged (TCP_USER_TIMEOUT), and enables keepalive:
-/// after 60 s without traffic, 6 probes 10 s apart.
-pub fn set_timeouts(fd: impl AsFd, user_timeout: Duration) {
+/// Makes the kernel end an idle connection to a dead peer after 120 s. With a `user_timeout`, it also
+/// ends one whose data has waited for that long, even if the peer is alive and only doesn't read
+/// (TCP_USER_TIMEOUT in tcp(7)).
+pub fn set_keepalive(fd: impl AsFd, user_timeout: Option<Duration>) {
     let socket = SockRef::from(&fd);
     let keepalive = TcpKeepalive::new()
         .with_time(Duration::from_secs(60))
         .with_interval(Duration::from_secs(10))
         .with_retries(6);
     let _ = socket.set_tcp_keepalive(&keepalive);
-    let _ = socket.set_tcp_user_timeout(Some(user_timeout));
+    let _ = socket.set_tcp_user_timeout(user_timeout);
 }
 
 pub fn local_address(fd: impl AsFd) -> Option<SocketAddr> {

@@ -9,8 +9,9 @@ use super::programs::{self, base_name, to_program};
 use crate::output::{Hooks, Vip};
 use crate::replaced::OldBalancer;
 use crate::source::{Statement, take_all};
-use kube_vip_config::values::{check_unit, limits::HOOK_TIMEOUT};
+use kube_vip_config::values::check_unit;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Programs got the priority as their last argument. It is the same for all machines now.
 const PRIORITY: &str = "100";
@@ -102,11 +103,11 @@ pub fn read(
                 .lost(&format!("`{hook}` has another program for this event. Call it from there."));
             continue;
         }
-        statement.changed("It is in `hooks`, which all machines run, for a minute at most. `lost` doesn't run when a machine starts without the address.");
+        statement.changed("It is in `hooks`, which all machines run, for a minute at most. `gained` must be safe to repeat. `lost` doesn't run when a machine starts without the address.");
         programs::report_changes(statement, command, [&program.user, &user], instance.own);
     }
-    // keepalived had no limit. This is our longest.
-    let timeout = (!used.is_empty()).then_some(HOOK_TIMEOUT.max);
+    // keepalived had no limit.
+    let timeout = (!used.is_empty()).then_some(Duration::from_secs(60));
     (Hooks { gained, lost, unable, user, timeout }, unit)
 }
 

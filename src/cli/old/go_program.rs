@@ -93,7 +93,7 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("mirror_dest_interface=mirrorDestInterface", Missing, "traffic is not mirrored"),
     ("enable_upnp", Missing, "no ports are opened on the router"),
     ("health_check_port=healthCheckPort", Missing, "nothing listens on this port. Remove `livenessProbe` from the Pod, or Kubernetes restarts it again and again"),
-    ("bgp_enable=bgp vip_routingtable=table vip_wireguard=wireguard", Refused, "there is no BGP, WireGuard or routing table mode, only ARP and NDP. If all nodes are in one network, remove this variable and set `vip_arp` to `true`; otherwise, keep the Go program"),
+    ("bgp_enable=bgp vip_routingtable=table vip_wireguard=wireguard", Refused, "there is no BGP, WireGuard or routing table mode, only ARP and NDP. If all nodes are in one network, remove this variable and set `vip_arp` to `true`; otherwise, announce the address with a routing daemon, as docs/recipes.md shows"),
     ("vip_ddns=ddns", Refused, "addresses from DHCP are not supported. Set `address` to an unused address of the nodes' network"),
     ("vip_leasename=leaseName cp_namespace=namespace", Refused, "a Pod with a new image waits for this Lease. A new manifest only knows `plndr-cp-lock` in `kube-system`: first remove all Pods of the Go program, then this setting"),
     ("lb_class_only=lbClassOnly lb_class_name=lbClassName", Refused, "Services without a class would get addresses too. If another program serves these, give them the annotation `kube-vip.io/ignore: \"true\"`. Then remove this variable"),

@@ -4,6 +4,7 @@ use super::probe::{HealthProbe, ProbeOutcome};
 use super::rise_fall::RiseFallCounter;
 use crate::CheckedBackend;
 use crate::task_spawner::TaskSpawner;
+use event_listener::Event;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{BackendTarget, HealthCheck};
 use kube_vip_sys::clock::{Instant, now};
@@ -57,6 +58,7 @@ struct CheckerContext {
     report: FindingCallback,
     check_slots: Semaphore,
     shortage_log: LogOnce<()>,
+    hurry: Event,
 }
 
 /// A check to run from now on.
@@ -67,6 +69,8 @@ pub struct RequestedCheck {
     pub(super) probes: Vec<HealthProbe>,
     /// The service worked according to the check that this one replaces.
     pub(super) was_up: bool,
+    /// How many more good results than `rise` end a doubt.
+    pub(super) extra_rise: u32,
 }
 
 /// What a check is about.
@@ -95,6 +99,7 @@ struct HealthCheckTask {
     counter: RiseFallCounter,
     /// Counts the same results with stricter limits, for [`HealthFinding::InDoubt`].
     strict_counter: RiseFallCounter,
+    extra_rise: u32,
     /// The last reported reason, while the service is down.
     down_reason: Option<String>,
 }
@@ -102,8 +107,13 @@ struct HealthCheckTask {
 impl HealthChecker {
     pub fn new(spawner: TaskSpawner, report: FindingCallback) -> Self {
         let check_slots = Semaphore::new(MAX_PARALLEL_CHECKS);
-        let context =
-            CheckerContext { spawner, report, check_slots, shortage_log: LogOnce::once_a_minute() };
+        let context = CheckerContext {
+            spawner,
+            report,
+            check_slots,
+            shortage_log: LogOnce::once_a_minute(),
+            hurry: Event::new(),
+        };
         Self { context: Rc::new(context), checks: RefCell::default() }
     }
 
@@ -125,7 +135,12 @@ impl HealthChecker {
                 address: backend.address,
                 target: backend.target,
             });
-            (!probes.is_empty()).then_some(RequestedCheck { subject, probes, was_up })
+            (!probes.is_empty()).then_some(RequestedCheck {
+                subject,
+                probes,
+                was_up,
+                extra_rise: 0,
+            })
         };
         self.set_checks(backends.into_iter().filter_map(request_check).collect());
     }
@@ -136,7 +151,7 @@ impl HealthChecker {
         let start_spread = START_SPREAD_PER_CHECK
             .saturating_mul(u32::try_from(requested.len()).unwrap_or(u32::MAX))
             .min(MAX_START_SPREAD);
-        for RequestedCheck { subject, probes, was_up } in requested {
+        for RequestedCheck { subject, probes, was_up, extra_rise } in requested {
             let key = (subject, probes);
             let start = || {
                 let (subject, probes) = key.clone();
@@ -148,6 +163,7 @@ impl HealthChecker {
                     probes,
                     counter,
                     strict_counter: counter,
+                    extra_rise,
                     down_reason: None,
                 };
                 self.context.spawner.spawn(check.run(self.context.clone(), now() + delay))
@@ -155,6 +171,11 @@ impl HealthChecker {
             checks.entry(key.clone()).or_insert_with(|| running.remove(&key).unwrap_or_else(start));
         }
         self.checks.replace(checks);
+    }
+
+    /// Runs the next round of all checks now.
+    pub fn check_now(&self) {
+        self.context.hurry.notify(usize::MAX);
     }
 
     #[cfg(test)]
@@ -171,7 +192,7 @@ impl HealthCheckTask {
     async fn run(mut self, context: Rc<CheckerContext>, first_start: Instant) {
         let mut next_start = first_start;
         loop {
-            sleep_until(next_start).await;
+            or(sleep_until(next_start), context.hurry.listen()).await;
             let slot = context.check_slots.acquire().await;
             let jitter = 0.9 + 0.2 * fastrand::f64();
             next_start = now() + self.probes[0].check.interval.mul_f64(jitter);
@@ -221,10 +242,8 @@ impl HealthCheckTask {
         let is_good = failure.is_none();
         let (counter, strict_counter) = (&mut self.counter, &mut self.strict_counter);
         counter.record_result(is_good, rise, fall);
-        // One bad result is enough for doubt. Name servers fail and recover on all nodes at once.
-        // Two more good results before the doubt ends keep addresses from moving then.
-        let extra_rise = if self.probes[0].is_dns() { 2 } else { 0 };
-        strict_counter.record_result(is_good, rise.saturating_add(extra_rise), 1);
+        // One bad result is enough for doubt.
+        strict_counter.record_result(is_good, rise.saturating_add(self.extra_rise), 1);
         let in_doubt = strict_counter.is_up() == Some(false);
         let report = |finding| (context.report)(&self.subject, finding);
         report(HealthFinding::InDoubt(in_doubt));

@@ -1,6 +1,7 @@
 //! Asks at the ports of a shared address as a client would.
 
 use super::probe::{HealthProbe, ProbeOutcome};
+use crate::connection::CONNECT_RETRIES;
 use crate::engine::SWEEP_INTERVAL;
 use kube_vip_common::spread::SpreadPort;
 use kube_vip_config::{BalancerConfig, Config, HealthCheck, HealthCheckKind, VipConfig};
@@ -83,7 +84,7 @@ impl ClientPort {
     pub async fn ask(&self, host: IpAddr, timeout: Duration) -> Result<(), String> {
         let check = HealthCheck { kind: self.kind.clone(), timeout, ..HealthCheck::default() };
         let to = (host, self.number).into();
-        let probe = HealthProbe { check, to, fallback_to: None, proxy_version: None };
+        let probe = HealthProbe { check, to, node_address: None, proxy_version: None };
         match probe.run_probe().await {
             ProbeOutcome::Good => Ok(()),
             ProbeOutcome::Refused(_) if self.has_no_service() => Ok(()),
@@ -103,7 +104,8 @@ pub async fn visit_balancer(balancer: &BalancerConfig, host: IpAddr) -> io::Resu
     // A backend that is switched off is as silent as one that waits for a request.
     let unchecked = if balancer.health_checks.is_empty() { balancer.backends.len() } else { 0 };
     let attempt = balancer.timeouts.connect + SWEEP_INTERVAL;
-    let time = (attempt * unchecked as u32 + RESET_TIME).min(LONGEST_VISIT);
+    let retries = SWEEP_INTERVAL * if unchecked > 0 { CONNECT_RETRIES.into() } else { 0 };
+    let time = ((attempt * unchecked as u32).max(retries) + RESET_TIME).min(LONGEST_VISIT);
     let visit = async {
         let socket = Socket::new(Domain::for_address(at), Type::STREAM, None)?;
         let stream = AsyncFd::<TcpStream>::connect(socket, at).await?;

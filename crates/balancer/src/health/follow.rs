@@ -21,6 +21,8 @@ pub fn build_follow_checks(
         subject: CheckSubject::Service(address, key),
         probes: vec![probe],
         was_up: was_up(key),
+        // If a service recovers on all nodes at once, the holder must not be the last to notice.
+        extra_rise: if follow.strict { 0 } else { 2 },
     };
     build_follow_probes(address, follow, node_address).map(request_check).collect()
 }
@@ -52,9 +54,6 @@ pub fn probe_services_once(config: &Config) -> Vec<String> {
 }
 
 /// Returns the probe for each check of `follow`, and its key.
-///
-/// Probes try the loopback address first and then `node_address`, because a server may listen on
-/// only one of them.
 fn build_follow_probes(
     address: IpAddr,
     follow: &FollowConfig,
@@ -62,10 +61,10 @@ fn build_follow_probes(
 ) -> impl Iterator<Item = (&'static str, HealthProbe)> {
     follow.checks.iter().map(move |(key, check)| {
         let port = check.port.unwrap_or_default();
-        let is_spread = matches!(check.kind, HealthCheckKind::Ports(_));
-        let to = (if is_spread { address } else { Ipv4Addr::LOCALHOST.into() }, port).into();
+        let is_program = matches!(check.kind, HealthCheckKind::Command { .. });
+        let to = (if check.is_private { Ipv4Addr::LOCALHOST.into() } else { address }, port).into();
         let probe = HealthProbe::new(check, to, &BackendTarget::Address(to));
-        (*key, HealthProbe { fallback_to: Some((node_address, port).into()), ..probe })
+        (*key, HealthProbe { node_address: Some(node_address).filter(|_| !is_program), ..probe })
     })
 }
 

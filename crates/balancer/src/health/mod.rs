@@ -25,4 +25,5 @@ pub use checker::{
 };
 pub use client::{ClientPort, visit_balancer};
 pub use follow::{build_follow_checks, probe_services_once};
+pub(crate) use probe::ONLY_AT_OWN_ADDRESS;
 pub use protocol::judge_response;

@@ -18,14 +18,17 @@ use std::time::Duration;
 /// Within this time, this machine or one of its containers refuses a datagram to a closed port.
 const UDP_REFUSAL_TIME: Duration = Duration::from_millis(20);
 
+/// Begins the reason if a service works on the holder, but not where its clients arrive.
+pub const ONLY_AT_OWN_ADDRESS: &str = "it runs, but doesn't answer at the shared address";
+
 /// What to check, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct HealthProbe {
     pub(super) check: HealthCheck,
-    /// Port 0 for a program that needs no address. For the ports of `spread`, the shared address.
+    /// Port 0 for a program that needs no address.
     pub(super) to: SocketAddr,
-    /// Tried if `to` can't be reached.
-    pub(super) fallback_to: Option<SocketAddr>,
+    /// This node's own address, for a service that an address follows.
+    pub(super) node_address: Option<IpAddr>,
     /// Version of the PROXY protocol header that the service expects first.
     pub(super) proxy_version: Option<ProxyVersion>,
 }
@@ -88,7 +91,7 @@ impl HealthProbe {
         {
             *host = Some(host_header(target, to.port()));
         }
-        Self { check, to, fallback_to: None, proxy_version: None }
+        Self { check, to, node_address: None, proxy_version: None }
     }
 
     pub(super) fn is_dns(&self) -> bool {
@@ -96,6 +99,23 @@ impl HealthProbe {
     }
 
     pub(super) async fn run_probe(&self) -> ProbeOutcome {
+        let outcome = self.run_once().await;
+        let (ProbeOutcome::Bad(reason) | ProbeOutcome::Refused(reason)) = &outcome else {
+            return outcome;
+        };
+        if self.asks_as_holder() {
+            // If this passes, the fault would seem to be gone as soon as the address has left.
+            let mut standby = self.clone();
+            standby.check.is_redirected = true;
+            standby.check.timeout = self.check.timeout.min(Duration::from_secs(1));
+            if standby.run_once().await == ProbeOutcome::Good {
+                return ProbeOutcome::Bad(format!("{ONLY_AT_OWN_ADDRESS} ({reason})"));
+            }
+        }
+        outcome
+    }
+
+    async fn run_once(&self) -> ProbeOutcome {
         let progress =
             ProbeProgress { stage: Cell::new("no answer"), response: RefCell::default() };
         // `or` polls the probe first. So a response that arrived in time counts, even if this
@@ -133,15 +153,48 @@ impl HealthProbe {
     fn own_addresses(&self) -> Vec<IpAddr> {
         let mut own = host::own_addresses_near(self.to.ip());
         if own.is_empty() {
-            own.extend(self.fallback_to.map(|node| node.ip()));
+            own.extend(self.node_address);
         }
         own
     }
 
+    /// Asks where clients arrive: on the holder at the shared address.
     async fn try_addresses(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
-        match (self.try_address(self.to, progress).await, self.fallback_to) {
-            (Err(_), Some(fallback)) => self.try_address(fallback, progress).await,
-            (result, _) => result,
+        let Some(node_address) = self.node_address else {
+            return self.try_address(self.to, progress).await;
+        };
+        if !self.check.is_private && !self.asks_as_holder() {
+            return self.try_as_standby(progress).await;
+        }
+        match self.try_address(self.to, progress).await {
+            Err(_) if self.check.is_private => {
+                self.try_address((node_address, self.to.port()).into(), progress).await
+            }
+            result => result,
+        }
+    }
+
+    fn asks_as_holder(&self) -> bool {
+        let HealthCheck { is_private, is_redirected, .. } = self.check;
+        self.node_address.is_some()
+            && !is_private
+            && !is_redirected
+            && host::list_addresses().contains(&self.to.ip())
+    }
+
+    /// Asks at this node's own addresses. If the service only listens on the shared one, that has to
+    /// be enough.
+    async fn try_as_standby(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
+        let mut result = Ok(Ok(()));
+        for own in self.own_addresses() {
+            result = self.try_address((own, self.to.port()).into(), progress).await;
+            if matches!(result, Ok(Ok(()))) {
+                break;
+            }
+        }
+        match result {
+            Err(_) if host::list_listeners(self.is_dns()).contains(&self.to) => Ok(Ok(())),
+            result => result,
         }
     }
 
@@ -167,16 +220,7 @@ impl HealthProbe {
                 progress.stage.set("connect");
                 AsyncFd::connect(tcp::open_probe_socket(to)?, to).await.map(|_| Ok(()))
             }
-            HealthCheckKind::Ports(ports) => {
-                let mut verdict = Ok(());
-                for own in self.own_addresses() {
-                    verdict = check_ports(own, ports).await;
-                    if verdict.is_ok() {
-                        break;
-                    }
-                }
-                Ok(verdict)
-            }
+            HealthCheckKind::Ports(ports) => Ok(check_ports(to.ip(), ports).await),
             _ => self.send_request(to, progress).await,
         }
     }
@@ -187,30 +231,35 @@ impl HealthProbe {
         progress: &ProbeProgress,
     ) -> io::Result<CheckVerdict> {
         let proxy_version = self.proxy_version.filter(|_| !self.is_dns());
-        let mut request = proxy_version
-            .map(|version| proxy_protocol::proxy_header(version, None))
-            .unwrap_or_default();
-        request.extend(protocol::build_request(&self.check.kind));
+        let header = proxy_version.map(|version| proxy_protocol::proxy_header(version, None));
+        let (header, request) =
+            (header.unwrap_or_default(), protocol::build_request(&self.check.kind));
         progress.stage.set("connect");
         progress.response.take();
+        let socket_type = if self.is_dns() { Type::DGRAM } else { Type::STREAM };
+        let socket = Socket::new(Domain::for_address(to), socket_type, None)?;
+        if self.is_dns() && self.asks_as_holder() {
+            // A server may reply from the address that is nearest to its client. Those of other
+            // machines ignore such a reply, and this check must do so too.
+            let own = self.own_addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
+            let _ = own.map(|own| socket.bind(&SocketAddr::new(own, 0).into()));
+        } else if !request.is_empty() {
+            let _ = socket.set_tcp_quickack(false); // the request carries the ACK
+        }
+        // also sends and receives datagrams
+        let stream = AsyncFd::<TcpStream>::connect(socket, to).await?;
+        progress.stage.set("no answer");
         if kube_vip_kubernetes::ENABLED
             && let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind
         {
             let name = protocol::server_name(host.as_deref().unwrap_or_default());
-            return self.send_over_tls(to, &name, &request, progress).await;
+            (&stream).write_all(&header).await?;
+            return self.send_over_tls(stream, &name, &request, progress).await;
         }
-        let socket_type = if self.is_dns() { Type::DGRAM } else { Type::STREAM };
-        let socket = Socket::new(Domain::for_address(to), socket_type, None)?;
-        if !request.is_empty() {
-            let _ = socket.set_tcp_quickack(false); // the request carries the ACK
-        }
-        // also sends and receives datagrams
-        let mut stream = &AsyncFd::<TcpStream>::connect(socket, to).await?;
-        progress.stage.set("no answer");
-        stream.write_all(&request).await?;
+        (&stream).write_all(&[header, request].concat()).await?;
         let mut chunk = [0; 4096];
         loop {
-            let n = stream.read(&mut chunk).await?;
+            let n = (&stream).read(&mut chunk).await?;
             if let Some(verdict) = self.record_response(&chunk[..n], n == 0, progress) {
                 return Ok(verdict);
             }
@@ -219,15 +268,14 @@ impl HealthProbe {
 
     async fn send_over_tls(
         &self,
-        to: SocketAddr,
+        stream: AsyncFd<TcpStream>,
         name: &str,
         request: &[u8],
         progress: &ProbeProgress,
     ) -> io::Result<CheckVerdict> {
         use kube_vip_kubernetes::api::tls;
         let mut stream =
-            tls::TlsStream::connect(to, name, tls::unverified_client_config()?).await?;
-        progress.stage.set("no answer");
+            tls::TlsStream::start(stream, name, tls::unverified_client_config()?).await?;
         stream.write(request).await?;
         loop {
             let mut chunk = Vec::new();

@@ -28,7 +28,15 @@ type HealthReport = (String, SocketAddr, bool, String);
 
 fn tcp() -> HealthCheck {
     let (interval, timeout) = (Duration::from_millis(20), LONG);
-    HealthCheck { kind: HealthCheckKind::Tcp, port: None, interval, timeout, rise: 2, fall: 3 }
+    HealthCheck {
+        kind: HealthCheckKind::Tcp,
+        port: None,
+        interval,
+        timeout,
+        rise: 2,
+        fall: 3,
+        ..Default::default()
+    }
 }
 
 fn http(text: Option<&str>) -> HealthCheck {

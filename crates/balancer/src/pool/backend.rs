@@ -16,6 +16,16 @@ pub const UDP_BACKOFF: Duration = Duration::from_secs(5);
 /// every client.
 pub const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// What the health checks say about a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckState {
+    /// There is no result yet, so it gets no clients.
+    Pending,
+    /// Also if the balancer has no checks.
+    Passing,
+    Failing,
+}
+
 /// One address of a configured backend.
 ///
 /// A host name with several addresses becomes several of these.
@@ -28,9 +38,7 @@ pub struct PoolBackend {
     pub backup: bool,
     /// Removed from the configuration. Leaves the pool when its last connection has ended.
     pub draining: bool,
-    pub failing_checks: bool,
-    /// A check has succeeded since the backend joined the pool.
-    pub has_passed_check: bool,
+    pub checks: CheckState,
     pub down_reason: Option<String>,
     /// Includes connections that are still being established.
     pub open_connections: u64,
@@ -55,8 +63,7 @@ impl PoolBackend {
             target: backend.target.clone(),
             backup: backend.backup,
             draining: false,
-            failing_checks: false,
-            has_passed_check: false,
+            checks: CheckState::Pending,
             down_reason: None,
             open_connections: 0,
             connect_successes: 0,
@@ -79,24 +86,26 @@ impl PoolBackend {
         self.draining = false;
     }
 
-    pub const fn state(&self) -> BackendState {
+    pub fn state(&self) -> BackendState {
         if self.draining {
             BackendState::Draining
         } else if self.is_down() {
             BackendState::Down
+        } else if self.checks == CheckState::Pending {
+            BackendState::Unknown
         } else {
             BackendState::Up
         }
     }
 
-    /// Returns true if the backend is configured, and its checks don't fail.
-    pub const fn is_usable(&self) -> bool {
-        !self.draining && !self.failing_checks
+    /// Returns true if the backend is configured, and passes its checks.
+    pub fn is_usable(&self) -> bool {
+        !self.draining && self.checks == CheckState::Passing
     }
 
     /// Returns true if the backend can get connections, apart from its `maxConnections` and failed
     /// connects.
-    pub const fn can_take_connections(&self) -> bool {
+    pub fn can_take_connections(&self) -> bool {
         self.is_usable() && self.weight > 0
     }
 
@@ -139,7 +148,8 @@ impl PoolBackend {
     /// Must be called when health checks succeed, or when they are removed from the configuration.
     /// Returns true if checks failed before. Then earlier failed connects don't count any more.
     pub fn mark_healthy(&mut self) -> bool {
-        let was_failing = std::mem::take(&mut self.failing_checks);
+        let was_failing =
+            std::mem::replace(&mut self.checks, CheckState::Passing) == CheckState::Failing;
         if was_failing {
             self.clear_failure();
         }
@@ -147,8 +157,8 @@ impl PoolBackend {
     }
 
     /// Returns true if health checks or the last connect failed.
-    pub const fn is_down(&self) -> bool {
-        self.failing_checks || self.backoff_until.is_some()
+    pub fn is_down(&self) -> bool {
+        self.checks == CheckState::Failing || self.backoff_until.is_some()
     }
 
     /// Ends the effect of a failed connect if the backoff is over. For a good health check of a

@@ -40,9 +40,7 @@ impl BackendPool {
                 }
                 None => {
                     let Some(slot) = self.find_free_slot() else { continue };
-                    let mut backend = PoolBackend::new(address, config);
-                    backend.logged_state = backend.state();
-                    self.slots[usize::from(slot)] = Some(backend);
+                    self.slots[usize::from(slot)] = Some(PoolBackend::new(address, config));
                     order.push(slot);
                     joined.push(address);
                 }

@@ -25,6 +25,7 @@ mod random_walk;
 #[cfg(test)]
 mod tests;
 
+use backend::CheckState;
 pub use backend::PoolBackend;
 use kube_vip_status::BackendState;
 pub use merge::{PoolChanges, ResolvedHosts};
@@ -142,12 +143,12 @@ impl BackendPool {
     ///
     /// [stand by]: Self::is_standing_by
     pub fn choose_tier(&mut self, now: Instant) -> bool {
-        let Some(old) = self.serving_tier else { return false };
+        let Some(old) = self.serving_tier.filter(|_| !self.awaits_checks()) else { return false };
         let has = |tier: usize, condition: &dyn Fn(&PoolBackend) -> bool| {
             self.tiers[tier].ring.iter().filter_map(|&slot| self.get(slot)).any(condition)
         };
         let works = |tier| has(tier, &|backend| !self.is_udp || !backend.is_backing_off(now));
-        let is_back = has(0, &|backend| backend.has_passed_check && !backend.is_down());
+        let is_back = has(0, &|backend| self.has_checks && !backend.is_down());
         let new = match (works(0), works(1)) {
             (true, true) if old == 1 && !is_back => has(1, &|b| b.open_connections > 0).into(),
             (true, _) => 0,
@@ -163,6 +164,17 @@ impl BackendPool {
     /// Returns true if the backend may have no clients, because the other tier serves.
     pub fn is_standing_by(&self, backend: &PoolBackend) -> bool {
         self.serving_tier.is_some_and(|tier| tier != usize::from(backend.backup))
+    }
+
+    /// Returns true if new clients should wait: no normal backend works yet, and one hasn't been
+    /// checked.
+    pub fn awaits_checks(&self) -> bool {
+        self.tiers[0].ring.is_empty() && self.backends().any(|it| it.checks == CheckState::Pending)
+    }
+
+    /// Returns true if a backend may get connections, according to its checks.
+    pub fn has_usable_backend(&self) -> bool {
+        self.tiers.iter().any(|tier| !tier.ring.is_empty())
     }
 
     /// Returns true if a new connection should wait, because all backends that could take it have
@@ -217,7 +229,7 @@ impl BackendPool {
     pub fn on_connected(&mut self, slot: u16) -> Option<BackendChange> {
         let backend = self.get_mut(slot)?;
         backend.connect_successes += 1;
-        if backend.backoff_until.take().is_some() && !backend.failing_checks {
+        if backend.backoff_until.take().is_some() && backend.checks != CheckState::Failing {
             backend.down_reason = None;
         }
         self.take_state_change(slot)
@@ -235,7 +247,7 @@ impl BackendPool {
         let backoff_end = self.backoff_end(now);
         let backend = self.get_mut(slot)?;
         let is_first_failure = backend.on_connect_failed(backoff_end);
-        if is_first_failure && !backend.failing_checks {
+        if is_first_failure && backend.checks != CheckState::Failing {
             backend.down_reason = Some(reason());
         }
         let should_log =
@@ -268,12 +280,11 @@ impl BackendPool {
         for (slot, backend) in self.slots.iter_mut().enumerate() {
             let Some(backend) = backend else { continue };
             let is_checked = backend.address == address && backend.target == *target;
-            backend.has_passed_check |= is_checked && is_up;
-            if !is_checked || backend.draining || is_up && !backend.is_down() {
+            if !is_checked || backend.draining || is_up && backend.state() == BackendState::Up {
                 continue;
             }
             if !is_up {
-                backend.failing_checks = true;
+                backend.checks = CheckState::Failing;
                 backend.down_reason = Some(reason.to_string());
             } else if !backend.mark_healthy() {
                 backend.on_check_passed(now);

@@ -23,7 +23,7 @@ pub fn backend(i: usize, weight: u16) -> BackendConfig {
 
 fn check() -> HealthCheck {
     let (kind, interval, timeout) = (config::HealthCheckKind::Tcp, SECOND, SECOND);
-    HealthCheck { kind, port: None, interval, timeout, rise: 1, fall: 1 }
+    HealthCheck { kind, port: None, interval, timeout, rise: 1, fall: 1, ..Default::default() }
 }
 
 fn balancer(backends: Vec<BackendConfig>) -> BalancerConfig {

@@ -1,10 +1,10 @@
 //! Which backend gets a connection: weights, backups, sticky clients, and backends that reset
 //! connections.
 use super::rig::*;
-use kube_vip_config::{BackendConfig, BalancePolicy, BalancerConfig, BindAddress};
+use kube_vip_config::{BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BindAddress};
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 /// Starts a backend that sends its letter and closes.
 fn letter_backend(c: char) -> SocketAddr {
@@ -126,4 +126,45 @@ fn a_reset_by_the_backend_is_passed_on() {
     let (c, s) = (rig.connect(), others.recv_timeout(LONG).expect("the next in turn"));
     drop((c, s));
     assert!(others.try_recv().is_err(), "nobody else got the bytes");
+}
+
+#[test]
+fn clients_wait_for_the_first_check_of_a_new_backend() {
+    let [old, replica, primary, backup] = ['o', 'r', 'p', 'b'].map(letter_backend);
+    let backup = BackendConfig { backup: true, ..backup.into() };
+    let rig = Rig::with(spec(vec![with(vec![old.into(), backup.clone()])]));
+    let new = wanted(vec![with(vec![replica.into(), primary.into(), backup])]);
+    rig.ask(|it| it.apply_config(new)).expect("the same port");
+    let mut client = rig.connect();
+    rig.ask(move |it| it.engine().on_health_result(&member("b", replica), false, "a replica"));
+    assert_eq!(rig.counters().accepted, 0);
+    rig.ask(move |it| it.engine().on_health_result(&member("b", primary), true, ""));
+    assert_eq!(read_out(&mut client).0, b"p");
+}
+
+#[test]
+fn clients_wait_through_a_restart_of_the_only_backend() {
+    let address = TcpListener::bind("127.0.0.77:0").and_then(|it| it.local_addr()).expect("a port");
+    let rig = Rig::new(&[address]);
+    let mut client = rig.connect();
+    rig.until("it was refused", |it| it.backends[0].failed > 0);
+    let restarted = TcpListener::bind(address).expect("the same port");
+    restarted.set_nonblocking(true).expect("an option");
+    rig.until("it is connected", |it| it.backends[0].connected == 1);
+    restarted.accept().and_then(|(mut it, _)| it.write_all(b"r")).expect("a client");
+    assert_eq!(read_out(&mut client).0, b"r");
+}
+
+#[test]
+fn a_name_that_leads_to_the_balancer_is_down() {
+    let port =
+        TcpListener::bind("0.0.0.0:0").and_then(|it| it.local_addr()).expect("a port").port();
+    let target = BackendTarget::Name { host: "localhost".into(), port };
+    let backends = vec![BackendConfig { target, ..letter_backend('a').into() }];
+    let rig =
+        Rig::with(spec(vec![BalancerConfig::new("b".into(), port, BindAddress::All, backends)]));
+    rig.until("it is down", |it| {
+        it.backends[0].why.as_ref().is_some_and(|why| why.contains("itself"))
+    });
+    assert_eq!((response(&rig).as_str(), rig.counters().accepted), ("", 1));
 }

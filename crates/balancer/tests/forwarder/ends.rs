@@ -305,8 +305,8 @@ fn with_close_when_down_a_server_and_its_backup_never_both_have_clients() {
     let client = moves(client, b'a');
     reload(BackendConfig { weight: 0, ..a.into() });
     let client = moves(client, b'b');
-    reload(c.into());
-    drop(connect(b'b')); // nothing shows yet that the new server works
+    rig.ask(move |f| f.apply_config(wanted(database(c.into())))).expect("nothing to open");
+    assert_eq!(rig.counters().open, 1, "nothing shows yet that the new server works");
     report(c, true);
     let _client = moves(client, b'c');
     let dead = unused_address();

@@ -94,15 +94,15 @@ fn a_dead_backend_is_skipped_and_comes_back() {
 #[test]
 fn if_all_backends_are_dead_the_client_is_reset_and_counted() {
     let rig = Rig::new(&[unused_address(), unused_address(), unused_address()]);
-    for _ in 0..5 {
-        assert_eq!(read_out(&mut rig.connect()), (vec![], Err(ErrorKind::ConnectionReset)));
+    for mut client in [(); 5].map(|()| rig.connect()) {
+        assert_eq!(read_out(&mut client), (vec![], Err(ErrorKind::ConnectionReset)));
     }
     let s = rig.counters();
     assert_eq!((s.accepted, s.no_backend, s.open), (5, 5, 0));
     assert_eq!(
         s.backends.iter().map(|b| b.failed).collect::<Vec<_>>(),
-        [5; 3],
-        "each was tried once per connection"
+        [20; 3],
+        "each was tried four times per connection"
     );
 }
 

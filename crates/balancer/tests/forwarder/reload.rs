@@ -1,5 +1,6 @@
 //! Configuration changes while connections are open.
 use super::rig::*;
+use kube_vip_balancer::health::CheckedBackendId;
 use kube_vip_config::{BackendConfig, BackendTarget, BalancerConfig, BindAddress};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -140,6 +141,8 @@ fn host_names_add_and_remove_backends() {
     let rig = Rig::with(spec(vec![config.clone()]));
     assert_eq!(read_out(&mut rig.connect()).1, Err(ErrorKind::ConnectionReset), "no address yet");
     rig.ask(move |c| c.engine().on_name_resolved("app.example", Ok(vec![server.ip()])));
+    let id = CheckedBackendId { target: target.clone(), ..member("web", server) };
+    rig.ask(move |c| c.engine().on_health_result(&id, true, ""));
     let mut c = rig.connect();
     echoes(&mut c);
     let members = rig.ask(|c| c.engine().backends_to_check());

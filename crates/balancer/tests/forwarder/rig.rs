@@ -62,6 +62,7 @@ pub fn check() -> HealthCheck {
         timeout: 1000 * LONG,
         rise: 2,
         fall: 3,
+        ..Default::default()
     }
 }
 
@@ -77,7 +78,17 @@ pub fn wanted(balancers: Vec<BalancerConfig>) -> ForwarderConfig {
 
 /// Applies a configuration with these balancers, completely or not at all.
 pub fn apply(forwarder: &Forwarder, balancers: Vec<BalancerConfig>) -> Result<(), ListenError> {
-    forwarder.apply_config(wanted(balancers))
+    forwarder.apply_config(wanted(balancers)).map(|()| pass_first_checks(forwarder))
+}
+
+/// Lets all backends that wait for their first check pass it.
+pub fn pass_first_checks(forwarder: &Forwarder) {
+    for balancer in forwarder.counters() {
+        for backend in balancer.backends.iter().filter(|it| it.state.name().is_empty()) {
+            let id = member(&balancer.name, backend.address.parse().expect("an address"));
+            forwarder.engine().on_health_result(&id, true, "");
+        }
+    }
 }
 
 pub fn spec(balancers: Vec<BalancerConfig>) -> ForwarderOptions {
@@ -102,6 +113,7 @@ impl Rig {
         let port = |b: &BalancerStatus| {
             b.listen.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("an address")
         };
+        rig.ask(pass_first_checks);
         rig.ports = rig.ask(Forwarder::counters).iter().map(port).collect();
         rig
     }

@@ -10,7 +10,7 @@ use super::peer::RemotePeer;
 use super::transport::PeerTransport;
 use kube_vip_holds::RunId;
 use kube_vip_sys::runtime::{now, random_jitter, sleep, spawn};
-use log::warn;
+use log::{Level, log};
 use smol::future::FutureExt;
 use std::rc::Rc;
 use std::time::Duration;
@@ -69,7 +69,12 @@ async fn keep_connected(
                 // Nodes that find each other don't learn everything at the same moment.
                 let is_new = backoff < max_backoff && !settings.are_members_listed;
                 if !is_new && peer.error_log.should_log(now(), why.to_string()) {
-                    warn!("node {id}: can't connect to {address}: {why} (trying again)");
+                    // Nodes start one after another.
+                    let is_off = !why.is_refusal() && peer.last_contact().is_none();
+                    log!(
+                        if is_off { Level::Info } else { Level::Warn },
+                        "node {id}: can't connect to {address}: {why} (trying again)"
+                    );
                 }
                 // A node that falls silent still has the file that doesn't list this one.
                 if !(peer.has_refused() && network.handler.has_no_log()) || why.is_refusal() {

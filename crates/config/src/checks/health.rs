@@ -12,7 +12,9 @@ pub(super) fn build_backend_checks(
     path: &str,
     diagnostics: &mut Diagnostics,
 ) -> Vec<HealthCheck> {
-    for (key, is_set) in [("unit", entry.unit.is_some()), ("strict", entry.strict)] {
+    for (key, is_set) in
+        [("unit", entry.unit.is_some()), ("localhost", entry.localhost), ("strict", entry.strict)]
+    {
         if is_set {
             diagnostics.add_problem(&key_path(path, key), "works only in `follow`. Remove it");
         }
@@ -39,7 +41,10 @@ pub(super) fn build_follow(
             HealthCheckKind::Command { .. } => None,
             _ => port,
         };
-        (key, build_check(entry, kind, port))
+        let url = entry.http.as_deref().and_then(HttpUrl::parse).filter(|_| key == "http");
+        let is_private =
+            entry.localhost || url.is_some_and(|url| matches!(url.host, "localhost" | "127.0.0.1"));
+        (key, HealthCheck { is_private, ..build_check(entry, kind, port) })
     };
     FollowConfig { checks: list_checks(entry).map(build).collect(), strict: entry.strict }
 }
@@ -53,6 +58,7 @@ fn build_check(entry: &CheckKeys, kind: HealthCheckKind, port: Option<u16>) -> H
         timeout: entry.timeout.unwrap_or(Duration::from_secs(1)),
         rise: entry.rise.unwrap_or(2),
         fall: entry.fall.unwrap_or(3),
+        ..HealthCheck::default()
     }
 }
 

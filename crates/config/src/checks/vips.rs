@@ -67,6 +67,11 @@ pub(crate) fn check_vips(
         config.follow = config.follow.or_else(|| follow.clone());
         // A node without the service must not get clients.
         config.follow = config.follow.or_else(|| follow_ports(&config.spread.ports));
+        for (key, check) in config.follow.iter_mut().flat_map(|follow| &mut follow.checks) {
+            let mut translated = config.redirect.iter().chain(&config.spread.ports);
+            check.is_redirected |=
+                translated.any(|it| (Some(it.port), it.is_udp) == (check.port, *key == "dns"));
+        }
         // With a Lease, no node knows whether the service works on another one.
         config.follow.iter_mut().for_each(|follow| follow.strict |= common.has_lease());
         // The unit of a group runs with its first address.
@@ -203,7 +208,13 @@ fn follow_ports(spread: &[SpreadPort]) -> Option<FollowConfig> {
     let kind = HealthCheckKind::Ports(spread.to_vec());
     // It only asks the kernel, and no connection ends with its result. So it can be fast.
     let interval = Duration::from_millis(500);
-    let check = HealthCheck { kind, interval, timeout: interval, ..HealthCheck::default() };
+    let check = HealthCheck {
+        kind,
+        interval,
+        timeout: interval,
+        is_redirected: true,
+        ..HealthCheck::default()
+    };
     (!spread.is_empty()).then(|| FollowConfig { checks: vec![("spread", check)], strict: false })
 }
 

@@ -25,7 +25,8 @@ pub(super) fn warn_unreachable_vips(
             own.addr().is_ipv4() == vip.address.is_ipv4()
                 && !vips.iter().any(|vip| vip.address == own.addr())
         });
-        if vip.prefix_len.is_some() || is_ipv6_link_local(vip.address) {
+        // On loopback and dummy interfaces, a routing daemon announces it.
+        if vip.prefix_len.is_some() || is_ipv6_link_local(vip.address) || !interface.has_neighbors {
             continue;
         }
 
@@ -99,7 +100,13 @@ mod tests {
 
     fn interface(name: &str, own: [u8; 4]) -> HostInterface {
         let networks = vec![IpNet::new_assert(own.into(), 24)];
-        HostInterface { name: name.into(), up: true, networks, ..HostInterface::default() }
+        HostInterface {
+            name: name.into(),
+            up: true,
+            has_neighbors: true,
+            networks,
+            ..HostInterface::default()
+        }
     }
 
     fn warnings_for(vip: &str, all: &[HostInterface]) -> Vec<String> {

@@ -30,7 +30,7 @@ pub(crate) struct FileKeys {
     #[serde(deserialize_with = "read::interface")]
     pub interface: Option<String>,
     /// Nodes that should have the address, the best one first, e.g. [pi1, pi2]. It moves to the
-    /// first that has been ready for 10s (longer after repeated failures), unless you moved it with
+    /// first that has been ready for 10s (longer after repeated failures), also after
     /// `kube-vip handover`. Without this key, it stays where it is.
     #[serde(deserialize_with = "read::node_ids")]
     pub prefer: Vec<String>,
@@ -170,8 +170,8 @@ pub(crate) struct AddressKeys {
 /// In `follow` and `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`,
 /// `http` (for `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.
 ///
-/// With `healthCheck`, each node checks all backends. With `follow`, it checks its own services, at
-/// 127.0.0.1 or else at its own address. The address only moves to a node whose latest checks were
+/// With `healthCheck`, each node checks all backends. With `follow`, it checks its own services: the
+/// holder at the shared address, and a standby at its own. The address only moves to a node whose latest checks were
 /// successful.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -182,8 +182,8 @@ pub(crate) struct CheckKeys {
     /// This port must accept connections. true: the backend's own.
     #[serde(deserialize_with = "read::port_or_own")]
     pub tcp: Option<PortOrOwn>,
-    /// The server must answer a request for this path or URL. The host of a URL only goes into the
-    /// Host header. https needs kube-vip-kubernetes, and accepts any certificate.
+    /// The server must answer a request for this path or URL. The host of a URL goes into the
+    /// Host header, and localhost also sets the key of that name. https needs kube-vip-kubernetes, and accepts any certificate.
     #[serde(deserialize_with = "read::http_target")]
     pub http: Option<String>,
     /// Only in follow: this systemd unit must be active.
@@ -223,8 +223,13 @@ pub(crate) struct CheckKeys {
     /// After this many failures in a row, it has failed. Default: `3`.
     #[serde(deserialize_with = "read::check_count")]
     pub fall: Option<u32>,
-    /// Only in follow. true: if the service works on no node, none has the address. Always true
-    /// with a Kubernetes Lease. Default: `false`.
+    /// Only in follow. true: ask at 127.0.0.1 or else at the node's own address, for a service
+    /// that isn't meant for clients.
+    /// Default: `false`.
+    #[serde(deserialize_with = "read::switch")]
+    pub localhost: bool,
+    /// Only in follow. true: if the service works on no node, none has the address, and it is normal
+    /// that it fails on a standby. Always true with a Kubernetes Lease. Default: `false`.
     #[serde(deserialize_with = "read::switch")]
     pub strict: bool,
 }
@@ -232,12 +237,13 @@ pub(crate) struct CheckKeys {
 /// In `hooks`. They run one after another, and without privileges unless `user` is set. Their
 /// environment has `KUBE_VIP_ADDRESS`, `_INTERFACE`, `_NODE`, `_HOOK`, `_FROM`, `_TO` and `_REASON`.
 /// `gained` also gets `_TEXT`, a sentence about the move.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hooks {
     /// Runs before the node gets the address, which waits for it.
     pub gaining: Vec<String>,
-    /// Runs when the node has got the address.
+    /// Runs whenever the address has been added, and up to ten more times until it succeeds. So it
+    /// must be safe to repeat. It is stopped when the address leaves.
     pub gained: Vec<String>,
     /// Runs before the address leaves, which waits for it. Doesn't run if the node fails.
     pub losing: Vec<String>,
@@ -248,16 +254,26 @@ pub struct Hooks {
     /// Run the programs as this user. Works only if root starts kube-vip.
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
-    /// A program that takes longer is stopped; after 3s at most while the node shuts down.
-    /// Default: `2s`.
+    /// A program that takes longer is stopped, and the unit in `runs` is killed if it takes longer to
+    /// stop. Without this key: 30s for gained, 2s for the other programs, and 90s for the unit.
     #[serde(deserialize_with = "read::hook_timeout")]
-    pub timeout: Duration,
+    pub timeout: Option<Duration>,
 }
 
-impl Default for Hooks {
-    fn default() -> Self {
-        let [gaining, gained, losing, lost, unable] = Default::default();
-        Self { gaining, gained, losing, lost, unable, user: None, timeout: Duration::from_secs(2) }
+impl Hooks {
+    /// Returns the timeout of the programs that can delay a move.
+    pub fn short_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(2))
+    }
+
+    /// Returns the timeout of `gained`, which may call an API.
+    pub fn gained_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(30))
+    }
+
+    /// Returns how long the unit may take to stop. The default is systemd's.
+    pub fn unit_stop_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(90))
     }
 }
 
@@ -301,8 +317,8 @@ pub(crate) struct BalancerKeys {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct BackendKeys {
-    /// IP address or host name, with a port unless it is that of listen. All addresses of a name
-    /// are used.
+    /// IP address or host name, with a port unless it is that of listen. All IPv4 addresses of a
+    /// name are used, or its IPv6 addresses if it has none.
     #[serde(deserialize_with = "read::server")]
     pub address: ServerAddress,
     /// The backend's share of the connections, up to 256. 0: no new ones. Default: `1`.

@@ -146,6 +146,8 @@ fn expand_check(text: &str) -> Result<Value, InvalidValue> {
         _ if kube_vip_kubernetes::ENABLED => {
             json!({"http": url, "status": "200-499", "interval": "1s", "timeout": "3s"})
         }
-        _ => json!({"tcp": port, "tls": "true", "interval": "1s", "timeout": "3s"}),
+        _ => {
+            json!({"tcp": port, "tls": "true", "localhost": "true", "interval": "1s", "timeout": "3s"})
+        }
     })
 }

@@ -6,6 +6,10 @@ use crate::{
 };
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
+
+/// How long a handover counts after the address has arrived. Then `prefer` decides again.
+const HANDOVER_TIME: Duration = Duration::from_secs(10);
 
 /// Whose grants are enough for an address.
 #[derive(Clone, Copy)]
@@ -42,6 +46,8 @@ pub(super) struct Address {
     /// The last hold ended for lack of a majority, and the probation isn't over yet.
     was_cut_off: bool,
     spent_handover: u64,
+    /// When the handover that has brought the address here is spent.
+    handover_end: Option<Instant>,
 }
 
 /// The grant of one voter.
@@ -158,6 +164,17 @@ impl Address {
         let is_ready = outlook.has_majority && self.fitness() >= Fitness::Poor;
         self.ready_since = is_ready.then(|| self.ready_since.unwrap_or(now));
         self.was_cut_off &= !self.has_passed_probation(now);
+        let handover = self.offer.unwrap_or_default().handover;
+        if self.handover_end.is_some_and(|end| end <= now) {
+            self.spent_handover = handover;
+        }
+        let has_arrived = self.state == AddressState::Added && handover > self.spent_handover;
+        self.handover_end = has_arrived.then(|| self.handover_end.unwrap_or(now + HANDOVER_TIME));
+    }
+
+    /// Returns when the bid changes by itself.
+    pub fn next_change(&self, now: Instant) -> Option<Instant> {
+        [self.probation_end(), self.handover_end].into_iter().flatten().filter(|at| *at > now).min()
     }
 
     /// Starts the probation again if the fitness has changed.
@@ -172,7 +189,7 @@ impl Address {
     }
 
     /// Returns when the probation ends, if that changes the bid.
-    pub fn probation_end(&self) -> Option<Instant> {
+    fn probation_end(&self) -> Option<Instant> {
         let offer = self.offer.filter(|offer| self.was_cut_off || offer.preference > 0)?;
         Some(self.ready_since? + offer.probation)
     }

@@ -464,7 +464,7 @@ impl Candidate {
         if let Some(at) = address.timer {
             self.timers.remove(&(at, id));
         }
-        address.timer = address.probation_end().filter(|at| *at > now);
+        address.timer = address.next_change(now);
         self.timers.extend(address.timer.map(|at| (at, id)));
         if address.offer.is_some() || address.state != AddressState::Idle {
             self.addresses.insert(id, address);

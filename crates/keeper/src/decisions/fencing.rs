@@ -129,7 +129,7 @@ impl AddressKeeper {
             && self.fence.guard != Guard::Unneeded
             && self.config.has_peers
             && !self.not_configured
-            && self.stop_at.is_none();
+            && !self.is_stopping;
         self.fence.guard = if must_block { Guard::Blocked } else { Guard::Unneeded };
     }
 

@@ -1,7 +1,7 @@
 //! How a hold begins and ends. Each hold begins at most once, and its end is always reported.
 
 use super::deadlines::{PerSource, SourceTerms};
-use super::{ADDRESS_LIFETIME, AddressKeeper, Closing, DAEMON_STOP_TIMEOUT};
+use super::{ADDRESS_LIFETIME, AddressKeeper, Closing};
 use crate::messages::{HoldId, HoldSource, KeeperReport, RefusalReason, RemovalReason};
 use kube_vip_sys::clock::Instant;
 
@@ -45,7 +45,7 @@ impl AddressKeeper {
         });
         if self.not_configured {
             self.refuse_hold(RefusalReason::NotConfigured, now);
-        } else if self.stop_at.is_some() {
+        } else if self.is_stopping {
             self.refuse_hold(RefusalReason::Stopping, now);
         } else if self.link.is_some_and(|(present, _)| !present) {
             self.refuse_hold(RefusalReason::NoInterface, now);
@@ -81,7 +81,7 @@ impl AddressKeeper {
         let Some(current) = self.hold.take() else { return };
         let id = current.id;
         // Without a cable, clients wouldn't notice it, and this node may get the address back.
-        let is_final = self.stop_at.is_some() || self.not_configured || self.has_link();
+        let is_final = self.is_stopping || self.not_configured || self.has_link();
         if current.is_held && why.ends_connections() && is_final {
             self.closing = Closing::Needed;
         }
@@ -99,9 +99,6 @@ impl AddressKeeper {
         if self.hold.is_some_and(|hold| hold.id <= self.terms[hold.source as usize].expired) {
             self.end_hold(RemovalReason::Deadline, now);
         }
-        if self.stop_at.is_some_and(|at| now >= at) {
-            self.end_hold(RemovalReason::Stopping, now);
-        }
     }
 
     pub(super) fn refuse_hold(&mut self, why: RefusalReason, now: Instant) {
@@ -110,14 +107,9 @@ impl AddressKeeper {
         self.end_hold(RemovalReason::Refused, now);
     }
 
-    /// Gives the daemon time to hand over. After that, the hold ends.
-    pub(super) fn begin_stop(&mut self, now: Instant) {
-        self.stop_at.get_or_insert(now + DAEMON_STOP_TIMEOUT);
-    }
-
     pub(super) fn on_daemon_closed(&mut self, now: Instant) {
         self.reports.close();
-        self.begin_stop(now);
+        self.is_stopping = true;
         self.end_hold(RemovalReason::Released, now);
         self.needs_dump = true; // the keeper must verify that the address is gone before it exits
     }

@@ -2,15 +2,16 @@
 //! and exits, and how it defends this node's own address. Pure, like the decisions about shared addresses.
 
 use super::announcing::OwnAddressDefence;
-use super::types::{DAEMON_STOP_TIMEOUT, KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME};
+use super::types::{KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME};
 use crate::messages::{FromKeeper, KeeperReport};
-use kube_vip_common::spread::MAX_DRAIN_TIMEOUT;
 use kube_vip_sys::clock::Instant;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How long the daemon may take to exit after [`DAEMON_STOP_TIMEOUT`]. Then it is killed.
-const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the daemon may take to stop, unless it asks for more. Then it is killed.
+const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most that it can ask for.
+const MAX_EXIT_DELAY: Duration = Duration::from_secs(3 * 3600);
 /// If the kernel doesn't report the end of the killed daemon within this time, it counts as ended.
 /// The service manager ends what is left of it.
 const DAEMON_KILL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ const NOTICE_OFFSETS: [Duration; 3] =
 
 #[derive(Debug, Default)]
 pub struct KeeperLifecycle {
-    /// When the daemon has to be done with its handover.
+    /// When the stop began.
     stop_at: Option<Instant>,
     /// How much longer it may take to exit.
     exit_delay: Duration,
@@ -43,10 +44,9 @@ impl KeeperLifecycle {
         self.own_address = Some(OwnAddressDefence::new(now));
     }
 
-    /// Gives the daemon more time to exit. Its addresses are removed as early as ever.
+    /// Gives the daemon more time to exit. If it hangs meanwhile, its holds end at their deadlines.
     pub fn delay_exit(&mut self, delay: Duration) {
-        let total = self.exit_delay.saturating_add(delay);
-        self.exit_delay = total.min(MAX_DRAIN_TIMEOUT) + Duration::from_secs(1);
+        self.exit_delay = delay.min(MAX_EXIT_DELAY);
     }
 
     /// Queues a report that doesn't come from an [`super::AddressKeeper`].
@@ -70,7 +70,7 @@ impl KeeperLifecycle {
     pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
         match input {
             KeeperInput::Stop => {
-                self.stop_at.get_or_insert(now + DAEMON_STOP_TIMEOUT);
+                self.stop_at.get_or_insert(now);
                 self.queue_report(FromKeeper::Stopping);
             }
             KeeperInput::DaemonClosed => self.on_daemon_closed(now),
@@ -99,7 +99,7 @@ impl KeeperLifecycle {
 
     fn on_daemon_closed(&mut self, now: Instant) {
         self.reports.close();
-        self.stop_at.get_or_insert(now + DAEMON_STOP_TIMEOUT);
+        self.stop_at.get_or_insert(now);
     }
 
     /// Returns the next action. Call it only when no address needs one. `are_gone` returns true if

@@ -448,30 +448,6 @@ fn the_daemon_can_hand_over_after_a_stop() {
 }
 
 #[test]
-fn a_daemon_that_does_not_stop_is_killed_after_the_address_is_gone() {
-    let mut w = World::new(false);
-    w.input(KeeperInput::Stop);
-    for n in 0..55 {
-        w.order(A, n * 100 + 150);
-        w.run_until(n * 100 + 99);
-    }
-    assert_eq!((w.ours, w.killed), (false, true));
-    w.input(KeeperInput::DaemonEnded);
-    assert_eq!(w.exit, Some(true));
-
-    let mut w = World::new(false);
-    w.order(A, 150);
-    w.input(KeeperInput::Stop);
-    for n in 1..55 {
-        w.run_until(n * 100);
-        w.order(A, n * 100 + 150);
-    }
-    let removed_at = w.changes.iter().find(|(c, _)| *c == AddressChange::Remove).map(|(_, t)| *t);
-    assert_eq!((removed_at, w.killed), (Some(at(3000)), true));
-    assert!(w.take_reports().contains(&removed(A, RemovalReason::Stopping)));
-}
-
-#[test]
 fn the_hold_ends_immediately_if_the_daemon_dies() {
     let mut w = World::new(false);
     w.order(A, 150);

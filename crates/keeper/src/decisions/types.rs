@@ -8,10 +8,6 @@ use kube_vip_sys::clock::Instant;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-/// How long the daemon may take to hand over its addresses after the keeper was told to stop. Then
-/// the keeper removes them.
-pub const DAEMON_STOP_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// How long an address that was given up stays at most, so that its connections can be closed.
 pub const MAX_CLOSING_TIME: Duration = Duration::from_millis(100);
 

@@ -237,7 +237,9 @@ fn change_request(change: AddressChange, address: &HostAddress) -> Request {
     body.extend(address.interface_index.to_ne_bytes());
     body.extend([IFA_LOCAL, IFA_ADDRESS].map(|kind| attribute(kind, &octets(ip))).concat());
     if change != AddressChange::Remove {
-        let no_route = if address.has_route { 0 } else { IFA_F_NOPREFIXROUTE };
+        // An IPv4 /32 gets no route anyway, and FRR 10 announces no address with this flag.
+        let is_single = ip.is_ipv4() && prefix_len == 32;
+        let no_route = if address.has_route || is_single { 0 } else { IFA_F_NOPREFIXROUTE };
         let no_dad = if ip.is_ipv6() { IFA_F_NODAD } else { 0 };
         let lifetimes = [address.preferred_seconds, address.valid_seconds, 0, 0];
         body.extend(attribute(IFA_FLAGS, &(no_route | no_dad).to_ne_bytes()));
@@ -256,7 +258,8 @@ fn parse_address(Message { body, .. }: Message<'_>) -> Option<HostAddress> {
     Some(HostAddress {
         interface_index: read_u32(body, 4)?,
         network: IpNet::new(address, body[1]).ok()?,
-        has_route: number(IFA_FLAGS, 0).is_none_or(|flags| flags & IFA_F_NOPREFIXROUTE == 0),
+        has_route: !(address.is_ipv4() && body[1] == 32)
+            && number(IFA_FLAGS, 0).is_none_or(|flags| flags & IFA_F_NOPREFIXROUTE == 0),
         is_secondary: address.is_ipv4() && body[2] & IFA_F_SECONDARY != 0,
         proto: get(IFA_PROTO).and_then(|value| value.first().copied()),
         preferred_seconds: number(IFA_CACHEINFO, 0).unwrap_or(INFINITE_LIFETIME),

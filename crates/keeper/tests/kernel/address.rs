@@ -77,9 +77,10 @@ fn a_hold_is_renewed_and_released() {
         let took = k.expect_held(A);
         let shown = sh(&format!("ip -d addr show dev v0 to {VIP}/32"));
         println!("add took {took:?}\n{shown}");
-        for part in ["10.9.0.100/32", "deprecated", "noprefixroute", "preferred_lft 0sec"] {
+        for part in ["10.9.0.100/32", "deprecated", "preferred_lft 0sec"] {
             assert!(shown.contains(part), "{part} is missing in {shown}");
         }
+        assert!(!shown.contains("noprefixroute"), "FRR 10 wouldn't announce it");
         assert!(!shown.contains("forever"), "it has a lifetime: {shown}");
         let start = clock::now();
         while clock::now() - start < Duration::from_secs(5) {

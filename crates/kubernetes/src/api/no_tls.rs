@@ -41,6 +41,14 @@ impl TlsStream {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    pub async fn start(
+        _: kube_vip_sys::reactor::AsyncFd<std::net::TcpStream>,
+        _: &str,
+        _: TlsConfig,
+    ) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     pub async fn write(&mut self, _: &[u8]) -> io::Result<()> {
         match *self {}
     }

@@ -147,7 +147,6 @@ impl TlsStream {
     /// # Errors
     /// Those of connect(2), or what is wrong with the certificate.
     pub async fn connect(to: SocketAddr, name: &str, config: TlsConfig) -> io::Result<Self> {
-        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let socket =
             Socket::new(Domain::for_address(to), Type::STREAM.cloexec(), Some(Protocol::TCP))?;
         socket.set_tcp_nodelay(true)?;
@@ -158,7 +157,19 @@ impl TlsStream {
                 .with_interval(TCP_KEEPALIVE_INTERVAL)
                 .with_retries(3),
         )?;
-        let io = AsyncFd::connect(socket, to).await?;
+        Self::start(AsyncFd::connect(socket, to).await?, name, config).await
+    }
+
+    /// Does the handshake on a connection.
+    ///
+    /// # Errors
+    /// The connection has ended, or something is wrong with the certificate.
+    pub async fn start(
+        io: AsyncFd<std::net::TcpStream>,
+        name: &str,
+        config: TlsConfig,
+    ) -> io::Result<Self> {
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let mut stream =
             Self { io, tls: ClientConnection::new(config, name).map_err(io::Error::other)? };
         while stream.tls.is_handshaking() {

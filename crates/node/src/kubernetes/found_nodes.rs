@@ -121,7 +121,6 @@ impl Daemon {
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.
     pub async fn leave_found_nodes(&self) {
         if let Some(outbox) = self.registration.outbox.get() {
-            self.node.send_to_keeper(ToKeeper::DelayStop(LEAVE_TIMEOUT));
             outbox.push(NodesInput::Leave);
             let _ = runtime::timeout(LEAVE_TIMEOUT, self.registration.has_left.wait()).await;
         }
@@ -143,8 +142,6 @@ impl Daemon {
         if !answers.values().any(|info| info.caught_up && !info.is_leaving) {
             return;
         }
-        self.node.send_to_keeper(ToKeeper::DelayStop(limit));
-        self.systemd_notifier.extend_timeout(limit * 2);
         let has_no_vote = || {
             let has_other_leader =
                 consensus.raft_status().leader.is_some_and(|id| id != self.node.me);

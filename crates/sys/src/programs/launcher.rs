@@ -17,6 +17,7 @@ use crate::capabilities::{self, UserLogin};
 use crate::reactor::{self, AsyncFd};
 use crate::{ipc, process};
 use kube_vip_common::encoding;
+use nix::sys::stat::{Mode, umask};
 use serde::{Deserialize, Serialize};
 use smol::LocalExecutor;
 use smol::future::{or, pending};
@@ -70,6 +71,7 @@ impl ProgramLauncher {
             // A service manager signals all processes at once, but the daemon must end first.
             process::block_all_signals();
             capabilities::clear_ambient();
+            umask(Mode::S_IWGRP | Mode::S_IWOTH); // the one that scripts expect
             let served =
                 launcher_end.try_clone().and_then(|end| serve_requests(end, read_programs));
             if let Err(e) = served {

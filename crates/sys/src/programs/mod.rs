@@ -31,6 +31,8 @@ const MAX_OUTPUT_BYTES: usize = 64 * 1024;
 /// Maximum number of killed programs that still hang in the kernel, for example on a broken disk.
 /// No other program is started until one of them ends.
 const MAX_HANGING_PROGRAMS: usize = 4;
+/// A killed program that hasn't ended after this time hangs.
+const HANGING_TIME: Duration = Duration::from_millis(100);
 static HANGING_PROGRAMS: AtomicUsize = AtomicUsize::new(0);
 
 /// A program to run once.
@@ -189,14 +191,12 @@ impl Drop for RunningProgram {
         if let Some(mut child) = self.0.take() {
             let _ = killpg(Pid::from_raw(child.id() as i32), Signal::SIGKILL);
             // A process that hangs in the kernel ends later, so another thread waits for it.
-            HANGING_PROGRAMS.fetch_add(1, Ordering::Relaxed);
-            let waiting_thread = std::thread::Builder::new().spawn(move || {
+            let _ = std::thread::Builder::new().spawn(move || {
+                std::thread::sleep(HANGING_TIME);
+                HANGING_PROGRAMS.fetch_add(1, Ordering::Relaxed);
                 let _ = child.wait();
                 HANGING_PROGRAMS.fetch_sub(1, Ordering::Relaxed);
             });
-            if waiting_thread.is_err() {
-                HANGING_PROGRAMS.fetch_sub(1, Ordering::Relaxed);
-            }
         }
     }
 }

@@ -51,7 +51,7 @@ fn a_node_without_holds_sends_the_notice_too_unless_it_is_alone() {
 }
 
 #[test]
-fn a_daemon_that_does_not_exit_is_killed_after_the_address_is_gone() {
+fn a_daemon_that_does_not_exit_keeps_its_address_until_it_is_killed() {
     let mut w = World::new(false);
     w.order(A, 150);
     w.input(KeeperInput::Stop);
@@ -60,11 +60,9 @@ fn a_daemon_that_does_not_exit_is_killed_after_the_address_is_gone() {
         w.order(A, n * 100 + 150);
         assert_eq!(w.killed, n >= 50, "after {} ms", n * 100);
     }
-    let removed_at = w.changes.iter().find(|(c, _)| *c == AddressChange::Remove).map(|(_, t)| *t);
-    assert_eq!(removed_at, Some(at(3000)), "the address is removed before");
-    assert_eq!(w.exit, None);
+    assert_eq!((w.ours, w.exit), (true, None));
     w.run_until(5999);
     assert_eq!(w.exit, None);
-    w.run_until(6000);
+    w.run_until(6050);
     assert_eq!(w.exit, Some(true), "a killed daemon counts as ended after 1 s");
 }
