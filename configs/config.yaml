@@ -45,7 +45,7 @@ vip: 192.168.0.100
 #drainTimeout: 30s
 
 # If the node with the address fails, another one takes over after this time. Pauses and lost packets of up to half of
-# it move nothing. From 50ms to 1m
+# it move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least 5s
 #lease: 2s
 
 # With two nodes, the tiebreaker: true (the default router), the address of a host in one of their networks, or false
@@ -70,10 +70,6 @@ vip: 192.168.0.100
 
 # Path of a kubeconfig file; not needed in a Pod. Without `nodes`, a Lease in that cluster decides who has the address
 #kubeconfig:
-
-# How long a Lease lasts: if its holder fails, nobody has the address for this time. The API server may be slow for
-# half of it
-#kubernetesLease: 15s
 
 # Addresses for Kubernetes Services of type LoadBalancer, e.g. [10.0.0.200-10.0.0.250]. `public=203.0.113.8/29` names
 # a range; `requested` after it keeps it for Services that request it. `requested` alone allows any address of the

@@ -8,8 +8,9 @@ spec:
   # The shared address belongs to the node's own network.
   hostNetwork: true
   priorityClassName: system-node-critical
-  # 4 s to move the addresses to other nodes, 5 s for open connections, and a reserve.
+  # Enough time to hand the addresses over.
   terminationGracePeriodSeconds: 45
+  securityContext: {seccompProfile: {type: RuntimeDefault}}
   containers:
     - name: kube-vip
       image: "localhost/kube-vip:0.1.0"
@@ -39,7 +40,6 @@ spec:
         - {name: state, mountPath: /var/lib/kube-vip}
         - {name: run, mountPath: /run/kube-vip}
   volumes:
-    # Mount the whole directory, because a changed configuration replaces the file.
     - name: config
       hostPath: {path: "/etc/kube-vip", type: Directory}
     # The node's votes must outlive the Pod. Without them, a restarted node has to wait longer before it can vote.

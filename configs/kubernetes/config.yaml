@@ -4,6 +4,5 @@ vip: 192.168.0.100
 follow: kube-apiserver
 # Lets all API servers serve, so that a node that reboots only ends its own connections.
 #spread: [6443]
-interface: eth0
 # Addresses for Services of type LoadBalancer.
 services: 192.168.0.200-192.168.0.250

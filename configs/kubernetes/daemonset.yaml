@@ -20,6 +20,8 @@ spec:
       # All nodes can have addresses of Services. `follow` in config.yaml keeps the control plane's address
       # on nodes with an API server. For Services, the nodes need TCP and UDP port 10000 (`clusterPort`) for each other.
       tolerations: [{operator: Exists}]
+      affinity: {}
+      securityContext: {seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: kube-vip
           image: localhost/kube-vip:0.1.0 # not in a registry yet: build and load it first (docs/operations.md#install)

@@ -1,11 +1,21 @@
 # kube-vip's configuration, with the keys of docs/configuration.md. It needs `vip`, `services` or both. For example:
 #   vip: 192.168.0.100
 #   services: 192.168.0.200-192.168.0.250
-# With `vip`, `follow` is kube-apiserver unless you set it.
+# With `vip`, `follow` is kube-apiserver unless you set it. Without `services`, the Pods then only run on the control plane.
 config: {}
+image:
+  repository: localhost/kube-vip
+  # Empty: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+metrics:
+  # The port on each node for /metrics and the status page. 0: none.
+  port: 0
+podAnnotations: {}
+podLabels: {}
 # Each of these replaces what daemonset.yaml has, unless it is empty.
-image: ""
-resources: {}
-nodeSelector: {}
-tolerations: []
+affinity: {}
 imagePullSecrets: []
+nodeSelector: {}
+resources: {}
+tolerations: []

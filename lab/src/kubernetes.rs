@@ -73,7 +73,7 @@ impl Kubernetes {
         }
         cluster.kubectl_ok(&format!("apply -f {MANIFESTS}/rights.yaml"));
         let token = cluster.kubectl_ok("-n kube-system create token kube-vip");
-        sh(&format!("mkdir -p {ACCOUNT_DIR}"));
+        sh(&format!("mkdir -p {ACCOUNT_DIR} && echo kube-system > {ACCOUNT_DIR}/namespace"));
         cluster.publish_authority();
         std::fs::write(format!("{ACCOUNT_DIR}/token"), token).expect("/run is the test's own");
         for n in 0..count {

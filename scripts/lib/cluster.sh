@@ -56,7 +56,7 @@ inside() {
 story() {
     local begun=$SECONDS
     settings >kubeadm.yaml
-    typed n1 'kube-vip sample manifest --vip'
+    typed n1 'kube-vip sample manifest --set kubeconfig'
     on n1 kubeadm init --config "$work/kubeadm.yaml" --upload-certs --ignore-preflight-errors=all --skip-phases=addon/coredns >init.log 2>&1 || die "kubeadm init: $(tail -n 20 init.log; on n1 sh -c 'tail -n 20 /var/log/pods/*kube-vip*/*/*')"
     printf 'kubeadm init took %d s\n' $((SECONDS - begun)) && begun=$SECONDS
     within 'the address is there' api_answers
@@ -125,7 +125,7 @@ remove_servers() {
 }
 
 # has_voters NAME COUNT
-has_voters() { on "$1" kubectl -n kube-system get secret kube-vip -o 'jsonpath={.data.voters}' | base64 -d | grep -qE "^[0-9]+ (n.,?){$2}$"; }
+has_voters() { on "$1" kubectl -n kube-vip-nodes get secret kube-vip -o 'jsonpath={.data.voters}' | base64 -d | grep -qE "^[0-9]+ (n.,?){$2}$"; }
 service_answers() { on_net client curl -sf -o /dev/null -m 2 http://192.168.0.200; }
 api_answers() { on_net client curl -sk -o /dev/null -m 2 https://192.168.0.100:6443/readyz; }
 

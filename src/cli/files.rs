@@ -17,6 +17,9 @@ use std::process::Command;
 const POD_TEMPLATE: &str = include_str!("manifest.yaml");
 const DAEMONSET: &str = include_str!("../../configs/kubernetes/daemonset.yaml");
 const RIGHTS: &str = include_str!("../../configs/kubernetes/rights.yaml");
+/// In [`RIGHTS`], the end of what the control plane's address needs.
+const END_OF_LEASE_RIGHTS: &str = "---\n# The rest";
+const ONLY_CONTROL_PLANE: &str = "{nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}]}}}";
 /// Installed beside this program. It is a program of its own because most people need it only once.
 const IMPORT_PROGRAM: &str = "kube-vip-import";
 /// The image in which this program is published; `scripts/release` sets it. Any other build names
@@ -51,7 +54,7 @@ pub fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
         );
     };
     if args.rbac || args.daemonset || !args.flags().is_empty() {
-        return if !kube_vip_kubernetes::ENABLED {
+        return if !kube_vip_config::HAS_KUBERNETES {
             print_usage_error(config::BUILT_WITHOUT_KUBERNETES)
         } else if args.rbac {
             print(RIGHTS.trim_end())
@@ -64,20 +67,14 @@ pub fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
     print(render_pod(&image, &args, &config::quote_yaml(directory), "Directory", "").trim_end())
 }
 
-/// Fills in the template. `directory` is a directory of the node that the Pod needs, and
-/// `directory_type` its hostPath type.
-fn render_pod(
-    image: &str,
-    args: &str,
-    directory: &str,
-    directory_type: &str,
-    mount_options: &str,
-) -> String {
+/// Fills in the template. `path` is what the Pod needs of the node, and `path_type` its hostPath
+/// type.
+fn render_pod(image: &str, args: &str, path: &str, path_type: &str, mount_options: &str) -> String {
     [
         ("{IMAGE}", image),
         ("{ARGS}", args),
-        ("{CONFIG}", directory),
-        ("{TYPE}", directory_type),
+        ("{CONFIG}", path),
+        ("{TYPE}", path_type),
         ("{ACCESS}", mount_options),
     ]
     .into_iter()
@@ -97,19 +94,16 @@ fn print_manifest_from_flags(
     let quoted_flags = values.iter().map(|it| config::quote_yaml(&format_flag(&it.key, &it.value)));
     let args: String = quoted_flags.map(|flag| format!(", {flag}")).collect();
     let manifest = if is_daemonset {
-        render_daemonset(image, &format!("start{args}"))
+        render_daemonset(image, &format!("start{args}"), &values)
     } else {
         let kubeconfig = values.iter().find(|item| item.sets("kubeconfig")).map(|item| &item.value);
-        // Mount the directory, not the file: if the file is replaced, the Pod would still see the
-        // old one.
-        let (directory, directory_type) =
-            match kubeconfig.and_then(|path| Path::new(path).parent()?.to_str()) {
-                Some(directory) => (directory, "Directory"),
-                None => ("/etc/kube-vip", "DirectoryOrCreate"), // contains the cluster's secret
-            };
-        let directory = config::quote_yaml(directory);
+        // The directory of a kubeconfig has the keys of the cluster's authority.
+        let (path, path_type) = match kubeconfig {
+            Some(file) => (file.as_str(), "File"),
+            None => ("/etc/kube-vip", "DirectoryOrCreate"), // contains the cluster's secret
+        };
         let args = format!("\"start\"{args}");
-        render_pod(image, &args, &directory, directory_type, ", readOnly: true")
+        render_pod(image, &args, &config::quote_yaml(path), path_type, ", readOnly: true")
     };
     let exit = print(manifest.trim_end());
     if is_daemonset {
@@ -125,7 +119,8 @@ fn print_manifest_from_flags(
 
 /// Returns the permissions and the DaemonSet of `configs/kubernetes`, with flags instead of a
 /// configuration file.
-fn render_daemonset(image: &str, args: &str) -> String {
+fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
+    let has = |key| values.iter().any(|item| item.sets(key));
     let replace = |text: String, key: &str, value: &str| {
         let lines = text.lines().map(|line| match line.trim_start().strip_prefix(key) {
             Some(_) => format!("{}{key} {value}\n", &line[..line.len() - line.trim_start().len()]),
@@ -134,8 +129,15 @@ fn render_daemonset(image: &str, args: &str) -> String {
         lines.collect()
     };
     let text = replace(DAEMONSET.to_owned(), "image:", image);
-    let text = replace(text, "args:", &format!("[{args}]"));
-    format!("{RIGHTS}---\n{}", replace(text, "configMap:", "{name: kube-vip, optional: true}"))
+    let mut text = replace(text, "args:", &format!("[{args}]"));
+    if !has("services") && values.iter().any(|it| it.value.starts_with("kube-apiserver")) {
+        text = replace(text, "affinity:", ONLY_CONTROL_PLANE);
+    }
+    let rights = match RIGHTS.split_once(END_OF_LEASE_RIGHTS) {
+        Some((for_lease, _)) if !has("services") && !has("spread") => for_lease,
+        _ => RIGHTS,
+    };
+    format!("{rights}---\n{}", replace(text, "configMap:", "{name: kube-vip, optional: true}"))
 }
 
 /// `import`: runs the program that converts files of other programs.

@@ -143,6 +143,11 @@ fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
         _ if world.router.is_some() && fault.suspends_router() => {
             Some(Scope::Nodes(vec!["router".to_owned()]))
         }
+        // Closed `spread` ports are noticed within a second, and such a move ends no connection.
+        FailsEverywhere(_) if world.plan.has_spread => {
+            let spread = ADDRESSES.iter().filter(|address| address.keys.starts_with("spread"));
+            Some(Scope::Addresses(spread.map(|address| address.ip).collect()))
+        }
         FlushFirewall | FullDisk | Reload(_) | Shell(_) | FailsEverywhere(_) => None,
         Grow | Replace => Some(Scope::Everything),
         Handover(n) => {

@@ -12,7 +12,7 @@ pub struct Address {
     pub port: u16,
     pub prefer: Option<&'static str>,
     pub is_in_group: bool,
-    keys: &'static str,
+    pub keys: &'static str,
 }
 
 pub const ADDRESSES: [Address; 6] = [

@@ -61,7 +61,7 @@ fn pods_of_the_go_program_work() {
             pod.wait_for_log("may still use the Lease default/plndr-svcs-lock", secs(20));
         }
         cluster.kubectl_ok("-n default delete lease plndr-svcs-lock");
-        std::fs::remove_file(NAMESPACE_FILE).expect("it was written");
+        std::fs::write(NAMESPACE_FILE, "kube-system").expect("/run is the test's own");
         let spec = format!("loadBalancerIP: {WEB}, externalTrafficPolicy: Local,");
         cluster.create(&service("web", &spec, &web, None));
         wait_until("it has its address again", secs(40), || holders(WEB) == 1);

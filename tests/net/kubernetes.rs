@@ -43,7 +43,7 @@ fn nodes_find_each_other_and_keep_their_addresses_whatever_fails() {
             let watches = [VIP4, WEB, LAST].map(|address| ArpWatch::start(&client, address));
 
             let begun = Instant::now();
-            let nodes = cluster.pods(SERVICES, &format!("lease: {STEADY}\nkubernetesLease: 6s\n"));
+            let nodes = cluster.pods(SERVICES, &format!("lease: {STEADY}\n"));
             wait_holder(&nodes);
             println!("first start: held after {} ms", begun.elapsed().as_millis());
             wait_voters(&nodes, &["n1", "n2", "n3"]);
@@ -173,6 +173,15 @@ fn a_node_that_is_not_ready_gives_services_away(cluster: &Kubernetes, nodes: &[N
     set_ready("False");
     wait_taken_over(nodes, old, WEB);
     set_ready("True");
+
+    let old = nodes.iter().position(|node| node.host.has(WEB)).expect("it was taken over");
+    let event = format!("{WEB} is on node {}", nodes[old].id());
+    wait_until("an event names the node", MOVE, || {
+        cluster.kubectl_ok("get events").contains(&event)
+    });
+    cluster.kubectl_ok(&format!("cordon {}", nodes[old].id()));
+    wait_taken_over(nodes, old, WEB);
+    cluster.kubectl_ok(&format!("uncordon {}", nodes[old].id()));
 }
 
 fn others_take_over(nodes: &[Node], client: &Host) {
@@ -239,7 +248,7 @@ fn the_control_plane_needs_nothing_but_its_api() {
         let watch = ArpWatch::start(&lab.host("client"), VIP4);
         let _webmin = Backend::start(&cluster.hosts[0], 10001, Kind::Name);
         cluster.hosts[1].sh("nft 'table inet wall { chain c { type filter hook input priority 0; th dport 10001 drop; }; chain o { type filter hook output priority 0; th dport 10001 drop; }; }'");
-        let nodes = cluster.pods(SERVICES, "clusterPort: 10001\nkubernetesLease: 6s\n");
+        let nodes = cluster.pods(SERVICES, "clusterPort: 10001\n");
         let old = wait_holder(&nodes);
         for text in ["can't use port 10001", "open TCP and UDP port 10001"] {
             wait_until(text, MOVE, || cluster.kubectl_ok("get events").contains(text));
@@ -328,7 +337,7 @@ fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
 
         // The administrator starts anew, but forgets the disk of n2.
         nodes[1].kill_both();
-        cluster.kubectl_ok("-n kube-system delete secret kube-vip");
+        cluster.kubectl_ok("-n kube-vip-nodes delete secret kube-vip");
         std::fs::remove_dir_all(nodes[0].state_dir()).expect("it has a state");
         nodes[0].restart();
         watch.wait_answer_by(&nodes[0].host, MOVE);
@@ -339,7 +348,7 @@ fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
         // After `kubeadm reset`, the next cluster has another authority, and no Secret.
         nodes.iter().for_each(Node::kill_both);
         std::fs::write(nodes[0].state_dir().join("cluster"), "old\n").expect("it is writable");
-        cluster.kubectl_ok("-n kube-system delete secret kube-vip");
+        cluster.kubectl_ok("-n kube-vip-nodes delete secret kube-vip");
         nodes[0].restart();
         wait_voters(&nodes, &["n1"]);
         watch.wait_answer_by(&nodes[0].host, MOVE);
@@ -462,7 +471,7 @@ fn a_pod_that_ends_in_order_is_not_waited_for() {
 /// Registers a node that doesn't run.
 fn register_node(cluster: &Kubernetes, name: &str, address: &str) {
     cluster.create(&format!(
-        "{{apiVersion: v1, kind: Secret, metadata: {{name: kube-vip, namespace: kube-system}},
+        "{{apiVersion: v1, kind: Secret, metadata: {{name: kube-vip, namespace: kube-vip-nodes}},
            stringData: {{node.{name}: \"{address}:10000\"}}}}"
     ));
 }
@@ -569,7 +578,7 @@ fn all_api_servers_and_all_nodes_with_a_pod_serve() {
         cluster.join(lab.host("n3"));
         let client = lab.host("client");
         // A long Lease must not slow down the search for servers.
-        let more = format!("lease: {STEADY}\nspread: [6443]\nkubernetesLease: 600s\n");
+        let more = format!("lease: {STEADY}\nspread: [6443]\n");
         let nodes = cluster.pods(SERVICES, &more);
         connections_to_pods_survive_a_move(&cluster, &nodes, &client);
         only_the_watches_of_a_dead_api_server_end(&cluster, &nodes, &client);

@@ -76,6 +76,34 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
 }
 
 #[test]
+fn the_token_of_a_pod() {
+    isolated_for(secs(300), "the_token_of_a_pod", || {
+        let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
+        let may = |what: &str| {
+            let account = "system:serviceaccount:kube-system:kube-vip";
+            cluster.kubectl(&format!("auth can-i {what} --as {account}")).is_ok()
+        };
+        assert!(may("patch secret/kube-vip -n kube-vip-nodes"));
+        assert!(may("create lease/plndr-cp-lock -n kube-system"));
+        for what in [
+            "create secret/kube-vip -n kube-system",
+            "get secret/kube-vip -n kube-system",
+            "create secret/other -n kube-vip-nodes",
+            "create serviceaccount -n kube-vip-nodes",
+            "create serviceaccount --subresource token -n kube-system",
+            "create lease/kube-scheduler -n kube-system",
+            "create pod -n kube-vip-nodes",
+            "patch node",
+        ] {
+            assert!(!may(what), "{what}");
+        }
+        let accounts =
+            "-n kube-vip-nodes get serviceaccounts --field-selector metadata.name!=default -o name";
+        assert_eq!(cluster.kubectl_ok(accounts), "");
+    });
+}
+
+#[test]
 fn helm_installs_and_upgrades_the_chart() {
     isolated_for(secs(300), "helm_installs_and_upgrades_the_chart", || {
         if Command::new("helm").arg("version").output().is_err() {
@@ -95,8 +123,12 @@ fn helm_installs_and_upgrades_the_chart() {
                 .kubectl_ok(&format!("-n kube-system get {what} kube-vip -o jsonpath={{{path}}}"))
         };
         assert!(helm("").contains("set config.services"));
+        assert!(helm("--set config.servcies=10.99.0.200").contains("schema"));
+        assert!(helm("--set config.vip=10.99.0.100").contains("deployed"));
+        assert!(get("daemonset", "..affinity").contains("control-plane"));
+        assert_eq!(cluster.kubectl_ok("get clusterrole kube-vip --ignore-not-found"), "");
         let said = helm(
-            "--set config.services=10.99.0.200,config.clusterPort=10001,image=mine:1,nodeSelector.edge=a",
+            "--set config.services=10.99.0.200,config.clusterPort=10001,image.repository=mine,image.tag=1,nodeSelector.edge=a",
         );
         assert!(said.contains("deployed"), "{said}");
         assert_eq!(
@@ -108,7 +140,7 @@ fn helm_installs_and_upgrades_the_chart() {
         assert_eq!(get("daemonset", "..requests.cpu"), "100m");
         helm("--reuse-values --set config.vip=10.99.0.100");
         assert!(get("configmap", r".data.config\.yaml").contains("\nfollow: kube-apiserver\n"));
-        assert_eq!(get("daemonset", ".metadata.generation"), "2", "the Pods are replaced");
+        assert_eq!(get("daemonset", ".metadata.generation"), "3", "the Pods are replaced");
     });
 }
 

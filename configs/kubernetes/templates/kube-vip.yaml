@@ -1,25 +1,60 @@
 {{- /* The same files as the kustomization's, with the values put in. */ -}}
-{{- if not (or .Values.config.vip .Values.config.services) }}
+{{- $config := deepCopy .Values.config }}
+{{- if not (or $config.vip $config.services) }}
 {{- fail "set config.services, e.g. --set config.services=192.168.0.200-192.168.0.250, or config.vip for the control plane" }}
 {{- end }}
-{{- $defaults := ternary (dict "follow" "kube-apiserver") (dict) (hasKey .Values.config "vip") }}
-{{- $config := toYaml (merge (deepCopy .Values.config) $defaults) }}
+{{- if eq .Release.Namespace "kube-vip-nodes" }}
+{{- fail "kube-vip-nodes is only for the nodes' Secret. Choose another namespace" }}
+{{- end }}
+{{- $name := ternary .Release.Name (printf "%s-kube-vip" .Release.Name) (contains "kube-vip" .Release.Name) }}
+{{- $own := dict "name" $name "namespace" .Release.Namespace }}
+{{- $labels := dict "app.kubernetes.io/name" "kube-vip" "app.kubernetes.io/instance" .Release.Name }}
 {{- $daemonSet := .Files.Get "daemonset.yaml" | fromYaml }}
 {{- $pod := $daemonSet.spec.template }}
-{{- /* Another configuration replaces the Pods. */}}
-{{- $_ := set $pod.metadata "annotations" (dict "kube-vip.io/config" (sha256sum $config)) }}
-{{- range $key := list "nodeSelector" "tolerations" "imagePullSecrets" }}
+{{- $container := first $pod.spec.containers }}
+{{- $_ := set $daemonSet "metadata" (merge (dict "labels" $labels) $own) }}
+{{- $_ = set $daemonSet.spec.selector "matchLabels" $labels }}
+{{- $_ = set $pod.metadata "labels" (merge (deepCopy $labels) .Values.podLabels) }}
+{{- $_ = set (first $pod.spec.volumes).configMap "name" $name }}
+{{- $_ = set $container "image" (printf "%s:%v" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion)) }}
+{{- $_ = set $container "imagePullPolicy" .Values.image.pullPolicy }}
+{{- with .Values.resources }}{{ $_ = set $container "resources" . }}{{ end }}
+{{- with .Values.metrics.port }}
+{{- $_ = set $container "ports" (list (dict "name" "metrics" "containerPort" .)) }}
+{{- $_ = set $config "page" (int .) }}
+{{- end }}
+{{- if and $config.vip (not $config.follow) }}{{ $_ = set $config "follow" "kube-apiserver" }}{{ end }}
+{{- if and (not $config.services) (hasPrefix "kube-apiserver" (toString $config.follow)) }}
+{{- $_ = set $pod.spec "affinity" (fromYaml "{nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}]}}}") }}
+{{- end }}
+{{- range $key := list "affinity" "nodeSelector" "tolerations" "imagePullSecrets" }}
 {{- with get $.Values $key }}{{ $_ = set $pod.spec $key . }}{{ end }}
 {{- end }}
-{{- range $key := list "image" "resources" }}
-{{- with get $.Values $key }}{{ $_ = set (first $pod.spec.containers) $key . }}{{ end }}
+{{- /* Another configuration replaces the Pods. */}}
+{{- $_ = set $pod.metadata "annotations" (merge (dict "kube-vip.io/config" (sha256sum (toYaml $config))) .Values.podAnnotations) }}
+{{- $rights := .Files.Get "rights.yaml" }}
+{{- if not (or $config.services (contains "spread:" (toYaml $config))) }}
+{{- $rights = first (splitList "---\n# The rest" $rights) }}
 {{- end }}
-{{ .Files.Get "rights.yaml" }}
+{{- range splitList "\n---\n" $rights }}
+{{- $object := fromYaml . }}
+{{- if eq $object.kind "ServiceAccount" }}
+{{- $_ = set $object "metadata" $own }}
+{{- else if ne $object.kind "Namespace" }}
+{{- $_ = set $object.metadata "name" (replace "kube-vip" $name $object.metadata.name) }}
+{{- end }}
+{{- if $object.roleRef }}
+{{- $_ = set $object.roleRef "name" $object.metadata.name }}
+{{- $_ = set $object "subjects" (list (merge (dict "kind" "ServiceAccount") $own)) }}
+{{- end }}
+{{ toYaml $object }}
 ---
+{{- end }}
+{{- $_ = set $pod.spec "serviceAccountName" $name }}
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: kube-vip, namespace: kube-system}
+metadata: {{ toJson $own }}
 data:
-  config.yaml: {{ toJson $config }}
+  config.yaml: {{ toJson (toYaml $config) }}
 ---
 {{ toYaml $daemonSet }}

@@ -10,6 +10,7 @@ use super::schema::keys::FileKeys;
 use super::schema::{read, short_forms};
 use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
 use super::{file, old, overrides, yaml};
+use crate::types::{HealthCheck, HealthCheckKind};
 use kube_vip_common::text::{join_all, join_first};
 use kube_vip_sys::host;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(2);
-const DEFAULT_KUBERNETES_LEASE: Duration = Duration::from_secs(15);
+const MIN_KUBERNETES_LEASE_SECS: u64 = 5;
 const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A valid file. It isn't known yet which of its nodes this machine is.
@@ -102,7 +103,9 @@ fn check_keys(keys: &FileKeys, diagnostics: &mut Diagnostics) -> Config {
         lease: keys.lease.unwrap_or(DEFAULT_LEASE),
         router: keys.router,
         lock_address: keys.lock_address,
-        kubernetes_lease: keys.kubernetes_lease.unwrap_or(DEFAULT_KUBERNETES_LEASE),
+        kubernetes_lease: Duration::from_secs(
+            keys.lease.unwrap_or_default().as_secs().max(MIN_KUBERNETES_LEASE_SECS),
+        ),
         drain_timeout: keys.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT),
         page: keys.page,
         secret_file: keys.secret_file.clone(),
@@ -118,6 +121,14 @@ fn check_keys(keys: &FileKeys, diagnostics: &mut Diagnostics) -> Config {
         }
     }
     config.vips = vips::check_vips(keys, &config, diagnostics);
+    if config.has_lease() {
+        // Each renewal of the Lease is that check.
+        let is_api_server = |(_, check): &mut (_, HealthCheck)| matches!(&check.kind, HealthCheckKind::Http { path, .. } if path == short_forms::API_SERVER_PATH);
+        let checks =
+            config.vips.iter_mut().flat_map(|vip| &mut vip.follow).map(|it| &mut it.checks);
+        let ports = checks.flat_map(|it| it.extract_if(.., is_api_server)).map(|(_, it)| it.port);
+        config.api_server_port = ports.last().flatten();
+    }
     config.balancers = BalancerChecker { file: keys, diagnostics }.check_all();
     config
 }
@@ -142,7 +153,8 @@ impl CheckedFile {
     fn resolve_with_addresses(&self, own: &[IpAddr]) -> Result<ResolvedConfig, ConfigError> {
         let mut resolved = self.resolve(own, host::state_directory().as_deref())?;
         resolved.find_interfaces();
-        if kube_vip_kubernetes::ENABLED && resolved.config.voter_names().is_some() {
+        #[cfg(feature = "kubernetes")]
+        if resolved.config.voter_names().is_some() {
             resolved.config.find_nodes();
         }
         if resolved.config.witness {

@@ -103,7 +103,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, RefusedChange>
             new_interfaces().any(|(a, b)| !a.interface.is_empty() && !b.interface.is_empty()),
         ),
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
-        ("kubernetesLease", old.kubernetes_lease != new.kubernetes_lease),
+        ("lease", old.has_lease() && old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
         (
             "who chooses the holder (one node or several, election, or whether nodes are listed)",

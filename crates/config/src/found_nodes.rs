@@ -5,7 +5,7 @@ use kube_vip_kubernetes::nodes::FoundNodes;
 use kube_vip_kubernetes::services::parse_ranges;
 use kube_vip_sys::host;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 impl Config {
     /// Replaces the nodes, except this one, and their secret. A node that takes no part has neither.
@@ -25,6 +25,13 @@ impl Config {
             founders: found.founders_for(&self.local.id),
             preferred: found.nodes.keys().filter(is_preferred).cloned().collect(),
         });
+    }
+
+    /// Returns this machine's API server, if the addresses of the file follow it. It is at the machine's
+    /// own address, because workers may have a proxy at 127.0.0.1.
+    pub fn own_api_server(&self) -> Option<SocketAddr> {
+        let own = find_own_address(self.vips.first().map(|vip| vip.address), None);
+        Some((own.unwrap_or(Ipv4Addr::LOCALHOST.into()), self.api_server_port?).into())
     }
 
     /// Uses what the nodes found before this one was restarted. Chooses this node's own address.

@@ -14,6 +14,7 @@ mod checks; // checks whether the keys fit together
 mod diagnostics; // problems and warnings
 pub mod diff; // compares two configurations, of one node or of two
 mod file; // reads the file
+#[cfg(feature = "kubernetes")]
 mod found_nodes; // nodes that find each other through a Kubernetes cluster
 mod last_config; // the last configuration that worked
 mod old; // translates old spellings
@@ -75,3 +76,6 @@ pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, 
 pub fn parse_node_id(text: &str) -> Result<String, String> {
     NodeId::new(text).map(|_| text.to_owned()).map_err(|reason| reason.to_string())
 }
+
+/// True in the program for Kubernetes, which also has https checks.
+pub const HAS_KUBERNETES: bool = cfg!(feature = "kubernetes");

@@ -71,6 +71,8 @@ pub struct Config {
     pub kubeconfig: Option<PathBuf>,
     /// Never hold an address (`-d`).
     pub disable_vip: bool,
+    /// With a Lease and `follow: kube-apiserver`: the port of this machine's API server.
+    pub api_server_port: Option<u16>,
     /// The load balancers.
     pub balancers: Vec<BalancerConfig>,
     /// How long after a holder's last heartbeat another node may take over.
@@ -78,7 +80,7 @@ pub struct Config {
     pub router: RouterChoice,
     /// The address whose entry in the router is the lock of a pair. `None`: a link-local one.
     pub lock_address: Option<IpAddr>,
-    /// The duration of a Lease in Kubernetes, in whole seconds.
+    /// The least duration of a Lease in Kubernetes, in whole seconds.
     pub kubernetes_lease: Duration,
     /// This node votes, but never holds an address.
     pub witness: bool,
@@ -236,7 +238,7 @@ impl Config {
     /// Returns true if a Lease in Kubernetes decides who has the addresses of the file.
     pub fn has_lease(&self) -> bool {
         match self.holder_choice {
-            HolderChoice::FoundNodes(_) | HolderChoice::Lease => kube_vip_kubernetes::ENABLED,
+            HolderChoice::FoundNodes(_) | HolderChoice::Lease => crate::HAS_KUBERNETES,
             HolderChoice::ListedNodes | HolderChoice::SingleNode => false,
         }
     }

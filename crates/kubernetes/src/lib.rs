@@ -5,9 +5,3 @@ pub mod api; // a client of the API server
 pub mod lease; // decides with a Lease which node is the holder
 pub mod nodes; // nodes find each other through a Secret
 pub mod services; // gives addresses to Services of type LoadBalancer
-
-/// True in the programs for Kubernetes, which have TLS.
-///
-/// This crate is always compiled. Ask this before calling it, and the optimiser leaves it out of the
-/// small programs for plain machines.
-pub const ENABLED: bool = cfg!(feature = "enabled");

@@ -353,7 +353,7 @@ fn can_leave(node: &Rc<Node>, address: IpAddr, holder: &NodeId, must_serve: bool
 }
 
 fn is_leased(node: &Node, address: IpAddr) -> bool {
-    kube_vip_kubernetes::ENABLED && node.core().address(address).is_some_and(Address::is_leased)
+    node.core().address(address).is_some_and(Address::is_leased)
 }
 
 fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {

@@ -281,6 +281,10 @@ impl Core {
             .filter(move |obstacle| {
                 *obstacle != Obstacle::GoProgram || source == HoldSource::Sessions
             })
+            .filter(move |obstacle| {
+                !matches!(obstacle, Obstacle::NoApiServer | Obstacle::Worker)
+                    || source == HoldSource::Lease
+            })
             .chain(is_full.then_some(Obstacle::Full))
     }
 

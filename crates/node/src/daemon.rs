@@ -4,7 +4,7 @@
 use crate::core::Input;
 use crate::error::NodeError;
 use crate::fitness::Obstacle;
-use crate::kubernetes::found_nodes::Registration;
+use crate::kubernetes::KubernetesState;
 
 use crate::pair::{self, router_test};
 use crate::spread::Spread;
@@ -17,7 +17,6 @@ use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
-use kube_vip_kubernetes::services::ServiceAddresses;
 use kube_vip_status::picture::{Health, Problem, Severity};
 use kube_vip_status::{NodeStatus, control_socket, page};
 use kube_vip_sys::host;
@@ -81,7 +80,8 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
     let socket_path = config.control_socket.clone();
     let work = executor.spawn(async move {
         let daemon = Rc::new(Daemon::start(config, keeper_link, balancer, run, notifier).await?);
-        if kube_vip_kubernetes::ENABLED {
+        #[cfg(feature = "kubernetes")]
+        {
             runtime::spawn(daemon.clone().follow_found_nodes());
             runtime::spawn(daemon.clone().follow_kubernetes_services());
         }
@@ -135,8 +135,7 @@ pub struct Daemon {
     /// Held by a command that changes something, so that only one runs at a time.
     pub command_lock: Mutex<()>,
     pub stopping: Cell<bool>,
-    pub service_addresses: RefCell<ServiceAddresses>,
-    pub registration: Registration,
+    pub kubernetes: KubernetesState,
 }
 
 impl Daemon {
@@ -194,8 +193,7 @@ impl Daemon {
             has_terminal: process::has_terminal(),
             command_lock: Mutex::new(()),
             stopping: Cell::new(false),
-            service_addresses: RefCell::default(),
-            registration: Registration::default(),
+            kubernetes: KubernetesState::default(),
         })
     }
 
@@ -327,7 +325,8 @@ impl Daemon {
             let released = self.node.wait_for(|| self.node.core().is_idle().then_some(()));
             let _ = runtime::timeout(config.max_move_time(), released).await;
         }
-        if kube_vip_kubernetes::ENABLED && result.is_ok() {
+        #[cfg(feature = "kubernetes")]
+        if result.is_ok() {
             self.pass_on_only_vote().await;
         }
         if result.is_ok() && pair::partner(&self.node).is_some() {
@@ -339,7 +338,8 @@ impl Daemon {
                 warn!("stopping takes longer than {} s: exiting anyway", STOP_TIMEOUT.as_secs())
             }
         }
-        if kube_vip_kubernetes::ENABLED && result.is_ok() {
+        #[cfg(feature = "kubernetes")]
+        if result.is_ok() {
             self.leave_found_nodes().await;
         }
         result

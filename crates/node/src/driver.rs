@@ -209,7 +209,7 @@ impl Node {
         self.use_config(new);
         if let Some(cluster) = self.cluster() {
             let founding = |config: &Config| config.voter_names()?.founding;
-            if kube_vip_kubernetes::ENABLED && founding(&old) != founding(new) {
+            if founding(&old) != founding(new) {
                 self.handle(Input::Founded);
             }
             cluster.configure_network(self);

@@ -10,7 +10,6 @@ use kube_vip_config::diff::RefusedChange;
 use kube_vip_config::preflight::UntrustedFile;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
-use kube_vip_kubernetes::api::NoApiAccess;
 use kube_vip_status::control_socket::BindError;
 use kube_vip_status::protocol::PROMISE_QUESTION;
 use kube_vip_sys::programs::launcher::LauncherEnded;
@@ -34,7 +33,8 @@ pub enum NodeError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error(transparent)]
-    NoApiAccess(#[from] NoApiAccess),
+    #[cfg(feature = "kubernetes")]
+    NoApiAccess(#[from] kube_vip_kubernetes::api::NoApiAccess),
     #[error("can't start a thread for the Kubernetes API: {0}")]
     ApiThread(io::Error),
     #[error(transparent)]

@@ -21,6 +21,8 @@ pub enum Obstacle {
     GoProgram,
     /// A service fails without which no node may have the address (`strict`).
     RequiredService,
+    /// This machine belongs to the control plane, and its API server refuses connections.
+    NoApiServer,
     /// A machine outside the cluster answered for it a moment ago.
     InUse,
     /// It belongs to a Kubernetes Service, and this node has too many addresses.
@@ -28,6 +30,8 @@ pub enum Obstacle {
     /// This node has just started, and the node on which the unit ran last may be about to.
     LastHolder,
     Witness,
+    /// The address is the control plane's, and this machine has never had an API server.
+    Worker,
     Cordoned,
     Service,
     /// A balancer has no working backend here, but on another node.
@@ -38,7 +42,7 @@ pub enum Obstacle {
     EndingPod,
     /// This node's Node in Kubernetes isn't ready, or has no network.
     NodeNotReady,
-    /// It has the label `exclude-from-external-load-balancers`.
+    /// It is cordoned, or has the label `exclude-from-external-load-balancers`.
     NodeExcluded,
     Unit,
     /// Another machine claims this node's own address, so it needs more grants than others.
@@ -62,13 +66,20 @@ impl Obstacle {
         match self {
             Self::Stopping => Fitness::Stopping,
             _ if self < Self::Witness => Fitness::Unable,
-            Self::Witness | Self::Cordoned => Fitness::Cordoned,
+            Self::Witness | Self::Worker | Self::Cordoned => Fitness::Cordoned,
             _ => Fitness::Poor,
         }
     }
 
     pub fn is_service(self) -> bool {
-        matches!(self, Self::RequiredService | Self::Service | Self::NoBackend | Self::NoPod)
+        matches!(
+            self,
+            Self::RequiredService
+                | Self::NoApiServer
+                | Self::Service
+                | Self::NoBackend
+                | Self::NoPod
+        )
     }
 
     /// Returns true if something is broken on this machine. The `unable` hook reports that.
@@ -94,6 +105,8 @@ impl fmt::Display for Obstacle {
                 "the service that the address follows fails there"
             }
             Self::NoBackend => "its balancer reaches no backend",
+            Self::NoApiServer => "its API server refuses connections",
+            Self::Worker => "it has no API server",
             Self::InUse => "another machine uses the address",
             Self::Full => "it has as many other addresses as a node can have",
             Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",
@@ -101,7 +114,7 @@ impl fmt::Display for Obstacle {
             Self::Cordoned => "it is cordoned",
             Self::NoPod | Self::EndingPod => "it has no ready Pod of the Service",
             Self::NodeNotReady => "its Node isn't ready",
-            Self::NodeExcluded => "its Node is excluded from load balancers",
+            Self::NodeExcluded => "its Node is cordoned, or excluded from load balancers",
             Self::Unit => "the unit of the address doesn't work there",
             Self::Copy => "another machine claims its own address",
             Self::Group => "it can't serve another address of the group",

@@ -9,6 +9,9 @@
 //! [`Node`] is the driver of that. What is a sequence rather than a state, such as a reload, a
 //! command or the life of a unit, is an async function that sends inputs and waits for changes.
 
+// Without that feature, nothing produces the inputs that come from Kubernetes.
+#![cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
+
 // Decisions.
 mod address; // the life of one address on this node
 mod core; // all addresses, and what this node offers for them
@@ -23,6 +26,7 @@ mod drill; // tries the ports of an address for `kube-vip drill`
 mod driver; // `Node`: passes inputs to the core, and carries out its outputs
 mod hooks; // runs the configured programs when an address comes or goes
 mod journal; // keeps the history of moves, and passes it on
+#[cfg_attr(not(feature = "kubernetes"), path = "kubernetes/disabled.rs")]
 mod kubernetes; // Leases, Services, and nodes that find each other
 mod log_lines; // what the log says about addresses
 mod machine; // this machine's row in the picture of the cluster

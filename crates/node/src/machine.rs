@@ -304,7 +304,9 @@ fn explain_node_change(config: &Config, voters: &BTreeSet<NodeId>) -> Option<Str
 impl Obstacle {
     fn impact(self) -> Impact {
         match self {
-            Self::Stopping | Self::NoKeeper | Self::Witness | Self::Cordoned => Impact::Excluded,
+            Self::Stopping | Self::NoKeeper | Self::Witness | Self::Worker | Self::Cordoned => {
+                Impact::Excluded
+            }
             _ if self.fitness() < Fitness::Poor => Impact::Unable,
             Self::Service | Self::NoBackend | Self::Unit => Impact::Failing,
             _ => Impact::LastChoice,

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 /// No peer waits for the end of a single node's hold, so it can be long. That saves wake-ups.
 const SINGLE_NODE_LEASE: Duration = Duration::from_secs(3);
+/// A Lease in Kubernetes grows up to this while writes are slow.
+const GROWN_KUBERNETES_LEASE: Duration = Duration::from_secs(15);
 const HEARTBEATS_PER_LEASE: u32 = 5;
 /// How long after its deadline the kernel fence may still let an address answer.
 const REMOVAL_TIME: Duration = Duration::from_millis(10);
@@ -109,7 +111,8 @@ pub fn longest_lease(config: &Config) -> Duration {
 
 /// Returns how far ahead the keeper follows a deadline of this node.
 pub fn max_hold_time(config: &Config) -> Duration {
-    let in_kubernetes = config.has_lease().then_some(config.kubernetes_lease);
+    let in_kubernetes =
+        config.has_lease().then_some(config.kubernetes_lease.max(GROWN_KUBERNETES_LEASE));
     hold_time(shortest_lease(config).max(in_kubernetes.unwrap_or_default()))
 }
 

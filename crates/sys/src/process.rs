@@ -167,11 +167,17 @@ pub fn raise_fd_limit() -> io::Result<rlim_t> {
 /// It avoids two flags:
 /// - With MCL_FUTURE, later allocations would fail at the limit instead of staying unlocked.
 /// - MCL_ONFAULT would save only a tenth of the keeper's memory, and the first write to a page
-///   after the fork would have to wait for memory.
+///   after the fork would have to wait for memory. It is only used with the feature `large-program`: the
+///   keeper never runs most of the one for Kubernetes.
 pub fn lock_memory() -> io::Result<()> {
     let mut stack = [1u8; 64 * 1024]; // maps the part of the stack that the caller will need
     std::hint::black_box(&mut stack);
-    Ok(mlockall(MlockAllFlags::CURRENT)?)
+    let on_fault = if cfg!(feature = "large-program") {
+        MlockAllFlags::ONFAULT
+    } else {
+        MlockAllFlags::empty()
+    };
+    Ok(mlockall(MlockAllFlags::CURRENT | on_fault)?)
 }
 
 /// Locks the memory that this process uses now and later, each page when it is first used.

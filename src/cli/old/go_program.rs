@@ -4,28 +4,14 @@
 //! They are translated into flags of `start`. [`SETTINGS`] lists them all, for this module, the log
 //! and `docs/from-go-kube-vip.md`.
 
+use crate::cli::Failure;
 use crate::cli::args::format_flag;
-use crate::cli::files::ADMIN_KUBECONFIG;
 use crate::cli::flags::split_value;
-use crate::cli::{Failure, ProgramExit, print_failure, print_usage_error};
-use kube_vip_common::secret::SECRET_ENV_VAR;
-use kube_vip_kubernetes::api::{
-    ApiAccessSource, ApiClient, ApiRequest, ApiResponse, pod_namespace,
-};
-use kube_vip_kubernetes::nodes::{GoProgramLeases, LEASE_NAMES};
-use kube_vip_sys::{reactor, runtime};
-use smol::LocalExecutor;
 use std::collections::BTreeMap;
 
-use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::Command;
-use std::rc::Rc;
-use std::time::Duration;
+#[cfg(feature = "kubernetes")]
+pub(super) mod manager;
 
-const LEASE_API: &str = "/apis/coordination.k8s.io/v1";
-/// How long to wait for an API server, and then before the next attempt.
-const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each API server listens on this port, unless `port` says something else.
 const API_PORT: &str = "6443";
 /// Values that the Go program writes into each manifest, and that change nothing.
@@ -41,13 +27,6 @@ const DEFAULT_VALUES: [&str; 10] = [
     "plndr-svcs-lock",
     "kube-vip.io/kube-vip-class",
 ];
-/// With these variables, the Go program has other Leases than the two that this program respects.
-/// The first two replace [`LEASE_NAMES`].
-const LEASE_VARIABLES: [&str; 4] =
-    ["vip_leasename", "svc_leasename", "cp_namespace", "svc_election"];
-/// The Go program has more variables that begin like this.
-const VARIABLE_PREFIXES: [&str; 9] =
-    ["vip_", "bgp_", "lb_", "cp_", "svc_", "control_plane_", "enable", "zebra_", "mpbgp_"];
 
 /// What happens to a setting of the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,8 +56,8 @@ const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("prometheus_server=prometheusHTTPServer", Translated, "`page`, with the path `/metrics`. The metrics have other names"),
     ("vip_arp=arp vip_ndp vip_arpRate", NotNeeded, "always on"),
     ("vip_subnet=vipSubnet vip_cidr=cidr vip_skipdad vip_interfaceloglobal=loInterfaceGlobalScope lb_fwdmethod=lbForwardingMethod", NotNeeded, "not needed"),
-    ("vip_leaseduration=leaseDuration", Translated, "`kubernetesLease`"),
-    ("vip_leaderelection=leaderElection vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the holder renews its Lease after a quarter of that time"),
+    ("vip_leaseduration=leaseDuration", Translated, "`lease`: the least duration of the Lease, from 5 s to 60 s"),
+    ("vip_leaderelection=leaderElection vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the holder renews its Lease every second"),
     ("svc_election=servicesElection svc_leasename=servicesLeaseName per_service_election_on_demand=perServiceElectionOnDemand", NotNeeded, "not needed with this program's manifest: each address can be on a different node"),
     ("cp_detect=autodetectcp kubernetes_addr", NotNeeded, "not needed: a node asks its own API server first"),
     ("vip_allow_interface_not_up=allowInterfaceNotUp vip_loseleadership=loseLeadership vip_loseleadership_timeout_seconds=loseLeadershiptTimeoutSeconds", NotNeeded, "not needed: a node that the others can't reach loses its addresses"),
@@ -180,7 +159,8 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
         add("loadBalancers.backends", &format!("127.0.0.1:{api_port}"));
     }
     if let Some(seconds) = get("vip_leaseduration").filter(|text| *text != "0") {
-        add("kubernetesLease", &format!("{seconds}s"));
+        let seconds = seconds.parse().map_or(seconds.to_owned(), |n: u32| n.min(60).to_string());
+        add("lease", &format!("{seconds}s"));
     }
     if let Some(address) = get("prometheus_server") {
         add("page", address.trim_start_matches(':'));
@@ -200,101 +180,11 @@ pub(super) fn translate_manifest_args(args: &[String]) -> Result<Vec<String>, Fa
     Ok(translate(&values)?.into_iter().chain(kubeconfig).chain(other_args).collect())
 }
 
-/// `manager`: starts a node with the settings of the Go program. As there, Leases choose all holders.
-///
-/// The process replaces itself by `kube-vip start`, so the rest of the program doesn't know about
-/// these settings, and a list of processes shows what they mean.
-pub(super) fn run_manager(args: &[String]) -> ProgramExit {
-    let (mut values, other_args) = parse_flags(args);
-    let variables = settings().map(|(variable, ..)| variable);
-    let from_environment = variables.filter_map(|name| Some((name, std::env::var(name).ok()?)));
-    values.extend(from_environment.filter(|(_, value)| !value.is_empty()));
-    let lease_settings = LEASE_VARIABLES.map(|name| values.remove(name));
-    let is_unusual = |value: &String| !DEFAULT_VALUES.contains(&value.as_str());
-    let has_other_leases =
-        lease_settings.iter().chain([&pod_namespace()]).flatten().any(is_unusual);
-    let mut flags = match translate(&values) {
-        Ok(flags) => flags,
-        Err(Failure(reason)) => return print_usage_error(&reason),
-    };
-    // Without such a file, the Go program uses its service account, too.
-    let kubeconfig = values.get("k8s_config_file").map(String::as_str);
-    let kubeconfigs = kubeconfig.into_iter().chain([ADMIN_KUBECONFIG]);
-    let kubeconfig = kubeconfigs.map(Path::new).find(|file| file.exists());
-    let has_flag = |name| flags.iter().any(|flag| flag.starts_with(name));
-    let (has_vip, has_services) = (has_flag("--vip="), has_flag("--services="));
-    if has_other_leases {
-        let names = lease_settings.into_iter().zip(LEASE_NAMES).zip([has_vip, has_services]);
-        let names = names.filter(|(_, is_used)| *is_used);
-        let names = names.map(|((name, usual), _)| name.unwrap_or(usual.to_owned())).collect();
-        let mut leases = GoProgramLeases::new(names, has_services);
-        ask_api_server(kubeconfig, &format!("{LEASE_API}/leases"), &mut |response| {
-            Ok(leases.check_abandoned(runtime::now(), response)?)
-        });
-    }
-    if let Some(file) = kubeconfig {
-        flags.push(format!("--kubeconfig={}", file.display()));
-    }
-    flags.push(format_flag("election", "lease"));
-    flags.extend(other_args);
-    for (variable, _, treatment, text) in settings() {
-        let value = values.get(variable).filter(|value| !DEFAULT_VALUES.contains(&value.as_str()));
-        if let Some(value) = value.filter(|_| treatment == Missing) {
-            eprintln!("kube-vip: {variable}={value} has no effect: {text}");
-        }
-    }
-    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        let is_known = settings().any(|(variable, ..)| variable == name)
-            || name == SECRET_ENV_VAR
-            || super::SETTINGS.iter().any(|(variable, ..)| *variable == name);
-        if !is_known && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-            eprintln!("kube-vip: {name} has no effect: this program has nothing like it");
-        }
-    }
-    eprintln!(
-        "kube-vip: these settings of the Go program mean: kube-vip start {}",
-        flags.join(" ")
-    );
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("kube-vip").arg("start").args(flags);
-    for (variable, ..) in settings() {
-        command.env_remove(variable);
-    }
-    command.envs(values.get("vip_nodename").map(|name| ("NODE_NAME", name)));
-    print_failure(&format!("can't start itself: {}", command.exec()))
-}
-
-/// Reads `path` until `check` accepts the response, and logs why it doesn't. Does nothing if there is no
-/// cluster to ask: `start` reports that.
-fn ask_api_server(
-    kubeconfig: Option<&Path>,
-    path: &str,
-    check: &mut dyn FnMut(&ApiResponse) -> Result<(), Failure>,
-) {
-    let Ok(source) = ApiAccessSource::from_kubeconfig_or_pod(kubeconfig) else { return };
-    let executor = Rc::new(LocalExecutor::new());
-    let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
-    let _ = reactor::block_on(executor.run(async {
-        let mut client = ApiClient::new(source, &[]);
-        let (request, mut last_problem) = (ApiRequest::get(path), String::new());
-        loop {
-            let response = client.send_request(&request, API_TIMEOUT).await.map_err(Failure::from);
-            let Err(Failure(problem)) = response.and_then(|response| check(&response)) else {
-                return;
-            };
-            if problem != last_problem {
-                eprintln!("kube-vip: {problem}. Trying again every 2 s");
-                last_problem = problem;
-            }
-            runtime::sleep(API_TIMEOUT).await;
-        }
-    }));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::fmt::Write as _;
+    use std::path::Path;
 
     fn translate_words(line: &str) -> Result<String, String> {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();

@@ -42,9 +42,13 @@ pub(super) fn with_environment(flags: Vec<KeyOverride>) -> Vec<KeyOverride> {
 /// If this is the command of a Pod of the Go program, replaces this process by the `start` that
 /// means the same. Returns the exit code if that fails.
 pub(super) fn run_manager(args: &[String]) -> Option<ProgramExit> {
-    let (command, args) = args.split_first()?;
-    (kube_vip_kubernetes::ENABLED && matches!(command.as_str(), "manager" | "service"))
-        .then(|| go_program::run_manager(args))
+    match args.split_first()? {
+        #[cfg(feature = "kubernetes")]
+        (command, args) if command == "manager" || command == "service" => {
+            Some(go_program::manager::run(args))
+        }
+        _ => None,
+    }
 }
 
 /// Returns the arguments for argh, whichever spelling they have.
@@ -90,7 +94,7 @@ fn translate_command(args: &[String]) -> Result<Vec<String>, Failure> {
         ["help", ..] => translate_command(&[&args[1..], &to_args(&["--help"])].concat())?,
         ["version"] => to_args(&["--version"]),
         ["version", "--help" | "-h"] => to_args(&["--help"]),
-        ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_kubernetes::ENABLED => {
+        ["kubeadm" | "manager" | "manifest", ..] if !kube_vip_config::HAS_KUBERNETES => {
             return Err(config::BUILT_WITHOUT_KUBERNETES.into());
         }
         ["kubeadm", "init" | "join", ..] | ["manifest", "pod", ..] => manifest(&[], &args[2..])?,

@@ -18,6 +18,8 @@ mod protocol;
 mod rise_fall;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "https")]
+mod tls;
 
 pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding,

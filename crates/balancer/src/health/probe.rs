@@ -8,7 +8,7 @@ use kube_vip_sys::programs;
 use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::{error_text, host, tcp, udp};
 use smol::future::or;
-use smol::io::{AsyncReadExt, AsyncWriteExt};
+use smol::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use socket2::{Domain, Socket, Type};
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -249,53 +249,37 @@ impl HealthProbe {
         // also sends and receives datagrams
         let stream = AsyncFd::<TcpStream>::connect(socket, to).await?;
         progress.stage.set("no answer");
-        if kube_vip_kubernetes::ENABLED
-            && let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind
-        {
-            let name = protocol::server_name(host.as_deref().unwrap_or_default());
+        #[cfg(feature = "https")]
+        if let HealthCheckKind::Http { uses_tls: true, host, .. } = &self.check.kind {
             (&stream).write_all(&header).await?;
-            return self.send_over_tls(stream, &name, &request, progress).await;
+            let name = protocol::server_name(host.as_deref().unwrap_or_default());
+            let stream = super::tls::connect(name, &stream).await?;
+            return self.exchange(stream, &request, progress).await;
         }
-        (&stream).write_all(&[header, request].concat()).await?;
-        let mut chunk = [0; 4096];
-        loop {
-            let n = (&stream).read(&mut chunk).await?;
-            if let Some(verdict) = self.record_response(&chunk[..n], n == 0, progress) {
-                return Ok(verdict);
-            }
-        }
+        self.exchange(&stream, &[header, request].concat(), progress).await
     }
 
-    async fn send_over_tls(
+    /// Sends the request, and reads until the response can be judged.
+    async fn exchange(
         &self,
-        stream: AsyncFd<TcpStream>,
-        name: &str,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
         request: &[u8],
         progress: &ProbeProgress,
     ) -> io::Result<CheckVerdict> {
-        use kube_vip_kubernetes::api::tls;
-        let mut stream =
-            tls::TlsStream::start(stream, name, tls::unverified_client_config()?).await?;
-        stream.write(request).await?;
+        stream.write_all(request).await?;
+        stream.flush().await?;
+        let mut chunk = [0; 4096];
         loop {
-            let mut chunk = Vec::new();
-            let is_open = stream.read(&mut chunk).await?;
-            if let Some(verdict) = self.record_response(&chunk, !is_open, progress) {
+            let n = match stream.read(&mut chunk).await {
+                Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => 0, // TLS without its goodbye
+                result => result?,
+            };
+            let mut response = progress.response.borrow_mut();
+            response.extend_from_slice(&chunk[..n]);
+            if let Some(verdict) = protocol::judge_response(&self.check.kind, &response, n == 0) {
                 return Ok(verdict);
             }
         }
-    }
-
-    /// Adds a part of the response, and judges what there is so far.
-    fn record_response(
-        &self,
-        chunk: &[u8],
-        is_complete: bool,
-        progress: &ProbeProgress,
-    ) -> Option<CheckVerdict> {
-        let mut response = progress.response.borrow_mut();
-        response.extend_from_slice(chunk);
-        protocol::judge_response(&self.check.kind, &response, is_complete)
     }
 }
 

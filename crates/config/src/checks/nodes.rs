@@ -104,17 +104,10 @@ pub(crate) fn check_kubernetes(
     config: &mut Config,
     diagnostics: &mut Diagnostics,
 ) {
-    if !kube_vip_kubernetes::ENABLED {
+    if !crate::HAS_KUBERNETES {
         let key = if file.kubeconfig.is_some() { "kubeconfig" } else { "nodes" };
         let text = format!("{BUILT_WITHOUT_KUBERNETES}. Or list the nodes in `nodes`");
         return diagnostics.add_problem(key, text);
-    }
-    if config.kubernetes_lease.subsec_nanos() > 0 {
-        diagnostics.add_problem("kubernetesLease", "must be whole seconds, e.g. 5s");
-    }
-    if config.holder_choice == HolderChoice::Lease && file.lease.is_some() {
-        let text = "has no effect on a Lease in Kubernetes. Set kubernetesLease, or list the nodes in `nodes`";
-        diagnostics.add_warning("lease", text);
     }
     if !file.prefer.is_empty() || file.vip.iter().any(|vip| !vip.prefer.is_empty()) {
         let text =

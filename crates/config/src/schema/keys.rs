@@ -58,7 +58,8 @@ pub(crate) struct FileKeys {
     #[serde(deserialize_with = "read::drain_timeout")]
     pub drain_timeout: Option<Duration>,
     /// If the node with the address fails, another one takes over after this time. Pauses and lost
-    /// packets of up to half of it move nothing. From 50ms to 1m. Default: `2s`.
+    /// packets of up to half of it move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least
+    /// 5s. Default: `2s`.
     #[serde(deserialize_with = "read::lease")]
     pub lease: Option<Duration>,
     /// With two nodes, the tiebreaker: true (the default router), the address of a host in one of their
@@ -88,10 +89,6 @@ pub(crate) struct FileKeys {
     /// decides who has the address.
     #[serde(deserialize_with = "read::path")]
     pub kubeconfig: Option<PathBuf>,
-    /// How long a Lease lasts: if its holder fails, nobody has the address for this time. The API
-    /// server may be slow for half of it. Default: `15s`.
-    #[serde(deserialize_with = "read::kubernetes_lease")]
-    pub kubernetes_lease: Option<Duration>,
     /// Addresses for Kubernetes Services of type LoadBalancer, e.g. [10.0.0.200-10.0.0.250].
     /// `public=203.0.113.8/29` names a range; `requested` after it keeps it for Services that
     /// request it. `requested` alone allows any address of the nodes' networks.

@@ -35,7 +35,6 @@ pub const IDLE_TIMEOUT: Limits<Duration> = between(SECOND, HOUR.saturating_mul(3
 pub const HOOK_TIMEOUT: Limits<Duration> = between(millis(10), Duration::from_secs(600));
 pub const LEASE: Limits<Duration> = between(millis(50), MAX_LEASE);
 pub const DRAIN_TIMEOUT: Limits<Duration> = between(Duration::ZERO, HOUR);
-pub const KUBERNETES_LEASE: Limits<Duration> = between(SECOND, HOUR);
 
 impl<T: Copy + Display + FromStr + Ord> Limits<T> {
     /// Refuses `010`, which is eight in YAML 1.1 and ten elsewhere.

@@ -95,7 +95,6 @@ readers! {
     http_target: String = checked(validators::check_http_target);
     idle_timeout: Duration = single(|text| limits::IDLE_TIMEOUT.parse_duration(text));
     interface: String = checked(validators::check_interface);
-    kubernetes_lease: Duration = single(|text| limits::KUBERNETES_LEASE.parse_duration(text));
     lease: Duration = single(|text| limits::LEASE.parse_duration(text));
     listen: Listen = single(Listen::parse);
     lock_address: IpAddr = single(|text| Ok(text.parse().or(Err("is not an IP address"))?));

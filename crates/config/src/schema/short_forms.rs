@@ -129,13 +129,15 @@ pub(crate) fn expand_node(text: &str) -> Value {
     node
 }
 
+/// What `kube-apiserver` asks for.
+pub(crate) const API_SERVER_PATH: &str = "/readyz?verbose";
+
 /// Expands `tcp`, `http`, `dns`, `kube-apiserver` or `kube-apiserver:PORT`.
 fn expand_check(text: &str) -> Result<Value, InvalidValue> {
     let (name, port) = text.split_once(':').unwrap_or((text, "6443"));
-    // An API server without its database can't do anything about it. Other errors than 5xx are
-    // fine: k3s refuses this request, and a busy server answers 429. One that has ended refuses
-    // connections at once, and a busy one gets time. None restarts within seconds.
-    let url = format!("https://localhost:{port}/livez?exclude=etcd");
+    // It fails without etcd. Other errors than 5xx are fine: k3s refuses this request, and a busy server
+    // answers 429. One that has ended refuses connections at once, and a busy one gets time.
+    let url = format!("https://kubernetes:{port}{API_SERVER_PATH}");
     Ok(match text {
         "tcp" => json!({"tcp": "true"}),
         "http" => json!({"http": "/"}),
@@ -143,11 +145,11 @@ fn expand_check(text: &str) -> Result<Value, InvalidValue> {
         _ if name != "kube-apiserver" => {
             Err("doesn't say what to check. Write e.g. dns, {tcp: 443} or {http: /healthz}")?
         }
-        _ if kube_vip_kubernetes::ENABLED => {
+        _ if crate::HAS_KUBERNETES => {
             json!({"http": url, "status": "200-499", "interval": "1s", "timeout": "3s"})
         }
         _ => {
-            json!({"tcp": port, "tls": "true", "localhost": "true", "interval": "1s", "timeout": "3s"})
+            json!({"tcp": port, "tls": "true", "interval": "1s", "timeout": "3s"})
         }
     })
 }

@@ -24,16 +24,8 @@ const SAMPLE_HEADER: &str = "\
 # All nodes also need the same secret: `kube-vip sample secret /etc/kube-vip/secret` creates it; copy that file.
 ";
 
-const NEED_RESTART: [&str; 8] = [
-    "clusterPort",
-    "election",
-    "interface",
-    "kubeconfig",
-    "kubernetesLease",
-    "services",
-    "stateDir",
-    "user",
-];
+const NEED_RESTART: [&str; 7] =
+    ["clusterPort", "election", "interface", "kubeconfig", "services", "stateDir", "user"];
 
 const OLD_SPELLINGS: &str = "
 ## Old spellings
@@ -173,9 +165,9 @@ fn exactly_the_listed_keys_need_a_restart() {
             "hooks" => (LISTED, "{gained: [/bin/echo, a b]}"),
             "redirect" | "spread" | "page" => (LISTED, "80"),
             "loadBalancers" => (LISTED, "{listen: vip:80, backends: web}"),
-            "drainTimeout" | "lease" | "kubernetesLease" => (LISTED, "7s"),
+            "drainTimeout" | "lease" => (LISTED, "7s"),
             "secretFile" | "stateDir" | "kubeconfig" => (LISTED, "/b"),
-            _ if !kube_vip_kubernetes::ENABLED => continue,
+            _ if !crate::HAS_KUBERNETES => continue,
             "services" => (FOUND, "[10.0.0.200, 10.0.0.202]"),
             "election" => (FOUND, "lease"),
             "clusterPort" => (FOUND, "7"),

@@ -4,7 +4,6 @@
 use super::{hosts, limits};
 use crate::{InvalidValue, RouterChoice};
 use kube_vip_common::url::HttpUrl;
-use kube_vip_kubernetes::services::parse_pools;
 use std::path::{Path, PathBuf};
 
 /// Some servers refuse longer paths.
@@ -125,7 +124,7 @@ pub fn check_unit(text: &str) -> Result<(), InvalidValue> {
 /// Checks a URL, whose host may be empty, or only its path and query (RFC 9112 §3.2.1).
 pub fn check_http_target(text: &str) -> Result<(), InvalidValue> {
     match HttpUrl::parse(text) {
-        Some(url) if url.is_https && !kube_vip_kubernetes::ENABLED => Err(HTTPS_ADVICE)?,
+        Some(url) if url.is_https && !crate::HAS_KUBERNETES => Err(HTTPS_ADVICE)?,
         Some(url) if !url.authority.is_empty() => drop(hosts::parse_url(text)?),
         None if !text.starts_with('/') => {
             Err("is neither a path nor a URL. Write e.g. /healthz or http://web.example/healthz")?
@@ -178,14 +177,17 @@ pub fn check_text(text: &str) -> Result<(), InvalidValue> {
 }
 
 /// Checks the ranges of `services`, separated by commas.
+#[cfg(feature = "kubernetes")]
 pub(crate) fn parse_services(text: &str) -> Result<String, InvalidValue> {
-    if !kube_vip_kubernetes::ENABLED {
-        return Err(format!("can't be used: {BUILT_WITHOUT_KUBERNETES}").into());
-    }
-    match parse_pools(text) {
+    match kube_vip_kubernetes::services::parse_pools(text) {
         Ok(_) if !text.is_empty() => Ok(text.to_owned()),
         _ => Err("must be ranges like 10.0.0.200-10.0.0.250, 10.0.0.192/26 or 10.0.0.200, or only the word `requested`".into()),
     }
+}
+
+#[cfg(not(feature = "kubernetes"))]
+pub(crate) fn parse_services(_: &str) -> Result<String, InvalidValue> {
+    Err(format!("can't be used: {}", crate::BUILT_WITHOUT_KUBERNETES).into())
 }
 
 #[cfg(test)]
@@ -244,7 +246,7 @@ mod tests {
     fn urls_of_this_node() {
         assert_eq!(check_http_target("http://localhost:8080/healthz"), Ok(()));
         let result = check_http_target("https://localhost:6443/livez");
-        if kube_vip_kubernetes::ENABLED {
+        if crate::HAS_KUBERNETES {
             assert_eq!(result, Ok(()));
         } else {
             assert!(result.is_err_and(|reason| reason == HTTPS_ADVICE.into()));

@@ -1,249 +1,161 @@
-//! Sends one request at a time, over one connection that stays open.
+//! Sends requests with kube, and chooses the API server for them.
+//!
+//! kube's connections run on tokio, which [`Compat`] keeps on a thread of its own.
 
-use super::access::{AccessError, ApiAccess, ApiAccessSource, ApiServer, super_admin_file};
+use super::access::ApiAccessSource;
 use super::error::ApiError;
-use super::http::{self, ApiRequest, ApiResponse, InvalidResponse, ResponseBody, ResponseHead};
-use super::tls::{self, TlsStream};
-use kube_vip_sys::clock::Instant;
-use kube_vip_sys::name_lookup;
-use kube_vip_sys::runtime::{self, now};
-use std::io;
-use std::net::IpAddr;
+use async_compat::Compat;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use kube::{Client, Config};
+use kube_vip_sys::{name_lookup, runtime};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// An idle connection is replaced after this time, because the server may close it at any moment.
-const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
-/// How long to wait for the TLS handshake before trying the next server.
-const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// No response to kube-vip's requests is longer.
-const MAX_API_RESPONSE_BYTES: usize = 32 << 20;
+/// How long to wait for a connection before trying the next server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The certificate of every API server is valid for this name too.
+const API_SERVER_NAME: &str = "kubernetes";
+/// It works even before the cluster's own addresses do. On workers, some distributions have a proxy
+/// there.
+const LOCAL_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 6443);
 
-/// Why a request got no response.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectionError {
-    #[error(transparent)]
-    Access(#[from] AccessError),
-    /// Has the reason for each server.
-    #[error("can't reach the API server: {}", .0.join("; "))]
-    Unreachable(Vec<String>),
-    #[error("no answer within {} ms", .0.as_millis())]
-    Timeout(Duration),
-    #[error("the connection to the API server broke: {0}")]
-    Broken(#[from] io::Error),
-    #[error("the API server closed the connection before its response was complete")]
-    Closed,
-    #[error(transparent)]
-    Invalid(#[from] InvalidResponse),
-    #[error("the API server's response is longer than {} MiB", MAX_API_RESPONSE_BYTES >> 20)]
-    TooLong,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiRequest {
+    /// GET, POST, PUT, PATCH, or APPLY: a PATCH that creates the object if it doesn't exist.
+    pub method: &'static str,
+    /// The path with its query. It starts with a slash.
+    pub path: String,
+    /// JSON, or empty.
+    pub body: String,
 }
 
-impl From<ConnectionError> for ApiError {
-    fn from(error: ConnectionError) -> Self {
-        Self::no_response(error)
+impl ApiRequest {
+    pub fn get(path: impl Into<String>) -> Self {
+        Self::with_body("GET", path, String::new())
+    }
+
+    pub fn with_body(method: &'static str, path: impl Into<String>, body: String) -> Self {
+        Self { method, path: path.into(), body }
+    }
+
+    async fn send(&self, client: &Client) -> Result<ApiResponse, ApiError> {
+        let (method, media_type) = match self.method {
+            "PATCH" => ("PATCH", "application/merge-patch+json"),
+            "APPLY" => ("PATCH", "application/apply-patch+yaml"),
+            method => (method, "application/json"),
+        };
+        let request = http::Request::builder().method(method).uri(&self.path);
+        let request =
+            request.header(CONTENT_TYPE, media_type).body(self.body.clone().into_bytes().into())?;
+        let (head, body) = client.send(request).await?.into_parts();
+        let retry_after =
+            head.headers.get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
+        Ok(ApiResponse {
+            status: head.status.as_u16(),
+            retry_after: Duration::from_secs(retry_after.unwrap_or_default()),
+            body: body.collect_bytes().await?.into(),
+        })
     }
 }
 
-/// A client for the API server. It reads certificates, keys and tokens again for each connection.
+/// A complete response.
 #[derive(Debug)]
+pub struct ApiResponse {
+    /// The status code, for example 200.
+    pub status: u16,
+    /// How long to wait before the next request, if the server says so.
+    pub retry_after: Duration,
+    pub body: Vec<u8>,
+}
+
+impl ApiResponse {
+    pub fn is_success(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+}
+
+/// A client for the API. It tries this machine's server and the configured one in turn.
 pub struct ApiClient {
     source: ApiAccessSource,
     /// The addresses that kube-vip moves. Servers there are never used, because the response may
     /// decide which node has the address.
     floating: Vec<IpAddr>,
-    /// Index of the server to try first. It changes after each failure.
-    first_server: usize,
-    /// Use `super-admin.conf`, because `admin.conf` has no permissions while `kubeadm init` runs.
-    uses_super_admin: bool,
-    connection: Option<ApiConnection>,
-}
-
-#[derive(Debug)]
-struct ApiConnection {
-    stream: TlsStream,
-    unread: Vec<u8>,
-    host: String,
-    token: Option<String>,
-    last_used: Instant,
-    /// The response to the last request hasn't been read completely.
-    is_busy: bool,
+    /// The only server to use, if it is set.
+    pub only_server: Option<SocketAddr>,
+    uses_local_server: bool,
+    client: Option<Client>,
 }
 
 impl ApiClient {
     /// Creates a client. It connects with the first request.
     pub fn new(source: ApiAccessSource, floating: &[IpAddr]) -> Self {
-        Self {
-            source,
-            floating: floating.to_vec(),
-            first_server: 0,
-            uses_super_admin: false,
-            connection: None,
-        }
+        let floating = floating.to_vec();
+        Self { source, floating, only_server: None, uses_local_server: true, client: None }
     }
 
-    /// Sends a request and waits up to `limit` for the whole response.
-    ///
-    /// After an error, the server may or may not have executed the request.
+    /// Sends a request and waits up to `limit` for the whole response. The server may get it twice.
     ///
     /// # Errors
-    /// Why there is no response.
+    /// Why there is no response. The server may or may not have executed the request.
     pub async fn send_request(
         &mut self,
         request: &ApiRequest,
         limit: Duration,
     ) -> Result<ApiResponse, ApiError> {
-        let response = runtime::timeout(limit, self.read_response(request)).await;
-        response
-            .unwrap_or(Err(ConnectionError::Timeout(limit)))
-            .inspect_err(|_| self.drop_connection())
-            .map_err(ApiError::from)
-    }
-
-    /// Closes the connection. The next one tries another server first.
-    fn drop_connection(&mut self) {
-        self.connection = None;
-        self.first_server += 1;
-    }
-
-    async fn read_response(
-        &mut self,
-        request: &ApiRequest,
-    ) -> Result<ApiResponse, ConnectionError> {
-        let ResponseHead { status, retry_after, closes_connection, mut body } =
-            self.open_response(request).await?;
-        let mut response = Vec::new();
-        while !self.read_body(&mut body, &mut response).await? {
-            if response.len() > MAX_API_RESPONSE_BYTES {
-                return Err(ConnectionError::TooLong);
+        let attempts = async {
+            let first = self.try_request(request).await;
+            match &first {
+                Ok(response) if !self.renew_credentials(response.status) => first,
+                _ => self.try_request(request).await,
             }
-        }
-        if closes_connection {
-            self.connection = None;
-        }
-        Ok(ApiResponse { status, retry_after, body: response })
+        };
+        runtime::timeout(limit, Compat::new(attempts)).await.unwrap_or_else(|_| {
+            self.switch_server();
+            Err(ApiError::no_response(format!("no answer within {} ms", limit.as_millis())))
+        })
     }
 
-    /// Sends a request and returns the head of the response.
-    ///
-    /// Tries a second time if the token may have expired, or if `super-admin.conf` may have more
-    /// permissions.
-    pub(super) async fn open_response(
-        &mut self,
-        request: &ApiRequest,
-    ) -> Result<ResponseHead, ConnectionError> {
-        let head = self.try_request(request).await?;
-        let try_super_admin = head.status == 403
-            && !self.uses_super_admin
-            && matches!(&self.source, ApiAccessSource::Kubeconfig(f) if super_admin_file(f).is_some());
-        if head.status != 401 && !try_super_admin {
-            return Ok(head);
-        }
-        self.uses_super_admin |= try_super_admin;
-        self.connection = None;
-        self.try_request(request).await
+    async fn try_request(&mut self, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+        let response = async { request.send(&self.connect().await?).await };
+        response.await.inspect_err(|_| self.switch_server())
     }
 
-    async fn try_request(&mut self, request: &ApiRequest) -> Result<ResponseHead, ConnectionError> {
-        // If the caller didn't wait for the last response, the next one to read would be that one.
-        self.connection.take_if(|connection| {
-            connection.is_busy || now() - connection.last_used > MAX_IDLE_TIME
-        });
-        if self.connection.is_none() {
-            self.connection = Some(self.connect().await?);
+    /// Returns true if the next request may succeed with other credentials, after a response with
+    /// this status code.
+    pub(super) fn renew_credentials(&mut self, status: u16) -> bool {
+        match (status, self.source.super_admin()) {
+            (401, _) => {}
+            (403, Some(source)) => self.source = source,
+            _ => return false,
         }
-
-        let connection = self.connection.as_mut().ok_or(ConnectionError::Closed)?;
-        connection.is_busy = true;
-        connection
-            .stream
-            .write(request.to_http(&connection.host, connection.token.as_deref()).as_bytes())
-            .await?;
-        loop {
-            if let Some(head) = http::parse_head(&mut connection.unread)? {
-                return Ok(head);
-            }
-            if !connection.stream.read(&mut connection.unread).await? {
-                return Err(ConnectionError::Closed);
-            }
-        }
+        self.client = None;
+        true
     }
 
-    /// Appends the next part of a body to `content`. Returns true if that was the last one.
-    pub(super) async fn read_body(
-        &mut self,
-        body: &mut ResponseBody,
-        content: &mut Vec<u8>,
-    ) -> Result<bool, ConnectionError> {
-        let connection = self.connection.as_mut().ok_or(ConnectionError::Closed)?;
-        connection.last_used = now();
-        let length_before = content.len();
-        if body.read_available(&mut connection.unread, content)? {
-            connection.is_busy = false;
-            return Ok(true);
-        }
-        if content.len() > length_before {
-            return Ok(false);
-        }
-        match connection.stream.read(&mut connection.unread).await? {
-            true => Ok(false),
-            false if *body == ResponseBody::UntilClosed => Ok(true),
-            false => Err(ConnectionError::Closed),
-        }
+    pub(super) fn switch_server(&mut self) {
+        (self.client, self.uses_local_server) = (None, !self.uses_local_server);
     }
 
-    async fn connect(&mut self) -> Result<ApiConnection, ConnectionError> {
-        let (source, uses_super_admin) = (self.source.clone(), self.uses_super_admin);
-        let access = runtime::run_blocking(move || ApiAccess::read(&source, uses_super_admin))
-            .await
-            .map_err(io::Error::other)??;
-        let config = tls::client_config(&access)?;
-        let mut problems = Vec::new();
-        for offset in 0..access.servers.len() {
-            let server = &access.servers[(self.first_server + offset) % access.servers.len()];
-            match self.connect_to_server(server, config.clone()).await {
-                Ok(stream) => {
-                    self.first_server += offset;
-                    let host = server.certificate_name.clone();
-                    return Ok(ApiConnection {
-                        stream,
-                        unread: Vec::new(),
-                        host,
-                        token: access.token,
-                        last_used: now(),
-                        is_busy: false,
-                    });
-                }
-                Err(why) => problems.push(format!("{}:{}: {why}", server.host, server.port)),
-            }
+    /// Returns kube's client for the current server. Must run in a [`Compat`].
+    pub(super) async fn connect(&mut self) -> Result<Client, ApiError> {
+        if let Some(client) = &self.client {
+            return Ok(client.clone());
         }
-        Err(ConnectionError::Unreachable(problems))
+        let mut config = self.source.read().await?;
+        (config.connect_timeout, config.proxy_url) = (Some(CONNECT_TIMEOUT), None);
+        config.default_retry = false; // callers have deadlines
+        if self.only_server.is_some() || self.uses_local_server || self.is_floating(&config).await {
+            config.cluster_url =
+                format!("https://{}", self.only_server.unwrap_or(LOCAL_SERVER)).parse()?;
+            config.tls_server_name = Some(API_SERVER_NAME.to_owned());
+        }
+        Ok(self.client.insert(config.try_into()?).clone())
     }
 
-    async fn connect_to_server(
-        &self,
-        server: &ApiServer,
-        config: tls::TlsConfig,
-    ) -> io::Result<TlsStream> {
-        let address = resolve_server(server).await?;
-        if self.floating.contains(&address.to_canonical()) {
-            return Err(io::Error::other(
-                "not used: kube-vip moves this address itself, with the help of the API server",
-            ));
-        }
-        let stream =
-            TlsStream::connect((address, server.port).into(), &server.certificate_name, config);
-        runtime::timeout(TLS_HANDSHAKE_TIMEOUT, stream)
-            .await
-            .map_err(|_| io::Error::other("no answer"))?
+    async fn is_floating(&self, config: &Config) -> bool {
+        let host =
+            config.cluster_url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
+        found.into_iter().flatten().flatten().any(|ip| self.floating.contains(&ip.to_canonical()))
     }
-}
-
-async fn resolve_server(server: &ApiServer) -> io::Result<IpAddr> {
-    if let Ok(address) = server.host.parse() {
-        return Ok(address);
-    }
-    let host = server.host.clone();
-    let found = runtime::run_blocking(move || name_lookup::look_up_host(&host)).await;
-    let found = found.map_err(io::Error::other)??;
-    found.first().copied().ok_or_else(|| io::Error::other("its name has no IP address"))
 }

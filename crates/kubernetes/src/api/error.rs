@@ -1,13 +1,15 @@
 //! Errors from the API server. All threads share one log limit, so each problem is logged only once
 //! in a while.
 
-use super::http::ApiResponse;
+use super::client::ApiResponse;
+use kube::core::Status;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_sys::runtime::now;
 use log::warn;
-use std::fmt;
+use std::error::Error;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 /// A problem that lasts is logged again after this time.
 const API_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
@@ -23,29 +25,49 @@ static LOGGED_API_ERRORS: Mutex<LogOnce<String>> =
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
     pub message: String,
-    /// The server refused the request. Otherwise it is down or overloaded.
-    pub is_refusal: bool,
+    /// The status code of the response, or 0 if there was none.
+    pub status: u16,
+    /// Nothing listens at the server's port.
+    pub is_closed: bool,
     /// How long to wait before the next request.
     pub retry_after: Duration,
+}
+
+impl<E: Error + 'static> From<E> for ApiError {
+    fn from(error: E) -> Self {
+        let mut result = Self::no_response("");
+        for cause in std::iter::successors(Some(&error as &dyn Error), |&it| it.source()) {
+            if let Some(kube::Error::Api(status)) = cause.downcast_ref() {
+                return Self { status: status.code, ..Self::no_response(&status.message) };
+            }
+            let kind = cause.downcast_ref().map(io::Error::kind);
+            result.is_closed |= kind == Some(io::ErrorKind::ConnectionRefused);
+            result.message = cause.to_string(); // the innermost one says the most
+        }
+        result
+    }
 }
 
 impl ApiError {
     /// There was no valid response, for this reason.
     pub fn no_response(why: impl fmt::Display) -> Self {
-        Self { message: why.to_string(), is_refusal: false, retry_after: Duration::ZERO }
+        Self { message: why.to_string(), status: 0, is_closed: false, retry_after: Duration::ZERO }
     }
 
     /// The server returned an error.
-    pub fn from_response(response: &ApiResponse) -> Self {
-        let (message, retry_after) = (
-            response.error_message(),
-            response.retry_after.unwrap_or_default().min(MAX_RETRY_AFTER),
-        );
-        // A server that has just started doesn't know the roles yet. Then its message contains
-        // this.
-        let is_refusal =
-            response.status != 429 && response.status < 500 && !message.contains(": RBAC: ");
-        Self { message, is_refusal, retry_after }
+    pub fn from_response(ApiResponse { status, retry_after, body }: &ApiResponse) -> Self {
+        let text = serde_json::from_slice::<Status>(body).map(|it| it.message).unwrap_or_default();
+        Self {
+            status: *status,
+            retry_after: MAX_RETRY_AFTER.min(*retry_after),
+            ..Self::no_response(format!("the API server answers {status}: {text}"))
+        }
+    }
+
+    /// Returns true if the server refused the request. Otherwise it is down or overloaded.
+    pub fn is_refusal(&self) -> bool {
+        // A server that has just started doesn't know the roles yet, and then mentions RBAC.
+        matches!(self.status, 400..=428 | 430..=499) && !self.message.contains(": RBAC: ")
     }
 
     /// Logs that kube-vip can't do `task`, unless the same problem was logged recently.
@@ -53,7 +75,7 @@ impl ApiError {
     /// Each missing permission is one problem, and so is a server that doesn't answer, whatever the
     /// task was.
     pub fn log_error(&self, task: &str) {
-        let problem = match self.is_refusal {
+        let problem = match self.is_refusal() {
             false => String::new(),
             true => grant_command(&self.message).unwrap_or_else(|| self.message.clone()),
         };
@@ -78,8 +100,6 @@ impl fmt::Display for ApiError {
     }
 }
 
-impl std::error::Error for ApiError {}
-
 /// Returns the shell command that grants the missing permission.
 fn grant_command(refusal: &str) -> Option<String> {
     let mut quoted = refusal.split(" is forbidden: ").nth(1)?.split('"').skip(1).step_by(2);
@@ -87,7 +107,7 @@ fn grant_command(refusal: &str) -> Option<String> {
     if resource == "secrets" {
         // Nobody needs to read other Secrets.
         return Some(format!(
-            "kubectl -n kube-system create role kube-vip-nodes --verb=create,get,list,watch,patch --resource=secrets --resource-name=kube-vip && kubectl -n kube-system create rolebinding kube-vip-nodes --role=kube-vip-nodes --user={user}"
+            "kubectl create namespace kube-vip-nodes; kubectl -n kube-vip-nodes create role kube-vip-nodes --verb=create,get,list,watch,patch --resource=secrets --resource-name=kube-vip && kubectl -n kube-vip-nodes create rolebinding kube-vip-nodes --role=kube-vip-nodes --user={user}"
         ));
     }
     let group = quoted
@@ -133,12 +153,12 @@ mod tests {
             let body = forbidden.replace("END", end).into_bytes();
             ApiError::from_response(&ApiResponse {
                 status,
-                retry_after: Some(Duration::from_secs(3600)),
+                retry_after: Duration::from_secs(3600),
                 body,
             })
         };
-        assert!(response(403, "").is_refusal && response(403, "").retry_after == MAX_RETRY_AFTER);
-        assert!(!response(403, r#": RBAC: clusterrole \"y\" not found"#).is_refusal);
-        assert!(!response(429, "").is_refusal && !response(503, "").is_refusal);
+        assert!(response(403, "").is_refusal() && response(403, "").retry_after == MAX_RETRY_AFTER);
+        assert!(!response(403, r#": RBAC: clusterrole \"y\" not found"#).is_refusal());
+        assert!(!response(429, "").is_refusal() && !response(503, "").is_refusal());
     }
 }

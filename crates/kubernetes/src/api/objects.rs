@@ -21,11 +21,3 @@ pub struct ObjectMeta {
     /// Names of tasks that other programs have to finish before the object is deleted.
     pub finalizers: Vec<String>,
 }
-
-/// The server's response if it refuses a request.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ApiStatus {
-    pub(super) message: String,
-    pub(super) code: u16,
-}

@@ -1,25 +1,42 @@
-//! Follows a collection of objects: first a list of all, then each change, until the connection
-//! ends.
+//! Follows a collection of objects with kube's watcher: first a list of all, then each change.
 
-use super::client::{ApiClient, ConnectionError};
+use super::client::ApiClient;
 use super::error::ApiError;
-use super::http::{ApiRequest, ApiResponse};
-use super::objects::{ApiStatus, ObjectMeta};
+use async_compat::Compat;
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
+use kube::runtime::watcher::{self, Event, watcher};
 use kube_vip_sys::runtime;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use smol::stream::StreamExt;
+use std::pin::pin;
 use std::time::Duration;
 
+/// The server ends a watch after this many seconds, and kube begins the next. So a server that has
+/// lost power is noticed soon.
+const WATCH_SECS: u32 = 20;
 /// How long to wait for a page of the list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-/// A connection counts as dead after this time without data. The server sends something every
-/// minute, even if nothing has changed.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(150);
 /// Number of objects per request, so that the JSON text of a long list is never in memory as a
 /// whole.
-const LIST_PAGE_SIZE: usize = 50;
-/// The status for a version that is too old to continue from.
-const HTTP_GONE: u16 = 410;
+const LIST_PAGE_SIZE: u32 = 50;
+
+/// Objects of one kind, in version `v1` of their API group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Collection {
+    pub group: &'static str,
+    pub kind: &'static str,
+    /// The namespace and the name, for only one object.
+    pub only: Option<(&'static str, &'static str)>,
+    /// A label selector, or empty.
+    pub labels: &'static str,
+}
+
+impl Collection {
+    /// Returns all objects of a kind of the core group.
+    pub const fn core(kind: &'static str) -> Self {
+        Self { group: "", kind, only: None, labels: "" }
+    }
+}
 
 /// A change to the collection.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,166 +48,69 @@ pub enum ObjectEvent<T> {
     Deleted(T),
 }
 
-/// Follows a collection, over a connection of its own.
-#[derive(Debug)]
-pub struct CollectionWatch {
-    client: ApiClient,
-    path: String,
-    /// The newest version received. The next connection continues from there.
-    resource_version: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct ObjectList<T> {
-    #[serde(default)]
-    metadata: ListMeta,
-    /// `None` for an empty list, which Go writes as null.
-    items: Option<Vec<T>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct ListMeta {
-    resource_version: String,
-    r#continue: String,
-}
-
-#[derive(Deserialize)]
-struct RawWatchEvent<T> {
-    r#type: String,
-    object: T,
-}
-
-#[derive(Deserialize)]
-struct AnyObject {
-    #[serde(default)]
-    metadata: ObjectMeta,
-}
-
-impl CollectionWatch {
-    /// `path`: the collection's path. It may have a query.
-    pub fn new(client: ApiClient, path: &str) -> Self {
-        let path = format!("{path}{}", if path.contains('?') { '&' } else { '?' });
-        Self { client, path, resource_version: None }
-    }
-
-    /// Makes the next connection start with a list of all objects.
-    pub fn restart_with_list(&mut self) {
-        self.resource_version = None;
-    }
-
-    /// Passes all objects and then each change to `on_event`. Returns when the connection has
-    /// ended: then call it again.
-    ///
-    /// # Errors
-    /// Why the connection failed, unless it ended normally.
-    pub async fn read_events<T: DeserializeOwned>(
+impl ApiClient {
+    /// Passes all objects and then each change to `on_event`, until that fails.
+    pub async fn watch<T: DeserializeOwned>(
         &mut self,
+        collection: Collection,
         mut on_event: impl FnMut(ObjectEvent<T>),
-    ) -> Result<(), ApiError> {
-        let version = match self.resource_version.take() {
-            Some(version) => version,
-            None => self.list_objects(&mut on_event).await?,
-        };
-        let request = ApiRequest::get(format!(
-            "{}watch=1&allowWatchBookmarks=true&resourceVersion={version}",
-            self.path
-        ));
-        let response = runtime::timeout(LIST_TIMEOUT, self.client.open_response(&request)).await;
-
-        let mut head = response.map_err(|_| ConnectionError::Timeout(LIST_TIMEOUT))??;
-        let mut received = Vec::new();
-        if head.status != 200 {
-            while !self.client.read_body(&mut head.body, &mut received).await? {}
-            let response =
-                ApiResponse { status: head.status, retry_after: head.retry_after, body: received };
-            return if head.status == HTTP_GONE {
-                Ok(())
-            } else {
-                Err(ApiError::from_response(&response))
-            };
-        }
-        self.resource_version = Some(version);
+    ) -> ApiError {
+        let mut has_retried = false;
         loop {
-            let result = runtime::timeout(
-                WATCH_TIMEOUT,
-                self.client.read_body(&mut head.body, &mut received),
-            )
-            .await;
-            let is_complete = result.map_err(|_| ConnectionError::Timeout(WATCH_TIMEOUT))??;
-            while let Some(end) = received.iter().position(|byte| *byte == b'\n') {
-                let continues = self.handle_line(&received[..end], &mut on_event)?;
-                received.drain(..=end);
-                if !continues {
-                    return Ok(());
+            let Err(error) = Compat::new(self.read_events(collection, &mut on_event)).await;
+            if !self.renew_credentials(error.status) && !error.is_refusal() {
+                self.switch_server();
+            }
+            if std::mem::replace(&mut has_retried, true) || !error.retry_after.is_zero() {
+                return error;
+            }
+        }
+    }
+
+    async fn read_events<T: DeserializeOwned>(
+        &mut self,
+        Collection { group, kind, only, labels }: Collection,
+        on_event: &mut impl FnMut(ObjectEvent<T>),
+    ) -> Result<std::convert::Infallible, ApiError> {
+        let (client, resource) = (
+            self.connect().await?,
+            ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind)),
+        );
+        let config =
+            watcher::Config::default().timeout(WATCH_SECS).page_size(LIST_PAGE_SIZE).labels(labels);
+        let mut events = pin!(match only {
+            Some((namespace, name)) => watcher(
+                Api::namespaced_with(client, namespace, &resource),
+                config.fields(&format!("metadata.name={name}"))
+            ),
+            None => watcher(Api::all_with(client, &resource), config),
+        });
+        // Only the fields that kube-vip uses stay in memory.
+        let convert =
+            |object: DynamicObject| serde_json::to_value(object).and_then(serde_json::from_value);
+        let mut list = Some(Vec::new());
+        loop {
+            let limit = if list.is_some() { LIST_TIMEOUT } else { Duration::from_secs(86400) };
+            match runtime::timeout(limit, events.next()).await {
+                Ok(Some(Ok(Event::Init))) => list = Some(Vec::new()),
+                Ok(Some(Ok(Event::InitApply(object)))) => {
+                    list.get_or_insert_default().push(convert(object)?)
                 }
-            }
-            if is_complete {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Passes all objects to `on_event`, as they are now. Returns their version.
-    ///
-    /// # Errors
-    /// Why there is no list.
-    pub async fn list_objects<T: DeserializeOwned>(
-        &mut self,
-        on_event: &mut impl FnMut(ObjectEvent<T>),
-    ) -> Result<String, ApiError> {
-        let (mut objects, mut continue_token) = (Vec::new(), String::new());
-        loop {
-            let request = ApiRequest::get(format!(
-                "{}limit={LIST_PAGE_SIZE}&continue={continue_token}",
-                self.path
-            ));
-            let page = self.client.send_request(&request, LIST_TIMEOUT).await?;
-            if !page.is_success() {
-                return Err(ApiError::from_response(&page));
-            }
-            let list: ObjectList<T> = parse_json(&page.body)?;
-            objects.extend(list.items.into_iter().flatten());
-            continue_token = list.metadata.r#continue;
-            if continue_token.is_empty() {
-                on_event(ObjectEvent::Listed(objects));
-                return Ok(list.metadata.resource_version);
+                Ok(Some(Ok(Event::InitDone))) => {
+                    on_event(ObjectEvent::Listed(list.take().unwrap_or_default()))
+                }
+                Ok(Some(Ok(Event::Apply(object)))) => {
+                    on_event(ObjectEvent::Changed(convert(object)?))
+                }
+                Ok(Some(Ok(Event::Delete(object)))) => {
+                    on_event(ObjectEvent::Deleted(convert(object)?))
+                }
+                // kube lists again if its version is too old.
+                Ok(Some(Err(watcher::Error::WatchError(status)))) if status.code == 410 => {}
+                Ok(Some(Err(error))) => return Err(error.into()),
+                Err(_) if list.is_none() => {}
+                Ok(None) | Err(_) => return Err(ApiError::no_response("the list doesn't arrive")),
             }
         }
     }
-
-    /// Handles a line from the server. Returns false if the version was too old, so that a new list
-    /// is needed.
-    fn handle_line<T: DeserializeOwned>(
-        &mut self,
-        line: &[u8],
-        on_event: &mut impl FnMut(ObjectEvent<T>),
-    ) -> Result<bool, ApiError> {
-        let any: RawWatchEvent<AnyObject> = parse_json(line)?;
-        if any.r#type == "ERROR" {
-            self.resource_version = None;
-            let status: RawWatchEvent<ApiStatus> = parse_json(line)?;
-            return if status.object.code == HTTP_GONE {
-                Ok(false)
-            } else {
-                Err(ApiError::no_response(status.object.message))
-            };
-        }
-        self.resource_version = Some(any.object.metadata.resource_version);
-        match any.r#type.as_str() {
-            "ADDED" | "MODIFIED" => {
-                on_event(ObjectEvent::Changed(parse_json::<RawWatchEvent<T>>(line)?.object))
-            }
-            "DELETED" => {
-                on_event(ObjectEvent::Deleted(parse_json::<RawWatchEvent<T>>(line)?.object))
-            }
-            _ => {} // a bookmark
-        }
-        Ok(true)
-    }
-}
-
-fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(json)
-        .map_err(|e| ApiError::no_response(format!("can't parse the API server's response: {e}")))
 }

@@ -1,31 +1,29 @@
 //! The rules: what this node may hold, and what to ask of the API server next.
 
 use super::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};
-use kube_vip_holds::{NodeId, Reason};
+use kube_vip_holds::{Deadline, NodeId, Reason};
 use kube_vip_sys::clock::Instant;
 use std::time::Duration;
 
-/// Writes whose answers were lost, at most: a later one can only have been sent once an earlier one
-/// was looked for.
-const MAX_PENDING_WRITES: usize = 4;
-/// Other programs write this on releasing, some before their address is gone.
-const FOREIGN_RELEASE_DELAY: Duration = Duration::from_secs(1);
-
-/// After an error, another API server may answer at once. So even a long Lease waits no longer.
-pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// If there is no Lease at the start, a holder has this long to write it again.
-const CREATION_DELAY: Duration = Duration::from_secs(1);
+const SECOND: Duration = Duration::from_secs(1);
+/// Between two writes that name this node.
+const RENEWAL_INTERVAL: Duration = SECOND;
+/// Between an answer and the next read.
+const READ_PAUSE: Duration = Duration::from_millis(500);
+/// The duration grows up to this while writes are slow.
+pub const MAX_DURATION: Duration = Duration::from_secs(15);
+/// How long a slow write makes the duration longer.
+const SLOW_WRITE_MEMORY: Duration = Duration::from_secs(20);
+/// How long a node counts as connected after an answer.
+const CONTACT_TIME: Duration = Duration::from_secs(5);
 
 /// How this node takes part.
 #[derive(Clone, Debug)]
 pub struct LeaseSettings {
     /// `holderIdentity`: names the node and this very run.
     pub holder_identity: String,
-    /// How long others wait after the holder's last write, at least; whole seconds.
+    /// The least duration, in whole seconds.
     pub lease: Duration,
-    /// So long this node lets others go first, so that not all write at once.
-    pub takeover_delay: Duration,
     /// How long after the end of a hold the kernel may keep an address that nobody removes.
     pub kernel_removal_delay: Duration,
     /// Time since 1970, for people who read the record.
@@ -33,21 +31,9 @@ pub struct LeaseSettings {
 }
 
 impl LeaseSettings {
-    /// How long this node may hold the addresses after it sent an accepted write.
-    ///
-    /// One fifth of the lease allows for clocks that run up to 10 % fast or slow. 10 ms are for
-    /// removing the addresses.
-    pub fn hold_duration(&self) -> Duration {
-        (self.lease * 4 / 5).saturating_sub(Duration::from_millis(10))
-    }
-
-    /// How long others are told to wait.
-    pub(super) fn advertised_duration(&self, fenced: bool) -> Duration {
-        if fenced {
-            return self.lease;
-        }
-        let outlived = (self.hold_duration() + self.kernel_removal_delay) * 5 / 4;
-        Duration::from_secs(outlived.as_millis().div_ceil(1000) as u64).max(self.lease)
+    /// Returns how long the others must wait for a hold of this duration.
+    fn duration_for_others(&self, duration: Duration, is_fenced: bool) -> Duration {
+        if is_fenced { duration } else { duration + self.kernel_removal_delay * 5 / 4 }
     }
 }
 
@@ -87,35 +73,25 @@ pub struct LeasePreference {
     pub addresses: AddressNote,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LeaseWriteKind {
-    Take,
-    Renew,
-    Release,
-}
-
-#[derive(Clone, Debug)]
-struct LeaseWrite {
+/// The write that is under way.
+#[derive(Debug)]
+struct PendingWrite {
     sent_at: Instant,
-    kind: LeaseWriteKind,
-    fenced: bool,
-    /// There was no Lease.
-    creates_lease: bool,
     record: LeaseRecord,
+    /// What it allows if it is accepted. `None` for a release.
+    hold: Option<Deadline>,
 }
 
-#[derive(Clone, Debug)]
+/// The newest record. A missing Lease has version 0.
+#[derive(Debug)]
 struct SeenLease {
     version: ResourceVersion,
     record: LeaseRecord,
     seen_at: Instant,
-    /// How long an earlier holder may go on from then, at most.
+    /// How long it must stay unchanged before this node may replace it.
     wait: Duration,
-    /// It is this run's own write.
-    is_mine: bool,
-    /// Nobody can hold by an earlier record: this one is this run's own, or a release that was
-    /// seen to happen.
-    is_free: bool,
+    /// The pauses after which it was unchanged.
+    waited: Duration,
 }
 
 /// A node that had an address.
@@ -132,58 +108,51 @@ pub struct LastHolder {
 pub struct LeaseClaim {
     settings: LeaseSettings,
     seen: Option<SeenLease>,
-    /// The running hold: when the newest accepted write was sent, and whether it counts on a
-    /// kernel fence.
-    newest_hold: Option<(Instant, bool)>,
-    /// The last write and earlier ones whose fate is unknown.
-    pending_writes: Vec<LeaseWrite>,
-    is_waiting: bool,
-    /// What is known may be out of date: look before writing.
-    must_read_first: bool,
-    /// Since when each change is seen.
-    watching_since: Option<Instant>,
-    /// Who had the addresses, by the last write of another process that was seen to happen.
+    hold: Option<Deadline>,
+    /// Until then, this node's last record makes the others wait.
+    promised_until: Instant,
+    is_asking: bool,
+    pending_write: Option<PendingWrite>,
+    /// The last request has failed, so `seen` may be outdated.
+    must_read: bool,
+    read_at: Instant,
+    renew_at: Instant,
+    answered_at: Option<Instant>,
+    /// When recent writes ended, and how long each took.
+    write_times: Vec<(Instant, Duration)>,
+    /// The other process that had the addresses, by the last change that this node has followed.
     last_holder: Option<LastHolder>,
     /// When a write of another process was last found.
     pub(super) other_wrote_at: Instant,
-    renew_at: Instant,
-    retry_after: Instant,
 }
 
 impl LeaseClaim {
     pub fn new(settings: LeaseSettings, now: Instant) -> Self {
-        let (seen, newest_hold, watching_since) = (None, None, None);
         Self {
             settings,
-            seen,
-            newest_hold,
-            pending_writes: Vec::new(),
-            is_waiting: false,
-            must_read_first: false,
-            watching_since,
+            seen: None,
+            hold: None,
+            promised_until: now,
+            is_asking: false,
+            pending_write: None,
+            must_read: true,
+            read_at: now,
+            renew_at: now,
+            answered_at: None,
+            write_times: Vec::new(),
             last_holder: None,
             other_wrote_at: now,
-            renew_at: now,
-            retry_after: now,
         }
     }
 
-    /// Until when this node may hold, and whether that counts on a kernel fence.
-    pub fn current_hold(&mut self, now: Instant) -> Option<(Instant, bool)> {
-        let end = |sent: Instant| sent + self.settings.hold_duration();
-        self.newest_hold = self.newest_hold.filter(|(sent, _)| now < end(*sent));
-        self.newest_hold.map(|(sent, fenced)| (end(sent), fenced))
+    /// Returns until when this node may hold the addresses.
+    pub fn current_hold(&self, now: Instant) -> Option<Deadline> {
+        self.hold.filter(|hold| now < hold.until)
     }
 
-    /// The Lease names this run, or did until somebody deleted it.
+    /// Returns true if the Lease names this run.
     pub fn is_mine(&self) -> bool {
-        self.seen
-            .as_ref()
-            .is_some_and(|seen| seen.is_mine && (seen.record.holder.is_some() || seen.version == 0))
-    }
-
-    pub fn is_mine_and_exists(&self) -> bool {
-        self.is_mine() && self.seen.as_ref().is_some_and(|seen| seen.version > 0)
+        self.holder() == Some(&self.settings.holder_identity)
     }
 
     pub fn holder(&self) -> Option<&str> {
@@ -195,254 +164,155 @@ impl LeaseClaim {
         self.last_holder.as_ref()
     }
 
-    /// Returns true if nobody can hold by the last record any more.
+    /// Returns true if no renewal was seen in time. Only for `status`.
     pub fn has_expired(&self, now: Instant) -> bool {
         self.seen.as_ref().is_some_and(|seen| now >= seen.seen_at + seen.wait)
     }
 
-    /// Returns true while each change is seen.
-    pub fn is_watching(&self) -> bool {
-        self.watching_since.is_some()
+    /// Returns true if an API server has answered a moment ago.
+    pub fn has_contact(&self, now: Instant) -> bool {
+        self.answered_at.is_some_and(|at| now < at + CONTACT_TIME)
     }
 
-    // What is seen.
-
-    /// From now on each change is told; this is what there is.
-    pub fn on_watch_started(&mut self, now: Instant, found: FoundLease) {
-        let is_new_cluster = self.seen.is_none() && found.is_none();
-        self.watching_since = Some(now);
-        self.on_lease_read(now, found);
-        if let Some(seen) = self.seen.as_mut().filter(|_| is_new_cluster) {
-            seen.wait = CREATION_DELAY;
-        }
-    }
-
-    /// The Lease was changed, or deleted.
-    pub fn on_lease_changed(&mut self, now: Instant, found: FoundLease) {
-        // A deletion is news even where none was known to be left: something was there in between.
-        let Some((version, record)) = found else {
-            return self.record_change(now, 0, LeaseRecord::default(), false);
-        };
-        let known =
-            self.seen.as_ref().is_some_and(|seen| seen.version == version && seen.record == record);
-        // Words of this run's own writes come after their answers. Anybody else's older version is
-        // news: a database that lost its last writes gives their numbers again.
-        let late = self.is_mine() && self.seen.as_ref().is_some_and(|seen| version <= seen.version);
-        if !known && !late {
-            self.record_change(now, version, record, true);
-        }
-    }
-
-    /// Changes are no longer seen: no earlier one counts.
-    pub fn on_watch_lost(&mut self) {
-        self.watching_since = None;
-        self.seen.iter_mut().for_each(|seen| seen.is_free = false);
-    }
-
-    fn on_lease_read(&mut self, now: Instant, found: FoundLease) {
-        self.must_read_first = false;
-        let (version, record) = found.unwrap_or_default();
-        match &mut self.seen {
-            // It may have been another in between, unless each change since was seen.
-            Some(seen) if seen.version == version && seen.record == record => {
-                if self.watching_since.is_none_or(|sight| seen.seen_at < sight) {
-                    (seen.seen_at, seen.wait) =
-                        (now, seen.record.duration.max(self.settings.advertised_duration(false)));
-                }
-            }
-            _ => self.record_change(now, version, record, false),
-        }
-    }
-
-    /// Something new; `looked`: it happened under this node's eyes.
-    fn record_change(
-        &mut self,
-        now: Instant,
-        version: ResourceVersion,
-        record: LeaseRecord,
-        looked: bool,
-    ) {
-        let own = self.pending_writes.iter().position(|write| write.record == record);
-        let own = own.and_then(|own| self.pending_writes.drain(..=own).next_back());
-        if let Some(write) = own {
-            return self.on_write_accepted(now, version, write);
-        }
-        // A Lease that somebody deleted is made again, while others wait.
-        let mine = version == 0 && self.newest_hold.is_some();
-        if !mine {
-            (self.newest_hold, self.other_wrote_at) = (None, now);
-        }
-        let released = record.holder.is_none() && version > 0;
-        let free = released && looked;
-        // What was not seen to change may have followed anything.
-        let wait = if looked {
-            record.duration.max(self.settings.lease)
-        } else {
-            record.duration.max(self.settings.advertised_duration(false))
-        };
-        if looked {
-            let identity = if released { self.holder() } else { record.holder.as_deref() };
-            let until = if released { now } else { now + wait };
-            let reason = match record.addresses {
-                AddressNote::Incomplete => None,
-                AddressNote::Left(reason) if released => Some(reason),
-                _ => Some(if released { Reason::Stopped } else { Reason::Lost }),
-            };
-            let last = identity.and_then(node_of).zip(reason);
-            self.last_holder = last.map(|(node, reason)| LastHolder { node, reason, until });
-        }
-        self.seen =
-            Some(SeenLease { version, record, seen_at: now, wait, is_mine: mine, is_free: free });
-    }
-
-    /// One of this run's writes was accepted: by its answer, or because it is there.
-    fn on_write_accepted(&mut self, now: Instant, version: ResourceVersion, write: LeaseWrite) {
-        let LeaseWrite { sent_at: sent, kind, fenced, record, .. } = write;
-        self.must_read_first = false;
-        self.renew_at = sent + self.settings.lease / 4;
-        match kind {
-            LeaseWriteKind::Take => self.newest_hold = Some((sent, fenced)),
-            LeaseWriteKind::Renew => self.newest_hold = self.newest_hold.map(|_| (sent, fenced)),
-            LeaseWriteKind::Release => self.newest_hold = None,
-        }
-        // A write that was under way for longer than its hold may have come after another holder's,
-        // which the database then lost.
-        let free = self.watching_since.is_some_and(|since| since <= sent)
-            && now < sent + self.settings.hold_duration();
-        self.seen = Some(SeenLease {
-            version,
-            seen_at: now,
-            wait: record.duration,
-            record,
-            is_mine: true,
-            is_free: free,
-        });
-    }
-
-    // What to ask.
-
-    /// What to ask now, or when to call again at the latest.
+    /// Returns the request to send now.
     ///
     /// # Errors
-    /// That instant.
+    /// None is due. Call again at this time, or after a change.
     pub fn next_request(
         &mut self,
         now: Instant,
         wants: LeasePreference,
     ) -> Result<LeaseRequest, Instant> {
-        let later = now + self.settings.lease;
-        if self.is_waiting {
-            return Err(later);
+        if self.is_asking {
+            return Err(Instant::NEVER);
         }
-        if now < self.retry_after {
-            return Err(self.retry_after);
-        }
-        if self.must_read_first {
-            self.is_waiting = true;
-            return Ok(LeaseRequest::Get);
-        }
-        let Some(seen) = &self.seen else { return Err(later) };
-        let (kind, due) = if self.is_mine() && self.newest_hold.is_some() && wants.keep {
-            (LeaseWriteKind::Renew, self.renew_at)
-        } else if self.is_mine() && !wants.keep && seen.version > 0 {
-            (LeaseWriteKind::Release, if wants.has_no_holds { now } else { later })
-        } else {
-            let may = wants.has_no_holds && self.watching_since.is_some();
-            (
-                LeaseWriteKind::Take,
-                wants
-                    .take_after
-                    .filter(|_| may)
-                    .map_or(later, |after| self.available_at(seen) + after),
-            )
+        let is_due = |seen: &SeenLease| match self.is_mine() {
+            true => wants.keep,
+            false => wants.take_after.is_some_and(|delay| seen.waited >= seen.wait + delay),
         };
-        if now < due {
-            return Err(due);
-        }
-        Ok(self.make_write(now, kind, wants))
-    }
-
-    /// When nobody can hold by what is known.
-    fn available_at(&self, seen: &SeenLease) -> Instant {
-        match (seen.is_free, seen.is_mine) {
-            (true, true) => seen.seen_at,
-            (true, false) if seen.record.duration <= FOREIGN_RELEASE_DELAY => {
-                seen.seen_at + FOREIGN_RELEASE_DELAY + self.settings.takeover_delay
+        let request = match self.seen.as_ref().filter(|_| !self.must_read) {
+            Some(_) if self.is_mine() && !wants.keep && wants.has_no_holds => {
+                self.make_write(now, None, wants)
             }
-            (true, false) => seen.seen_at + self.settings.takeover_delay,
-            (false, _) => seen.seen_at + seen.wait + self.settings.takeover_delay,
-        }
+            Some(seen) if is_due(seen) && now < self.renew_at => return Err(self.renew_at),
+            Some(seen) if is_due(seen) => {
+                self.renew_at = now + RENEWAL_INTERVAL;
+                let duration = self.choose_duration(now);
+                self.make_write(now, Some(duration), wants)
+            }
+            _ if now < self.read_at => return Err(self.read_at),
+            _ => LeaseRequest::Get,
+        };
+        self.is_asking = true;
+        Ok(request)
     }
 
+    /// A renewal is sent after the answer to the one before, so a hold has to last for two writes.
+    fn choose_duration(&mut self, now: Instant) -> Duration {
+        self.write_times.retain(|(at, _)| now < *at + SLOW_WRITE_MEMORY);
+        let slowest = self.write_times.iter().map(|(_, took)| *took).max().unwrap_or_default();
+        round_up(slowest * 4).min(MAX_DURATION).max(self.settings.lease)
+    }
+
+    /// Without a `duration`, it is a release.
     fn make_write(
         &mut self,
         now: Instant,
-        kind: LeaseWriteKind,
+        duration: Option<Duration>,
         wants: LeasePreference,
     ) -> LeaseRequest {
-        let fenced = wants.is_fenced;
         let (version, old) =
             self.seen.as_ref().map(|seen| (seen.version, seen.record.clone())).unwrap_or_default();
-        let renewed = format_timestamp((self.settings.wall_clock)());
+        let (is_new, is_fenced) = (!self.is_mine(), wants.is_fenced);
+        let needed =
+            self.settings.duration_for_others(duration.unwrap_or(self.settings.lease), is_fenced);
+        let time = format_timestamp((self.settings.wall_clock)());
         let record = LeaseRecord {
-            holder: (kind != LeaseWriteKind::Release)
-                .then(|| self.settings.holder_identity.clone()),
-            duration: self.settings.advertised_duration(fenced),
-            acquired_at: if kind == LeaseWriteKind::Take {
-                renewed.clone()
-            } else {
-                old.acquired_at
-            },
-            transitions: old.transitions + u32::from(kind == LeaseWriteKind::Take),
-            renewed_at: renewed,
+            holder: duration.map(|_| self.settings.holder_identity.clone()),
+            duration: round_up(needed.max(self.promised_until - now)),
+            acquired_at: if is_new { time.clone() } else { old.acquired_at },
+            transitions: old.transitions.saturating_add(is_new.into()),
+            renewed_at: time,
             addresses: wants.addresses,
         };
-        // Another node may have the Lease before the answer is here.
-        if kind == LeaseWriteKind::Release {
-            self.newest_hold = None;
-        }
-        if self.pending_writes.len() == MAX_PENDING_WRITES {
-            self.pending_writes.remove(0);
-        }
-        self.pending_writes.push(LeaseWrite {
-            sent_at: now,
-            kind,
-            fenced,
-            creates_lease: version == 0,
-            record: record.clone(),
-        });
-        self.is_waiting = true;
-        let expected = Some(version).filter(|version| *version > 0);
-        LeaseRequest::Write { expected, record }
+        self.promised_until = self.promised_until.max(now + needed);
+        // A fifth allows for clocks that run up to 10 % fast or slow. 10 ms are for the removal.
+        let hold = duration
+            .map(|it| Deadline { until: now + it * 4 / 5 - Duration::from_millis(10), is_fenced });
+        // After a release, another node may have the Lease before the answer is here.
+        self.hold = self.hold.filter(|_| hold.is_some());
+        self.pending_write = Some(PendingWrite { sent_at: now, record: record.clone(), hold });
+        LeaseRequest::Write { expected: Some(version).filter(|version| *version > 0), record }
     }
 
-    /// The answer to what was asked.
-    pub fn on_response(&mut self, now: Instant, answer: LeaseResponse) {
-        self.is_waiting = false;
-        match answer {
-            LeaseResponse::Found(found) => self.on_lease_read(now, found),
-            LeaseResponse::Written(version) => {
-                let write = self.pending_writes.drain(..).next_back();
-                if let Some(write) = write {
-                    self.on_write_accepted(now, version, write);
-                }
+    /// Takes the answer to the last request.
+    pub fn on_response(&mut self, now: Instant, response: LeaseResponse) {
+        let write = self.pending_write.take();
+        self.write_times.extend(write.as_ref().map(|write| (now, now - write.sent_at)));
+        (self.is_asking, self.must_read, self.read_at) = (false, true, now + READ_PAUSE);
+        match (response, write) {
+            (LeaseResponse::Found(found), _) => self.on_read(now, found),
+            (LeaseResponse::Written(version), Some(PendingWrite { record, hold, .. })) => {
+                let (wait, waited) = Default::default();
+                (self.seen, self.hold) =
+                    (Some(SeenLease { version, record, seen_at: now, wait, waited }), hold);
             }
-            LeaseResponse::Conflict => self.must_read_first = true,
-            LeaseResponse::Unknown(rest) => {
-                self.must_read_first = true;
-                // It may come after another node's Lease was there and deleted: that node goes on
-                // for a while.
-                self.pending_writes.retain(|write| !write.creates_lease);
-                let shortest = (self.settings.lease / 20).min(MAX_RETRY_DELAY);
-                self.retry_after = now + rest.clamp(shortest, self.settings.lease / 4);
+            (LeaseResponse::Unknown(rest), _) => {
+                return self.read_at = now + rest.clamp(READ_PAUSE, RENEWAL_INTERVAL);
             }
+            _ => return,
         }
+        (self.must_read, self.answered_at) = (false, Some(now));
     }
 
-    /// Others are to wait for longer, or shorter: writes soon.
-    pub fn renew_soon(&mut self, now: Instant) {
-        self.renew_at = now;
+    fn on_read(&mut self, now: Instant, found: FoundLease) {
+        let (version, record) = found.unwrap_or_default();
+        if let Some(seen) =
+            self.seen.as_mut().filter(|it| it.version == version && it.record == record)
+        {
+            seen.waited += READ_PAUSE;
+            return;
+        }
+        let is_mine = record.holder.as_ref() == Some(&self.settings.holder_identity);
+        let wait = match (&record.holder, &self.seen) {
+            _ if is_mine || version == 0 && self.current_hold(now).is_some() => Duration::ZERO,
+            // It was deleted, or the database was restored. Its last holder may not know yet.
+            (_, Some(seen)) if version <= seen.version => {
+                let longest = MAX_DURATION.max(self.settings.lease);
+                self.settings.duration_for_others(longest, false).max(record.duration)
+            }
+            (None, _) if version == 0 || record.duration <= SECOND => SECOND,
+            (None, _) => Duration::ZERO,
+            // Names of nodes have no underscore, and the Go program adds nothing to them.
+            (Some(holder), _) if !holder.contains('_') => record.duration * 3,
+            (Some(_), _) => record.duration,
+        };
+        if !is_mine && version > 0 {
+            self.last_holder =
+                self.find_last_holder(&record, now, wait).filter(|_| self.has_contact(now));
+            (self.hold, self.other_wrote_at) = (None, now);
+        }
+        self.seen = Some(SeenLease { version, record, seen_at: now, wait, waited: Duration::ZERO });
     }
+
+    fn find_last_holder(
+        &self,
+        new: &LeaseRecord,
+        now: Instant,
+        wait: Duration,
+    ) -> Option<LastHolder> {
+        let (identity, reason, until) = match (&new.holder, new.addresses) {
+            (_, AddressNote::Incomplete) => return None,
+            (Some(holder), _) => (holder.as_str(), Reason::Lost, now + wait),
+            (None, AddressNote::Left(reason)) => (self.holder()?, reason, now),
+            (None, AddressNote::Present) => (self.holder()?, Reason::Stopped, now),
+        };
+        Some(LastHolder { node: node_of(identity)?, reason, until })
+    }
+}
+
+fn round_up(time: Duration) -> Duration {
+    Duration::from_secs(time.as_secs() + u64::from(time.subsec_nanos() > 0))
 }
 
 /// Returns the node of a `holderIdentity`. This program appends its run to the name. Others don't.

@@ -1,7 +1,7 @@
 //! A source of holds: gives all addresses to this node while it has the Lease.
 
 use super::claim::{LastHolder, LeaseClaim, LeasePreference, node_of};
-use super::{AddressNote, FoundLease, LeaseRequest, LeaseResponse, LeaseSettings};
+use super::{AddressNote, LeaseRequest, LeaseResponse, LeaseSettings};
 use kube_vip_holds::{
     Deadline, Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Reason, Release,
 };
@@ -92,20 +92,13 @@ impl LeaseHolds {
     }
 
     /// Sets whether the kernel silences the addresses at the end of a hold.
-    pub fn set_fenced(&mut self, now: Instant, fenced: bool) {
-        if std::mem::replace(&mut self.fenced, fenced) != fenced {
-            self.claim.renew_soon(now);
-        }
+    pub fn set_fenced(&mut self, fenced: bool) {
+        self.fenced = fenced;
     }
 
-    /// Takes what the API server says of the Lease.
-    pub fn handle_event(&mut self, now: Instant, news: WatchEvent) {
-        match news {
-            WatchEvent::Started(found) => self.claim.on_watch_started(now, found),
-            WatchEvent::Changed(found) => self.claim.on_lease_changed(now, found),
-            WatchEvent::Lost => self.claim.on_watch_lost(),
-            WatchEvent::Response(answer) => self.claim.on_response(now, answer),
-        }
+    /// Takes the answer to the last request.
+    pub fn handle_response(&mut self, now: Instant, response: LeaseResponse) {
+        self.claim.on_response(now, response);
     }
 
     /// Gives the Lease to whoever takes it by then.
@@ -126,12 +119,12 @@ impl LeaseHolds {
             self.release_all(Reason::NoMajority);
         }
         match allowed {
-            Some((until, is_fenced)) if keep => self.hold_all(now, Deadline { until, is_fenced }),
+            Some(deadline) if keep => self.hold_all(now, deadline),
             _ if self.step_aside_until.is_some() => self.release_all(Reason::Handover),
             _ => self.release_all(Reason::Fitter),
         }
         let next = self.ask_server(now, fitness, keep);
-        let ends = [allowed.map(|(until, _)| until), Some(self.deadline.until)];
+        let ends = [allowed.map(|it| it.until), Some(self.deadline.until)];
         let ends = ends.into_iter().chain([self.step_aside_until]).flatten();
         ends.filter(|end| now < *end).fold(next, Instant::min)
     }
@@ -165,7 +158,7 @@ impl LeaseHolds {
         if std::mem::replace(&mut self.deadline, deadline) != deadline {
             self.events.push_back(HoldEvent::Deadline(deadline));
         }
-        if !self.claim.is_mine_and_exists() {
+        if !self.claim.is_mine() {
             return;
         }
         for (ip, address) in &mut self.addresses {
@@ -221,8 +214,8 @@ impl LeaseHolds {
     }
 
     /// Returns until when no other node can have the Lease.
-    pub fn hold_end(&mut self, now: Instant) -> Instant {
-        self.claim.current_hold(now).map(|(until, _)| until).unwrap_or_default()
+    pub fn hold_end(&self, now: Instant) -> Instant {
+        self.claim.current_hold(now).map(|it| it.until).unwrap_or_default()
     }
 
     /// The Lease names this run.
@@ -237,7 +230,7 @@ impl LeaseHolds {
 
     /// Returns true if this node is in contact with an API server.
     pub fn has_api_server(&self, now: Instant) -> bool {
-        self.claim.is_watching() || self.claim.is_mine() && now < self.deadline.until
+        self.claim.has_contact(now) || self.claim.is_mine() && now < self.deadline.until
     }
 
     /// Returns the `holderIdentity` of the Lease, even if it has expired.
@@ -301,17 +294,4 @@ impl Address {
         let last = own.into_iter().chain(other).max_by_key(|last| last.until)?;
         Some(Departure { node: last.node, reason: last.reason, ago: now - last.until })
     }
-}
-
-/// What the API server says.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WatchEvent {
-    /// From now on each change is told; this is what there is.
-    Started(FoundLease),
-    /// The Lease was changed, or deleted.
-    Changed(FoundLease),
-    /// Changes are no longer seen.
-    Lost,
-    /// The answer to [`LeaseRequest::Get`] or [`LeaseRequest::Write`].
-    Response(LeaseResponse),
 }

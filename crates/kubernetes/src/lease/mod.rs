@@ -1,29 +1,34 @@
-//! Who holds the addresses, by a Lease of a Kubernetes cluster: at most one node at a time,
-//! whatever fails.
+//! Chooses the holder of addresses with a Lease of a Kubernetes cluster: at most one node at a time.
 //!
-//! A Lease is an object that says who has it and for how long others must wait. Each write names
-//! the version that it replaces, so of two writers one is refused. The rules:
+//! A Lease is an object that names its holder, and a duration D for which the others must wait. Each
+//! write names the version that it replaces, so of two writers one is refused. The rules:
 //!
-//! 1. An accepted write allows to hold from the instant at which it was *sent*, for less than
-//!    others must wait. Nothing that is read extends a hold.
-//! 2. Others write once the record was the same for as long as it says, by their own clock, since
-//!    they *saw* it change, without a break in seeing. After a break everything is new. Times in
-//!    the record are for people.
-//! 3. The first look waits that long too, also for a free record. Free at once is only a release
-//!    that was seen to happen. Only if there is no Lease at all, one second is enough: no last
-//!    holder is known then, so the node asks the network before it adds an address.
-//! 4. A release is written after the addresses were seen gone.
-//! 5. A record with this run's name counts only while its hold is unbroken, or where it is, word
-//!    for word, the write whose answer was lost: then by that write's sending.
-//! 6. Without a kernel fence an address may outlive its hold, so others are told to wait longer.
+//! 1. The holder writes once a second, never more often: the Go program compares whole seconds. An
+//!    accepted write allows a hold of 0.8 D − 10 ms from its *sending*. Nothing else extends a hold.
+//! 2. A standby reads, and pauses. Each answer with an unchanged version counts as one pause, and it
+//!    writes when it has counted D. So a stall that all nodes see doesn't count against the holder.
+//! 3. A released record, or one of this very process, is taken at once. A release is written after
+//!    the addresses are gone.
+//! 4. D is 5 s. While writes are slow it grows, up to 15 s. A write never names less than an earlier
+//!    hold still needs. Without a kernel fence an address may outlive its hold, so D is longer.
+//! 5. The Go program has no fence, so its record counts three times, and its release 1 s.
+//! 6. After a deletion, the others wait for the longest D while the holder writes the Lease again.
+//!    Only a node that has never seen one waits just 1 s, and then probes before it adds an address.
 //!
-//! Nothing here reads a clock or a socket.
+//! **Why two nodes never hold at once.** B replaces version v, so nothing was written after v. Every
+//! hold therefore rests on a write that was sent before B first saw v. B has paused for D since then,
+//! which outlasts 0.8 D even if both clocks are 10 % wrong. The database must not lose confirmed writes.
+//!
+//! For the control plane's address, a node takes and renews the Lease only through its own API server.
+//! So a renewal is the health check, which a worker can't pass.
+//!
+//! Only [`thread`] reads a clock or a socket.
 
 mod claim; // the rules
 mod lease_holds; // holds for the addresses, as the claim allows
 mod record; // what a Lease says
 pub mod thread; // reads and writes the Lease on a thread of its own
 
-pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings};
-pub use lease_holds::{LeaseHolds, WatchEvent};
+pub use claim::{LeaseRequest, LeaseResponse, LeaseSettings, MAX_DURATION};
+pub use lease_holds::LeaseHolds;
 pub use record::{AddressNote, FoundLease, LeaseRecord, ResourceVersion};

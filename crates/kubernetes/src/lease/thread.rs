@@ -1,26 +1,25 @@
-//! A thread that asks for one Lease, and watches it.
+//! A thread that reads and writes one Lease.
 
-use crate::api::access::ApiAccessSource;
-use crate::api::client::ApiClient;
-use crate::api::error::ApiError;
-use crate::api::http::{ApiRequest, ApiResponse as Response};
-use crate::api::objects::ObjectMeta;
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
-use crate::api::watch::{CollectionWatch, ObjectEvent};
-use crate::lease::claim::MAX_RETRY_DELAY;
+use crate::api::{ApiAccessSource, ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
 use crate::lease::{
-    AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, ResourceVersion, WatchEvent,
+    AddressNote, FoundLease, LeaseRecord, LeaseRequest, LeaseResponse, MAX_DURATION,
+    ResourceVersion,
 };
 use kube_vip_sys::runtime;
 use serde::Deserialize;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
 const LEASES_PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// The annotation that contains the [`AddressNote`].
 const ADDRESS_NOTE: &str = "kube-vip.io/addresses";
+/// A request may take as long as the longest hold.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(MAX_DURATION.as_secs() * 4 / 5);
+/// The same for other servers while the own one is off. It may return at any moment.
+const OTHER_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
 pub struct LeaseThreadSettings {
@@ -30,8 +29,16 @@ pub struct LeaseThreadSettings {
     pub name: String,
     /// Addresses at which nobody is asked, because they depend on the answer.
     pub floating: Vec<IpAddr>,
-    /// So long an answer is awaited.
-    pub answer_timeout: Duration,
+    /// This machine's API server, if the Lease must only be taken and renewed through that.
+    pub own_server: Option<SocketAddr>,
+}
+
+/// A message from the thread.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaseEvent {
+    Response(LeaseResponse),
+    /// True if [`LeaseThreadSettings::own_server`] has answered, false if its port is closed.
+    OwnServer(bool),
 }
 
 /// Starts the thread. It ends when what is returned is dropped, or with the process.
@@ -40,53 +47,36 @@ pub struct LeaseThreadSettings {
 /// No thread can be started.
 pub fn start_lease_thread(
     spec: LeaseThreadSettings,
-) -> io::Result<ThreadLink<LeaseRequest, WatchEvent>> {
+) -> io::Result<ThreadLink<LeaseRequest, LeaseEvent>> {
     thread_channel::start_thread("kubernetes", move |out, inbox| {
-        runtime::spawn(watch_lease(spec.clone(), out.clone()));
         runtime::spawn(send_lease_requests(spec, inbox, out));
     })
 }
 
-/// Tells each change of the Lease, and when changes are no longer seen.
-async fn watch_lease(spec: LeaseThreadSettings, out: Rc<ThreadOutbox<WatchEvent>>) {
-    let mut watch = CollectionWatch::new(
-        ApiClient::new(spec.source.clone(), &spec.floating),
-        &format!("{LEASES_PATH}?fieldSelector=metadata.name%3D{}", spec.name),
-    );
-    loop {
-        watch.restart_with_list(); // a look at all there is must begin it
-        let ended = watch.read_events(|seen: ObjectEvent<LeaseObject>| {
-            out.push(match seen {
-                ObjectEvent::Listed(all) => {
-                    WatchEvent::Started(all.into_iter().next().and_then(LeaseObject::into_record))
-                }
-                ObjectEvent::Changed(lease) => WatchEvent::Changed(lease.into_record()),
-                ObjectEvent::Deleted(_) => WatchEvent::Changed(None),
-            });
-        });
-        let ended = ended.await;
-        out.push(WatchEvent::Lost);
-        if let Err(problem) = ended {
-            problem.log_error(&format!("see who has the Lease {}", spec.name));
-            let shortest = (spec.answer_timeout / 4).min(MAX_RETRY_DELAY);
-            let rest = problem.retry_after.clamp(shortest, spec.answer_timeout);
-            runtime::sleep(rest + runtime::random_jitter(shortest)).await;
-        }
-    }
-}
-
-/// Asks what the rules want asked, one question at a time.
 async fn send_lease_requests(
-    spec: LeaseThreadSettings,
-    mut questions: ThreadInbox<LeaseRequest>,
-    out: Rc<ThreadOutbox<WatchEvent>>,
+    LeaseThreadSettings { source, name, floating, own_server }: LeaseThreadSettings,
+    mut inbox: ThreadInbox<LeaseRequest>,
+    out: Rc<ThreadOutbox<LeaseEvent>>,
 ) {
-    let mut client = ApiClient::new(spec.source.clone(), &spec.floating);
-    while let Some(asks) = questions.receive().await {
-        for ask in asks {
-            let answer =
-                send_lease_request(&mut client, &spec.name, &ask, spec.answer_timeout).await;
-            out.push(WatchEvent::Response(answer));
+    let [mut client, mut other] = [(); 2].map(|()| ApiClient::new(source.clone(), &floating));
+    client.only_server = own_server;
+    while let Some(requests) = inbox.receive().await {
+        for request in requests {
+            let result = try_request(&mut client, &name, &request, ANSWER_TIMEOUT).await;
+            let is_off = own_server.is_some() && result.as_ref().is_err_and(|it| it.is_closed);
+            if is_off || own_server.is_some() && result.is_ok() {
+                out.push(LeaseEvent::OwnServer(!is_off));
+            }
+            let is_claim =
+                matches!(&request, LeaseRequest::Write { record, .. } if record.holder.is_some());
+            out.push(LeaseEvent::Response(match result {
+                Err(_) if is_off && is_claim => LeaseResponse::Unknown(Duration::ZERO),
+                // Any server will do for `status`, and for a release.
+                Err(_) if is_off => {
+                    send_lease_request(&mut other, &name, &request, OTHER_SERVER_TIMEOUT).await
+                }
+                result => result.unwrap_or_else(|error| log_failure(&name, &error)),
+            }));
         }
     }
 }
@@ -95,43 +85,48 @@ async fn send_lease_requests(
 pub(crate) async fn send_lease_request(
     client: &mut ApiClient,
     name: &str,
-    ask: &LeaseRequest,
+    request: &LeaseRequest,
     limit: Duration,
 ) -> LeaseResponse {
-    let path = format!("{LEASES_PATH}/{name}");
-    let (verb, request) = match ask {
-        LeaseRequest::Get => ("get", ApiRequest::get(path)),
-        LeaseRequest::Write { expected, record } => {
-            let json = lease_json(name, *expected, record);
-            match expected {
-                Some(_) => ("update", ApiRequest::with_body("PUT", path, json)),
-                None => ("create", ApiRequest::with_body("POST", LEASES_PATH, json)),
-            }
-        }
-    };
-    let answer = client.send_request(&request, limit).await.and_then(|response| {
-        parse_response(ask, &response).ok_or_else(|| ApiError::from_response(&response))
-    });
-    answer.unwrap_or_else(|problem| {
-        problem.log_error(&format!("{verb} the Lease {name}"));
-        LeaseResponse::Unknown(problem.retry_after)
-    })
+    try_request(client, name, request, limit)
+        .await
+        .unwrap_or_else(|error| log_failure(name, &error))
 }
 
-/// The answer as the rules know it.
-fn parse_response(ask: &LeaseRequest, response: &Response) -> Option<LeaseResponse> {
-    let lease = || {
-        serde_json::from_slice::<LeaseObject>(&response.body)
-            .ok()
-            .and_then(LeaseObject::into_record)
+fn log_failure(name: &str, error: &ApiError) -> LeaseResponse {
+    error.log_error(&format!("use the Lease {name}"));
+    LeaseResponse::Unknown(error.retry_after)
+}
+
+async fn try_request(
+    client: &mut ApiClient,
+    name: &str,
+    request: &LeaseRequest,
+    limit: Duration,
+) -> Result<LeaseResponse, ApiError> {
+    let path = format!("{LEASES_PATH}/{name}");
+    let http = match request {
+        LeaseRequest::Get => ApiRequest::get(path),
+        // Unlike POST, this only needs the right to create a Lease of this name.
+        LeaseRequest::Write { expected, record } => {
+            ApiRequest::with_body("PUT", path, lease_json(name, *expected, record))
+        }
     };
-    match (ask, response.status) {
+    let response = client.send_request(&http, limit).await?;
+    parse_response(request, &response).ok_or_else(|| ApiError::from_response(&response))
+}
+
+fn parse_response(request: &LeaseRequest, response: &ApiResponse) -> Option<LeaseResponse> {
+    let lease = || serde_json::from_slice::<LeaseObject>(&response.body).ok()?.into_record();
+    match (request, response.status) {
         (LeaseRequest::Get, 200) => lease().map(|found| LeaseResponse::Found(Some(found))),
         (LeaseRequest::Get, 404) => Some(LeaseResponse::Found(None)),
         (LeaseRequest::Write { .. }, 200 | 201) => {
             lease().map(|(version, _)| LeaseResponse::Written(version))
         }
-        (LeaseRequest::Write { .. }, 404 | 409) => Some(LeaseResponse::Conflict),
+        // 422: it exists, and the write names no version.
+        (LeaseRequest::Write { .. }, 404 | 409)
+        | (LeaseRequest::Write { expected: None, .. }, 422) => Some(LeaseResponse::Conflict),
         _ => None,
     }
 }
@@ -232,9 +227,9 @@ mod tests {
     #[test]
     fn only_clear_answers_count() {
         let put = LeaseRequest::Write { expected: Some(4), record: LeaseRecord::default() };
-        let response = |status, body: &str| Response {
+        let response = |status, body: &str| ApiResponse {
             status,
-            retry_after: Some(Duration::from_secs(9)),
+            retry_after: Duration::from_secs(9),
             body: body.into(),
         };
         let lease = r#"{"metadata": {"resourceVersion": "5"}}"#;
@@ -252,8 +247,8 @@ mod tests {
             assert_eq!(parse_response(&put, &response(status, "{}")), None, "{status}");
             let problem = ApiError::from_response(&response(status, "{}"));
             assert_eq!(
-                (problem.retry_after, problem.is_refusal),
-                (Duration::from_secs(9), status < 429),
+                (problem.retry_after, problem.is_refusal()),
+                (Duration::from_secs(9), (400..429).contains(&status)),
                 "{status}"
             );
         }

@@ -6,7 +6,7 @@
 //! Go program respects that. The nodes found their cluster only after that, so no address ever has
 //! two holders. Pure.
 
-use crate::api::ApiResponse;
+use crate::api::{ApiError, ApiResponse};
 use crate::lease::thread::LeaseObject;
 use crate::lease::{FoundLease, LeaseRecord};
 use kube_vip_sys::clock::Instant;
@@ -104,7 +104,7 @@ impl GoProgramLeases {
         response: &ApiResponse,
     ) -> Result<(), MayBeRunning> {
         let list: LeaseList = serde_json::from_slice(&response.body)
-            .map_err(|_| MayBeRunning::NoList(response.error_message()))?;
+            .map_err(|_| MayBeRunning::NoList(ApiError::from_response(response).to_string()))?;
         let mut result = Ok(());
         for lease in list.items {
             let name = &lease.metadata.name;
@@ -175,7 +175,7 @@ mod tests {
                     "spec": {{"holderIdentity": "{holder}", "leaseDurationSeconds": 5}}}}]}}"#
             );
             let body = if status == 200 { body } else { "{}".into() };
-            let response = ApiResponse { status, retry_after: None, body: body.into() };
+            let response = ApiResponse { status, retry_after: Duration::ZERO, body: body.into() };
             let mut leases = GoProgramLeases::new(vec!["mine".into(), "x/exact".into()], true);
             [1, 10, 11].map(|second: u64| {
                 leases

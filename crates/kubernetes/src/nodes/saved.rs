@@ -1,7 +1,7 @@
 //! The nodes that were found last, in the state directory: the same texts as in the Secret, as JSON.
 
 use super::node_list::FoundNodes;
-use crate::api::access::{ApiAccess, ApiAccessSource};
+use crate::api::ApiAccessSource;
 use kube_vip_common::os_error::OsError;
 use kube_vip_holds::fingerprint;
 use kube_vip_sys::file;
@@ -68,7 +68,7 @@ impl StateOwner {
 
     /// Returns a line with a fingerprint for each certificate.
     fn read_authorities(&self) -> Option<String> {
-        let roots = ApiAccess::read(&self.source, false).ok()?.roots;
+        let roots = smol::future::block_on(self.source.read()).ok()?.root_cert?;
         Some(roots.iter().map(|root| authority_line(root)).collect())
     }
 }

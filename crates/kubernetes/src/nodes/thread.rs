@@ -4,16 +4,14 @@ use super::go_program::{LEASE_NAMES, LeaseObserver, LeaseState, closed_record};
 use super::node_list::{FoundNode, FoundNodes, LogState};
 use super::saved::StateOwner;
 use super::writer::{Fresh, OwnLog, SecretWriter};
-use crate::api::access::{ApiAccessSource, decode_base64};
-use crate::api::client::ApiClient;
-use crate::api::error::ApiError;
-use crate::api::http::ApiRequest;
-use crate::api::objects::ObjectMeta;
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
-use crate::api::watch::{CollectionWatch, ObjectEvent};
+use crate::api::{
+    ApiAccessSource, ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta,
+};
 use crate::lease::thread::send_lease_request;
 use crate::lease::{LeaseRequest, LeaseResponse};
-use crate::services::machines::Machines;
+use crate::services::machines::{KubernetesNode, Machines};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::{self, Notify, now};
@@ -28,9 +26,11 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
+/// Whoever may write a Secret can get the token of any account in its namespace, so this one has none.
+const NAMESPACE: &str = "kube-vip-nodes";
 const SECRET_NAME: &str = "kube-vip";
-const NODES_PATH: &str = "/api/v1/nodes";
+const SECRET: Collection =
+    Collection { only: Some((NAMESPACE, SECRET_NAME)), ..Collection::core("Secret") };
 /// How long to wait for the response to a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait after an error.
@@ -108,6 +108,11 @@ struct SeenSecret {
 }
 
 #[derive(Deserialize)]
+struct NodeList {
+    items: Vec<KubernetesNode>,
+}
+
+#[derive(Deserialize)]
 struct SecretObject {
     #[serde(default)]
     metadata: ObjectMeta,
@@ -166,23 +171,20 @@ impl Registry {
     }
 
     async fn watch_secret(self: Rc<Self>) {
-        let path = format!("{SECRETS_PATH}?fieldSelector=metadata.name%3D{SECRET_NAME}");
-        let mut watch = CollectionWatch::new(self.new_client(), &path);
+        let mut client = self.new_client();
         loop {
-            let ended = watch.read_events(|event| {
+            let on_event = |event| {
                 self.record_secret(match event {
                     ObjectEvent::Listed(all) => all.into_iter().next(),
                     ObjectEvent::Changed(object) => Some(object),
                     ObjectEvent::Deleted(_) => None,
                 });
                 self.report_problem(Task::Reading, None);
-            });
-            if let Err(error) = ended.await {
-                error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
-                self.report_problem(Task::Reading, Some(error.to_string()));
-                watch.restart_with_list(); // that ends the problem
-                rest_after(&error).await;
-            }
+            };
+            let error = client.watch(SECRET, on_event).await;
+            error.log_error(&format!("read the list of nodes in the Secret {SECRET_NAME}"));
+            self.report_problem(Task::Reading, Some(error.to_string()));
+            rest_after(&error).await;
         }
     }
 
@@ -196,19 +198,18 @@ impl Registry {
     }
 
     async fn watch_machines(self: Rc<Self>) {
-        let mut watch = CollectionWatch::new(self.new_client(), NODES_PATH);
+        let mut client = self.new_client();
         loop {
-            let ended = watch.read_events(|event| {
+            let on_event = |event| {
                 self.machines.borrow_mut().get_or_insert_default().handle_event(event);
                 self.changed.notify();
-            });
-            if let Err(error) = ended.await {
-                error.log_error("see which Nodes there are");
-                if error.is_refusal {
-                    self.machines.borrow_mut().get_or_insert_default();
-                }
-                rest_after(&error).await;
+            };
+            let error = client.watch(Collection::core("Node"), on_event).await;
+            error.log_error("see which Nodes there are");
+            if error.is_refusal() {
+                self.machines.borrow_mut().get_or_insert_default();
             }
+            rest_after(&error).await;
         }
     }
 
@@ -224,10 +225,13 @@ impl Registry {
                 continue;
             };
             // The watch may be late, and may lack a Node that is new.
-            let path = format!("{NODES_PATH}?fieldSelector=metadata.name%3D{name}");
-            let (mut watch, mut current) =
-                (CollectionWatch::new(self.new_client(), &path), Machines::default());
-            watch.list_objects(&mut |event| current.handle_event(event)).await?;
+            let request =
+                ApiRequest::get(format!("/api/v1/nodes?fieldSelector=metadata.name%3D{name}"));
+            let response = self.new_client().send_request(&request, RESPONSE_TIMEOUT).await?;
+            let list: NodeList = serde_json::from_slice(&response.body)
+                .map_err(|_| ApiError::from_response(&response))?;
+            let mut current = Machines::default();
+            current.handle_event(ObjectEvent::Listed(list.items));
             deleted.extend((!current.is_in_service(name)).then(|| id.clone()));
         }
         Ok(deleted)
@@ -344,7 +348,7 @@ impl Registry {
     ) -> Result<(), ApiError> {
         (writer.own.has_left, writer.log) = (true, self.log.borrow().clone());
         writer.deleted.clear();
-        let request = ApiRequest::get(format!("{SECRETS_PATH}/{SECRET_NAME}"));
+        let request = ApiRequest::get(secret_path());
         loop {
             let response = client.send_request(&request, FIRST_CHECK_TIMEOUT).await?;
             let object = serde_json::from_slice::<SecretObject>(&response.body).ok();
@@ -467,16 +471,28 @@ async fn check_lease(
     }
 }
 
+fn secret_path() -> String {
+    format!("/api/v1/namespaces/{NAMESPACE}/secrets/{SECRET_NAME}")
+}
+
 /// Replaces the content, or creates an empty Secret. Returns false if somebody else has written first.
 async fn write_secret(
     client: &mut ApiClient,
     seen: &SeenSecret,
     new: &FoundNodes,
 ) -> Result<bool, ApiError> {
-    let path = format!("{SECRETS_PATH}/{SECRET_NAME}");
+    let path = secret_path();
     let request = match &seen.version {
         // This form of creating needs only the right to create an object of this name.
         None => {
+            // The manifests have created it. A static Pod has the right to do that itself.
+            let body = format!(r#"{{"metadata": {{"name": "{NAMESPACE}"}}}}"#);
+            client
+                .send_request(
+                    &ApiRequest::with_body("POST", "/api/v1/namespaces", body),
+                    RESPONSE_TIMEOUT,
+                )
+                .await?;
             let body = format!(
                 r#"{{"apiVersion": "v1", "kind": "Secret", "metadata": {{"name": "{SECRET_NAME}"}}}}"#
             );
@@ -507,7 +523,7 @@ impl SecretObject {
     /// Returns the valid part of the content, and the object's version.
     fn into_nodes(self) -> (FoundNodes, String) {
         let decode = |(key, text): (String, String)| {
-            Some((key, String::from_utf8(decode_base64(&text)?).ok()?))
+            Some((key, String::from_utf8(BASE64_STANDARD.decode(text).ok()?).ok()?))
         };
         let data = self.data.into_iter().flatten().filter_map(decode).collect();
         (FoundNodes::parse(&data), self.metadata.resource_version)

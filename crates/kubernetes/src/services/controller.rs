@@ -1,13 +1,10 @@
 //! Watches Services and Nodes on its own thread, and reports the addresses that the nodes should
 //! hold. On one node, the allocator, it also writes to each Service which addresses it has.
 
-use crate::api::access::ApiAccessSource;
-use crate::api::client::ApiClient;
-use crate::api::error::ApiError;
-use crate::api::http::ApiRequest;
-use crate::api::objects::ObjectMeta;
 use crate::api::thread_channel::{self, ThreadInbox, ThreadLink, ThreadOutbox};
-use crate::api::watch::{CollectionWatch, ObjectEvent};
+use crate::api::{
+    ApiAccessSource, ApiClient, ApiError, ApiRequest, Collection, ObjectEvent, ObjectMeta,
+};
 use crate::services::machines::{KubernetesNode, Machines};
 use crate::services::updates::{
     STATUS_REWRITE_INTERVAL, describe_update, event_request, write_event, write_status,
@@ -44,11 +41,16 @@ const PLAN_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
 /// Clients of a deleted Service may use its address for this long. Others are given first.
 const REUSE_DELAY: Duration = Duration::from_secs(3600);
 /// Where kube-vip's cloud provider has its settings.
-const POOLS_PATH: &str =
-    "/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3Dkubevip";
+const POOLS: Collection =
+    Collection { only: Some(("kube-system", "kubevip")), ..Collection::core("ConfigMap") };
 /// Where the Pods of Services are.
-const ENDPOINTS_PATH: &str =
-    "/apis/discovery.k8s.io/v1/endpointslices?labelSelector=%21service.kubernetes.io%2Fheadless";
+const ENDPOINTS: Collection = Collection {
+    group: "discovery.k8s.io",
+    labels: "!service.kubernetes.io/headless",
+    ..Collection::core("EndpointSlice")
+};
+/// If more addresses than this arrive at once, their Services get no events about that.
+const MAX_ARRIVAL_EVENTS: usize = 100;
 
 #[derive(Clone, Debug)]
 pub struct ServiceControllerSettings {
@@ -69,6 +71,8 @@ pub enum ServiceControllerInput {
     Nodes(usize, Vec<String>),
     /// Another machine, described by the text, uses an address that belongs to this node.
     Claimed(IpAddr, String),
+    /// This node has got these addresses.
+    Arrived(Vec<IpAddr>),
     /// If any node has a ready Pod for these addresses. Contains all for which none had one.
     HasPod(BTreeMap<IpAddr, bool>),
     /// The nodes can't work together: the reason and the text for an event of this machine's Node.
@@ -113,10 +117,12 @@ fn run_service_thread(
     });
     let watch = || controller.clone();
     runtime::spawn(
-        watch().watch_collection("/api/v1/services", ServiceController::on_service_event),
+        watch().watch_collection(Collection::core("Service"), ServiceController::on_service_event),
     );
-    runtime::spawn(watch().watch_collection("/api/v1/nodes", ServiceController::on_node_event));
-    runtime::spawn(watch().watch_collection(POOLS_PATH, ServiceController::on_pools_event));
+    runtime::spawn(
+        watch().watch_collection(Collection::core("Node"), ServiceController::on_node_event),
+    );
+    runtime::spawn(watch().watch_collection(POOLS, ServiceController::on_pools_event));
     runtime::spawn(controller.clone().run_planner());
     runtime::spawn(controller.clone().run_status_writer());
     runtime::spawn(controller.clone().run_event_writer());
@@ -136,6 +142,9 @@ fn run_service_thread(
                         inventory.last_choices.insert(address, LastChoice::InUse);
                         drop(inventory);
                         controller.report_claim(address, &machine);
+                    }
+                    ServiceControllerInput::Arrived(addresses) => {
+                        controller.report_arrivals(&addresses)
                     }
                     ServiceControllerInput::NodeProblem(reason, text) => {
                         controller.report_on_node(reason, &text)
@@ -190,33 +199,29 @@ type WrittenUpdates = BTreeMap<String, WrittenUpdate>;
 impl ServiceController {
     async fn watch_collection<T: DeserializeOwned>(
         self: Rc<Self>,
-        path: &str,
+        collection: Collection,
         on_event: fn(&Self, ObjectEvent<T>),
     ) {
-        let mut watch = CollectionWatch::new(self.new_client(), path);
+        let mut client = self.new_client();
         let is_first = Cell::new(true);
         let count_first = || {
             let unlisted = self.unlisted_collections.get();
             self.unlisted_collections.set(unlisted - u32::from(is_first.take()));
         };
         loop {
-            let result = watch.read_events(|event| {
+            let on_event = |event| {
                 count_first();
                 on_event(&self, event);
                 self.inventory_changed.notify();
-            });
-            if let Err(error) = result.await {
-                if matches!(path, POOLS_PATH | ENDPOINTS_PATH) && error.is_refusal {
-                    count_first(); // most clusters don't need these
-                    self.inventory_changed.notify();
-                }
-                error.log_error(&format!("watch {}", path.split('?').next().unwrap_or(path)));
-                runtime::sleep(
-                    error.retry_after.max(Duration::from_secs(1))
-                        + runtime::random_jitter(Duration::from_secs(4)),
-                )
-                .await;
+            };
+            let error = client.watch(collection, on_event).await;
+            if [POOLS, ENDPOINTS].contains(&collection) && error.is_refusal() {
+                count_first(); // most clusters don't need these
+                self.inventory_changed.notify();
             }
+            error.log_error(&format!("watch {}s", collection.kind));
+            let pause = error.retry_after.max(Duration::from_secs(1));
+            runtime::sleep(pause + runtime::random_jitter(Duration::from_secs(4))).await;
         }
     }
 
@@ -244,7 +249,7 @@ impl ServiceController {
             && !self.follows_pods.replace(true)
         {
             self.unlisted_collections.set(1);
-            runtime::spawn(self.clone().watch_collection(ENDPOINTS_PATH, Self::on_endpoints_event));
+            runtime::spawn(self.clone().watch_collection(ENDPOINTS, Self::on_endpoints_event));
         }
     }
 
@@ -346,9 +351,25 @@ impl ServiceController {
             "another machine ({machine}) uses {address}: remove the address there, or recreate the Service, \
              which then gets another one unless it requests this"
         );
+        self.report_on_address(address, Level::Warn, "AddressInUse", &text);
+    }
+
+    fn report_arrivals(&self, addresses: &[IpAddr]) {
+        let node = self.own_name.get().cloned().unwrap_or_else(host::node_name);
+        for address in addresses.iter().filter(|_| addresses.len() <= MAX_ARRIVAL_EVENTS) {
+            self.report_on_address(
+                *address,
+                Level::Info,
+                "NodeAssigned",
+                &format!("{address} is on node {node}"),
+            );
+        }
+    }
+
+    fn report_on_address(&self, address: IpAddr, level: Level, reason: &str, text: &str) {
         for service in self.inventory.borrow().services.values() {
             if service.is_ours() && service.status_addresses().contains(&address) {
-                self.report(service, Level::Warn, "AddressInUse", &text);
+                self.report(service, level, reason, text);
             }
         }
     }
@@ -385,7 +406,7 @@ impl ServiceController {
             for write in writes {
                 let Ok((client, update, count, result)) = write.await else { continue };
                 clients.push(client);
-                is_server_down |= result.as_ref().is_err_and(|error| !error.is_refusal);
+                is_server_down |= result.as_ref().is_err_and(|error| !error.is_refusal());
                 let retry_after = match (&result, &update) {
                     (Ok(()), ServiceUpdate::SetStatus(..)) => Some(STATUS_REWRITE_INTERVAL),
                     (Ok(()), ServiceUpdate::ReportDeletion(_)) if count == 0 => Some(CLEANUP_TIME),
@@ -476,7 +497,7 @@ impl ServiceController {
                 self.is_idle.wait().await;
                 continue;
             };
-            if write_event(&mut client, &event).await.is_err_and(|error| !error.is_refusal) {
+            if write_event(&mut client, &event).await.is_err_and(|error| !error.is_refusal()) {
                 self.events.borrow_mut().push_front(event);
                 runtime::sleep(STATUS_RETRY_INTERVAL).await;
             }

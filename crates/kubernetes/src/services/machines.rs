@@ -25,6 +25,8 @@ pub struct KubernetesNode {
 #[serde(default)]
 struct NodeSpec {
     taints: Vec<Taint>,
+    /// Set by `kubectl cordon`.
+    unschedulable: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -68,6 +70,7 @@ struct Machine {
     /// Some kubelets report all addresses of their machine, also those that kube-vip has added.
     further: Vec<IpAddr>,
     is_ready: bool,
+    is_cordoned: bool,
     is_excluded: bool,
     is_control_plane: bool,
     is_out_of_service: bool,
@@ -120,12 +123,12 @@ impl Machines {
     pub fn find_obstacle(&self, name: &str, candidates: &[String]) -> Option<ServiceObstacle> {
         let machine = self.0.get(name)?;
         let others = || candidates.iter().filter_map(|name| self.0.get(name));
-        let has_better = || others().any(|other| other.is_ready && !other.is_excluded);
-        match (machine.is_ready, machine.is_excluded) {
-            (false, _) => Some(ServiceObstacle::NodeNotReady),
-            (true, true) if has_better() => Some(ServiceObstacle::NodeExcluded),
-            _ => None,
+        let drawbacks = |it: &Machine| (it.is_cordoned, it.is_excluded);
+        if !machine.is_ready {
+            return Some(ServiceObstacle::NodeNotReady);
         }
+        let has_better = others().any(|it| it.is_ready && drawbacks(it) < drawbacks(machine));
+        has_better.then_some(ServiceObstacle::NodeExcluded)
     }
 }
 
@@ -138,6 +141,7 @@ impl From<KubernetesNode> for Machine {
         };
         let mut machine = Self {
             is_ready: !status.conditions.iter().any(is_problem),
+            is_cordoned: spec.unschedulable,
             is_excluded: metadata.labels.contains_key(EXCLUDED_LABEL),
             is_control_plane: metadata.labels.contains_key(CONTROL_PLANE_LABEL),
             is_out_of_service: spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT),

@@ -1,10 +1,7 @@
 //! Requests that write to Services, and texts for their owners.
 
 use super::{KubernetesService, ServiceUpdate};
-use crate::api::client::ApiClient;
-use crate::api::error::ApiError;
-use crate::api::http::{ApiRequest, ApiResponse};
-use crate::api::objects::ObjectMeta;
+use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta};
 use kube_vip_common::text::join_all;
 use kube_vip_sys::clock::{format_utc, wall_time};
 use kube_vip_sys::runtime;

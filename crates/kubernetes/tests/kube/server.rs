@@ -21,8 +21,6 @@ pub struct ReceivedRequest {
 pub enum Reply {
     /// A status code and JSON.
     Json(u16, String),
-    /// A status code and a `Retry-After` header.
-    RetryAfter(u16, u64),
     /// The lines of a watch. Then the response ends.
     Watch(Vec<String>),
     /// An incomplete response: less data than announced.
@@ -124,13 +122,6 @@ fn serve(
                 write!(out, "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}", body.len())
                     .ok()?;
             }
-            Reply::RetryAfter(status, seconds) => {
-                write!(
-                    out,
-                    "HTTP/1.1 {status} X\r\nRetry-After: {seconds}\r\nContent-Length: 2\r\n\r\n{{}}"
-                )
-                .ok()?;
-            }
             Reply::Watch(lines) => {
                 write!(out, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").ok()?;
                 for line in lines {
@@ -155,14 +146,15 @@ fn read(stream: &mut impl BufRead) -> Option<ReceivedRequest> {
         lines.push(std::mem::take(&mut line).trim().to_owned());
     }
     let named = |name: &str| {
-        lines.iter().find_map(|line| line.strip_prefix(name)).unwrap_or_default().to_owned()
+        let mut headers = lines.iter().filter_map(|line| line.split_once(": "));
+        headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
     };
-    let mut body = vec![0; named("Content-Length: ").parse().unwrap_or(0)];
+    let mut body = vec![0; named("Content-Length").parse().unwrap_or(0)];
     stream.read_exact(&mut body).ok()?;
     let what = lines.first()?.trim_end_matches(" HTTP/1.1").to_owned();
     Some(ReceivedRequest {
         what,
-        token: named("Authorization: Bearer "),
+        token: named("Authorization").trim_start_matches("Bearer ").to_owned(),
         body: String::from_utf8(body).ok()?,
     })
 }

@@ -30,7 +30,7 @@ fn start_server(name: &str, can_patch: bool) -> Server {
                 .map_or(0, |v| v.parse().expect("a number"))
         };
         if let Some(known) = path.split("&resourceVersion=").nth(1) {
-            let known: u64 = known.parse().expect("a number");
+            let known: u64 = known.split('&').next().unwrap_or(known).parse().expect("a number");
             let is_new = |service: &&Value| version_of(service) > known;
             let changed = services.iter().filter(|_| path.contains("/services?")).filter(is_new);
             let mut changed: Vec<&Value> = changed.collect();

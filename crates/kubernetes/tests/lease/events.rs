@@ -5,9 +5,7 @@ use crate::store::Store;
 use kube_vip_holds::{
     Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Offer, Reason, Release,
 };
-use kube_vip_kubernetes::lease::{
-    LeaseHolds, LeaseRequest, LeaseResponse, LeaseSettings, WatchEvent,
-};
+use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRecord, LeaseRequest, LeaseSettings};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -16,7 +14,7 @@ const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 const A: usize = 0;
 const B: usize = 1;
 
-/// Two nodes that are fit for two addresses. `a` is the quicker one.
+/// Two nodes that are fit for two addresses.
 struct Pair {
     nodes: [LeaseHolds; 2],
     store: Store,
@@ -27,23 +25,22 @@ impl Pair {
     /// Returns them after `a` has taken the Lease, with its events.
     fn start() -> (Self, Vec<HoldEvent>) {
         let now = Instant::default();
-        let nodes = [("a_1", 0), ("b_2", 500)].map(|(identity, delay)| {
+        let nodes = ["a_1", "b_2"].map(|identity| {
             let settings = LeaseSettings {
                 holder_identity: identity.into(),
                 lease: LEASE,
-                takeover_delay: Duration::from_millis(delay),
                 kernel_removal_delay: UNFENCED_DELAY,
                 wall_clock: kube_vip_sys::clock::wall_time,
             };
             let mut node = LeaseHolds::new(settings, now);
-            node.set_fenced(now, true);
-            node.handle_event(now, WatchEvent::Started(None));
+            node.set_fenced(true);
             node.handle(offer(FIRST, Fitness::Fit), now);
             node.handle(offer(SECOND, Fitness::Fit), now);
             node
         });
         let mut pair = Self { nodes, store: Store::default(), now };
         let events = pair.next_events(A);
+        pair.turn(B);
         (pair, events)
     }
 
@@ -62,20 +59,22 @@ impl Pair {
     }
 
     fn answer(&mut self, node: usize, request: LeaseRequest) {
-        let LeaseRequest::Write { expected, record } = request else { panic!("nothing to read") };
-        let version = self.store.put(expected, &record).expect("no conflict");
-        let written = WatchEvent::Response(LeaseResponse::Written(version));
-        self.nodes[node].handle_event(self.now, written);
-        self.nodes[1 - node].handle_event(self.now, WatchEvent::Changed(self.store.found()));
+        self.nodes[node].handle_response(self.now, self.store.answer(&request));
     }
 
     /// Lets one node run until it has something to say.
     fn next_events(&mut self, node: usize) -> Vec<HoldEvent> {
-        let mut steps = (0..1000).map(|_| {
+        let mut steps = (0..3000).map(|_| {
             self.now += Duration::from_millis(10);
             self.turn(node)
         });
-        steps.find(|events| !events.is_empty()).expect("events within 10 s")
+        steps.find(|events| !events.is_empty()).expect("events within 30 s")
+    }
+
+    fn time_until_events(&mut self, node: usize) -> Duration {
+        let start = self.now;
+        self.next_events(node);
+        self.now - start
     }
 }
 
@@ -110,7 +109,7 @@ fn one_deadline_comes_first() {
     assert!(matches!(pair.next_events(A)[..], [Deadline(_)]), "a renewal is one event");
     for node in &pair.nodes {
         assert_eq!(node.holder_node(pair.now), Some(node_a()));
-        assert_eq!(node.holder_node(pair.now + LEASE), None);
+        assert_eq!(node.holder_node(pair.now + LEASE * 2), None);
     }
 }
 
@@ -141,9 +140,14 @@ fn the_lease_is_released_after_the_last_address_and_says_why() {
         pair.tell(A, &[HoldInput::Removed(address)]);
         pair.turn(A);
     }
-    let ago = Duration::from_millis(500);
+    let ago = Duration::ZERO;
     let left = Some(Departure { node: node_a(), reason: Reason::Handover, ago });
-    assert_eq!(departures(pair.next_events(B)), [left.clone(), left]);
+    let events = pair.next_events(B);
+    let without_time = |it: Option<Departure>| it.map(|it| Departure { ago, ..it });
+    assert_eq!(
+        Vec::from_iter(departures(events).into_iter().map(without_time)),
+        [left.clone(), left]
+    );
 }
 
 #[test]
@@ -163,33 +167,47 @@ fn a_silent_holder_has_had_the_addresses_until_its_lease_ends() {
     let (mut pair, _) = Pair::start();
     pair.tell(A, &[FIRST, SECOND].map(HoldInput::Added));
     pair.next_events(A);
-    let ago = Duration::from_millis(500);
-    let lost = Some(Departure { node: node_a(), reason: Reason::Lost, ago });
-    assert_eq!(departures(pair.next_events(B)), [lost.clone(), lost]);
+    let lost = departures(pair.next_events(B)).remove(0).expect("a last holder");
+    assert_eq!((lost.node, lost.reason), (node_a(), Reason::Lost));
+    assert!(lost.ago < Duration::from_secs(1));
 }
 
 #[test]
 fn only_a_lease_that_was_never_seen_is_created_soon() {
     let (mut pair, _) = Pair::start();
     assert!(pair.now - Instant::default() < LEASE / 2);
-    pair.nodes[B].handle_event(pair.now, WatchEvent::Lost);
-    pair.store = Store::default();
-    let watching_since = pair.now;
-    pair.nodes[B].handle_event(pair.now, WatchEvent::Started(None));
-    pair.next_events(B);
-    assert!(pair.now - watching_since >= LEASE);
+    pair.store.lease = None;
+    assert!(pair.time_until_events(B) >= LEASE * 3);
 }
 
-/// The record looks the same, but the database may have lost newer writes of its holder.
 #[test]
-fn a_node_waits_again_after_a_break_in_its_watch() {
+fn the_go_program_gets_more_time() {
+    for (holder, secs, wait) in [(Some("go"), 5, 15), (None, 1, 1)] {
+        let (mut pair, _) = Pair::start();
+        let (holder, duration) = (holder.map(str::to_owned), Duration::from_secs(secs));
+        pair.store.write(LeaseRecord { holder, duration, ..LeaseRecord::default() });
+        assert!(pair.time_until_events(B) > Duration::from_secs(wait) + Duration::from_millis(400));
+    }
+}
+
+/// The answer to a write may get lost. Then the hold before it goes on.
+#[test]
+fn a_write_never_names_less_than_the_running_hold_needs() {
     let (mut pair, _) = Pair::start();
-    pair.nodes[B].handle_event(pair.now, WatchEvent::Lost);
-    pair.now += LEASE * 10;
-    let watching_since = pair.now;
-    pair.nodes[B].handle_event(pair.now, WatchEvent::Started(pair.store.found()));
-    pair.next_events(B);
-    assert!(pair.now - watching_since >= LEASE);
+    pair.now += Duration::from_secs(1);
+    pair.nodes[A].tick(pair.now);
+    let slow = pair.nodes[A].take_requests().pop().expect("a renewal");
+    pair.now += Duration::from_millis(2900);
+    pair.answer(A, slow);
+    let mut hold_end = pair.now;
+    for _ in 0..40 {
+        let events = pair.next_events(A);
+        let [.., HoldEvent::Deadline(deadline)] = events[..] else { panic!("{events:?}") };
+        hold_end = hold_end.max(deadline.until);
+        let (_, record) = pair.store.lease.clone().expect("a Lease");
+        assert!(pair.now + record.duration * 9 / 10 >= hold_end, "{record:?}");
+    }
+    assert_eq!(pair.store.lease.expect("a Lease").1.duration, LEASE, "it shrinks again");
 }
 
 /// Otherwise the next node would take the address from the other machine, without asking.

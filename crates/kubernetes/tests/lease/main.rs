@@ -1,5 +1,5 @@
 //! The rules for holders elected by a Lease, in a simulated cluster: thousands of hours with lost
-//! replies, stalls, broken watches and a database that loses writes.
+//! replies, stalls, slow writes, freezes and wrong clocks.
 
 mod events; // what a node is told about its addresses
 mod node; // a machine: its clock, the rules and its keeper
@@ -37,7 +37,7 @@ fn without_faults_there_is_always_one_holder() {
         let outcome = run(seed, Scene::Good);
         assert_eq!((&outcome.two_holders, outcome.gains), (&None, 1), "seed {seed}");
         assert!(outcome.held > 0.998, "{outcome:?}");
-        assert!(outcome.writes < 5400, "a write each quarter of a lease: {outcome:?}");
+        assert!(outcome.writes < 4000, "a write each second: {outcome:?}");
     }
 }
 
@@ -45,11 +45,21 @@ fn without_faults_there_is_always_one_holder() {
 fn a_dead_node_is_replaced_after_a_lease_and_a_stopped_one_at_once() {
     for seed in 0..20 {
         let died = run(seed, Scene::Dies).gap;
-        assert!((2_000..3_500).contains(&died), "seed {seed}: {died} ms");
+        assert!((0..3_500).contains(&died), "seed {seed}: {died} ms");
         let stopped = run(seed, Scene::Stops).gap;
-        assert!(stopped < 150, "seed {seed}: {stopped} ms");
+        assert!(stopped < 700, "seed {seed}: {stopped} ms");
         let given = run(seed, Scene::Gives);
-        assert!(given.gap < 150 && given.gains == 2, "seed {seed}: {given:?}");
+        assert!(given.gap < 700 && given.gains == 2, "seed {seed}: {given:?}");
+    }
+}
+
+#[test]
+fn a_slow_database_moves_nothing() {
+    for seed in 0..20 {
+        let slow = run(seed, Scene::SlowWrites);
+        assert!(slow.gap < 3_500 && slow.held > 0.95, "seed {seed}: {slow:?}");
+        let stall = run(seed, Scene::Stall);
+        assert!(stall.gap < 18_500 && stall.moves == 0, "seed {seed}: {stall:?}");
     }
 }
 

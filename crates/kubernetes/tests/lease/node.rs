@@ -1,14 +1,14 @@
 //! A machine: a clock that runs too fast or too slow, the rules under test, and a keeper.
 
 use kube_vip_holds::{Fitness, HoldEvent, HoldInput, Instant, Offer};
-use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings, WatchEvent};
+use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseResponse, LeaseSettings};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100));
-pub const LEASE: Duration = Duration::from_secs(3);
+pub const LEASE: Duration = Duration::from_secs(5);
 /// How long an address without a kernel fence stays on a dead machine after its hold has ended.
 pub const UNFENCED_DELAY: Duration = Duration::from_secs(3);
 const MS: u64 = 1_000_000;
@@ -46,9 +46,7 @@ pub struct Node {
     pub frozen: u64,
     /// Number of the daemon's current run. Replies to an earlier run are lost.
     pub run: u64,
-    /// The watch that delivers changes to this node.
-    pub watch: Option<u64>,
-    pub has_watched: bool,
+    pub has_read: bool,
     pub wake: u64,
 }
 
@@ -57,13 +55,12 @@ impl Node {
         let set = LeaseSettings {
             holder_identity: format!("{name}_{run}"),
             lease: LEASE,
-            takeover_delay: Duration::from_millis(run * 7 % 30),
             kernel_removal_delay: UNFENCED_DELAY,
             wall_clock: || Duration::from_micros(WALL.fetch_add(1, Relaxed)),
         };
         let started = local(now, rate, offset);
         let rules = LeaseHolds::new(set, started);
-        let (present, left, frozen, watch) = (BTreeMap::new(), false, 0, None);
+        let (present, left, frozen) = (BTreeMap::new(), false, 0);
         let mut node = Self {
             name: name.into(),
             rules,
@@ -75,12 +72,11 @@ impl Node {
             left,
             frozen,
             run,
-            watch,
-            has_watched: false,
+            has_read: false,
             wake: now,
         };
         node.offer(now, Fitness::Fit);
-        node.rules.set_fenced(started, fenced);
+        node.rules.set_fenced(fenced);
         node
     }
 
@@ -93,7 +89,7 @@ impl Node {
     }
 
     fn world(&self, local: Instant) -> u64 {
-        local.as_nanos().saturating_sub(self.offset) / self.rate * 1000
+        local.as_nanos().saturating_sub(self.offset).min(1 << 60) / self.rate * 1000
     }
 
     /// Does what is due. Returns requests for the API server, and addresses that were added or
@@ -193,8 +189,8 @@ impl Node {
         self.rules.step_aside(self.local(now) + LEASE);
     }
 
-    pub fn on_watch_event(&mut self, now: u64, news: WatchEvent) {
-        self.rules.handle_event(self.local(now), news);
+    pub fn on_response(&mut self, now: u64, response: LeaseResponse) {
+        self.rules.handle_response(self.local(now), response);
     }
 }
 

@@ -3,14 +3,14 @@
 use super::node::{Node, UNFENCED_DELAY, VIP};
 use super::store::Store;
 use kube_vip_holds::Fitness;
-use kube_vip_kubernetes::lease::{LeaseRequest, LeaseResponse, WatchEvent};
+use kube_vip_kubernetes::lease::{LeaseRequest, LeaseResponse};
 use std::collections::BTreeMap;
 
 pub const MS: u64 = 1_000_000;
 const SEC: u64 = 1000 * MS;
 const HOUR: u64 = 3600 * SEC;
-/// How long a node waits for a reply: a quarter of the lease.
-const ANSWER_TIMEOUT: u64 = 750 * MS;
+/// How long a node waits for a reply.
+const ANSWER_TIMEOUT: u64 = 12 * SEC;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scene {
@@ -26,6 +26,10 @@ pub enum Scene {
     Stops,
     /// After a minute the holder hands over its addresses.
     Gives,
+    /// After a minute, each write takes 3 s for a minute.
+    SlowWrites,
+    /// After a minute, the database stalls for 20 s.
+    Stall,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +41,9 @@ pub struct Outcome {
     /// The longest time in ms without a holder, after the first one.
     pub gap: u64,
     pub gains: u64,
+    /// Gains by another node than the last holder.
+    pub moves: u64,
+    last_holder: Option<usize>,
     pub writes: u64,
 }
 
@@ -47,10 +54,6 @@ enum Event {
     Arrives(u64, LeaseRequest),
     /// A reply reaches the node: its run, the number of the request, and the reply.
     Answers(u64, u64, LeaseResponse),
-    /// The watch with this number delivers an event.
-    Delivers(u64, WatchEvent),
-    /// A watch begins.
-    Watches(u64),
     /// A fault begins.
     Fault,
 }
@@ -65,13 +68,12 @@ struct World {
     nodes: Vec<Node>,
     /// The request for which each node is waiting.
     pending_request: Vec<u64>,
-    /// When each watch will have delivered all current events.
-    delivered_at: [u64; 3],
-    /// The watch has stopped delivering events, and the node hasn't noticed yet.
-    hangs: [bool; 3],
     waking: [u64; 3],
     /// The API server doesn't reply until then.
     stalls: u64,
+    /// Until then, each write takes 3 s.
+    slow_until: u64,
+    deleted_at: u64,
     held_until: u64,
     /// A node has found no Lease at its start. Until this time, that may only be safe because of probes.
     probes_until: u64,
@@ -89,10 +91,10 @@ pub fn run(seed: u64, scene: Scene) -> Outcome {
         store: Store::default(),
         nodes: Vec::new(),
         pending_request: vec![0; 3],
-        delivered_at: [0; 3],
-        hangs: [false; 3],
         waking: [0; 3],
         stalls: 0,
+        slow_until: 0,
+        deleted_at: 0,
         held_until: 0,
         probes_until: 0,
         outcome: Outcome::default(),
@@ -100,7 +102,7 @@ pub fn run(seed: u64, scene: Scene) -> Outcome {
     };
     world.begin();
     let end =
-        if matches!(scene, Scene::Dies | Scene::Stops | Scene::Gives) { 90 * SEC } else { HOUR };
+        if matches!(scene, Scene::Good | Scene::Bad | Scene::Worst) { HOUR } else { 150 * SEC };
     while let Some(((at, _), (node, event))) = world.queue.pop_first() {
         if at > end || world.outcome.two_holders.is_some() {
             break;
@@ -140,7 +142,6 @@ impl World {
             let run = self.below(1 << 40) + 1;
             self.nodes.push(Node::new(&name, run, rate, offset, fenced, 0));
             self.after(0, index, Event::Wake(0));
-            self.after(5 * MS, index, Event::Watches(run));
         }
         let first = if self.is_bad() { SEC } else { 60 * SEC };
         self.after(first, 0, Event::Fault);
@@ -149,7 +150,7 @@ impl World {
     /// Returns the delay between node and API server: usually short, sometimes long. `None` if the
     /// message is lost.
     fn network_delay(&mut self) -> Option<u64> {
-        if self.one_in(60) {
+        if self.one_in(300) {
             return None;
         }
         let longest = if self.one_in(40) { 5000 } else { 8 };
@@ -174,26 +175,13 @@ impl World {
                     return;
                 }
                 self.pending_request[index] = 0;
-                self.nodes[index].on_watch_event(self.now, WatchEvent::Response(answer));
-            }
-            Event::Delivers(watch, news) => {
-                if self.nodes[index].watch != Some(watch) {
-                    return;
+                if let LeaseResponse::Found(found) = &answer
+                    && !std::mem::replace(&mut self.nodes[index].has_read, true)
+                    && found.is_none()
+                {
+                    self.probes_until = self.now + 30 * SEC;
                 }
-                self.trace(|| format!("n{index} hears {news:?}"));
-                self.nodes[index].on_watch_event(self.now, news);
-            }
-            Event::Watches(run) => {
-                if self.nodes[index].run != run || self.now < self.stalls {
-                    return self.after(SEC, index, Event::Watches(self.nodes[index].run));
-                }
-                self.nodes[index].watch = Some(self.count);
-                self.hangs[index] = false;
-                let found = self.store.found();
-                if !std::mem::replace(&mut self.nodes[index].has_watched, true) && found.is_none() {
-                    self.probes_until = self.now + 10 * SEC;
-                }
-                self.nodes[index].on_watch_event(self.now, WatchEvent::Started(found));
+                self.nodes[index].on_response(self.now, answer);
             }
         }
         self.turn(index);
@@ -207,6 +195,8 @@ impl World {
         let (asks, gained) = self.nodes[index].turn(self.now, is_answered);
         if !gained.is_empty() {
             self.outcome.gains += u64::from(!before);
+            let last = self.outcome.last_holder.replace(index);
+            self.outcome.moves += u64::from(last.is_some_and(|last| last != index));
             self.trace(|| format!("n{index} holds: {:?}", self.nodes[index].present));
             self.holds(index);
         }
@@ -215,7 +205,8 @@ impl World {
             let (id, run) = (self.count, self.nodes[index].run);
             self.pending_request[index] = id;
             if let Some(way) = self.network_delay() {
-                self.after(way, index, Event::Arrives(id, ask));
+                let is_slow = self.now < self.slow_until && ask != LeaseRequest::Get;
+                self.after(way + 3 * SEC * u64::from(is_slow), index, Event::Arrives(id, ask));
             }
             self.after(
                 ANSWER_TIMEOUT,
@@ -253,50 +244,11 @@ impl World {
             return self.after(wait, index, Event::Arrives(id, ask.clone()));
         }
         let run = self.nodes[index].run;
-        let answer = match ask {
-            LeaseRequest::Get => LeaseResponse::Found(self.store.found()),
-            LeaseRequest::Write { expected, record } => {
-                let written = self.store.put(*expected, record);
-                self.trace(|| format!("n{index} {ask:?} -> {written:?}"));
-                written.iter().for_each(|_| self.notify_watches());
-                written.map_or(LeaseResponse::Conflict, LeaseResponse::Written)
-            }
-        };
+        let answer = self.store.answer(ask);
+        self.trace(|| format!("n{index} {ask:?} -> {answer:?}"));
         if let Some(way) = self.network_delay() {
             self.after(way, index, Event::Answers(run, id, answer));
         }
-    }
-
-    /// Sends changes to all watches. Each delivers them in order, so a slow watch is closed.
-    fn notify_watches(&mut self) {
-        for index in 0..3 {
-            let Some(watch) = self.nodes[index].watch else { continue };
-            if self.one_in(300) {
-                self.break_watch(index);
-            } else {
-                let at = (self.now + (1 + self.below(3)) * MS).max(self.delivered_at[index]);
-                self.delivered_at[index] = at;
-                self.after(
-                    at - self.now,
-                    index,
-                    Event::Delivers(watch, WatchEvent::Changed(self.store.found())),
-                );
-            }
-        }
-    }
-
-    fn break_watch(&mut self, index: usize) {
-        if std::mem::replace(&mut self.hangs[index], true) {
-            return;
-        }
-        // The node notices the closed connection immediately or a little later. Until then it gets
-        // all events.
-        let notice = if self.one_in(2) { self.below(4 * SEC) } else { 0 };
-        if let Some(watch) = self.nodes[index].watch {
-            self.after(notice, index, Event::Delivers(watch, WatchEvent::Lost));
-        }
-        let again = notice + self.below(2000) * MS + MS;
-        self.after(again, index, Event::Watches(self.nodes[index].run));
     }
 
     fn holder(&self) -> Option<usize> {
@@ -307,10 +259,14 @@ impl World {
         let now = self.now;
         if !self.is_bad() {
             let Some(holder) = self.holder().filter(|_| self.scene != Scene::Good) else { return };
-            self.held_until = now; // from now on, measure how long there is no holder
+            if matches!(self.scene, Scene::Stops | Scene::Gives) {
+                self.held_until = now; // from now on, measure how long there is no holder
+            }
             match self.scene {
                 Scene::Dies => self.nodes[holder].frozen = u64::MAX,
                 Scene::Stops => self.nodes[holder].offer(now, Fitness::Stopping),
+                Scene::SlowWrites => self.slow_until = now + 60 * SEC,
+                Scene::Stall => self.stalls = now + 20 * SEC,
                 _ => self.nodes[holder].step_aside(now),
             }
             return self.turn(holder);
@@ -320,14 +276,7 @@ impl World {
         self.trace(|| format!("fault {fault} n{index}"));
         match fault {
             0 => self.stalls = now + self.below(20_000) * MS,
-            1 => {
-                // After a power failure the API server is down for a while, and nodes with a watch
-                // notice that.
-                let lost = self.below(12) as usize + 1;
-                self.store.forget(lost);
-                self.stalls = now + self.below(3000) * MS;
-                (0..3).for_each(|index| self.break_watch(index));
-            }
+            1 => self.slow_until = now + self.below(10_000) * MS,
             2 | 3 => self.nodes[index].frozen = now + self.below(8000) * MS,
             4 | 5 => self.restart(index),
             6 => {
@@ -335,10 +284,9 @@ impl World {
                     [self.below(4) as usize];
                 self.nodes[index].offer(now, fitness);
             }
-            9 => self.break_watch(index),
-            7 if self.one_in(3) => {
-                self.store.write(None);
-                self.notify_watches();
+            // A deletion is only safe if the others see it.
+            7 if self.one_in(3) && now > self.deleted_at + 120 * SEC => {
+                (self.store.lease, self.deleted_at) = (None, now)
             }
             _ => {
                 (0..3).for_each(|index| self.nodes[index].offer(now, Fitness::Fit));
@@ -367,6 +315,5 @@ impl World {
         }
         self.nodes[index] = node;
         self.pending_request[index] = 0;
-        self.after(5 * MS, index, Event::Watches(run));
     }
 }

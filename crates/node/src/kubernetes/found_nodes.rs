@@ -76,13 +76,13 @@ impl Daemon {
         runtime::spawn(self.clone().report_log(outbox));
         let mut is_applied = true;
         loop {
-            let failed =
-                (!is_applied).then(|| NodesEvent::Found(self.registration.found.borrow().clone()));
+            let failed = (!is_applied)
+                .then(|| NodesEvent::Found(self.kubernetes.registration.found.borrow().clone()));
             let Some(events) = receive_or_retry(&mut inbox, failed).await else { return };
             for event in events {
                 match event {
                     NodesEvent::Found(found) => is_applied = self.use_found_nodes(found).await,
-                    NodesEvent::Left => self.registration.has_left.notify(),
+                    NodesEvent::Left => self.kubernetes.registration.has_left.notify(),
                     NodesEvent::GoProgram(may_hold) => {
                         self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold))
                     }
@@ -96,7 +96,7 @@ impl Daemon {
 
     /// Keeps the thread informed about this node's log.
     async fn report_log(self: Rc<Self>, outbox: Rc<ThreadOutbox<NodesInput>>) {
-        let outbox = self.registration.outbox.get_or_init(|| outbox);
+        let outbox = self.kubernetes.registration.outbox.get_or_init(|| outbox);
         let mut known = None;
         loop {
             let log = self
@@ -120,9 +120,10 @@ impl Daemon {
 
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.
     pub async fn leave_found_nodes(&self) {
-        if let Some(outbox) = self.registration.outbox.get() {
+        if let Some(outbox) = self.kubernetes.registration.outbox.get() {
             outbox.push(NodesInput::Leave);
-            let _ = runtime::timeout(LEAVE_TIMEOUT, self.registration.has_left.wait()).await;
+            let _ =
+                runtime::timeout(LEAVE_TIMEOUT, self.kubernetes.registration.has_left.wait()).await;
         }
     }
 
@@ -158,7 +159,7 @@ impl Daemon {
         let running = self.config();
         let mut new = (*running).clone();
         new.set_found_nodes(&found);
-        self.registration.found.replace(found);
+        self.kubernetes.registration.found.replace(found);
         if new == *running {
             return true;
         }

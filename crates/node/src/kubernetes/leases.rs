@@ -9,11 +9,10 @@ use crate::fitness::Obstacle;
 use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::{CandidateInput, HoldInput, Instant, NodeId, RunId};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME};
-use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::{ThreadInbox, ThreadOutbox};
-use kube_vip_kubernetes::lease::thread::{LeaseThreadSettings, start_lease_thread};
-use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings, WatchEvent};
+use kube_vip_kubernetes::lease::thread::{LeaseEvent, LeaseThreadSettings, start_lease_thread};
+use kube_vip_kubernetes::lease::{LeaseHolds, LeaseRequest, LeaseSettings};
 use kube_vip_kubernetes::nodes::{CLOSED_BY, LEASE_NAMES};
 use kube_vip_status::LeaseStatus;
 use kube_vip_sys::clock;
@@ -64,28 +63,19 @@ impl Leases {
         let sources =
             [(HoldSource::Lease, config.has_lease()), (HoldSource::ServicesLease, has_services)];
         let lease = |(source, _)| {
-            let lease = Lease::new(
-                source,
-                config,
-                run,
-                runtime::random_jitter(config.kubernetes_lease / 100),
-            );
+            let lease = Lease::new(source, config, run);
             // Its holder chooses the addresses.
             lease.holds.borrow_mut().is_always_wanted = source == HoldSource::ServicesLease;
             lease
         };
-        let sources =
-            sources.into_iter().filter(|(_, is_used)| ENABLED && *is_used).map(lease).collect();
+        let sources = sources.into_iter().filter(|(_, is_used)| *is_used).map(lease).collect();
         Self { sources, tie_breaker: OnceCell::new() }
     }
 
     /// Starts the threads that talk to the API server.
     pub fn start(node: &Rc<Node>, config: &Config) -> Result<(), NodeError> {
-        if !kube_vip_kubernetes::ENABLED {
-            return Ok(()); // lets the linker leave out the client
-        }
         for (lease, name) in node.leases.all().zip(LEASE_NAMES) {
-            lease.start_thread(name, config)?;
+            lease.start_thread(node, name, config)?;
             runtime::spawn(lease.clone().drive(node.clone()));
         }
         Ok(())
@@ -98,8 +88,8 @@ impl Leases {
     /// Its thread can't be started.
     pub async fn break_ties(node: Rc<Node>) -> Result<(), NodeError> {
         node.wait_for(|| is_pair(&node).then_some(())).await;
-        let lease = Lease::new(HoldSource::Sessions, &node.config(), node.run, Duration::ZERO);
-        lease.start_thread(TIE_BREAKER_NAME, &node.config())?;
+        let lease = Lease::new(HoldSource::Sessions, &node.config(), node.run);
+        lease.start_thread(&node, TIE_BREAKER_NAME, &node.config())?;
         let (lease, mut needed_until) =
             (node.leases.tie_breaker.get_or_init(|| lease), Instant::default());
         let mut was_mine = false;
@@ -126,11 +116,11 @@ impl Leases {
     /// Returns true if this node is one of two, and could get the Lease that is their third vote.
     pub fn could_break_ties(&self, node: &Node) -> bool {
         let has_api_server = |lease: &Rc<Lease>| lease.holds.borrow().has_api_server(now());
-        ENABLED && self.tie_breaker.get().is_some_and(has_api_server) && is_pair(node)
+        self.tie_breaker.get().is_some_and(has_api_server) && is_pair(node)
     }
 
     fn all(&self) -> impl Iterator<Item = &Rc<Lease>> {
-        if ENABLED { self.sources.iter() } else { [].iter() }
+        self.sources.iter()
     }
 
     fn find(&self, source: HoldSource) -> Option<&Rc<Lease>> {
@@ -179,7 +169,7 @@ impl Leases {
     /// expire.
     pub async fn wait_for_release(&self, node: &Node) {
         self.all().for_each(|lease| lease.update(|holds| holds.is_always_wanted = false));
-        let all = || self.all().chain(self.tie_breaker.get().filter(|_| ENABLED));
+        let all = || self.all().chain(self.tie_breaker.get());
         let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
         let _ = runtime::timeout(RELEASE_TIMEOUT, node.wait_for(is_released)).await;
     }
@@ -190,11 +180,10 @@ fn is_pair(node: &Node) -> bool {
 }
 
 impl Lease {
-    fn new(source: HoldSource, config: &Config, run: RunId, takeover_delay: Duration) -> Rc<Self> {
+    fn new(source: HoldSource, config: &Config, run: RunId) -> Rc<Self> {
         let settings = LeaseSettings {
             holder_identity: format!("{}_{:x}", config.local.id, run.0[1]),
             lease: config.kubernetes_lease,
-            takeover_delay,
             kernel_removal_delay: MAX_UNFENCED_ADDRESS_LIFETIME,
             wall_clock: clock::wall_time,
         };
@@ -202,17 +191,26 @@ impl Lease {
         Rc::new(Self { source, holds, outbox: OnceCell::new(), changed: Notify::default() })
     }
 
-    fn start_thread(self: &Rc<Self>, name: &str, config: &Config) -> Result<(), NodeError> {
+    fn start_thread(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        name: &str,
+        config: &Config,
+    ) -> Result<(), NodeError> {
+        let own_server = config.own_api_server().filter(|_| self.source == HoldSource::Lease);
+        if own_server.is_some() {
+            set_api_obstacle(node, Some(Obstacle::Worker));
+        }
         let (outbox, inbox) = start_lease_thread(LeaseThreadSettings {
             source: ApiAccessSource::from_kubeconfig_or_pod(config.kubeconfig.as_deref())?,
 
             name: name.into(),
             floating: config.vips.iter().map(|vip| vip.address).collect(),
-            answer_timeout: config.kubernetes_lease / 4,
+            own_server,
         })
         .map_err(NodeError::ApiThread)?;
         self.outbox.get_or_init(|| outbox);
-        runtime::spawn(self.clone().receive_events(inbox));
+        runtime::spawn(self.clone().receive_events(node.clone(), inbox));
         Ok(())
     }
 
@@ -247,7 +245,7 @@ impl Lease {
     /// that is due again, and if this node has the Lease.
     fn pass_on(&self, node: &Node) -> (Instant, bool) {
         let mut holds = self.holds.borrow_mut();
-        holds.set_fenced(now(), node.core().fence_errno == Some(0));
+        holds.set_fenced(node.core().fence_errno == Some(0));
         let deadline = holds.tick(now());
         while let Some(event) = holds.poll_event() {
             node.handle(Input::Lease(self.source, event));
@@ -282,16 +280,40 @@ impl Lease {
         }
     }
 
-    async fn receive_events(self: Rc<Self>, mut inbox: ThreadInbox<WatchEvent>) {
+    async fn receive_events(self: Rc<Self>, node: Rc<Node>, mut inbox: ThreadInbox<LeaseEvent>) {
+        let (mut had_server, mut was_closed) = (false, false);
         while let Some(events) = inbox.receive().await {
             for event in events {
-                self.update(|holds| {
-                    holds.handle_event(now(), event);
-                    if holds.holder() == Some(CLOSED_BY) {
-                        error!("{CLOSED_LEASE_ADVICE}");
+                match event {
+                    LeaseEvent::Response(response) => {
+                        self.update(|holds| holds.handle_response(now(), response))
                     }
-                });
+                    LeaseEvent::OwnServer(has_answered) => {
+                        had_server |= has_answered;
+                        let config = node.config();
+                        let is_labeled = config
+                            .voter_names()
+                            .is_some_and(|it| it.preferred.contains(&config.local.id));
+                        let obstacle = if had_server || is_labeled {
+                            Obstacle::NoApiServer
+                        } else {
+                            Obstacle::Worker
+                        };
+                        set_api_obstacle(&node, Some(obstacle).filter(|_| !has_answered));
+                    }
+                }
+            }
+            let is_closed = self.holds.borrow().holder() == Some(CLOSED_BY);
+            if !std::mem::replace(&mut was_closed, is_closed) && is_closed {
+                error!("{CLOSED_LEASE_ADVICE}");
             }
         }
+    }
+}
+
+/// Sets why this machine's API server can't serve the addresses of the control plane.
+fn set_api_obstacle(node: &Node, new: Option<Obstacle>) {
+    for obstacle in [Obstacle::NoApiServer, Obstacle::Worker] {
+        node.handle(Input::Obstacle(obstacle, new == Some(obstacle)));
     }
 }

@@ -1,14 +1,22 @@
-//! What a node does in a Kubernetes cluster. Each entry checks
-//! [`ENABLED`](kube_vip_kubernetes::ENABLED), so that none of this is in the plain program.
+//! What a node does in a Kubernetes cluster. In the plain program, `disabled.rs` replaces all of it.
 
 pub mod found_nodes; // nodes that find each other through a Secret
 pub mod leases; // holds that are based on Leases
 pub mod services; // addresses of Services
 
 use kube_vip_kubernetes::api::thread_channel::ThreadInbox;
+use kube_vip_kubernetes::services::ServiceAddresses;
 use kube_vip_sys::runtime;
 use smol::future::FutureExt;
+use std::cell::RefCell;
 use std::time::Duration;
+
+/// What the daemon knows from Kubernetes.
+#[derive(Default)]
+pub struct KubernetesState {
+    service_addresses: RefCell<ServiceAddresses>,
+    registration: found_nodes::Registration,
+}
 
 /// How long to wait before what a thread has reported is applied again. An error may not last: the
 /// disk was full, or the keeper was busy.

@@ -16,7 +16,6 @@ use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
 use kube_vip_keeper::{MAX_NODE_ADDRESSES, ToKeeper};
-use kube_vip_kubernetes::ENABLED;
 use kube_vip_kubernetes::api::ApiAccessSource;
 use kube_vip_kubernetes::api::thread_channel::ThreadOutbox;
 use kube_vip_kubernetes::services::controller::{
@@ -28,7 +27,7 @@ use kube_vip_sys::runtime::{self, now};
 use kube_vip_sys::{file, host};
 use log::{error, info};
 use smol::future::FutureExt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -73,7 +72,7 @@ fn format_service_list(addresses: &ServiceAddresses) -> String {
 
 /// Reads the addresses that the configuration allows.
 fn read_service_list(config: &Config, path: &Path) -> ServiceAddresses {
-    if !ENABLED || config.services.is_none() {
+    if config.services.is_none() {
         return ServiceAddresses::new();
     }
     let allowed = parse_ranges(config.services.as_deref());
@@ -110,7 +109,7 @@ fn max_service_addresses(config: &Config) -> usize {
 }
 
 fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig> {
-    if !ENABLED || addresses.is_empty() {
+    if addresses.is_empty() {
         return Vec::new();
     }
     let is_configured = |address: IpAddr| config.vips.iter().any(|vip| vip.address == address);
@@ -152,7 +151,7 @@ impl Daemon {
     /// Returns the configuration with the addresses of Services added.
     pub fn with_service_addresses(&self, config: &Config) -> Config {
         let mut config = config.clone();
-        let services = service_vips(&config, &self.service_addresses.borrow());
+        let services = service_vips(&config, &self.kubernetes.service_addresses.borrow());
         config.vips.extend(services);
         config
     }
@@ -187,14 +186,14 @@ impl Daemon {
         while let Some(newest) =
             receive_or_retry(&mut inbox, failed.clone()).await.and_then(|mut all| all.pop())
         {
-            if *self.service_addresses.borrow() == newest && failed.is_none() {
+            if *self.kubernetes.service_addresses.borrow() == newest && failed.is_none() {
                 continue;
             }
             self.set_service_obstacles(&newest);
             let (copy, text) = (saved_list_path(&self.config()), format_service_list(&newest));
             let _ = runtime::run_blocking(move || std::fs::write(copy, text)).await;
             // After an error, nobody knows which addresses the keeper has.
-            if *self.service_addresses.borrow() != newest || failed.is_some() {
+            if *self.kubernetes.service_addresses.borrow() != newest || failed.is_some() {
                 failed = (!self.set_service_addresses(&newest).await).then_some(newest);
             }
         }
@@ -202,7 +201,7 @@ impl Daemon {
 
     /// Updates the obstacles of the addresses that are in use. That needs no keeper.
     fn set_service_obstacles(&self, newest: &ServiceAddresses) {
-        for (address, known) in self.service_addresses.borrow_mut().iter_mut() {
+        for (address, known) in self.kubernetes.service_addresses.borrow_mut().iter_mut() {
             known.obstacle = newest.get(address).map_or(known.obstacle, |it| it.obstacle);
         }
         self.report_service_fitness();
@@ -241,7 +240,7 @@ impl Daemon {
         };
         runtime::run_blocking(write).await??;
         self.node.reload_keeper(ToKeeper::ReloadLists).await?;
-        self.service_addresses.replace(addresses.clone());
+        self.kubernetes.service_addresses.replace(addresses.clone());
         self.report_service_fitness(); // first, so that no bid is too good
         self.node.configure(&self.with_service_addresses(&self.config()));
         Ok(())
@@ -250,7 +249,7 @@ impl Daemon {
     /// Returns the addresses that other nodes should have, each with the reason.
     pub fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
         // With a Lease, one node holds all addresses.
-        if !ENABLED || self.config().holder_choice == HolderChoice::Lease {
+        if self.config().holder_choice == HolderChoice::Lease {
             return Vec::new();
         }
         let find = |(address, service): (&IpAddr, &ServiceAddress)| {
@@ -258,12 +257,12 @@ impl Daemon {
                 OBSTACLES.iter().find(|(it, ..)| Some(*it) == service.obstacle)?;
             Some((*address, *obstacle))
         };
-        self.service_addresses.borrow().iter().filter_map(find).collect()
+        self.kubernetes.service_addresses.borrow().iter().filter_map(find).collect()
     }
 
     /// Returns true if the address needs a Pod on its holder, and this node has none that serves.
     pub fn lacks_pod(&self, address: IpAddr) -> bool {
-        let addresses = self.service_addresses.borrow();
+        let addresses = self.kubernetes.service_addresses.borrow();
         addresses.get(&address).is_some_and(|it| it.obstacle == Some(ServiceObstacle::NoPod))
     }
 
@@ -292,7 +291,7 @@ impl Daemon {
 
     /// Returns what to do if most voters don't answer. `since` remembers when that began.
     fn find_majority_problem(&self, since: &mut Option<Instant>) -> Option<String> {
-        let (peers, found) = (self.node.peers(), self.registration.found.borrow());
+        let (peers, found) = (self.node.peers(), self.kubernetes.registration.found.borrow());
         let silent = peers.iter().filter(|peer| !peer.is_present);
         let silent = silent
             .map(|peer| peer.id.as_str())
@@ -322,7 +321,7 @@ impl Daemon {
     ) {
         let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
         let (mut nodes, mut silent_since, mut minority_since) = (None, BTreeMap::new(), None);
-        let mut known_problems = Vec::new();
+        let (mut known_problems, mut held) = (Vec::new(), BTreeSet::new());
         loop {
             let role_change =
                 self.node.wait_for(|| (self.is_service_allocator() != is_allocator).then_some(()));
@@ -347,6 +346,12 @@ impl Daemon {
                 });
             }
             known_problems = problems;
+            let now_held = self.held_service_addresses();
+            let arrived: Vec<IpAddr> = now_held.difference(&held).copied().collect();
+            if !arrived.is_empty() {
+                outbox.push(ServiceControllerInput::Arrived(arrived));
+            }
+            held = now_held;
             let new_claims = self.claimed_addresses();
             for (address, mac) in &new_claims {
                 if claims.get(address) != Some(mac) {
@@ -364,6 +369,13 @@ impl Daemon {
                 has_pod = new_has_pod;
             }
         }
+    }
+
+    fn held_service_addresses(&self) -> BTreeSet<IpAddr> {
+        let core = self.node.core();
+        let held =
+            core.addresses().filter(|it| it.settings.is_service && it.held_since().is_some());
+        held.map(|it| it.settings.address).collect()
     }
 
     /// Returns true if this node assigns addresses to Services. That is a single node, the holder
@@ -387,7 +399,7 @@ impl Daemon {
 
     /// Returns the addresses whose Pod is neither on this node nor on another that bids for them.
     fn addresses_without_pod(&self) -> Vec<IpAddr> {
-        let (core, services) = (self.node.core(), self.service_addresses.borrow());
+        let (core, services) = (self.node.core(), self.kubernetes.service_addresses.borrow());
         let without = services.keys().copied().filter(|address| self.lacks_pod(*address));
         without
             .filter(|it| core.bidders(*it).iter().all(|other| other.bid.fitness < Fitness::Fit))
