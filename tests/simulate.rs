@@ -1,4 +1,4 @@
-//! Short simulations of whole nodes. `scripts/simulate` runs longer ones, and `scripts/break-rules`
+//! Short simulations of whole nodes. `scripts/simulate` runs longer ones, and `scripts/mutation-test`
 //! checks that these fail without the rules in `sim/rules.toml`.
 
 mod sim;

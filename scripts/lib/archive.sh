@@ -10,19 +10,19 @@ pack() {
         tar -C "$1" --files-from - --owner=0 --group=0 --numeric-owner --mode=u=rwX,go=rX --mtime="@$SOURCE_DATE_EPOCH" -cf -
 }
 
-manual() { sed "s/@VERSION@/$(cargo_value version)/; s/@DATE@/$(date -u -d "@$SOURCE_DATE_EPOCH" +%F)/" packaging/kube-vip.8; }
+manual() { sed "s/@VERSION@/$(cargo_value version)/; s/@DATE@/$(date -u -d "@$SOURCE_DATE_EPOCH" +%F)/" scripts/packaging/kube-vip.8; }
 
-# archive PROGRAM FILE: writes the archive that packaging/install.sh unpacks into the root directory.
+# archive PROGRAM FILE: writes the archive that scripts/packaging/install.sh unpacks into the root directory.
 archive() {
     local root prefix
     root=$(mktemp -d) prefix=$root/usr/local
     install -D "$1" "$prefix/bin/kube-vip"
     [[ ! -e $1-import ]] || install "$1-import" "$prefix/bin/kube-vip-import"
     install -Dm644 -t "$root/etc/systemd/system" configs/kube-vip{,-drain}.service
-    install -Dm644 packaging/sysusers.conf "$prefix/lib/sysusers.d/kube-vip.conf"
-    install -Dm644 packaging/completions/kube-vip.bash "$prefix/share/bash-completion/completions/kube-vip"
-    install -Dm644 packaging/completions/_kube-vip -t "$prefix/share/zsh/site-functions"
-    install -Dm644 packaging/completions/kube-vip.fish -t "$prefix/share/fish/vendor_completions.d"
+    install -Dm644 scripts/packaging/sysusers.conf "$prefix/lib/sysusers.d/kube-vip.conf"
+    install -Dm644 scripts/packaging/completions/kube-vip.bash "$prefix/share/bash-completion/completions/kube-vip"
+    install -Dm644 scripts/packaging/completions/_kube-vip -t "$prefix/share/zsh/site-functions"
+    install -Dm644 scripts/packaging/completions/kube-vip.fish -t "$prefix/share/fish/vendor_completions.d"
     install -Dm644 LICENSE -t "$prefix/share/doc/kube-vip"
     install -Dm644 <(manual) "$prefix/share/man/man8/kube-vip.8"
     pack "$root" | gzip -9n >"$2"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `scripts/test docs`: checks the pages. Compares commands and flags in sentences with the program's help, checks
-# configurations and the length, and follows links. `scripts/test booted` types the commands that the pages show.
+# configurations and the length, and follows links. `scripts/test systemd` types the commands that the pages show.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/lib/common.sh"

@@ -10,7 +10,7 @@ known_target() {
 # of git, e.g. in a tarball that was unpacked inside another repository.
 revision() {
     [[ $(git rev-parse --show-toplevel 2>/dev/null) == "$PWD" ]] || return 0
-    local commit sources=(src crates import configs/config.yaml configs/kubernetes build.rs Cargo.toml Cargo.lock .cargo
+    local commit sources=(src crates configs/config.yaml configs/kubernetes build.rs Cargo.toml Cargo.lock .cargo
         ':!*/tests/*' ':!crates/holds/simulator')
     commit=$(git log -1 --format=%H -- "${sources[@]}" 2>/dev/null) || return 0
     commit=${commit:0:10}

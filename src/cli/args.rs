@@ -1,6 +1,6 @@
 //! Commands and flags, as argh parses them. [`super::flags`] adds the spellings that argh lacks.
 
-use super::old::with_environment;
+use super::compat::with_environment;
 use argh::FromArgs;
 use kube_vip_config::{ConfigOverrides, KeyOverride, parse_node_id};
 use std::net::IpAddr;

@@ -8,10 +8,11 @@ use super::{
 };
 use kube_vip_config::preflight;
 use kube_vip_config::{RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
-use kube_vip_status::protocol::{
+use kube_vip_control::protocol::{
     ControlCommand, EXIT_NO_ANSWER, OutputFormat, PROMISE_QUESTION, StatusQuery,
 };
-use kube_vip_status::{control_socket, table};
+use kube_vip_control::socket;
+use kube_vip_status::table;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::net::UnixStream;
@@ -83,7 +84,7 @@ fn list_running_sockets() -> Vec<PathBuf> {
 /// Sends a command to the running node, and prints the result.
 pub fn send_command(file: Option<PathBuf>, command: ControlCommand) -> ProgramExit {
     match find_socket(file.as_deref()) {
-        Ok(socket) => print_result(control_socket::send_command(&socket, command)),
+        Ok(socket) => print_result(socket::send_command(&socket, command)),
         Err(exit) => exit,
     }
 }
@@ -94,9 +95,7 @@ pub fn recover(args: &RecoverArgs) -> ProgramExit {
         Ok(socket) => socket,
         Err(exit) => return exit,
     };
-    let send = |is_promised| {
-        control_socket::send_command(&socket, ControlCommand::Recover { is_promised })
-    };
+    let send = |is_promised| socket::send_command(&socket, ControlCommand::Recover { is_promised });
     match send(args.yes) {
         Err(question) if question.to_string().ends_with(PROMISE_QUESTION) => {
             match setup::ask(&format!("kube-vip: {question} Type yes:")).as_str() {
@@ -121,7 +120,7 @@ pub fn show_status(args: &StatusArgs) -> ProgramExit {
         (false, false) => StatusQuery::Everything,
     };
     let format = if args.json { OutputFormat::Json } else { OutputFormat::Table };
-    match control_socket::query_status(&socket, query, format) {
+    match socket::query_status(&socket, query, format) {
         Ok((reason, EXIT_NO_ANSWER)) if only_holder => {
             // Standard output stays empty for scripts that expect the name of a node.
             eprintln!("kube-vip: {reason}");
@@ -171,7 +170,7 @@ pub fn reload(args: &ReloadArgs) -> ProgramExit {
     let ResolvedConfig { config, warnings, fingerprint, .. } = resolved;
     warnings.iter().chain(&unreachable).for_each(|warning| eprintln!("{warning}"));
     let command = ControlCommand::Reload { fingerprint: Some(fingerprint) };
-    match control_socket::send_command(&config.control_socket, command) {
+    match socket::send_command(&config.control_socket, command) {
         Ok(text) => print(&text),
         Err(reason) if !config.control_socket.exists() => print_failure(&format!(
             "{reason}. If you changed this node's id in the file, restart kube-vip"

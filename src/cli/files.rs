@@ -2,7 +2,7 @@
 
 use super::allow::SERVICE_USER;
 use super::args::{SampleConfigArgs, SampleManifestArgs, SampleSecretArgs, format_flag};
-use super::old::with_environment;
+use super::compat::with_environment;
 use super::{ProgramExit, print, print_failure, print_problems, print_usage_error};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::KeyOverride;
@@ -16,7 +16,7 @@ use std::process::Command;
 
 const POD_TEMPLATE: &str = include_str!("manifest.yaml");
 const DAEMONSET: &str = include_str!("../../configs/kubernetes/daemonset.yaml");
-const RIGHTS: &str = include_str!("../../configs/kubernetes/rights.yaml");
+const RIGHTS: &str = include_str!("../../configs/kubernetes/rbac.yaml");
 /// In [`RIGHTS`], the end of what the control plane's address needs.
 const END_OF_LEASE_RIGHTS: &str = "---\n# The rest";
 const ONLY_CONTROL_PLANE: &str = "{nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}]}}}";

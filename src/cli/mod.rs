@@ -3,12 +3,12 @@
 mod allow; // `allow`
 mod args; // commands and flags, as argh parses them
 mod check; // `check`
+mod compat; // translates all command lines that the help doesn't show
 mod control; // commands that ask or change the running node, such as `status` and `reload`
 mod drill; // `drill`
 mod files; // commands that print or create files: `sample` and `import`
 mod flags; // translates between the documented flags and those that argh supports
 mod logger; // writes the log
-mod old; // translates all command lines that the help doesn't show
 mod setup; // `up` and `join`
 mod start; // `start` and `node cleanup`
 
@@ -17,7 +17,7 @@ use args::{CleanupArgs, CliArgs, CliCommand, NodeCommand, SampleCommand, StartAr
 use control::send_command;
 use kube_vip_config::preflight::UntrustedFile;
 use kube_vip_config::{self as config, ConfigError, ConfigOverrides, LastConfig, ResolvedConfig};
-use kube_vip_status::protocol::ControlCommand;
+use kube_vip_control::protocol::ControlCommand;
 use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
@@ -72,10 +72,10 @@ pub fn main() -> ExitCode {
 fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ProgramExit {
     let args: Result<Vec<String>, _> = args.map(std::ffi::OsString::into_string).collect();
     let Ok(args) = args else { return print_usage_error("an argument is not valid UTF-8") };
-    if let Some(exit) = old::run_manager(&args) {
+    if let Some(exit) = compat::run_manager(&args) {
         return exit;
     }
-    let args = match old::translate(&args) {
+    let args = match compat::translate(&args) {
         Ok(args) => args,
         Err(Failure(reason)) => return print_usage_error(&reason),
     };
@@ -143,7 +143,7 @@ fn run_node_command(command: NodeCommand) -> ProgramExit {
 /// Reads a node's configuration.
 fn load_config(file: &Path) -> Result<ResolvedConfig, ConfigError> {
     config::load(file, &ConfigOverrides::default())
-        .or_else(|problems| old::load_as_single_node(file).ok_or(problems))
+        .or_else(|problems| compat::load_as_single_node(file).ok_or(problems))
 }
 
 /// Returns the configuration with which the node runs. If the file is invalid, that is the last one

@@ -12,12 +12,12 @@ use kube_vip_config::preflight;
 use kube_vip_config::{
     self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, RouterChoice,
 };
+use kube_vip_control::protocol::{OutputFormat, StatusQuery};
+use kube_vip_control::socket::query_status;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::frames::link_local_lock;
 use kube_vip_keeper_client::{describe_conflict, list_default_routers, locate_router, try_router};
-use kube_vip_status::control_socket::query_status;
 use kube_vip_status::pair;
-use kube_vip_status::protocol::{OutputFormat, StatusQuery};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::{epoll, host, tcp};
 use std::collections::BTreeMap;

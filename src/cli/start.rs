@@ -14,13 +14,13 @@ use kube_vip_config::{
     self as config, Config, ConfigError, ConfigOverrides, HolderChoice, LastConfig, ResolvedConfig,
     VipConfig,
 };
+use kube_vip_control::socket;
 use kube_vip_keeper::{
     self as keeper, DaemonProcess, InterfaceAddress, Keeper, KeeperConfig, KeeperLinkEnd,
     KeeperOpenErrorKind,
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts};
-use kube_vip_status::control_socket;
 use kube_vip_status::explanation::describe_last_config;
 use kube_vip_sys::process::{CONTROL_SIGNALS, ForkSide, SignalReader};
 use kube_vip_sys::programs::ProgramLauncher;
@@ -66,7 +66,7 @@ fn choose_config(args: &StartArgs, file: &Path) -> Result<Config, ProgramExit> {
     let overrides = args.overrides();
     let resolved = config::load(file, &overrides);
     if let Ok(ResolvedConfig { config, .. }) = &resolved
-        && let Err(reason) = control_socket::check_not_running(&config.control_socket)
+        && let Err(reason) = socket::check_not_running(&config.control_socket)
     {
         return Err(print_failure(&reason));
     }
@@ -94,7 +94,7 @@ fn find_last_config(
 ) -> Option<ResolvedConfig> {
     let last = LastConfig::find(file).filter(LastConfig::is_trusted)?;
     let last = last.resolve(overrides, &problems.to_string())?;
-    control_socket::check_not_running(&last.config.control_socket).ok()?;
+    socket::check_not_running(&last.config.control_socket).ok()?;
     preflight::check_machine(last, None).ok()
 }
 

@@ -74,7 +74,7 @@ fn completions_know_every_command_and_flag() {
         cases(&|path, words| format!("        case '{path}*'\n            set words {words}\n"))
     );
     for (name, text) in [("kube-vip.bash", bash), ("_kube-vip", zsh), ("kube-vip.fish", fish)] {
-        let file = root().join("packaging/completions").join(name);
+        let file = root().join("scripts/packaging/completions").join(name);
         if std::env::var_os("BLESS").is_some() {
             std::fs::write(&file, &text).expect("writable");
         }
@@ -97,7 +97,7 @@ fn bash_completes_commands_and_their_flags() {
         let script = "source \"$0\"; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _kube_vip; echo \"${COMPREPLY[*]}\"";
         let out = Command::new("bash")
             .args(["-c", script])
-            .arg(root().join("packaging/completions/kube-vip.bash"))
+            .arg(root().join("scripts/packaging/completions/kube-vip.bash"))
             .args(words)
             .output();
         let out = out.expect("bash, which the scripts need too");

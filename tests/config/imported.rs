@@ -1,5 +1,5 @@
 //! Files of other programs: `kube-vip import` converts them, other commands recognize them. What
-//! becomes of them is tested in import/src.
+//! becomes of them is tested in crates/import/src.
 
 use super::{output_of, root, run};
 use std::os::unix::fs::PermissionsExt;

@@ -238,10 +238,15 @@ fn a_static_pod_with_flags_is_checked() {
         let args = r#"args: ["start", "--vip=10.0.0.9", "--interface=eth0", "--follow=kube-apiserver", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
         assert!(pod.contains(args), "{pod}");
         assert!(
-            pod.contains("{name: config, mountPath: \"/etc/kubernetes/admin.conf\", readOnly: true}"),
+            pod.contains(
+                "{name: config, mountPath: \"/etc/kubernetes/admin.conf\", readOnly: true}"
+            ),
             "{pod}"
         );
-        assert!(pod.contains("hostPath: {path: \"/etc/kubernetes/admin.conf\", type: File}"), "{pod}");
+        assert!(
+            pod.contains("hostPath: {path: \"/etc/kubernetes/admin.conf\", type: File}"),
+            "{pod}"
+        );
         let (code, pod, _) = run(&[
             "sample",
             "manifest",

@@ -3,8 +3,8 @@
 //!
 //! The files are in tests/imported. The tests only add what the converted file asks for.
 
-use crate::follow;
 use crate::second_network::connect;
+use crate::vip_health_checks;
 use lab::kubernetes::Kubernetes;
 use lab::net::VIP4;
 use lab::node::write_config;
@@ -78,18 +78,18 @@ fn pi_holes_of_keepalived_answer_after_each_failure() {
         let machines = ["pi1", "pi2"].map(|name| lab.host(name));
         let router = lab.host("router").ip4();
         machines.iter().for_each(|it| drop(it.sh(&format!("ip route add default via {router}"))));
-        let first = follow::dnsmasq(&machines[0]);
-        let _second = follow::dnsmasq(&machines[1]);
+        let first = vip_health_checks::dnsmasq(&machines[0]);
+        let _second = vip_health_checks::dnsmasq(&machines[1]);
         let cluster = start(&lab, &machines, &["pihole/pi1.conf", "pihole/pi2.conf"]);
         let wait_answer_of = |machine: &Host| {
             wait_until(&format!("{} answers the clients", machine.name()), MOVE, || {
-                follow::answering_node(&cluster) == Some(machine.ip4())
+                vip_health_checks::answering_node(&cluster) == Some(machine.ip4())
             });
         };
         wait_answer_of(&machines[0]); // the MASTER
         drop(first);
         wait_answer_of(&machines[1]);
-        let _first = follow::dnsmasq(&machines[0]);
+        let _first = vip_health_checks::dnsmasq(&machines[0]);
         let has_router =
             |node: &Node| node.run_command(&["status"]).1.contains("is the tiebreaker");
         wait_until("the router votes", MOVE, || cluster.nodes.iter().all(has_router));

@@ -695,7 +695,7 @@ fn two_programs_never_share_the_address_during_a_migration() {
 /// Starts what stands for the Go program kube-vip.
 fn start_go_program(host: &Host) -> Process {
     let mut command = Command::new("sh");
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/go-program.sh"));
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab/go-program.sh"));
     command.args([host.name(), &VIP4.to_string()]);
     host.spawn(&format!("go-{}", host.name()), &command)
 }

@@ -110,7 +110,7 @@ fn helm_installs_and_upgrades_the_chart() {
             return lab::skip("there is no helm on PATH; `scripts/test` gets it by micromamba");
         }
         let Some(cluster) = Kubernetes::start(&Lab::new(), 1) else { return };
-        cluster.kubectl_ok(&format!("delete -f {MANIFESTS}/rights.yaml"));
+        cluster.kubectl_ok(&format!("delete -f {MANIFESTS}/rbac.yaml"));
         let (host, server) = (&cluster.hosts[0], cluster.hosts[0].ip4());
         let helm = |values: &str| {
             host.sh(&format!(

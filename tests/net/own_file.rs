@@ -1,6 +1,6 @@
 //! Each machine owns its configuration file: `reload` only changes the node where it is typed.
 
-use crate::keys::keygen;
+use crate::secrets::keygen;
 use lab::net::VIP4;
 use lab::{ArpWatch, Cluster, Lab, Node, Prober, STEADY, isolated, never_within, secs, wait_until};
 use nix::sys::signal::Signal;

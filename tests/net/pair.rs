@@ -1,7 +1,7 @@
 //! Two machines, with their router as the tiebreaker or without one.
 
 use crate::forward::{connect, read_text};
-use crate::keys::keygen;
+use crate::secrets::keygen;
 use kube_vip_status::{NodeStatus, TiebreakerStatus};
 use lab::backend::{Backend, Kind};
 use lab::net::VIP4;

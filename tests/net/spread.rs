@@ -1,6 +1,6 @@
 //! Addresses that all nodes serve at the same time.
 
-use crate::local::{ask, echo};
+use crate::redirect::{ask, echo};
 use kube_vip_keeper::frames::{build_packet, build_ping};
 use kube_vip_status::ServerStatus;
 use kube_vip_status::metrics::render_metrics;

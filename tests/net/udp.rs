@@ -1,7 +1,7 @@
 //! UDP through an address that moves: real DNS servers, and sessions that identify clients by the
 //! content of their packets.
 
-use crate::follow::{answering_node, dnsmasq, is_missing};
+use crate::vip_health_checks::{answering_node, dnsmasq, is_missing};
 use lab::net::VIP4;
 use lab::{Cluster, Host, Lab, Process, isolated, secs, wait_until};
 use nix::sys::signal::Signal;

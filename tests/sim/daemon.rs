@@ -10,7 +10,7 @@ use kube_vip_config::Config;
 use kube_vip_holds::RunId;
 use kube_vip_keeper::MAX_ADDRESS_LIFETIME;
 use kube_vip_node::error::NodeError;
-use kube_vip_node::{Node, NodeParts, ProgramRunner, snapshot};
+use kube_vip_node::{Node, NodeParts, ProgramRunner, report};
 use kube_vip_status::NodeStatus;
 use kube_vip_sys::runtime::{self, Notify};
 use smol::future::FutureExt;
@@ -68,8 +68,8 @@ impl Daemon {
     pub fn status(&self) -> Option<NodeStatus> {
         let _inside = runtime::enter_env(self.env.clone());
         let node = self.inside.node.get()?;
-        let mut status = snapshot::node_status(node, None);
-        snapshot::add_moves(node, &mut status);
+        let mut status = report::node_status(node, None);
+        report::add_moves(node, &mut status);
         Some(status)
     }
 

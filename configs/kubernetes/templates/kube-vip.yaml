@@ -32,7 +32,7 @@
 {{- end }}
 {{- /* Another configuration replaces the Pods. */}}
 {{- $_ = set $pod.metadata "annotations" (merge (dict "kube-vip.io/config" (sha256sum (toYaml $config))) .Values.podAnnotations) }}
-{{- $rights := .Files.Get "rights.yaml" }}
+{{- $rights := .Files.Get "rbac.yaml" }}
 {{- if not (or $config.services (contains "spread:" (toYaml $config))) }}
 {{- $rights = first (splitList "---\n# The rest" $rights) }}
 {{- end }}

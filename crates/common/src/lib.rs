@@ -6,6 +6,5 @@ pub mod ip_network; // networks in CIDR notation
 pub mod log_once; // limits repeated log lines
 pub mod os_error; // errors of the operating system that say what was tried
 pub mod secret; // the secret that the nodes of a cluster share
-pub mod spread; // which node serves which clients, if all nodes serve an address
 pub mod text; // formats text for people: suggestions for typos, shortened lists
 pub mod url; // splits http and https URLs

@@ -9,7 +9,7 @@ use super::diff::SettingsDigest;
 use super::schema::keys::FileKeys;
 use super::schema::{read, short_forms};
 use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
-use super::{file, old, overrides, yaml};
+use super::{compat, file, overrides, yaml};
 use crate::types::{HealthCheck, HealthCheckKind};
 use kube_vip_common::text::{join_all, join_first};
 use kube_vip_sys::host;
@@ -81,7 +81,7 @@ fn read_text(
     }
     let (mut root, places) = yaml::parse(text)?;
     diagnostics.places = places;
-    old::normalize(&mut root, diagnostics)?;
+    compat::normalize(&mut root, diagnostics)?;
     if root.is_null() || root.is_object() {
         overrides::apply(&mut root, &overrides.values, diagnostics);
     }
@@ -90,7 +90,7 @@ fn read_text(
         return Err(ConfigProblem::new(None, "", text));
     }
     short_forms::expand(&mut root, "", diagnostics)?;
-    let first_is_local = old::translate(&mut root, diagnostics)?;
+    let first_is_local = compat::translate(&mut root, diagnostics)?;
     Ok((read::read_keys(&root, &diagnostics.places)?, first_is_local))
 }
 

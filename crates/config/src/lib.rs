@@ -11,13 +11,13 @@
 
 mod checked_file; // checks a file, and finds this node in it
 mod checks; // checks whether the keys fit together
+mod compat; // translates old spellings
 mod diagnostics; // problems and warnings
 pub mod diff; // compares two configurations, of one node or of two
 mod file; // reads the file
 #[cfg(feature = "kubernetes")]
 mod found_nodes; // nodes that find each other through a Kubernetes cluster
 mod last_config; // the last configuration that worked
-mod old; // translates old spellings
 mod overrides; // values from command-line flags and environment variables
 pub mod preflight; // checks whether this machine can run a configuration
 mod sample; // writes a file with the values of flags

@@ -2,7 +2,7 @@
 
 use crate::diagnostics::{Diagnostics, item_path, key_path};
 use crate::types::KeyOverride;
-use crate::{old, yaml};
+use crate::{compat, yaml};
 use serde_json::{Value, json};
 
 impl KeyOverride {
@@ -14,7 +14,7 @@ impl KeyOverride {
     /// Returns true if this sets that key of the top level, or a part of it.
     pub fn sets(&self, key: &str) -> bool {
         self.key.split('.').next() == Some(key)
-            || key == "nodes" && old::NODE_KEYS.contains(&&*self.key) && self.value != "false"
+            || key == "nodes" && compat::NODE_KEYS.contains(&&*self.key) && self.value != "false"
     }
 
     /// A value in braces or brackets is YAML. Everything else is a text, so it needs no quotes.

@@ -4,8 +4,8 @@ use crate::diagnostics::Diagnostics;
 use crate::overrides;
 use crate::schema::short_forms::{LISTS, expand_node};
 use crate::types::KeyOverride;
-use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::join_all;
+use kube_vip_spread::SpreadPort;
 use serde_json::{Map, Value};
 
 const FILE_HEADER: &str =

@@ -3,7 +3,7 @@
 use crate::diff::SettingsDigest;
 use crate::schema::keys::Hooks;
 use kube_vip_common::secret::ClusterSecret;
-use kube_vip_common::spread::{SpreadPort, SpreadPorts};
+use kube_vip_spread::{SpreadPort, SpreadPorts};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::fmt;

@@ -2,7 +2,6 @@
 
 use crate::probe::{find_owner, is_address_present};
 use kube_vip_common::ip_network::IpNet;
-use kube_vip_common::spread::{ALL_SLOTS, Server, SpreadPort};
 use kube_vip_keeper::InterfaceAddress;
 use kube_vip_keeper::frames::build_ping;
 use kube_vip_keeper::kernel::nft::{Nft, Table};
@@ -10,6 +9,7 @@ use kube_vip_keeper::kernel::octets;
 use kube_vip_keeper::kernel::route::Route;
 use kube_vip_keeper::rules::{self, ServedAddress};
 use kube_vip_keeper::worker::spread::open_probe_sockets;
+use kube_vip_spread::{ALL_SLOTS, Server, SpreadPort};
 use kube_vip_sys::host;
 use kube_vip_sys::packet::FrameListener;
 use std::io;

@@ -5,7 +5,7 @@
 
 use crate::decisions::PerSource;
 use kube_vip_common::encoding;
-use kube_vip_common::spread::{SpreadPort, SpreadPorts};
+use kube_vip_spread::{SpreadPort, SpreadPorts};
 use kube_vip_sys::{capabilities, process};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

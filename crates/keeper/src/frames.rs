@@ -367,10 +367,10 @@ mod tests {
     }
 
     #[test]
-    fn the_exit_notice_is_frozen() {
+    fn the_exit_notice_is_compatible() {
         use kube_vip_common::exit_notice::ExitSecret;
         let secret = ExitSecret([7; 32]);
         let write = |_: &RunId| secret.notice().to_vec();
-        frozen::check_bytes("exit-notice", [secret.run()], write, ExitSecret::parse_notice);
+        compatibility::check_bytes("exit-notice", [secret.run()], write, ExitSecret::parse_notice);
     }
 }

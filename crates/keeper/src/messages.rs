@@ -3,8 +3,8 @@
 
 use crate::frames::RouterReply;
 use kube_vip_common::encoding;
-use kube_vip_common::spread::{BusySlots, Contact, SpreadState};
 use kube_vip_holds::{NodeId, RouterEntry, RouterFrame};
+use kube_vip_spread::{BusySlots, Contact, SpreadState};
 use kube_vip_sys::ipc;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};

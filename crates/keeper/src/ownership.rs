@@ -146,10 +146,10 @@ mod tests {
     }
 
     #[test]
-    fn the_record_is_frozen() {
-        let any = frozen::variants::<InterfaceAddress>().remove(0);
+    fn the_record_is_compatible() {
+        let any = compatibility::variants::<InterfaceAddress>().remove(0);
         let place =
             &InterfaceAddress { address: [10, 0, 0, 9].into(), interface: "eth0".into(), ..any };
-        frozen::check_constant("ownership", OwnershipRecord::line(place, "boot").as_bytes());
+        compatibility::check_constant("ownership", OwnershipRecord::line(place, "boot").as_bytes());
     }
 }

@@ -4,13 +4,13 @@
 //! be removed in time. The daemon logs its reports, and the [worker](crate::worker) writes the tables.
 
 mod actions; // carries out what the decisions return
+mod address;
 mod events; // waits, and passes on what has happened
 mod fencing; // connects the addresses with their deadlines and the fence
 mod network; // frames to and from other hosts
 mod open; // the start and the end
 mod reload; // changes of the configuration
-mod router; // frames to and from the router of a pair
-mod row; // one shared address
+mod router; // frames to and from the router of a pair // one shared address
 
 use crate::config::{KeeperConfig, ReadConfig, Reader};
 use crate::deadline_thread::DeadlineKeeper;
@@ -21,6 +21,7 @@ use crate::locks::SharedLocks;
 use crate::ownership::OwnershipRecord;
 use crate::worker::{Job, Outcome, Services};
 use actions::FrameBudget;
+use address::AddressRow;
 use fencing::{Fence, KnownTerms};
 use kube_vip_sys::clock::{self, Instant, Timer};
 use kube_vip_sys::ipc::Queue;
@@ -29,7 +30,6 @@ use kube_vip_sys::process::SignalReader;
 use network::{ExitSender, FrameSockets};
 use nix::unistd::Pid;
 use router::RouterReplies;
-use row::AddressRow;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;

@@ -14,7 +14,7 @@ use crate::kernel::nft::Table;
 use crate::kernel::nft::syntax::{TCP, UDP};
 use crate::messages::SpreadOrders;
 use kube_vip_common::ip_network::IpNet;
-use kube_vip_common::spread::{SpreadPort, SpreadPorts};
+use kube_vip_spread::{SpreadPort, SpreadPorts};
 use std::net::IpAddr;
 
 const TABLE_NAME_PREFIX: &str = "kube-vip_";

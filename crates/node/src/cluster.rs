@@ -1,12 +1,13 @@
 //! What a node of a cluster has besides a single node: the log that all members share, and what its
 //! peers report about themselves.
 
-use crate::address::{Address, AddressInput};
 use crate::core::Input;
-use crate::fitness::Obstacle;
+use crate::core::address::{Address, AddressInput};
+use crate::core::fitness::Obstacle;
 use crate::pair::{self, router_test};
+use crate::report::machine;
 use crate::spread::{Spread, SpreadWork};
-use crate::{Node, drill, journal, machine, settings, snapshot};
+use crate::{Node, drill, history, report, settings};
 use kube_vip_cluster::consensus::{
     Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, ConsensusTransport,
     LOST_VOTER_TIMEOUT, NodeReport, StorageError,
@@ -116,7 +117,7 @@ impl Cluster {
             pause = (pause * 2).min(REPORT_INTERVAL[1]);
             let config = node.config();
             node.ping_keeper();
-            if !snapshot::has_majority(&node) {
+            if !report::has_majority(&node) {
                 self.no_quorum_at.set(now());
             }
             self.update_reports(&node).await;
@@ -215,13 +216,13 @@ impl PeerHandler for Handler {
         let Some(node) = self.0.upgrade() else { return };
         match event {
             PeerEvent::Message(PeerMessage::History(changes), _) => {
-                journal::merge(&node, peer, changes)
+                history::merge(&node, peer, changes)
             }
             PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
             PeerEvent::Connected | PeerEvent::Disconnected => {
                 node.handle(Input::Peer(peer.clone(), event));
                 node.pair.on_connection_changed();
-                journal::share(&node, peer);
+                history::share(&node, peer);
                 node.notify_change();
             }
         }
@@ -261,7 +262,7 @@ impl PeerHandler for Handler {
                 }
                 ConsensusRequest::GetReport => {
                     machine::refresh(node).await;
-                    ConsensusResponse::Report(snapshot::own_report(node, cluster).into())
+                    ConsensusResponse::Report(report::own_report(node, cluster).into())
                 }
                 ConsensusRequest::AskAsClient(address, port) => {
                     let problem = drill::ask_as_client(node, address, port).await;

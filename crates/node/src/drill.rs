@@ -1,12 +1,12 @@
 //! The node's part in `kube-vip drill`: tries the ports of a shared address as a client would.
 
 use crate::error::CommandError;
-use crate::{Node, snapshot};
+use crate::{Node, report};
 use kube_vip_balancer::health::{ClientPort, visit_balancer};
 use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport};
 use kube_vip_config::BalancerConfig;
+use kube_vip_control::socket::DRILL_TIMEOUT;
 use kube_vip_holds::NodeId;
-use kube_vip_status::control_socket::DRILL_TIMEOUT;
 use kube_vip_sys::runtime;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub async fn ask_from_outside(
     chosen: Option<u16>,
 ) -> Result<NodeId, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
-    let holder = node.core().address(address).and_then(|it| snapshot::find_holder(&node.me, it));
+    let holder = node.core().address(address).and_then(|it| report::find_holder(&node.me, it));
     let (asker, result) = if holder.is_some_and(|(id, _)| id == node.me) {
         // A witness may be in another network.
         let bidders: Vec<NodeId> =

@@ -8,10 +8,10 @@ use kube_vip_common::text::join_all;
 use kube_vip_config::ConfigError;
 use kube_vip_config::diff::RefusedChange;
 use kube_vip_config::preflight::UntrustedFile;
+use kube_vip_control::protocol::PROMISE_QUESTION;
+use kube_vip_control::socket::BindError;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
-use kube_vip_status::control_socket::BindError;
-use kube_vip_status::protocol::PROMISE_QUESTION;
 use kube_vip_sys::programs::launcher::LauncherEnded;
 use kube_vip_sys::runtime::NoResult;
 use nix::unistd::{getegid, geteuid};
@@ -156,7 +156,7 @@ pub enum ReloadError {
     #[error(transparent)]
     Balancer(#[from] ListenError),
     #[error(transparent)]
-    Page(#[from] kube_vip_status::page::PageError),
+    Page(#[from] kube_vip_control::page::PageError),
     #[error(transparent)]
     Keeper(#[from] KeeperReloadError),
     #[error("the keeper process doesn't respond")]

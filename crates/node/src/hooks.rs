@@ -2,8 +2,9 @@
 //! more. The programs of one address run one after another, but none waits for `gained`: that is
 //! stopped instead.
 
-use crate::address::{AddressInput, Hold, Hook, Stage, backoff};
-use crate::{Node, journal, log_lines};
+use crate::core::address::{AddressInput, Hold, Hook, Stage, backoff};
+use crate::report::log_lines;
+use crate::{Node, history};
 use kube_vip_config::{Hooks, VipConfig};
 use kube_vip_holds::{Instant, NodeId};
 use kube_vip_keeper::HoldId;
@@ -199,7 +200,7 @@ async fn run(
 /// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.
 fn list_variables(node: &Node, vip: &VipConfig, hook: Hook, hold: &Hold) -> Vec<(String, String)> {
     let (address, me) = (vip.address, &node.me);
-    let arrival = journal::describe_arrival(node, address, hold);
+    let arrival = history::describe_arrival(node, address, hold);
     let previous = arrival.from.as_ref().map(|(id, _)| id);
     let (from, to, reason) = match (hook, &hold.release) {
         (Hook::Gaining | Hook::Gained, _) => (previous, Some(me), Some(arrival.describe(me))),

@@ -1,6 +1,6 @@
 //! Derives the settings of the other parts from the configuration.
 
-use crate::address::{AddressSettings, Hook};
+use crate::core::address::{AddressSettings, Hook};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
 use kube_vip_config::{ClusterNode, Config, HolderChoice, RouterChoice, VipConfig};

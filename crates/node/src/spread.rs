@@ -1,20 +1,20 @@
 //! Addresses that all nodes serve together: passes their slots from the shared log to the keeper, and
-//! writes to the log what [`kube_vip_common::spread`] plans.
+//! writes to the log what [`kube_vip_spread`] plans.
 
 use crate::Node;
 use crate::cluster::Cluster;
-use crate::fitness::{Obstacle, Scope};
+use crate::core::fitness::{Obstacle, Scope};
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, WriteError,
-};
-use kube_vip_common::spread::{
-    AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
 };
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, Instant, NodeId};
 use kube_vip_keeper::messages::{receive_spread_message, send_message};
 use kube_vip_keeper::{SpreadOrders, SpreadReport};
 use kube_vip_keeper_client::describe_spread_refusal;
+use kube_vip_spread::{
+    AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
+};
 use kube_vip_status::picture::DrainStatus;
 use kube_vip_status::{ServerStatus, explanation};
 use kube_vip_sys::reactor::AsyncFd;

@@ -23,13 +23,16 @@ pub async fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn all_files_of_the_state_directory_are_frozen() {
-        frozen::check_type::<std::time::Duration>("state-longest-lease");
-        frozen::check_type::<kube_vip_cluster::history::History>("state-history");
-        frozen::check_type::<kube_vip_holds::Agreement>("state-pair");
-        frozen::check_type::<kube_vip_config::LastConfig>("state-last-config");
+    fn all_files_of_the_state_directory_are_compatible() {
+        compatibility::check_type::<std::time::Duration>("state-longest-lease");
+        compatibility::check_type::<kube_vip_cluster::history::History>("state-history");
+        compatibility::check_type::<kube_vip_holds::Agreement>("state-pair");
+        compatibility::check_type::<kube_vip_config::LastConfig>("state-last-config");
         for name in kube_vip_config::STATE_FILES {
-            assert!(frozen::path(&format!("state-{name}")).exists(), "{name} has no samples");
+            assert!(
+                compatibility::path(&format!("state-{name}")).exists(),
+                "{name} has no samples"
+            );
         }
     }
 }

@@ -3,9 +3,10 @@
 
 use crate::outlook::list_obstacles;
 use crate::picture::MachineStatus;
-use crate::protocol::{DrillPlan, Refusal};
 use crate::{AddressStatus, LeaseStatus, NodeRole, NodeStatus, ServerStatus};
 use kube_vip_common::text::{join_all, join_first, join_with};
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
 
 /// A start and a takeover are shorter than this many seconds.
 pub(crate) const SETTLING_SECS: u64 = 5;
@@ -211,24 +212,32 @@ fn explain_no_link(a: &AddressStatus) -> String {
     }
 }
 
+/// Through which nodes a drill moves an address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillPlan {
+    pub address: IpAddr,
+    pub holder: String,
+    /// The other nodes that could serve it.
+    pub others: Vec<String>,
+    /// Why the remaining ones couldn't, although they should.
+    pub faults: Vec<String>,
+}
+
 /// Plans the drill of an address.
 ///
 /// # Errors
 /// Why it isn't a good time to move it.
-pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, Refusal> {
+pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, String> {
     let (Some(holder), Ok(address)) = (a.holder.clone(), a.address.parse()) else {
-        return Err(Refusal(describe_address(s, a)));
+        return Err(describe_address(s, a));
     };
     if a.lease.is_some() {
-        return Err(Refusal(format!(
+        return Err(format!(
             "a Lease chooses who gets {address}. Try `kube-vip handover` on {holder}"
-        )));
+        ));
     }
     if let Some(lost) = s.peers.iter().find(|peer| !peer.is_running) {
-        return Err(Refusal(format!(
-            "{} doesn't answer. Wait until all nodes are connected",
-            lost.id
-        )));
+        return Err(format!("{} doesn't answer. Wait until all nodes are connected", lost.id));
     }
     let describe_fault = |it: &MachineStatus| {
         Some(format!("{} can't serve {address}: {}", it.id, it.fault(&a.address)?))
@@ -237,7 +246,7 @@ pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, Refusa
     let is_ready = |it: &&MachineStatus| it.id != holder && !it.obstacles.contains_key(&a.address);
     let others: Vec<String> = s.machines().filter(is_ready).map(|it| it.id.clone()).collect();
     if others.is_empty() && faults.is_empty() {
-        return Err(Refusal(format!("no other node can have {address} at the moment")));
+        return Err(format!("no other node can have {address} at the moment"));
     }
     Ok(DrillPlan { address, holder, others, faults })
 }

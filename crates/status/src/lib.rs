@@ -1,15 +1,12 @@
 //! The status of a running node and its cluster as one value, [`NodeStatus`], and all views of it:
-//! text, exit code, JSON, metrics and the page.
+//! text, JSON and metrics. Pure.
 
 pub mod alarm; // what the log says when addresses get no answer, or are at risk
-pub mod control_socket; // the socket for `kube-vip status` and other commands
 pub mod explanation; // describes in one sentence where an address is, or why nobody has it
 pub mod metrics; // for Prometheus
 pub mod outlook; // what happens to the addresses if a machine fails now
-pub mod page; // the web page
 pub mod pair; // what is different with two nodes
 pub mod picture; // for each address and machine: could it serve now?
-pub mod protocol; // messages on the control socket
 pub mod table; // the output of `kube-vip status`
 
 use outlook::Outlook;
@@ -317,9 +314,9 @@ mod tests {
 
     /// Generated samples of a report only have a name that no state has.
     #[test]
-    fn the_names_of_states_are_frozen() {
+    fn the_names_of_states_are_compatible() {
         use BackendState as State;
-        let states = frozen::all![State::Up, State::Down, State::Draining, State::Unknown];
-        frozen::check_values("backend-states", states);
+        let states = compatibility::all![State::Up, State::Down, State::Draining, State::Unknown];
+        compatibility::check_values("backend-states", states);
     }
 }

@@ -3,8 +3,8 @@
 use super::probe::{HealthProbe, ProbeOutcome};
 use crate::connection::CONNECT_RETRIES;
 use crate::engine::SWEEP_INTERVAL;
-use kube_vip_common::spread::SpreadPort;
 use kube_vip_config::{BalancerConfig, Config, HealthCheck, HealthCheckKind, VipConfig};
+use kube_vip_spread::SpreadPort;
 use kube_vip_sys::reactor::{self, AsyncFd};
 use smol::io::AsyncReadExt;
 use socket2::{Domain, Socket, Type};

@@ -2,8 +2,8 @@
 
 use super::protocol::{self, CheckVerdict};
 use crate::proxy_protocol;
-use kube_vip_common::spread::SpreadPort;
 use kube_vip_config::{BackendTarget, HealthCheck, HealthCheckKind, ProxyVersion};
+use kube_vip_spread::SpreadPort;
 use kube_vip_sys::programs;
 use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::{error_text, host, tcp, udp};

@@ -1,8 +1,8 @@
 //! The result of all log entries: what administrators have decided, and the slots of `spread`. Pure.
 
 use super::types::{ClusterCommand, EntryId, LogEntry, LogId, NodeId};
-use kube_vip_common::spread::SpreadState;
 use kube_vip_holds::RunId;
+use kube_vip_spread::SpreadState;
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

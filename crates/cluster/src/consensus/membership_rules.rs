@@ -526,8 +526,11 @@ mod tests {
     }
 
     #[test]
-    fn the_fingerprint_of_nodes_is_frozen() {
+    fn the_fingerprint_of_nodes_is_compatible() {
         let nodes = ["n2", "n1"].map(|name| NodeId::new(name).expect("a name"));
-        frozen::check_constant("fingerprint-of-nodes", &node_set_fingerprint(nodes).to_be_bytes());
+        compatibility::check_constant(
+            "fingerprint-of-nodes",
+            &node_set_fingerprint(nodes).to_be_bytes(),
+        );
     }
 }

@@ -3,11 +3,11 @@
 use super::WriteError;
 use super::runtime::SmolRuntime;
 use super::store::AppliedState;
-use kube_vip_common::spread::SpreadChange;
 use kube_vip_config::diff::SettingsDigest;
 use kube_vip_holds::RunId;
 pub use kube_vip_holds::{EntryId, NodeId};
 use kube_vip_holds::{Router, RouterEntry, RouterProblem, Statement};
+use kube_vip_spread::SpreadChange;
 use kube_vip_status::picture::MachineStatus;
 pub use openraft::ServerState;
 use openraft::alias;

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_frozen() {
-        frozen::check_type::<FrameBody>("frames");
+    fn frames_are_compatible() {
+        compatibility::check_type::<FrameBody>("frames");
     }
 }

@@ -6,8 +6,8 @@ use crate::diagnostics::{Diagnostics, item_path, key_path};
 use crate::schema::hosts::Listen;
 use crate::schema::keys::{BackendKeys, BalancerKeys, FileKeys};
 use crate::types::{BackendConfig, BackendTarget, BalancerConfig, BalancerTimeouts, BindAddress};
-use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::text::{join_all, printable_value};
+use kube_vip_spread::SpreadPort;
 use std::net::IpAddr;
 use std::time::Duration;
 

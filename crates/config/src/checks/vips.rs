@@ -8,8 +8,8 @@ use crate::types::{
     BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig,
 };
 use kube_vip_common::ip_network::{is_ipv6_link_local, is_single_address};
-use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
+use kube_vip_spread::{MAX_SPREAD_ADDRESSES, MAX_SPREAD_PORTS, SpreadPort, SpreadPorts};
 use std::net::IpAddr;
 use std::time::Duration;
 

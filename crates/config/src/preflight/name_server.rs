@@ -1,6 +1,6 @@
 //! Finds out whether this machine's name server needs `redirect` to answer at a shared address.
 
-use kube_vip_common::spread::SpreadPort;
+use kube_vip_spread::SpreadPort;
 use kube_vip_sys::host;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;

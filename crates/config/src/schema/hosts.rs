@@ -4,8 +4,8 @@
 use super::limits;
 use crate::{BackendTarget, BindAddress, DEFAULT_NODE_PORT, InvalidValue};
 use kube_vip_common::ip_network::{IpNet, is_ipv6_link_local};
-use kube_vip_common::spread::SpreadPort;
 use kube_vip_common::url::HttpUrl;
+use kube_vip_spread::SpreadPort;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

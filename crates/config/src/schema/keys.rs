@@ -8,7 +8,7 @@ use super::read;
 use super::validators::{PortOrOwn, TlsChoice};
 use crate::types::{BalancePolicy, ProxyVersion, RouterChoice};
 use kube_vip_common::ip_network::IpNet;
-use kube_vip_common::spread::SpreadPort;
+use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

@@ -111,9 +111,9 @@ mod tests {
 
     /// Each node reads the router's replies to the pings of the other one.
     #[test]
-    fn pings_are_frozen() {
+    fn pings_are_compatible() {
         let write = |echo: &Echo| build_reply(&(link_local_lock(1), *echo));
         let read = |frame: &[u8]| parse_router_reply(frame).map(|it| it.echo);
-        frozen::check_bytes("router-pings", frozen::variants(), write, read);
+        compatibility::check_bytes("router-pings", compatibility::variants(), write, read);
     }
 }

@@ -10,7 +10,7 @@ use crate::kernel::route::AddressChange;
 use crate::messages::{FromKeeper, send_message};
 use crate::rules::resets::EndingConnections;
 use crate::worker::{Job, Services};
-use kube_vip_common::spread::MAX_SPREAD_ADDRESSES;
+use kube_vip_spread::MAX_SPREAD_ADDRESSES;
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::process;
 use std::io;

@@ -28,7 +28,7 @@ use crate::kernel::nft::syntax::*;
 use crate::kernel::nft::{Chain, Set, Table, TableId};
 use crate::kernel::octets;
 use crate::messages::HoldSource;
-use kube_vip_common::spread::SpreadPort;
+use kube_vip_spread::SpreadPort;
 use libc::{NF_ARP_IN, NF_ARP_OUT, NF_INET_LOCAL_IN, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
 use std::net::IpAddr;
 use std::time::Duration;

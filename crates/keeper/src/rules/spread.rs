@@ -14,7 +14,7 @@ use crate::kernel::nft::syntax::*;
 use crate::kernel::nft::{Chain, Set, Table, TableId};
 use crate::messages::SpreadOrders;
 use kube_vip_common::ip_network::IpNet;
-use kube_vip_common::spread::{HASH_SEED, SLOT_COUNT, Server, SlotTable, Slots, SpreadPort};
+use kube_vip_spread::{HASH_SEED, SLOT_COUNT, Server, SlotTable, Slots, SpreadPort};
 use libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_PRE_ROUTING};
 use std::net::IpAddr;
 use std::time::Duration;

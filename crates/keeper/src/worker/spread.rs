@@ -8,7 +8,7 @@ use crate::kernel::{errno_of, octets};
 use crate::messages::{SpreadOrders, SpreadReport, SpreadResult, send_message};
 use crate::rules::ServedAddress;
 use crate::rules::spread::{FOR_OWNER, PROBE_MAGIC, RETURNED_PROBE, neighbours};
-use kube_vip_common::spread::{BusySlots, ProbeHistory, Server, SpreadPort, slot_of};
+use kube_vip_spread::{BusySlots, ProbeHistory, Server, SpreadPort, slot_of};
 use kube_vip_sys::clock::{self, Instant};
 use kube_vip_sys::packet::{FrameListener, PacketSender};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,13 +2,13 @@
 //! those files.
 
 use kube_vip_common::ip_network::IpNet;
-use kube_vip_common::spread::{Server, SpreadPort, SpreadPorts, slot_of};
 use kube_vip_keeper::HoldSource;
 use kube_vip_keeper::decisions::FenceEntry;
 use kube_vip_keeper::kernel::nft::{Nft, Table, Transaction};
 use kube_vip_keeper::rules::fence::FenceRules;
 use kube_vip_keeper::rules::resets::{self, EndingConnections};
 use kube_vip_keeper::rules::{ServedAddress, redirect, spread, table_address, table_name};
+use kube_vip_spread::{Server, SpreadPort, SpreadPorts, slot_of};
 use lab::process::find_program;
 use lab::{isolated_with_users, sh};
 use std::net::IpAddr;

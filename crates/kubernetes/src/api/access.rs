@@ -35,7 +35,9 @@ impl ApiAccessSource {
     pub(crate) async fn read(&self) -> Result<Config, ApiError> {
         let Self::Kubeconfig(path) = self else {
             return Config::incluster().map_err(|e| {
-                ApiError::no_response(format!("can't use the account in {SERVICE_ACCOUNT_DIR}: {e}"))
+                ApiError::no_response(format!(
+                    "can't use the account in {SERVICE_ACCOUNT_DIR}: {e}"
+                ))
             });
         };
         // A syntax error would quote the file, which has a key.

@@ -255,9 +255,9 @@ mod tests {
     }
 
     #[test]
-    fn leases_are_frozen() {
+    fn leases_are_compatible() {
         let notes = [AddressNote::Present, AddressNote::Incomplete].into_iter();
-        let notes = notes.chain(frozen::variants().into_iter().map(AddressNote::Left));
+        let notes = notes.chain(compatibility::variants().into_iter().map(AddressNote::Left));
         let records = notes.map(|addresses| {
             // A new variant doesn't compile here. Add it above.
             let (AddressNote::Present | AddressNote::Incomplete | AddressNote::Left(_)) = addresses;
@@ -273,6 +273,6 @@ mod tests {
         let write = |record: &LeaseRecord| lease_json("plndr-cp-lock", Some(12), record);
         let read =
             |text: &str| Some(serde_json::from_str::<LeaseObject>(text).ok()?.into_record()?.1);
-        frozen::check_text("lease", records.chain([LeaseRecord::default()]), write, read);
+        compatibility::check_text("lease", records.chain([LeaseRecord::default()]), write, read);
     }
 }

@@ -90,24 +90,25 @@ mod tests {
 
     /// The file `nodes` has the same texts as the Secret.
     #[test]
-    fn the_secret_and_the_files_are_frozen() {
-        let samples = frozen::all![LogState::Never, LogState::Kept, LogState::Lost].map(|log| {
-            let node = FoundNode {
-                address: ([10, 0, 0, 1], 10000).into(),
-                node_name: (log != LogState::Never).then(|| "n1.lan".to_owned()),
-                is_preferred: log == LogState::Kept,
-                log,
-                has_left: log == LogState::Lost,
-            };
-            FoundNodes {
-                nodes: [("n1".to_owned(), node)].into(),
-                founding: Some(0xabc),
-                voters: Voters { index: 12, names: ["n1", "n2"].map(str::to_owned).into() },
-                secrets: vec![ClusterSecret::new([1; 32]), ClusterSecret::new([2; 32])],
-            }
-        });
+    fn the_secret_and_the_files_are_compatible() {
+        let samples =
+            compatibility::all![LogState::Never, LogState::Kept, LogState::Lost].map(|log| {
+                let node = FoundNode {
+                    address: ([10, 0, 0, 1], 10000).into(),
+                    node_name: (log != LogState::Never).then(|| "n1.lan".to_owned()),
+                    is_preferred: log == LogState::Kept,
+                    log,
+                    has_left: log == LogState::Lost,
+                };
+                FoundNodes {
+                    nodes: [("n1".to_owned(), node)].into(),
+                    founding: Some(0xabc),
+                    voters: Voters { index: 12, names: ["n1", "n2"].map(str::to_owned).into() },
+                    secrets: vec![ClusterSecret::new([1; 32]), ClusterSecret::new([2; 32])],
+                }
+            });
         let read = |text: &str| Some(FoundNodes::from_json(text));
-        frozen::check_text("state-nodes", samples, FoundNodes::to_json, read);
-        frozen::check_constant("state-cluster", authority_line(b"certificate").as_bytes());
+        compatibility::check_text("state-nodes", samples, FoundNodes::to_json, read);
+        compatibility::check_constant("state-cluster", authority_line(b"certificate").as_bytes());
     }
 }

@@ -11,7 +11,7 @@
 mod tests;
 
 use super::{AddressPools, AddressRange, KubernetesService, LocalPods, Refusal};
-use kube_vip_common::spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
+use kube_vip_spread::{MAX_SPREAD_ADDRESSES, SpreadPort};
 use kube_vip_sys::clock::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;

@@ -2,7 +2,7 @@
 
 use super::Refusal;
 use crate::api::ObjectMeta;
-use kube_vip_common::spread::SpreadPort;
+use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -5,7 +5,7 @@
 pub mod router_test; // whether the router may vote
 
 use crate::core::Input;
-use crate::fitness::Obstacle;
+use crate::core::fitness::Obstacle;
 use crate::{Node, stored};
 use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PairReport, RouterCounts,

@@ -123,7 +123,7 @@ fn explains_if_no_connected_node_can_have_the_address() {
 
 #[test]
 fn a_drill_needs_all_nodes_and_names_those_that_cannot_serve() {
-    let plan = |s: &NodeStatus| plan_drill(&judged(s), &s.addresses[0]).map_err(|it| it.0);
+    let plan = |s: &NodeStatus| plan_drill(&judged(s), &s.addresses[0]);
     let mut s = healthy("abc");
     assert_eq!(plan(&s).map(|it| it.others), Ok(vec!["b".into(), "c".into()]));
     obstruct(&mut s, "b", Impact::Failing, "port 80 is closed");

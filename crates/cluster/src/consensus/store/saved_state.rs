@@ -371,9 +371,9 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_frozen() {
-        frozen::check_type::<SavedRaftState>("state-agreed-content");
+    fn the_file_is_compatible() {
+        compatibility::check_type::<SavedRaftState>("state-agreed-content");
         let read = |file: &[u8]| SavedRaftState::decode(file).ok();
-        frozen::check_bytes("state-agreed", [saved(3, 2)], SavedRaftState::encode, read);
+        compatibility::check_bytes("state-agreed", [saved(3, 2)], SavedRaftState::encode, read);
     }
 }

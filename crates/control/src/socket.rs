@@ -1,0 +1,538 @@
+//! The control socket: a Unix socket for `kube-vip status` and other commands.
+//!
+//! Each connection has one request and one response. The response is a text that the command prints
+//! as it is.
+
+use super::protocol::{
+    self, CommandResult, ControlCommand, ControlRequest, DrillPlan, EXIT_HELD_ELSEWHERE,
+    EXIT_NO_ANSWER, EXIT_WEAK, MAX_CONTROL_REQUEST_BYTES, OutputFormat, PlanResult, QueryResult,
+    Refusal, StatusQuery,
+};
+use kube_vip_common::os_error::OsError;
+use kube_vip_config::MAX_LEASE;
+use kube_vip_config::STATE_ROOT;
+use kube_vip_spread::MAX_DRAIN_TIMEOUT;
+use kube_vip_status::picture::Health;
+use kube_vip_status::{AddressStatus, NodeStatus, explanation, metrics, table};
+use kube_vip_sys::reactor::{self, AsyncFd};
+use serde::de::DeserializeOwned;
+use smol::future::FutureExt;
+use smol::io::{AsyncReadExt, AsyncWriteExt};
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, Shutdown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+
+use std::time::Duration;
+
+/// Maximum time for a client to send its request, and also to read the response.
+const CONTROL_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the daemon may take for a status. It asks the other nodes first.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum duration of a command, in addition to three leases: the time to remove an address and
+/// for what follows an election.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a response. The JSON of an address has about a kilobyte.
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
+
+/// How long a node may take to ask at all ports of an address.
+pub const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Number of clients that can be served at the same time, each by one [`serve_clients`]. Others
+/// wait in the socket's backlog.
+pub const MAX_CONTROL_CLIENTS: usize = 4;
+
+/// Handles requests from the control socket.
+pub trait ControlHandler {
+    fn node_status(&self) -> impl Future<Output = NodeStatus>;
+    /// Runs a command and returns its result, within [`command_timeout`].
+    fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult>;
+}
+
+/// Returns how long a command may take: a move of an address, and if that fails an election.
+pub fn command_timeout(command: &ControlCommand, lease: Duration) -> Duration {
+    let work = match command {
+        ControlCommand::AskAsClient { .. } => DRILL_TIMEOUT,
+        _ => Duration::ZERO,
+    };
+    COMMAND_TIMEOUT + lease * 3 + work
+}
+
+/// The daemon's control socket.
+#[derive(Debug)]
+pub struct ControlSocket {
+    listener: UnixListener,
+    path: PathBuf,
+    inode: u64,
+}
+
+/// Why a daemon can't have its control socket.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    #[error(
+        "kube-vip is already running and uses {0}. Stop it first, or give this node another id"
+    )]
+    Running(PathBuf),
+    #[error("{0} exists, but isn't a socket. Remove it")]
+    NotASocket(PathBuf),
+    #[error(transparent)]
+    Os(#[from] OsError),
+}
+
+/// Creates the control socket. Replaces one that an earlier run left behind.
+///
+/// If the usual directory can't be used, because `/run` is full or a clean-up job has removed the
+/// directory, the socket is in the default state directory.
+///
+/// # Errors
+/// It can't be created, or the node is already running.
+pub fn bind(path: &Path) -> Result<ControlSocket, BindError> {
+    check_not_running(path)?;
+    bind_at(path).or_else(|reason| bind_at(&second_path(path)).map_err(|_| reason))
+}
+
+fn bind_at(path: &Path) -> Result<ControlSocket, BindError> {
+    let describe_error = |e| OsError::for_file("create", path, e);
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).map_err(describe_error)?;
+    }
+    remove_stale_socket(path)?;
+    let listener = UnixListener::bind(path).map_err(describe_error)?;
+    // Only for the owner and its group, because the status contains addresses and counters.
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
+        .map_err(describe_error)?;
+    let inode = std::fs::symlink_metadata(path).map_err(describe_error)?.ino();
+    Ok(ControlSocket { listener, path: path.to_owned(), inode })
+}
+
+/// Returns an error if a node with this control socket is running.
+pub fn check_not_running(path: &Path) -> Result<(), BindError> {
+    match connect(path) {
+        Ok(_) => Err(BindError::Running(path.to_owned())),
+        Err(_) => Ok(()),
+    }
+}
+
+fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
+    let Ok(meta) = std::fs::symlink_metadata(path) else { return Ok(()) };
+    if !meta.file_type().is_socket() {
+        return Err(BindError::NotASocket(path.to_owned()));
+    }
+    std::fs::remove_file(path)
+        .map_err(|e| OsError::for_file("remove the old control socket", path, e).into())
+}
+
+/// Removes the socket when the daemon stops.
+pub fn remove(path: &Path) {
+    for path in [path, &second_path(path)] {
+        let _ = std::fs::remove_file(path); // only one of them exists
+    }
+}
+
+impl ControlSocket {
+    /// Returns a descriptor for each [`serve_clients`].
+    pub fn clone_listeners(&self) -> Result<Vec<UnixListener>, OsError> {
+        let listeners = (0..MAX_CONTROL_CLIENTS).map(|_| self.listener.try_clone());
+        listeners.collect::<Result<_, _>>().map_err(|e| OsError::new("share it", e))
+    }
+
+    /// Returns false if somebody has removed or replaced the socket.
+    pub fn is_reachable(&self) -> bool {
+        std::fs::symlink_metadata(&self.path).is_ok_and(|meta| meta.ino() == self.inode)
+    }
+}
+
+/// Ends [`serve_clients`].
+impl Drop for ControlSocket {
+    fn drop(&mut self) {
+        let _ = socket2::SockRef::from(&self.listener).shutdown(Shutdown::Both);
+    }
+}
+
+/// Serves clients one after the other, until the [`ControlSocket`] is dropped.
+///
+/// [`MAX_CONTROL_CLIENTS`] of these run at the same time, each with its own descriptor of the same
+/// listener, so that a slow command doesn't block `status`.
+pub async fn serve_clients(listener: UnixListener, handler: &impl ControlHandler) {
+    let listener = match AsyncFd::new(listener) {
+        Ok(listener) => listener,
+        Err(e) => {
+            return log::error!(
+                "can't accept connections on the control socket: {e}. `kube-vip status` and other commands don't work"
+            );
+        }
+    };
+    loop {
+        let stream = match listener.accept().await {
+            Ok(stream) => stream,
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => return, // the socket was shut down
+            Err(_) => {
+                reactor::sleep(CONTROL_CLIENT_TIMEOUT).await;
+                continue;
+            }
+        };
+        if let Err(e) = answer_client(stream, handler).await {
+            log::debug!("control socket: {e}");
+        }
+    }
+}
+
+async fn answer_client(
+    stream: AsyncFd<UnixStream>,
+    handler: &impl ControlHandler,
+) -> io::Result<()> {
+    let mut request = Vec::new();
+    with_timeout((&stream).take(MAX_CONTROL_REQUEST_BYTES).read_to_end(&mut request)).await?;
+    // The request may have waited while the daemon hung. Whoever gave up doesn't expect it to run.
+    if stream.is_hung_up() {
+        return Ok(());
+    }
+    let response = match protocol::decode_message(&request) {
+        Some(ControlRequest::PlanDrill(address)) => {
+            protocol::encode_message(&plan_drill(&handler.node_status().await, address))
+        }
+        Some(ControlRequest::Query(query, format)) => {
+            protocol::encode_message(&render_query(&handler.node_status().await, &query, format))
+        }
+        Some(ControlRequest::Command(command)) => {
+            protocol::encode_message(&handler.run_command(command).await.map(|text| (text, 0u8)))
+        }
+        None => protocol::encode_message(&QueryResult::Err(Refusal::new(
+            "the running kube-vip doesn't know this command. Restart it",
+        ))),
+    };
+    with_timeout((&stream).write_all(&response)).await
+}
+
+fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) -> QueryResult {
+    let exit_code = match status.health {
+        Health::Good => 0,
+        Health::Weak => EXIT_WEAK,
+        Health::Failing => EXIT_NO_ANSWER,
+    };
+    match (query, format) {
+        (StatusQuery::Everything, OutputFormat::Json) => {
+            Ok((serde_json::to_string_pretty(status).map_err(Refusal::new)?, exit_code))
+        }
+        (StatusQuery::Everything, OutputFormat::Metrics) => {
+            Ok((metrics::render_metrics(status), exit_code))
+        }
+        (StatusQuery::Everything, OutputFormat::Table) => {
+            Ok((table::render_table(status), exit_code))
+        }
+        (StatusQuery::Holder(address), _) => find_holder(status, *address),
+        (StatusQuery::Summary, _) => {
+            let is_safe = status.outlook.as_ref().is_some_and(|outlook| outlook.is_safe);
+            let text = explanation::summarize_addresses(status);
+            let outlook =
+                status.outlook.iter().map(|outlook| format!(". {}", outlook.to_sentence()));
+            Ok((text + &outlook.collect::<String>(), if is_safe { 0 } else { EXIT_WEAK }))
+        }
+        (StatusQuery::Ready, _) => match explanation::explain_not_ready(status) {
+            Some(why) => Err(Refusal(format!("this node isn't ready: {why}"))),
+            None => Ok(("ready".to_owned(), 0)),
+        },
+    }
+}
+
+fn plan_drill(s: &NodeStatus, which: Option<IpAddr>) -> PlanResult {
+    let chosen = which.map(|_| find_address(s, which)).transpose()?;
+    let addresses = chosen.map_or(&s.addresses[..], std::slice::from_ref);
+    addresses.iter().map(|a| explanation::plan_drill(s, a).map_err(Refusal)).collect()
+}
+
+/// Returns the holder's id, or why there is none.
+fn find_holder(s: &NodeStatus, which: Option<IpAddr>) -> QueryResult {
+    let a = find_address(s, which)?;
+    Ok(match &a.holder {
+        Some(holder) => (holder.clone(), if *holder == s.id { 0 } else { EXIT_HELD_ELSEWHERE }),
+        None => (explanation::describe_address(s, a), EXIT_NO_ANSWER),
+    })
+}
+
+/// Finds an address. Without `which`, there must be only one.
+fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&AddressStatus, Refusal> {
+    let wanted = which.map(|address| address.to_string());
+    let mut found =
+        s.addresses.iter().filter(|a| wanted.as_ref().is_none_or(|wanted| *wanted == a.address));
+    if let (Some(a), None) = (found.next(), found.next()) {
+        return Ok(a);
+    }
+    let names: Vec<&str> = s.addresses.iter().map(|a| a.address.as_str()).collect();
+    Err(Refusal(format!("choose one of these addresses: {}", names.join(", "))))
+}
+
+/// Returns an error if `work` takes longer than [`CONTROL_CLIENT_TIMEOUT`], so that a slow client
+/// doesn't block others.
+pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let timeout = async {
+        reactor::sleep(CONTROL_CLIENT_TIMEOUT).await;
+        Err(io::ErrorKind::TimedOut.into())
+    };
+    work.or(timeout).await
+}
+
+/// Why a request to the daemon has failed, and what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ControlError {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(
+        "kube-vip isn't running with this configuration (nothing answers on {0}). Start it with `sudo systemctl start kube-vip`, or `kube-vip start -c FILE`"
+    )]
+    NotRunning(PathBuf),
+    #[error("no permission to use {0}. Try it with sudo")]
+    NoPermission(PathBuf),
+    #[error("no answer on {0} within {1} s. The daemon is busy or hangs")]
+    TimedOut(PathBuf, u64),
+    #[error("can't use {0}: {1}")]
+    Unusable(PathBuf, io::ErrorKind),
+    #[error(
+        "the daemon stopped before it could answer. Its log and `kube-vip status` may show why"
+    )]
+    Stopped,
+    #[error(
+        "can't read the answer on {0}: it is incomplete. The command may have worked; the log shows that"
+    )]
+    Incomplete(PathBuf),
+}
+
+/// Gets the status from the running daemon. Blocks; only for the command line.
+pub fn query_status(
+    path: &Path,
+    what: StatusQuery,
+    form: OutputFormat,
+) -> Result<(String, u8), ControlError> {
+    send_request(path, &ControlRequest::Query(what, form), QUERY_TIMEOUT)
+}
+
+/// Gets the plans for a drill of this address, or of all. Blocks; only for the command line.
+pub fn query_drill_plans(
+    path: &Path,
+    address: Option<IpAddr>,
+) -> Result<Vec<DrillPlan>, ControlError> {
+    send_request(path, &ControlRequest::PlanDrill(address), QUERY_TIMEOUT)
+}
+
+/// Sends a command to the running daemon, waits until it is finished, and returns what was done.
+/// Blocks; only for the command line.
+pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, ControlError> {
+    // The daemon has the real limits: its lease, and those for clients, hooks and units.
+    let may_wait = matches!(
+        command,
+        ControlCommand::HandOver { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain
+    );
+    let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * 2 * may_wait.into();
+    send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)
+        .map(|(text, _): (String, u8)| text)
+}
+
+fn decode_answer<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, ControlError> {
+    match protocol::decode_message::<Result<T, Refusal>>(bytes) {
+        Some(result) => Ok(result?),
+        None if bytes.is_empty() => Err(ControlError::Stopped),
+        None => Err(ControlError::Incomplete(path.to_owned())),
+    }
+}
+
+fn send_request<T: DeserializeOwned>(
+    path: &Path,
+    request: &ControlRequest,
+    timeout: Duration,
+) -> Result<T, ControlError> {
+    decode_answer(path, &exchange(path, request, timeout)?)
+}
+
+fn exchange(
+    path: &Path,
+    request: &ControlRequest,
+    timeout: Duration,
+) -> Result<Vec<u8>, ControlError> {
+    let result = || -> io::Result<Vec<u8>> {
+        let mut stream = connect(path)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
+        stream.write_all(&protocol::encode_message(request))?;
+        stream.shutdown(Shutdown::Write)?;
+        let mut response = Vec::new();
+        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
+        Ok(response)
+    };
+    let (result, path) = (result(), path.to_owned());
+    result.map_err(|e| match e.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
+            ControlError::NotRunning(path)
+        }
+        io::ErrorKind::PermissionDenied => ControlError::NoPermission(path),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+            ControlError::TimedOut(path, timeout.as_secs())
+        }
+        kind => ControlError::Unusable(path, kind),
+    })
+}
+
+/// Returns where the socket is if it can't be at `path`, e.g. `/var/lib/kube-vip/pi1/control.sock`.
+fn second_path(path: &Path) -> PathBuf {
+    Path::new(STATE_ROOT).join(path.file_stem().unwrap_or_default()).join("control.sock")
+}
+
+/// Connects to the running daemon.
+fn connect(path: &Path) -> io::Result<UnixStream> {
+    UnixStream::connect(path).or_else(|e| UnixStream::connect(second_path(path)).map_err(|_| e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use smol::LocalExecutor;
+    use smol::channel::{Receiver, Sender, bounded};
+    use std::rc::Rc;
+
+    /// A handler whose commands only end when the test wants it.
+    struct Slow {
+        begun: Sender<ControlCommand>,
+        end: Receiver<CommandResult>,
+    }
+
+    impl ControlHandler for Slow {
+        fn node_status(&self) -> impl Future<Output = NodeStatus> {
+            Box::pin(async {
+                NodeStatus { id: "a".into(), health: Health::Good, ..NodeStatus::default() }
+            })
+        }
+
+        fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult> {
+            Box::pin(async move {
+                let _ = self.begun.send(command).await;
+                self.end.recv().await.unwrap_or(Err(Refusal::new("the test is over")))
+            })
+        }
+    }
+
+    #[test]
+    fn slow_commands_and_silent_clients_do_not_block_others() {
+        let path =
+            std::env::temp_dir().join(format!("kube-vip-socket-{}.sock", std::process::id()));
+        let listener = bind(&path).expect("a socket in the temporary directory");
+        let (begun, begins) = bounded(1);
+        let (ends, end) = bounded(1);
+        let handler = Rc::new(Slow { begun, end });
+        let executor = LocalExecutor::new();
+        for listener in listener.clone_listeners().expect("descriptors") {
+            let handler = handler.clone();
+            executor.spawn(async move { serve_clients(listener, &*handler).await }).detach();
+        }
+        let talk = executor.run(async {
+            let silent = UnixStream::connect(&path).expect("it listens");
+            let other = path.clone();
+            let move_it = ControlCommand::HandOver { address: None, to: Some("n2".to_string()) };
+            let result = smol::unblock(move || send_command(&other, move_it));
+            assert_eq!(
+                begins.recv().await,
+                Ok(ControlCommand::HandOver { address: None, to: Some("n2".to_string()) })
+            );
+            let other = path.clone();
+            let shown = smol::unblock(move || {
+                query_status(&other, StatusQuery::Everything, OutputFormat::Table)
+            })
+            .await;
+            assert!(shown.is_ok_and(|(text, code)| text.contains("node      a") && code == 0));
+            ends.send(Err(Refusal::new("no node is ready")))
+                .await
+                .expect("the command waits for it");
+            assert_eq!(result.await, Err(Refusal::new("no node is ready").into()));
+            let other = path.clone();
+            let cordoned = smol::unblock(move || {
+                send_command(&other, ControlCommand::Cordon { node: None, force: false })
+            });
+            assert_eq!(
+                begins.recv().await,
+                Ok(ControlCommand::Cordon { node: None, force: false })
+            );
+            ends.send(Ok("cordoned".to_string())).await.expect("the command waits for it");
+            assert_eq!(cordoned.await, Ok("cordoned".to_string()));
+            drop(silent);
+        });
+        reactor::block_on(talk).expect("a reactor");
+        std::fs::remove_file(&path).expect("removed");
+    }
+
+    #[test]
+    fn a_command_is_not_begun_after_its_client_has_given_up() {
+        for has_given_up in [false, true] {
+            let (mut client, server) = UnixStream::pair().expect("two sockets");
+            let request = protocol::encode_message(&ControlRequest::Command(ControlCommand::Drain));
+            client.write_all(&request).expect("there is room");
+            let closed = if has_given_up { Shutdown::Both } else { Shutdown::Write };
+            client.shutdown(closed).expect("it is connected");
+            let ((begun, begins), (_, end)) = (bounded(1), bounded(1));
+            let answer = async { answer_client(AsyncFd::new(server)?, &Slow { begun, end }).await };
+            let _ = reactor::block_on(answer);
+            assert_eq!(begins.is_empty(), has_given_up);
+        }
+    }
+
+    #[test]
+    fn json_contains_the_whole_status() {
+        let all = NodeStatus { id: "n1".to_string(), ..NodeStatus::default() };
+        let (json, _) =
+            render_query(&all, &StatusQuery::Everything, OutputFormat::Json).expect("it is there");
+        assert_eq!(serde_json::from_str::<NodeStatus>(&json).expect("JSON"), all);
+    }
+
+    #[test]
+    fn the_exit_code_shows_who_has_the_address() {
+        let address = |address: &str, holder: Option<&str>| {
+            let holder = holder.map(str::to_owned);
+            AddressStatus { address: address.to_owned(), holder, ..AddressStatus::default() }
+        };
+        let addresses = vec![
+            address("10.0.0.1", Some("n1")),
+            address("10.0.0.2", Some("n2")),
+            address("fd00::3", None),
+        ];
+        let s =
+            NodeStatus { id: "n1".to_owned(), majority: true, addresses, ..NodeStatus::default() };
+        let handler = |which: &str| find_holder(&s, Some(which.parse().expect("an address")));
+        assert_eq!(handler("10.0.0.1"), Ok(("n1".to_owned(), 0)));
+        assert_eq!(handler("10.0.0.2"), Ok(("n2".to_owned(), EXIT_HELD_ELSEWHERE)));
+        assert!(handler("fd00::3").is_ok_and(
+            |(reason, code)| reason.contains("NOBODY HOLDS IT") && code == EXIT_NO_ANSWER
+        ));
+        let which = Err(Refusal::new("choose one of these addresses: 10.0.0.1, 10.0.0.2, fd00::3"));
+        assert_eq!((handler("10.0.0.4"), find_holder(&s, None)), (which.clone(), which));
+        for format in [OutputFormat::Table, OutputFormat::Json] {
+            let result = render_query(&s, &StatusQuery::Everything, format);
+            assert_eq!(result.map(|(_, code)| code), Ok(EXIT_NO_ANSWER), "{format:?}");
+        }
+    }
+
+    #[test]
+    fn the_status_of_ten_thousand_addresses_arrives_whole() {
+        let addresses = vec![AddressStatus::default(); 10_000];
+        let status = NodeStatus { addresses, ..NodeStatus::default() };
+        let answer = render_query(&status, &StatusQuery::Everything, OutputFormat::Json);
+        let bytes = protocol::encode_message(&answer);
+        let path = std::env::temp_dir().join(format!("kube-vip-large-{}.sock", std::process::id()));
+        let socket = bind(&path).expect("a socket in the temporary directory");
+        std::thread::spawn(move || {
+            let (mut stream, _) = socket.listener.accept()?;
+            stream.read_to_end(&mut Vec::new())?;
+            stream.write_all(&bytes)
+        });
+        let received = query_status(&path, StatusQuery::Everything, OutputFormat::Json);
+        remove(&path);
+        let length = |(text, _): (String, u8)| text.len();
+        assert_eq!(received.map(length), Ok(answer.map(length).expect("JSON")));
+    }
+
+    #[test]
+    fn the_timeout_depends_on_the_lease() {
+        assert_eq!(
+            command_timeout(&ControlCommand::ListNodes, Duration::from_secs(3)),
+            Duration::from_secs(19)
+        );
+    }
+}

@@ -1,0 +1,145 @@
+//! One shared address: its configuration, its decisions, and what this host has.
+
+use crate::config::InterfaceAddress;
+use crate::decisions::{AddressKeeper, AddressPresence, KeeperInput};
+use crate::frames::MacAddress;
+use crate::host::{Host, Situation};
+use crate::kernel::route::{AddressChange, HostAddress, Link, Route};
+use crate::ownership::OwnershipRule;
+use crate::rules::ServedAddress;
+use crate::rules::resets::EndingConnections;
+use kube_vip_common::ip_network::IpNet;
+use kube_vip_spread::{SpreadPort, SpreadPorts};
+use kube_vip_sys::clock;
+use std::net::IpAddr;
+
+#[derive(Debug)]
+pub(super) struct AddressRow {
+    pub place: InterfaceAddress,
+    pub decisions: AddressKeeper,
+    pub ownership: OwnershipRule,
+    /// That of its interface, if it has one.
+    pub mac: Option<MacAddress>,
+    /// According to the last dump.
+    pub situation: Situation,
+}
+
+impl AddressRow {
+    pub fn tell(&mut self, input: KeeperInput) {
+        self.decisions.handle_input(input, clock::now());
+    }
+
+    /// Handles the state of its interface. That may have been removed, or replaced by another one
+    /// with the same name.
+    pub fn set_link(&mut self, link: Option<&Link>) {
+        let (index, mac) = link.map_or((0, None), |link| (link.index, link.mac));
+        let old_index = std::mem::replace(&mut self.ownership.interface_index, index);
+        if index != old_index {
+            if old_index != 0 {
+                self.tell(KeeperInput::Link { present: false, up: false });
+            }
+            self.tell(KeeperInput::AddressEvent);
+        }
+        self.tell(KeeperInput::Link { present: link.is_some(), up: link.is_some_and(|it| it.up) });
+        if std::mem::replace(&mut self.mac, mac) != mac {
+            self.tell(KeeperInput::NewMac);
+        }
+    }
+
+    /// Handles a new dump of the addresses in its family.
+    pub fn read_situation(&mut self, host: &Host) {
+        self.situation = host.situation(self.ownership);
+        let Situation { ours, foreign, has_copy, .. } = self.situation;
+        // For IPv6, the kernel only answers for addresses of the interface that was asked.
+        let has_copy = has_copy && self.place.address.is_ipv4();
+        let presence = AddressPresence { ours: ours.is_some(), foreign, has_copy };
+        self.tell(KeeperInput::AddressesDumped(presence));
+    }
+
+    /// Our address is removed from the interface that has it, even if that was renamed or replaced.
+    pub fn change(&mut self, route: &mut Route, change: AddressChange) -> nix::Result<()> {
+        let (wanted, Situation { ours, has_secondaries, .. }) = (self.wanted(), self.situation);
+        if change != AddressChange::Remove {
+            let address = HostAddress { network: ours.unwrap_or(wanted).network, ..wanted };
+            return route.change(change, &address).map(|()| self.situation.ours = Some(address));
+        }
+        let removed = match ours.unwrap_or(wanted) {
+            // With a route, other shared addresses may depend on it.
+            address if address.has_route || has_secondaries => route.remove_alone(&address),
+            address => route.change(change, &address),
+        };
+        removed.map(|()| self.situation.ours = None)
+    }
+
+    /// Returns the address as it should be. Usually it is in no network, and changes no route.
+    fn wanted(&self) -> HostAddress {
+        let InterfaceAddress { address, prefix_len, ref spread, .. } = self.place;
+        let own = self.situation.own.filter(|own| own.contains(&address));
+        let needs_secondary = |own: IpNet| {
+            matches!(own.addr(), IpAddr::V4(own) if !own.is_link_local()) && has_own_nat(spread)
+        };
+        let (prefix_len, has_route) = match (own, prefix_len) {
+            // Only then do programs on this node use the own address as their source when they
+            // connect to the shared one, so that their connections survive a move.
+            (Some(own), _) if needs_secondary(own) => (own.prefix_len(), false),
+            (None, Some(prefix_len)) => (prefix_len, true),
+            _ => (IpNet::from(address).prefix_len(), false),
+        };
+        let network = IpNet::new(address, prefix_len).unwrap_or(address.into());
+        let lifetime = self.decisions.address_lifetime();
+        HostAddress {
+            has_route,
+            ..HostAddress::ours(self.ownership.interface_index, network, lifetime)
+        }
+    }
+
+    /// Returns true if the address has to be added again, behind the host's own address or with
+    /// another prefix.
+    pub fn must_move_back(&self) -> bool {
+        let wanted = self.wanted();
+        let ours =
+            self.situation.ours.filter(|ours| ours.interface_index == wanted.interface_index);
+        self.decisions.is_holding()
+            && ours.is_some_and(|ours| self.situation.is_first || ours.network != wanted.network)
+    }
+
+    /// Returns the ports whose connections continue when the address moves.
+    pub fn lasting_ports(&self) -> &[SpreadPort] {
+        if self.decisions.is_configured() { &self.place.spread.ports } else { &[] }
+    }
+
+    /// Returns `None` without `spread` and `redirect`.
+    pub fn served(&self, host: &Host) -> Option<ServedAddress> {
+        let Situation { own, has_copy, .. } = self.situation;
+        // If there is a copy, the program that added it handles the traffic.
+        let redirect = if has_copy { &[][..] } else { &self.place.redirect };
+        if redirect.is_empty() && self.lasting_ports().is_empty() {
+            return None;
+        }
+        let interfaces = own.map(|own| host.names_in_network(self.ownership.interface_index, own));
+        Some(ServedAddress {
+            address: self.place.address,
+            spread: SpreadPorts { ports: self.lasting_ports().into(), ..self.place.spread },
+            redirect: redirect.into(),
+            own,
+            interfaces: interfaces.unwrap_or_default(),
+        })
+    }
+
+    pub fn ending_connections(&self) -> EndingConnections {
+        let has_nat = has_own_nat(&self.place.spread) || !self.place.redirect.is_empty();
+        let own = self.situation.own.filter(|_| has_nat && !self.situation.has_copy);
+        let lasting = self.lasting_ports().iter().filter(|port| !port.is_udp);
+        EndingConnections {
+            address: self.place.address,
+            is_present: self.decisions.has_address(),
+            redirected_to: own.map(|own| own.addr()),
+            lasting_ports: lasting.map(|port| port.port).collect(),
+        }
+    }
+}
+
+/// The NAT of a Service is kube-proxy's, and its connections may have any local port.
+const fn has_own_nat(spread: &SpreadPorts) -> bool {
+    !spread.ports.is_empty() && !spread.is_service
+}

@@ -1,0 +1,628 @@
+//! The life of one address on this node. Pure.
+//!
+//! ```text
+//! Idle ─▶ Probing ─▶ Gaining ─▶ Adding ─▶ Held ─▶ Losing ─▶ StoppingUnit ─▶ Resetting ─▶ Removing
+//! ```
+//!
+//! Stages that aren't needed are left out. Without a majority, the next one is always `Removing`.
+
+use crate::core::fitness::{Obstacle, Obstacles, Scope};
+use crate::report::log_lines::LogEvent;
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_holds::{Departure, HoldInput, Instant, NodeId, Reason, Release};
+use kube_vip_keeper::frames::MacAddress;
+use kube_vip_keeper::{
+    HoldId, HoldSource, KeeperOrder, KeeperReport, RefusalReason, RemovalReason,
+};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// How long after a hold or an unanswered probe no other machine is expected to use the address. So
+/// a takeover never waits for a probe, and after any longer gap the network is asked first.
+const FREE_TIME: Duration = Duration::from_secs(3);
+/// How long other hosts may take to answer a probe. The keeper asks twice in this time, because a
+/// frame can get lost and a host can be asleep.
+pub const PROBE_TIME: Duration = Duration::from_millis(900);
+/// The same for a host that has answered before, and for the keeper's reply to the order.
+const LONG_PROBE_TIME: Duration = Duration::from_secs(3);
+/// Pause before such a host is asked again.
+const IN_USE_PAUSE: Duration = Duration::from_secs(10);
+
+/// How long a release waits until the clients' connections are reset. The resets are sent from the
+/// address, so they have to leave first. On an idle machine that takes less than a millisecond.
+const CLIENT_RESET_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Shortest and longest pause after the keeper refused to add the address. It doubles each time.
+const REFUSAL_BACKOFF: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
+/// How long this process may take to apply a new configuration after the keeper has applied it.
+const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
+/// How long after its start a node leaves an address with a unit to its last holder.
+const LAST_HOLDER_WAIT: Duration = Duration::from_secs(10);
+/// How often the log repeats that a host claims the address.
+const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// What the configuration says about an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AddressSettings {
+    pub address: IpAddr,
+    pub source: HoldSource,
+    /// For which [`Hook`]s a program is configured.
+    pub hooks: [bool; 5],
+    /// A systemd unit runs only where the address is.
+    pub has_unit: bool,
+    /// It belongs to a Kubernetes Service.
+    pub is_service: bool,
+    /// The first address of its group.
+    pub anchor: Option<IpAddr>,
+    /// Greater the earlier this node comes in `prefer`, and 0 if it isn't listed.
+    pub preference: u8,
+    /// In a pair, the router's vote isn't enough to take it.
+    pub needs_partner: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    Idle,
+    /// It is acquired, and the network is asked whether another machine uses it.
+    Probing,
+    /// The `gaining` program runs.
+    Gaining,
+    Adding,
+    Held,
+    /// The `losing` program runs.
+    Losing,
+    StoppingUnit,
+    /// The balancer resets its clients.
+    Resetting,
+    Removing,
+}
+
+/// When a configured program runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hook {
+    /// This node may hold the address. It is added after the program has ended.
+    Gaining,
+    Gained,
+    /// The address has to go. It is removed after the program has ended, or when the hold ends.
+    Losing,
+    /// The address was removed, or was never added after `Gaining`.
+    Lost,
+    /// A fault prevents this node from having the address, which it could have before.
+    Unable,
+}
+
+/// Something that happened to an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressInput {
+    /// With the longest lease: a holder that is lost may have had the address that much longer.
+    Acquire(HoldId, Option<Departure>, Duration),
+    Release(Release),
+    /// Which other node has the address, as far as this one knows.
+    Holder(Option<NodeId>),
+    Keeper(KeeperReport),
+    /// The balancer has reset the connections to the address.
+    ClientsReset,
+    HookEnded(Hook, HoldId),
+    UnitStopped(HoldId),
+    /// Sets or removes an obstacle.
+    Obstacle(Obstacle, Option<Scope>),
+    /// It was silent for this time without a move.
+    Silent(Duration, Silence),
+    /// Ask the network anew. After [`PROBE_TIME`], [`Tally::stranger`] is the answer.
+    Probe,
+    Timeout,
+}
+
+/// What has to be done for an address, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    Keeper(KeeperOrder),
+    /// True: let the balancer serve clients of the address. False: reset these clients, and report
+    /// [`AddressInput::ClientsReset`] when that is done.
+    Serve(bool),
+    /// Run the program, and report [`AddressInput::HookEnded`].
+    RunHook(Hook, Box<Hold>),
+    /// For the source of its holds.
+    Source(HoldSource, HoldInput),
+    /// The address is on its interface. The history has to know that. With the time since its last
+    /// hold here, unless another node is known to have had it.
+    Record(Box<Hold>, Option<(Duration, Silence)>),
+    /// The address was silent for this time during its hold.
+    RecordSilence(Duration, Silence),
+    Log(LogEvent),
+}
+
+/// Why an address was silent without a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Silence {
+    /// The daemon or the keeper didn't run in time.
+    Stall,
+    NoQuorum,
+    NoLink,
+    /// Another program removed it.
+    Removed,
+    /// This node released it for another reason.
+    Released,
+}
+
+impl Silence {
+    /// Returns its label in the metrics, and a description.
+    pub fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Stall => ("stall", "kube-vip or its machine was paused or overloaded"),
+            Self::NoQuorum => ("no_quorum", "no majority of the nodes answered in time"),
+            Self::NoLink => ("no_link", "its interface had no link"),
+            Self::Removed => ("removed", "another program removed it"),
+            Self::Released => ("released", "its node released it, and no other took it"),
+        }
+    }
+}
+
+/// One stay of the address on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Hold {
+    pub id: HoldId,
+    /// The last holder, why it left, and when.
+    pub previous: Option<(NodeId, Reason, Instant)>,
+    pub added_at: Option<Instant>,
+    pub release: Option<Release>,
+}
+
+/// The newest question whether another machine uses the address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Probe {
+    /// The keeper hasn't replied yet. Silence means nothing while it doesn't run.
+    Ordered,
+    /// Nobody has answered. If that stays so until this time, the address is free.
+    Unanswered(Instant),
+    /// It was answered, or the link failed.
+    Void,
+}
+
+/// The connections of the balancer's clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Clients {
+    None,
+    Served,
+    /// The address was lost. They continue if it returns before another node has had it.
+    Waiting,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    /// The current stage ends.
+    Stage,
+    /// The obstacle ends.
+    Obstacle(Obstacle),
+}
+
+/// What has happened to an address since the start.
+#[derive(Debug, Default)]
+pub struct Tally {
+    pub gains: u64,
+    /// How often other hosts claimed the address while this node held it, and when last.
+    pub claims: (u64, Option<Instant>),
+    /// The last of them, or the machine that has answered a probe instead of a holder.
+    pub stranger: Option<MacAddress>,
+    /// For how long it was silent on this node without a move.
+    pub silences: BTreeMap<Silence, Duration>,
+    /// Refusals by the keeper since the address was last held.
+    refusals: u32,
+    /// Another node was seen with the address.
+    knows_holder: bool,
+}
+
+/// What this node knows and has decided about one address.
+#[derive(Debug)]
+pub struct Address {
+    pub settings: AddressSettings,
+    pub stage: Stage,
+    /// The current hold, or the last one.
+    pub hold: Hold,
+    /// Those that only concern this address.
+    pub obstacles: Obstacles,
+    /// The other node that has it as far as this one knows, and since when that is so.
+    pub holder: (Option<NodeId>, Instant),
+    pub tally: Tally,
+    /// When and why the last hold ended. `None` if another node has had the address since.
+    pub silent_since: Option<(Instant, Silence)>,
+    probe: Probe,
+    /// The last holder that the voters know may not have stopped.
+    must_probe: bool,
+    clients: Clients,
+    timers: BTreeMap<Timer, Instant>,
+    claim_log: LogOnce<MacAddress>,
+    pub actions: Vec<Action>,
+}
+
+impl Address {
+    /// Probes at once. That usually ends before the voters have chosen the first holder.
+    pub fn new(settings: AddressSettings, now: Instant) -> Self {
+        let mut address = Self {
+            settings,
+            stage: Stage::Idle,
+            hold: Hold::default(),
+            obstacles: Obstacles::new(),
+            holder: (None, now),
+            tally: Tally::default(),
+            silent_since: None,
+            probe: Probe::Ordered,
+            must_probe: false,
+            clients: Clients::None,
+            timers: BTreeMap::new(),
+            claim_log: LogOnce::new(CLAIM_LOG_INTERVAL, 16),
+            actions: vec![Action::Keeper(KeeperOrder::Probe)],
+        };
+        if settings.has_unit {
+            address.obstruct_until(Obstacle::LastHolder, now + LAST_HOLDER_WAIT);
+        }
+        address
+    }
+
+    pub fn handle(&mut self, input: AddressInput, now: Instant) {
+        match (input, self.stage) {
+            (AddressInput::Acquire(id, departure, lease), Stage::Idle) => {
+                self.acquire(id, departure, lease, now)
+            }
+            (AddressInput::Release(release), Stage::Probing | Stage::Gaining) => {
+                self.hold.release = Some(release);
+                self.finish();
+            }
+            (AddressInput::Release(release), stage) if stage != Stage::Idle => {
+                self.release(release, now)
+            }
+            (AddressInput::Holder(holder), _) => self.on_holder(holder, now),
+            (AddressInput::Keeper(report), _) => self.on_report(report, now),
+            (AddressInput::ClientsReset, Stage::Resetting) => self.remove(),
+            (AddressInput::HookEnded(Hook::Gaining, id), Stage::Gaining) if id == self.hold.id => {
+                self.add()
+            }
+            (AddressInput::HookEnded(Hook::Losing, id), Stage::Losing) if id == self.hold.id => {
+                self.stop_unit(now);
+            }
+            (AddressInput::UnitStopped(id), Stage::StoppingUnit) if id == self.hold.id => {
+                self.reset_clients(now);
+            }
+            (AddressInput::Obstacle(obstacle, scope), _) => _ = self.set_obstacle(obstacle, scope),
+            (AddressInput::Silent(time, why), _) => {
+                *self.tally.silences.entry(why).or_default() += time;
+                self.actions.push(Action::Log(LogEvent::Silent(time, why)));
+            }
+            (AddressInput::Probe, _) => {
+                self.tally.stranger = None;
+                self.actions.push(Action::Keeper(KeeperOrder::Probe));
+            }
+            (AddressInput::Timeout, _) => self.on_timeout(now),
+            _ => {} // it belongs to an earlier stage
+        }
+    }
+
+    /// Makes this node ask the network before it takes the address, until that has had a new holder.
+    pub fn require_probe(&mut self) {
+        self.must_probe = self.stage == Stage::Idle && !self.is_leased();
+    }
+
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.timers.values().copied().min()
+    }
+
+    /// Returns when the address was added to this machine, if it is there.
+    pub fn held_since(&self) -> Option<Instant> {
+        self.hold.added_at.filter(|_| self.stage != Stage::Idle)
+    }
+
+    /// Returns true if a Lease in Kubernetes chooses its holder.
+    pub fn is_leased(&self) -> bool {
+        self.settings.source != HoldSource::Sessions
+    }
+
+    pub fn has_link(&self) -> bool {
+        !self.obstacles.contains_key(&Obstacle::NoLink)
+    }
+
+    pub fn run_hook(&mut self, hook: Hook) -> bool {
+        let is_configured = self.settings.hooks[hook as usize];
+        if is_configured {
+            self.actions.push(Action::RunHook(hook, self.hold.clone().into()));
+        }
+        is_configured
+    }
+
+    /// Closes the connections that a lost address has left open.
+    pub fn close_old_connections(&mut self) {
+        if self.clients == Clients::Waiting {
+            self.stop_serving();
+            self.actions.push(Action::Keeper(KeeperOrder::CloseConnections));
+        }
+    }
+
+    // The way in.
+
+    fn acquire(&mut self, id: HoldId, departure: Option<Departure>, lease: Duration, now: Instant) {
+        let previous = departure.map(|Departure { node, reason, ago }| (node, reason, now - ago));
+        let was_held = previous.as_ref().is_some_and(|(.., at)| now < *at + lease + FREE_TIME);
+        self.hold = Hold { id, previous, ..Hold::default() };
+        match self.probe {
+            _ if was_held && !self.must_probe => self.begin(),
+            Probe::Unanswered(end) if now < end => self.enter(Stage::Probing, Some(end)),
+            Probe::Unanswered(end) if now < end + FREE_TIME => self.begin(),
+            _ => {
+                self.probe = Probe::Ordered;
+                self.actions.push(Action::Keeper(KeeperOrder::Probe));
+                self.enter(Stage::Probing, Some(now + LONG_PROBE_TIME));
+            }
+        }
+    }
+
+    fn begin(&mut self) {
+        self.must_probe = false;
+        self.tally.stranger = None;
+        self.actions.push(Action::Log(LogEvent::Taking(self.hold.clone().into())));
+        if self.run_hook(Hook::Gaining) { self.enter(Stage::Gaining, None) } else { self.add() }
+    }
+
+    /// The balancer serves first, so that clients that arrive with the first announcement are served.
+    fn add(&mut self) {
+        if std::mem::replace(&mut self.clients, Clients::Served) == Clients::None {
+            self.actions.push(Action::Serve(true));
+        }
+        let order = KeeperOrder::Hold { hold: self.hold.id, source: self.settings.source };
+        self.actions.push(Action::Keeper(order));
+        self.enter(Stage::Adding, None);
+    }
+
+    fn on_added(&mut self, took: Duration, now: Instant) {
+        self.enter(Stage::Held, None);
+        self.hold.added_at = Some(now);
+        self.obstacles.remove(&Obstacle::LastHolder);
+        (self.tally.gains, self.tally.refusals) = (self.tally.gains + 1, 0);
+        self.tell_source(HoldInput::Added);
+        self.actions.push(Action::Log(LogEvent::Held { took }));
+        self.run_hook(Hook::Gained);
+        let silence = self.silent_since.take().map(|(since, why)| (now - since, why));
+        self.actions.push(Action::Record(self.hold.clone().into(), silence));
+    }
+
+    // The way out. The hold continues until the address is gone.
+
+    /// Without a link, the `losing` program is skipped: no client reaches the address anyway.
+    fn release(&mut self, release: Release, now: Instant) {
+        let is_urgent = release.reason == Reason::NoMajority;
+        if self.stage < Stage::Removing {
+            self.actions.push(Action::Log(LogEvent::Releasing(release.clone())));
+            self.hold.release = Some(release);
+        }
+        match self.stage {
+            Stage::Removing => {}
+            _ if is_urgent => self.remove(),
+            Stage::Adding => self.reset_clients(now),
+            Stage::Held => match self.has_link() && self.run_hook(Hook::Losing) {
+                true => self.enter(Stage::Losing, None),
+                false => self.stop_unit(now),
+            },
+            _ => {}
+        }
+    }
+
+    fn stop_unit(&mut self, now: Instant) {
+        if self.settings.has_unit {
+            self.enter(Stage::StoppingUnit, None)
+        } else {
+            self.reset_clients(now)
+        }
+    }
+
+    /// If clients wouldn't notice it, because the cable is unplugged, their connections stay open.
+    fn reset_clients(&mut self, now: Instant) {
+        if self.has_link() && self.stop_serving() {
+            self.enter(Stage::Resetting, Some(now + CLIENT_RESET_TIMEOUT));
+        } else {
+            self.remove();
+        }
+    }
+
+    /// Returns false if the balancer wasn't serving the address.
+    fn stop_serving(&mut self) -> bool {
+        let was_serving = std::mem::replace(&mut self.clients, Clients::None) != Clients::None;
+        self.actions.extend(was_serving.then_some(Action::Serve(false)));
+        was_serving
+    }
+
+    fn remove(&mut self) {
+        let hold = self.hold.id;
+        let order = match self.hold.release {
+            Some(Release { reason: Reason::NoMajority, .. }) => KeeperOrder::Expire { hold },
+            _ => KeeperOrder::Release { hold },
+        };
+        self.actions.push(Action::Keeper(order));
+        self.enter(Stage::Removing, None);
+    }
+
+    /// The keeper may be first: at the deadline, or if it can't keep the address.
+    fn on_removed(&mut self, why: RemovalReason, took: Duration, now: Instant) {
+        let reason =
+            if why == RemovalReason::Deadline { Reason::NoMajority } else { Reason::Unable };
+        self.hold.release.get_or_insert(Release { reason, to: None });
+        if let Some(since) = self.hold.added_at {
+            self.actions.push(Action::Log(LogEvent::Released { why, took, held_for: now - since }));
+            let silence = match (why, self.hold.release.as_ref().map(|it| it.reason)) {
+                (RemovalReason::KeeperUnresponsive, _) => Silence::Stall,
+                _ if !self.has_link() => Silence::NoLink,
+                (_, Some(Reason::NoMajority)) => Silence::NoQuorum,
+                _ => Silence::Released,
+            };
+            self.silent_since = Some((now - took, silence));
+        }
+        let is_given_up = why.ends_connections() && self.has_link();
+        if self.hold.added_at.is_some() && self.clients == Clients::Served && !is_given_up {
+            self.clients = Clients::Waiting;
+        } else {
+            self.stop_serving();
+        }
+        match self.holder.0 {
+            Some(_) => self.close_old_connections(),
+            None if self.hold.added_at.is_some() => self.holder.1 = now,
+            None => {}
+        }
+        if why == RemovalReason::NotConfigured {
+            self.obstruct_until(Obstacle::Refused, now + KEEPER_RELOAD_TIME);
+        }
+        self.finish();
+    }
+
+    fn finish(&mut self) {
+        if self.stage > Stage::Probing {
+            self.run_hook(Hook::Lost);
+        }
+        self.enter(Stage::Idle, None);
+        self.tell_source(HoldInput::Removed);
+    }
+
+    // News.
+
+    fn on_holder(&mut self, holder: Option<NodeId>, now: Instant) {
+        if holder.is_some() && self.stage == Stage::Idle {
+            (self.tally.stranger, self.silent_since) = (None, None);
+            self.obstacles.remove(&Obstacle::InUse);
+            self.close_old_connections();
+        }
+        if holder.is_some() {
+            self.obstacles.remove(&Obstacle::LastHolder);
+        }
+        if holder != self.holder.0 {
+            // Later, each move has its own line.
+            if let Some(holder) =
+                holder.clone().filter(|_| !std::mem::replace(&mut self.tally.knows_holder, true))
+            {
+                self.actions.push(Action::Log(LogEvent::HeldBy(holder)));
+            }
+            self.must_probe &= holder.is_none();
+            self.holder = (holder, now);
+        }
+    }
+
+    fn on_report(&mut self, report: KeeperReport, now: Instant) {
+        let is_ordered = |hold| hold >= self.hold.id && self.stage >= Stage::Adding;
+        let event = match report {
+            KeeperReport::Held { hold, took }
+                if is_ordered(hold) && self.stage == Stage::Adding =>
+            {
+                return self.on_added(took, now);
+            }
+            KeeperReport::Removed { hold, why, took } if is_ordered(hold) => {
+                return self.on_removed(why, took, now);
+            }
+            KeeperReport::Refused { hold, why } if is_ordered(hold) => {
+                return self.on_refused(why, now);
+            }
+            KeeperReport::Probing if self.probe == Probe::Ordered => return self.on_probing(now),
+            KeeperReport::Claimed { mac } => return self.on_claimed(mac, now),
+            KeeperReport::Link { up }
+                if self.set_obstacle(Obstacle::NoLink, (!up).then_some(Scope::Always)) =>
+            {
+                self.probe = Probe::Void;
+                LogEvent::Link { up }
+            }
+            KeeperReport::Foreign { present }
+                if self.set_obstacle(Obstacle::Foreign, present.then_some(Scope::Taking)) =>
+            {
+                LogEvent::Foreign { present }
+            }
+            KeeperReport::Restored { took } => {
+                // The kernel has deleted the routes that depended on it.
+                self.run_hook(Hook::Gained);
+                return self.actions.push(Action::RecordSilence(took, Silence::Removed));
+            }
+            KeeperReport::KernelError { task, errno } => LogEvent::KeeperError { task, errno },
+            _ => return,
+        };
+        self.actions.push(Action::Log(event));
+    }
+
+    /// This doesn't end the hold: the address may be on this machine until its removal is reported.
+    fn on_refused(&mut self, why: RefusalReason, now: Instant) {
+        self.actions.push(Action::Log(LogEvent::Refused(why)));
+        let pause = match why {
+            RefusalReason::NotConfigured => KEEPER_RELOAD_TIME,
+            _ => backoff(REFUSAL_BACKOFF, self.tally.refusals),
+        };
+        self.tally.refusals += 1;
+        self.obstruct_until(Obstacle::Refused, now + pause);
+    }
+
+    fn on_probing(&mut self, now: Instant) {
+        let end = now + if self.tally.stranger.is_some() { LONG_PROBE_TIME } else { PROBE_TIME };
+        self.probe = if self.has_link() { Probe::Unanswered(end) } else { Probe::Void };
+        if self.stage == Stage::Probing {
+            self.enter(Stage::Probing, Some(end));
+        }
+    }
+
+    /// While this node may hold the address, no other node does. So whoever answers is a stranger.
+    fn on_claimed(&mut self, mac: MacAddress, now: Instant) {
+        if self.probe != Probe::Ordered {
+            self.probe = Probe::Void;
+        }
+        if self.stage == Stage::Probing && self.probe == Probe::Void {
+            self.tally.stranger = Some(mac);
+            self.obstruct_until(Obstacle::InUse, now + IN_USE_PAUSE);
+        } else if self.held_since().is_some() {
+            self.tally.claims = (self.tally.claims.0 + 1, Some(now));
+            self.tally.stranger = Some(mac);
+            if self.claim_log.should_log(now, mac) {
+                self.actions.push(Action::Log(LogEvent::Claimed(mac)));
+            }
+        } else if self.holder.0.is_none() {
+            self.tally.stranger = Some(mac);
+        }
+    }
+
+    fn on_timeout(&mut self, now: Instant) {
+        while let Some((&timer, _)) = self.timers.iter().find(|(_, at)| **at <= now) {
+            self.timers.remove(&timer);
+            match (timer, self.stage, self.probe) {
+                (Timer::Obstacle(obstacle), ..) => _ = self.obstacles.remove(&obstacle),
+                (Timer::Stage, Stage::Resetting, _) => self.remove(),
+                (Timer::Stage, _, Probe::Unanswered(end)) if now < end + FREE_TIME => self.begin(),
+                (Timer::Stage, _, Probe::Ordered) => {
+                    self.obstruct_until(Obstacle::FrozenKeeper, now + REFUSAL_BACKOFF[0]);
+                }
+                (Timer::Stage, ..) => self.finish(),
+            }
+        }
+    }
+
+    /// Begins a stage, which ends by itself at `end`.
+    fn enter(&mut self, stage: Stage, end: Option<Instant>) {
+        self.stage = stage;
+        self.timers.remove(&Timer::Stage);
+        self.timers.extend(end.map(|end| (Timer::Stage, end)));
+    }
+
+    /// Returns true if that is a change.
+    fn set_obstacle(&mut self, obstacle: Obstacle, scope: Option<Scope>) -> bool {
+        scope
+            != match scope {
+                Some(scope) => self.obstacles.insert(obstacle, scope),
+                None => self.obstacles.remove(&obstacle),
+            }
+    }
+
+    fn obstruct_until(&mut self, obstacle: Obstacle, end: Instant) {
+        self.obstacles.insert(obstacle, Scope::Always);
+        self.timers.insert(Timer::Obstacle(obstacle), end);
+    }
+
+    fn tell_source(&mut self, input: fn(IpAddr) -> HoldInput) {
+        self.actions.push(Action::Source(self.settings.source, input(self.settings.address)));
+    }
+}
+
+/// Returns a pause that doubles each time.
+pub fn backoff([shortest, longest]: [Duration; 2], earlier_count: u32) -> Duration {
+    (shortest * (1 << earlier_count.min(8))).min(longest)
+}
+
+#[cfg(test)]
+mod tests;

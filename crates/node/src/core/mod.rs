@@ -1,0 +1,607 @@
+//! Everything that a node decides about its addresses. Pure: inputs and the time go in, outputs come
+//! out.
+//!
+//! ```text
+//! peers ◀─▶ Sessions ── acquire, release ──▶ Address ◀─▶ keeper, balancer, hooks
+//!              ▲                               │
+//!              └─── offer ◀── obstacles ◀──────┘
+//! ```
+//!
+//! A Kubernetes Lease can take the place of the sessions. It runs outside, and uses the same words.
+
+pub mod address; // the life of one VIP on this node
+pub mod fitness; // why a node can't serve a VIP, or not well
+mod sessions; // this node's voter and candidate
+
+use crate::core::address::{Action, Address, AddressInput, AddressSettings, Hook, Stage};
+use crate::core::fitness::{Obstacle, Obstacles, Scope};
+use crate::core::sessions::{SessionOutput, Sessions};
+use crate::report::log_lines::LogEvent;
+use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
+use kube_vip_holds::{
+    Bidder, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Members, NodeId,
+    Offer, OwnVote, Router, RouterFrame, RunId, Timing, Voter, VoterInput,
+};
+use kube_vip_keeper::frames::MacAddress;
+use kube_vip_keeper::{HoldId, HoldSource, KeeperOrder, KeeperReport, RemovalReason};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// How long a claim of this node's own address counts. The keeper checks for claims every 10 s.
+const COPY_LIFETIME: Duration = Duration::from_secs(30);
+
+/// How long after the start of an address there may be no results of health checks yet.
+const FIRST_CHECKS_TIME: Duration = Duration::from_millis(500);
+
+/// How long a preferred node must be ready before an address moves there from another node.
+const PROBATION: Duration = Duration::from_secs(10);
+
+pub enum Input {
+    Peer(NodeId, PeerEvent),
+    /// The keeper of this process has proved that it has ended.
+    Exited(RunId),
+    Members(Members),
+    /// The limits of the last [`Output::Save`] are on disk (true), or certainly aren't.
+    Saved(bool),
+    /// With and without a kernel fence.
+    Timing([Timing; 2]),
+    /// The kernel fence works (0), or why it doesn't (an OS error number).
+    Fence(i32),
+    /// Another machine claims this node's own address. It may be a copy of this one: an SD card or
+    /// a disk image that was used twice.
+    OwnAddressClaimed(MacAddress),
+    /// Replaces the addresses. One that is missing stays until it is released.
+    Addresses(Vec<AddressSettings>),
+    /// Replaces all wishes.
+    Wishes(BTreeMap<IpAddr, Wish>),
+    /// Replaces what the checks of services have found.
+    Services(BTreeMap<IpAddr, Obstacles>),
+    /// Sets or removes an obstacle for all addresses, including those that are added later.
+    Obstacle(Obstacle, bool),
+    Address(IpAddr, AddressInput),
+    /// News about the tiebreaker of a pair.
+    Tiebreaker(CandidateInput),
+    /// The cluster was founded anew. A holder of the old one may still answer.
+    Founded,
+    Lease(HoldSource, HoldEvent),
+    Timeout,
+}
+
+pub enum Output {
+    Send(NodeId, PeerMessage, Route),
+    Deadline(HoldSource, Deadline),
+    /// Write this to disk, and report [`Input::Saved`].
+    Save(Duration),
+    ToRouter(Router, RouterFrame),
+    Address(IpAddr, Action),
+}
+
+/// What the log and the history say about an address on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Wish {
+    /// Number of the handover that names this process, or 0.
+    pub handover: u64,
+    /// How often in a row this node has failed with the address.
+    pub failures: u32,
+    /// Another node had the address last.
+    pub was_elsewhere: bool,
+}
+
+pub struct CoreSettings {
+    pub me: NodeId,
+    pub run: RunId,
+    pub timing: [Timing; 2],
+    /// What the voter has saved. `None` if Leases choose the holders.
+    pub saved_lease: Option<Duration>,
+    /// With this many addresses, the node takes no more of Services.
+    pub max_addresses: usize,
+}
+
+/// A machine that claims this node's own address.
+#[derive(Clone, Copy)]
+struct Twin {
+    mac: MacAddress,
+    until: Instant,
+    /// It has also claimed an address that this node holds.
+    holds_too: bool,
+}
+
+/// An address, and what was last concluded from its obstacles.
+struct Entry {
+    address: Address,
+    is_configured: bool,
+    /// Without regard to its group.
+    obstacle: Option<Obstacle>,
+    offer: Option<Offer>,
+    /// Since when a new fault deserves the `unable` hook. `None` during a fault.
+    able_since: Option<Instant>,
+    /// The longest lease when the holder last changed. The voter forgets it with that session.
+    last_lease: Duration,
+}
+
+/// The state of all addresses on this node.
+pub struct Core {
+    sessions: Option<Sessions>,
+    timing: [Timing; 2],
+    max_addresses: usize,
+    entries: BTreeMap<IpAddr, Entry>,
+    /// The addresses of each group, by its anchor.
+    groups: BTreeMap<IpAddr, Vec<IpAddr>>,
+    /// The addresses that aren't idle.
+    active: BTreeSet<IpAddr>,
+    /// Those that concern all addresses.
+    obstacles: Obstacles,
+    services: BTreeMap<IpAddr, Obstacles>,
+    wishes: BTreeMap<IpAddr, Wish>,
+    /// The last [`Input::Fence`].
+    pub fence_errno: Option<i32>,
+    twin: Option<Twin>,
+    /// When [`Core::can_acquire`] last became true.
+    pub majority_since: Instant,
+    last_hold: HoldId,
+    /// For each [`HoldSource`].
+    deadlines: [Instant; 3],
+    timers: BTreeSet<(Instant, IpAddr)>,
+    /// Addresses whose offer may have changed.
+    changed: BTreeSet<IpAddr>,
+    /// News for the sources of holds. It waits for the offers.
+    news: VecDeque<(HoldSource, HoldInput)>,
+    /// Increases whenever something has changed, but not with each heartbeat.
+    pub version: u64,
+    /// These overtake the others, so that a thousand addresses can't delay a heartbeat.
+    urgent_outputs: VecDeque<Output>,
+    outputs: VecDeque<Output>,
+}
+
+/// Returns how long a preferred node must be ready if it has failed this many times in a row.
+pub fn probation(failures: u32) -> Duration {
+    PROBATION * (1 << failures.saturating_sub(1).min(6))
+}
+
+impl Core {
+    pub fn new(settings: CoreSettings, now: Instant) -> Self {
+        let CoreSettings { me, run, timing, saved_lease, max_addresses } = settings;
+        Self {
+            sessions: saved_lease.map(|saved| Sessions::new(me, run, timing[0], saved, now)),
+            timing,
+            max_addresses,
+            entries: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            active: BTreeSet::new(),
+            obstacles: Obstacles::new(),
+            services: BTreeMap::new(),
+            wishes: BTreeMap::new(),
+            fence_errno: None,
+            twin: None,
+            majority_since: now,
+            last_hold: HoldId::default(),
+            deadlines: Default::default(),
+            timers: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            news: VecDeque::new(),
+            version: 0,
+            urgent_outputs: VecDeque::new(),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub fn handle(&mut self, input: Input, now: Instant) {
+        let before = (self.is_quiet(), self.can_acquire());
+        self.record_input(input, now);
+        loop {
+            if let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
+                self.on_session_output(output, now);
+            } else if let Some(address) = self.changed.pop_first() {
+                self.update_offer(address, now);
+            } else if let Some((source, input)) = self.news.pop_front() {
+                self.tell_source(source, input, now);
+            } else {
+                break;
+            }
+        }
+        if !before.1 && self.can_acquire() {
+            self.majority_since = now;
+        }
+        self.version += u64::from(before != (self.is_quiet(), self.can_acquire()));
+    }
+
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.urgent_outputs.pop_front().or_else(|| self.outputs.pop_front())
+    }
+
+    pub fn next_deadline(&self) -> Instant {
+        let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
+        let timers =
+            [sessions, self.timers.first().map(|(at, _)| *at), self.twin.map(|it| it.until)];
+        timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
+    }
+
+    pub fn address(&self, address: IpAddr) -> Option<&Address> {
+        self.entries.get(&address).map(|entry| &entry.address)
+    }
+
+    pub fn addresses(&self) -> impl Iterator<Item = &Address> {
+        self.entries.values().map(|entry| &entry.address)
+    }
+
+    /// Returns true if no address is held or being released.
+    pub fn is_idle(&self) -> bool {
+        self.active.is_empty()
+    }
+
+    /// Returns until when this node may have an address that it has.
+    pub fn deadline(&self, address: &Address) -> Instant {
+        self.deadlines[address.settings.source as usize]
+    }
+
+    pub fn voter(&self) -> Option<&Voter> {
+        self.sessions.as_ref().map(|sessions| &sessions.voter)
+    }
+
+    /// Returns true if a majority of the voters has answered within the last lease.
+    pub fn can_acquire(&self) -> bool {
+        self.sessions.as_ref().is_some_and(|sessions| sessions.candidate.can_acquire())
+    }
+
+    /// Returns true if this obstacle concerns all addresses.
+    pub fn has_obstacle(&self, obstacle: Obstacle) -> bool {
+        self.obstacles.contains_key(&obstacle)
+    }
+
+    pub fn is_quiet(&self) -> bool {
+        self.voter().is_some_and(Voter::is_quiet)
+    }
+
+    /// Returns the processes that hold the address or could get it. Only voters know them.
+    pub fn bidders(&self, address: IpAddr) -> Vec<Bidder<'_>> {
+        self.voter().map_or(Vec::new(), |voter| voter.bidders(address))
+    }
+
+    /// Returns the MAC address of the machine that claims this node's own address.
+    pub fn twin(&self) -> Option<MacAddress> {
+        self.twin.map(|twin| twin.mac)
+    }
+
+    /// Returns what keeps this node from taking the address, or from keeping it, without regard to
+    /// its group.
+    pub fn obstacles<'a>(
+        &'a self,
+        address: &'a Address,
+        scope: Scope,
+    ) -> impl Iterator<Item = Obstacle> {
+        let AddressSettings { address: ip, is_service, source, .. } = address.settings;
+        let all = self
+            .obstacles
+            .iter()
+            .chain(&address.obstacles)
+            .chain(self.services.get(&ip).into_iter().flatten());
+        let was_elsewhere = self.wishes.get(&ip).is_some_and(|wish| wish.was_elsewhere);
+        let is_full = is_service && address.stage == Stage::Idle && self.is_full();
+        all.filter(move |(_, own)| **own >= scope)
+            .map(|(obstacle, _)| *obstacle)
+            .filter(move |obstacle| *obstacle != Obstacle::LastHolder || was_elsewhere)
+            // That program respects a Lease of this one.
+            .filter(move |obstacle| {
+                *obstacle != Obstacle::GoProgram || source == HoldSource::Sessions
+            })
+            .filter(move |obstacle| {
+                !matches!(obstacle, Obstacle::NoApiServer | Obstacle::Worker)
+                    || source == HoldSource::Lease
+            })
+            .chain(is_full.then_some(Obstacle::Full))
+    }
+
+    /// Returns the worst of them that counts now.
+    pub fn obstacle(&self, address: &Address) -> Option<Obstacle> {
+        let scope = if address.stage > Stage::Probing { Scope::Always } else { Scope::Taking };
+        self.obstacles(address, scope).min()
+    }
+
+    /// Returns another address of the group that has an obstacle. The others don't move because of
+    /// one that no node can have.
+    pub fn group_obstacle(&self, address: &Address) -> Option<(IpAddr, Obstacle)> {
+        let group = self.groups.get(&address.settings.anchor?)?;
+        let found = group.iter().filter_map(|ip| Some((*ip, self.obstacle(self.address(*ip)?)?)));
+        found.filter(|(_, it)| *it != Obstacle::InUse).min_by_key(|(_, it)| *it)
+    }
+
+    /// Returns what is broken on this machine, so that another node should have the address.
+    pub fn fault(&self, address: &Address) -> Option<Obstacle> {
+        let foreign = self.obstacle(address).filter(|it| *it == Obstacle::Foreign);
+        self.obstacles(address, Scope::Always).chain(foreign).filter(|it| it.is_fault()).min()
+    }
+
+    fn is_full(&self) -> bool {
+        self.active.len() >= self.max_addresses
+    }
+
+    fn record_input(&mut self, input: Input, now: Instant) {
+        if let Input::Peer(peer, PeerEvent::Connected) = &input {
+            // A `Hello`, a grant or a return is only valid on the connection that it was meant for.
+            self.outputs.retain(|output| !matches!(output, Output::Send(to, ..) if to == peer));
+        }
+        match (input, &mut self.sessions) {
+            (Input::Peer(peer, event), Some(sessions)) => sessions.handle_peer(peer, event, now),
+            (Input::Exited(run), Some(sessions)) => {
+                sessions.handle_voter(VoterInput::Exited(run), now)
+            }
+            (Input::Members(members), Some(sessions)) => sessions.set_members(members, now),
+            (Input::Saved(is_saved), Some(sessions)) => {
+                let input = if is_saved { VoterInput::Saved } else { VoterInput::NotSaved };
+                sessions.handle_voter(input, now)
+            }
+            (Input::Peer(..) | Input::Exited(_) | Input::Members(_) | Input::Saved(_), None) => {}
+            (Input::Timing(timing), _) => self.set_timing(timing, self.fence_errno, now),
+            (Input::Fence(errno), _) => self.set_timing(self.timing, Some(errno), now),
+            (Input::OwnAddressClaimed(mac), _) => {
+                let holds_too = self.twin.is_some_and(|twin| twin.holds_too);
+                self.set_twin(Some(Twin { mac, until: now + COPY_LIFETIME, holds_too }), now);
+            }
+            (Input::Addresses(all), _) => self.set_addresses(&all, now),
+            (Input::Wishes(wishes), _) => replace_map(&mut self.wishes, wishes, &mut self.changed),
+            (Input::Services(found), _) => {
+                replace_map(&mut self.services, found, &mut self.changed)
+            }
+            (Input::Obstacle(obstacle, is_there), _) => {
+                self.set_obstacle(obstacle, is_there.then_some(Scope::Always));
+            }
+            (Input::Address(address, input), _) => {
+                if let AddressInput::Keeper(report) = input {
+                    self.on_keeper_report(address, report, now);
+                }
+                self.tell_address(address, input, now);
+            }
+            (Input::Tiebreaker(input), _) => self.tell_candidate(input, now),
+            (Input::Founded, _) => {
+                self.entries.values_mut().for_each(|it| it.address.require_probe())
+            }
+            (Input::Lease(source, event), _) => self.on_hold_event(source, event, now),
+            (Input::Timeout, _) => self.on_timeout(now),
+        }
+    }
+
+    fn on_timeout(&mut self, now: Instant) {
+        if self.twin.is_some_and(|twin| twin.until <= now) {
+            self.set_twin(None, now);
+        }
+        // Holds that have expired end first, so that no address goes on to its next stage.
+        self.sessions.iter_mut().for_each(|sessions| sessions.handle_timeout(now));
+        while let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
+            self.on_session_output(output, now);
+        }
+        while let Some(&(_, address)) = self.timers.first().filter(|(at, _)| *at <= now) {
+            self.timers.pop_first();
+            self.tell_address(address, AddressInput::Timeout, now);
+        }
+    }
+
+    /// Until the keeper has tried it, the fence is expected to work. The keeper adds no address
+    /// that depends on a fence which it doesn't have.
+    fn set_timing(&mut self, timing: [Timing; 2], fence_errno: Option<i32>, now: Instant) {
+        (self.timing, self.fence_errno, self.version) = (timing, fence_errno, self.version + 1);
+        self.sessions.iter_mut().for_each(|it| it.max_lease = timing[1].lease);
+        let timing = timing[usize::from(fence_errno.is_some_and(|errno| errno != 0))];
+        self.tell_candidate(CandidateInput::Timing(timing), now);
+    }
+
+    fn set_twin(&mut self, twin: Option<Twin>, now: Instant) {
+        self.twin = twin;
+        self.set_obstacle(Obstacle::Copy, twin.map(|_| Scope::Taking));
+        let own_vote = match twin {
+            None => OwnVote::Counts,
+            Some(Twin { holds_too: false, .. }) => OwnVote::OnlyKeeps,
+            Some(Twin { holds_too: true, .. }) => OwnVote::Void,
+        };
+        self.tell_candidate(CandidateInput::OwnVote(own_vote), now);
+    }
+
+    fn set_obstacle(&mut self, obstacle: Obstacle, scope: Option<Scope>) {
+        if self.obstacles.remove(&obstacle) != scope {
+            self.changed.extend(self.entries.keys());
+        }
+        self.obstacles.extend(scope.map(|scope| (obstacle, scope)));
+    }
+
+    /// Handles what a report about one address means for all of them.
+    fn on_keeper_report(&mut self, address: IpAddr, report: KeeperReport, now: Instant) {
+        let is_frozen =
+            matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
+        let action = match (self.obstacles.contains_key(&Obstacle::FrozenKeeper), is_frozen) {
+            // Otherwise it may have nothing to report when it runs again.
+            (false, true) => Some(Action::Keeper(KeeperOrder::Probe)),
+            (true, false) => Some(Action::Log(LogEvent::KeeperIsBack)),
+            _ => None,
+        };
+        self.outputs.extend(action.map(|action| Output::Address(address, action)));
+        self.set_obstacle(Obstacle::FrozenKeeper, is_frozen.then_some(Scope::Always));
+        let is_held = self.address(address).is_some_and(|it| it.held_since().is_some());
+        if let Some(twin) =
+            self.twin.filter(|twin| is_held && report == KeeperReport::Claimed { mac: twin.mac })
+        {
+            self.set_twin(Some(Twin { holds_too: true, ..twin }), now);
+        }
+    }
+
+    fn set_addresses(&mut self, all: &[AddressSettings], now: Instant) {
+        self.groups.clear();
+        self.entries.values_mut().for_each(|entry| entry.is_configured = false);
+        for &settings in all {
+            let ip = settings.address;
+            let entry = self.entries.entry(ip).or_insert_with(|| {
+                let mut address = Address::new(settings, now);
+                let holder = self.sessions.as_ref().and_then(|it| it.voter.holder(ip)).cloned();
+                address.handle(AddressInput::Holder(holder), now);
+                let able_since = Some(now + FIRST_CHECKS_TIME);
+                Entry {
+                    address,
+                    is_configured: true,
+                    obstacle: None,
+                    offer: None,
+                    able_since,
+                    last_lease: Duration::ZERO,
+                }
+            });
+            let source = entry.address.settings.source;
+            (entry.address.settings, entry.is_configured) =
+                (AddressSettings { source, ..settings }, true);
+            settings.anchor.into_iter().for_each(|it| self.groups.entry(it).or_default().push(ip));
+            self.collect_actions(ip);
+        }
+        self.changed.extend(self.entries.keys());
+    }
+
+    fn on_session_output(&mut self, output: SessionOutput, now: Instant) {
+        match output {
+            SessionOutput::Send(to, message, route @ Route::Datagram) => {
+                self.urgent_outputs.push_back(Output::Send(to, message, route));
+            }
+            SessionOutput::Send(to, message, route) => {
+                self.outputs.push_back(Output::Send(to, message, route))
+            }
+            SessionOutput::Hold(event) => self.on_hold_event(HoldSource::Sessions, event, now),
+            SessionOutput::ToRouter(router, frame) => {
+                self.urgent_outputs.push_back(Output::ToRouter(router, frame))
+            }
+            SessionOutput::Save(lease) => self.outputs.push_back(Output::Save(lease)),
+            SessionOutput::Holder(address, it) => {
+                let lease = self.longest_lease();
+                self.entries.entry(address).and_modify(|entry| entry.last_lease = lease);
+                self.tell_address(address, AddressInput::Holder(it), now)
+            }
+        }
+    }
+
+    /// Returns the longest lease that this node may have acknowledged. Zero without a voter.
+    pub fn longest_lease(&self) -> Duration {
+        self.voter().map(Voter::longest_lease).unwrap_or_default()
+    }
+
+    fn on_hold_event(&mut self, source: HoldSource, event: HoldEvent, now: Instant) {
+        match event {
+            HoldEvent::Deadline(deadline) => {
+                self.deadlines[source as usize] = deadline.until;
+                self.urgent_outputs.push_back(Output::Deadline(source, deadline));
+            }
+            // The source may not have the newest offer yet.
+            HoldEvent::Acquire(ip, _)
+                if self.entries.get(&ip).is_none_or(|it| self.own_fitness(it) < Fitness::Poor) =>
+            {
+                self.news.push_back((source, HoldInput::Removed(ip)));
+            }
+            HoldEvent::Acquire(ip, departure) => {
+                self.last_hold.0 += 1;
+                let last_lease = self.entries.get(&ip).map(|entry| entry.last_lease);
+                let lease = self.longest_lease().max(last_lease.unwrap_or_default());
+                self.tell_address(ip, AddressInput::Acquire(self.last_hold, departure, lease), now);
+            }
+            HoldEvent::Release(ip, it) => self.tell_address(ip, AddressInput::Release(it), now),
+        }
+    }
+
+    fn tell_address(&mut self, ip: IpAddr, input: AddressInput, now: Instant) {
+        if let Some(entry) = self.entries.get_mut(&ip) {
+            entry.address.handle(input, now);
+            self.collect_actions(ip);
+        }
+    }
+
+    /// Passes on what an address has decided.
+    fn collect_actions(&mut self, ip: IpAddr) {
+        let was_full = self.is_full();
+        let Some(Entry { address, .. }) = self.entries.get_mut(&ip) else { return };
+        // A daemon that was frozen learns late that a hold has expired.
+        if let Some((since, _)) = &mut address.silent_since {
+            *since = self.deadlines[address.settings.source as usize].min(*since);
+        }
+        for action in std::mem::take(&mut address.actions) {
+            match action {
+                Action::Source(source, input) => self.news.push_back((source, input)),
+                action => self.outputs.push_back(Output::Address(ip, action)),
+            }
+        }
+        self.timers.extend(address.next_deadline().map(|at| (at, ip)));
+        match address.stage {
+            Stage::Idle => self.active.remove(&ip),
+            _ => self.active.insert(ip),
+        };
+        self.changed.insert(ip);
+        if was_full != self.is_full() {
+            self.changed.extend(self.entries.keys());
+        }
+    }
+
+    fn own_fitness(&self, entry: &Entry) -> Fitness {
+        self.obstacle(&entry.address).map_or(Fitness::Fit, Obstacle::fitness)
+    }
+
+    /// Tells the source of an address what this node offers for it, and forgets one that is gone.
+    fn update_offer(&mut self, ip: IpAddr, now: Instant) {
+        let Some(entry) = self.entries.get(&ip) else { return };
+        let AddressSettings { source, anchor, preference, needs_partner, .. } =
+            entry.address.settings;
+        let (obstacle, fault) = (self.obstacle(&entry.address), self.fault(&entry.address));
+        let takes_part = obstacle.is_none_or(|it| it > Obstacle::NoKeeper);
+        let group =
+            anchor.and_then(|anchor| self.groups.get(&anchor)).map_or(&[][..], Vec::as_slice);
+        if obstacle != entry.obstacle {
+            self.changed.extend(group);
+        }
+        let limit = self.group_obstacle(&entry.address).map(|_| Obstacle::Group);
+        let fitness = self.own_fitness(entry).min(limit.map_or(Fitness::Fit, Obstacle::fitness));
+        let Wish { handover, failures, .. } = self.wishes.get(&ip).copied().unwrap_or_default();
+        let probation = probation(failures);
+        let offer = Offer { fitness, anchor, handover, preference, probation, needs_partner };
+
+        self.version += 1;
+        let Some(entry) = self.entries.get_mut(&ip) else { return };
+        let offer = entry.is_configured.then_some(offer);
+        let old_offer = std::mem::replace(&mut entry.offer, offer);
+        entry.obstacle = obstacle;
+        if fault.is_none() {
+            entry.able_since.get_or_insert(now);
+        } else if entry.able_since.take().is_some_and(|since| since <= now) && takes_part {
+            entry.address.run_hook(Hook::Unable);
+        }
+        let is_gone = offer.is_none() && entry.address.stage == Stage::Idle;
+        if is_gone {
+            entry.address.close_old_connections();
+        }
+        if !entry.address.actions.is_empty() {
+            self.collect_actions(ip);
+        }
+        if is_gone {
+            self.entries.remove(&ip);
+        }
+        if offer != old_offer {
+            self.tell_source(source, HoldInput::Offer(ip, offer), now);
+        }
+    }
+
+    fn tell_source(&mut self, source: HoldSource, input: HoldInput, now: Instant) {
+        let (HoldInput::Offer(ip, _) | HoldInput::Added(ip) | HoldInput::Removed(ip)) = input;
+        match source {
+            HoldSource::Sessions => self.tell_candidate(CandidateInput::Hold(input), now),
+            _ => self.outputs.push_back(Output::Address(ip, Action::Source(source, input))),
+        }
+    }
+
+    fn tell_candidate(&mut self, input: CandidateInput, now: Instant) {
+        if let Some(sessions) = &mut self.sessions {
+            sessions.handle_candidate(input, now);
+        }
+    }
+}
+
+/// Replaces a map, and adds the addresses whose values differ to `changed`.
+fn replace_map<T: PartialEq>(
+    old: &mut BTreeMap<IpAddr, T>,
+    new: BTreeMap<IpAddr, T>,
+    changed: &mut BTreeSet<IpAddr>,
+) {
+    changed.extend(old.keys().chain(new.keys()).filter(|ip| old.get(ip) != new.get(ip)));
+    *old = new;
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,368 @@
+//! Commands that users send to the running node over the control socket: hand over an address,
+//! cordon a node, apply a configuration and others.
+
+use crate::cluster::Cluster;
+use crate::core::address::{Address, AddressInput, PROBE_TIME};
+use crate::daemon::Daemon;
+use crate::daemon::reload::to_one_line;
+use crate::error::{CommandError, HandoverError};
+use crate::spread::Spread;
+use crate::{Node, drill, history, report, settings};
+use kube_vip_cluster::consensus::{ClusterCommand, RecoveryAction};
+use kube_vip_cluster::history::Event;
+use kube_vip_common::text::join_all;
+
+use kube_vip_control::protocol::{CommandResult, ControlCommand, Refusal};
+use kube_vip_control::socket::{self, ControlHandler};
+use kube_vip_holds::{Bidder, Fitness, NodeId, RunId};
+use kube_vip_keeper::frames::format_mac;
+use kube_vip_status::{NodeStatus, explanation};
+use kube_vip_sys::runtime::{self, now};
+use log::{Level, debug, info, log};
+use std::net::IpAddr;
+use std::rc::Rc;
+
+impl ControlHandler for Daemon {
+    async fn node_status(&self) -> NodeStatus {
+        self.status_snapshot().await
+    }
+    /// Runs a command and logs its result.
+    async fn run_command(&self, command: ControlCommand) -> CommandResult {
+        if command == ControlCommand::ListNodes {
+            return self.list_nodes().await.map_err(Refusal::new);
+        }
+        if let ControlCommand::AskAsClient { address, port } = command {
+            let asker = drill::ask_from_outside(&self.node, address, port).await;
+            return asker.map(|id| id.to_string()).map_err(Refusal::new);
+        }
+        if command == ControlCommand::Drain {
+            self.set_draining(true);
+            let me = &self.node.me;
+            let text =
+                self.drain(me).await.unwrap_or_else(|| format!("{me} has no clients to finish"));
+            info!("drain: {text}");
+            return if self.draining(me).is_some() { Err(Refusal(text)) } else { Ok(text) };
+        }
+        let Some(lock) = self.command_lock.try_lock() else {
+            return Err(Refusal::new(CommandError::Busy));
+        };
+        if self.stopping.get() {
+            return Err(Refusal::new(CommandError::Stopping(self.node.me.clone())));
+        }
+        let description = command.describe();
+        debug!("received over the control socket: {description}");
+        let error_level = match command {
+            ControlCommand::Reload { .. } => Level::Error,
+            _ => Level::Warn,
+        };
+        let timeout =
+            socket::command_timeout(&command, self.config().lease) + self.config().max_move_time();
+        let cordoned = match &command {
+            ControlCommand::Cordon { node, .. } => {
+                self.find_node_id(node.as_deref().unwrap_or(&self.config().local.id)).ok()
+            }
+            _ => None,
+        };
+        let result = runtime::timeout(timeout, self.execute_command(command)).await;
+        let mut result =
+            result.unwrap_or(Err(CommandError::TimedOut(timeout))).map_err(Refusal::new);
+        drop(lock);
+        if let (Ok(text), Some(node)) = (&mut result, cordoned)
+            && let Some(drained) = self.drain(&node).await
+        {
+            *text = format!("{text}\n{drained}");
+        }
+        match &result {
+            Ok(text) => info!("{description}: {}", to_one_line(text)),
+            Err(why) => log!(error_level, "{description}: {}", to_one_line(&why.0)),
+        }
+        result
+    }
+}
+
+impl Daemon {
+    pub(crate) fn set_draining(&self, is_draining: bool) {
+        Spread::of(&self.node).into_iter().for_each(|spread| spread.set_draining(is_draining));
+    }
+
+    /// Returns `None` unless the node has clients, or may get some, that others could serve.
+    pub(crate) fn draining(&self, id: &NodeId) -> Option<Spread> {
+        Spread::of(&self.node).filter(|spread| spread.must_drain(id))
+    }
+
+    /// Waits for the connections of a node that takes no new clients, and says how that has ended.
+    /// `None` if it serves nothing together with others.
+    async fn drain(&self, node: &NodeId) -> Option<String> {
+        let limit = self.config().drain_timeout;
+        Some(match self.draining(node)?.wait_until_drained(node, limit).await {
+            true => format!("{node} has no clients any more"),
+            false => format!(
+                "{node} still has connections. A reboot would break them; `kube-vip status` shows when they have ended"
+            ),
+        })
+    }
+
+    async fn execute_command(&self, command: ControlCommand) -> Result<String, CommandError> {
+        match command {
+            ControlCommand::HandOver { address, to } => {
+                self.hand_over(address, to.as_deref()).await
+            }
+            ControlCommand::Cordon { node, force } => {
+                self.cordon_node(node.as_deref(), force).await
+            }
+            ControlCommand::Uncordon { node } => self.uncordon_node(node.as_deref()).await,
+            ControlCommand::Reload { fingerprint } => Ok(self.reload(fingerprint).await?),
+            // `run_command` handles these without the lock.
+            ControlCommand::ListNodes
+            | ControlCommand::Drain
+            | ControlCommand::AskAsClient { .. } => self.list_nodes().await,
+            ControlCommand::Recover { is_promised } => recover(&self.node, is_promised).await,
+        }
+    }
+
+    async fn hand_over(
+        &self,
+        address: Option<IpAddr>,
+        to: Option<&str>,
+    ) -> Result<String, CommandError> {
+        let started = now();
+        let to = to.map(|id| self.find_node_id(id));
+        // All addresses of a Lease move together.
+        let first = self.config().vips.first().map(|vip| vip.address);
+        let first = first.filter(|_| !self.config().has_cluster() && self.config().has_lease());
+        let address = self.choose_address(address.or(first))?;
+        let holder = match (is_leased(&self.node, address), to) {
+            (false, to) => hand_over(&self.node, address, to.transpose()?.as_ref()).await?,
+            (true, None) => self.node.leases.hand_over(&self.node, address).await?,
+            (true, Some(_)) => return Err(HandoverError::LeaseHasNoChoice.into()),
+        };
+        let text =
+            format!("{holder} now holds {address} (moved in {} ms)", (now() - started).as_millis());
+        let config = self.config();
+        let vip = config.vips.iter().find(|vip| vip.address == address);
+        Ok(match vip.and_then(|vip| vip.prefer.0.first()).filter(|id| *id != holder.as_str()) {
+            Some(id) => format!(
+                "{text}\nBecause of `prefer`, it will return to {id} if that is healthy. `kube-vip cordon {id}` keeps it away"
+            ),
+            None => text,
+        })
+    }
+
+    /// Returns the address that the user means. It can be omitted if there is only one.
+    fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, CommandError> {
+        let config = self.node.config();
+        let addresses: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
+
+        match (address, &addresses[..]) {
+            (Some(address), _) if addresses.contains(&address) => Ok(address),
+            (Some(address), _) => Err(CommandError::UnknownAddress(address, addresses)),
+            (None, [only]) => Ok(*only),
+            (None, _) => Err(CommandError::WhichAddress(addresses)),
+        }
+    }
+
+    fn find_node_id(&self, id: &str) -> Result<NodeId, CommandError> {
+        let running = self.config();
+        let ids: Vec<&str> = settings::all_nodes(&running).map(|node| node.id.as_str()).collect();
+        if !ids.contains(&id) {
+            return Err(CommandError::UnknownNode(id.to_owned(), ids.join(", ")));
+        }
+        Ok(settings::node_id(id))
+    }
+
+    async fn cordon_node(&self, node: Option<&str>, force: bool) -> Result<String, CommandError> {
+        let started = now();
+        let id = self.find_node_id(node.unwrap_or(&self.config().local.id))?;
+        cordon(&self.node, &id, true, force).await?;
+        let kept = addresses_held_by(&self.node, &id);
+        if !kept.is_empty() {
+            return Ok(format!(
+                "{id} is cordoned, but keeps {} until another node can take over",
+                join_all(kept)
+            ));
+        }
+        let argument =
+            if id.as_str() == self.config().local.id { String::new() } else { format!(" {id}") };
+        Ok(format!(
+            "{id} is cordoned: it holds nothing until `kube-vip uncordon{argument}` (took {} ms)",
+            (now() - started).as_millis()
+        ))
+    }
+
+    async fn uncordon_node(&self, node: Option<&str>) -> Result<String, CommandError> {
+        let id = self.find_node_id(node.unwrap_or(&self.config().local.id))?;
+        if id == self.node.me {
+            self.set_draining(false);
+        }
+        cordon(&self.node, &id, false, false).await?;
+        Ok(format!("{id} is no longer cordoned: it can hold addresses again"))
+    }
+}
+
+/// Returns the cluster if commands can be written to its log now.
+pub(crate) fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
+    let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
+    if !report::has_majority(node) {
+        let why = explanation::explain_no_majority(&report::node_status(node, None));
+        return Err(CommandError::NoMajority(why));
+    }
+    Ok(cluster)
+}
+
+/// Repairs a log in which the members can't agree on anything any more. Or goes on without a quorum,
+/// if it `is_promised` that the other nodes are off. Returns what was done.
+pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, CommandError> {
+    let consensus = &node.cluster().ok_or(CommandError::NoCluster)?.consensus;
+    let plan = consensus.plan_recovery().await?;
+    if let RecoveryAction::GoOnWithout { off, .. } = &plan {
+        node.config()
+            .vips
+            .iter()
+            .for_each(|it| node.handle_address(it.address, AddressInput::Probe));
+        runtime::sleep(PROBE_TIME).await;
+        let find_claim = |it: &Address| Some((it.settings.address, it.tally.stranger?));
+        if let Some((address, mac)) = node.core().addresses().find_map(find_claim) {
+            return Err(CommandError::AnswersElsewhere(address, format_mac(mac)));
+        } else if !is_promised {
+            return Err(CommandError::NoPromise(join_all(off)));
+        }
+    }
+    Ok(consensus.recover(plan).await?)
+}
+
+/// Moves an address and its group to the given node, or to the best other one. Returns the new
+/// holder once it has added the addresses to its interfaces. Callers need a timeout.
+pub async fn hand_over(
+    node: &Rc<Node>,
+    address: IpAddr,
+    to: Option<&NodeId>,
+) -> Result<NodeId, CommandError> {
+    let cluster = cluster_with_majority(node)?;
+    if cluster.consensus.is_permanent_learner() {
+        let leader = cluster.consensus.raft_status().leader;
+        return Err(HandoverError::NoVote { me: node.me.clone(), leader }.into());
+    }
+    let (to, run) = match (choose_successor(node, address, to)?, to) {
+        (Some(found), _) => found,
+        (None, Some(to)) => {
+            return Err(explain_missing_bid(node, cluster, address, to).await.into());
+        }
+        (None, None) => return Err(HandoverError::NoSuccessor(address).into()),
+    };
+    let config = node.config();
+    let anchor = config.vips.iter().find(|vip| vip.address == address).and_then(|vip| vip.group);
+    let group = config
+        .vips
+        .iter()
+        .filter(|vip| vip.address == address || anchor.is_some() && vip.group == anchor);
+    let can_take = |address: &IpAddr| node.core().bidders(*address).iter().any(|it| it.run == run);
+    let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
+    let (address, ordered_by) = (anchor.unwrap_or(address), node.me.clone());
+    let command = ClusterCommand::HandOver { address, to: run, node: to.clone(), ordered_by };
+    cluster.consensus.write_with_retry(command).await?;
+    node.wait_for(|| {
+        moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())
+    })
+    .await;
+    Ok(to)
+}
+
+/// Returns the process of the node `to`, or the best other one, if it bids for the address.
+fn choose_successor(
+    node: &Node,
+    address: IpAddr,
+    to: Option<&NodeId>,
+) -> Result<Option<(NodeId, RunId)>, HandoverError> {
+    let core = node.core();
+    let (holders, mut others): (Vec<Bidder>, Vec<Bidder>) =
+        core.bidders(address).into_iter().partition(|it| it.bid.is_holding());
+    if let Some(Bidder { node, .. }) = holders.iter().find(|holder| Some(holder.node) == to) {
+        return Err(HandoverError::AlreadyThere((*node).clone(), address));
+    }
+    others.retain(|other| to.is_none_or(|to| other.node == to));
+    match Bidder::choose(&others) {
+        Some(best) if holders.iter().any(|holder| holder.bid.fitness > best.bid.fitness) => {
+            Err(HandoverError::LessFit(best.node.clone(), address))
+        }
+        best => Ok(best.map(|best| (best.node.clone(), best.run))),
+    }
+}
+
+async fn explain_missing_bid(
+    node: &Rc<Node>,
+    cluster: &Cluster,
+    address: IpAddr,
+    id: &NodeId,
+) -> HandoverError {
+    cluster.update_reports(node).await;
+    let status = report::node_status(node, None);
+    match status.find_machine(id.as_str()).and_then(|it| it.obstacles.get(&address.to_string())) {
+        _ if cluster.consensus.state().cordoned.contains(id) => HandoverError::Cordoned(id.clone()),
+        Some(obstacle) => HandoverError::Unable(id.clone(), address, to_one_line(&obstacle.reason)),
+        None => HandoverError::Silent(id.clone()),
+    }
+}
+
+/// Cordons or uncordons the node `id`. A cordon waits until it holds no address, unless no other
+/// node could take one of them. Callers need a timeout.
+pub async fn cordon(
+    node: &Rc<Node>,
+    id: &NodeId,
+    is_cordoned: bool,
+    force: bool,
+) -> Result<(), CommandError> {
+    let consensus = &cluster_with_majority(node)?.consensus;
+    // A node without a vote gets no bids, so it can't know.
+    let find_unmovable = |must_serve| {
+        let is_known = |it: &IpAddr| is_leased(node, *it) || !consensus.is_permanent_learner();
+        addresses_held_by(node, id)
+            .into_iter()
+            .filter(is_known)
+            .find(|address| !can_leave(node, *address, id, must_serve))
+    };
+    match find_unmovable(true).filter(|_| is_cordoned) {
+        Some(address) if is_leased(node, address) => {
+            return Err(CommandError::LastForLease(address));
+        }
+        Some(address) if !force => return Err(CommandError::LastServer(address, id.clone())),
+        _ => {}
+    }
+    let is_change = consensus.state().cordoned.contains(id) != is_cordoned;
+    consensus.write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned }).await?;
+    if is_change {
+        history::record(node, Event::CordonSet { node: id.clone(), is_cordoned });
+    }
+    let is_done = || addresses_held_by(node, id).is_empty() || find_unmovable(false).is_some();
+    node.wait_for(|| (!is_cordoned || is_done()).then_some(())).await;
+    Ok(())
+}
+
+/// Returns true if another node than `holder` bids for the address. With `must_serve`, it must be
+/// as fit.
+fn can_leave(node: &Rc<Node>, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
+    // Nobody bids for a Lease.
+    if is_leased(node, address) {
+        let (status, address) = (report::node_status(node, None), address.to_string());
+        return status.machines().any(|it| it.id != holder.as_str() && it.can_hold(&address));
+    }
+    let core = node.core();
+    let (own, others): (Vec<_>, Vec<_>) =
+        core.bidders(address).into_iter().partition(|it| it.node == holder);
+    let needed = own.first().filter(|_| must_serve).map_or(Fitness::Poor, |it| it.bid.fitness);
+    others.iter().any(|other| other.bid.fitness >= needed)
+}
+
+fn is_leased(node: &Node, address: IpAddr) -> bool {
+    node.core().address(address).is_some_and(Address::is_leased)
+}
+
+fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
+    Some(report::find_holder(&node.me, node.core().address(address)?)?.0)
+}
+
+/// Returns the addresses that the node `id` holds, as far as this one knows.
+fn addresses_held_by(node: &Node, id: &NodeId) -> Vec<IpAddr> {
+    let config = node.config();
+    let all = config.vips.iter().map(|vip| vip.address);
+    all.filter(|address| holder_of(node, *address).as_ref() == Some(id)).collect()
+}

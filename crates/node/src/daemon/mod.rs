@@ -1,0 +1,410 @@
+//! The daemon process: starts the node, the balancer and the control socket, and stops them on a
+//! signal.
+
+pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
+#[cfg_attr(not(feature = "kubernetes"), path = "kubernetes/disabled.rs")]
+pub(crate) mod kubernetes; // Services, and nodes that find each other
+mod node_list; // lists the nodes, and checks changes of `nodes`
+mod reload; // applies a changed configuration file on this node
+mod systemd; // reports the state to systemd
+
+use crate::core::Input;
+use crate::core::fitness::Obstacle;
+use crate::daemon::kubernetes::KubernetesState;
+use crate::error::NodeError;
+
+use crate::daemon::systemd::SystemdNotifier;
+use crate::pair::{self, router_test};
+use crate::report::machine;
+use crate::spread::Spread;
+use crate::{Node, NodeParts, cluster, report, settings};
+use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
+use kube_vip_cluster::peers::PeerSockets;
+use kube_vip_common::os_error::OsError;
+use kube_vip_config::{Config, HolderChoice};
+use kube_vip_control::{page, socket};
+use kube_vip_holds::{Instant, RunId};
+use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
+use kube_vip_keeper_client::{KeeperClient, KeeperLink};
+use kube_vip_status::NodeStatus;
+use kube_vip_status::picture::{Health, Problem, Severity};
+use kube_vip_sys::host;
+use kube_vip_sys::process::{self, SignalReader};
+use kube_vip_sys::programs::launcher;
+use kube_vip_sys::reactor::{self, AsyncFd};
+use kube_vip_sys::runtime::{self, Notify, now};
+use kube_vip_sys::service_manager::ServiceManager;
+use log::{error, info, warn};
+use nix::sys::signal::Signal;
+use smol::LocalExecutor;
+use smol::future::{FutureExt, yield_now};
+use smol::lock::Mutex;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the daemon may take to stop. After this time, the kernel has removed all addresses,
+/// even if the keeper is dead.
+const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::from_secs(1));
+
+/// How often to check whether the control socket is still there.
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// With a long lease, a peer may take longer than `status` waits. Then its last report is shown.
+const STATUS_REPORT_TIMEOUT: Duration = Duration::from_millis(2200);
+
+/// How long tasks may run before sockets and timers are looked at again.
+const TASK_TURN: Duration = Duration::from_millis(1);
+
+/// What the daemon needs besides its configuration.
+pub struct DaemonParts {
+    /// The connection to the keeper. Without a keeper, this node never holds an address.
+    pub keeper_link: Option<KeeperLink>,
+    pub signals: SignalReader,
+    /// Identifies this process. The keeper can prove that it has ended.
+    pub run: RunId,
+    /// systemd, if it has started this program and wants reports.
+    pub service_manager: Option<ServiceManager>,
+}
+
+/// Runs the daemon until it is asked to stop. Logs the reason and returns false if it can't start
+/// or continue.
+pub fn run_daemon(config: Config, parts: DaemonParts) -> bool {
+    let result = try_run_daemon(config, parts);
+    if let Err(why) = &result {
+        error!("{why}");
+    }
+    result.is_ok()
+}
+
+fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
+    let executor = Rc::new(LocalExecutor::new());
+    let _entered = runtime::enter_env(runtime::real_env(executor.clone()));
+    let DaemonParts { keeper_link, signals, run, service_manager } = parts;
+    let notifier = Rc::new(SystemdNotifier::new(service_manager));
+    let options = balancer::ForwarderOptions::from(&config);
+    let balancer = balancer::start_forwarder(options)?;
+    let socket_path = config.control_socket.clone();
+    let work = executor.spawn(async move {
+        let daemon = Rc::new(Daemon::start(config, keeper_link, balancer, run, notifier).await?);
+        #[cfg(feature = "kubernetes")]
+        {
+            runtime::spawn(daemon.clone().follow_found_nodes());
+            runtime::spawn(daemon.clone().follow_kubernetes_services());
+        }
+        runtime::spawn(router_test::keep_testing(daemon.node.clone()));
+        runtime::spawn(daemon.clone().reload_on_sighup());
+        runtime::spawn(daemon.clone().keep_last_config());
+        runtime::spawn(daemon.clone().follow_services());
+        runtime::spawn(daemon.clone().serve_commands());
+        runtime::spawn(daemon.clone().serve_page());
+        runtime::spawn(daemon.clone().keep_reporting());
+        daemon.run_until_stopped(signals).await
+    });
+    let result = reactor::block_on(work.or(run_tasks(&executor)));
+    socket::remove(&socket_path);
+    result.map_err(|e| OsError::new("wait for events", e))?
+}
+
+/// Runs the executor's tasks forever. However many are ready, heartbeats are read in between.
+async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
+    loop {
+        executor.tick().await;
+        let end = now() + TASK_TURN;
+        while executor.try_tick() {
+            if now() >= end {
+                yield_now().await;
+                break;
+            }
+        }
+    }
+}
+
+/// The node and everything else in this process.
+pub struct Daemon {
+    /// The running configuration, without the addresses of Services.
+    pub config: RefCell<Rc<Config>>,
+    pub started: Instant,
+    /// The machine once had the node's own address. Behind NAT, it never has.
+    pub had_own_address: bool,
+    pub node: Rc<Node>,
+    pub balancer: ForwarderHandle,
+    /// The services that addresses depend on and that don't work well on this node.
+    pub failing_services: RefCell<FailingServices>,
+
+    pub systemd_notifier: Rc<SystemdNotifier>,
+    pub sighup: Notify,
+    /// Held by the thread that reads the configuration file. If the disk hangs, that may belong to
+    /// an earlier reload.
+    pub read_lock: Arc<Mutex<()>>,
+    /// The process was started from a terminal.
+    pub has_terminal: bool,
+    /// Held by a command that changes something, so that only one runs at a time.
+    pub command_lock: Mutex<()>,
+    pub stopping: Cell<bool>,
+    pub kubernetes: KubernetesState,
+}
+
+impl Daemon {
+    async fn start(
+        config: Config,
+        mut keeper_link: Option<KeeperLink>,
+        balancer: ForwarderHandle,
+        run: RunId,
+        systemd_notifier: Rc<SystemdNotifier>,
+    ) -> Result<Self, NodeError> {
+        // Nodes that find each other join later: a Lease doesn't need their port.
+        let is_listed = config.holder_choice == HolderChoice::ListedNodes;
+        let peer_sockets =
+            is_listed.then(|| PeerSockets::open(config.local.address)).transpose()?;
+        let spread_socket = keeper_link.as_mut().and_then(|link| link.spread_socket.take());
+        let parts = NodeParts {
+            keeper: keeper_link.map(|link| Rc::new(link) as Rc<dyn KeeperClient>),
+            balancer: balancer.clone(),
+            run_program: {
+                let balancer = balancer.clone();
+                Box::new(move |program| {
+                    let balancer = balancer.clone();
+                    Box::pin(async move { balancer.run_program(program).await })
+                })
+            },
+            run,
+        };
+        let node = Node::start(&config, parts, peer_sockets).await?;
+        // The last node of a pair keeps listening, so that its former partner learns of that.
+        if config.holder_choice == HolderChoice::SingleNode
+            && !config.local.address.ip().is_unspecified()
+            && config.state_dir.join(pair::FILE_NAME).exists()
+            && let Ok(sockets) = PeerSockets::open(config.local.address)
+        {
+            cluster::start_network(&node, sockets);
+        }
+        if let Some(socket) = spread_socket.filter(|_| config.has_cluster()) {
+            let node = node.clone();
+            runtime::spawn(async move {
+                node.wait_for(|| Spread::of(&node)).await.follow_reports(socket).await
+            });
+        }
+        Ok(Self {
+            had_own_address: config.is_shared
+                || host::list_addresses().contains(&config.local.address.ip()),
+            config: RefCell::new(Rc::new(config)),
+            started: now(),
+            node,
+            balancer,
+            failing_services: RefCell::default(),
+
+            systemd_notifier,
+            sighup: Notify::default(),
+            read_lock: Arc::default(),
+            has_terminal: process::has_terminal(),
+            command_lock: Mutex::new(()),
+            stopping: Cell::new(false),
+            kubernetes: KubernetesState::default(),
+        })
+    }
+
+    pub fn config(&self) -> Rc<Config> {
+        self.config.borrow().clone()
+    }
+
+    /// Serves commands. Creates the control socket again if a clean-up job has removed it.
+    async fn serve_commands(self: Rc<Self>) {
+        let path = &self.config().control_socket;
+        loop {
+            let start = || {
+                let socket = socket::bind(path)?;
+                let listeners = socket.clone_listeners()?;
+                Ok::<_, NodeError>((socket, listeners))
+            };
+            let (socket, listeners) = self.node.off_parts.start("the control socket", start).await;
+            for listener in listeners {
+                let daemon = self.clone();
+                runtime::spawn(async move { socket::serve_clients(listener, &*daemon).await });
+            }
+            while socket.is_reachable() {
+                runtime::sleep(SOCKET_CHECK_INTERVAL).await;
+            }
+            info!("the control socket was removed: creating it again");
+        }
+    }
+
+    /// Serves the status page wherever the configuration wants it.
+    async fn serve_page(self: Rc<Self>) {
+        const PART: &str = "the status page";
+        loop {
+            let wanted = self.node.config().page;
+            let serve = async {
+                let start =
+                    || wanted.map(|at| page::start(at, &self.config().control_socket)).transpose();
+                let _page = self.node.off_parts.start(PART, start).await;
+                std::future::pending().await
+            };
+            self.node
+                .wait_for(|| (self.node.config().page != wanted).then_some(()))
+                .or(serve)
+                .await;
+        }
+    }
+
+    /// Watches the services that addresses depend on.
+    async fn follow_services(self: Rc<Self>) {
+        loop {
+            let known = self.failing_services.borrow().clone();
+            let services = self.balancer.watch_failing_services(known).await;
+            self.failing_services.replace(services);
+            self.report_service_fitness();
+        }
+    }
+
+    /// Tells the node which services fail here.
+    pub fn report_service_fitness(&self) {
+        self.node.set_failing_services(&self.failing_services.borrow(), self.service_obstacles());
+    }
+
+    /// Returns the complete status, with new reports of all machines.
+    pub async fn status_snapshot(&self) -> NodeStatus {
+        match self.node.cluster() {
+            Some(cluster) => {
+                _ = runtime::timeout(STATUS_REPORT_TIMEOUT, cluster.update_reports(&self.node))
+                    .await
+            }
+            None => machine::refresh(&self.node).await,
+        }
+        let mut status = self.node_snapshot();
+        report::add_moves(&self.node, &mut status);
+        status.version = env!("CARGO_PKG_VERSION").to_string();
+        status.uptime_ms = report::to_millis(now() - self.started);
+        if let Some(text) = self.explain_unapplied_edit().await {
+            let problem = Problem { severity: Severity::Error, topic: "config".to_owned(), text };
+            status.machine.problems.insert(0, problem);
+            status.health = status.health.max(Health::Weak);
+        }
+        status
+    }
+
+    /// Returns the status without waiting for anything.
+    pub fn node_snapshot(&self) -> NodeStatus {
+        let is_lost = |address: &IpAddr| {
+            self.had_own_address
+                && !report::has_majority(&self.node)
+                && !host::list_addresses().contains(address)
+        };
+        report::node_status(&self.node, Some(self.config().local.address.ip()).filter(is_lost))
+    }
+
+    /// Reports each change to systemd, and logs if an address has no holder.
+    async fn keep_reporting(self: Rc<Self>) {
+        loop {
+            let (changed, status) = (self.node.next_change(), self.node_snapshot());
+            let [soonest, latest] = self.systemd_notifier.report(self.stopping.get(), &status);
+            runtime::sleep_between(soonest, soonest + (soonest - now()) / 2).await;
+            changed.or(runtime::sleep_between(latest, latest + (latest - now()) / 2)).await;
+        }
+    }
+
+    /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
+    /// addresses.
+    async fn run_until_stopped(&self, signals: SignalReader) -> Result<(), NodeError> {
+        let signals = AsyncFd::new(signals).map_err(|e| OsError::new("read signals", e))?;
+        let result = self
+            .wait_for_stop_signal(&signals)
+            .or(self.node.wait_for_end())
+            .or(async { Ok(launcher::wait_for_exit().await?) })
+            .await;
+        match &result {
+            Ok(()) => info!("stopping: received a signal"),
+            Err(why) => info!("stopping: {why}"),
+        }
+        self.stopping.set(true);
+        let started = now();
+        let config = self.config();
+        self.announce_stop_time(&config);
+        self.node.handle(Input::Obstacle(Obstacle::Stopping, true));
+        self.set_draining(true);
+        self.systemd_notifier.report(true, &self.node_snapshot());
+        if let Some(spread) = self.draining(&self.node.me).filter(|_| result.is_ok()) {
+            self.drain_before_stop(&spread, &signals).await;
+        }
+        if result.is_ok() {
+            let released = self.node.wait_for(|| self.node.core().is_idle().then_some(()));
+            let _ = runtime::timeout(config.max_move_time(), released).await;
+        }
+        #[cfg(feature = "kubernetes")]
+        if result.is_ok() {
+            self.pass_on_only_vote().await;
+        }
+        if result.is_ok() && pair::partner(&self.node).is_some() {
+            self.wait_for_partner().await;
+        }
+        match runtime::timeout(STOP_TIMEOUT, self.node.stop()).await {
+            Ok(()) => info!("stopped in {} ms", (now() - started).as_millis()),
+            Err(_) => {
+                warn!("stopping takes longer than {} s: exiting anyway", STOP_TIMEOUT.as_secs())
+            }
+        }
+        #[cfg(feature = "kubernetes")]
+        if result.is_ok() {
+            self.leave_found_nodes().await;
+        }
+        result
+    }
+
+    /// Tells the keeper and systemd how long all steps of a stop may take together.
+    fn announce_stop_time(&self, config: &Config) {
+        let lease = settings::longest_lease(config).max(self.node.core().longest_lease());
+        let time = config.drain_timeout + config.max_move_time() + lease * 4 + STOP_TIMEOUT;
+        self.node.send_to_keeper(ToKeeper::DelayStop(time));
+        self.systemd_notifier.extend_timeout(time + STOP_TIMEOUT);
+    }
+
+    /// Lets the other node of a pair go on without this one.
+    async fn wait_for_partner(&self) {
+        let limit = settings::longest_lease(&self.node.config()) * 2;
+        if runtime::timeout(limit, pair::wait_for_partner(&self.node)).await.is_err() {
+            warn!("the other node hasn't taken over in time. It may need this one for that");
+        }
+    }
+
+    /// Waits for the connections that this node serves together with others, or for another signal.
+    async fn drain_before_stop(&self, spread: &Spread, signals: &AsyncFd<SignalReader>) {
+        let limit = self.config().drain_timeout;
+        info!(
+            "new clients go to the other nodes. Waiting up to {} s for open connections; a second signal ends that",
+            limit.as_secs()
+        );
+        let next_signal = || self.wait_for_stop_signal(signals).or(self.node.wait_for_end());
+        let second_signal = async {
+            // The first one may arrive twice: here, and through the keeper.
+            let is_repeated = now() + Duration::from_millis(500);
+            while next_signal().await.is_ok() && now() < is_repeated {}
+            false
+        };
+        if !spread.wait_until_drained(&self.node.me, limit).or(second_signal).await {
+            info!("connections are still open. They continue as long as their services run");
+        }
+    }
+
+    /// Waits for a signal to stop. SIGHUP means "reload", unless the terminal was closed.
+    async fn wait_for_stop_signal(&self, signals: &AsyncFd<SignalReader>) -> Result<(), NodeError> {
+        let next_signal =
+            |signals: &SignalReader| signals.next_signal().ok_or(io::ErrorKind::WouldBlock.into());
+        loop {
+            let signal = signals
+                .read_with(next_signal)
+                .await
+                .map_err(|e| OsError::new("read signals", e))?;
+            info!("received {signal}");
+            if signal != Signal::SIGHUP {
+                return Ok(());
+            }
+            if self.has_terminal && !process::has_terminal() {
+                info!("the terminal was closed");
+                return Ok(());
+            }
+            self.sighup.notify();
+        }
+    }
+}

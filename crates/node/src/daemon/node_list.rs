@@ -1,0 +1,69 @@
+//! Lists the nodes of the cluster, and checks changes of `nodes`.
+//!
+//! The leader adapts the voters, one at a time, when a quorum has the same `nodes`.
+
+use super::Daemon;
+use super::commands::cluster_with_majority;
+use super::settings;
+use crate::error::{CommandError, NodeChangeError};
+use kube_vip_config::Config;
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+impl Daemon {
+    /// `kube-vip node list`: returns a table with one line for each node.
+    pub(super) async fn list_nodes(&self) -> Result<String, CommandError> {
+        let cluster = self.node.cluster().ok_or(CommandError::NoCluster)?;
+        cluster.update_reports(&self.node).await;
+        let (config, status) = (self.config(), self.node_snapshot());
+        let configured = settings::all_nodes(&config).map(|node| &node.id);
+        let mut table = String::new();
+        for id in configured.chain(&status.voters).collect::<BTreeSet<_>>() {
+            let address = settings::all_nodes(&config)
+                .find(|node| node.id == *id)
+                .map_or_else(|| "leaving".to_owned(), |node| node.address.ip().to_string());
+            // This node may have no connection to it, but another one may.
+            let is_here = status.machines().flat_map(|it| &it.connected).any(|it| it.contains(id));
+            let place = if is_here || *id == status.id { "here" } else { "not here" };
+            let votes = match (status.voters.contains(id), config.voter_names().is_some()) {
+                (true, _) => "votes",
+                (false, true) => "no vote",
+                (false, false) => "no vote yet",
+            };
+            let _ = writeln!(table, "{id:<12}  {address:<15}  {place:<8}  {votes}");
+        }
+        Ok(table.trim_end().to_owned())
+    }
+
+    /// Checks that a change of `nodes` has a quorum, and takes no node away that is in use.
+    pub(super) fn check_node_change(&self, new: &Config) -> Result<(), NodeChangeError> {
+        let old = self.config();
+        if new.voter_names().is_some() || !old.digest.differences(&new.digest).contains(&"nodes") {
+            return Ok(());
+        }
+        let (status, peers) = (self.node_snapshot(), self.node.peers());
+        for peer in peers.iter().filter(|peer| peer.problem.is_none()) {
+            let id = peer.id.as_str();
+            let served = status.addresses.iter().find(|address| {
+                address.holder.as_deref() == Some(id)
+                    || address.servers.iter().any(|it| it.node == id && it.percent > 0)
+            });
+            match (new.remotes.iter().find(|node| node.id == id), served) {
+                (Some(node), _) if node.address != peer.address => {
+                    return Err(NodeChangeError::Running(id.to_owned(), peer.address));
+                }
+                (None, Some(served)) => {
+                    return Err(NodeChangeError::Serving(id.to_owned(), served.address.clone()));
+                }
+                _ => {}
+            }
+        }
+        match cluster_with_majority(&self.node) {
+            // A node without a log may be refused because of a mistake in its list.
+            Err(CommandError::NoMajority(why)) if !status.voters.is_empty() => {
+                Err(NodeChangeError::NoQuorum(why))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Applies a changed configuration file on this node without a restart: all changes or none.
+//!
+//! Each machine owns its file. No daemon writes it, and the other nodes aren't asked.
+
+use super::Daemon;
+use crate::error::ReloadError;
+use kube_vip_cluster::peers::joining::find_secret_mismatches;
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff, preflight};
+use kube_vip_control::page::{self, PageError};
+use kube_vip_control::protocol::ControlCommand::Reload;
+use kube_vip_control::socket;
+use kube_vip_keeper::ToKeeper;
+use kube_vip_sys::programs::launcher;
+use kube_vip_sys::runtime::{self, now};
+use log::{error, info, warn};
+use std::fs::File;
+use std::io::ErrorKind;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How often to check that the last configuration is still saved, and whether a file that could not
+/// be used at the start can be used again.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long `status` waits for the file.
+const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
+/// Maximum number of problems in one log line.
+const MAX_LOGGED_LINES: usize = 5;
+
+impl Daemon {
+    /// Does the same as `kube-vip reload` on each SIGHUP. Signals that arrive during a reload cause
+    /// only one more: the keeper passes its own SIGHUP on to the daemon.
+    pub(super) async fn reload_on_sighup(self: Rc<Self>) {
+        loop {
+            self.sighup.wait().await;
+            let _lock = self.command_lock.lock().await;
+            if self.stopping.get() {
+                return;
+            }
+            let command = Reload { fingerprint: None };
+            let timeout = socket::command_timeout(&command, self.config().lease);
+            let result = runtime::timeout(timeout, self.reload(None)).await;
+            let timed_out = ReloadError::TimedOut(self.config().file.clone(), timeout);
+            match result.unwrap_or(Err(timed_out)) {
+                Ok(text) => info!("{}", to_one_line(&text)),
+                Err(why) => error!("the change was refused: {}", to_one_line(&why.to_string())),
+            }
+        }
+    }
+
+    /// Reads and checks this node's file and its secrets. With `checked_fingerprint`, the text must
+    /// be the same that the `kube-vip reload` command has checked.
+    async fn read_file(
+        &self,
+        checked_fingerprint: Option<u64>,
+    ) -> Result<ResolvedConfig, ReloadError> {
+        let running = Config::clone(&self.config());
+        // Writing votes to the disk needs the same few threads. They must not all hang here.
+        let lock = self.read_lock.try_lock_arc();
+        let lock = lock.ok_or_else(|| ReloadError::StillReading(running.file.clone()))?;
+        let load = move || {
+            let _lock = lock;
+            load_config(&running)
+        };
+        let loaded = runtime::run_blocking(load).await??;
+        if checked_fingerprint.is_some_and(|checked| checked != loaded.fingerprint) {
+            return Err(ReloadError::OtherText(loaded.config.file));
+        }
+        Ok(loaded)
+    }
+
+    /// Applies this node's file. Returns what has changed, and what is left to do on other nodes.
+    pub(super) async fn reload(
+        &self,
+        checked_fingerprint: Option<u64>,
+    ) -> Result<String, ReloadError> {
+        let _reload_notice = self.systemd_notifier.notify_reload();
+        let running = self.config();
+        let ResolvedConfig { config: new, warnings, .. } =
+            self.read_file(checked_fingerprint).await?;
+        let failed = |why| ReloadError::InFile(running.file.clone(), Box::new(why));
+        let changes = diff::list_changes(&running, &new).map_err(|e| failed(e.into()))?;
+        self.check_node_change(&new).map_err(|e| failed(e.into()))?;
+        self.check_new_secrets(&new).await?;
+        self.apply_config(new, ToKeeper::Reload).await.map_err(failed)?;
+        self.save_config().await;
+        launcher::reload_programs();
+        warnings.iter().for_each(|warning| warn!("{warning}"));
+        let file = running.file.display();
+        let mut lines = vec![match &changes[..] {
+            "" => format!("{file}: nothing has changed"),
+            _ => format!("{file} was applied: {changes}"),
+        }];
+        if let Some(cluster) = self.node.cluster() {
+            cluster.update_reports(&self.node).await;
+            lines.extend(cluster.list_outdated_peers(&self.node));
+        }
+        Ok(lines.join("\n"))
+    }
+
+    /// Refuses secrets that would cut this node off from all its peers. A first secret has to.
+    async fn check_new_secrets(&self, new: &Config) -> Result<(), ReloadError> {
+        let (old, secrets) = (&self.config().secrets, new.secrets.clone());
+        let connected = self.node.peers().into_iter().filter(|peer| peer.problem.is_none());
+        let peers: Vec<_> = connected.map(|peer| peer.address).collect();
+        if peers.is_empty() || old.iter().all(|secret| secrets.contains(secret)) {
+            return Ok(());
+        }
+        let is_cut_off = move || find_secret_mismatches(&peers, &secrets).len() == peers.len();
+        if runtime::run_blocking(is_cut_off).await? {
+            Err(ReloadError::OtherSecret)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// For `status`: returns what to do if the file has changes that this node doesn't run with.
+    pub(super) async fn explain_unapplied_edit(&self) -> Option<String> {
+        let running = self.config();
+        let text = runtime::timeout(STATUS_READ_TIMEOUT, self.read_text()).await.ok()??;
+        let has_settings = |line: &&str| line.trim().chars().next().is_some_and(|it| it != '#');
+        let is_same =
+            text.lines().filter(has_settings).eq(running.text.lines().filter(has_settings));
+        (!is_same && running.file_problem.is_none()).then(|| {
+            let file = running.file.display();
+            format!("{file} has changes that aren't applied yet: run `sudo kube-vip reload`")
+        })
+    }
+
+    async fn read_text(&self) -> Option<String> {
+        let file = self.config().file.clone();
+        runtime::run_blocking(move || std::fs::read_to_string(file).ok()).await.ok()?
+    }
+
+    /// Replaces the running configuration. `request` makes the keeper read what has changed.
+    pub(super) async fn apply_config(
+        &self,
+        new: Config,
+        request: ToKeeper,
+    ) -> Result<(), ReloadError> {
+        let running = self.config();
+        check_page_port(&running, &new)?;
+        self.balancer.apply_config((&new).into()).await?;
+        // It is always asked: after an earlier timeout, it may have other addresses than the daemon.
+        if let Err(why) = self.node.reload_keeper(request).await
+            && self.node.concerns_keeper(&self.with_service_addresses(&new))
+        {
+            // This works: the balancer used the same ports a moment ago.
+            let _ = self.balancer.apply_config((&*running).into()).await;
+            return Err(why);
+        }
+        self.node.configure(&self.with_service_addresses(&new));
+        *self.config.borrow_mut() = Rc::new(new);
+        self.node.notify_change();
+        Ok(())
+    }
+
+    /// Saves the running configuration, for a start at which the file can't be used.
+    async fn save_config(&self) {
+        if let Err(why) = self.try_save_config().await {
+            warn!(
+                "{why}. If the configuration file can't be read at the next start, this node can't start"
+            );
+        }
+    }
+
+    /// Writes the log first if somebody has deleted the state directory.
+    async fn try_save_config(&self) -> Result<(), Box<dyn std::error::Error>> {
+        let running = Config::clone(&self.config());
+        if let Some(cluster) = self.node.cluster().filter(|_| LastConfig::is_missing(&running)) {
+            cluster.consensus.save_again().await?;
+        }
+        Ok(runtime::run_blocking(move || LastConfig::save(&running)).await??)
+    }
+
+    /// Keeps the running configuration saved. If it is the last one that worked, checks whether the
+    /// file can be used again: perhaps its permissions were corrected, or this node's address is
+    /// back. If somebody has edited the file, `kube-vip reload` is necessary.
+    pub(super) async fn keep_last_config(self: Rc<Self>) {
+        self.save_config().await;
+        let error_log = LogOnce::new(Duration::from_secs(3600), 1);
+        loop {
+            runtime::sleep_between(
+                now() + FILE_CHECK_INTERVAL,
+                now() + FILE_CHECK_INTERVAL * 6 / 5,
+            )
+            .await;
+            let config = self.config();
+            if LastConfig::is_missing(&config) {
+                let missing = format!("files are missing in {}", config.state_dir.display());
+                match self.try_save_config().await {
+                    Ok(()) => warn!("{missing}: wrote them again"),
+                    Err(why) if error_log.should_log(now(), ()) => warn!("{missing}: {why}"),
+                    Err(_) => {}
+                }
+            }
+            if config.file_problem.is_some()
+                && self.read_text().await.is_some_and(|text| *text == *config.text)
+            {
+                let _lock = self.command_lock.lock().await;
+                if self.reload(None).await.is_ok() {
+                    info!("{} can be used again", config.file.display());
+                }
+            }
+        }
+    }
+}
+
+/// Reads and checks the file and the secrets. Blocks.
+fn load_config(running: &Config) -> Result<ResolvedConfig, ReloadError> {
+    let file = &running.file;
+    if File::open(file).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
+        return Err(ReloadError::NotReadable { file: file.clone() });
+    }
+    preflight::check_file_owner(file)?;
+    Ok(preflight::check_machine(config::load(file, &running.overrides)?, Some(running))?)
+}
+
+/// Refuses to move the page to a port that another program uses.
+fn check_page_port(running: &Config, new: &Config) -> Result<(), PageError> {
+    let is_own = |port| {
+        running.page.is_some_and(|it| it.port() == port)
+            || running.balancers.iter().any(|it| it.port == port)
+    };
+    new.page.filter(|it| !is_own(it.port())).map_or(Ok(()), |it| page::listen(it).map(drop))
+}
+
+/// Joins the first lines of a text to one line for the log.
+pub(super) fn to_one_line(text: &str) -> String {
+    let lines: Vec<&str> = text.lines().collect();
+    let shown = lines.iter().take(MAX_LOGGED_LINES).copied().collect::<Vec<_>>().join("; ");
+    match lines.len().saturating_sub(MAX_LOGGED_LINES) {
+        0 => shown,
+        more => format!("{shown}; and {more} more (run `kube-vip check` to see them)"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_problems_are_joined_to_one_line() {
+        assert_eq!(to_one_line("a\nb"), "a; b");
+        assert_eq!(
+            to_one_line("1\n2\n3\n4\n5\n6\n7"),
+            "1; 2; 3; 4; 5; and 2 more (run `kube-vip check` to see them)"
+        );
+    }
+}

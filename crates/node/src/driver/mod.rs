@@ -1,0 +1,476 @@
+//! [`Node`] drives the [`Core`]: sockets, keeper, checks and timers become its inputs, and one loop
+//! carries out its outputs.
+
+use crate::cluster::{self, Cluster};
+use crate::components::OffParts;
+use crate::core::address::{Action, Address, AddressInput, Silence};
+use crate::core::fitness::{Obstacle, Obstacles, Scope};
+use crate::core::{Core, CoreSettings, Input, Output, Wish};
+use crate::error::{NodeError, ReloadError};
+use crate::history::{self, Journal};
+use crate::hooks::{self, HookQueues};
+use crate::leases::Leases;
+use crate::pair::{self, Pair};
+use crate::report::log_lines::{self, AddressLog, LoopDelay};
+use crate::report::machine::Services;
+use crate::unit::{self, Units};
+use crate::{settings, stored};
+use event_listener::{Event, EventListener};
+use kube_vip_balancer::{FailingService, ForwarderHandle};
+use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
+use kube_vip_config::{Config, HolderChoice, VipConfig};
+use kube_vip_holds::{Instant, Members, NodeId, RunId};
+use kube_vip_keeper::{FromKeeper, HoldSource, KeeperReloadError, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_keeper_client::KeeperClient;
+use kube_vip_sys::programs::{ProgramError, ProgramSpec};
+use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
+use log::{debug, warn};
+use smol::future::{FutureExt, yield_now};
+use smol::lock::Mutex;
+use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The file in the state directory with the longest lease that the voter may have acknowledged.
+const LEASE_FILE_NAME: &str = "longest-lease";
+/// Pause between attempts to write it.
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the keeper may take to answer a ping, or to read the configuration file.
+const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// After this many outputs or reports, other tasks get a turn.
+const EFFECTS_PER_TURN: usize = 32;
+
+/// What a node needs besides its configuration. The simulator brings its own parts.
+pub struct NodeParts {
+    /// Identifies this process.
+    pub run: RunId,
+    /// Without a keeper, this node never holds an address.
+    pub keeper: Option<Rc<dyn KeeperClient>>,
+    pub balancer: ForwarderHandle,
+    pub run_program: ProgramRunner,
+}
+
+/// Runs a program to its end, for hooks and units.
+pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<String, ProgramError>>>;
+
+/// A running node.
+pub struct Node {
+    pub(crate) me: NodeId,
+    pub(crate) run: RunId,
+    pub(crate) parts: NodeParts,
+    /// The running configuration, with the addresses of Services.
+    config: RefCell<Rc<Config>>,
+    core: RefCell<Core>,
+    /// Wakes the loop after an input.
+    has_outputs: Notify,
+    /// Wakes all tasks that wait for the state of this node.
+    changed: Event,
+    pub(crate) network: OnceCell<Rc<PeerNetwork>>,
+    pub(crate) cluster: OnceCell<Rc<Cluster>>,
+    pub(crate) leases: Leases,
+    pub(crate) journal: Journal,
+    pub(crate) pair: Pair,
+    pub(crate) hooks: HookQueues,
+    pub(crate) units: Units,
+    pub(crate) services: Services,
+    pub(crate) off_parts: OffParts,
+    pub(crate) loop_delay: RefCell<LoopDelay>,
+    /// The keeper's reply after it has read the configuration file again.
+    keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
+    /// Held while waiting for that reply: two requests at once would get only one.
+    keeper_reload_lock: Mutex<()>,
+    /// When the first ping since the keeper's last answer was sent.
+    keeper_pinged_at: Cell<Option<Instant>>,
+    /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.
+    end: Cell<Option<Result<(), NodeError>>>,
+}
+
+impl Node {
+    /// Starts a node. With a `transport`, it joins the cluster of its configuration. Its tasks end
+    /// with this thread's executor.
+    ///
+    /// # Errors
+    /// Its state directory or the Kubernetes API can't be used.
+    pub async fn start(
+        config: &Config,
+        parts: NodeParts,
+        transport: Option<impl PeerTransport>,
+    ) -> Result<Rc<Self>, NodeError> {
+        let (me, run) = (settings::node_id(&config.local.id), parts.run);
+        // A voter that has lost its disk must expect that it has acknowledged any lease.
+        let saved = stored::read(&config.state_dir.join(LEASE_FILE_NAME))
+            .unwrap_or(settings::longest_lease(config));
+        let core = CoreSettings {
+            me: me.clone(),
+            run,
+            timing: settings::timing(config),
+            saved_lease: (config.holder_choice != HolderChoice::Lease).then_some(saved),
+            max_addresses: MAX_NODE_ADDRESSES,
+        };
+        let node = Rc::new(Self {
+            me: me.clone(),
+            run,
+            parts,
+            config: RefCell::new(Rc::new(Config { vips: Vec::new(), ..config.clone() })),
+            core: RefCell::new(Core::new(core, now())),
+            has_outputs: Notify::default(),
+            changed: Event::new(),
+            network: OnceCell::new(),
+            cluster: OnceCell::new(),
+            leases: Leases::new(config, run),
+            journal: Journal::read(&config.state_dir),
+            pair: Pair::default(),
+            hooks: HookQueues::default(),
+            units: Units::default(),
+            services: Services::default(),
+            off_parts: OffParts::default(),
+            loop_delay: RefCell::default(),
+            keeper_reloaded: Cell::new(None),
+            keeper_reload_lock: Mutex::new(()),
+            keeper_pinged_at: Cell::new(None),
+            end: Cell::new(None),
+        });
+        node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
+        // Until an API server has said otherwise.
+        node.handle(Input::Obstacle(Obstacle::GoProgram, config.voter_names().is_some()));
+        node.use_config(config);
+        if let Some(transport) = transport {
+            cluster::join(&node, transport).await?;
+
+            if config.holder_choice == HolderChoice::ListedNodes {
+                runtime::spawn(pair::keep_agreeing(node.clone()));
+            }
+        } else if config.holder_choice == HolderChoice::SingleNode {
+            let voter_sets = vec![[me].into()];
+            node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
+        }
+        Leases::start(&node, config)?;
+        runtime::spawn(node.clone().drive());
+        runtime::spawn(node.clone().listen_to_keeper());
+        runtime::spawn(history::keep_saved(node.clone()));
+        Ok(node)
+    }
+
+    /// Releases all addresses and returns when none is left on this machine.
+    ///
+    /// If this takes too long, the keeper removes the addresses without the daemon.
+    pub async fn stop(&self) {
+        self.handle(Input::Obstacle(Obstacle::Stopping, true));
+        let is_done = || self.core().is_idle() && self.hooks.is_idle() && self.units.is_idle();
+        self.wait_for(|| is_done().then_some(())).await;
+        self.leases.wait_for_release(self).await;
+        if let Some(cluster) = self.cluster() {
+            cluster.consensus.stop().await;
+        }
+    }
+
+    /// Waits until the keeper asks the daemon to stop, or until the node can't continue. Each
+    /// request is returned once.
+    pub async fn wait_for_end(&self) -> Result<(), NodeError> {
+        self.wait_for(|| self.end.take()).await
+    }
+
+    /// Makes [`Node::wait_for_end`] return. An error isn't replaced.
+    pub(crate) fn finish(&self, result: Result<(), NodeError>) {
+        self.end.set(Some(self.end.take().unwrap_or(Ok(())).and(result)));
+        self.notify_change();
+    }
+
+    /// Returns true if the keeper must read its files again before this node can use `new`.
+    pub(crate) fn concerns_keeper(&self, new: &Config) -> bool {
+        let old = self.config();
+        (&old.vips, &old.interface, &old.remotes, old.lease, old.lock_address)
+            != (&new.vips, &new.interface, &new.remotes, new.lease, new.lock_address)
+    }
+
+    /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper
+    /// reads the files itself, because it doesn't trust the daemon.
+    ///
+    /// # Errors
+    /// It refuses them, or doesn't answer in time. In the second case it may still read them later.
+    pub(crate) async fn reload_keeper(&self, request: ToKeeper) -> Result<(), ReloadError> {
+        if self.parts.keeper.is_none() {
+            return Ok(());
+        }
+        let _lock = self.keeper_reload_lock.lock().await;
+        self.keeper_reloaded.set(None);
+        self.send_to_keeper(request);
+        let reply = self.wait_for(|| self.keeper_reloaded.take());
+        let reply = runtime::timeout(KEEPER_REPLY_TIMEOUT, reply).await;
+        Ok(reply.map_err(|_| ReloadError::SilentKeeper)??)
+    }
+
+    /// Applies a changed configuration, which the keeper knows already. It never waits, so no other
+    /// change can come between making `new` and using it.
+    pub(crate) fn configure(self: &Rc<Self>, new: &Config) {
+        let old = self.config();
+        self.use_config(new);
+        if let Some(cluster) = self.cluster() {
+            let founding = |config: &Config| config.voter_names()?.founding;
+            if founding(&old) != founding(new) {
+                self.handle(Input::Founded);
+            }
+            cluster.configure_network(self);
+            cluster.consensus.set_configured_members(settings::configured_nodes(new));
+        }
+    }
+
+    fn use_config(self: &Rc<Self>, new: &Config) {
+        let old = self.config.replace(Rc::new(new.clone()));
+        self.hooks.configure(&new.vips);
+        self.handle(Input::Obstacle(Obstacle::Witness, new.witness));
+        self.handle(Input::Timing(settings::timing(new)));
+        self.update_wishes();
+        self.handle(Input::Addresses(settings::address_settings(new)));
+        unit::manage_new_units(self, &old.vips);
+    }
+
+    /// Replaces the services that fail on this node, and the obstacles for addresses of Kubernetes
+    /// Services. A service without a reason is only in doubt.
+    pub fn set_failing_services(
+        &self,
+        failing: &[FailingService],
+        in_kubernetes: Vec<(IpAddr, Obstacle)>,
+    ) {
+        self.services.set_failing(failing);
+        let mut found = BTreeMap::<IpAddr, Obstacles>::new();
+        for FailingService { address, strict, reason } in failing {
+            let obstacle = if *strict { Obstacle::RequiredService } else { Obstacle::Service };
+            let scope = if reason.is_some() { Scope::Always } else { Scope::Taking };
+            let known = found.entry(*address).or_default().entry(obstacle).or_insert(scope);
+            *known = scope.max(*known);
+        }
+        for (address, obstacle) in in_kubernetes {
+            found.entry(address).or_default().insert(obstacle, Scope::Always);
+        }
+        self.handle(Input::Services(found));
+    }
+
+    /// Tells the core what the log and the history say about the addresses.
+    pub(crate) fn update_wishes(&self) {
+        let (config, history) = (self.config(), self.journal.history.borrow());
+        let state = self.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
+        let wish = |vip: &VipConfig| {
+            let handover = state.handovers.get(&vip.group.unwrap_or(vip.address));
+            let handover = handover.filter(|it| it.to == self.run).map_or(0, |it| it.number);
+            let mut wish = Wish { handover, ..Wish::default() };
+            if config.has_cluster() && !vip.spread.is_service {
+                wish.failures = history.failures(vip.address, &self.me).0;
+                wish.was_elsewhere =
+                    history.last_holder(vip.address).is_some_and(|id| *id != self.me);
+            }
+            (wish != Wish::default()).then_some((vip.address, wish))
+        };
+        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).collect();
+        self.handle(Input::Wishes(wishes));
+    }
+
+    /// Passes an input to the core. Never blocks: the loop carries out what follows from it.
+    pub(crate) fn handle(&self, input: Input) {
+        self.core.borrow_mut().handle(input, now());
+        self.has_outputs.notify();
+    }
+
+    pub(crate) fn handle_address(&self, address: IpAddr, input: AddressInput) {
+        self.handle(Input::Address(address, input));
+    }
+
+    pub(crate) fn core(&self) -> Ref<'_, Core> {
+        self.core.borrow()
+    }
+
+    pub(crate) fn config(&self) -> Rc<Config> {
+        self.config.borrow().clone()
+    }
+
+    /// `None` if the configuration lists no other nodes, and while the node starts.
+    pub(crate) fn cluster(&self) -> Option<&Rc<Cluster>> {
+        self.cluster.get()
+    }
+
+    /// Returns the peers that this node should be connected to, or is.
+    pub(crate) fn peers(&self) -> Vec<PeerView> {
+        self.network.get().map_or(Vec::new(), |network| network.peers())
+    }
+
+    /// Completes at the next change of the core, the log or anything else that tasks wait for.
+    pub(crate) fn next_change(&self) -> EventListener {
+        self.changed.listen()
+    }
+
+    pub(crate) fn notify_change(&self) {
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Waits until `find` returns a value. It is called again after every change.
+    pub(crate) async fn wait_for<T>(&self, find: impl Fn() -> Option<T>) -> T {
+        loop {
+            match find() {
+                Some(found) => return found,
+                None => self.next_change().await,
+            }
+        }
+    }
+
+    pub(crate) fn send(&self, to: &NodeId, message: PeerMessage, route: Route) {
+        if let Some(network) = self.network.get() {
+            network.send(to, message, route);
+        }
+    }
+
+    pub(crate) fn send_to_keeper(&self, message: ToKeeper) {
+        if let Some(Err(e)) = self.parts.keeper.as_ref().map(|keeper| keeper.send(message)) {
+            debug!("can't send a message to the keeper: {e}");
+        }
+    }
+
+    /// A spare has no orders for its keeper, so nothing else would show that it is frozen.
+    pub(crate) fn ping_keeper(&self) {
+        if self.parts.keeper.is_some() {
+            self.keeper_pinged_at.update(|at| at.or(Some(now())));
+            self.send_to_keeper(ToKeeper::Ping);
+        }
+    }
+
+    /// Waits for `time`. Returns true if the keeper has answered a ping meanwhile.
+    pub(crate) async fn is_keeper_alive_during(&self, time: Duration) -> bool {
+        self.ping_keeper();
+        let pinged_at = self.keeper_pinged_at.get();
+        runtime::sleep(time).await;
+        self.keeper_pinged_at.get() != pinged_at
+    }
+
+    pub(crate) fn is_keeper_silent(&self) -> bool {
+        self.keeper_pinged_at.get().is_some_and(|at| now() >= at + KEEPER_REPLY_TIMEOUT)
+    }
+
+    /// The loop: carries out the core's outputs, and gives it its timeouts.
+    async fn drive(self: Rc<Self>) {
+        let (mut log, mut version) = (AddressLog::default(), 0);
+        loop {
+            let next_output = || self.core.borrow_mut().poll_output();
+            let outputs = std::iter::from_fn(next_output).take(EFFECTS_PER_TURN);
+            let count = outputs.map(|output| self.carry_out(output, &mut log)).count();
+            if std::mem::replace(&mut version, self.core().version) != version {
+                self.notify_change();
+            }
+            let (started, deadline) = (now(), self.core().next_deadline());
+            if count == EFFECTS_PER_TURN || deadline <= started {
+                yield_now().await;
+            } else {
+                runtime::sleep_until(deadline).or(self.has_outputs.wait()).await;
+            }
+            let now = now();
+            if deadline <= now {
+                let margin = settings::hold_margin(&self.config.borrow());
+                self.loop_delay.borrow_mut().record(now, now - deadline.max(started), margin);
+                self.core.borrow_mut().handle(Input::Timeout, now);
+            }
+            log.report_skipped(now);
+        }
+    }
+
+    fn carry_out(self: &Rc<Self>, output: Output, log: &mut AddressLog) {
+        match output {
+            Output::Send(to, message, route) => self.send(&to, message, route),
+            Output::Deadline(source, deadline) => {
+                self.parts.keeper.iter().for_each(|keeper| keeper.set_deadline(source, deadline));
+            }
+            Output::ToRouter(router, frame) => self.pair.send_to_router(self, &router, frame),
+            Output::Save(lease) => drop(runtime::spawn(self.clone().save_lease(lease))),
+            Output::Address(address, action) => match action {
+                Action::Keeper(order) => self.send_to_keeper(ToKeeper::Address(address, order)),
+                Action::Serve(true) => self.parts.balancer.start_serving(address),
+                Action::Serve(false) => {
+                    let (resets, node) = (self.parts.balancer.stop_serving(address), self.clone());
+                    runtime::spawn(async move {
+                        resets.await;
+                        node.handle_address(address, AddressInput::ClientsReset);
+                    });
+                }
+                Action::RunHook(hook, hold) => hooks::queue(self, address, hook, &hold),
+                Action::Source(source, input) => self.leases.handle(source, input),
+                Action::Record(hold, silence) => {
+                    if self.hooks.has_follow(address) {
+                        let balancer = self.parts.balancer.clone();
+                        runtime::spawn(async move { balancer.check_services().await });
+                    }
+                    history::record_arrival(self, address, &hold, silence)
+                }
+                Action::RecordSilence(time, why) => {
+                    history::record_silence(self, address, time, why)
+                }
+                Action::Log(event) => log.write(self, address, &event),
+            },
+        }
+    }
+
+    /// A single node has granted nothing to another one, so it goes on without its disk.
+    async fn save_lease(self: Rc<Self>, lease: Duration) {
+        let config = self.config();
+        let path = config.state_dir.join(LEASE_FILE_NAME);
+        if let Err(e) = stored::write(&path, &lease).await {
+            let is_shorter = self.core().voter().is_some_and(|it| lease < it.longest_lease());
+            let file = path.clone();
+            let on_disk = runtime::run_blocking(move || stored::read::<Duration>(&file)).await;
+            if is_shorter && on_disk.is_ok_and(|it| it != Some(lease)) {
+                return self.handle(Input::Saved(false));
+            }
+            warn!("can't write {}: {e}. This node goes on", path.display());
+            while config.has_cluster() && stored::write(&path, &lease).await.is_err() {
+                runtime::sleep(SAVE_RETRY_INTERVAL).await;
+            }
+        }
+        self.handle(Input::Saved(true));
+    }
+
+    fn on_fence_was_closed(self: &Rc<Self>, source: HoldSource, time: Duration) {
+        let was_blocked = |it: &&Address| {
+            it.settings.source == source && it.held_since().is_some_and(|at| at + time <= now())
+        };
+        let blocked: Vec<IpAddr> =
+            self.core().addresses().filter(was_blocked).map(|it| it.settings.address).collect();
+        for address in blocked {
+            history::record_silence(self, address, time, Silence::Stall);
+        }
+    }
+
+    /// Handles the keeper's messages until its process has ended.
+    async fn listen_to_keeper(self: Rc<Self>) {
+        let Some(keeper) = &self.parts.keeper else { return };
+        let copy_log = log_lines::copy_log();
+        for count in 1.. {
+            match keeper.receive().await {
+                Ok(FromKeeper::Address(address, report)) => {
+                    self.handle_address(address, AddressInput::Keeper(report));
+                }
+                Ok(FromKeeper::OwnAddressClaimed { mac }) => {
+                    if copy_log.should_log(now(), mac) {
+                        log_lines::log_copy(mac, self.config().local.address.ip());
+                    }
+                    self.handle(Input::OwnAddressClaimed(mac));
+                }
+                Ok(FromKeeper::Fence { errno }) => {
+                    log_lines::log_fence_change(errno);
+                    self.handle(Input::Fence(errno));
+                }
+                Ok(FromKeeper::FenceWasClosed { source, time }) => {
+                    self.on_fence_was_closed(source, time)
+                }
+                Ok(FromKeeper::Router(reply)) => self.pair.on_reply(&self, reply),
+                Ok(FromKeeper::Pong) => self.keeper_pinged_at.set(None),
+                Ok(FromKeeper::Stopping) => self.finish(Ok(())),
+                Ok(FromKeeper::Reloaded(result)) => {
+                    self.keeper_reloaded.set(Some(result));
+                    self.notify_change();
+                }
+                Err(why) => return self.finish(Err(NodeError::KeeperEnded(why))),
+            }
+            if count % EFFECTS_PER_TURN as u64 == 0 {
+                yield_now().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Replaces the Leases in the plain program, whose configuration can't ask for Kubernetes.
+
+use crate::Node;
+use crate::error::{HandoverError, NodeError};
+use kube_vip_config::Config;
+use kube_vip_holds::{HoldInput, NodeId, RunId};
+use kube_vip_keeper::HoldSource;
+use kube_vip_status::LeaseStatus;
+use std::net::IpAddr;
+
+pub struct Leases;
+
+impl Leases {
+    pub fn new(_: &Config, _: RunId) -> Self {
+        Self
+    }
+
+    pub fn start(_: &Node, _: &Config) -> Result<(), NodeError> {
+        Ok(())
+    }
+
+    pub fn could_break_ties(&self, _: &Node) -> bool {
+        false
+    }
+
+    pub fn handle(&self, _: HoldSource, _: HoldInput) {}
+
+    pub fn first_holder(&self) -> Option<NodeId> {
+        None
+    }
+
+    pub fn status(&self, _: HoldSource) -> Option<LeaseStatus> {
+        None
+    }
+
+    pub async fn hand_over(&self, _: &Node, address: IpAddr) -> Result<NodeId, HandoverError> {
+        Err(HandoverError::NoHolder(address))
+    }
+
+    pub async fn wait_for_release(&self, _: &Node) {}
+}

@@ -1,0 +1,284 @@
+//! Log lines about addresses and holds. Administrators read them every day.
+
+use crate::core::address::{Hold, Silence};
+use crate::report::machine;
+use crate::{Node, history};
+use kube_vip_common::log_once::LogOnce;
+use kube_vip_holds::{Instant, NodeId, Reason, Release};
+use kube_vip_keeper::frames::{MacAddress, format_mac};
+use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
+use kube_vip_status::explanation::format_elapsed;
+use kube_vip_sys::runtime::now;
+use log::{Level, info, log, warn};
+use std::io::Error;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// Maximum number of lines in [`LINE_WINDOW`]: about the addresses of the configuration, and about
+/// those of Services.
+const MAX_LINES: [u32; 2] = [200, 20];
+const LINE_WINDOW: Duration = Duration::from_secs(10);
+
+/// How long the longest delay is shown, and the minimum time between two warnings.
+const DELAY_WINDOW: Duration = Duration::from_secs(60);
+
+/// Something about an address that is worth a log line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogEvent {
+    /// This node may add the address.
+    Taking(Box<Hold>),
+    Releasing(Release),
+    /// Another node has the address.
+    HeldBy(NodeId),
+    /// The address is on its interface.
+    Held {
+        /// Time since the keeper got the order.
+        took: Duration,
+    },
+    Released {
+        why: RemovalReason,
+        /// Time from the decision until the kernel confirmed that the address is gone.
+        took: Duration,
+        held_for: Duration,
+    },
+    /// The keeper refused to add the address.
+    Refused(RefusalReason),
+    /// The address didn't answer for this time, although it hasn't moved.
+    Silent(Duration, Silence),
+    /// The interface went up or down.
+    Link {
+        up: bool,
+    },
+    /// Another host answers for the address while this node holds it.
+    Claimed(MacAddress),
+    /// Another program added the address to this machine, or it was removed again.
+    Foreign {
+        present: bool,
+    },
+    /// The keeper was frozen, and responds again.
+    KeeperIsBack,
+    /// The kernel refused something. The keeper tries again.
+    KeeperError {
+        task: KernelTask,
+        errno: i32,
+    },
+}
+
+impl LogEvent {
+    fn level(&self) -> Level {
+        match self {
+            Self::KeeperError { task: KernelTask::Fence, .. } => Level::Info,
+            Self::Refused { .. }
+            | Self::KeeperError { .. }
+            | Self::Released { why: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
+            Self::Silent(..)
+            | Self::Claimed { .. }
+            | Self::Link { up: false }
+            | Self::Foreign { present: true } => Level::Warn,
+            _ => Level::Info,
+        }
+    }
+
+    fn to_text(&self, node: &Node, address: IpAddr) -> String {
+        let name = name_with_interface(node, address);
+        match *self {
+            Self::Taking(ref hold) => {
+                format!(
+                    "taking {name}: {}",
+                    history::describe_arrival(node, address, hold).describe(&node.me)
+                )
+            }
+            Self::Releasing(ref release) => {
+                format!("releasing {name}: {}", describe_release(node, address, release))
+            }
+            Self::HeldBy(ref holder) => format!("{address} is on {holder}"),
+            Self::Held { took } => format!("now holding {name} (added in {} ms)", to_millis(took)),
+            Self::Released { why, took, held_for } => format!(
+                "released {name} after {}: {why} (removed in {} ms)",
+                match held_for.as_millis() as u64 {
+                    ms @ ..1000 => format!("{ms} ms"),
+                    ms => format_elapsed(ms),
+                },
+                to_millis(took)
+            ),
+            Self::Refused(reason) => format!("can't hold {name}: {reason}"),
+            Self::Silent(time, why) => {
+                format!(
+                    "{name} was silent for {} ms without a move: {}",
+                    to_millis(time),
+                    why.names().1
+                )
+            }
+            Self::Link { up: true } => format!("link is up: this node can hold {name} again"),
+            Self::Link { up: false } => format!("link is down: this node can't hold {name}"),
+            Self::Claimed(mac) => format!(
+                "another host ({}) claims {name}: find the machine with this MAC address and \
+                 remove the address there, or configure another one. `kube-vip status` counts the \
+                 claims",
+                format_mac(mac)
+            ),
+            Self::Foreign { present: true } => format!(
+                "another program has {name} on this machine, so this node can't hold it: remove it \
+                 with `ip address del`, or stop a second kube-vip (`pgrep -a kube-vip`)"
+            ),
+            Self::Foreign { present: false } => {
+                format!("no other program has {name} any more: this node can hold it again")
+            }
+            Self::KeeperIsBack => "the keeper answers again".to_owned(),
+            Self::KeeperError { task: KernelTask::Fence, .. } => {
+                "another program changed or deleted \
+                 kube-vip's nftables tables, as reloading a firewall does: they were created again"
+                    .to_string()
+            }
+            Self::KeeperError { task, errno } => format!(
+                "the keeper can't {task} ({name}): {}; trying again",
+                Error::from_raw_os_error(errno)
+            ),
+        }
+    }
+}
+
+fn to_millis(duration: Duration) -> String {
+    format!("{:.1}", duration.as_secs_f64() * 1000.0)
+}
+
+/// Says why this node gives up an address.
+pub fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
+    let obstacle = machine::find_obstacle(node, address)
+        .map(|it| it.reason)
+        .filter(|_| matches!(reason, Reason::Unable | Reason::Fitter));
+    let why = match reason {
+        Reason::Lost | Reason::NoMajority => "no majority of the members acknowledged in time",
+        Reason::Stopped => "this node is stopping",
+        Reason::Unable => "this node can't have it now",
+        Reason::Removed => "it was removed from the configuration",
+        Reason::Cordoned => "this node is cordoned",
+        Reason::Fitter => "that node can serve it better",
+        Reason::Together => "the other addresses of its group are there",
+        Reason::Handover => "ordered with a command",
+        Reason::Preferred => "that node is preferred",
+    };
+    let why = obstacle.map_or(why.to_owned(), |it| format!("this node can't serve it: {it}"));
+    to.as_ref().map_or(why.clone(), |to| format!("it moves to {to}: {why}"))
+}
+
+/// Returns the address as the log shows it: `10.0.0.100/32 on eth0`.
+fn name_with_interface(node: &Node, address: IpAddr) -> String {
+    let prefix = if address.is_ipv4() { 32 } else { 128 };
+    match node.config().vips.iter().find(|vip| vip.address == address) {
+        Some(vip) if !vip.interface.is_empty() => {
+            format!("{address}/{prefix} on {}", vip.interface)
+        }
+        _ => format!("{address}/{prefix}"),
+    }
+}
+
+/// Writes the lines about addresses, but not thousands of them.
+#[derive(Default)]
+pub struct AddressLog {
+    /// The events of both kinds since the window began.
+    counts: [u32; 2],
+    window_end: Instant,
+}
+
+impl AddressLog {
+    pub fn write(&mut self, node: &Node, address: IpAddr, event: &LogEvent) {
+        self.report_skipped(now());
+        if self.counts == [0; 2] {
+            self.window_end = now() + LINE_WINDOW;
+        }
+        let kind =
+            usize::from(node.core().address(address).is_none_or(|it| it.settings.is_service));
+        self.counts[kind] = self.counts[kind].saturating_add(1);
+        if self.counts[kind] <= MAX_LINES[kind] {
+            log!(event.level(), "{}", event.to_text(node, address));
+        }
+    }
+
+    /// At the end of a window, says how many lines were left out.
+    pub fn report_skipped(&mut self, now: Instant) {
+        if now >= self.window_end {
+            let counts = std::mem::take(&mut self.counts).into_iter().zip(MAX_LINES);
+            let skipped: u64 =
+                counts.map(|(count, max)| u64::from(count.saturating_sub(max))).sum();
+            if skipped > 0 {
+                info!("and {skipped} more lines about addresses: see `kube-vip status`");
+            }
+        }
+    }
+}
+
+/// Logs that the kernel fence works (0), or why it doesn't.
+pub fn log_fence_change(errno: i32) {
+    if errno == 0 {
+        info!(
+            "there is a kernel fence: if kube-vip crashes or hangs here, the kernel stops \
+                 answering for the shared addresses in time"
+        );
+    } else {
+        warn!(
+            "there is no kernel fence ({}): if kube-vip crashes here, the shared addresses stay for \
+                 some seconds, and the other nodes wait that much longer before they take them over",
+            Error::from_raw_os_error(errno)
+        );
+    }
+}
+
+/// Limits how often the log repeats that a machine claims this node's own address.
+pub fn copy_log() -> LogOnce<MacAddress> {
+    LogOnce::new(Duration::from_secs(3600), 16)
+}
+
+pub fn log_copy(mac: MacAddress, own_address: IpAddr) {
+    warn!(
+        "another machine ({}) has the same address as this node, {own_address}. If it is a copy of \
+         this machine (an SD card or disk image used twice), give the copy another address and id",
+        format_mac(mac),
+    );
+}
+
+/// How late this thread handles its deadlines. If heartbeats or acknowledgements are late, a hold
+/// may end although the lease hasn't.
+#[derive(Debug, Default)]
+pub struct LoopDelay {
+    pub last: Duration,
+    /// When the longest delay occurred, and its length.
+    longest: (Instant, Duration),
+    /// When the last risky delay ended.
+    pub stalled_at: Instant,
+    next_warning: Instant,
+}
+
+impl LoopDelay {
+    /// Returns true if a delay comes close to `margin`, with which a node loses its addresses.
+    pub fn is_risky(delay: Duration, margin: Duration) -> bool {
+        delay > margin / 2
+    }
+
+    /// Records how late a deadline was handled, and warns if that is risky.
+    pub fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
+        self.last = delay;
+        if delay >= self.longest(now) {
+            self.longest = (now, delay);
+        }
+        if Self::is_risky(delay, margin) {
+            self.stalled_at = now;
+        }
+        if self.stalled_at == now && now >= self.next_warning {
+            self.next_warning = now + DELAY_WINDOW;
+            warn!(
+                "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \
+                 the machine overloaded, or was its clock changed? A longer `lease` tolerates \
+                 longer delays",
+                delay.as_millis(),
+                margin.as_millis()
+            );
+        }
+    }
+
+    /// Returns the longest delay of the last minute.
+    pub fn longest(&self, now: Instant) -> Duration {
+        let (at, longest) = self.longest;
+        if now - at < DELAY_WINDOW { longest } else { Duration::ZERO }
+    }
+}

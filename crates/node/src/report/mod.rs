@@ -1,0 +1,310 @@
+//! Collects what `kube-vip status` shows. The log and systemd use the same information.
+
+pub(crate) mod log_lines; // what the log says about VIPs
+pub(crate) mod machine; // what this node reports about itself
+
+use crate::cluster::{Cluster, explain_other_settings};
+use crate::core::address::{Address, Silence};
+use crate::core::fitness::Obstacle;
+use crate::spread::Spread;
+use crate::{Node, core, settings};
+use kube_vip_cluster::consensus::NodeReport;
+use kube_vip_cluster::history::{Arrival, Change, Event};
+use kube_vip_cluster::peers::PeerView;
+use kube_vip_config::{Config, VipConfig};
+use kube_vip_holds::{Bidder, Instant, NodeId};
+use kube_vip_keeper::frames::format_mac;
+use kube_vip_status::explanation::{self, format_elapsed};
+use kube_vip_status::picture::{self, Impact, MachineStatus, ObstacleStatus, Problem, Severity};
+use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeRole, NodeStatus};
+use kube_vip_sys::clock::wall_time;
+use kube_vip_sys::runtime::now;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Returns the status of a node and its addresses, without their moves. `lost_address` is the
+/// node's own address, if its machine doesn't have it any more.
+pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus {
+    let (now, config, core) = (now(), node.config(), node.core());
+    let loop_delay = node.loop_delay.borrow();
+    let mut status = NodeStatus {
+        id: node.me.to_string(),
+        at: wall_time().as_secs(),
+        role: NodeRole::Single,
+        majority: has_majority(node),
+        disk_ok: true,
+        witness: config.witness,
+        lost_address: lost_address.map(|address| address.to_string()),
+        copy: core.twin().map(format_mac),
+        off_parts: node.off_parts.describe(),
+        machine: machine::describe(node),
+        loop_delay_ms: Some(to_millis(loop_delay.longest(now))),
+        last_delay_us: Some(loop_delay.last.as_micros() as u64),
+        history: node.journal.history.borrow().changes().iter().map(change_status).collect(),
+        ..NodeStatus::default()
+    };
+    if let Some(cluster) = node.cluster() {
+        add_cluster(&mut status, node, cluster);
+    } else if let Some(holder) = node.leases.first_holder() {
+        // With a Kubernetes Lease, its holder counts as the leader.
+        status.role = if holder == node.me { NodeRole::Leader } else { NodeRole::Follower };
+        status.leader = Some(holder.to_string());
+    }
+    let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
+    status.addresses =
+        config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
+    picture::judge(&mut status, &|address| core.bidders(address));
+    status
+}
+
+/// Adds the last moves of each address to a [`node_status`].
+pub fn add_moves(node: &Node, status: &mut NodeStatus) {
+    let to_move = |(change, arrival): (&Change, &Arrival)| MoveStatus {
+        at: change.unix_secs,
+        from: arrival.from.as_ref().map(|(id, _)| id.to_string()),
+        to: change.node.to_string(),
+        why: arrival.describe(&change.node),
+        outage_ms: arrival.outage_ms,
+    };
+    for (status, vip) in status.addresses.iter_mut().zip(&node.config().vips) {
+        status.moves = node.journal.history.borrow().moves(vip.address).map(to_move).collect();
+    }
+}
+
+/// Returns true if this node can reach a majority of the members. Until they have agreed on a list
+/// of members, half of the listed peers are enough.
+pub(crate) fn has_majority(node: &Node) -> bool {
+    let peers = node.peers();
+    let present = || peers.iter().filter(|peer| peer.is_present);
+    match node.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty()) {
+        Some(members) => {
+            members.has_majority(|id| *id == node.me || present().any(|peer| peer.id == *id))
+        }
+        None if node.config().voter_names().is_some() => false,
+        None => present().count() * 2 >= peers.len(),
+    }
+}
+
+/// Returns the node that has the address as far as this one knows, and since when.
+pub(crate) fn find_holder(me: &NodeId, address: &Address) -> Option<(NodeId, Instant)> {
+    match (address.held_since(), &address.holder) {
+        (Some(since), _) => Some((me.clone(), since)),
+        (None, (holder, since)) => Some((holder.clone()?, *since)),
+    }
+}
+
+/// Returns what the other nodes can only learn from this one.
+pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
+    let (now, config, core) = (now(), node.config(), node.core());
+    let holder = |vip: &VipConfig| {
+        let (holder, since) = find_holder(&node.me, core.address(vip.address)?)?;
+        Some((holder, (now - since).as_secs()))
+    };
+    NodeReport {
+        addresses: config.vips.iter().map(|vip| (vip.address, holder(vip))).collect(),
+        machine: machine::describe(node),
+        has_log: !cluster.consensus.raft_status().has_no_log,
+        settings: config.digest.clone(),
+    }
+}
+
+/// Returns true if the node waits for the log of its peers, or for a vote that it should get.
+fn is_joining(cluster: &Cluster) -> bool {
+    cluster.consensus.raft_status().role == NodeRole::Joining
+        && cluster.reports.borrow().values().any(|(report, _)| report.has_log)
+        && !cluster.consensus.is_permanent_learner()
+}
+
+/// Returns true if the node has had no leader for long, although it has had a quorum, and no disk is to
+/// blame.
+pub(crate) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
+    let reports = cluster.reports.borrow();
+    let mut problems = reports.values().flat_map(|(report, _)| &report.machine.problems);
+    cluster.consensus.is_stuck(cluster.no_quorum_at.get())
+        && has_majority(node)
+        && !is_joining(cluster)
+        && cluster.consensus.raft_status().is_disk_ok
+        && !problems.any(|problem| problem.topic == "disk")
+}
+
+fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
+    let (raft, reports, config) =
+        (cluster.consensus.raft_status(), cluster.reports.borrow(), node.config());
+    for peer in node.peers() {
+        let row = peer_status(&config, &peer, reports.get(&peer.id).map(|(report, _)| report));
+        status.peers.insert(status.peers.partition_point(|other| other.id < row.id), row);
+    }
+    let members = cluster.consensus.members();
+    let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
+    status.role = if is_joining(cluster) {
+        NodeRole::Joining
+    } else if is_quiet {
+        NodeRole::Quiet
+    } else {
+        raft.role
+    };
+    status.term = raft.term;
+    // After a restart, raft names the last leader, even if nobody follows that one.
+    let has_leader = status.majority && cluster.consensus.has_leader();
+    status.leader = raft.leader.filter(|_| has_leader).map(|id| id.to_string());
+    status.disk_ok = raft.is_disk_ok;
+    status.stuck = is_stuck(node, cluster);
+    status.voters = members.voters().iter().map(NodeId::to_string).collect();
+    status.tiebreaker = node.pair.status(node);
+    status.are_nodes_listed = config.voter_names().is_none();
+    status.lease_votes = node.leases.could_break_ties(node);
+    status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
+}
+
+fn address_status(
+    node: &Rc<Node>,
+    vip: &VipConfig,
+    local: &Address,
+    of: &NodeStatus,
+) -> AddressStatus {
+    let (now, core, holder) = (now(), node.core(), find_holder(&node.me, local));
+    let to_unix_secs = |at: Instant| of.at.saturating_sub((now - at).as_secs());
+    // The holder's own measure is right even if this node has started later.
+    let reported_since = |id: &NodeId| {
+        let reports = node.cluster()?.reports.borrow();
+        let (report, at) = reports.get(id)?;
+        let (_, secs) = report.addresses.get(&vip.address)?.as_ref().filter(|(it, _)| it == id)?;
+        Some(to_unix_secs(*at).saturating_sub(*secs))
+    };
+    let is_nobodys =
+        holder.is_none() && (local.is_leased() || explanation::explain_exclusion(of).is_none());
+    let (address, config) = (vip.address.to_string(), node.config());
+    let own = of.machine.obstacles.get(&address);
+    let obstacle = own.filter(|it| it.keeps_away()).map(|it| it.reason.clone());
+    let is_service = |it: &&ObstacleStatus| it.impact == Impact::Failing || it.failing_ms.is_some();
+    let balancers = config
+        .balancers
+        .iter()
+        .filter(|it| it.bind.includes(vip.address) && !vip.spread.is_service);
+    let to_silent_ms = |(why, time): (&Silence, &_)| (why.names().0.to_owned(), to_millis(*time));
+    let mut status = AddressStatus {
+        address,
+        balancers: balancers.map(|it| it.name.clone()).collect(),
+        service_problem: own.filter(is_service).map(|it| it.reason.clone()),
+        interface: vip.interface.clone(),
+        holder: holder.as_ref().map(|(id, _)| id.to_string()),
+        held_since: holder.as_ref().map(|(id, at)| reported_since(id).unwrap_or(to_unix_secs(*at))),
+        nobody_since: is_nobodys.then(|| to_unix_secs(local.holder.1)),
+        return_delay: holder
+            .as_ref()
+            .and_then(|(id, _)| describe_return_delay(node, vip, id, of.at)),
+        moves_with: vip.moves_with().map(|first| first.to_string()),
+        wanted_on: Bidder::choose(&core.bidders(vip.address)).map(|best| best.node.to_string()),
+        held: local.held_since().is_some(),
+        hold_left_ms: local.held_since().map(|_| to_millis(core.deadline(local) - now)),
+        needs_partner: local.settings.needs_partner,
+        lease: node.leases.status(local.settings.source),
+        gains: local.tally.gains,
+        silent_ms: local.tally.silences.iter().map(to_silent_ms).collect(),
+        fit: obstacle.is_none(),
+        obstacle,
+        link_down: !local.has_link(),
+        interface_missing: !local.has_link() && machine::is_interface_missing(&vip.interface),
+        foreign: local.obstacles.contains_key(&Obstacle::Foreign),
+        fenced: core.fence_errno == Some(0),
+        fence_problem: machine::find_fence_problem(node),
+        claims: local.tally.claims.0,
+        last_claim: local
+            .tally
+            .stranger
+            .filter(|_| is_nobodys || local.tally.claims.0 > 0)
+            .map(format_mac),
+        hook_failures: node.hooks.failure_count(vip.address),
+        ..AddressStatus::default()
+    };
+    // Without a holder, no client reaches any of the servers.
+    if let Some(spread) =
+        Spread::of(node).filter(|_| !vip.spread.ports.is_empty() && holder.is_some())
+    {
+        (status.servers, status.spread_problem) =
+            (spread.servers(vip.address), spread.find_problem(vip));
+    }
+    status
+}
+
+/// Describes until when and why the address doesn't return to a preferred node that failed
+/// repeatedly.
+fn describe_return_delay(
+    node: &Node,
+    vip: &VipConfig,
+    holder: &NodeId,
+    unix_secs: u64,
+) -> Option<String> {
+    let (address, history) = (vip.address, node.journal.history.borrow());
+    let better = vip.prefer.0.iter().take_while(|id| *id != holder.as_str());
+    let mut failed = better.map(|id| (id, history.failures(address, &settings::node_id(id))));
+    let (id, (count, failed_at)) = failed.find(|(_, (count, _))| *count > 1)?;
+    let probation = core::probation(count).as_secs();
+    let earliest =
+        match failed_at.saturating_add(probation).saturating_sub(unix_secs).min(probation) {
+            0 => String::new(),
+            left => format!(", in {} at the earliest", format_elapsed(left * 1000)),
+        };
+    Some(format!(
+        "{address} returns to {id} when that has worked for {}{earliest}, because it failed {count} times in a row. `kube-vip handover {address} --to {id}` moves it at once",
+        format_elapsed(probation * 1000),
+    ))
+}
+
+fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) -> MachineStatus {
+    let report = report.filter(|it| it.machine.connected.is_some());
+    let mut row = MachineStatus {
+        id: peer.id.to_string(),
+        address: peer.address.to_string(),
+        last_contact_ms: peer.last_contact.map(|at| to_millis(now() - at)),
+        is_reachable: peer.is_present,
+        refuses: peer.refuses,
+        problem: peer.problem.clone(),
+        ..report.map(|it| it.machine.clone()).unwrap_or_default()
+    };
+    if let Some(text) = report.and_then(|it| explain_other_settings(config, &row.id, it)) {
+        row.problems.push(Problem {
+            severity: Severity::Warning,
+            topic: "config".to_owned(),
+            text,
+        });
+    }
+    for vip in &config.vips {
+        if report.is_some_and(|it| !it.addresses.contains_key(&vip.address)) {
+            let lack = ObstacleStatus::new(Impact::Unable, "its configuration lacks it");
+            row.obstacles.insert(vip.address.to_string(), lack);
+        }
+    }
+    row
+}
+
+pub(crate) fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
+    let text = match event {
+        Event::Moved(addresses, arrival) => {
+            let first = addresses.first().map(IpAddr::to_string).unwrap_or_default();
+            let others = match addresses.len() {
+                0 | 1 => String::new(),
+                count => format!(" and {} more", count - 1),
+            };
+            let from = arrival.from.as_ref().filter(|(from, _)| from != node);
+            let from = from.map(|(from, _)| format!("{from} ")).unwrap_or_default();
+            let outage = arrival.outage_ms.map_or(String::new(), |ms| {
+                format!("; {} without an answer", explanation::format_outage(ms.into()))
+            });
+            format!("{first}{others}: {from}→ {node}, {}{outage}", arrival.describe(node))
+        }
+        Event::CordonSet { node: id, is_cordoned } => {
+            format!(
+                "{id} was {}cordoned with a command on {node}",
+                if *is_cordoned { "" } else { "un" }
+            )
+        }
+    };
+    let is_failure = matches!(event, Event::Moved(_, Arrival { from: Some((_, reason)), .. }) if reason.is_failure());
+    ChangeStatus { at: *unix_secs, text, is_failure }
+}
+
+pub(crate) fn to_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
