@@ -77,7 +77,8 @@ fn pods_of_the_go_program_work() {
         assert!(pods.iter().all(uses_lease));
         let duration =
             "-n kube-system get lease plndr-cp-lock -o jsonpath={.spec.leaseDurationSeconds}";
-        assert_eq!(cluster.kubectl_ok(duration), "7");
+        // It is longer until the holder knows that it has a fence.
+        wait_until("it lasts 7 s", secs(40), || cluster.kubectl_ok(duration) == "7");
     });
 }
 

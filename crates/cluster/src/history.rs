@@ -132,6 +132,11 @@ impl Change {
 }
 
 impl Arrival {
+    /// Returns the fixed name of its reason.
+    pub fn code(&self) -> &'static str {
+        self.from.as_ref().map_or("first-holder", |(_, reason)| reason.code())
+    }
+
     /// Says why the address has come to the node `to`.
     pub fn describe(&self, to: &NodeId) -> String {
         let Some((from, reason)) = &self.from else { return "first holder".to_owned() };

@@ -85,6 +85,22 @@ pub struct Bidder<'a> {
 }
 
 impl Reason {
+    /// Returns its fixed name in the log, in JSON and in `KUBE_VIP_REASON`.
+    pub fn code(self) -> &'static str {
+        match self {
+            Self::Lost => "lease-expired",
+            Self::NoMajority => "no-quorum",
+            Self::Stopped => "stopped",
+            Self::Unable => "unable",
+            Self::Removed => "removed",
+            Self::Cordoned => "cordoned",
+            Self::Fitter => "unhealthy",
+            Self::Together => "group",
+            Self::Handover => "handover",
+            Self::Preferred => "preferred",
+        }
+    }
+
     /// Returns true if something went wrong on the holder.
     pub fn is_failure(self) -> bool {
         matches!(self, Self::Lost | Self::NoMajority | Self::Unable | Self::Fitter)

@@ -1,7 +1,7 @@
 //! The node's part in `kube-vip drill`: tries the ports of a shared address as a client would.
 
+use crate::context::Context;
 use crate::error::CommandError;
-use crate::{Node, report};
 use kube_vip_balancer::health::{ClientPort, visit_balancer};
 use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, ConsensusTransport};
 use kube_vip_config::BalancerConfig;
@@ -18,12 +18,12 @@ const ATTEMPTS: u32 = 3;
 
 /// Has a node that doesn't hold the address ask at its ports. Returns that node.
 pub async fn ask_from_outside(
-    node: &Node,
+    node: &Context,
     address: IpAddr,
     chosen: Option<u16>,
 ) -> Result<NodeId, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
-    let holder = node.core().address(address).and_then(|it| report::find_holder(&node.me, it));
+    let holder = node.core().address(address).and_then(|it| it.known_holder(&node.me));
     let (asker, result) = if holder.is_some_and(|(id, _)| id == node.me) {
         // A witness may be in another network.
         let bidders: Vec<NodeId> =
@@ -45,7 +45,7 @@ pub async fn ask_from_outside(
 }
 
 /// Asks at the ports of an address from this machine. Returns the first that doesn't answer, and why.
-pub async fn ask_as_client(node: &Node, address: IpAddr, chosen: Option<u16>) -> Option<String> {
+pub async fn ask_as_client(node: &Context, address: IpAddr, chosen: Option<u16>) -> Option<String> {
     let config = node.config();
     let Some(vip) = config.vips.iter().find(|vip| vip.address == address) else {
         return Some("an address that its configuration lacks".to_owned());

@@ -1,15 +1,20 @@
 //! Keeps the [`History`] in a file, and passes what is new on to the other nodes.
 
+use crate::context::Context;
 use crate::core::address::{AddressInput, Hold, Silence};
-use crate::{Node, report, settings, stored};
+use crate::core::{Input, Wish};
+use crate::{settings, stored};
 use kube_vip_cluster::history::{Arrival, Change, Event, History};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::text::to_printable;
+use kube_vip_config::VipConfig;
 use kube_vip_holds::{NodeId, Reason};
+use kube_vip_status::{ChangeStatus, explanation};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::{self, Notify, now};
 use log::{Level, log};
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::rc::Rc;
@@ -27,115 +32,192 @@ const NEWS_TIME: Duration = Duration::from_secs(60);
 /// Addresses that have come for the same reason.
 type Arrived = (Vec<IpAddr>, Arrival);
 
-pub struct Journal {
-    pub history: RefCell<History>,
+pub struct SharedHistory {
+    pub log: RefCell<History>,
     /// Addresses that have arrived, but aren't recorded yet: of the configuration, and of Services.
     arrivals: [RefCell<Vec<Arrived>>; 2],
     unsaved: Notify,
 }
 
-impl Journal {
+impl SharedHistory {
     /// Blocks.
     pub fn read(state_dir: &Path) -> Self {
         let history = stored::read(&state_dir.join(FILE_NAME)).unwrap_or_default();
         Self {
-            history: RefCell::new(history),
+            log: RefCell::new(history),
             arrivals: Default::default(),
             unsaved: Notify::default(),
         }
     }
-}
 
-/// Writes the file whenever the history has changed. If that fails, only the history is lost.
-pub async fn keep_saved(node: Rc<Node>) {
-    let path = node.config().state_dir.join(FILE_NAME);
-    loop {
-        node.journal.unsaved.wait().await;
-        let history = node.journal.history.borrow().clone();
-        let _ = stored::write(&path, &history).await;
-    }
-}
-
-/// Returns how an address has come to this node.
-pub fn describe_arrival(node: &Node, address: IpAddr, hold: &Hold) -> Arrival {
-    let Some((from, reason, left_at)) = hold.previous.clone() else {
-        let from = node.journal.history.borrow().last_holder(address).cloned();
-        return Arrival { from: from.map(|id| (id, Reason::Stopped)), ..Arrival::default() };
-    };
-    let anchor = node.core().address(address).and_then(|it| it.settings.anchor).unwrap_or(address);
-    let handover =
-        node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
-    let outage = hold.added_at.unwrap_or_else(now) - left_at;
-    // A takeover needs one lease.
-    let takeover_end = left_at + settings::longest_lease(&node.config()) * 2;
-    Arrival {
-        from: Some((from, reason)),
-        ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
-        cause: None,
-        lacked_majority: node.core().majority_since > takeover_end,
-        outage_ms: Some(u32::try_from(outage.as_millis()).unwrap_or(u32::MAX)),
-    }
-}
-
-/// Records in a moment that this node has got an address. If it was the last holder too, that is no
-/// move but the end of a `silence`.
-pub fn record_arrival(
-    node: &Rc<Node>,
-    address: IpAddr,
-    hold: &Hold,
-    silence: Option<(Duration, Silence)>,
-) {
-    match silence.filter(|_| hold.previous.as_ref().is_none_or(|(id, ..)| *id == node.me)) {
-        Some((time, why)) => record_silence(node, address, time, why),
-        None => collect_arrival(node, address, describe_arrival(node, address, hold)),
-    }
-}
-
-/// Records in the log, the metrics and the history that an address has been silent until now.
-pub fn record_silence(node: &Rc<Node>, address: IpAddr, time: Duration, why: Silence) {
-    // A node that stalls misses the answers of the others.
-    let began = now() - time - settings::hold_margin(&node.config());
-    let has_stalled = why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > began;
-    let why = if has_stalled { Silence::Stall } else { why };
-    node.handle_address(address, AddressInput::Silent(time, why));
-    let arrival = Arrival {
-        from: Some((node.me.clone(), Reason::Lost)),
-        cause: Some(why.names().1.to_owned()),
-        outage_ms: Some(u32::try_from(time.as_millis()).unwrap_or(u32::MAX)),
-        ..Arrival::default()
-    };
-    collect_arrival(node, address, arrival);
-}
-
-fn collect_arrival(node: &Rc<Node>, address: IpAddr, arrival: Arrival) {
-    let kind = usize::from(node.core().address(address).is_some_and(|it| it.settings.is_service));
-    let mut arrivals = node.journal.arrivals[kind].borrow_mut();
-    if arrivals.is_empty() {
-        runtime::spawn(record_arrivals(node.clone(), kind));
-    }
-    let is_alike = |known: &Arrival| known.describe(&node.me) == arrival.describe(&node.me);
-    match arrivals.iter_mut().find(|(_, known)| is_alike(known)) {
-        Some((addresses, known)) => {
-            addresses.push(address);
-            known.outage_ms = known.outage_ms.max(arrival.outage_ms);
+    /// Writes the file whenever the history has changed. If that fails, only the history is lost.
+    pub async fn keep_saved(self: Rc<Self>, node: Rc<Context>) {
+        let path = node.config().state_dir.join(FILE_NAME);
+        loop {
+            self.unsaved.wait().await;
+            let history = self.log.borrow().clone();
+            let _ = stored::write(&path, &history).await;
         }
-        None => arrivals.push((vec![address], arrival)),
     }
-}
 
-async fn record_arrivals(node: Rc<Node>, kind: usize) {
-    runtime::sleep(COLLECTING_TIME[kind]).await;
-    for (mut addresses, mut arrival) in node.journal.arrivals[kind].take() {
-        addresses.sort_unstable();
-        addresses.dedup();
-        add_cause(&node, addresses[0], &mut arrival).await;
-        record(&node, Event::Moved(addresses, arrival));
+    /// Returns how an address has come to this node.
+    pub fn describe_arrival(&self, node: &Context, address: IpAddr, hold: &Hold) -> Arrival {
+        let Some((from, reason, left_at)) = hold.previous.clone() else {
+            let from = self.log.borrow().last_holder(address).cloned();
+            return Arrival { from: from.map(|id| (id, Reason::Stopped)), ..Arrival::default() };
+        };
+        let anchor =
+            node.core().address(address).and_then(|it| it.settings.anchor).unwrap_or(address);
+        let handover =
+            node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
+        let outage = hold.added_at.unwrap_or_else(now) - left_at;
+        // A takeover needs one lease.
+        let takeover_end = left_at + settings::longest_lease(&node.config()) * 2;
+        Arrival {
+            from: Some((from, reason)),
+            ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
+            cause: None,
+            lacked_majority: node.core().majority_since > takeover_end,
+            outage_ms: Some(u32::try_from(outage.as_millis()).unwrap_or(u32::MAX)),
+        }
+    }
+
+    /// Records in a moment that this node has got an address. If it was the last holder too, that is no
+    /// move but the end of a `silence`.
+    pub fn record_arrival(
+        self: &Rc<Self>,
+        node: &Rc<Context>,
+        address: IpAddr,
+        hold: &Hold,
+        silence: Option<(Duration, Silence)>,
+    ) {
+        match silence.filter(|_| hold.previous.as_ref().is_none_or(|(id, ..)| *id == node.me)) {
+            Some((time, why)) => self.record_silence(node, address, time, why),
+            None => self.collect_arrival(node, address, self.describe_arrival(node, address, hold)),
+        }
+    }
+
+    /// Records in the log, the metrics and the history that an address has been silent until now.
+    pub fn record_silence(
+        self: &Rc<Self>,
+        node: &Rc<Context>,
+        address: IpAddr,
+        time: Duration,
+        why: Silence,
+    ) {
+        // A node that stalls misses the answers of the others.
+        let began = now() - time - settings::hold_margin(&node.config());
+        let has_stalled = why == Silence::NoQuorum && node.loop_delay.borrow().stalled_at > began;
+        let why = if has_stalled { Silence::Stall } else { why };
+        node.handle_address(address, AddressInput::Silent(time, why));
+        let arrival = Arrival {
+            from: Some((node.me.clone(), Reason::Lost)),
+            cause: Some(why.names().1.to_owned()),
+            outage_ms: Some(u32::try_from(time.as_millis()).unwrap_or(u32::MAX)),
+            ..Arrival::default()
+        };
+        self.collect_arrival(node, address, arrival);
+    }
+
+    fn collect_arrival(self: &Rc<Self>, node: &Rc<Context>, address: IpAddr, arrival: Arrival) {
+        let kind =
+            usize::from(node.core().address(address).is_some_and(|it| it.settings.is_service));
+        let mut arrivals = self.arrivals[kind].borrow_mut();
+        if arrivals.is_empty() {
+            runtime::spawn(self.clone().record_arrivals(node.clone(), kind));
+        }
+        let is_alike = |known: &Arrival| known.describe(&node.me) == arrival.describe(&node.me);
+        match arrivals.iter_mut().find(|(_, known)| is_alike(known)) {
+            Some((addresses, known)) => {
+                addresses.push(address);
+                known.outage_ms = known.outage_ms.max(arrival.outage_ms);
+            }
+            None => arrivals.push((vec![address], arrival)),
+        }
+    }
+
+    async fn record_arrivals(self: Rc<Self>, node: Rc<Context>, kind: usize) {
+        runtime::sleep(COLLECTING_TIME[kind]).await;
+        for (mut addresses, mut arrival) in self.arrivals[kind].take() {
+            addresses.sort_unstable();
+            addresses.dedup();
+            add_cause(&node, addresses[0], &mut arrival).await;
+            self.record(&node, Event::Moved(addresses, arrival));
+        }
+    }
+
+    /// Records what has just happened on this node.
+    pub fn record(&self, node: &Context, event: Event) {
+        let news = self.log.borrow_mut().record(node.me.clone(), event, wall_time());
+        self.pass_on(node, &node.me, news);
+    }
+
+    /// Adds the changes that a peer has sent.
+    pub fn merge(&self, node: &Context, from: &NodeId, changes: Vec<Change>) {
+        let news = self.log.borrow_mut().merge(changes);
+        self.pass_on(node, from, news);
+    }
+
+    /// Sends the whole history to a peer that has just connected.
+    pub fn share(&self, node: &Context, peer: &NodeId) {
+        let changes = self.log.borrow().changes().to_vec();
+        node.send(peer, PeerMessage::History(changes), Route::Connection);
+    }
+
+    fn pass_on(&self, node: &Context, from: &NodeId, news: Vec<Change>) {
+        if news.is_empty() {
+            return;
+        }
+        for peer in node.peers().iter().filter(|peer| peer.id != *from) {
+            node.send(&peer.id, PeerMessage::History(news.clone()), Route::Connection);
+        }
+        news.iter().for_each(|change| self.log_move(node, change));
+        self.unsaved.notify();
+        self.update_wishes(node);
+    }
+
+    /// Logs a move, unless it is outdated. The holder has logged its own silences already.
+    fn log_move(&self, node: &Context, change: &Change) {
+        let Event::Moved(addresses, arrival) = &change.event else { return };
+        let history = self.log.borrow();
+        let last = addresses.first().and_then(|address| history.moves(*address).next_back());
+        let is_own_silence =
+            change.node == node.me && arrival.from.as_ref().is_some_and(|(id, _)| *id == node.me);
+        if last.is_some_and(|(last, _)| last == change) && !is_own_silence {
+            let status = change_status(change);
+            let is_alarm = status.is_failure
+                && wall_time() < Duration::from_secs(change.unix_secs).saturating_add(NEWS_TIME);
+            log!(
+                if is_alarm { Level::Warn } else { Level::Info },
+                "{}",
+                to_printable(&status.text)
+            );
+        }
+    }
+
+    /// Tells the core what the log and the history say about the addresses.
+    pub(crate) fn update_wishes(&self, node: &Context) {
+        let (config, history) = (node.config(), self.log.borrow());
+        let state = node.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
+        let wish = |vip: &VipConfig| {
+            let handover = state.handovers.get(&vip.group.unwrap_or(vip.address));
+            let handover = handover.filter(|it| it.to == node.run).map_or(0, |it| it.number);
+            let mut wish = Wish { handover, ..Wish::default() };
+            if config.has_cluster() && !vip.spread.is_service {
+                wish.failures = history.failures(vip.address, &node.me).0;
+                wish.was_elsewhere =
+                    history.last_holder(vip.address).is_some_and(|id| *id != node.me);
+            }
+            (wish != Wish::default()).then_some((vip.address, wish))
+        };
+        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).collect();
+        node.handle(Input::Wishes(wishes));
     }
 }
 
 /// Asks the last holder what was broken there. If that was a service, clients have waited since its
 /// first failed check.
-async fn add_cause(node: &Node, address: IpAddr, arrival: &mut Arrival) -> Option<()> {
+async fn add_cause(node: &Context, address: IpAddr, arrival: &mut Arrival) -> Option<()> {
     let Some((from, Reason::Unable | Reason::Fitter)) = &arrival.from else { return None };
     let added_at = node.core().address(address)?.hold.added_at?;
     let mut report = node.cluster()?.ask_for_report(from).await?;
@@ -149,47 +231,28 @@ async fn add_cause(node: &Node, address: IpAddr, arrival: &mut Arrival) -> Optio
     Some(())
 }
 
-/// Records what has just happened on this node.
-pub fn record(node: &Node, event: Event) {
-    let news = node.journal.history.borrow_mut().record(node.me.clone(), event, wall_time());
-    pass_on(node, &node.me, news);
-}
-
-/// Adds the changes that a peer has sent.
-pub fn merge(node: &Node, from: &NodeId, changes: Vec<Change>) {
-    let news = node.journal.history.borrow_mut().merge(changes);
-    pass_on(node, from, news);
-}
-
-/// Sends the whole history to a peer that has just connected.
-pub fn share(node: &Node, peer: &NodeId) {
-    let changes = node.journal.history.borrow().changes().to_vec();
-    node.send(peer, PeerMessage::History(changes), Route::Connection);
-}
-
-fn pass_on(node: &Node, from: &NodeId, news: Vec<Change>) {
-    if news.is_empty() {
-        return;
-    }
-    for peer in node.peers().iter().filter(|peer| peer.id != *from) {
-        node.send(&peer.id, PeerMessage::History(news.clone()), Route::Connection);
-    }
-    news.iter().for_each(|change| log_move(node, change));
-    node.journal.unsaved.notify();
-    node.update_wishes();
-}
-
-/// Logs a move, unless it is outdated. The holder has logged its own silences already.
-fn log_move(node: &Node, change: &Change) {
-    let Event::Moved(addresses, arrival) = &change.event else { return };
-    let history = node.journal.history.borrow();
-    let last = addresses.first().and_then(|address| history.moves(*address).next_back());
-    let is_own_silence =
-        change.node == node.me && arrival.from.as_ref().is_some_and(|(id, _)| *id == node.me);
-    if last.is_some_and(|(last, _)| last == change) && !is_own_silence {
-        let status = report::change_status(change);
-        let is_alarm = status.is_failure
-            && wall_time() < Duration::from_secs(change.unix_secs).saturating_add(NEWS_TIME);
-        log!(if is_alarm { Level::Warn } else { Level::Info }, "{}", to_printable(&status.text));
-    }
+pub(crate) fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
+    let text = match event {
+        Event::Moved(addresses, arrival) => {
+            let first = addresses.first().map(IpAddr::to_string).unwrap_or_default();
+            let others = match addresses.len() {
+                0 | 1 => String::new(),
+                count => format!(" and {} more", count - 1),
+            };
+            let from = arrival.from.as_ref().filter(|(from, _)| from != node);
+            let from = from.map(|(from, _)| format!("{from} ")).unwrap_or_default();
+            let outage = arrival.outage_ms.map_or(String::new(), |ms| {
+                format!("; {} without an answer", explanation::format_outage(ms.into()))
+            });
+            format!("{first}{others}: {from}→ {node}, {}{outage}", arrival.describe(node))
+        }
+        Event::CordonSet { node: id, is_cordoned } => {
+            format!(
+                "{id} was {}cordoned with a command on {node}",
+                if *is_cordoned { "" } else { "un" }
+            )
+        }
+    };
+    let is_failure = matches!(event, Event::Moved(_, Arrival { from: Some((_, reason)), .. }) if reason.is_failure());
+    ChangeStatus { at: *unix_secs, text, is_failure }
 }

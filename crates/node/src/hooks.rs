@@ -2,10 +2,11 @@
 //! more. The programs of one address run one after another, but none waits for `gained`: that is
 //! stopped instead.
 
+use crate::context::Context;
 use crate::core::address::{AddressInput, Hold, Hook, Stage, backoff};
-use crate::report::log_lines;
-use crate::{Node, history};
-use kube_vip_config::{Hooks, VipConfig};
+use crate::core::fitness::Obstacle;
+use kube_vip_cluster::history::Arrival;
+use kube_vip_config::VipConfig;
 use kube_vip_holds::{Instant, NodeId};
 use kube_vip_keeper::HoldId;
 use kube_vip_status::explanation::format_outage;
@@ -83,148 +84,148 @@ impl HookQueues {
         change(counts);
         *counts
     }
-}
 
-impl Hook {
-    /// In the order of the discriminants.
-    pub const ALL: [Self; 5] =
-        [Self::Gaining, Self::Gained, Self::Losing, Self::Lost, Self::Unable];
-
-    /// Returns the hook's key in the configuration.
-    fn key(self) -> &'static str {
-        ["gaining", "gained", "losing", "lost", "unable"][self as usize]
+    /// Queues the program for this hook. [`AddressInput::HookEnded`] follows when it has ended.
+    pub fn queue(
+        self: &Rc<Self>,
+        node: &Rc<Context>,
+        address: IpAddr,
+        hook: Hook,
+        hold: &Hold,
+        arrival: &Arrival,
+    ) {
+        let Some(program) = self.find_program(node, address, hook, hold, arrival) else {
+            return node.handle_address(address, AddressInput::HookEnded(hook, hold.id));
+        };
+        let (hooks, node, hold) = (self.clone(), node.clone(), hold.id);
+        if hook == Hook::Gained {
+            let counts = self.update(address, |counts| counts.gained += 1);
+            node.notify_change();
+            runtime::spawn(hooks.keep_gained(node, (address, hold), counts, program));
+            return;
+        }
+        let place = self.update(address, |counts| counts.queued += 1).queued;
+        runtime::spawn(async move {
+            hooks.wait_for_programs(&node, address, place - 1).await;
+            let _ = hooks.run(&node, address, hook, program).await;
+            hooks.update(address, |counts| counts.finished += 1);
+            node.handle_address(address, AddressInput::HookEnded(hook, hold));
+            node.notify_change();
+        });
     }
 
-    /// Returns the configured program with its arguments. Empty if there is none.
-    pub fn command(self, hooks: &Hooks) -> &[String] {
-        [&hooks.gaining, &hooks.gained, &hooks.losing, &hooks.lost, &hooks.unable][self as usize]
+    fn find_program(
+        &self,
+        node: &Context,
+        address: IpAddr,
+        hook: Hook,
+        hold: &Hold,
+        arrival: &Arrival,
+    ) -> Option<ProgramSpec> {
+        let vips = self.vips.borrow();
+        let vip = vips.get(&address).filter(|vip| !hook.command(&vip.hooks).is_empty())?;
+        Some(ProgramSpec {
+            command: hook.command(&vip.hooks).to_vec(),
+            user: vip.hooks.user.clone(),
+            variables: list_variables(node, vip, hook, hold, arrival),
+            timeout: match hook {
+                Hook::Gained => vip.hooks.gained_timeout(),
+                _ => vip.hooks.short_timeout(),
+            },
+        })
     }
-}
 
-/// Queues the program for this hook. [`AddressInput::HookEnded`] follows when it has ended.
-pub fn queue(node: &Rc<Node>, address: IpAddr, hook: Hook, hold: &Hold) {
-    let Some(program) = find_program(node, address, hook, hold) else {
-        return node.handle_address(address, AddressInput::HookEnded(hook, hold.id));
-    };
-    let (node, hold) = (node.clone(), hold.id);
-    if hook == Hook::Gained {
-        let counts = node.hooks.update(address, |counts| counts.gained += 1);
-        node.notify_change();
-        runtime::spawn(keep_gained(node, (address, hold), counts, program));
-        return;
+    /// Waits until this many programs of the address have ended.
+    async fn wait_for_programs(&self, node: &Context, address: IpAddr, count: u64) {
+        node.wait_for(|| (self.update(address, |_| {}).finished >= count).then_some(())).await
     }
-    let place = node.hooks.update(address, |counts| counts.queued += 1).queued;
-    runtime::spawn(async move {
-        wait_for_programs(&node, address, place - 1).await;
-        let _ = run(&node, address, hook, program).await;
-        node.hooks.update(address, |counts| counts.finished += 1);
-        node.handle_address(address, AddressInput::HookEnded(hook, hold));
-        node.notify_change();
-    });
-}
 
-fn find_program(node: &Node, address: IpAddr, hook: Hook, hold: &Hold) -> Option<ProgramSpec> {
-    let vips = node.hooks.vips.borrow();
-    let vip = vips.get(&address).filter(|vip| !hook.command(&vip.hooks).is_empty())?;
-    Some(ProgramSpec {
-        command: hook.command(&vip.hooks).to_vec(),
-        user: vip.hooks.user.clone(),
-        variables: list_variables(node, vip, hook, hold),
-        timeout: match hook {
-            Hook::Gained => vip.hooks.gained_timeout(),
-            _ => vip.hooks.short_timeout(),
-        },
-    })
-}
-
-/// Waits until this many programs of the address have ended.
-async fn wait_for_programs(node: &Node, address: IpAddr, count: u64) {
-    node.wait_for(|| (node.hooks.update(address, |_| {}).finished >= count).then_some(())).await
-}
-
-/// Runs `gained` until it succeeds, the address begins to leave, or a newer request replaces it.
-async fn keep_gained(
-    node: Rc<Node>,
-    (address, hold): (IpAddr, HoldId),
-    counts: HookCounts,
-    program: ProgramSpec,
-) {
-    let is_newest = || node.hooks.update(address, |_| {}).gained == counts.gained;
-    let is_held = || {
-        node.core().address(address).is_some_and(|it| (it.stage, it.hold.id) == (Stage::Held, hold))
-    };
-    let report = |since, state| node.hooks.pending.borrow_mut().insert(address, (since, state));
-    let attempts = async {
-        report(now() + GAINED_PATIENCE, "is still running".to_owned());
-        wait_for_programs(&node, address, counts.queued).await;
-        for retries in 0.. {
-            let Err(why) = run(&node, address, Hook::Gained, program.clone()).await else { return };
-            if retries == GAINED_RETRIES {
-                report(now(), format!("has failed: {why}. Repair it, and restart kube-vip there"));
-                return std::future::pending().await;
+    /// Runs `gained` until it succeeds, the address begins to leave, or a newer request replaces it.
+    async fn keep_gained(
+        self: Rc<Self>,
+        node: Rc<Context>,
+        (address, hold): (IpAddr, HoldId),
+        counts: HookCounts,
+        program: ProgramSpec,
+    ) {
+        let is_newest = || self.update(address, |_| {}).gained == counts.gained;
+        let is_held = || {
+            node.core()
+                .address(address)
+                .is_some_and(|it| (it.stage, it.hold.id) == (Stage::Held, hold))
+        };
+        let report = |since, state| self.pending.borrow_mut().insert(address, (since, state));
+        let attempts = async {
+            report(now() + GAINED_PATIENCE, "is still running".to_owned());
+            self.wait_for_programs(&node, address, counts.queued).await;
+            for retries in 0.. {
+                let Err(why) = self.run(&node, address, Hook::Gained, program.clone()).await else {
+                    return;
+                };
+                if retries == GAINED_RETRIES {
+                    report(
+                        now(),
+                        format!("has failed: {why}. Repair it, and restart kube-vip there"),
+                    );
+                    return std::future::pending().await;
+                }
+                report(now(), format!("has failed, and will run again: {why}"));
+                runtime::sleep(backoff(GAINED_BACKOFF, retries)).await;
             }
-            report(now(), format!("has failed, and will run again: {why}"));
-            runtime::sleep(backoff(GAINED_BACKOFF, retries)).await;
+        };
+        node.wait_for(|| (!is_newest() || !is_held()).then_some(())).or(attempts).await;
+        if is_newest() {
+            self.pending.borrow_mut().remove(&address);
         }
-    };
-    node.wait_for(|| (!is_newest() || !is_held()).then_some(())).or(attempts).await;
-    if is_newest() {
-        node.hooks.pending.borrow_mut().remove(&address);
     }
-}
 
-/// Runs a program once, and logs its result.
-async fn run(
-    node: &Node,
-    address: IpAddr,
-    hook: Hook,
-    program: ProgramSpec,
-) -> Result<(), ProgramError> {
-    let (started, key, name) = (now(), hook.key(), program.command[0].clone());
-    // The process that runs the program may hang. The address must not wait for it.
-    let limit = program.timeout + HOOK_GRACE_TIME;
-    let result = runtime::timeout(limit, (node.parts.run_program)(program)).await;
-    let result = result.unwrap_or(Err(ProgramError::TimedOut(limit)));
-    match &result {
-        Ok(_) => {
-            debug!("{address}: hook `{key}` ({name}) took {} ms", (now() - started).as_millis())
+    /// Runs a program once, and logs its result.
+    async fn run(
+        &self,
+        node: &Context,
+        address: IpAddr,
+        hook: Hook,
+        program: ProgramSpec,
+    ) -> Result<(), ProgramError> {
+        let (started, key, name) = (now(), hook.key(), program.command[0].clone());
+        // The process that runs the program may hang. The address must not wait for it.
+        let limit = program.timeout + HOOK_GRACE_TIME;
+        let result = runtime::timeout(limit, (node.parts.run_program)(program)).await;
+        let result = result.unwrap_or(Err(ProgramError::TimedOut(limit)));
+        match &result {
+            Ok(_) => {
+                debug!("{address}: hook `{key}` ({name}) took {} ms", (now() - started).as_millis())
+            }
+            Err(why) => {
+                warn!("{address}: hook `{key}` ({name}) failed: {why}");
+                self.update(address, |counts| counts.failed += 1);
+            }
         }
-        Err(why) => {
-            warn!("{address}: hook `{key}` ({name}) failed: {why}");
-            node.hooks.update(address, |counts| counts.failed += 1);
-        }
+        result.map(drop)
     }
-    result.map(drop)
 }
 
 /// Returns what the program finds in its environment: `address` becomes `KUBE_VIP_ADDRESS`.
-fn list_variables(node: &Node, vip: &VipConfig, hook: Hook, hold: &Hold) -> Vec<(String, String)> {
-    let (address, me) = (vip.address, &node.me);
-    let arrival = history::describe_arrival(node, address, hold);
+fn list_variables(
+    node: &Context,
+    vip: &VipConfig,
+    hook: Hook,
+    hold: &Hold,
+    arrival: &Arrival,
+) -> Vec<(String, String)> {
+    let (address, me, release) = (vip.address, &node.me, hold.release.as_ref());
     let previous = arrival.from.as_ref().map(|(id, _)| id);
-    let (from, to, reason) = match (hook, &hold.release) {
-        (Hook::Gaining | Hook::Gained, _) => (previous, Some(me), Some(arrival.describe(me))),
-        (Hook::Losing | Hook::Lost, release) => {
-            let to = release.as_ref().and_then(|release| release.to.as_ref());
-            (
-                Some(me),
-                to,
-                release.as_ref().map(|it| log_lines::describe_release(node, address, it)),
-            )
+    let (from, to, reason) = match hook {
+        Hook::Gaining | Hook::Gained => (previous, Some(me), Some(arrival.code())),
+        Hook::Losing | Hook::Lost => {
+            (Some(me), release.and_then(|it| it.to.as_ref()), release.map(|it| it.reason.code()))
         }
-        (Hook::Unable, _) => {
+        Hook::Unable => {
             let core = node.core();
-            (
-                None,
-                None,
-                core.address(address).and_then(|it| core.fault(it)).map(|it| it.to_string()),
-            )
+            (None, None, core.address(address).and_then(|it| core.fault(it)).map(Obstacle::code))
         }
     };
-    let (name, reason) = (
-        |id: Option<&NodeId>| id.map(NodeId::to_string).unwrap_or_default(),
-        reason.unwrap_or_default(),
-    );
+    let name = |id: Option<&NodeId>| id.map(NodeId::to_string).unwrap_or_default();
     let mut variables = vec![
         ("address", address.to_string()),
         ("interface", vip.interface.clone()),
@@ -232,10 +233,11 @@ fn list_variables(node: &Node, vip: &VipConfig, hook: Hook, hold: &Hold) -> Vec<
         ("hook", hook.key().to_owned()),
         ("from", name(from)),
         ("to", name(to)),
-        ("reason", reason.clone()),
+        ("reason", reason.unwrap_or_default().to_owned()),
     ];
     if hook == Hook::Gained {
         // A sentence for notifications.
+        let reason = arrival.describe(me);
         let mut text = match previous {
             None => format!("{address} is on {me} now: {reason}"),
             Some(node) if node == me => format!("{address} is back on {me}: {reason}"),

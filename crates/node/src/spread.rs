@@ -1,8 +1,8 @@
 //! Addresses that all nodes serve together: passes their slots from the shared log to the keeper, and
 //! writes to the log what [`kube_vip_spread`] plans.
 
-use crate::Node;
-use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::context::cluster::Cluster;
 use crate::core::fitness::{Obstacle, Scope};
 use kube_vip_cluster::consensus::{
     ClusterCommand, ConsensusRequest, ConsensusResponse, ConsensusTransport, WriteError,
@@ -56,25 +56,22 @@ pub struct SpreadWork {
 /// A node of a cluster, as far as it serves addresses together with the others.
 #[derive(Clone)]
 pub struct Spread {
-    pub node: Rc<Node>,
+    pub node: Rc<Context>,
     pub cluster: Rc<Cluster>,
+    pub work: Rc<SpreadWork>,
 }
 
 impl Spread {
-    pub fn of(node: &Rc<Node>) -> Option<Self> {
-        Some(Self { node: node.clone(), cluster: node.cluster()?.clone() })
-    }
-
     /// Stops or continues to take new clients.
     pub fn set_draining(&self, is_draining: bool) {
-        self.cluster.spread.is_draining.set(is_draining && self.any_table(&|_| true));
+        self.work.is_draining.set(is_draining && self.any_table(&|_| true));
         self.node.notify_change();
     }
 
     /// Receives the reports of the keeper's worker, until that has ended.
     pub async fn follow_reports(self, socket: OwnedFd) {
-        let (cluster, Ok(socket)) = (&self.cluster, AsyncFd::new(socket)) else { return };
-        let link = cluster.spread.link.get_or_init(|| socket);
+        let Ok(socket) = AsyncFd::new(socket) else { return };
+        let link = self.work.link.get_or_init(|| socket);
         loop {
             self.node.notify_change();
             let Ok(report) =
@@ -82,7 +79,7 @@ impl Spread {
             else {
                 return;
             };
-            let before = cluster.spread.report.replace(report.clone());
+            let before = self.work.report.replace(report.clone());
             for contact @ (address, state) in &report.contacts {
                 if *state == Contact::Gone && !before.contacts.contains(contact) {
                     warn!(
@@ -106,7 +103,7 @@ impl Spread {
 
     /// Keeps the log and the kernel up to date. Sleeps while no address is served by all nodes.
     pub async fn maintain_slots(self) {
-        let (Self { node, cluster }, work) = (&self, &self.cluster.spread);
+        let Self { node, cluster, work } = &self;
         let (mut losses, mut sent, mut leading_since) = (Vec::new(), None, now());
         let mut logged: Vec<String> = Vec::new();
         let mut config = node.config();
@@ -226,7 +223,7 @@ impl Spread {
         changes: Vec<SpreadChange>,
         flag: fn(&SpreadWork) -> &Cell<bool>,
     ) {
-        let Cluster { consensus, spread: work, .. } = &*self.cluster;
+        let (consensus, work) = (&self.cluster.consensus, &*self.work);
         let error = consensus.write_command(ClusterCommand::ChangeSlots(changes)).await.err();
         runtime::sleep(if error.is_some() { CHECK_INTERVAL } else { LOG_DELAY }).await;
         work.write_error.replace(error);
@@ -251,7 +248,7 @@ impl Spread {
     /// Waits until the kernel has this version of the slots, or a newer one.
     pub async fn confirm_slots(&self, version: u64) -> ConsensusResponse {
         let is_known = || {
-            let report = self.cluster.spread.report.borrow();
+            let report = self.work.report.borrow();
             (report.version >= version || report.addresses.is_empty()).then_some(())
         };
         let _ = runtime::timeout(CONFIRM_TIMEOUT, self.node.wait_for(is_known)).await;
@@ -290,9 +287,8 @@ impl Spread {
 
     /// Returns how far this node's drain has come.
     pub fn drain_status(&self) -> Option<DrainStatus> {
-        let since =
-            self.cluster.spread.draining_since.get().filter(|_| self.must_drain(&self.node.me))?;
-        let report = self.cluster.spread.report.borrow();
+        let since = self.work.draining_since.get().filter(|_| self.must_drain(&self.node.me))?;
+        let report = self.work.report.borrow();
         let counts = report.addresses.iter().filter_map(|it| it.busy).map(|it| it.connections);
         let left = self.node.config().drain_timeout.saturating_sub(now() - since);
         Some(DrainStatus { open: counts.reduce(u32::saturating_add), left_secs: left.as_secs() })
@@ -304,17 +300,17 @@ impl Spread {
 
     /// Returns why this node isn't among the servers of an address, if that is a problem.
     pub fn find_problem(&self, vip: &VipConfig) -> Option<String> {
-        let (Self { node, cluster }, address) = (self, vip.address);
+        let (Self { node, cluster, .. }, address) = (self, vip.address);
         if vip.spread.ports.is_empty() {
             return None;
         }
-        let (state, report) = (&cluster.consensus.state().spread, cluster.spread.report.borrow());
+        let (state, report) = (&cluster.consensus.state().spread, self.work.report.borrow());
         let is_stopping = node.core().address(address).and_then(|it| node.core().obstacle(it))
             == Some(Obstacle::Stopping);
         let table = state.table(address);
         let result = report.addresses.iter().find(|result| result.address == address);
         match result {
-            _ if cluster.spread.is_draining.get() && !is_stopping => {
+            _ if self.work.is_draining.get() && !is_stopping => {
                 Some("it was drained. `kube-vip uncordon` on this node ends that".into())
             }
             _ if node.parts.keeper.is_none()
@@ -329,7 +325,7 @@ impl Spread {
             _ if table.is_some_and(|table| table.servers.len() >= MAX_SERVERS) => {
                 Some(format!("at most {MAX_SERVERS} nodes can serve one address"))
             }
-            Some(_) => cluster.spread.write_error.borrow().as_ref().map(WriteError::to_string),
+            Some(_) => self.work.write_error.borrow().as_ref().map(WriteError::to_string),
             None => Some("its kernel has no rules for that".into()),
         }
     }

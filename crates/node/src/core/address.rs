@@ -6,9 +6,10 @@
 //!
 //! Stages that aren't needed are left out. Without a majority, the next one is always `Removing`.
 
+use crate::core::event::LogEvent;
 use crate::core::fitness::{Obstacle, Obstacles, Scope};
-use crate::report::log_lines::LogEvent;
 use kube_vip_common::log_once::LogOnce;
+use kube_vip_config::Hooks;
 use kube_vip_holds::{Departure, HoldInput, Instant, NodeId, Reason, Release};
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{
@@ -305,6 +306,14 @@ impl Address {
 
     pub fn next_deadline(&self) -> Option<Instant> {
         self.timers.values().copied().min()
+    }
+
+    /// Returns the node that has the address as far as this one knows, and since when.
+    pub fn known_holder(&self, me: &NodeId) -> Option<(NodeId, Instant)> {
+        match (self.held_since(), &self.holder) {
+            (Some(since), _) => Some((me.clone(), since)),
+            (None, (holder, since)) => Some((holder.clone()?, *since)),
+        }
     }
 
     /// Returns when the address was added to this machine, if it is there.
@@ -622,6 +631,22 @@ impl Address {
 /// Returns a pause that doubles each time.
 pub fn backoff([shortest, longest]: [Duration; 2], earlier_count: u32) -> Duration {
     (shortest * (1 << earlier_count.min(8))).min(longest)
+}
+
+impl Hook {
+    /// In the order of the discriminants.
+    pub const ALL: [Self; 5] =
+        [Self::Gaining, Self::Gained, Self::Losing, Self::Lost, Self::Unable];
+
+    /// Returns the hook's key in the configuration.
+    pub fn key(self) -> &'static str {
+        ["gaining", "gained", "losing", "lost", "unable"][self as usize]
+    }
+
+    /// Returns the configured program with its arguments. Empty if there is none.
+    pub fn command(self, hooks: &Hooks) -> &[String] {
+        [&hooks.gaining, &hooks.gained, &hooks.losing, &hooks.lost, &hooks.unable][self as usize]
+    }
 }
 
 #[cfg(test)]

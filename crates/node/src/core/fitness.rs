@@ -62,6 +62,29 @@ pub enum Scope {
 pub type Obstacles = BTreeMap<Obstacle, Scope>;
 
 impl Obstacle {
+    /// Returns its fixed name in JSON and in `KUBE_VIP_REASON`.
+    pub fn code(self) -> &'static str {
+        match self {
+            Self::Stopping => "stopped",
+            Self::NoKeeper | Self::Witness => "witness",
+            Self::NoLink => "no-link",
+            Self::FrozenKeeper => "keeper-unresponsive",
+            Self::Foreign | Self::InUse => "address-conflict",
+            Self::Refused => "kernel-error",
+            Self::GoProgram => "go-program",
+            Self::RequiredService | Self::Service => "health-check",
+            Self::NoApiServer | Self::Worker => "no-api-server",
+            Self::Full => "full",
+            Self::LastHolder | Self::Unit => "systemd-unit",
+            Self::Cordoned | Self::NodeExcluded => "cordoned",
+            Self::NoBackend => "no-backend",
+            Self::NoPod | Self::EndingPod => "no-pod",
+            Self::NodeNotReady => "node-not-ready",
+            Self::Copy => "duplicate-node",
+            Self::Group => "group",
+        }
+    }
+
     pub fn fitness(self) -> Fitness {
         match self {
             Self::Stopping => Fitness::Stopping,

@@ -10,13 +10,14 @@
 //! A Kubernetes Lease can take the place of the sessions. It runs outside, and uses the same words.
 
 pub mod address; // the life of one VIP on this node
+pub mod event; // what the log is told
 pub mod fitness; // why a node can't serve a VIP, or not well
 mod sessions; // this node's voter and candidate
 
 use crate::core::address::{Action, Address, AddressInput, AddressSettings, Hook, Stage};
+use crate::core::event::LogEvent;
 use crate::core::fitness::{Obstacle, Obstacles, Scope};
 use crate::core::sessions::{SessionOutput, Sessions};
-use crate::report::log_lines::LogEvent;
 use kube_vip_cluster::peers::{PeerEvent, PeerMessage, Route};
 use kube_vip_holds::{
     Bidder, CandidateInput, Deadline, Fitness, HoldEvent, HoldInput, Instant, Members, NodeId,

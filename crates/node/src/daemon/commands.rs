@@ -1,13 +1,13 @@
 //! Commands that users send to the running node over the control socket: hand over an address,
 //! cordon a node, apply a configuration and others.
 
-use crate::cluster::Cluster;
+use crate::context::cluster::Cluster;
 use crate::core::address::{Address, AddressInput, PROBE_TIME};
 use crate::daemon::Daemon;
 use crate::daemon::reload::to_one_line;
 use crate::error::{CommandError, HandoverError};
 use crate::spread::Spread;
-use crate::{Node, drill, history, report, settings};
+use crate::{Node, drill, report, settings};
 use kube_vip_cluster::consensus::{ClusterCommand, RecoveryAction};
 use kube_vip_cluster::history::Event;
 use kube_vip_common::text::join_all;
@@ -82,12 +82,12 @@ impl ControlHandler for Daemon {
 
 impl Daemon {
     pub(crate) fn set_draining(&self, is_draining: bool) {
-        Spread::of(&self.node).into_iter().for_each(|spread| spread.set_draining(is_draining));
+        self.node.spread().into_iter().for_each(|spread| spread.set_draining(is_draining));
     }
 
     /// Returns `None` unless the node has clients, or may get some, that others could serve.
     pub(crate) fn draining(&self, id: &NodeId) -> Option<Spread> {
-        Spread::of(&self.node).filter(|spread| spread.must_drain(id))
+        self.node.spread().filter(|spread| spread.must_drain(id))
     }
 
     /// Waits for the connections of a node that takes no new clients, and says how that has ended.
@@ -202,7 +202,7 @@ impl Daemon {
 /// Returns the cluster if commands can be written to its log now.
 pub(crate) fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
-    if !report::has_majority(node) {
+    if !node.has_majority() {
         let why = explanation::explain_no_majority(&report::node_status(node, None));
         return Err(CommandError::NoMajority(why));
     }
@@ -294,7 +294,7 @@ async fn explain_missing_bid(
     address: IpAddr,
     id: &NodeId,
 ) -> HandoverError {
-    cluster.update_reports(node).await;
+    report::peers::update_reports(node).await;
     let status = report::node_status(node, None);
     match status.find_machine(id.as_str()).and_then(|it| it.obstacles.get(&address.to_string())) {
         _ if cluster.consensus.state().cordoned.contains(id) => HandoverError::Cordoned(id.clone()),
@@ -330,7 +330,7 @@ pub async fn cordon(
     let is_change = consensus.state().cordoned.contains(id) != is_cordoned;
     consensus.write_with_retry(ClusterCommand::SetCordon { node: id.clone(), is_cordoned }).await?;
     if is_change {
-        history::record(node, Event::CordonSet { node: id.clone(), is_cordoned });
+        node.history.record(node, Event::CordonSet { node: id.clone(), is_cordoned });
     }
     let is_done = || addresses_held_by(node, id).is_empty() || find_unmovable(false).is_some();
     node.wait_for(|| (!is_cordoned || is_done()).then_some(())).await;
@@ -357,7 +357,7 @@ fn is_leased(node: &Node, address: IpAddr) -> bool {
 }
 
 fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
-    Some(report::find_holder(&node.me, node.core().address(address)?)?.0)
+    Some(node.core().address(address)?.known_holder(&node.me)?.0)
 }
 
 /// Returns the addresses that the node `id` holds, as far as this one knows.

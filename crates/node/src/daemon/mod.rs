@@ -14,10 +14,10 @@ use crate::daemon::kubernetes::KubernetesState;
 use crate::error::NodeError;
 
 use crate::daemon::systemd::SystemdNotifier;
-use crate::pair::{self, router_test};
-use crate::report::machine;
+use crate::driver::peers;
+use crate::pair;
 use crate::spread::Spread;
-use crate::{Node, NodeParts, cluster, report, settings};
+use crate::{Node, NodeParts, report, settings};
 use kube_vip_balancer::{self as balancer, FailingServices, ForwarderHandle};
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::os_error::OsError;
@@ -94,7 +94,8 @@ fn try_run_daemon(config: Config, parts: DaemonParts) -> Result<(), NodeError> {
             runtime::spawn(daemon.clone().follow_found_nodes());
             runtime::spawn(daemon.clone().follow_kubernetes_services());
         }
-        runtime::spawn(router_test::keep_testing(daemon.node.clone()));
+        let node = daemon.node.clone();
+        runtime::spawn(async move { node.pair.keep_testing(&node).await });
         runtime::spawn(daemon.clone().reload_on_sighup());
         runtime::spawn(daemon.clone().keep_last_config());
         runtime::spawn(daemon.clone().follow_services());
@@ -179,12 +180,12 @@ impl Daemon {
             && config.state_dir.join(pair::FILE_NAME).exists()
             && let Ok(sockets) = PeerSockets::open(config.local.address)
         {
-            cluster::start_network(&node, sockets);
+            peers::start_network(&node, sockets);
         }
         if let Some(socket) = spread_socket.filter(|_| config.has_cluster()) {
             let node = node.clone();
             runtime::spawn(async move {
-                node.wait_for(|| Spread::of(&node)).await.follow_reports(socket).await
+                node.wait_for(|| node.spread()).await.follow_reports(socket).await
             });
         }
         Ok(Self {
@@ -266,13 +267,8 @@ impl Daemon {
 
     /// Returns the complete status, with new reports of all machines.
     pub async fn status_snapshot(&self) -> NodeStatus {
-        match self.node.cluster() {
-            Some(cluster) => {
-                _ = runtime::timeout(STATUS_REPORT_TIMEOUT, cluster.update_reports(&self.node))
-                    .await
-            }
-            None => machine::refresh(&self.node).await,
-        }
+        let _ = runtime::timeout(STATUS_REPORT_TIMEOUT, report::peers::update_reports(&self.node))
+            .await;
         let mut status = self.node_snapshot();
         report::add_moves(&self.node, &mut status);
         status.version = env!("CARGO_PKG_VERSION").to_string();
@@ -289,7 +285,7 @@ impl Daemon {
     pub fn node_snapshot(&self) -> NodeStatus {
         let is_lost = |address: &IpAddr| {
             self.had_own_address
-                && !report::has_majority(&self.node)
+                && !self.node.has_majority()
                 && !host::list_addresses().contains(address)
         };
         report::node_status(&self.node, Some(self.config().local.address.ip()).filter(is_lost))
@@ -363,7 +359,7 @@ impl Daemon {
     /// Lets the other node of a pair go on without this one.
     async fn wait_for_partner(&self) {
         let limit = settings::longest_lease(&self.node.config()) * 2;
-        if runtime::timeout(limit, pair::wait_for_partner(&self.node)).await.is_err() {
+        if runtime::timeout(limit, self.node.pair.wait_for_partner(&self.node)).await.is_err() {
             warn!("the other node hasn't taken over in time. It may need this one for that");
         }
     }

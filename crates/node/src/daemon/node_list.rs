@@ -4,8 +4,8 @@
 
 use super::Daemon;
 use super::commands::cluster_with_majority;
-use super::settings;
 use crate::error::{CommandError, NodeChangeError};
+use crate::{report, settings};
 use kube_vip_config::Config;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,8 +13,8 @@ use std::fmt::Write as _;
 impl Daemon {
     /// `kube-vip node list`: returns a table with one line for each node.
     pub(super) async fn list_nodes(&self) -> Result<String, CommandError> {
-        let cluster = self.node.cluster().ok_or(CommandError::NoCluster)?;
-        cluster.update_reports(&self.node).await;
+        self.node.cluster().ok_or(CommandError::NoCluster)?;
+        report::peers::update_reports(&self.node).await;
         let (config, status) = (self.config(), self.node_snapshot());
         let configured = settings::all_nodes(&config).map(|node| &node.id);
         let mut table = String::new();

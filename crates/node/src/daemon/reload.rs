@@ -4,6 +4,7 @@
 
 use super::Daemon;
 use crate::error::ReloadError;
+use crate::report;
 use kube_vip_cluster::peers::joining::find_secret_mismatches;
 use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{self as config, Config, LastConfig, ResolvedConfig, diff, preflight};
@@ -92,8 +93,8 @@ impl Daemon {
             _ => format!("{file} was applied: {changes}"),
         }];
         if let Some(cluster) = self.node.cluster() {
-            cluster.update_reports(&self.node).await;
-            lines.extend(cluster.list_outdated_peers(&self.node));
+            report::peers::update_reports(&self.node).await;
+            lines.extend(report::peers::list_outdated_peers(&self.node, cluster));
         }
         Ok(lines.join("\n"))
     }

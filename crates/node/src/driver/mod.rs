@@ -1,33 +1,30 @@
 //! [`Node`] drives the [`Core`]: sockets, keeper, checks and timers become its inputs, and one loop
 //! carries out its outputs.
 
-use crate::cluster::{self, Cluster};
+pub mod peers; // messages of other nodes, and the Raft log
+
 use crate::components::OffParts;
+use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};
 use crate::core::address::{Action, Address, AddressInput, Silence};
 use crate::core::fitness::{Obstacle, Obstacles, Scope};
-use crate::core::{Core, CoreSettings, Input, Output, Wish};
+use crate::core::{Core, CoreSettings, Input, Output};
 use crate::error::{NodeError, ReloadError};
-use crate::history::{self, Journal};
-use crate::hooks::{self, HookQueues};
+use crate::history::SharedHistory;
 use crate::leases::Leases;
-use crate::pair::{self, Pair};
-use crate::report::log_lines::{self, AddressLog, LoopDelay};
-use crate::report::machine::Services;
-use crate::unit::{self, Units};
-use crate::{settings, stored};
-use event_listener::{Event, EventListener};
-use kube_vip_balancer::{FailingService, ForwarderHandle};
-use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerTransport, PeerView, Route};
-use kube_vip_config::{Config, HolderChoice, VipConfig};
-use kube_vip_holds::{Instant, Members, NodeId, RunId};
-use kube_vip_keeper::{FromKeeper, HoldSource, KeeperReloadError, MAX_NODE_ADDRESSES, ToKeeper};
-use kube_vip_keeper_client::KeeperClient;
-use kube_vip_sys::programs::{ProgramError, ProgramSpec};
-use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
-use log::{debug, warn};
+use crate::pair::Pair;
+use crate::report::log_lines::{self, AddressLog};
+use crate::services::Services;
+use crate::{Node, settings, stored};
+use kube_vip_balancer::FailingService;
+use kube_vip_cluster::peers::PeerTransport;
+use kube_vip_config::{Config, HolderChoice};
+use kube_vip_holds::Members;
+use kube_vip_keeper::{FromKeeper, HoldSource, MAX_NODE_ADDRESSES, ToKeeper};
+use kube_vip_sys::runtime::{self, now};
+use log::warn;
 use smol::future::{FutureExt, yield_now};
 use smol::lock::Mutex;
-use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -37,55 +34,8 @@ use std::time::Duration;
 const LEASE_FILE_NAME: &str = "longest-lease";
 /// Pause between attempts to write it.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the keeper may take to answer a ping, or to read the configuration file.
-const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this many outputs or reports, other tasks get a turn.
 const EFFECTS_PER_TURN: usize = 32;
-
-/// What a node needs besides its configuration. The simulator brings its own parts.
-pub struct NodeParts {
-    /// Identifies this process.
-    pub run: RunId,
-    /// Without a keeper, this node never holds an address.
-    pub keeper: Option<Rc<dyn KeeperClient>>,
-    pub balancer: ForwarderHandle,
-    pub run_program: ProgramRunner,
-}
-
-/// Runs a program to its end, for hooks and units.
-pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<String, ProgramError>>>;
-
-/// A running node.
-pub struct Node {
-    pub(crate) me: NodeId,
-    pub(crate) run: RunId,
-    pub(crate) parts: NodeParts,
-    /// The running configuration, with the addresses of Services.
-    config: RefCell<Rc<Config>>,
-    core: RefCell<Core>,
-    /// Wakes the loop after an input.
-    has_outputs: Notify,
-    /// Wakes all tasks that wait for the state of this node.
-    changed: Event,
-    pub(crate) network: OnceCell<Rc<PeerNetwork>>,
-    pub(crate) cluster: OnceCell<Rc<Cluster>>,
-    pub(crate) leases: Leases,
-    pub(crate) journal: Journal,
-    pub(crate) pair: Pair,
-    pub(crate) hooks: HookQueues,
-    pub(crate) units: Units,
-    pub(crate) services: Services,
-    pub(crate) off_parts: OffParts,
-    pub(crate) loop_delay: RefCell<LoopDelay>,
-    /// The keeper's reply after it has read the configuration file again.
-    keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
-    /// Held while waiting for that reply: two requests at once would get only one.
-    keeper_reload_lock: Mutex<()>,
-    /// When the first ping since the keeper's last answer was sent.
-    keeper_pinged_at: Cell<Option<Instant>>,
-    /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.
-    end: Cell<Option<Result<(), NodeError>>>,
-}
 
 impl Node {
     /// Starts a node. With a `transport`, it joins the cluster of its configuration. Its tasks end
@@ -109,27 +59,19 @@ impl Node {
             saved_lease: (config.holder_choice != HolderChoice::Lease).then_some(saved),
             max_addresses: MAX_NODE_ADDRESSES,
         };
+        let empty = Config { vips: Vec::new(), ..config.clone() };
         let node = Rc::new(Self {
-            me: me.clone(),
-            run,
-            parts,
-            config: RefCell::new(Rc::new(Config { vips: Vec::new(), ..config.clone() })),
-            core: RefCell::new(Core::new(core, now())),
-            has_outputs: Notify::default(),
-            changed: Event::new(),
-            network: OnceCell::new(),
-            cluster: OnceCell::new(),
+            context: Rc::new(Context::new(me.clone(), parts, empty, Core::new(core, now()))),
             leases: Leases::new(config, run),
-            journal: Journal::read(&config.state_dir),
+            history: Rc::new(SharedHistory::read(&config.state_dir)),
             pair: Pair::default(),
-            hooks: HookQueues::default(),
-            units: Units::default(),
+            hooks: Rc::default(),
+            units: Rc::default(),
+            spread: Rc::default(),
             services: Services::default(),
             off_parts: OffParts::default(),
-            loop_delay: RefCell::default(),
             keeper_reloaded: Cell::new(None),
             keeper_reload_lock: Mutex::new(()),
-            keeper_pinged_at: Cell::new(None),
             end: Cell::new(None),
         });
         node.handle(Input::Obstacle(Obstacle::NoKeeper, node.parts.keeper.is_none()));
@@ -137,19 +79,20 @@ impl Node {
         node.handle(Input::Obstacle(Obstacle::GoProgram, config.voter_names().is_some()));
         node.use_config(config);
         if let Some(transport) = transport {
-            cluster::join(&node, transport).await?;
+            peers::join(&node, transport).await?;
 
             if config.holder_choice == HolderChoice::ListedNodes {
-                runtime::spawn(pair::keep_agreeing(node.clone()));
+                let node = node.clone();
+                runtime::spawn(async move { node.pair.keep_agreeing(&node).await });
             }
         } else if config.holder_choice == HolderChoice::SingleNode {
             let voter_sets = vec![[me].into()];
             node.handle(Input::Members(Members { voter_sets, ..Members::default() }));
         }
-        Leases::start(&node, config)?;
+        node.leases.start(&node.context, config)?;
         runtime::spawn(node.clone().drive());
         runtime::spawn(node.clone().listen_to_keeper());
-        runtime::spawn(history::keep_saved(node.clone()));
+        runtime::spawn(node.history.clone().keep_saved(node.context.clone()));
         Ok(node)
     }
 
@@ -212,7 +155,7 @@ impl Node {
             if founding(&old) != founding(new) {
                 self.handle(Input::Founded);
             }
-            cluster.configure_network(self);
+            peers::configure_network(self, cluster);
             cluster.consensus.set_configured_members(settings::configured_nodes(new));
         }
     }
@@ -222,9 +165,9 @@ impl Node {
         self.hooks.configure(&new.vips);
         self.handle(Input::Obstacle(Obstacle::Witness, new.witness));
         self.handle(Input::Timing(settings::timing(new)));
-        self.update_wishes();
+        self.history.update_wishes(self);
         self.handle(Input::Addresses(settings::address_settings(new)));
-        unit::manage_new_units(self, &old.vips);
+        self.units.manage_new_units(&self.context, &old.vips);
     }
 
     /// Replaces the services that fail on this node, and the obstacles for addresses of Kubernetes
@@ -246,104 +189,6 @@ impl Node {
             found.entry(address).or_default().insert(obstacle, Scope::Always);
         }
         self.handle(Input::Services(found));
-    }
-
-    /// Tells the core what the log and the history say about the addresses.
-    pub(crate) fn update_wishes(&self) {
-        let (config, history) = (self.config(), self.journal.history.borrow());
-        let state = self.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
-        let wish = |vip: &VipConfig| {
-            let handover = state.handovers.get(&vip.group.unwrap_or(vip.address));
-            let handover = handover.filter(|it| it.to == self.run).map_or(0, |it| it.number);
-            let mut wish = Wish { handover, ..Wish::default() };
-            if config.has_cluster() && !vip.spread.is_service {
-                wish.failures = history.failures(vip.address, &self.me).0;
-                wish.was_elsewhere =
-                    history.last_holder(vip.address).is_some_and(|id| *id != self.me);
-            }
-            (wish != Wish::default()).then_some((vip.address, wish))
-        };
-        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).collect();
-        self.handle(Input::Wishes(wishes));
-    }
-
-    /// Passes an input to the core. Never blocks: the loop carries out what follows from it.
-    pub(crate) fn handle(&self, input: Input) {
-        self.core.borrow_mut().handle(input, now());
-        self.has_outputs.notify();
-    }
-
-    pub(crate) fn handle_address(&self, address: IpAddr, input: AddressInput) {
-        self.handle(Input::Address(address, input));
-    }
-
-    pub(crate) fn core(&self) -> Ref<'_, Core> {
-        self.core.borrow()
-    }
-
-    pub(crate) fn config(&self) -> Rc<Config> {
-        self.config.borrow().clone()
-    }
-
-    /// `None` if the configuration lists no other nodes, and while the node starts.
-    pub(crate) fn cluster(&self) -> Option<&Rc<Cluster>> {
-        self.cluster.get()
-    }
-
-    /// Returns the peers that this node should be connected to, or is.
-    pub(crate) fn peers(&self) -> Vec<PeerView> {
-        self.network.get().map_or(Vec::new(), |network| network.peers())
-    }
-
-    /// Completes at the next change of the core, the log or anything else that tasks wait for.
-    pub(crate) fn next_change(&self) -> EventListener {
-        self.changed.listen()
-    }
-
-    pub(crate) fn notify_change(&self) {
-        self.changed.notify(usize::MAX);
-    }
-
-    /// Waits until `find` returns a value. It is called again after every change.
-    pub(crate) async fn wait_for<T>(&self, find: impl Fn() -> Option<T>) -> T {
-        loop {
-            match find() {
-                Some(found) => return found,
-                None => self.next_change().await,
-            }
-        }
-    }
-
-    pub(crate) fn send(&self, to: &NodeId, message: PeerMessage, route: Route) {
-        if let Some(network) = self.network.get() {
-            network.send(to, message, route);
-        }
-    }
-
-    pub(crate) fn send_to_keeper(&self, message: ToKeeper) {
-        if let Some(Err(e)) = self.parts.keeper.as_ref().map(|keeper| keeper.send(message)) {
-            debug!("can't send a message to the keeper: {e}");
-        }
-    }
-
-    /// A spare has no orders for its keeper, so nothing else would show that it is frozen.
-    pub(crate) fn ping_keeper(&self) {
-        if self.parts.keeper.is_some() {
-            self.keeper_pinged_at.update(|at| at.or(Some(now())));
-            self.send_to_keeper(ToKeeper::Ping);
-        }
-    }
-
-    /// Waits for `time`. Returns true if the keeper has answered a ping meanwhile.
-    pub(crate) async fn is_keeper_alive_during(&self, time: Duration) -> bool {
-        self.ping_keeper();
-        let pinged_at = self.keeper_pinged_at.get();
-        runtime::sleep(time).await;
-        self.keeper_pinged_at.get() != pinged_at
-    }
-
-    pub(crate) fn is_keeper_silent(&self) -> bool {
-        self.keeper_pinged_at.get().is_some_and(|at| now() >= at + KEEPER_REPLY_TIMEOUT)
     }
 
     /// The loop: carries out the core's outputs, and gives it its timeouts.
@@ -390,17 +235,20 @@ impl Node {
                         node.handle_address(address, AddressInput::ClientsReset);
                     });
                 }
-                Action::RunHook(hook, hold) => hooks::queue(self, address, hook, &hold),
+                Action::RunHook(hook, hold) => {
+                    let arrival = self.history.describe_arrival(self, address, &hold);
+                    self.hooks.queue(&self.context, address, hook, &hold, &arrival)
+                }
                 Action::Source(source, input) => self.leases.handle(source, input),
                 Action::Record(hold, silence) => {
                     if self.hooks.has_follow(address) {
                         let balancer = self.parts.balancer.clone();
                         runtime::spawn(async move { balancer.check_services().await });
                     }
-                    history::record_arrival(self, address, &hold, silence)
+                    self.history.record_arrival(&self.context, address, &hold, silence)
                 }
                 Action::RecordSilence(time, why) => {
-                    history::record_silence(self, address, time, why)
+                    self.history.record_silence(&self.context, address, time, why)
                 }
                 Action::Log(event) => log.write(self, address, &event),
             },
@@ -433,7 +281,7 @@ impl Node {
         let blocked: Vec<IpAddr> =
             self.core().addresses().filter(was_blocked).map(|it| it.settings.address).collect();
         for address in blocked {
-            history::record_silence(self, address, time, Silence::Stall);
+            self.history.record_silence(&self.context, address, time, Silence::Stall);
         }
     }
 

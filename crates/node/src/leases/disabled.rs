@@ -1,6 +1,6 @@
 //! Replaces the Leases in the plain program, whose configuration can't ask for Kubernetes.
 
-use crate::Node;
+use crate::context::Context;
 use crate::error::{HandoverError, NodeError};
 use kube_vip_config::Config;
 use kube_vip_holds::{HoldInput, NodeId, RunId};
@@ -15,11 +15,11 @@ impl Leases {
         Self
     }
 
-    pub fn start(_: &Node, _: &Config) -> Result<(), NodeError> {
+    pub fn start(&self, _: &Context, _: &Config) -> Result<(), NodeError> {
         Ok(())
     }
 
-    pub fn could_break_ties(&self, _: &Node) -> bool {
+    pub fn could_break_ties(&self, _: &Context) -> bool {
         false
     }
 
@@ -33,9 +33,9 @@ impl Leases {
         None
     }
 
-    pub async fn hand_over(&self, _: &Node, address: IpAddr) -> Result<NodeId, HandoverError> {
+    pub async fn hand_over(&self, _: &Context, address: IpAddr) -> Result<NodeId, HandoverError> {
         Err(HandoverError::NoHolder(address))
     }
 
-    pub async fn wait_for_release(&self, _: &Node) {}
+    pub async fn wait_for_release(&self, _: &Context) {}
 }

@@ -1,7 +1,7 @@
 //! Holds that are based on Leases of a Kubernetes cluster. The rules are in `kubernetes::lease`;
 //! threads send their requests to the API server and return its answers.
 
-use crate::Node;
+use crate::context::Context;
 use crate::core::Input;
 use crate::core::address::AddressInput;
 use crate::core::fitness::Obstacle;
@@ -73,8 +73,8 @@ impl Leases {
     }
 
     /// Starts the threads that talk to the API server.
-    pub fn start(node: &Rc<Node>, config: &Config) -> Result<(), NodeError> {
-        for (lease, name) in node.leases.all().zip(LEASE_NAMES) {
+    pub fn start(&self, node: &Rc<Context>, config: &Config) -> Result<(), NodeError> {
+        for (lease, name) in self.all().zip(LEASE_NAMES) {
             lease.start_thread(node, name, config)?;
             runtime::spawn(lease.clone().drive(node.clone()));
         }
@@ -86,12 +86,12 @@ impl Leases {
     ///
     /// # Errors
     /// Its thread can't be started.
-    pub async fn break_ties(node: Rc<Node>) -> Result<(), NodeError> {
+    pub async fn break_ties(&self, node: Rc<Context>) -> Result<(), NodeError> {
         node.wait_for(|| is_pair(&node).then_some(())).await;
         let lease = Lease::new(HoldSource::Sessions, &node.config(), node.run);
         lease.start_thread(&node, TIE_BREAKER_NAME, &node.config())?;
         let (lease, mut needed_until) =
-            (node.leases.tie_breaker.get_or_init(|| lease), Instant::default());
+            (self.tie_breaker.get_or_init(|| lease), Instant::default());
         let mut was_mine = false;
         loop {
             let is_stopping = node.core().has_obstacle(Obstacle::Stopping);
@@ -114,7 +114,7 @@ impl Leases {
     }
 
     /// Returns true if this node is one of two, and could get the Lease that is their third vote.
-    pub fn could_break_ties(&self, node: &Node) -> bool {
+    pub fn could_break_ties(&self, node: &Context) -> bool {
         let has_api_server = |lease: &Rc<Lease>| lease.holds.borrow().has_api_server(now());
         self.tie_breaker.get().is_some_and(has_api_server) && is_pair(node)
     }
@@ -151,7 +151,11 @@ impl Leases {
 
     /// Hands over an address, with all others of its Lease, to the first node that acquires the
     /// Lease. Returns that node.
-    pub async fn hand_over(&self, node: &Node, address: IpAddr) -> Result<NodeId, HandoverError> {
+    pub async fn hand_over(
+        &self,
+        node: &Context,
+        address: IpAddr,
+    ) -> Result<NodeId, HandoverError> {
         let source = node.core().address(address).map(|it| it.settings.source);
         let lease = source.and_then(|source| self.find(source));
         let (lease, holder) =
@@ -167,7 +171,7 @@ impl Leases {
 
     /// Waits until the Leases are released, so that the other nodes don't have to wait until they
     /// expire.
-    pub async fn wait_for_release(&self, node: &Node) {
+    pub async fn wait_for_release(&self, node: &Context) {
         self.all().for_each(|lease| lease.update(|holds| holds.is_always_wanted = false));
         let all = || self.all().chain(self.tie_breaker.get());
         let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
@@ -175,7 +179,7 @@ impl Leases {
     }
 }
 
-fn is_pair(node: &Node) -> bool {
+fn is_pair(node: &Context) -> bool {
     node.cluster().is_some_and(|it| it.consensus.members().is_pair())
 }
 
@@ -193,7 +197,7 @@ impl Lease {
 
     fn start_thread(
         self: &Rc<Self>,
-        node: &Rc<Node>,
+        node: &Rc<Context>,
         name: &str,
         config: &Config,
     ) -> Result<(), NodeError> {
@@ -243,7 +247,7 @@ impl Lease {
 
     /// Passes the decisions of this Lease to the core, and its requests to its thread. Returns when
     /// that is due again, and if this node has the Lease.
-    fn pass_on(&self, node: &Node) -> (Instant, bool) {
+    fn pass_on(&self, node: &Context) -> (Instant, bool) {
         let mut holds = self.holds.borrow_mut();
         holds.set_fenced(node.core().fence_errno == Some(0));
         let deadline = holds.tick(now());
@@ -254,7 +258,7 @@ impl Lease {
         (deadline, holds.is_mine())
     }
 
-    async fn drive(self: Rc<Self>, node: Rc<Node>) {
+    async fn drive(self: Rc<Self>, node: Rc<Context>) {
         let (mut known, mut config) = (None, node.config());
         loop {
             let (deadline, is_mine) = self.pass_on(&node);
@@ -270,7 +274,7 @@ impl Lease {
         }
     }
 
-    fn set_holder(&self, node: &Node, holder: Option<NodeId>) {
+    fn set_holder(&self, node: &Context, holder: Option<NodeId>) {
         let outdated: Vec<IpAddr> = (node.core().addresses())
             .filter(|it| it.settings.source == self.source && it.holder.0 != holder)
             .map(|it| it.settings.address)
@@ -280,7 +284,7 @@ impl Lease {
         }
     }
 
-    async fn receive_events(self: Rc<Self>, node: Rc<Node>, mut inbox: ThreadInbox<LeaseEvent>) {
+    async fn receive_events(self: Rc<Self>, node: Rc<Context>, mut inbox: ThreadInbox<LeaseEvent>) {
         let (mut had_server, mut was_closed) = (false, false);
         while let Some(events) = inbox.receive().await {
             for event in events {
@@ -312,7 +316,7 @@ impl Lease {
 }
 
 /// Sets why this machine's API server can't serve the addresses of the control plane.
-fn set_api_obstacle(node: &Node, new: Option<Obstacle>) {
+fn set_api_obstacle(node: &Context, new: Option<Obstacle>) {
     for obstacle in [Obstacle::NoApiServer, Obstacle::Worker] {
         node.handle(Input::Obstacle(obstacle, new == Some(obstacle)));
     }

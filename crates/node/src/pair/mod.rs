@@ -2,11 +2,12 @@
 //!
 //! The node with the smaller id tests the router, and makes the proposals.
 
-pub mod router_test; // whether the router may vote
+mod router_test; // whether the router may vote
 
+use crate::context::Context;
 use crate::core::Input;
 use crate::core::fitness::Obstacle;
-use crate::{Node, stored};
+use crate::stored;
 use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PairReport, RouterCounts,
     RouterSettings,
@@ -24,7 +25,6 @@ use kube_vip_sys::runtime::{self, now};
 use log::warn;
 use smol::future::FutureExt;
 use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
 /// The file in the state directory with the [`Agreement`].
@@ -43,85 +43,85 @@ pub struct Pair {
 }
 
 /// Returns the other node, if there are two members, and the configuration lists its nodes.
-pub fn partner(node: &Node) -> Option<NodeId> {
+pub fn partner(node: &Context) -> Option<NodeId> {
     let is_listed = node.config().holder_choice == HolderChoice::ListedNodes;
     let members = node.cluster().filter(|_| is_listed)?.consensus.members();
     let is_pair = members.is_pair() && members.has_vote(&node.me);
     members.voters().into_iter().find(|id| is_pair && *id != node.me)
 }
 
-fn members_version(node: &Node) -> Option<EntryId> {
+fn members_version(node: &Context) -> Option<EntryId> {
     node.cluster()?.consensus.members().version
 }
 
-fn router_settings(node: &Node) -> RouterSettings {
+fn router_settings(node: &Context) -> RouterSettings {
     let config = node.config();
     let (is_off, host) = (config.router == RouterChoice::Off, config.router.named());
     RouterSettings { is_off, host, lock_address: config.lock_address }
 }
 
 /// While the epoch changes, each holder needs both votes. So both nodes must be ready to give theirs.
-fn is_steady(node: &Node) -> bool {
+fn is_steady(node: &Context) -> bool {
     let core = node.core();
     core.can_acquire() && !core.is_quiet() && !core.has_obstacle(Obstacle::Stopping)
 }
 
-/// Keeps the agreement on the disk, in force, and in line with the tests.
-pub async fn keep_agreeing(node: Rc<Node>) {
-    let (pair, path) = (&node.pair, node.config().state_dir.join(FILE_NAME));
-    pair.use_saved(&node, stored::read(&path));
-    let (mut sent, mut calm_since) = (None, now());
-    loop {
-        let is_due = || sent != Some(pair.report(&node)) || !pair.is_settled(&node);
-        let partner = node.wait_for(|| partner(&node).filter(|_| is_due())).await;
-        let (changed, report) = (node.next_change(), pair.report(&node));
-        let request = ConsensusRequest::Pair(report.clone().into());
-        if let Some(ConsensusResponse::Pair(theirs)) =
-            ask(&node, &partner, request, Duration::ZERO).await
-        {
-            pair.on_report(&node, *theirs);
-            if sent.replace(report.clone()) != Some(report) {
-                calm_since = now();
-            }
-        }
-        let revised = pair.revise(&node, &partner);
-        if revised.as_ref() != pair.negotiator.borrow().saved() {
-            if revised.is_none() {
-                warn!(
-                    "{partner} has gone on without this node, which takes no address alone any more"
-                );
-                let _ = std::fs::remove_file(&path); // that works even on a full disk
-            }
-            if revised.is_none() || stored::write(&path, &revised).await.is_ok() {
-                pair.use_saved(&node, revised);
-                continue;
-            }
-        }
-        let [shortest, longest] = REPORT_INTERVAL;
-        runtime::sleep(shortest).await;
-        changed.or(runtime::sleep(((now() - calm_since) / 8).min(longest))).await;
-    }
-}
-
-/// For a node that stops: waits until its partner has the addresses and an epoch in force. It needs
-/// this node for both.
-pub async fn wait_for_partner(node: &Node) {
-    let is_done = || {
-        let core = node.core();
-        let is_taken = |address| {
-            let bidders = core.bidders(address);
-            bidders.is_empty()
-                || bidders.iter().any(|it| it.bid.is_holding() && *it.node != node.me)
-        };
-        node.pair.theirs.borrow().is_none()
-            || node.pair.agreed_epoch().is_some()
-                && core.addresses().all(|it| is_taken(it.settings.address))
-    };
-    node.wait_for(|| is_done().then_some(())).await
-}
-
 impl Pair {
-    fn use_saved(&self, node: &Node, saved: Option<Agreement>) {
+    /// Keeps the agreement on the disk, in force, and in line with the tests.
+    pub async fn keep_agreeing(&self, node: &Context) {
+        let path = node.config().state_dir.join(FILE_NAME);
+        self.use_saved(node, stored::read(&path));
+        let (mut sent, mut calm_since) = (None, now());
+        loop {
+            let is_due = || sent != Some(self.report(node)) || !self.is_settled(node);
+            let partner = node.wait_for(|| partner(node).filter(|_| is_due())).await;
+            let (changed, report) = (node.next_change(), self.report(node));
+            let request = ConsensusRequest::Pair(report.clone().into());
+            if let Some(ConsensusResponse::Pair(theirs)) =
+                ask(node, &partner, request, Duration::ZERO).await
+            {
+                self.on_report(node, *theirs);
+                if sent.replace(report.clone()) != Some(report) {
+                    calm_since = now();
+                }
+            }
+            let revised = self.revise(node, &partner);
+            if revised.as_ref() != self.negotiator.borrow().saved() {
+                if revised.is_none() {
+                    warn!(
+                        "{partner} has gone on without this node, which takes no address alone any more"
+                    );
+                    let _ = std::fs::remove_file(&path); // that works even on a full disk
+                }
+                if revised.is_none() || stored::write(&path, &revised).await.is_ok() {
+                    self.use_saved(node, revised);
+                    continue;
+                }
+            }
+            let [shortest, longest] = REPORT_INTERVAL;
+            runtime::sleep(shortest).await;
+            changed.or(runtime::sleep(((now() - calm_since) / 8).min(longest))).await;
+        }
+    }
+
+    /// For a node that stops: waits until its partner has the addresses and an epoch in force. It needs
+    /// this node for both.
+    pub async fn wait_for_partner(&self, node: &Context) {
+        let is_done = || {
+            let core = node.core();
+            let is_taken = |address| {
+                let bidders = core.bidders(address);
+                bidders.is_empty()
+                    || bidders.iter().any(|it| it.bid.is_holding() && *it.node != node.me)
+            };
+            self.theirs.borrow().is_none()
+                || self.agreed_epoch().is_some()
+                    && core.addresses().all(|it| is_taken(it.settings.address))
+        };
+        node.wait_for(|| is_done().then_some(())).await
+    }
+
+    fn use_saved(&self, node: &Context, saved: Option<Agreement>) {
         self.negotiator.borrow_mut().use_saved(saved, node.core().longest_lease(), now());
         let in_force = self.negotiator.borrow().in_force().cloned();
         node.handle(Input::Tiebreaker(CandidateInput::Epoch(in_force)));
@@ -136,7 +136,7 @@ impl Pair {
         own.in_force().filter(|_| is_same).cloned()
     }
 
-    fn is_settled(&self, node: &Node) -> bool {
+    fn is_settled(&self, node: &Context) -> bool {
         let Some((theirs, epoch)) = self.theirs.borrow().clone().zip(self.agreed_epoch()) else {
             return false;
         };
@@ -148,7 +148,7 @@ impl Pair {
     }
 
     /// Returns what should be on the disk.
-    fn revise(&self, node: &Node, partner: &NodeId) -> Option<Agreement> {
+    fn revise(&self, node: &Context, partner: &NodeId) -> Option<Agreement> {
         let negotiator = self.negotiator.borrow();
         match self.theirs.borrow().clone() {
             _ if node.peers().iter().any(|it| it.id == *partner && it.excludes_this_node) => None,
@@ -164,9 +164,9 @@ impl Pair {
         self.negotiator.borrow().saved()?.epoch.tiebreaker.router().cloned()
     }
 
-    fn proposal(&self, node: &Node) -> Option<Tiebreaker> {
+    fn proposal(&self, node: &Context) -> Option<Tiebreaker> {
         partner(node).filter(|partner| node.me < *partner && is_steady(node))?;
-        let current = router_test::allowed_router(node);
+        let current = self.allowed_router(node);
         let mut proposal = Tiebreaker::after_test(current.as_ref(), self.test.borrow().as_ref());
         if let Tiebreaker::Router(router) = &mut proposal {
             router.lease = node.config().lease.min(Router::MAX_LEASE);
@@ -174,7 +174,7 @@ impl Pair {
         Some(proposal)
     }
 
-    pub fn report(&self, node: &Node) -> PairReport {
+    pub fn report(&self, node: &Context) -> PairReport {
         let (members, proposal) = (members_version(node), self.proposal(node));
         PairReport {
             statement: self.negotiator.borrow().statement(members, proposal, now()),
@@ -183,7 +183,7 @@ impl Pair {
         }
     }
 
-    pub fn on_report(&self, node: &Node, report: PairReport) {
+    pub fn on_report(&self, node: &Context, report: PairReport) {
         if self.theirs.replace(Some(report.clone())) != Some(report) {
             node.notify_change();
         }
@@ -194,7 +194,7 @@ impl Pair {
         self.theirs.take();
     }
 
-    pub fn send_to_router(&self, node: &Node, router: &Router, frame: RouterFrame) {
+    pub fn send_to_router(&self, node: &Context, router: &Router, frame: RouterFrame) {
         self.counts.borrow_mut().writes += u64::from(frame == RouterFrame::Write);
         let interface = router.interfaces.get(&node.me);
         if let Some(index) = interface.and_then(|name| host::find_interface_index(name)) {
@@ -203,16 +203,16 @@ impl Pair {
     }
 
     /// Handles a reply that claims to be from a router.
-    pub fn on_reply(&self, node: &Node, RouterReply { from, echo, .. }: RouterReply) {
+    pub fn on_reply(&self, node: &Context, RouterReply { from, echo, .. }: RouterReply) {
         if echo.rank.is_none() {
-            router_test::count_reply(node, echo);
+            self.count_reply(node, echo);
         } else if self.saved_router().is_some_and(|it| it.entry.mac == from) {
             node.handle(Input::Tiebreaker(CandidateInput::Echo(echo)));
         }
     }
 
     /// Returns `None` unless this node is one of a pair.
-    pub fn status(&self, node: &Node) -> Option<TiebreakerStatus> {
+    pub fn status(&self, node: &Context) -> Option<TiebreakerStatus> {
         let version = partner(node).map(|_| members_version(node))?;
         let epoch = self.agreed_epoch().filter(|it| it.members == version);
         let their_test = || self.theirs.borrow().as_ref()?.test;
@@ -227,7 +227,7 @@ impl Pair {
 
 /// Sends a request that keeps the other node busy for the time of `work`.
 async fn ask(
-    node: &Node,
+    node: &Context,
     to: &NodeId,
     request: ConsensusRequest,
     work: Duration,

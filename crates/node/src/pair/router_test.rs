@@ -3,9 +3,10 @@
 //! One node writes the lock, and the other one reads it as often as a node that is alone would. The
 //! replies must reach only the writer. Then they change roles.
 
-use super::{ask, is_steady, partner, router_settings};
+use super::{Pair, ask, is_steady, partner, router_settings};
+use crate::context::Context;
 use crate::core::Input;
-use crate::{Node, settings};
+use crate::settings;
 use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, RouterCounts, TestStep};
 use kube_vip_holds::{
     CandidateInput, Echo, NodeId, Router, RouterFrame, RouterProblem, Trial, fingerprint,
@@ -16,7 +17,6 @@ use kube_vip_sys::runtime::{self, now};
 use log::info;
 use smol::future::FutureExt;
 use std::net::IpAddr;
-use std::rc::Rc;
 use std::time::Duration;
 
 const TEST_INTERVAL: Duration = Duration::from_secs(60);
@@ -28,188 +28,211 @@ const STEP_TIME: Duration = Duration::from_secs(5);
 /// `None`: a node was disturbed, so nothing is known about the router.
 type Outcome<T> = Result<T, Option<RouterProblem>>;
 
-/// Tests the router regularly, after each new connection, and after a change of its settings.
-pub async fn keep_testing(node: Rc<Node>) {
-    let situation = || {
-        let partner = partner(&node).filter(|partner| node.me < *partner && is_steady(&node))?;
-        let theirs = node.pair.theirs.borrow().as_ref()?.settings;
-        Some((partner, theirs, router_settings(&node), node.config().lease))
-    };
-    loop {
-        let before = node.wait_for(situation).await;
-        let mut result = match before {
-            (_, _, own, _) if own.is_off => Err(Some(RouterProblem::Off)),
-            (_, theirs, own, _) if theirs != own => Err(Some(RouterProblem::OtherSettings)),
-            _ => test_routers(&node, &before.0).await,
-        };
-        // One disturbance of the network is no reason to alarm anybody.
-        if let Err(Some(
-            RouterProblem::Silent(_)
-            | RouterProblem::NoIpv6(_)
-            | RouterProblem::Slow(..)
-            | RouterProblem::Misdirects(_),
-        )) = result
-        {
-            result = test_routers(&node, &before.0).await;
-        }
-        let pause = match result {
-            _ if situation().as_ref() != Some(&before) => continue,
-            Ok(_) => TEST_INTERVAL,
-            Err(Some(_)) => TEST_INTERVAL / 4,
-            Err(None) => TEST_INTERVAL / 60,
-        };
-        if let Some(result) = result.map_or_else(|why| why.map(Err), |router| Some(Ok(router))) {
-            record(&node, result);
-        }
-        let has_changed = || (situation().as_ref() != Some(&before)).then_some(());
-        node.wait_for(has_changed).or(runtime::sleep(pause)).await;
-    }
-}
-
-fn record(node: &Node, result: Result<Router, RouterProblem>) {
-    if node.pair.test.replace(Some(result.clone())).as_ref() != Some(&result) {
-        match result {
-            Ok(router) => info!("the router {} has passed its test as the tiebreaker", router.host),
-            Err(why) => info!("no router has passed the test as the tiebreaker: {why}"),
-        }
-        node.notify_change();
-    }
-}
-
 /// A pair with other nodes has another lock, so a former partner doesn't get in its way.
-fn lock_address(node: &Node) -> IpAddr {
+fn lock_address(node: &Context) -> IpAddr {
     let config = node.config();
     let number = |text: String| fingerprint(text.bytes()) as u32;
     let numbers = settings::all_nodes(&config).map(|it| number(it.address.to_string()));
     config.lock_address.unwrap_or(link_local_lock(numbers.fold(0, u32::wrapping_add)))
 }
 
-/// Returns the router on the disk, if the configuration still allows it.
-pub(super) fn allowed_router(node: &Node) -> Option<Router> {
-    let named = node.config().router.named();
-    let is_allowed = |it: &Router| {
-        named.is_none_or(|host| host == it.host) && it.entry.lock == lock_address(node)
-    };
-    node.pair.saved_router().filter(is_allowed)
-}
-
-/// Returns the first router that passes, or else the problem of the first one. That is the one which
-/// votes, if there is any.
-async fn test_routers(node: &Node, partner: &NodeId) -> Outcome<Router> {
-    let (mut hosts, lock) = (Vec::from_iter(node.config().router.named()), lock_address(node));
-    if hosts.is_empty() {
-        let defaults = runtime::run_blocking(list_default_routers).await.map_err(|_| None)?;
-        let current = allowed_router(node).map(|it| it.host);
-        let is_other = |it: &IpAddr| Some(*it) != current && (lock.is_ipv6() || it.is_ipv4());
-        hosts.extend(current.into_iter().chain(defaults.iter().map(|it| it.0).filter(is_other)));
-    }
-    let mut first_problem = None;
-    for host in hosts {
-        match test_router(node, partner, host, lock).await {
-            Err(Some(why)) => first_problem.get_or_insert(why),
-            result => return result,
+impl Pair {
+    /// Tests the router regularly, after each new connection, and after a change of its settings.
+    pub async fn keep_testing(&self, node: &Context) {
+        let situation = || {
+            let partner = partner(node).filter(|partner| node.me < *partner && is_steady(node))?;
+            let theirs = self.theirs.borrow().as_ref()?.settings;
+            Some((partner, theirs, router_settings(node), node.config().lease))
         };
-    }
-    Err(first_problem.or(Some(RouterProblem::Missing)))
-}
-
-async fn test_router(node: &Node, partner: &NodeId, host: IpAddr, lock: IpAddr) -> Outcome<Router> {
-    let locate = async |on| match run_step(node, on, TestStep::Locate { host, lock }).await {
-        Some(ConsensusResponse::RouterLocated(result)) => result.map_err(Some),
-        _ => Err(None),
-    };
-    let (own, theirs) = smol::future::zip(locate(&node.me), locate(partner)).await;
-    let ((own, entry), (theirs, their_entry)) = (own?, theirs?);
-    if entry != their_entry {
-        return Err(Some(RouterProblem::Misdirects(host)));
-    }
-    let interfaces = [(node.me.clone(), own), (partner.clone(), theirs)].into();
-    let lease = node.config().lease.min(Router::MAX_LEASE);
-    let router = Router { host, entry, interfaces, lease };
-    // The holder writes last. If it fails soon after, the standby's write begins a new entry, which
-    // Linux doesn't drop in the middle of the wait.
-    let [standby, holder] =
-        if node.core().is_idle() { [&node.me, partner] } else { [partner, &node.me] };
-    let first = run_trial(node, &router, standby, holder).await.ok_or(None)?;
-    let second = run_trial(node, &router, holder, standby).await.ok_or(None)?;
-    match router.judge([first, second]) {
-        Err(RouterProblem::Silent(_)) if entry.router != host && allowed_router(node).is_none() => {
-            Err(Some(RouterProblem::NoIpv6(host)))
-        }
-        result => result.map(|()| router).map_err(Some),
-    }
-}
-
-async fn run_trial(
-    node: &Node,
-    router: &Router,
-    writer: &NodeId,
-    reader: &NodeId,
-) -> Option<Trial> {
-    let count = async |on, step| match run_step(node, on, step).await? {
-        ConsensusResponse::RouterCounts(counts) => Some(counts),
-        _ => None,
-    };
-    let reader_before = count(reader, TestStep::Count).await?;
-    let writer_before = count(writer, TestStep::Write(router.clone())).await?;
-    let reader_after = count(reader, TestStep::Read(router.clone())).await?;
-    let writer_after = count(writer, TestStep::Count).await?;
-    let trial = Trial {
-        at_writer: writer_after.other_replies.checked_sub(writer_before.other_replies)?,
-        at_reader: reader_after.own_replies.checked_sub(reader_before.own_replies)?,
-    };
-    // The reader may have needed the lock meanwhile.
-    (reader_after.writes == reader_before.writes).then_some(trial)
-}
-
-async fn run_step(node: &Node, on: &NodeId, step: TestStep) -> Option<ConsensusResponse> {
-    match *on == node.me {
-        true => Some(do_step(node, step).await),
-        false => ask(node, on, ConsensusRequest::TestRouter(step.into()), STEP_TIME).await,
-    }
-}
-
-/// Does this node's part of a test.
-pub async fn do_step(node: &Node, step: TestStep) -> ConsensusResponse {
-    let send = |router: &Router, frame| node.pair.send_to_router(node, router, frame);
-    match step {
-        // Without the fence, an address needs longer to go than the lock lasts.
-        _ if node.parts.keeper.is_none() || node.core().fence_errno.is_some_and(|it| it != 0) => {
-            return ConsensusResponse::RouterLocated(Err(RouterProblem::NoFence));
-        }
-        TestStep::Locate { host, lock } => {
-            let usual = node.config().vips.first().map(|vip| vip.interface.clone());
-            let locate = move || locate_router(host, lock, &usual.unwrap_or_default());
-            if let Ok(result) = runtime::run_blocking(locate).await {
-                return ConsensusResponse::RouterLocated(result);
+        loop {
+            let before = node.wait_for(situation).await;
+            let mut result = match before {
+                (_, _, own, _) if own.is_off => Err(Some(RouterProblem::Off)),
+                (_, theirs, own, _) if theirs != own => Err(Some(RouterProblem::OtherSettings)),
+                _ => self.test_routers(node, &before.0).await,
+            };
+            // One disturbance of the network is no reason to alarm anybody.
+            if let Err(Some(
+                RouterProblem::Silent(_)
+                | RouterProblem::NoIpv6(_)
+                | RouterProblem::Slow(..)
+                | RouterProblem::Misdirects(_),
+            )) = result
+            {
+                result = self.test_routers(node, &before.0).await;
             }
-        }
-        TestStep::Write(router) => {
-            // After a lost write, the replies would seem misdirected.
-            for _ in 0..3 {
-                node.handle(Input::Tiebreaker(CandidateInput::TestWrite));
-                send(&router, RouterFrame::Write);
-                runtime::sleep(FRAME_TIME).await;
+            let pause = match result {
+                _ if situation().as_ref() != Some(&before) => continue,
+                Ok(_) => TEST_INTERVAL,
+                Err(Some(_)) => TEST_INTERVAL / 4,
+                Err(None) => TEST_INTERVAL / 60,
+            };
+            if let Some(result) = result.map_or_else(|why| why.map(Err), |router| Some(Ok(router)))
+            {
+                self.record(node, result);
             }
+            let has_changed = || (situation().as_ref() != Some(&before)).then_some(());
+            node.wait_for(has_changed).or(runtime::sleep(pause)).await;
         }
-        TestStep::Read(router) if router.is_valid() => {
-            for _ in 0..router.test_reads() {
-                let echo = Echo { asker: node.run.0[0], sent_at: now(), rank: None };
-                send(&router, RouterFrame::Read(echo));
-                runtime::sleep(router.read_interval()).await;
-            }
-        }
-        TestStep::Read(_) | TestStep::Count => {}
     }
-    // Silence is only the router's fault if the keeper has sent the frames, and passed on the replies.
-    match node.is_keeper_alive_during(FRAME_TIME).await {
-        true => ConsensusResponse::RouterCounts(*node.pair.counts.borrow()),
-        false => ConsensusResponse::Refused("its keeper process is late".to_owned()),
-    }
-}
 
-pub(super) fn count_reply(node: &Node, echo: Echo) {
-    let RouterCounts { own_replies, other_replies, .. } = &mut *node.pair.counts.borrow_mut();
-    let count = if echo.asker == node.run.0[0] { own_replies } else { other_replies };
-    *count = count.wrapping_add(1);
+    fn record(&self, node: &Context, result: Result<Router, RouterProblem>) {
+        if self.test.replace(Some(result.clone())).as_ref() != Some(&result) {
+            match result {
+                Ok(router) => {
+                    info!("the router {} has passed its test as the tiebreaker", router.host)
+                }
+                Err(why) => info!("no router has passed the test as the tiebreaker: {why}"),
+            }
+            node.notify_change();
+        }
+    }
+
+    /// Returns the router on the disk, if the configuration still allows it.
+    pub(super) fn allowed_router(&self, node: &Context) -> Option<Router> {
+        let named = node.config().router.named();
+        let is_allowed = |it: &Router| {
+            named.is_none_or(|host| host == it.host) && it.entry.lock == lock_address(node)
+        };
+        self.saved_router().filter(is_allowed)
+    }
+
+    /// Returns the first router that passes, or else the problem of the first one. That is the one which
+    /// votes, if there is any.
+    async fn test_routers(&self, node: &Context, partner: &NodeId) -> Outcome<Router> {
+        let (mut hosts, lock) = (Vec::from_iter(node.config().router.named()), lock_address(node));
+        if hosts.is_empty() {
+            let defaults = runtime::run_blocking(list_default_routers).await.map_err(|_| None)?;
+            let current = self.allowed_router(node).map(|it| it.host);
+            let is_other = |it: &IpAddr| Some(*it) != current && (lock.is_ipv6() || it.is_ipv4());
+            hosts
+                .extend(current.into_iter().chain(defaults.iter().map(|it| it.0).filter(is_other)));
+        }
+        let mut first_problem = None;
+        for host in hosts {
+            match self.test_router(node, partner, host, lock).await {
+                Err(Some(why)) => first_problem.get_or_insert(why),
+                result => return result,
+            };
+        }
+        Err(first_problem.or(Some(RouterProblem::Missing)))
+    }
+
+    async fn test_router(
+        &self,
+        node: &Context,
+        partner: &NodeId,
+        host: IpAddr,
+        lock: IpAddr,
+    ) -> Outcome<Router> {
+        let locate = async |on| match self.run_step(node, on, TestStep::Locate { host, lock }).await
+        {
+            Some(ConsensusResponse::RouterLocated(result)) => result.map_err(Some),
+            _ => Err(None),
+        };
+        let (own, theirs) = smol::future::zip(locate(&node.me), locate(partner)).await;
+        let ((own, entry), (theirs, their_entry)) = (own?, theirs?);
+        if entry != their_entry {
+            return Err(Some(RouterProblem::Misdirects(host)));
+        }
+        let interfaces = [(node.me.clone(), own), (partner.clone(), theirs)].into();
+        let lease = node.config().lease.min(Router::MAX_LEASE);
+        let router = Router { host, entry, interfaces, lease };
+        // The holder writes last. If it fails soon after, the standby's write begins a new entry, which
+        // Linux doesn't drop in the middle of the wait.
+        let [standby, holder] =
+            if node.core().is_idle() { [&node.me, partner] } else { [partner, &node.me] };
+        let first = self.run_trial(node, &router, standby, holder).await.ok_or(None)?;
+        let second = self.run_trial(node, &router, holder, standby).await.ok_or(None)?;
+        match router.judge([first, second]) {
+            Err(RouterProblem::Silent(_))
+                if entry.router != host && self.allowed_router(node).is_none() =>
+            {
+                Err(Some(RouterProblem::NoIpv6(host)))
+            }
+            result => result.map(|()| router).map_err(Some),
+        }
+    }
+
+    async fn run_trial(
+        &self,
+        node: &Context,
+        router: &Router,
+        writer: &NodeId,
+        reader: &NodeId,
+    ) -> Option<Trial> {
+        let count = async |on, step| match self.run_step(node, on, step).await? {
+            ConsensusResponse::RouterCounts(counts) => Some(counts),
+            _ => None,
+        };
+        let reader_before = count(reader, TestStep::Count).await?;
+        let writer_before = count(writer, TestStep::Write(router.clone())).await?;
+        let reader_after = count(reader, TestStep::Read(router.clone())).await?;
+        let writer_after = count(writer, TestStep::Count).await?;
+        let trial = Trial {
+            at_writer: writer_after.other_replies.checked_sub(writer_before.other_replies)?,
+            at_reader: reader_after.own_replies.checked_sub(reader_before.own_replies)?,
+        };
+        // The reader may have needed the lock meanwhile.
+        (reader_after.writes == reader_before.writes).then_some(trial)
+    }
+
+    async fn run_step(
+        &self,
+        node: &Context,
+        on: &NodeId,
+        step: TestStep,
+    ) -> Option<ConsensusResponse> {
+        match *on == node.me {
+            true => Some(self.do_step(node, step).await),
+            false => ask(node, on, ConsensusRequest::TestRouter(step.into()), STEP_TIME).await,
+        }
+    }
+
+    /// Does this node's part of a test.
+    pub async fn do_step(&self, node: &Context, step: TestStep) -> ConsensusResponse {
+        let send = |router: &Router, frame| self.send_to_router(node, router, frame);
+        match step {
+            // Without the fence, an address needs longer to go than the lock lasts.
+            _ if node.parts.keeper.is_none()
+                || node.core().fence_errno.is_some_and(|it| it != 0) =>
+            {
+                return ConsensusResponse::RouterLocated(Err(RouterProblem::NoFence));
+            }
+            TestStep::Locate { host, lock } => {
+                let usual = node.config().vips.first().map(|vip| vip.interface.clone());
+                let locate = move || locate_router(host, lock, &usual.unwrap_or_default());
+                if let Ok(result) = runtime::run_blocking(locate).await {
+                    return ConsensusResponse::RouterLocated(result);
+                }
+            }
+            TestStep::Write(router) => {
+                // After a lost write, the replies would seem misdirected.
+                for _ in 0..3 {
+                    node.handle(Input::Tiebreaker(CandidateInput::TestWrite));
+                    send(&router, RouterFrame::Write);
+                    runtime::sleep(FRAME_TIME).await;
+                }
+            }
+            TestStep::Read(router) if router.is_valid() => {
+                for _ in 0..router.test_reads() {
+                    let echo = Echo { asker: node.run.0[0], sent_at: now(), rank: None };
+                    send(&router, RouterFrame::Read(echo));
+                    runtime::sleep(router.read_interval()).await;
+                }
+            }
+            TestStep::Read(_) | TestStep::Count => {}
+        }
+        // Silence is only the router's fault if the keeper has sent the frames, and passed on the replies.
+        match node.is_keeper_alive_during(FRAME_TIME).await {
+            true => ConsensusResponse::RouterCounts(*self.counts.borrow()),
+            false => ConsensusResponse::Refused("its keeper process is late".to_owned()),
+        }
+    }
+
+    pub(super) fn count_reply(&self, node: &Context, echo: Echo) {
+        let RouterCounts { own_replies, other_replies, .. } = &mut *self.counts.borrow_mut();
+        let count = if echo.asker == node.run.0[0] { own_replies } else { other_replies };
+        *count = count.wrapping_add(1);
+    }
 }

@@ -1,12 +1,12 @@
 //! Log lines about addresses and holds. Administrators read them every day.
 
-use crate::core::address::{Hold, Silence};
+use crate::Node;
+use crate::core::event::LogEvent;
 use crate::report::machine;
-use crate::{Node, history};
 use kube_vip_common::log_once::LogOnce;
-use kube_vip_holds::{Instant, NodeId, Reason, Release};
+use kube_vip_holds::{Instant, Reason, Release};
 use kube_vip_keeper::frames::{MacAddress, format_mac};
-use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
+use kube_vip_keeper::{KernelTask, RemovalReason};
 use kube_vip_status::explanation::format_elapsed;
 use kube_vip_sys::runtime::now;
 use log::{Level, info, log, warn};
@@ -18,51 +18,6 @@ use std::time::Duration;
 /// those of Services.
 const MAX_LINES: [u32; 2] = [200, 20];
 const LINE_WINDOW: Duration = Duration::from_secs(10);
-
-/// How long the longest delay is shown, and the minimum time between two warnings.
-const DELAY_WINDOW: Duration = Duration::from_secs(60);
-
-/// Something about an address that is worth a log line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogEvent {
-    /// This node may add the address.
-    Taking(Box<Hold>),
-    Releasing(Release),
-    /// Another node has the address.
-    HeldBy(NodeId),
-    /// The address is on its interface.
-    Held {
-        /// Time since the keeper got the order.
-        took: Duration,
-    },
-    Released {
-        why: RemovalReason,
-        /// Time from the decision until the kernel confirmed that the address is gone.
-        took: Duration,
-        held_for: Duration,
-    },
-    /// The keeper refused to add the address.
-    Refused(RefusalReason),
-    /// The address didn't answer for this time, although it hasn't moved.
-    Silent(Duration, Silence),
-    /// The interface went up or down.
-    Link {
-        up: bool,
-    },
-    /// Another host answers for the address while this node holds it.
-    Claimed(MacAddress),
-    /// Another program added the address to this machine, or it was removed again.
-    Foreign {
-        present: bool,
-    },
-    /// The keeper was frozen, and responds again.
-    KeeperIsBack,
-    /// The kernel refused something. The keeper tries again.
-    KeeperError {
-        task: KernelTask,
-        errno: i32,
-    },
-}
 
 impl LogEvent {
     fn level(&self) -> Level {
@@ -85,7 +40,7 @@ impl LogEvent {
             Self::Taking(ref hold) => {
                 format!(
                     "taking {name}: {}",
-                    history::describe_arrival(node, address, hold).describe(&node.me)
+                    node.history.describe_arrival(node, address, hold).describe(&node.me)
                 )
             }
             Self::Releasing(ref release) => {
@@ -235,50 +190,4 @@ pub fn log_copy(mac: MacAddress, own_address: IpAddr) {
          this machine (an SD card or disk image used twice), give the copy another address and id",
         format_mac(mac),
     );
-}
-
-/// How late this thread handles its deadlines. If heartbeats or acknowledgements are late, a hold
-/// may end although the lease hasn't.
-#[derive(Debug, Default)]
-pub struct LoopDelay {
-    pub last: Duration,
-    /// When the longest delay occurred, and its length.
-    longest: (Instant, Duration),
-    /// When the last risky delay ended.
-    pub stalled_at: Instant,
-    next_warning: Instant,
-}
-
-impl LoopDelay {
-    /// Returns true if a delay comes close to `margin`, with which a node loses its addresses.
-    pub fn is_risky(delay: Duration, margin: Duration) -> bool {
-        delay > margin / 2
-    }
-
-    /// Records how late a deadline was handled, and warns if that is risky.
-    pub fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
-        self.last = delay;
-        if delay >= self.longest(now) {
-            self.longest = (now, delay);
-        }
-        if Self::is_risky(delay, margin) {
-            self.stalled_at = now;
-        }
-        if self.stalled_at == now && now >= self.next_warning {
-            self.next_warning = now + DELAY_WINDOW;
-            warn!(
-                "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \
-                 the machine overloaded, or was its clock changed? A longer `lease` tolerates \
-                 longer delays",
-                delay.as_millis(),
-                margin.as_millis()
-            );
-        }
-    }
-
-    /// Returns the longest delay of the last minute.
-    pub fn longest(&self, now: Instant) -> Duration {
-        let (at, longest) = self.longest;
-        if now - at < DELAY_WINDOW { longest } else { Duration::ZERO }
-    }
 }

@@ -1,123 +1,26 @@
 //! This machine's row in the picture of the cluster: what it can't serve and why, and what else is
 //! wrong with it. The other nodes show it as it is.
 
-use crate::core::address::AddressInput;
+use super::to_millis;
+use crate::context::loop_delay::LoopDelay;
 use crate::core::fitness::{Obstacle, Scope};
-use crate::report::log_lines::LoopDelay;
-use crate::report::to_millis;
-use crate::spread::Spread;
-use crate::{Node, settings, unit};
-use kube_vip_balancer::FailingService;
-use kube_vip_config::{BalancerConfig, Config, VipConfig};
-use kube_vip_holds::{Fitness, Instant, NodeId};
+use crate::{Node, settings};
+use kube_vip_config::{Config, VipConfig};
+use kube_vip_holds::{Fitness, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::picture::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
-use kube_vip_status::{BackendState, BackendStatus, BalancerStatus, explanation};
+use kube_vip_status::{BalancerStatus, explanation};
 use kube_vip_sys::host;
-use kube_vip_sys::runtime::{self, now};
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use kube_vip_sys::runtime::now;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
 /// How long another machine's claim of an address is a problem.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(600);
-/// How long to wait for the balancer's counters. If it is too busy, the last ones are shown.
-const COUNTERS_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of problems in a row of the picture.
 const MAX_PROBLEMS: usize = 20;
-
-/// What the forwarder's thread has last said.
-#[derive(Default)]
-pub struct Services {
-    /// The services that fail or are in doubt, and since when.
-    failing: RefCell<Vec<(FailingService, Instant)>>,
-    balancers: RefCell<Vec<BalancerStatus>>,
-    /// The addresses whose backends only other nodes reach, and since when.
-    without_backend: RefCell<BTreeMap<IpAddr, Instant>>,
-}
-
-impl Services {
-    pub fn set_failing(&self, failing: &[FailingService]) {
-        let before = self.failing.take();
-        let with_time = |new: &FailingService| {
-            let known = before.iter().find(|(old, _)| old.address == new.address);
-            (new.clone(), known.map_or_else(now, |(_, since)| *since))
-        };
-        self.failing.replace(failing.iter().map(with_time).collect());
-    }
-
-    /// Returns why the services of an address fail, and since when.
-    fn explain(&self, address: IpAddr) -> Option<(String, Instant)> {
-        let failing = self.failing.borrow();
-        let own = || failing.iter().filter(|(it, _)| it.address == address);
-        let reasons: Vec<&str> = own().filter_map(|(it, _)| it.reason.as_deref()).collect();
-        let text =
-            if reasons.is_empty() { "its last check has failed" } else { &reasons.join("; ") };
-        Some((text.to_owned(), own().next()?.1))
-    }
-}
-
-/// Gets the state of the balancers, for the next [`describe`].
-pub async fn refresh(node: &Node) {
-    let config = node.config();
-    let counters = match config.balancers.is_empty() {
-        true => Ok(Vec::new()),
-        false => runtime::timeout(COUNTERS_TIMEOUT, node.parts.balancer.counters()).await,
-    };
-    let Ok(mut balancers) = counters else { return };
-    // Without checks and clients, nothing would ever show that a backend works again.
-    let is_spare = config.has_cluster() && node.core().is_idle();
-    let is_blind = |it: &&mut BalancerStatus| {
-        (!it.serving || is_spare && it.open == 0)
-            && config.balancers.iter().any(|b| b.name == it.name && b.health_checks.is_empty())
-    };
-    for backend in balancers.iter_mut().filter(is_blind).flat_map(|it| &mut it.backends) {
-        if backend.state == BackendState::Up
-            || backend.state == BackendState::Down && backend.failed > 0
-        {
-            (backend.state, backend.why) = (BackendState::Unknown, None);
-        }
-    }
-    node.services.balancers.replace(balancers);
-}
-
-/// Lowers the bid for each address with a balancer that has no working backend here, but on one of
-/// the `peers`.
-///
-/// If a backend fails or recovers, the nodes notice that one after another. So an address only leaves
-/// when the difference has outlasted two more checks.
-pub fn compare_backends(node: &Node, peers: &[&MachineStatus]) {
-    let (config, own) = (node.config(), node.services.balancers.borrow());
-    let before = node.services.without_backend.take();
-    let is_listed = |vip: &&VipConfig| !vip.spread.is_service && !config.has_lease();
-    for VipConfig { address, .. } in config.vips.iter().filter(is_listed) {
-        let find_patience = |balancer: &BalancerConfig| {
-            let check =
-                balancer.health_checks.first().filter(|_| balancer.bind.includes(*address))?;
-            let find = |all: &'_ [BalancerStatus], condition: fn(&BackendStatus) -> bool| {
-                let found = all.iter().find(|it| it.name == balancer.name)?;
-                Some(found.backends.iter().any(condition))
-            };
-            let works_on = |peer: &&MachineStatus| {
-                !peer.obstacles.get(&address.to_string()).is_some_and(ObstacleStatus::keeps_away)
-                    && find(&peer.balancers, |it| it.weight > 0 && it.state == BackendState::Up)
-                        == Some(true)
-            };
-            let is_worse = !find(&own, BackendStatus::takes_clients)? && peers.iter().any(works_on);
-            is_worse.then(|| check.interval * 2 + check.timeout)
-        };
-        let scope = config.balancers.iter().filter_map(find_patience).min().map(|patience| {
-            let since = before.get(address).copied().unwrap_or_else(now);
-            node.services.without_backend.borrow_mut().insert(*address, since);
-            if now() < since + patience { Scope::Taking } else { Scope::Always }
-        });
-        if scope.is_some() || before.contains_key(address) {
-            node.handle_address(*address, AddressInput::Obstacle(Obstacle::NoBackend, scope));
-        }
-    }
-}
 
 fn list_own_backends(balancers: &[BalancerStatus]) -> Vec<String> {
     let own = if balancers.is_empty() { Vec::new() } else { host::list_addresses() };
@@ -142,7 +45,7 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
         problems: list_problems(node),
         balancers: node.services.balancers.borrow().clone(),
         own_backends: list_own_backends(&node.services.balancers.borrow()),
-        drain: Spread::of(node).and_then(|spread| spread.drain_status()),
+        drain: node.spread().and_then(|spread| spread.drain_status()),
         ..MachineStatus::default()
     }
 }
@@ -155,7 +58,7 @@ pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
     let failing = || core.obstacles(local, Scope::Always).find(|it| it.impact() == Impact::Failing);
     let own = local.held_since().and_then(|_| failing()).or_else(|| core.obstacle(local));
     // A unit that restarts doesn't lower the bid.
-    let own = own.or_else(|| unit::find_problem(node, address).map(|_| Obstacle::Unit));
+    let own = own.or_else(|| node.units.find_problem(node, address).map(|_| Obstacle::Unit));
     // Nor does a keeper that is only late: new bids would add to an overload.
     let is_frozen = local.held_since().is_none() && node.is_keeper_silent();
     if let Some(obstacle) = is_frozen.then_some(Obstacle::FrozenKeeper).or(own) {
@@ -197,7 +100,7 @@ fn describe_obstacle(node: &Node, address: IpAddr, obstacle: Obstacle) -> Obstac
             }
         }
         Obstacle::Unit => {
-            status.reason = unit::find_problem(node, address).unwrap_or(status.reason)
+            status.reason = node.units.find_problem(node, address).unwrap_or(status.reason)
         }
         _ => {}
     }
@@ -278,7 +181,7 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         if let Some(text) = node.hooks.find_problem(vip.address) {
             add(Warning, "hook", text);
         }
-        if let Some(reason) = Spread::of(node).and_then(|spread| spread.find_problem(vip)) {
+        if let Some(reason) = node.spread().and_then(|spread| spread.find_problem(vip)) {
             add(
                 Warning,
                 "clients",

@@ -2,23 +2,25 @@
 
 pub(crate) mod log_lines; // what the log says about VIPs
 pub(crate) mod machine; // what this node reports about itself
+pub(crate) mod peers; // what the others report
 
-use crate::cluster::{Cluster, explain_other_settings};
+use crate::context::cluster::Cluster;
 use crate::core::address::{Address, Silence};
 use crate::core::fitness::Obstacle;
-use crate::spread::Spread;
+use crate::history::change_status;
 use crate::{Node, core, settings};
 use kube_vip_cluster::consensus::NodeReport;
-use kube_vip_cluster::history::{Arrival, Change, Event};
+use kube_vip_cluster::history::{Arrival, Change};
 use kube_vip_cluster::peers::PeerView;
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Bidder, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
 use kube_vip_status::explanation::{self, format_elapsed};
 use kube_vip_status::picture::{self, Impact, MachineStatus, ObstacleStatus, Problem, Severity};
-use kube_vip_status::{AddressStatus, ChangeStatus, MoveStatus, NodeRole, NodeStatus};
+use kube_vip_status::{AddressStatus, MoveStatus, NodeRole, NodeStatus};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::now;
+use peers::explain_other_settings;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -32,7 +34,7 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
         id: node.me.to_string(),
         at: wall_time().as_secs(),
         role: NodeRole::Single,
-        majority: has_majority(node),
+        majority: node.has_majority(),
         disk_ok: true,
         witness: config.witness,
         lost_address: lost_address.map(|address| address.to_string()),
@@ -41,7 +43,7 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
         machine: machine::describe(node),
         loop_delay_ms: Some(to_millis(loop_delay.longest(now))),
         last_delay_us: Some(loop_delay.last.as_micros() as u64),
-        history: node.journal.history.borrow().changes().iter().map(change_status).collect(),
+        history: node.history.log.borrow().changes().iter().map(change_status).collect(),
         ..NodeStatus::default()
     };
     if let Some(cluster) = node.cluster() {
@@ -68,29 +70,7 @@ pub fn add_moves(node: &Node, status: &mut NodeStatus) {
         outage_ms: arrival.outage_ms,
     };
     for (status, vip) in status.addresses.iter_mut().zip(&node.config().vips) {
-        status.moves = node.journal.history.borrow().moves(vip.address).map(to_move).collect();
-    }
-}
-
-/// Returns true if this node can reach a majority of the members. Until they have agreed on a list
-/// of members, half of the listed peers are enough.
-pub(crate) fn has_majority(node: &Node) -> bool {
-    let peers = node.peers();
-    let present = || peers.iter().filter(|peer| peer.is_present);
-    match node.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty()) {
-        Some(members) => {
-            members.has_majority(|id| *id == node.me || present().any(|peer| peer.id == *id))
-        }
-        None if node.config().voter_names().is_some() => false,
-        None => present().count() * 2 >= peers.len(),
-    }
-}
-
-/// Returns the node that has the address as far as this one knows, and since when.
-pub(crate) fn find_holder(me: &NodeId, address: &Address) -> Option<(NodeId, Instant)> {
-    match (address.held_since(), &address.holder) {
-        (Some(since), _) => Some((me.clone(), since)),
-        (None, (holder, since)) => Some((holder.clone()?, *since)),
+        status.moves = node.history.log.borrow().moves(vip.address).map(to_move).collect();
     }
 }
 
@@ -98,7 +78,7 @@ pub(crate) fn find_holder(me: &NodeId, address: &Address) -> Option<(NodeId, Ins
 pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
     let (now, config, core) = (now(), node.config(), node.core());
     let holder = |vip: &VipConfig| {
-        let (holder, since) = find_holder(&node.me, core.address(vip.address)?)?;
+        let (holder, since) = core.address(vip.address)?.known_holder(&node.me)?;
         Some((holder, (now - since).as_secs()))
     };
     NodeReport {
@@ -122,7 +102,7 @@ pub(crate) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
     let reports = cluster.reports.borrow();
     let mut problems = reports.values().flat_map(|(report, _)| &report.machine.problems);
     cluster.consensus.is_stuck(cluster.no_quorum_at.get())
-        && has_majority(node)
+        && node.has_majority()
         && !is_joining(cluster)
         && cluster.consensus.raft_status().is_disk_ok
         && !problems.any(|problem| problem.topic == "disk")
@@ -163,7 +143,7 @@ fn address_status(
     local: &Address,
     of: &NodeStatus,
 ) -> AddressStatus {
-    let (now, core, holder) = (now(), node.core(), find_holder(&node.me, local));
+    let (now, core, holder) = (now(), node.core(), local.known_holder(&node.me));
     let to_unix_secs = |at: Instant| of.at.saturating_sub((now - at).as_secs());
     // The holder's own measure is right even if this node has started later.
     let reported_since = |id: &NodeId| {
@@ -219,8 +199,7 @@ fn address_status(
         ..AddressStatus::default()
     };
     // Without a holder, no client reaches any of the servers.
-    if let Some(spread) =
-        Spread::of(node).filter(|_| !vip.spread.ports.is_empty() && holder.is_some())
+    if let Some(spread) = node.spread().filter(|_| !vip.spread.ports.is_empty() && holder.is_some())
     {
         (status.servers, status.spread_problem) =
             (spread.servers(vip.address), spread.find_problem(vip));
@@ -236,7 +215,7 @@ fn describe_return_delay(
     holder: &NodeId,
     unix_secs: u64,
 ) -> Option<String> {
-    let (address, history) = (vip.address, node.journal.history.borrow());
+    let (address, history) = (vip.address, node.history.log.borrow());
     let better = vip.prefer.0.iter().take_while(|id| *id != holder.as_str());
     let mut failed = better.map(|id| (id, history.failures(address, &settings::node_id(id))));
     let (id, (count, failed_at)) = failed.find(|(_, (count, _))| *count > 1)?;
@@ -277,32 +256,6 @@ fn peer_status(config: &Config, peer: &PeerView, report: Option<&NodeReport>) ->
         }
     }
     row
-}
-
-pub(crate) fn change_status(Change { node, unix_secs, event, .. }: &Change) -> ChangeStatus {
-    let text = match event {
-        Event::Moved(addresses, arrival) => {
-            let first = addresses.first().map(IpAddr::to_string).unwrap_or_default();
-            let others = match addresses.len() {
-                0 | 1 => String::new(),
-                count => format!(" and {} more", count - 1),
-            };
-            let from = arrival.from.as_ref().filter(|(from, _)| from != node);
-            let from = from.map(|(from, _)| format!("{from} ")).unwrap_or_default();
-            let outage = arrival.outage_ms.map_or(String::new(), |ms| {
-                format!("; {} without an answer", explanation::format_outage(ms.into()))
-            });
-            format!("{first}{others}: {from}→ {node}, {}{outage}", arrival.describe(node))
-        }
-        Event::CordonSet { node: id, is_cordoned } => {
-            format!(
-                "{id} was {}cordoned with a command on {node}",
-                if *is_cordoned { "" } else { "un" }
-            )
-        }
-    };
-    let is_failure = matches!(event, Event::Moved(_, Arrival { from: Some((_, reason)), .. }) if reason.is_failure());
-    ChangeStatus { at: *unix_secs, text, is_failure }
 }
 
 pub(crate) fn to_millis(duration: Duration) -> u64 {

@@ -13,11 +13,11 @@ mod systemctl; // the commands for the unit and the units that belong to it
 
 pub use systemctl::UnitError;
 
+use crate::context::{Context, ProgramRunner};
 use crate::core::address::{AddressInput, Stage};
 use crate::core::fitness::{Obstacle, Scope};
 use crate::unit::supervisor::{Supervisor, UnitAction, UnitInput};
 use crate::unit::systemctl::{COMMAND_TIMEOUT, WholeUnit};
-use crate::{Node, ProgramRunner};
 use kube_vip_config::{Config, Hooks, VipConfig};
 use kube_vip_keeper::HoldId;
 use kube_vip_sys::capabilities::UserLogin;
@@ -49,6 +49,42 @@ impl Units {
     pub fn is_idle(&self) -> bool {
         self.running_count.get() == 0
     }
+
+    /// Manages the units that `old`, the addresses before, didn't have.
+    pub fn manage_new_units(self: &Rc<Self>, node: &Rc<Context>, old: &[VipConfig]) {
+        for vip in node.config().vips.iter().filter(|_| node.parts.keeper.is_some()) {
+            let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
+            if let Some(unit) = vip.unit.clone().filter(|_| !old.iter().any(is_same)) {
+                let (units, node, address) = (self.clone(), node.clone(), vip.address);
+                runtime::spawn(async move {
+                    let (known_order, is_started) = (Order::StayOff.into(), false.into());
+                    Manager {
+                        units: &units,
+                        node: &node,
+                        address,
+                        unit: &unit,
+                        known_order,
+                        is_started,
+                    }
+                    .manage()
+                    .await
+                });
+            }
+        }
+    }
+
+    /// Returns what is wrong with the address's unit on this node, and what to do. Unless the unit is
+    /// only starting or restarting, the address also has [`Obstacle::Unit`].
+    pub fn find_problem(&self, node: &Context, address: IpAddr) -> Option<String> {
+        let problem = self.problems.borrow().get(&address).cloned()?;
+        let core = node.core();
+        let local = core.address(address)?;
+        Some(if local.stage == Stage::Held && local.obstacles.contains_key(&Obstacle::Unit) {
+            format!("{problem}. No other node is better, so that one tries again")
+        } else {
+            problem
+        })
+    }
 }
 
 /// What a unit has to do now.
@@ -65,42 +101,14 @@ enum Order {
 
 /// The task for one unit.
 struct Manager<'a> {
-    node: &'a Node,
+    units: &'a Units,
+    node: &'a Context,
     address: IpAddr,
     unit: &'a str,
     /// The order that the supervisor knows.
     known_order: Cell<Order>,
     /// It counts in [`Units::running_count`].
     is_started: Cell<bool>,
-}
-
-/// Manages the units that `old`, the addresses before, didn't have.
-pub fn manage_new_units(node: &Rc<Node>, old: &[VipConfig]) {
-    for vip in node.config().vips.iter().filter(|_| node.parts.keeper.is_some()) {
-        let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
-        if let Some(unit) = vip.unit.clone().filter(|_| !old.iter().any(is_same)) {
-            let (node, address) = (node.clone(), vip.address);
-            runtime::spawn(async move {
-                let (known_order, is_started) = (Order::StayOff.into(), false.into());
-                Manager { node: &node, address, unit: &unit, known_order, is_started }
-                    .manage()
-                    .await
-            });
-        }
-    }
-}
-
-/// Returns what is wrong with the address's unit on this node, and what to do. Unless the unit is
-/// only starting or restarting, the address also has [`Obstacle::Unit`].
-pub fn find_problem(node: &Node, address: IpAddr) -> Option<String> {
-    let problem = node.units.problems.borrow().get(&address).cloned()?;
-    let core = node.core();
-    let local = core.address(address)?;
-    Some(if local.stage == Stage::Held && local.obstacles.contains_key(&Obstacle::Unit) {
-        format!("{problem}. No other node is better, so that one tries again")
-    } else {
-        problem
-    })
 }
 
 impl Manager<'_> {
@@ -165,11 +173,11 @@ impl Manager<'_> {
         match found.1 {
             Some(problem) => {
                 warn!("{address}: {problem}");
-                node.units.problems.borrow_mut().insert(address, problem);
+                self.units.problems.borrow_mut().insert(address, problem);
             }
             None => {
                 info!("{address}: {unit} has no problem on this node any more");
-                node.units.problems.borrow_mut().remove(&address);
+                self.units.problems.borrow_mut().remove(&address);
             }
         }
         let scope = found.0.then_some(Scope::Always);
@@ -265,7 +273,7 @@ impl Manager<'_> {
 
     fn set_started(&self, is_started: bool) {
         let was_started = self.is_started.replace(is_started);
-        let count = &self.node.units.running_count;
+        let count = &self.units.running_count;
         count.set(count.get() + u32::from(is_started) - u32::from(was_started));
         self.node.notify_change();
     }

@@ -4,7 +4,7 @@
 //! `systemctl` passes a stop on to such a part, but doesn't wait for it, kill it or report that it
 //! has failed. So this module asks systemd for the parts.
 
-use crate::ProgramRunner;
+use crate::context::ProgramRunner;
 use kube_vip_sys::programs::{ProgramError, ProgramSpec};
 use kube_vip_sys::runtime;
 use std::collections::BTreeMap;

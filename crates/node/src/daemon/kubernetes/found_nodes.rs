@@ -5,9 +5,9 @@ use super::receive_or_retry;
 use crate::core::Input;
 use crate::core::fitness::Obstacle;
 use crate::daemon::Daemon;
+use crate::driver::peers;
 use crate::error::NodeError;
-use crate::leases::Leases;
-use crate::{cluster, settings};
+use crate::settings;
 use kube_vip_cluster::peers::PeerSockets;
 use kube_vip_common::text::join_first;
 use kube_vip_config::Config;
@@ -49,13 +49,13 @@ impl Daemon {
         let sockets =
             self.node.off_parts.start("the port for other nodes (`clusterPort`)", open).await;
         let lock = self.command_lock.lock().await; // the configuration must not change meanwhile
-        if let Err(e) = cluster::join(&self.node, sockets).await {
+        if let Err(e) = peers::join(&self.node, sockets).await {
             return self.node.finish(Err(e.into()));
         }
         drop(lock);
         let node = self.node.clone();
         runtime::spawn(async move {
-            if let Err(why) = Leases::break_ties(node).await {
+            if let Err(why) = node.leases.break_ties(node.context.clone()).await {
                 warn!("{why}. Two nodes need each other");
             }
         });

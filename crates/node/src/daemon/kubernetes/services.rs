@@ -8,7 +8,7 @@ use super::receive_or_retry;
 use crate::core::fitness::Obstacle;
 use crate::daemon::Daemon;
 use crate::error::{NodeError, ReloadError};
-use crate::{report, settings};
+use crate::settings;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_first, join_with};
 use kube_vip_config::{Config, HolderChoice, Hooks, PreferredNodes, VipConfig};
@@ -298,7 +298,7 @@ impl Daemon {
             .filter(|id| found.voters.names.contains(*id) && found.can_vote(id));
         let silent: Vec<&str> =
             silent.map(|id| found.nodes[id].node_name.as_deref().unwrap_or(id)).collect();
-        let is_lost = !silent.is_empty() && !report::has_majority(&self.node);
+        let is_lost = !silent.is_empty() && !self.node.has_majority();
         *since = is_lost.then(|| since.unwrap_or_else(now));
         let consequence = match self.node.leases.could_break_ties(&self.node) {
             true => "so Services depend on the API server",

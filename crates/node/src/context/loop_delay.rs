@@ -1,0 +1,54 @@
+//! Measures how late the daemon's main thread runs.
+
+use kube_vip_holds::Instant;
+use log::warn;
+use std::time::Duration;
+
+/// How long the longest delay is shown, and the minimum time between two warnings.
+const DELAY_WINDOW: Duration = Duration::from_secs(60);
+
+/// How late this thread handles its deadlines. If heartbeats or acknowledgements are late, a hold
+/// may end although the lease hasn't.
+#[derive(Debug, Default)]
+pub struct LoopDelay {
+    pub last: Duration,
+    /// When the longest delay occurred, and its length.
+    longest: (Instant, Duration),
+    /// When the last risky delay ended.
+    pub stalled_at: Instant,
+    next_warning: Instant,
+}
+
+impl LoopDelay {
+    /// Returns true if a delay comes close to `margin`, with which a node loses its addresses.
+    pub fn is_risky(delay: Duration, margin: Duration) -> bool {
+        delay > margin / 2
+    }
+
+    /// Records how late a deadline was handled, and warns if that is risky.
+    pub fn record(&mut self, now: Instant, delay: Duration, margin: Duration) {
+        self.last = delay;
+        if delay >= self.longest(now) {
+            self.longest = (now, delay);
+        }
+        if Self::is_risky(delay, margin) {
+            self.stalled_at = now;
+        }
+        if self.stalled_at == now && now >= self.next_warning {
+            self.next_warning = now + DELAY_WINDOW;
+            warn!(
+                "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \
+                 the machine overloaded, or was its clock changed? A longer `lease` tolerates \
+                 longer delays",
+                delay.as_millis(),
+                margin.as_millis()
+            );
+        }
+    }
+
+    /// Returns the longest delay of the last minute.
+    pub fn longest(&self, now: Instant) -> Duration {
+        let (at, longest) = self.longest;
+        if now - at < DELAY_WINDOW { longest } else { Duration::ZERO }
+    }
+}

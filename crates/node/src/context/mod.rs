@@ -1,0 +1,172 @@
+//! What every feature of a node may use: the configuration, the core, the peers and the keeper.
+//!
+//! A feature reads these, and acts by sending an [`Input`]. It can't reach another feature.
+
+pub mod cluster; // the Raft log, and the reports of the peers
+pub mod loop_delay; // how late this thread runs
+
+use crate::core::address::AddressInput;
+use crate::core::{Core, Input};
+use cluster::Cluster;
+use event_listener::{Event, EventListener};
+use kube_vip_balancer::ForwarderHandle;
+use kube_vip_cluster::peers::{PeerMessage, PeerNetwork, PeerView, Route};
+use kube_vip_config::Config;
+use kube_vip_holds::{Instant, NodeId, RunId};
+use kube_vip_keeper::ToKeeper;
+use kube_vip_keeper_client::KeeperClient;
+use kube_vip_sys::programs::{ProgramError, ProgramSpec};
+use kube_vip_sys::runtime::{self, LocalFuture, Notify, now};
+use log::debug;
+use loop_delay::LoopDelay;
+use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long the keeper may take to answer a ping, or to read the configuration file.
+pub(crate) const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a node needs besides its configuration. The simulator brings its own parts.
+pub struct NodeParts {
+    /// Identifies this process.
+    pub run: RunId,
+    /// Without a keeper, this node never holds an address.
+    pub keeper: Option<Rc<dyn KeeperClient>>,
+    pub balancer: ForwarderHandle,
+    pub run_program: ProgramRunner,
+}
+
+/// Runs a program to its end, for hooks and units.
+pub type ProgramRunner = Box<dyn Fn(ProgramSpec) -> LocalFuture<Result<String, ProgramError>>>;
+
+/// The part of a node that all features share.
+pub struct Context {
+    pub(crate) me: NodeId,
+    pub(crate) run: RunId,
+    pub(crate) parts: NodeParts,
+    /// The running configuration, with the addresses of Services.
+    pub(crate) config: RefCell<Rc<Config>>,
+    pub(crate) core: RefCell<Core>,
+    /// Wakes the driver after an input.
+    pub(crate) has_outputs: Notify,
+    /// Wakes all tasks that wait for the state of this node.
+    changed: Event,
+    pub(crate) network: OnceCell<Rc<PeerNetwork>>,
+    pub(crate) cluster: OnceCell<Rc<Cluster>>,
+    pub(crate) loop_delay: RefCell<LoopDelay>,
+    /// When the first ping since the keeper's last answer was sent.
+    pub(crate) keeper_pinged_at: Cell<Option<Instant>>,
+}
+
+impl Context {
+    pub(crate) fn new(me: NodeId, parts: NodeParts, config: Config, core: Core) -> Self {
+        Self {
+            me,
+            run: parts.run,
+            parts,
+            config: RefCell::new(Rc::new(config)),
+            core: RefCell::new(core),
+            has_outputs: Notify::default(),
+            changed: Event::new(),
+            network: OnceCell::new(),
+            cluster: OnceCell::new(),
+            loop_delay: RefCell::default(),
+            keeper_pinged_at: Cell::new(None),
+        }
+    }
+
+    /// Passes an input to the core. Never blocks: the loop carries out what follows from it.
+    pub(crate) fn handle(&self, input: Input) {
+        self.core.borrow_mut().handle(input, now());
+        self.has_outputs.notify();
+    }
+
+    pub(crate) fn handle_address(&self, address: IpAddr, input: AddressInput) {
+        self.handle(Input::Address(address, input));
+    }
+
+    pub(crate) fn core(&self) -> Ref<'_, Core> {
+        self.core.borrow()
+    }
+
+    pub(crate) fn config(&self) -> Rc<Config> {
+        self.config.borrow().clone()
+    }
+
+    /// `None` if the configuration lists no other nodes, and while the node starts.
+    pub(crate) fn cluster(&self) -> Option<&Rc<Cluster>> {
+        self.cluster.get()
+    }
+
+    /// Returns the peers that this node should be connected to, or is.
+    pub(crate) fn peers(&self) -> Vec<PeerView> {
+        self.network.get().map_or(Vec::new(), |network| network.peers())
+    }
+
+    /// Completes at the next change of the core, the log or anything else that tasks wait for.
+    pub(crate) fn next_change(&self) -> EventListener {
+        self.changed.listen()
+    }
+
+    pub(crate) fn notify_change(&self) {
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Waits until `find` returns a value. It is called again after every change.
+    pub(crate) async fn wait_for<T>(&self, find: impl Fn() -> Option<T>) -> T {
+        loop {
+            match find() {
+                Some(found) => return found,
+                None => self.next_change().await,
+            }
+        }
+    }
+
+    pub(crate) fn send(&self, to: &NodeId, message: PeerMessage, route: Route) {
+        if let Some(network) = self.network.get() {
+            network.send(to, message, route);
+        }
+    }
+
+    pub(crate) fn send_to_keeper(&self, message: ToKeeper) {
+        if let Some(Err(e)) = self.parts.keeper.as_ref().map(|keeper| keeper.send(message)) {
+            debug!("can't send a message to the keeper: {e}");
+        }
+    }
+
+    /// A spare has no orders for its keeper, so nothing else would show that it is frozen.
+    pub(crate) fn ping_keeper(&self) {
+        if self.parts.keeper.is_some() {
+            self.keeper_pinged_at.update(|at| at.or(Some(now())));
+            self.send_to_keeper(ToKeeper::Ping);
+        }
+    }
+
+    /// Waits for `time`. Returns true if the keeper has answered a ping meanwhile.
+    pub(crate) async fn is_keeper_alive_during(&self, time: Duration) -> bool {
+        self.ping_keeper();
+        let pinged_at = self.keeper_pinged_at.get();
+        runtime::sleep(time).await;
+        self.keeper_pinged_at.get() != pinged_at
+    }
+
+    pub(crate) fn is_keeper_silent(&self) -> bool {
+        self.keeper_pinged_at.get().is_some_and(|at| now() >= at + KEEPER_REPLY_TIMEOUT)
+    }
+
+    /// Returns true if this node can reach a majority of the members. Until they have agreed on a list
+    /// of members, half of the listed peers are enough.
+    pub(crate) fn has_majority(&self) -> bool {
+        let peers = self.peers();
+        let present = || peers.iter().filter(|peer| peer.is_present);
+        match self.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty())
+        {
+            Some(members) => {
+                members.has_majority(|id| *id == self.me || present().any(|peer| peer.id == *id))
+            }
+            None if self.config().voter_names().is_some() => false,
+            None => present().count() * 2 >= peers.len(),
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! What the core tells the log.
+
+use super::address::{Hold, Silence};
+use kube_vip_holds::{NodeId, Release};
+use kube_vip_keeper::frames::MacAddress;
+use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
+use std::time::Duration;
+
+/// Something about an address that is worth a log line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogEvent {
+    /// This node may add the address.
+    Taking(Box<Hold>),
+    Releasing(Release),
+    /// Another node has the address.
+    HeldBy(NodeId),
+    /// The address is on its interface.
+    Held {
+        /// Time since the keeper got the order.
+        took: Duration,
+    },
+    Released {
+        why: RemovalReason,
+        /// Time from the decision until the kernel confirmed that the address is gone.
+        took: Duration,
+        held_for: Duration,
+    },
+    /// The keeper refused to add the address.
+    Refused(RefusalReason),
+    /// The address didn't answer for this time, although it hasn't moved.
+    Silent(Duration, Silence),
+    /// The interface went up or down.
+    Link {
+        up: bool,
+    },
+    /// Another host answers for the address while this node holds it.
+    Claimed(MacAddress),
+    /// Another program added the address to this machine, or it was removed again.
+    Foreign {
+        present: bool,
+    },
+    /// The keeper was frozen, and responds again.
+    KeeperIsBack,
+    /// The kernel refused something. The keeper tries again.
+    KeeperError {
+        task: KernelTask,
+        errno: i32,
+    },
+}

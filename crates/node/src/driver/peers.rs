@@ -1,0 +1,188 @@
+//! Connects a node to its cluster: passes on what the peers send, and what the Raft log says.
+
+use crate::context::cluster::Cluster;
+use crate::core::Input;
+use crate::core::fitness::Obstacle;
+use crate::report;
+use crate::report::peers::update_reports;
+use crate::{Node, drill, pair, settings};
+use kube_vip_cluster::consensus::{
+    Consensus, ConsensusRequest, ConsensusResponse, ConsensusSettings, LOST_VOTER_TIMEOUT,
+    StorageError,
+};
+use kube_vip_cluster::peers::{
+    MemberAddress, PeerEvent, PeerHandler, PeerMessage, PeerNetwork, PeerTransport, PeerView,
+};
+use kube_vip_holds::{Members, NodeId, RunId};
+use kube_vip_sys::runtime::{self, LocalFuture, now};
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+/// Shortest and longest pause between two rounds of reports. It doubles after the start.
+const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(5)];
+
+pub fn start_network(node: &Rc<Node>, transport: impl PeerTransport) -> Rc<PeerNetwork> {
+    let settings = settings::peer_network_settings(&node.config(), node.run);
+    PeerNetwork::start(transport, settings, Rc::new(Handler(Rc::downgrade(node))))
+}
+
+/// Connects to the peers and reads the log. From then on the node takes part in the cluster.
+pub async fn join(node: &Rc<Node>, transport: impl PeerTransport) -> Result<(), StorageError> {
+    let (config, network) = (node.config(), start_network(node, transport));
+    let network = node.network.get_or_init(|| network).clone();
+    let settings = ConsensusSettings {
+        me: node.me.clone(),
+        members: settings::configured_nodes(&config),
+        state_dir: config.state_dir.clone(),
+        longest_lease: settings::longest_lease(&config),
+        lost_voter_timeout: LOST_VOTER_TIMEOUT,
+    };
+    let cluster = Rc::new(Cluster {
+        consensus: Consensus::start(settings, network.clone()).await?,
+        network,
+        no_quorum_at: Cell::new(now()),
+        reports: RefCell::default(),
+    });
+    let cluster = node.cluster.get_or_init(|| cluster);
+    runtime::spawn(follow_log(node.clone(), cluster.clone()));
+    runtime::spawn(follow_reports(node.clone(), cluster.clone()));
+    if let Some(spread) = node.spread() {
+        runtime::spawn(spread.maintain_slots());
+    }
+    Ok(())
+}
+
+/// Passes the configuration on to the connections.
+///
+/// A node that has left `nodes` stays connected until it has left the log, too. Until then a
+/// failover may need its vote, and the other files may still list it for a long time.
+pub fn configure_network(node: &Node, cluster: &Cluster) {
+    let (mut settings, members) =
+        (settings::peer_network_settings(&node.config(), node.run), cluster.consensus.members());
+    for PeerView { id, address, .. } in cluster.network.peers() {
+        let is_listed = settings.members.iter().any(|member| member.id == id);
+        if settings.are_members_listed && !is_listed && members.has_vote(&id) {
+            settings.members.push(MemberAddress { id, address });
+        }
+    }
+    cluster.network.configure(settings);
+}
+
+/// Passes each new state of the log to the core.
+async fn follow_log(node: Rc<Node>, cluster: Rc<Cluster>) {
+    let mut known = Members::default();
+    loop {
+        let is_cordoned = cluster.consensus.state().cordoned.contains(&node.me);
+        node.handle(Input::Obstacle(Obstacle::Cordoned, is_cordoned));
+        node.history.update_wishes(&node);
+        let members = cluster.consensus.members();
+        // Otherwise, 50 nodes would have 1,225 connections. One or two voters soon become more,
+        // and then the holders need the new one at once.
+        let voters = Some(members.voters()).filter(|voters| voters.len() >= 3);
+        cluster
+            .network
+            .connect_only_to(voters.filter(|_| cluster.consensus.is_permanent_learner()));
+        if members != known {
+            known = members.clone();
+            node.handle(Input::Members(members));
+            configure_network(&node, &cluster);
+        }
+        node.notify_change();
+        cluster.consensus.wait_for_change().await;
+    }
+}
+
+/// Asks the peers regularly what only they know.
+async fn follow_reports(node: Rc<Node>, cluster: Rc<Cluster>) {
+    let mut pause = REPORT_INTERVAL[0];
+    loop {
+        runtime::sleep_between(now() + pause, now() + pause * 6 / 5).await;
+        pause = (pause * 2).min(REPORT_INTERVAL[1]);
+        let config = node.config();
+        node.ping_keeper();
+        if !node.has_majority() {
+            cluster.no_quorum_at.set(now());
+        }
+        update_reports(&node).await;
+        let in_use = node.core().longest_lease();
+        cluster.consensus.set_longest_lease(in_use.max(settings::longest_lease(&config)));
+    }
+}
+
+/// Handles what the peers send. Once the node has ended, that is ignored.
+struct Handler(Weak<Node>);
+
+impl PeerHandler for Handler {
+    fn on_event(&self, peer: &NodeId, event: PeerEvent) {
+        let Some(node) = self.0.upgrade() else { return };
+        match event {
+            PeerEvent::Message(PeerMessage::History(changes), _) => {
+                node.history.merge(&node, peer, changes)
+            }
+            PeerEvent::Message(..) => node.handle(Input::Peer(peer.clone(), event)),
+            PeerEvent::Connected | PeerEvent::Disconnected => {
+                node.handle(Input::Peer(peer.clone(), event));
+                node.pair.on_connection_changed();
+                node.history.share(&node, peer);
+                node.notify_change();
+            }
+        }
+    }
+
+    fn on_exit(&self, run: RunId) {
+        self.0.upgrade().into_iter().for_each(|node| node.handle(Input::Exited(run)));
+    }
+
+    fn on_refusal(&self) {
+        self.0.upgrade().into_iter().for_each(|node| node.notify_change());
+    }
+
+    fn answer_request(
+        &self,
+        from: &NodeId,
+        request: ConsensusRequest,
+    ) -> LocalFuture<ConsensusResponse> {
+        let (node, from) = (self.0.upgrade(), from.clone());
+        Box::pin(async move {
+            let Some((node, spread)) = node.as_ref().and_then(|it| Some((it, it.spread()?))) else {
+                return ConsensusResponse::Refused("it is starting or stopping".to_owned());
+            };
+            let cluster = &spread.cluster;
+            match request {
+                ConsensusRequest::AwaitSlots(version) => spread.confirm_slots(version).await,
+                ConsensusRequest::Pair(theirs) => {
+                    if pair::partner(node).as_ref() == Some(&from) {
+                        node.pair.on_report(node, *theirs);
+                    }
+                    ConsensusResponse::Pair(node.pair.report(node).into())
+                }
+                ConsensusRequest::TestRouter(step)
+                    if pair::partner(node).as_ref() == Some(&from) =>
+                {
+                    node.pair.do_step(node, *step).await
+                }
+                ConsensusRequest::GetReport => {
+                    node.services.refresh(node).await;
+                    ConsensusResponse::Report(report::own_report(node, cluster).into())
+                }
+                ConsensusRequest::AskAsClient(address, port) => {
+                    let problem = drill::ask_as_client(node, address, port).await;
+                    problem.map_or(ConsensusResponse::Done, ConsensusResponse::Refused)
+                }
+                request => cluster.consensus.handle_request(&from, request).await,
+            }
+        })
+    }
+
+    fn has_no_log(&self) -> bool {
+        // Only a node without a log waits for its disk before it has a cluster.
+        let has_none =
+            |node: Rc<Node>| node.cluster().is_none_or(|it| it.consensus.raft_status().has_no_log);
+        self.0.upgrade().is_some_and(has_none)
+    }
+
+    fn config_text(&self) -> Option<String> {
+        self.0.upgrade().map(|node| node.config().text.to_string())
+    }
+}

@@ -1,0 +1,52 @@
+//! A node is its [`Context`] and its features.
+
+use crate::components::OffParts;
+use crate::context::Context;
+use crate::error::NodeError;
+use crate::history::SharedHistory;
+use crate::hooks::HookQueues;
+use crate::leases::Leases;
+use crate::pair::Pair;
+use crate::services::Services;
+use crate::spread::{Spread, SpreadWork};
+use crate::unit::Units;
+use kube_vip_keeper::KeeperReloadError;
+use smol::lock::Mutex;
+use std::cell::Cell;
+use std::ops::Deref;
+use std::rc::Rc;
+
+/// A running node. Only the reports, the driver and the daemon see all of it.
+pub struct Node {
+    pub(crate) context: Rc<Context>,
+    pub(crate) leases: Leases,
+    pub(crate) history: Rc<SharedHistory>,
+    pub(crate) pair: Pair,
+    pub(crate) hooks: Rc<HookQueues>,
+    pub(crate) units: Rc<Units>,
+    pub(crate) spread: Rc<SpreadWork>,
+    pub(crate) services: Services,
+    pub(crate) off_parts: OffParts,
+    /// The keeper's reply after it has read the configuration file again.
+    pub(crate) keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
+    /// Held while waiting for that reply: two requests at once would get only one.
+    pub(crate) keeper_reload_lock: Mutex<()>,
+    /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.
+    pub(crate) end: Cell<Option<Result<(), NodeError>>>,
+}
+
+impl Node {
+    /// Returns `None` without a cluster.
+    pub(crate) fn spread(&self) -> Option<Spread> {
+        let cluster = self.cluster()?.clone();
+        Some(Spread { node: self.context.clone(), cluster, work: self.spread.clone() })
+    }
+}
+
+impl Deref for Node {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.context
+    }
+}
