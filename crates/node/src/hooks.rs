@@ -17,6 +17,7 @@ use smol::future::FutureExt;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ const HOOK_GRACE_TIME: Duration = Duration::from_millis(100);
 /// How often `gained` runs again after a failure.
 const GAINED_RETRIES: u32 = 10;
 /// Shortest and longest pause before that. It doubles each time.
-const GAINED_BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+const GAINED_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
 /// `status` warns if `gained` hasn't succeeded after this time.
 const GAINED_PATIENCE: Duration = Duration::from_secs(1);
 

@@ -1,5 +1,6 @@
 //! Derives the settings of the other parts from the configuration.
 
+use crate::core::Timings;
 use crate::core::address::{AddressSettings, Hook};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
@@ -95,18 +96,18 @@ fn hold_time(lease: Duration) -> Duration {
 /// Returns the timing with and without a kernel fence.
 ///
 /// Without it, the next holder has to wait until the kernel has removed the addresses of a dead one.
-pub fn timing(config: &Config) -> [Timing; 2] {
+pub fn timing(config: &Config) -> Timings {
     let lease = shortest_lease(config);
     let heartbeat = lease / HEARTBEATS_PER_LEASE;
     let fenced = Timing { heartbeat, lease, removal_time: REMOVAL_TIME, is_fenced: true };
     let delay = if config.has_cluster() { MAX_UNFENCED_ADDRESS_LIFETIME } else { Duration::ZERO };
     let (lease, removal_time) = (lease + delay * 5 / 4, REMOVAL_TIME + delay);
-    [fenced, Timing { heartbeat, lease, removal_time, is_fenced: false }]
+    Timings { fenced, unfenced: Timing { heartbeat, lease, removal_time, is_fenced: false } }
 }
 
 /// Returns the longest lease that a node with this configuration can ask for.
 pub fn longest_lease(config: &Config) -> Duration {
-    timing(config)[1].lease
+    timing(config).unfenced.lease
 }
 
 /// Returns how far ahead the keeper follows a deadline of this node.

@@ -2,147 +2,117 @@
 //! conventions of OpenMetrics.
 
 use crate::picture::{Health, MachineStatus};
-use crate::{AddressStatus, BackendState, NodeStatus};
+use crate::{AddressStatus, BackendState, BalancerStatus, NodeStatus};
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// One metric per line: name and description. [`render_metrics`] lists the values in the same
-/// order. Durations are in ms there, and in seconds in the output.
-const NODE_METRICS: &str = "\
-healthy: Clients get answers, and nothing in the cluster needs an administrator
-majority: More than half of the nodes are connected. Without a majority, only a node of a pair can have an address
-cordoned: This node gets no address until kube-vip uncordon
-disk_writable: The state directory can be written
-delay_seconds: How late this node reacted to a deadline at most in the last minute
-start_time_seconds: Start of this node in seconds since 1970
-survives_failure: Clients get an answer at each address, now and whichever machine fails";
-const INFO_METRIC: &str = "info: Id and version of this node";
-const PEER_METRICS: &str = "peer_up: The other node is connected";
-const ADDRESS_METRICS: &str = "\
-address_held: This node has the address
-address_served: Its clients get an answer, from whichever node
-address_ready_nodes: How many nodes could serve it now
-address_services_up: The services that its clients need work on this node
-address_fenced: The kernel disables the address if kube-vip crashes
-address_gains_total: How often this node got it
-address_claims_total: How often a machine outside the cluster claimed it
-address_hook_failures_total: How often one of its hooks failed or took too long
-address_outage_seconds: How long nobody had it during its last move, if the new holder knows";
-const SILENCE_METRIC: &str =
-    "address_silent_seconds_total: How long it was silent on this node without a move";
-const SERVER_METRICS: &str = "\
-server_share_percent: With spread, how many of the new clients of the address this server gets
-server_reachable: The holder can pass clients on to it
-server_draining: It wants no new clients, but may still have connections";
-const BALANCER_METRICS: &str = "\
-balancer_connections: Open connections
-balancer_accepted_total: Accepted connections
-balancer_received_bytes_total: From clients to backends
-balancer_sent_bytes_total: From backends to clients
-balancer_reset_total: Connections that were reset because no backend was available";
-const BACKEND_METRICS: &str = "\
-backend_up: The backend may get connections
-backend_connections: Open connections
-backend_connected_total: Successful connections
-backend_failed_total: Failed connections";
+/// The help text of each metric, and its values by their labels.
+#[derive(Default)]
+struct Metrics(BTreeMap<&'static str, (&'static str, BTreeMap<String, u64>)>);
 
-/// The labels of an object, and the values of its metrics.
-type MetricSeries = (String, Vec<u64>);
-
-/// Renders all metrics. The number of series depends on the number of nodes, addresses and
-/// backends, and doesn't grow over time.
-pub fn render_metrics(s: &NodeStatus) -> String {
-    let id = format_label("node", &s.id) + "," + &format_label("version", &s.version);
-    let (late, started) =
-        (s.loop_delay_ms.unwrap_or_default(), (s.at * 1000).saturating_sub(s.uptime_ms));
-    let is_healthy = s.health == Health::Good;
-    let mut node = vec![
-        is_healthy.into(),
-        s.majority.into(),
-        s.cordoned.into(),
-        s.disk_ok.into(),
-        late,
-        started,
-    ];
-    node.extend(s.outlook.as_ref().map(|outlook| u64::from(outlook.is_safe)));
-    let peer = |p: &MachineStatus| (format_label("peer", &p.id), vec![p.is_reachable.into()]);
-    let address = |a: &AddressStatus| {
-        let outage = a.moves.last().and_then(|newest| newest.outage_ms).map(u64::from);
-        let is_ready =
-            |it: &&MachineStatus| it.can_hold(&a.address) && it.fault(&a.address).is_none();
-        let known = [
-            a.held.into(),
-            a.problem.is_none().into(),
-            s.machines().filter(is_ready).count() as u64,
-            a.service_problem.is_none().into(),
-            a.fenced.into(),
-            a.gains,
-            a.claims,
-            a.hook_failures,
-        ];
-        (format_label("address", &a.address), known.into_iter().chain(outage).collect())
-    };
-    let (mut balancers, mut backends) = (Vec::<MetricSeries>::new(), Vec::<MetricSeries>::new());
-    for b in &s.machine.balancers {
-        let name = format_label("balancer", &b.name);
-        for m in &b.backends {
-            let labels = format!("{name},{}", format_label("backend", &m.address));
-            if backends.iter().all(|(known, _)| *known != labels) {
-                // Without this check, a backend that is listed twice would be two series.
-                backends.push((
-                    labels,
-                    vec![(m.state == BackendState::Up).into(), m.open, m.connected, m.failed],
-                ));
-            }
+impl Metrics {
+    /// Returns a function that adds a value with these labels. Durations are in ms.
+    fn of<'a>(
+        &'a mut self,
+        labels: &[(&str, &str)],
+    ) -> impl FnMut(&'static str, u64, &'static str) + use<'a> {
+        let labels =
+            Vec::from_iter(labels.iter().map(|(name, it)| format_label(name, it))).join(",");
+        move |name, value, help| {
+            self.0
+                .entry(name)
+                .or_insert((help, BTreeMap::new()))
+                .1
+                .entry(labels.clone())
+                .or_insert(value);
         }
-        balancers.push((name, vec![b.open, b.accepted, b.bytes_in, b.bytes_out, b.no_backend]));
     }
-    let mut servers = Vec::<MetricSeries>::new();
-    let mut silences = Vec::<MetricSeries>::new();
-    for a in &s.addresses {
+
+    #[rustfmt::skip]
+    fn add_node(&mut self, s: &NodeStatus) {
+        self.of(&[("node", &s.id), ("version", &s.version)])("info", 1, "Id and version of this node");
+        for peer in &s.peers {
+            self.of(&[("peer", &peer.id)])("peer_up", peer.is_reachable.into(), "The other node is connected");
+        }
+        let mut add = self.of(&[]);
+        add("healthy", (s.health == Health::Good).into(), "Clients get answers, and nothing needs an administrator");
+        add("quorum", s.majority.into(), "More than half of the nodes are connected");
+        add("cordoned", s.cordoned.into(), "This node gets no VIP until kube-vip uncordon");
+        add("disk_writable", s.disk_ok.into(), "The state directory can be written");
+        add("delay_seconds", s.loop_delay_ms.unwrap_or_default(), "The longest delay of a timer in the last minute");
+        add("start_time_seconds", (s.at * 1000).saturating_sub(s.uptime_ms), "Start of this node, since 1970");
+        if let Some(outlook) = &s.outlook {
+            add("survives_failure", outlook.is_safe.into(), "Clients get an answer at each VIP, whichever node fails");
+        }
+    }
+
+    #[rustfmt::skip]
+    fn add_vip(&mut self, s: &NodeStatus, a: &AddressStatus) {
+        let vip = ("address", a.address.as_str());
         for (cause, ms) in &a.silent_ms {
-            let labels = format_label("address", &a.address) + "," + &format_label("cause", cause);
-            silences.push((labels, vec![*ms]));
+            self.of(&[vip, ("cause", cause)])("address_silent_seconds_total", *ms, "How long the VIP was silent without a move");
         }
-        for m in &a.servers {
-            let labels =
-                format_label("address", &a.address) + "," + &format_label("server", &m.node);
-            servers.push((labels, vec![m.percent.into(), m.reachable.into(), m.draining.into()]));
+        for server in &a.servers {
+            let mut add = self.of(&[vip, ("server", &server.node)]);
+            add("server_share_percent", server.percent.into(), "With spread, this node's share of the new clients");
+            add("server_reachable", server.reachable.into(), "The holder can pass clients on to it");
+            add("server_draining", server.draining.into(), "It wants no new clients, but may still have connections");
+        }
+        let is_ready = |it: &&MachineStatus| it.can_hold(&a.address) && it.fault(&a.address).is_none();
+        let mut add = self.of(&[vip]);
+        add("address_held", a.held.into(), "This node holds the VIP");
+        add("address_served", a.problem.is_none().into(), "Its clients get an answer, from whichever node");
+        add("address_ready_nodes", s.machines().filter(is_ready).count() as u64, "How many nodes could serve it now");
+        add("address_services_up", a.service_problem.is_none().into(), "Its health checks pass on this node");
+        add("address_fenced", a.fenced.into(), "The kernel silences the VIP if kube-vip crashes");
+        add("address_gains_total", a.gains, "How often this node got it");
+        add("address_claims_total", a.claims, "Address conflicts with machines outside the cluster");
+        add("address_hook_failures_total", a.hook_failures, "How often one of its hooks failed or took too long");
+        if let Some(ms) = a.moves.last().and_then(|newest| newest.outage_ms) {
+            add("address_outage_seconds", ms.into(), "How long clients got no answer during its last move");
         }
     }
-    let mut out = String::new();
-    write_metrics(&mut out, INFO_METRIC, &[(id, vec![1])]);
-    write_metrics(&mut out, NODE_METRICS, &[(String::new(), node)]);
-    write_metrics(&mut out, PEER_METRICS, &s.peers.iter().map(peer).collect::<Vec<MetricSeries>>());
-    write_metrics(
-        &mut out,
-        ADDRESS_METRICS,
-        &s.addresses.iter().map(address).collect::<Vec<MetricSeries>>(),
-    );
-    write_metrics(&mut out, SILENCE_METRIC, &silences);
-    write_metrics(&mut out, SERVER_METRICS, &servers);
-    write_metrics(&mut out, BALANCER_METRICS, &balancers);
-    write_metrics(&mut out, BACKEND_METRICS, &backends);
+
+    #[rustfmt::skip]
+    fn add_balancer(&mut self, b: &BalancerStatus) {
+        let balancer = ("balancer", b.name.as_str());
+        for backend in &b.backends {
+            let mut add = self.of(&[balancer, ("backend", &backend.address)]);
+            add("backend_up", (backend.state == BackendState::Up).into(), "The backend may get connections");
+            add("backend_connections", backend.open, "Open connections");
+            add("backend_connected_total", backend.connected, "Successful connections");
+            add("backend_failed_total", backend.failed, "Failed connections");
+        }
+        let mut add = self.of(&[balancer]);
+        add("balancer_connections", b.open, "Open connections");
+        add("balancer_accepted_total", b.accepted, "Accepted connections");
+        add("balancer_received_bytes_total", b.bytes_in, "From clients to backends");
+        add("balancer_sent_bytes_total", b.bytes_out, "From backends to clients");
+        add("balancer_reset_total", b.no_backend, "Connections that were reset because no backend was available");
+    }
+}
+
+/// Renders all metrics. The number of series depends on the number of nodes, VIPs and backends, and
+/// doesn't grow over time.
+pub fn render_metrics(s: &NodeStatus) -> String {
+    let (mut metrics, mut out) = (Metrics::default(), String::new());
+    metrics.add_node(s);
+    s.addresses.iter().for_each(|vip| metrics.add_vip(s, vip));
+    s.machine.balancers.iter().for_each(|balancer| metrics.add_balancer(balancer));
+    for (name, (help, values)) in metrics.0 {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        // Writing to a String can't fail.
+        let _ = writeln!(out, "# HELP kube_vip_{name} {help}.\n# TYPE kube_vip_{name} {kind}");
+        let unit = if name.contains("_seconds") { "e-3" } else { "" };
+        for (labels, value) in values {
+            let _ = writeln!(out, "kube_vip_{name}{{{labels}}} {value}{unit}");
+        }
+    }
     out
 }
 
 fn format_label(name: &str, value: &str) -> String {
     format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
-}
-
-/// Writes the metrics of a group, with one series per object.
-fn write_metrics(out: &mut String, metrics: &str, objects: &[MetricSeries]) {
-    for (n, line) in metrics.lines().enumerate().filter(|_| !objects.is_empty()) {
-        let (name, help) = line.split_once(": ").unwrap_or((line, ""));
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        // Writing to a String can't fail.
-        let _ = writeln!(out, "# HELP kube_vip_{name} {help}.\n# TYPE kube_vip_{name} {kind}");
-        let unit = if name.contains("_seconds") { "e-3" } else { "" };
-        for (labels, value) in
-            objects.iter().filter_map(|(labels, values)| Some((labels, values.get(n)?)))
-        {
-            let _ = writeln!(out, "kube_vip_{name}{{{labels}}} {value}{unit}");
-        }
-    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use kube_vip_keeper::{
 };
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// How long after a hold or an unanswered probe no other machine is expected to use the address. So
@@ -35,7 +36,7 @@ const IN_USE_PAUSE: Duration = Duration::from_secs(10);
 const CLIENT_RESET_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Shortest and longest pause after the keeper refused to add the address. It doubles each time.
-const REFUSAL_BACKOFF: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
+const REFUSAL_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(60);
 /// How long this process may take to apply a new configuration after the keeper has applied it.
 const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
 /// How long after its start a node leaves an address with a unit to its last holder.
@@ -595,7 +596,7 @@ impl Address {
                 (Timer::Stage, Stage::Resetting, _) => self.remove(),
                 (Timer::Stage, _, Probe::Unanswered(end)) if now < end + FREE_TIME => self.begin(),
                 (Timer::Stage, _, Probe::Ordered) => {
-                    self.obstruct_until(Obstacle::FrozenKeeper, now + REFUSAL_BACKOFF[0]);
+                    self.obstruct_until(Obstacle::FrozenKeeper, now + *REFUSAL_BACKOFF.start());
                 }
                 (Timer::Stage, ..) => self.finish(),
             }
@@ -629,8 +630,8 @@ impl Address {
 }
 
 /// Returns a pause that doubles each time.
-pub fn backoff([shortest, longest]: [Duration; 2], earlier_count: u32) -> Duration {
-    (shortest * (1 << earlier_count.min(8))).min(longest)
+pub fn backoff(range: RangeInclusive<Duration>, earlier_count: u32) -> Duration {
+    (*range.start() * (1 << earlier_count.min(8))).min(*range.end())
 }
 
 impl Hook {

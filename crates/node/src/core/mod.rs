@@ -45,10 +45,8 @@ pub enum Input {
     Members(Members),
     /// The limits of the last [`Output::Save`] are on disk (true), or certainly aren't.
     Saved(bool),
-    /// With and without a kernel fence.
-    Timing([Timing; 2]),
-    /// The kernel fence works (0), or why it doesn't (an OS error number).
-    Fence(i32),
+    Timing(Timings),
+    Fence(FenceState),
     /// Another machine claims this node's own address. It may be a copy of this one: an SD card or
     /// a disk image that was used twice.
     OwnAddressClaimed(MacAddress),
@@ -89,10 +87,25 @@ pub struct Wish {
     pub was_elsewhere: bool,
 }
 
+/// Whether the kernel silences this node's addresses at their deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FenceState {
+    Untried,
+    Armed,
+    Unavailable { errno: i32 },
+}
+
+/// Without a fence, an address takes longer to go, so the node needs a longer lease.
+#[derive(Clone, Copy, Debug)]
+pub struct Timings {
+    pub fenced: Timing,
+    pub unfenced: Timing,
+}
+
 pub struct CoreSettings {
     pub me: NodeId,
     pub run: RunId,
-    pub timing: [Timing; 2],
+    pub timing: Timings,
     /// What the voter has saved. `None` if Leases choose the holders.
     pub saved_lease: Option<Duration>,
     /// With this many addresses, the node takes no more of Services.
@@ -124,7 +137,7 @@ struct Entry {
 /// The state of all addresses on this node.
 pub struct Core {
     sessions: Option<Sessions>,
-    timing: [Timing; 2],
+    timing: Timings,
     max_addresses: usize,
     entries: BTreeMap<IpAddr, Entry>,
     /// The addresses of each group, by its anchor.
@@ -135,14 +148,12 @@ pub struct Core {
     obstacles: Obstacles,
     services: BTreeMap<IpAddr, Obstacles>,
     wishes: BTreeMap<IpAddr, Wish>,
-    /// The last [`Input::Fence`].
-    pub fence_errno: Option<i32>,
+    pub fence: FenceState,
     twin: Option<Twin>,
     /// When [`Core::can_acquire`] last became true.
     pub majority_since: Instant,
     last_hold: HoldId,
-    /// For each [`HoldSource`].
-    deadlines: [Instant; 3],
+    deadlines: BTreeMap<HoldSource, Instant>,
     timers: BTreeSet<(Instant, IpAddr)>,
     /// Addresses whose offer may have changed.
     changed: BTreeSet<IpAddr>,
@@ -164,7 +175,7 @@ impl Core {
     pub fn new(settings: CoreSettings, now: Instant) -> Self {
         let CoreSettings { me, run, timing, saved_lease, max_addresses } = settings;
         Self {
-            sessions: saved_lease.map(|saved| Sessions::new(me, run, timing[0], saved, now)),
+            sessions: saved_lease.map(|saved| Sessions::new(me, run, timing.fenced, saved, now)),
             timing,
             max_addresses,
             entries: BTreeMap::new(),
@@ -173,7 +184,7 @@ impl Core {
             obstacles: Obstacles::new(),
             services: BTreeMap::new(),
             wishes: BTreeMap::new(),
-            fence_errno: None,
+            fence: FenceState::Untried,
             twin: None,
             majority_since: now,
             last_hold: HoldId::default(),
@@ -233,7 +244,7 @@ impl Core {
 
     /// Returns until when this node may have an address that it has.
     pub fn deadline(&self, address: &Address) -> Instant {
-        self.deadlines[address.settings.source as usize]
+        self.deadlines.get(&address.settings.source).copied().unwrap_or_default()
     }
 
     pub fn voter(&self) -> Option<&Voter> {
@@ -333,8 +344,8 @@ impl Core {
                 sessions.handle_voter(input, now)
             }
             (Input::Peer(..) | Input::Exited(_) | Input::Members(_) | Input::Saved(_), None) => {}
-            (Input::Timing(timing), _) => self.set_timing(timing, self.fence_errno, now),
-            (Input::Fence(errno), _) => self.set_timing(self.timing, Some(errno), now),
+            (Input::Timing(timing), _) => self.set_timing(timing, self.fence, now),
+            (Input::Fence(fence), _) => self.set_timing(self.timing, fence, now),
             (Input::OwnAddressClaimed(mac), _) => {
                 let holds_too = self.twin.is_some_and(|twin| twin.holds_too);
                 self.set_twin(Some(Twin { mac, until: now + COPY_LIFETIME, holds_too }), now);
@@ -379,10 +390,13 @@ impl Core {
 
     /// Until the keeper has tried it, the fence is expected to work. The keeper adds no address
     /// that depends on a fence which it doesn't have.
-    fn set_timing(&mut self, timing: [Timing; 2], fence_errno: Option<i32>, now: Instant) {
-        (self.timing, self.fence_errno, self.version) = (timing, fence_errno, self.version + 1);
-        self.sessions.iter_mut().for_each(|it| it.max_lease = timing[1].lease);
-        let timing = timing[usize::from(fence_errno.is_some_and(|errno| errno != 0))];
+    fn set_timing(&mut self, timing: Timings, fence: FenceState, now: Instant) {
+        (self.timing, self.fence, self.version) = (timing, fence, self.version + 1);
+        self.sessions.iter_mut().for_each(|it| it.max_lease = timing.unfenced.lease);
+        let timing = match fence {
+            FenceState::Untried | FenceState::Armed => timing.fenced,
+            FenceState::Unavailable { .. } => timing.unfenced,
+        };
         self.tell_candidate(CandidateInput::Timing(timing), now);
     }
 
@@ -481,7 +495,7 @@ impl Core {
     fn on_hold_event(&mut self, source: HoldSource, event: HoldEvent, now: Instant) {
         match event {
             HoldEvent::Deadline(deadline) => {
-                self.deadlines[source as usize] = deadline.until;
+                self.deadlines.insert(source, deadline.until);
                 self.urgent_outputs.push_back(Output::Deadline(source, deadline));
             }
             // The source may not have the newest offer yet.
@@ -513,7 +527,12 @@ impl Core {
         let Some(Entry { address, .. }) = self.entries.get_mut(&ip) else { return };
         // A daemon that was frozen learns late that a hold has expired.
         if let Some((since, _)) = &mut address.silent_since {
-            *since = self.deadlines[address.settings.source as usize].min(*since);
+            *since = self
+                .deadlines
+                .get(&address.settings.source)
+                .copied()
+                .unwrap_or_default()
+                .min(*since);
         }
         for action in std::mem::take(&mut address.actions) {
             match action {

@@ -71,7 +71,7 @@ impl Scene {
             let settings = CoreSettings {
                 me: id(node),
                 run: RunId([node as u64, 7]),
-                timing: [TIMING; 2],
+                timing: Timings { fenced: TIMING, unfenced: TIMING },
                 saved_lease: Some(TIMING.lease),
                 max_addresses: 3,
             };

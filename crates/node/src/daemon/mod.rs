@@ -295,7 +295,8 @@ impl Daemon {
     async fn keep_reporting(self: Rc<Self>) {
         loop {
             let (changed, status) = (self.node.next_change(), self.node_snapshot());
-            let [soonest, latest] = self.systemd_notifier.report(self.stopping.get(), &status);
+            let std::ops::Range { start: soonest, end: latest } =
+                self.systemd_notifier.report(self.stopping.get(), &status);
             runtime::sleep_between(soonest, soonest + (soonest - now()) / 2).await;
             changed.or(runtime::sleep_between(latest, latest + (latest - now()) / 2)).await;
         }

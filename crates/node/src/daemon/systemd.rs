@@ -103,7 +103,7 @@ impl SystemdNotifier {
 
     /// Reports what has changed to systemd, and logs if an address has no holder. Returns when to do
     /// that again at the earliest, and when even if nothing changes.
-    pub fn report(&self, is_stopping: bool, node: &NodeStatus) -> [Instant; 2] {
+    pub fn report(&self, is_stopping: bool, node: &NodeStatus) -> std::ops::Range<Instant> {
         let now = now();
         let watchdog_interval =
             self.manager.as_ref().and_then(ServiceManager::watchdog).map(|it| it / 4);
@@ -123,7 +123,7 @@ impl SystemdNotifier {
         let needed = CHECK_INTERVAL_PER_ADDRESS * node.addresses.len() as u32;
         let pause =
             |time: Duration| time.max(needed).min(watchdog_interval.unwrap_or(Duration::MAX));
-        [STATUS_CHECK_INTERVAL, IDLE_CHECK_INTERVAL].map(|time| now + pause(time))
+        now + pause(STATUS_CHECK_INTERVAL)..now + pause(IDLE_CHECK_INTERVAL)
     }
 
     /// Asks for this much more time to stop.

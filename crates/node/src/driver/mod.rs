@@ -7,7 +7,7 @@ use crate::components::OffParts;
 use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};
 use crate::core::address::{Action, Address, AddressInput, Silence};
 use crate::core::fitness::{Obstacle, Obstacles, Scope};
-use crate::core::{Core, CoreSettings, Input, Output};
+use crate::core::{Core, CoreSettings, FenceState, Input, Output};
 use crate::error::{NodeError, ReloadError};
 use crate::history::SharedHistory;
 use crate::leases::Leases;
@@ -302,7 +302,10 @@ impl Node {
                 }
                 Ok(FromKeeper::Fence { errno }) => {
                     log_lines::log_fence_change(errno);
-                    self.handle(Input::Fence(errno));
+                    self.handle(Input::Fence(match errno {
+                        0 => FenceState::Armed,
+                        errno => FenceState::Unavailable { errno },
+                    }));
                 }
                 Ok(FromKeeper::FenceWasClosed { source, time }) => {
                     self.on_fence_was_closed(source, time)

@@ -16,11 +16,13 @@ use kube_vip_cluster::peers::{
 use kube_vip_holds::{Members, NodeId, RunId};
 use kube_vip_sys::runtime::{self, LocalFuture, now};
 use std::cell::{Cell, RefCell};
+use std::ops::RangeInclusive;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 /// Shortest and longest pause between two rounds of reports. It doubles after the start.
-const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(5)];
+const REPORT_INTERVAL: RangeInclusive<Duration> =
+    Duration::from_millis(300)..=Duration::from_secs(5);
 
 pub fn start_network(node: &Rc<Node>, transport: impl PeerTransport) -> Rc<PeerNetwork> {
     let settings = settings::peer_network_settings(&node.config(), node.run);
@@ -95,10 +97,10 @@ async fn follow_log(node: Rc<Node>, cluster: Rc<Cluster>) {
 
 /// Asks the peers regularly what only they know.
 async fn follow_reports(node: Rc<Node>, cluster: Rc<Cluster>) {
-    let mut pause = REPORT_INTERVAL[0];
+    let mut pause = *REPORT_INTERVAL.start();
     loop {
         runtime::sleep_between(now() + pause, now() + pause * 6 / 5).await;
-        pause = (pause * 2).min(REPORT_INTERVAL[1]);
+        pause = (pause * 2).min(*REPORT_INTERVAL.end());
         let config = node.config();
         node.ping_keeper();
         if !node.has_majority() {

@@ -2,9 +2,9 @@
 //! threads send their requests to the API server and return its answers.
 
 use crate::context::Context;
-use crate::core::Input;
 use crate::core::address::AddressInput;
 use crate::core::fitness::Obstacle;
+use crate::core::{FenceState, Input};
 use crate::error::{HandoverError, NodeError};
 use kube_vip_config::{Config, HolderChoice};
 use kube_vip_holds::{CandidateInput, HoldInput, Instant, NodeId, RunId};
@@ -249,7 +249,7 @@ impl Lease {
     /// that is due again, and if this node has the Lease.
     fn pass_on(&self, node: &Context) -> (Instant, bool) {
         let mut holds = self.holds.borrow_mut();
-        holds.set_fenced(node.core().fence_errno == Some(0));
+        holds.set_fenced(node.core().fence == FenceState::Armed);
         let deadline = holds.tick(now());
         while let Some(event) = holds.poll_event() {
             node.handle(Input::Lease(self.source, event));

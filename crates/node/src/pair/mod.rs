@@ -25,12 +25,14 @@ use kube_vip_sys::runtime::{self, now};
 use log::warn;
 use smol::future::FutureExt;
 use std::cell::RefCell;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The file in the state directory with the [`Agreement`].
 pub const FILE_NAME: &str = "pair";
 /// Shortest and longest pause between two reports, while the nodes don't agree.
-const REPORT_INTERVAL: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+const REPORT_INTERVAL: RangeInclusive<Duration> =
+    Duration::from_millis(50)..=Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Pair {
@@ -98,7 +100,7 @@ impl Pair {
                     continue;
                 }
             }
-            let [shortest, longest] = REPORT_INTERVAL;
+            let (shortest, longest) = REPORT_INTERVAL.into_inner();
             runtime::sleep(shortest).await;
             changed.or(runtime::sleep(((now() - calm_since) / 8).min(longest))).await;
         }

@@ -5,7 +5,7 @@
 
 use super::{Pair, ask, is_steady, partner, router_settings};
 use crate::context::Context;
-use crate::core::Input;
+use crate::core::{FenceState, Input};
 use crate::settings;
 use kube_vip_cluster::consensus::{ConsensusRequest, ConsensusResponse, RouterCounts, TestStep};
 use kube_vip_holds::{
@@ -195,7 +195,7 @@ impl Pair {
         match step {
             // Without the fence, an address needs longer to go than the lock lasts.
             _ if node.parts.keeper.is_none()
-                || node.core().fence_errno.is_some_and(|it| it != 0) =>
+                || matches!(node.core().fence, FenceState::Unavailable { .. }) =>
             {
                 return ConsensusResponse::RouterLocated(Err(RouterProblem::NoFence));
             }

@@ -3,6 +3,7 @@
 
 use super::to_millis;
 use crate::context::loop_delay::LoopDelay;
+use crate::core::FenceState;
 use crate::core::fitness::{Obstacle, Scope};
 use crate::{Node, settings};
 use kube_vip_config::{Config, VipConfig};
@@ -113,7 +114,7 @@ pub fn is_interface_missing(name: &str) -> bool {
 
 /// Returns why the kernel can't disable the addresses if this program crashes.
 pub fn find_fence_problem(node: &Node) -> Option<String> {
-    let errno = node.core().fence_errno.filter(|errno| *errno != 0)?;
+    let FenceState::Unavailable { errno } = node.core().fence else { return None };
     Some(std::io::Error::from_raw_os_error(errno).to_string())
 }
 

@@ -187,7 +187,7 @@ fn address_status(
         link_down: !local.has_link(),
         interface_missing: !local.has_link() && machine::is_interface_missing(&vip.interface),
         foreign: local.obstacles.contains_key(&Obstacle::Foreign),
-        fenced: core.fence_errno == Some(0),
+        fenced: core.fence == core::FenceState::Armed,
         fence_problem: machine::find_fence_problem(node),
         claims: local.tally.claims.0,
         last_claim: local

@@ -13,6 +13,7 @@ use crate::core::address::backoff;
 use crate::unit::systemctl::{Observation, UnitError};
 use kube_vip_holds::Instant;
 use kube_vip_keeper::HoldId;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// How often to look at the unit.
@@ -22,7 +23,7 @@ const DOWN_LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often to try again to stop a unit that couldn't be stopped.
 const STOP_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest and longest pause before the holder starts a failed unit again. It doubles each time.
-const START_BACKOFF: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(3600)];
+const START_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(3600);
 /// A unit has failed if systemd restarts it this often (`Restart=`) …
 const MAX_RESTARTS: u32 = 3;
 /// … and it never runs for this long in between.
@@ -179,7 +180,7 @@ impl Supervisor {
     }
 
     fn fail(&mut self, why: UnitError, now: Instant) -> UnitAction {
-        let count = self.failures.add(1, START_BACKOFF[1] * 2, now);
+        let count = self.failures.add(1, *START_BACKOFF.end() * 2, now);
         (self.failure, self.retry_at) = (Some(why), now + backoff(START_BACKOFF, count - 1));
         self.stop()
     }
