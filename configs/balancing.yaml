@@ -1,4 +1,4 @@
-# A balancer with health checks and a backup server, and one for DNS. This is for a single node, so
+# A load balancer with health checks and a backup server, and one for DNS. This is for a single node, so
 # that you can try it; in a cluster, list all its `nodes`.
 # docs/configuration.md explains all keys.
 nodes: [server1]

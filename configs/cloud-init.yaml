@@ -1,5 +1,5 @@
 #cloud-config
-# Use the same file for each machine: it finds itself in `nodes` by its own address. Replace URL
+# Use the same file for each machine: it finds itself in `nodes` by its node address. Replace URL
 # with the address of the release. This only sets the machines up; to change the configuration later,
 # see docs/operations.md#change-the-configuration.
 groups: [kube-vip]

@@ -5,7 +5,7 @@
 #   docker run --rm localhost/kube-vip:0.1.0 sample secret >/etc/kube-vip/secret
 # Both stay root's. Let only the daemon's group read the secret, on each machine:
 #   chgrp 65534 /etc/kube-vip/secret && chmod 640 /etc/kube-vip/secret
-# `docker compose exec kube-vip /kube-vip status` shows where the address is. To change the
+# `docker compose exec kube-vip /kube-vip status` shows where the VIP is. To change the
 # configuration later, edit it on each machine, and type there:
 #   docker compose exec kube-vip /kube-vip reload
 services:

@@ -1,11 +1,11 @@
-# Two name servers, e.g. Pi-hole, with two addresses for clients. Each address has its own machine. If
-# the name server there fails, the address moves to the other machine, so both always answer.
+# Two DNS servers, e.g. Pi-hole, with two addresses for clients. Each address has its own machine. If
+# the DNS server there fails, the VIP moves to the other machine, so both always answer.
 # Either machine may fail: their router is the tiebreaker.
 nodes:
   - {id: pi1, address: 192.168.0.1}
   - {id: pi2, address: 192.168.0.2}
-follow: dns   # asks for `localhost`, which needs no Internet
-# For name servers that answer from the machine's own address. With firewalld, it opens the port for
+healthCheck: dns   # asks for `localhost`, which needs no Internet
+# For DNS servers that answer from the machine's address. With firewalld, it opens the port for
 # everybody. Pi-hole and dnsmasq work without it.
 redirect: [53/udp]
 vip:

@@ -1,4 +1,4 @@
-# A single node: it takes the address without asking other nodes.
+# A single node: it takes the VIP without asking other nodes.
 nodes: [server1]
 vip: 192.168.0.100
 loadBalancers:

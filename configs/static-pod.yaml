@@ -5,7 +5,7 @@ metadata:
   name: kube-vip
   namespace: kube-system
 spec:
-  # The shared address belongs to the node's own network.
+  # The VIP belongs to the node's own network.
   hostNetwork: true
   priorityClassName: system-node-critical
   # Enough time to hand the addresses over.
@@ -32,7 +32,7 @@ spec:
         readOnlyRootFilesystem: true
         capabilities:
           drop: ["ALL"]
-          # NET_ADMIN is needed to add and remove the address, NET_RAW to announce it, and NET_BIND_SERVICE for ports below 1024.
+          # NET_ADMIN is needed to add and remove the VIP, NET_RAW to announce it, and NET_BIND_SERVICE for ports below 1024.
           # SYS_NICE and IPC_LOCK keep kube-vip responsive on a busy machine: real-time priority, and memory that isn't swapped out.
           add: ["NET_ADMIN", "NET_RAW", "NET_BIND_SERVICE", "SYS_NICE", "IPC_LOCK"]
       volumeMounts:

@@ -7,10 +7,10 @@ tests:
   input_series:
   - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi1"}', values: '1x60 0x60'}
   - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi2"}', values: '0x60 1x60'}
-  - {series: 'kube_vip_address_fenced{address="10.0.0.100",instance="pi1"}', values: '1x120'}
-  - {series: 'kube_vip_address_fenced{address="10.0.0.100",instance="pi2"}', values: '1x120'}
+  - {series: 'kube_vip_address_fence_armed{address="10.0.0.100",instance="pi1"}', values: '1x120'}
+  - {series: 'kube_vip_address_fence_armed{address="10.0.0.100",instance="pi2"}', values: '1x120'}
   - {series: 'kube_vip_address_gains_total{address="10.0.0.100",instance="pi2"}', values: '0x60 1x60'}
-  - {series: 'kube_vip_address_claims_total{address="10.0.0.100",instance="pi1"}', values: '0x120'}
+  - {series: 'kube_vip_address_conflicts_total{address="10.0.0.100",instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_peer_up{peer="pi1",instance="pi2"}', values: '1x120'}
   - {series: 'kube_vip_survives_failure{instance="pi1"}', values: '1x60 0x4 1x56'}
   alert_rule_test:
@@ -25,9 +25,9 @@ tests:
   input_series:
   - {series: 'kube_vip_address_held{address="10.0.0.100",instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_address_held{address="10.0.0.101",instance="pi1"}', values: '1x120'}
-  - {series: 'kube_vip_address_fenced{address="10.0.0.101",instance="pi1"}', values: '0x120'}
+  - {series: 'kube_vip_address_fence_armed{address="10.0.0.101",instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_address_gains_total{address="10.0.0.101",instance="pi1"}', values: '0x20 1x20 2x20 3x20 4x40'}
-  - {series: 'kube_vip_address_claims_total{address="10.0.0.101",instance="pi1"}', values: '0x110 1x10'}
+  - {series: 'kube_vip_address_conflicts_total{address="10.0.0.101",instance="pi1"}', values: '0x110 1x10'}
   - {series: 'kube_vip_peer_up{peer="pi3",instance="pi1"}', values: '0x120'}
   - {series: 'kube_vip_peer_up{peer="pi3",instance="pi2"}', values: '0x120'}
   - {series: 'kube_vip_peer_up{peer="pi2",instance="pi1"}', values: '0x120'}

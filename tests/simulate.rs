@@ -117,7 +117,7 @@ fn an_event_only_affects_the_addresses_that_it_concerns() {
 
 /// The wait for the old holder is no reason to ask the network for strangers, which takes a second.
 #[test]
-fn a_takeover_after_a_long_lease_begins_at_once() {
+fn a_failover_after_a_long_lease_begins_at_once() {
     go_through(&["machine dead"], Setup { fenced: vec![false; 3], ..plain(1) });
 }
 
@@ -140,12 +140,12 @@ fn addresses_move_although_all_disks_are_full() {
 #[test]
 fn decisions_reach_a_node_whose_disk_is_full() {
     let setup = Setup { full_disks: 1, vips: vec![Some(0)], ..plain(1) };
-    go_through(&["cordoned", "planned move"], setup);
+    go_through(&["cordoned", "handover"], setup);
 }
 
 #[test]
 fn after_a_cold_start_an_address_returns_to_where_its_unit_ran() {
-    go_through(&["planned move", COLD_START], Setup { units: true, ..plain(1) });
+    go_through(&["handover", COLD_START], Setup { units: true, ..plain(1) });
 }
 
 #[test]
@@ -168,12 +168,12 @@ fn a_group_stays_together() {
 
 #[test]
 fn a_unit_runs_on_one_node_only() {
-    suffer(&["planned move", "node cut off", "SIGTERM"], 2, |setup| Setup { units: true, ..setup });
+    suffer(&["handover", "node cut off", "SIGTERM"], 2, |setup| Setup { units: true, ..setup });
 }
 
 #[test]
 fn the_next_holder_waits_until_the_address_is_gone() {
-    suffer(&["planned move", "address changes stall"], 2, |setup| setup);
+    suffer(&["handover", "address changes stall"], 2, |setup| setup);
 }
 
 /// With a long lease, a restart can fit into it.
@@ -202,5 +202,5 @@ fn a_fence_may_come_and_go() {
 
 #[test]
 fn a_power_cut_costs_no_node_its_state() {
-    suffer(&["power cut", "planned move"], 2, |setup| Setup { length: 120 * SEC, ..setup });
+    suffer(&["power cut", "handover"], 2, |setup| Setup { length: 120 * SEC, ..setup });
 }

@@ -6,7 +6,7 @@ metadata:
   labels: {app.kubernetes.io/name: kube-vip}
 spec:
   selector: {matchLabels: {app.kubernetes.io/name: kube-vip}}
-  # Update one node at a time, so that another one can have the addresses.
+  # Update one node at a time, so that another one can have the VIPs.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
   template:
     metadata: {labels: {app.kubernetes.io/name: kube-vip}}
@@ -17,7 +17,7 @@ spec:
       priorityClassName: system-node-critical
       # Enough time to hand the addresses over.
       terminationGracePeriodSeconds: 45
-      # All nodes can have addresses of Services. `follow` in config.yaml keeps the control plane's address
+      # All nodes can have addresses of Services. `healthCheck` in config.yaml keeps the control plane's address
       # on nodes with an API server. For Services, the nodes need TCP and UDP port 10000 (`clusterPort`) for each other.
       tolerations: [{operator: Exists}]
       affinity: {}

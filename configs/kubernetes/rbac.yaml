@@ -39,7 +39,7 @@ kind: Role
 metadata: {name: kube-vip-services, namespace: kube-system}
 rules:
   # The Go program's Lease for Services, and the tiebreaker of two nodes.
-  - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [plndr-svcs-lock, kube-vip-tie-breaker], verbs: [get, create, update]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [plndr-svcs-lock, kube-vip-tiebreaker], verbs: [get, create, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [kubevip], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

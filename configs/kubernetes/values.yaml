@@ -1,7 +1,7 @@
 # kube-vip's configuration, with the keys of docs/configuration.md. It needs `vip`, `services` or both. For example:
 #   vip: 192.168.0.100
 #   services: 192.168.0.200-192.168.0.250
-# With `vip`, `follow` is kube-apiserver unless you set it. Without `services`, the Pods then only run on the control plane.
+# With `vip`, `healthCheck` is kube-apiserver unless you set it. Without `services`, the Pods then only run on the control plane.
 config: {}
 image:
   repository: localhost/kube-vip

@@ -49,7 +49,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "No node can reach {{ $labels.peer }}"
-      description: "If another node fails, there may be no majority, and then no node holds an address."
+      description: "If another node fails, there may be no quorum, and then no node holds a VIP."
   - alert: KubeVipNotRedundant
     expr: min(kube_vip_survives_failure) == 0
     for: 5m
@@ -58,14 +58,14 @@ groups:
       summary: "If one more machine fails, clients of an address get no answer"
       description: "The last line of `kube-vip status` on any node says which machine, why, and what to do."
   - alert: KubeVipNoFence
-    expr: kube_vip_address_held == 1 and kube_vip_address_fenced == 0
+    expr: kube_vip_address_held == 1 and kube_vip_address_fence_armed == 0
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} holds {{ $labels.address }} without a kernel fence"
       description: "If that machine fails, the others wait a few seconds longer before they take over. `kube-vip status` on it shows why there is no fence."
   - alert: KubeVipClaimed
-    expr: increase(kube_vip_address_claims_total[10m]) > 0
+    expr: increase(kube_vip_address_conflicts_total[10m]) > 0
     labels: {severity: critical}
     annotations:
       summary: "Another machine uses {{ $labels.address }}"

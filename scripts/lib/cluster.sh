@@ -69,7 +69,7 @@ story() {
     printf 'the Service answers after %d s\n' $((SECONDS - begun))
 
     on n1 kubectl patch service web -p '{"spec": {"externalTrafficPolicy": "Local"}}'
-    within 'the worker has the address' sh -c 'ip -n n3 address | grep -F 192.168.0.200'
+    within 'the worker has the VIP' sh -c 'ip -n n3 address | grep -F 192.168.0.200'
     within 'the Local Service answers' service_answers
     on n1 kubectl -n kube-system rollout status daemonset/kube-vip --timeout=5m
     on n1 kubectl -n kube-system wait --for=condition=Ready pod/kube-vip-n1 pod/kube-vip-n2 --timeout=1m
@@ -156,7 +156,7 @@ machine() {
     local other
     set -- "$1" "${1#n}"
     plug "$1" "$2"
-    ip -n "$1" route add default via 192.168.0.19 # kubelets use the default route to find their own address
+    ip -n "$1" route add default via 192.168.0.19 # kubelets use the default route to find their node address
     for other in {1..9}; do ((other == $2)) || ip -n "$1" route add "10.244.$other.0/24" via "192.168.0.$other"; done
     mkdir -p "$1/containerd"
     on_net "$1" unshare --mount --uts "$here/scripts/lib/cluster.sh" --machine "$work" "$1" "$2" &>"$1/log" &

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `scripts/release --check`: checks the packages and the chart of a release, then installs it on three machines with
-# systemd in each way, and moves the address.
+# systemd in each way, and moves the VIP.
 #   release-check.sh FOLDER IMAGE
 set -euo pipefail
 . "$(dirname "$0")/booted.sh"
@@ -39,7 +39,7 @@ inside() {
     wait_for 'the release is served' 60 on pi1 curl -fs -o /dev/null "$from/install.sh"
     for way in installer package image; do
         "by_$way"
-        wait_for 'one holds the address' 60 one_holds
+        wait_for 'one holds the VIP' 60 one_holds
         wait_for 'it answers' 10 answers
         name=$(holders)
         typed "$name" "$remove"

@@ -147,13 +147,13 @@ install_by_ssh() {
     "$here/scripts/install" --binary "$BOX_SHARED/kube-vip" "pi@192.168.0.$2" &>"$box_home/log" </dev/null || fail "$(<"$box_home/log")"
 }
 
-# Types `up` on the first node and `join` on the others, then presses Enter on the first.
+# Types `init` on the first node and `join` on the others, then presses Enter on the first.
 # up_and_join [ANSWER]: the answer is for a question after Enter.
 up_and_join() {
     local name enter pid pids=() up=$box_home/typed.${nodes[0]}
     rm -f "$box_home/enter" "$up"
     mkfifo "$box_home/enter"
-    typed "${nodes[0]}" "kube-vip up --vip $vip" <"$box_home/enter" &
+    typed "${nodes[0]}" "kube-vip init --vip $vip" <"$box_home/enter" &
     pids+=($!)
     exec {enter}>"$box_home/enter"
     wait_for 'up prints a secret' 10 grep -qsE '[0-9a-f]{64}' "$up"
@@ -174,7 +174,7 @@ holders() { each name_if_holder; }
 one_holds() { [[ $(holders | wc -l) == 1 ]]; }
 one_holds_other_than() { one_holds && [[ $(holders) != "$1" ]]; }
 takes() { has_vip "$1" || { on "$1" kube-vip handover --to "$1" &>/dev/null && has_vip "$1"; }; }
-move_to() { wait_for "$1 takes the address" 30 takes "$1"; }
+move_to() { wait_for "$1 takes the VIP" 30 takes "$1"; }
 answers() { ping -c1 -W1 "$vip" >/dev/null; }
 show() { on "$1" systemctl show -P "$2" kube-vip; }
 is() { [[ $(show "$1" "$2") == "$3" ]]; }
@@ -190,7 +190,7 @@ not() { ! "$@"; }
 settled() {
     local name
     for name in "${nodes[@]}"; do wait_for "$name is content after $1" 60 status_says "$name" 'survives the loss'; done
-    wait_for "one node has the address after $1" 10 one_holds
+    wait_for "one node has the VIP after $1" 10 one_holds
     wait_for "the address answers after $1" 10 answers
     ok "$1"
 }
@@ -247,7 +247,7 @@ confined() {
     done
     [[ $(as_user pi1 daemon kube-vip status 2>&1) == *'Try it with sudo'* ]] || fail "status doesn't tell other users to use sudo"
     on pi1 useradd -G kube-vip alice
-    as_user pi1 alice kube-vip handover >/dev/null || fail "a member of the group kube-vip can't move the address"
+    as_user pi1 alice kube-vip handover >/dev/null || fail "a member of the group kube-vip can't move the VIP"
     settled 'both processes are confined, and their group can use them'
 }
 
@@ -265,7 +265,7 @@ reconfigured() {
     settled 'a change on one machine is reported, and copied to the others'
 }
 
-# Sends enough data through the balancer that it uses splice(2), to check that the system call filter allows it.
+# Sends enough data through the load balancer that it uses splice(2), to check that the system call filter allows it.
 forwarded() {
     mkdir "$box_home/web"
     head -c 64M /dev/urandom >"$box_home/web/file"
@@ -274,11 +274,11 @@ forwarded() {
     edit '$a loadBalancers: [{listen: vip:80, backends: [192.168.0.200:8080]}]'
     move_to pi3
     if on pi3 systemctl --quiet is-active firewalld; then
-        ! curl -sf -m 3 -o /dev/null "http://$vip/" || fail 'a port that firewalld has closed is open at the shared address'
+        ! curl -sf -m 3 -o /dev/null "http://$vip/" || fail 'a port that firewalld has closed is open at the VIP'
         on pi3 firewall-cmd --quiet --add-port=80/tcp
     fi
-    wait_for 'the balancer answers' 10 curl -sf -o /dev/null "http://$vip/"
-    curl -sf -m 60 "http://$vip/file" | cmp - "$box_home/web/file" || fail 'the balancer changed the data'
+    wait_for 'the load balancer answers' 10 curl -sf -o /dev/null "http://$vip/"
+    curl -sf -m 60 "http://$vip/file" | cmp - "$box_home/web/file" || fail 'the load balancer changed the data'
     edit '/^loadBalancers: /d'
     ok 'forwarded 64 MiB under the filter'
 }
@@ -286,7 +286,7 @@ forwarded() {
 replaced() {
     unplug pi3
     nodes=(pi1 pi2)
-    wait_for 'another node has the address' 30 one_holds
+    wait_for 'another node has the VIP' 30 one_holds
     wait_for 'its loss is noticed' 30 eval 'status_says pi1 "not seen" && status_says pi2 "not seen"'
     edit 's/192\.168\.0\.3\b/192.168.0.13/'
     nodes+=(new)
@@ -313,7 +313,7 @@ stopped() {
     holder=$(holders)
     on "$holder" systemctl stop kube-vip
     is "$holder" Result success || fail "stopped with $(show "$holder" Result)"
-    wait_for 'another node has the address' 10 one_holds_other_than "$holder"
+    wait_for 'another node has the VIP' 10 one_holds_other_than "$holder"
     on "$holder" systemctl start kube-vip
     settled 'systemctl stop and start'
     for fault in KILL:keeper KILL:daemon KILL:all STOP:daemon; do
@@ -327,7 +327,7 @@ stopped() {
     done
 }
 
-# These commands remove all addresses from the interface.
+# These commands remove all VIPs from the interface.
 networks_restarted() {
     move_to pi1
     typed pi1 'systemctl restart networking'
@@ -428,7 +428,7 @@ programs_as_root() {
 # server needs 3 s to stop, as if it had much to write.
 service_moved() {
     local holder watcher
-    each append "$(block recipes.md 'runs: postgresql')"
+    each append "$(block recipes.md 'systemdUnit: postgresql')"
     each write /etc/systemd/system/postgresql@.service.d/override.conf "[Service]
 ExecStop=
 ExecStop=/bin/sleep 3
@@ -458,7 +458,7 @@ ExecStop=/usr/bin/pg_ctlcluster --skip-systemctl-redirect -m fast %i stop"
     on "$holder" systemctl kill -s KILL 'postgresql@*'
     service_leaves "$holder" 'the server was killed'
     kill "$watcher"
-    edit '/^runs: /d; /^hooks: /d'
+    edit '/^systemdUnit: /d; /^hooks: /d'
     wait_for 'the server has stopped' 30 eval '[[ ! $(servers) ]]'
     each allow
     wait_for 'the permission is taken back' 10 not may_stop pi1 postgresql
@@ -482,7 +482,7 @@ service_has_left() {
 # A service of the same shape, which systemd restarts. It crashes after a second while /run/broken exists.
 service_watched() {
     local name holder invocation
-    each append $'runs: app\nhooks: {timeout: 8s}'
+    each append $'systemdUnit: app\nhooks: {timeout: 8s}'
     check_says pi1 "can't load app.service" || fail 'nothing about a unit that is missing'
     each write /etc/systemd/system/app.service $'[Unit]\nWants=part.service\n[Service]\nType=oneshot\nExecStart=true\nRemainAfterExit=on'
     each write /etc/systemd/system/part.service "[Unit]
@@ -496,8 +496,8 @@ Restart=always"
     each reload
     wait_for 'the service runs on the holder' 30 part_is_at_holder
     each on systemctl start part
-    wait_for 'it is stopped on the spares' 20 part_is_at_holder
-    ok 'a service that is started on a spare is stopped there'
+    wait_for 'it is stopped on the standbys' 20 part_is_at_holder
+    ok 'a service that is started on a standby is stopped there'
 
     holder=$(holders)
     on "$holder" systemctl stop part
@@ -519,7 +519,7 @@ Restart=always"
     on "$holder" rm /run/broken
     wait_for 'it is tried again' 60 eval "part_is_at_holder && ! status_says $holder 'No other node is better'"
     has_vip "$holder" || fail 'it has moved on'
-    edit '/^runs: /d; /^hooks: /d'
+    edit '/^systemdUnit: /d; /^hooks: /d'
     settled 'a service that fails everywhere is tried again on the last node'
 }
 part_is_at_holder() { one_holds && [[ $(each name_if_part) == "$(holders)" ]]; }
@@ -549,7 +549,7 @@ removed() {
     name=$(holders)
     on "$name" dpkg -r kube-vip &>/dev/null || fail 'dpkg -r'
     on "$name" test -e "$config" || fail 'removal deleted the configuration'
-    wait_for 'another node has the address' 20 one_holds_other_than "$name"
+    wait_for 'another node has the VIP' 20 one_holds_other_than "$name"
     for name in "${nodes[@]}"; do echo y | typed "$name" 'apt purge kube-vip'; done
     each nothing_left
     ok 'removal keeps the configuration, and purge leaves nothing'
@@ -562,7 +562,7 @@ as_pair() {
     boot a b
     install_by_ssh a 1
     install_by_ssh b 2
-    each start_name_server
+    each start_dns_server
     up_and_join
     grep -q 'survives the loss of any one machine' "$box_home/typed.a" || fail "up ends with: $(tail -n3 "$box_home/typed.a")"
     typed a 'kube-vip status'
@@ -576,9 +576,9 @@ as_pair() {
     ip neigh flush all
     nodes=(b c)
     boot b c
-    wait_for 'one machine has the address after a power cut' 30 answers
+    wait_for 'one machine has the VIP after a power cut' 30 answers
     install_by_ssh c 3
-    start_name_server c
+    start_dns_server c
     echo yes | typed b 'kube-vip node recover'
     on b sed -i 's/192\.168\.0\.1\b/192.168.0.3/' "$config"
     reload b
@@ -609,7 +609,7 @@ without_ipv6() {
     ok 'up asks for lockAddress, and the pair fails over'
 }
 
-start_name_server() { on "$1" sh -c 'echo address=/example.com/192.0.2.1 >/etc/dnsmasq.d/test; systemctl --quiet enable --now dnsmasq'; }
+start_dns_server() { on "$1" sh -c 'echo address=/example.com/192.0.2.1 >/etc/dnsmasq.d/test; systemctl --quiet enable --now dnsmasq'; }
 
 # The steps of docs/tutorial.md, in which a is pi1.
 tutorial() {
@@ -617,14 +617,14 @@ tutorial() {
     each append "$(block tutorial.md follow:)"
     each reload
     on a systemctl stop dnsmasq
-    wait_for 'the address leaves the dead name server' 20 one_holds_other_than a
+    wait_for 'the VIP leaves the dead DNS server' 20 one_holds_other_than a
     on a systemctl start dnsmasq
     each append "$(block tutorial.md prefer: | sed 's/pi1/a/; s/pi2/b/')"
     edit '/^vip: /d'
     wait_for 'the address returns' 60 has_vip a
     typed a 'kube-vip drill'
     typed a 'kube-vip cordon'
-    one_holds_other_than a || fail 'the cordoned node has the address'
+    one_holds_other_than a || fail 'the cordoned node has the VIP'
     typed a 'kube-vip uncordon'
     settled 'the tutorial'
 }

@@ -75,7 +75,7 @@ set_up_service() {
         systemctl restart kube-vip || fail "it doesn't start. 'sudo kube-vip check --here' shows why"
         echo "started: $(systemctl show -P StatusText kube-vip)"
     else
-        echo "Next: 'sudo kube-vip up --vip SHARED_ADDRESS' on the first machine, then 'sudo kube-vip join ITS_ADDRESS' on the others"
+        echo "Next: 'sudo kube-vip init --vip SHARED_ADDRESS' on the first machine, then 'sudo kube-vip join ITS_ADDRESS' on the others"
     fi
 }
 

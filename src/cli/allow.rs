@@ -66,7 +66,9 @@ pub enum AllowError {
     Config(#[from] ConfigError),
     #[error("{}", .0.explain("this machine"))]
     Unit(#[from] UnitError),
-    #[error("`runs` needs polkit 0.106 or newer. Install it, e.g. with `sudo apt install polkitd`")]
+    #[error(
+        "`systemdUnit` needs polkit 0.106 or newer. Install it, e.g. with `sudo apt install polkitd`"
+    )]
     NoPolkit,
     #[error(
         "the daemon itself must not run as root. Write `user: {SERVICE_USER}` at the top level of {DEFAULT_CONFIG_PATH}, on all nodes"
@@ -75,7 +77,7 @@ pub enum AllowError {
     #[error("other users can change {}, and so could replace a program. Run {}. If it is only data in an argument, move the command into a script", quote_path(&.0.path), .0.advice())]
     Replaceable(OpenPlace),
     #[error(
-        "{0} is a slice, a scope or a unit without a lasting file. Whoever may start it could become root. In `runs`, name a service that has a unit file, and only such parts"
+        "{0} is a slice, a scope or a unit without a lasting file. Whoever may start it could become root. In `systemdUnit`, name a service that has a unit file, and only such parts"
     )]
     NoUnitFile(String),
     #[error("`{0}` has failed")]
@@ -86,7 +88,7 @@ pub enum AllowError {
     Io(#[from] io::Error),
 }
 
-/// Returns false if the service certainly starts without root's rights.
+/// Returns false if the service certainly starts without root's permissions.
 pub fn may_start_as_root() -> bool {
     Path::new(DROP_IN_DIRECTORY).exists()
 }

@@ -23,13 +23,13 @@ pub struct CliArgs {
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand)]
 pub enum CliCommand {
-    Up(UpArgs),
+    Init(InitArgs),
     Join(JoinArgs),
     Start(StartArgs),
     Status(StatusArgs),
     Check(CheckArgs),
     Reload(ReloadArgs),
-    HandOver(HandOverArgs),
+    Handover(HandoverArgs),
     Drill(DrillArgs),
     Cordon(CordonArgs),
     Uncordon(UncordonArgs),
@@ -72,14 +72,14 @@ macro_rules! command_with_keys {
             pub interface: Option<String>,
             /// a service that must work on the node with the virtual IP, like dns or kube-apiserver
             #[argh(option, arg_name = "check")]
-            pub follow: Option<String>,
-            /// addresses for Kubernetes Services, like 192.168.0.200-192.168.0.250
+            pub health_check: Option<String>,
+            /// VIPs for Kubernetes Services, like 192.168.0.200-192.168.0.250
             #[argh(option, arg_name = "ranges")]
             pub services: Option<String>,
             /// the credentials for Kubernetes; not needed in a Pod with a service account
             #[argh(option, arg_name = "file")]
             pub kubeconfig: Option<String>,
-            /// any other key of the configuration, like lease=3s or follow.tcp=443
+            /// any other key of the configuration, like lease=3s or healthCheck.tcp=443
             #[argh(option, arg_name = "key=value", from_str_fn(parse_setting))]
             pub set: Vec<KeyOverride>,
         }
@@ -87,7 +87,7 @@ macro_rules! command_with_keys {
         impl $name {
             /// Returns the values that the flags set.
             pub fn flags(&self) -> Vec<KeyOverride> {
-                let values = [&self.vip, &self.nodes, &self.interface, &self.follow, &self.services, &self.kubeconfig];
+                let values = [&self.vip, &self.nodes, &self.interface, &self.health_check, &self.services, &self.kubeconfig];
                 let given = KEY_FLAGS.into_iter().zip(values);
                 let given = given.filter_map(|(key, value)| Some(KeyOverride::flag(key, value.as_ref()?)));
                 given.chain(self.set.iter().cloned()).collect()
@@ -97,12 +97,14 @@ macro_rules! command_with_keys {
 }
 
 /// The keys that have a flag of their own.
-const KEY_FLAGS: [&str; 6] = ["vip", "nodes", "interface", "follow", "services", "kubeconfig"];
+const KEY_FLAGS: [&str; 6] = ["vip", "nodes", "interface", "healthCheck", "services", "kubeconfig"];
 
 /// Returns the argument that sets a key.
 pub fn format_flag(key: &str, value: &str) -> String {
-    let start = if KEY_FLAGS.contains(&key) { "--" } else { "--set=" };
-    format!("{start}{key}={value}")
+    match KEY_FLAGS.contains(&key) {
+        true => format!("{}={value}", KeyOverride::flag(key, value).source),
+        false => format!("--set={key}={value}"),
+    }
 }
 
 fn parse_setting(text: &str) -> Result<KeyOverride, String> {
@@ -141,7 +143,7 @@ command_with_keys! {
     #[argh(
         subcommand,
         name = "manifest",
-        example = "An address for the API servers, before `kubeadm init`:\n{command_name} --vip 192.168.0.100 --follow kube-apiserver > /etc/kubernetes/manifests/kube-vip.yaml",
+        example = "An address for the API servers, before `kubeadm init`:\n{command_name} --vip 192.168.0.100 --health-check kube-apiserver > /etc/kubernetes/manifests/kube-vip.yaml",
         example = "Addresses for Services:\n{command_name} --daemonset --services 192.168.0.200-192.168.0.250 | kubectl apply -f -"
     )]
     SampleManifestArgs {
@@ -176,24 +178,24 @@ pub struct CheckArgs {
     /// the configuration. Default: /etc/kube-vip/config.yaml
     #[argh(option, short = 'c', default = "default_config_path()", arg_name = "file")]
     pub config: PathBuf,
-    /// also check this machine: its interfaces, addresses and privileges
+    /// also check this machine: its interfaces, VIPs and privileges
     #[argh(switch)]
     pub here: bool,
 }
 
-/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `runs`, and run programs as their `user`
+/// let the systemd unit of kube-vip do what /etc/kube-vip/config.yaml needs, and no more: manage the unit in `systemdUnit`, and run programs as their `user`
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "allow")]
 pub struct AllowArgs {}
 
 command_with_keys! {
-    /// run this node until it gets SIGTERM or SIGINT. It then moves its addresses to other nodes first. Flags take precedence over the configuration
+    /// run this node until it gets SIGTERM or SIGINT. It then moves its VIPs to other nodes first. Flags take precedence over the configuration
     #[argh(subcommand, name = "start")]
     StartArgs {
         /// the configuration. Default: /etc/kube-vip/config.yaml, unless the flags are enough without it
         #[argh(option, short = 'c', arg_name = "file")]
         pub config: Option<PathBuf>,
-        /// never hold an address, only run the load balancers
+        /// never hold a VIP, only run the load balancers
         #[argh(switch, hidden_help)]
         pub never_hold: bool,
         /// how much to log: 1 errors, 3 warnings, 4 information, 5 debug, 6 everything. Default: 4
@@ -229,55 +231,55 @@ fn parse_log_level(text: &str) -> Result<u8, String> {
 }
 
 control_command! {
-    /// show where each address is and since when, or why nobody has it
+    /// show where each VIP is and since when, or why nobody has it
     #[argh(subcommand, name = "status")]
     StatusArgs {
         /// print JSON, with more details
         #[argh(switch)]
         pub json: bool,
-        /// only print which node has the address, for scripts. Exit code: 0 this node, 1 another node, 2 nobody
+        /// only print which node has the VIP, for scripts. Exit code: 0 this node, 1 another node, 2 nobody
         #[argh(switch)]
         pub holder: bool,
         /// only succeed if this node does its part, so that another one may stop. For a readiness probe
         #[argh(switch)]
         pub ready: bool,
-        /// the address. Not needed if there is only one
+        /// the VIP. Not needed if there is only one
         #[argh(positional, from_str_fn(parse_address))]
         pub address: Option<IpAddr>,
     }
 }
 
 control_command! {
-    /// move an address to another node. Works on any running node
+    /// move a VIP to another node. Works on any running node
     #[argh(subcommand, name = "handover")]
-    HandOverArgs {
+    HandoverArgs {
         /// id of the node that gets it. Default: the best other node
         #[argh(option, arg_name = "id", from_str_fn(parse_node_id))]
         pub to: Option<String>,
-        /// the address. Not needed if there is only one
+        /// the VIP. Not needed if there is only one
         #[argh(positional, from_str_fn(parse_address))]
         pub address: Option<IpAddr>,
     }
 }
 
 control_command! {
-    /// test the setup: moves each address through all nodes and back, has another machine ask at its ports, and prints how long a client had to wait at most
+    /// test the setup: moves each VIP through all nodes and back, has another machine ask at its ports, and prints how long a client had to wait at most
     #[argh(subcommand, name = "drill")]
     DrillArgs {
-        /// TCP port that the client connects to. Default: those of `spread` and the load balancers, or else those in `follow`
+        /// TCP port that the client connects to. Default: those of `spread` and the load balancers, or else those in `healthCheck`
         #[argh(option, arg_name = "n")]
         pub port: Option<u16>,
-        /// the address. Default: all
+        /// the VIP. Default: all
         #[argh(positional, from_str_fn(parse_address))]
         pub address: Option<IpAddr>,
     }
 }
 
 control_command! {
-    /// move all addresses away from a node, e.g. for maintenance. It gets none until `uncordon`, even after a restart, but still votes
+    /// move all VIPs away from a node, e.g. for maintenance. It gets none until `uncordon`, even after a restart, but still votes
     #[argh(subcommand, name = "cordon")]
     CordonArgs {
-        /// cordon the node even if no other node can take its addresses. They stay until another node can
+        /// cordon the node even if no other node can take its VIPs. They stay until another node can
         #[argh(switch)]
         pub force: bool,
         /// id of the node. Default: this node
@@ -287,7 +289,7 @@ control_command! {
 }
 
 control_command! {
-    /// let a node have addresses again, after `cordon`
+    /// let a node have VIPs again, after `cordon`
     #[argh(subcommand, name = "uncordon")]
     UncordonArgs {
         /// id of the node. Default: this node
@@ -335,7 +337,7 @@ control_command! {
     DrainArgs {}
 }
 
-/// remove addresses and rules that an earlier run left on this machine, and nothing else. systemd runs this after a stop
+/// remove VIPs and rules that an earlier run left on this machine, and nothing else. systemd runs this after a stop
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "cleanup")]
 pub struct CleanupArgs {
@@ -355,16 +357,16 @@ pub struct ReloadArgs {
 
 command_with_keys! {
     /// set up the first machine. Prints the command for the other machines, waits for them, and starts. With --nodes, it doesn't wait
-    #[argh(subcommand, name = "up", example = "{command_name} --vip 192.168.0.100")]
-    UpArgs {}
+    #[argh(subcommand, name = "init", example = "{command_name} --vip 192.168.0.100")]
+    InitArgs {}
 }
 
-/// set up another machine. It gets the configuration from the first machine, where `up` is waiting,
+/// set up another machine. It gets the configuration from the first machine, where `init` is waiting,
 /// or from any running node
 #[derive(FromArgs, Debug, PartialEq)]
 #[argh(subcommand, name = "join")]
 pub struct JoinArgs {
-    /// this node only votes, and never gets an address. Without the systemd unit, e.g. in a container, it runs in the foreground, and any user may run it
+    /// this node only votes, and never gets a VIP. Without the systemd unit, e.g. in a container, it runs in the foreground, and any user may run it
     #[argh(switch)]
     pub witness: bool,
     /// address of that machine

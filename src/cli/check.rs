@@ -82,7 +82,7 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
     }
     if let Some(ports) = find_missing_redirects(&config) {
         eprintln!(
-            "{}: note: the name server of this machine needs `redirect: [{ports}]` to answer at the shared address. With firewalld, that opens the port",
+            "{}: note: the DNS server of this machine needs `redirect: [{ports}]` to answer at the VIP. With firewalld, that opens the port",
             args.config.display()
         );
     }
@@ -103,7 +103,7 @@ fn check_config(args: &CheckArgs) -> Result<Option<String>, ConfigError> {
 
 fn find_missing_redirects(config: &Config) -> Option<String> {
     config.vips.iter().filter(|_| config.can_hold()).find_map(|vip| {
-        let mut ports = preflight::name_server_redirects(vip.address);
+        let mut ports = preflight::dns_server_redirects(vip.address);
         ports.retain(|port| !vip.redirect.contains(port) && !vip.spread.ports.contains(port));
         ports.retain(|port| config.balancers.iter().all(|it| it.port != port.port));
         (!ports.is_empty()).then(|| join_all(ports))
@@ -118,12 +118,12 @@ fn check_units(config: &Config, print_warning: &dyn Fn(&str)) -> Vec<String> {
     for unit in config.units() {
         let login = user.filter(|_| capabilities::can_change_user());
         match node::inspect_unit(unit, login.and_then(|user| capabilities::find_login(user).ok())) {
-            Err(why) => problems.push(format!("runs: {}", why.explain(HERE))),
+            Err(why) => problems.push(format!("systemdUnit: {}", why.explain(HERE))),
             Ok(UnitFacts { enabled, forbidden_part, .. }) => {
                 forbidden_part.iter().for_each(|why| print_warning(&why.explain(HERE)));
                 for name in enabled {
                     print_warning(&format!(
-                        "{name} starts whenever this machine boots, also without the address, so it would run twice. Run `sudo systemctl disable {name}`"
+                        "{name} starts whenever this machine boots, also without the VIP, so it would run twice. Run `sudo systemctl disable {name}`"
                     ));
                 }
             }

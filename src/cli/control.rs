@@ -51,7 +51,7 @@ fn explain_no_socket() -> String {
         return format!("no permission to read {RUNTIME_DIR}. Try it with sudo");
     }
     let advice = if !Path::new(DEFAULT_CONFIG_PATH).exists() {
-        "Set up the first machine with `sudo kube-vip up --vip 192.168.0.100`, and each other one with `sudo kube-vip join ADDRESS`".to_owned()
+        "Set up the first machine with `sudo kube-vip init --vip 192.168.0.100`, and each other one with `sudo kube-vip join ADDRESS`".to_owned()
     } else {
         format!("Start it with `{}`", setup::start_command())
     };

@@ -1,4 +1,4 @@
-//! `drill`: tests the cluster. Moves each address through all nodes and back. On each of them, another
+//! `drill`: tests the cluster. Moves each VIP through all nodes and back. On each of them, another
 //! machine asks at its ports, while a client on this one measures how long it had to wait.
 
 use super::args::{DEFAULT_CONFIG_PATH, DrillArgs};
@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-/// How long each node keeps the address, so that the client can send some requests to it.
+/// How long each node keeps the VIP, so that the client can send some requests to it.
 const TIME_PER_NODE: Duration = Duration::from_secs(1);
 /// If the client has no answer by then, it waits this much longer. After that, the drill has failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ fn run_drills(args: &DrillArgs, config: &Config) -> Result<String, Failure> {
     if is_good { Ok(text) } else { Err(text.into()) }
 }
 
-/// A drill of one address.
+/// A drill of one VIP.
 struct AddressDrill {
     socket: PathBuf,
     address: IpAddr,
@@ -79,7 +79,7 @@ struct AddressDrill {
 struct DrillResults {
     requests: u64,
     longest_wait: Duration,
-    /// How often two machines had the address at the same time.
+    /// How often two machines had the VIP at the same time.
     double_owners: u64,
     /// How often that was checked.
     owner_checks: u64,
@@ -135,7 +135,7 @@ impl AddressDrill {
         let report = self.format_results(moves, &results);
         let double_owner = (results.double_owners > 0).then(|| {
             format!(
-                "two machines answered for {} at once. Look for one that has it as its own address, or that belongs to another cluster",
+                "two machines answered for {} at once. Look for one that has it as its node address, or that belongs to another cluster",
                 self.address
             )
         });
@@ -164,7 +164,7 @@ impl AddressDrill {
         Ok(longest * 4)
     }
 
-    /// Moves the address to each other node, and always back to the first one, even if a move
+    /// Moves the VIP to each other node, and always back to the first one, even if a move
     /// fails.
     fn visit_nodes(&self, signals: &SignalReader) -> (u32, Result<(), Failure>) {
         let (home, mut moves) = (&self.nodes[0], 0);
@@ -180,7 +180,7 @@ impl AddressDrill {
         (moves, outcome.and(back))
     }
 
-    /// Leaves the address on this node for a while. Fails if the client gets no answer there.
+    /// Leaves the VIP on this node for a while. Fails if the client gets no answer there.
     fn stay_on(&self, node: &str) -> Result<(), Failure> {
         // The next answer may still come from the previous node.
         let needed = self.answers.load(Ordering::Relaxed) + 2;
@@ -206,7 +206,7 @@ impl AddressDrill {
         })
     }
 
-    /// Moves the address, unless the plan has changed and it isn't safe any more.
+    /// Moves the VIP, unless the plan has changed and it isn't safe any more.
     fn move_to(&self, to: &str, moves: &mut u32) -> Result<(), Failure> {
         let moved = retry_step(|| {
             let plans = query_drill_plans(&self.socket, Some(self.address))?;
@@ -214,11 +214,11 @@ impl AddressDrill {
                 return Ok(None);
             }
             let command =
-                ControlCommand::HandOver { address: Some(self.address), to: Some(to.to_owned()) };
+                ControlCommand::Handover { address: Some(self.address), to: Some(to.to_owned()) };
             Ok(Some(send_command(&self.socket, command)?))
         })?;
         if let Some(text) = moved {
-            print(text.lines().next().unwrap_or_default()); // ignore a closed pipe: the address still has to move back
+            print(text.lines().next().unwrap_or_default()); // ignore a closed pipe: the VIP still has to move back
             *moves += 1;
         }
         Ok(())
@@ -242,7 +242,7 @@ impl AddressDrill {
         results
     }
 
-    /// Returns how often two machines had the address, and how often that was checked.
+    /// Returns how often two machines had the VIP, and how often that was checked.
     fn count_owners(&self, is_finished: &AtomicBool) -> (u64, u64) {
         let (mut doubles, mut checks, mut earlier) = (0, 0, Vec::new());
         while let (Some(probe), false) = (&self.owners, is_finished.load(Ordering::Relaxed)) {
@@ -274,7 +274,7 @@ impl AddressDrill {
     }
 }
 
-/// Returns true if two machines have answered both probes. One probe proves nothing: the address may
+/// Returns true if two machines have answered both probes. One probe proves nothing: the VIP may
 /// move between two of its answers.
 fn is_double(first: &[MacAddress], second: &[MacAddress]) -> bool {
     first.iter().filter(|owner| second.contains(owner)).count() > 1

@@ -16,9 +16,9 @@ use std::process::Command;
 
 const POD_TEMPLATE: &str = include_str!("manifest.yaml");
 const DAEMONSET: &str = include_str!("../../configs/kubernetes/daemonset.yaml");
-const RIGHTS: &str = include_str!("../../configs/kubernetes/rbac.yaml");
-/// In [`RIGHTS`], the end of what the control plane's address needs.
-const END_OF_LEASE_RIGHTS: &str = "---\n# The rest";
+const RBAC: &str = include_str!("../../configs/kubernetes/rbac.yaml");
+/// In [`RBAC`], the end of what the control plane's address needs.
+const END_OF_LEASE_RBAC: &str = "---\n# The rest";
 const ONLY_CONTROL_PLANE: &str = "{nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}]}}}";
 /// Installed beside this program. It is a program of its own because most people need it only once.
 const IMPORT_PROGRAM: &str = "kube-vip-import";
@@ -57,7 +57,7 @@ pub fn print_manifest(args: &SampleManifestArgs) -> ProgramExit {
         return if !kube_vip_config::HAS_KUBERNETES {
             print_usage_error(config::BUILT_WITHOUT_KUBERNETES)
         } else if args.rbac {
-            print(RIGHTS.trim_end())
+            print(RBAC.trim_end())
         } else {
             print_manifest_from_flags(&image, args.flags(), args.daemonset)
         };
@@ -133,11 +133,11 @@ fn render_daemonset(image: &str, args: &str, values: &[KeyOverride]) -> String {
     if !has("services") && values.iter().any(|it| it.value.starts_with("kube-apiserver")) {
         text = replace(text, "affinity:", ONLY_CONTROL_PLANE);
     }
-    let rights = match RIGHTS.split_once(END_OF_LEASE_RIGHTS) {
+    let permissions = match RBAC.split_once(END_OF_LEASE_RBAC) {
         Some((for_lease, _)) if !has("services") && !has("spread") => for_lease,
-        _ => RIGHTS,
+        _ => RBAC,
     };
-    format!("{rights}---\n{}", replace(text, "configMap:", "{name: kube-vip, optional: true}"))
+    format!("{permissions}---\n{}", replace(text, "configMap:", "{name: kube-vip, optional: true}"))
 }
 
 /// `import`: runs the program that converts files of other programs.

@@ -148,7 +148,7 @@ mod tests {
         for (line, expected) in [
             ("strat -c f", "unknown command strat; did you mean start?"),
             ("sample confg", "did you mean config?"),
-            ("dance", "there are up, join, start"),
+            ("dance", "there are init, join, start"),
             ("node drian", "did you mean drain?"),
             ("start --intreface eth0", "did you mean --interface?"),
             ("uncordon -x", "unknown flag -x; there are --config, --help"),

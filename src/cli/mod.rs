@@ -9,7 +9,7 @@ mod drill; // `drill`
 mod files; // commands that print or create files: `sample` and `import`
 mod flags; // translates between the documented flags and those that argh supports
 mod logger; // writes the log
-mod setup; // `up` and `join`
+mod setup; // `init` and `join`
 mod start; // `start` and `node cleanup`
 
 use argh::FromArgs;
@@ -30,29 +30,29 @@ distribute connections to several servers.
 
 First steps, as root:
   1. On the first machine, with an unused address of your network:
-       kube-vip up --vip 192.168.0.100
-  2. On each other machine, with the first machine's own address:
+       kube-vip init --vip 192.168.0.100
+  2. On each other machine, with the first machine's address:
        kube-vip join 192.168.0.1
 
 Or write the configuration yourself, the same for all machines:
   1. kube-vip sample config > config.yaml   then edit nodes and vip
   2. kube-vip check -c config.yaml --here   finds problems
   3. kube-vip start -c config.yaml          runs this node, as root
-  4. kube-vip status                        shows where the address is
+  4. kube-vip status                        shows where the VIP is
 
 Commands:
-  up         set up the first machine
+  init       set up the first machine
   join       set up another machine; with --witness, one that only votes
   start      run this node
-  status     show where each address is, or why nobody has it
+  status     show where each VIP is, or why nobody has it
   check      find problems in a configuration
   reload     apply this machine's changed configuration
-  handover   move an address to another node
-  drill      test the setup: move each address through all nodes and back
-  cordon     move all addresses away from a node, e.g. for maintenance
+  handover   move a VIP to another node
+  drill      test the setup: move each VIP through all nodes and back
+  cordon     move all VIPs away from a node, e.g. for maintenance
   uncordon   let that node have addresses again
   node       list the nodes; recover, drain or clean up this one
-  allow      let kube-vip manage the unit in `runs`, or run programs as root
+  allow      let kube-vip manage the unit in `systemdUnit`, or run programs as root
   sample     print a config, a manifest for Kubernetes, or a new secret
   import     convert a configuration of keepalived, HAProxy or nginx
 
@@ -103,9 +103,9 @@ fn run_command(command: CliCommand) -> ProgramExit {
     match command {
         CliCommand::Start(args) => start::run(&args),
         CliCommand::Status(args) => control::show_status(&args),
-        CliCommand::HandOver(args) => send_command(
+        CliCommand::Handover(args) => send_command(
             args.config,
-            ControlCommand::HandOver { address: args.address, to: args.to },
+            ControlCommand::Handover { address: args.address, to: args.to },
         ),
         CliCommand::Drill(args) => drill::run(&args),
         CliCommand::Cordon(args) => {
@@ -125,7 +125,7 @@ fn run_command(command: CliCommand) -> ProgramExit {
             SampleCommand::Manifest(args) => files::print_manifest(&args),
             SampleCommand::Secret(args) => files::create_secret(&args),
         },
-        CliCommand::Up(args) => setup::run_up(&args),
+        CliCommand::Init(args) => setup::run_init(&args),
         CliCommand::Join(args) => setup::run_join(&args),
         CliCommand::Import(args) => files::import_config(&args.files),
     }
@@ -234,12 +234,12 @@ pub fn version() -> String {
 #[repr(u8)]
 pub enum ProgramExit {
     Success = 0,
-    /// Any other failure. With `status --holder`: another node has the address.
+    /// Any other failure. With `status --holder`: another node has the VIP.
     Failed = 1,
-    /// Nobody has an address, or its clients get no answer.
+    /// Nobody has a VIP, or its clients get no answer.
     NoAnswer = 2,
     /// Clients get answers, but something needs an administrator.
-    Weak = 3,
+    Degraded = 3,
     /// The command line is wrong (EX_USAGE).
     Usage = 64,
     /// A privilege is missing (EX_NOPERM).
@@ -254,7 +254,7 @@ impl ProgramExit {
         let known = [
             ProgramExit::Success,
             ProgramExit::NoAnswer,
-            ProgramExit::Weak,
+            ProgramExit::Degraded,
             ProgramExit::Usage,
             ProgramExit::MissingPrivilege,
             ProgramExit::BadConfig,

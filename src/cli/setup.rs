@@ -1,6 +1,6 @@
-//! `up` and `join`: set up a cluster with one command per machine.
+//! `init` and `join`: set up a cluster with one command per machine.
 
-use super::args::{DEFAULT_CONFIG_PATH, JoinArgs, StartArgs, UpArgs};
+use super::args::{DEFAULT_CONFIG_PATH, InitArgs, JoinArgs, StartArgs};
 use super::{
     Failure, ProgramExit, files, print, print_failure, print_problems, print_usage_error, start,
 };
@@ -10,7 +10,7 @@ use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_common::text::join_all;
 use kube_vip_config::preflight;
 use kube_vip_config::{
-    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, RouterChoice,
+    self as config, Config, ConfigOverrides, DEFAULT_NODE_PORT, KeyOverride, TiebreakerChoice,
 };
 use kube_vip_control::protocol::{OutputFormat, StatusQuery};
 use kube_vip_control::socket::query_status;
@@ -40,22 +40,22 @@ const FIREWALLD_DIRECTORY: &str = "/run/firewalld";
 const SYSTEMD_UNIT_DIRS: [&str; 3] =
     ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
-/// `up`: sets up the first machine. Waits for the others, writes configuration and secret, and
+/// `init`: sets up the first machine. Waits for the others, writes configuration and secret, and
 /// starts kube-vip.
-pub fn run_up(args: &UpArgs) -> ProgramExit {
+pub fn run_init(args: &InitArgs) -> ProgramExit {
     let mut overrides = args.flags();
     let find_value = |name: &str| overrides.iter().rfind(|item| item.sets(name));
     let Some(vip) = find_value("vip").map(|item| item.value.clone()) else {
         return print_usage_error(
-            "the address to share is missing. Use an unused one of your network, e.g. `kube-vip up --vip 192.168.0.100`",
+            "the address to share is missing. Use an unused one of your network, e.g. `kube-vip init --vip 192.168.0.100`",
         );
     };
     let has_nodes = find_value("nodes").is_some();
-    // With a balancer or `spread`, the user has said how clients are served.
+    // With a load balancer or `spread`, the user has said how clients are served.
     let is_decided =
         ["redirect", "spread", "loadBalancers"].iter().any(|f| find_value(f).is_some());
     if !is_decided && !Path::new(DEFAULT_CONFIG_PATH).exists() {
-        overrides.extend(redirect_for_name_server(&vip));
+        overrides.extend(redirect_for_dns_server(&vip));
     }
     if !has_nodes {
         if Path::new(DEFAULT_CONFIG_PATH).exists() {
@@ -68,15 +68,15 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
                 "{vip} is not an IP address. Write it like 192.168.0.100"
             ));
         };
-        let Some((interface, own_address)) = host::find_interface_for(address) else {
+        let Some((interface, node_address)) = host::find_interface_for(address) else {
             return print_usage_error(&explain_no_network(address));
         };
         if let Some(reason) = describe_conflict(&interface, address, &[]) {
             return print_failure(&format!(
-                "{reason}. If your other machines already share this address, run `kube-vip join 192.168.0.1` here, with the own address of one of them"
+                "{reason}. If your other machines already share this address, run `kube-vip join 192.168.0.1` here, with the node address of one of them"
             ));
         }
-        return set_up_with_joining_nodes(overrides, own_address)
+        return set_up_with_joining_nodes(overrides, node_address)
             .map_or_else(Failure::print, |()| ProgramExit::Success);
     }
     let set_up = || -> Result<_, Failure> {
@@ -92,21 +92,20 @@ pub fn run_up(args: &UpArgs) -> ProgramExit {
             if node.control_socket.is_none() {
                 node.print_result();
             }
-            print("The address comes as soon as more than half of the machines run.");
+            print("The VIP comes as soon as more than half of the machines run.");
             print_invitation(node.address, &secret)
         }
         Err(failure) => failure.print(),
     }
 }
 
-/// Returns the setting that this machine's name server needs, if any, and tells the user.
-fn redirect_for_name_server(vips: &str) -> Option<KeyOverride> {
+/// Returns the setting that this machine's DNS server needs, if any, and tells the user.
+fn redirect_for_dns_server(vips: &str) -> Option<KeyOverride> {
     let vips = vips.split(',').filter_map(|vip| vip.trim().parse().ok());
-    let ports = vips.map(preflight::name_server_redirects).find(|ports| !ports.is_empty())?;
+    let ports = vips.map(preflight::dns_server_redirects).find(|ports| !ports.is_empty())?;
     let ports = join_all(ports);
-    let need = format!(
-        "The name server of this machine needs `redirect: [{ports}]` to answer at the shared address."
-    );
+    let need =
+        format!("The DNS server of this machine needs `redirect: [{ports}]` to answer at the VIP.");
     if Path::new(FIREWALLD_DIRECTORY).exists() {
         print(&format!(
             "{need} firewalld would then let everybody reach it. If that is fine, add the line to {DEFAULT_CONFIG_PATH}."
@@ -156,11 +155,11 @@ fn render_file(mut overrides: Vec<KeyOverride>) -> String {
 fn find_router_without_ipv6(text: &str) -> Option<IpAddr> {
     let config = check_new_file(text).ok()?;
     let is_pair = config.remotes.len() == 1 && !config.witness && !config.remotes[0].witness;
-    if !is_pair || config.router == RouterChoice::Off || config.lock_address.is_some() {
+    if !is_pair || config.tiebreaker == TiebreakerChoice::Off || config.lock_address.is_some() {
         return None;
     }
     let default = || Some(list_default_routers().first()?.0);
-    let router = config.router.named().or_else(default).filter(IpAddr::is_ipv4)?;
+    let router = config.tiebreaker.named().or_else(default).filter(IpAddr::is_ipv4)?;
     let (interface, entry) = locate_router(router, link_local_lock(0), "").ok()?;
     (!try_router(&interface, entry)?).then_some(router)
 }
@@ -171,7 +170,7 @@ fn check_new_file(text: &str) -> Result<Config, Failure> {
     Ok(checked.resolve_here()?.config)
 }
 
-/// Returns an error message that contains the machine's own addresses.
+/// Returns an error message that contains the machine's addresses.
 fn explain_no_network(vip: IpAddr) -> String {
     let mut addresses = host::list_addresses();
     addresses.retain(|address| !address.is_loopback() && address.is_ipv4() == vip.is_ipv4());
@@ -192,7 +191,7 @@ fn read_or_create_secret() -> Result<ClusterSecret, Failure> {
 
 fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
     print(&format!(
-        "Run this on each other machine:\n  sudo kube-vip join {address}\nOr this, on a machine that only votes and never gets the address, such as a NAS:\n  kube-vip join --witness {address}\n\
+        "Run this on each other machine:\n  sudo kube-vip join {address}\nOr this, on a machine that only votes and never gets the VIP, such as a NAS:\n  kube-vip join --witness {address}\n\
          Both ask for this secret:\n  {}",
         secret.to_hex()
     ))
@@ -201,22 +200,22 @@ fn print_invitation(address: IpAddr, secret: &ClusterSecret) -> ProgramExit {
 /// Waits for other machines, and starts the cluster with them.
 fn set_up_with_joining_nodes(
     mut overrides: Vec<KeyOverride>,
-    own_address: IpAddr,
+    node_address: IpAddr,
 ) -> Result<(), Failure> {
     check_config_writable()?;
     let secret = read_or_create_secret()?;
     // Written at once: if this command is interrupted and typed again, the secret stays the same.
     install_file(secret::DEFAULT_SECRET_PATH, &format!("{}\n", secret.to_hex()))?;
-    let listener = TcpListener::bind((own_address, DEFAULT_NODE_PORT)).map_err(|e| {
-        format!("can't listen on {own_address}:{DEFAULT_NODE_PORT} for the other machines: {e}")
+    let listener = TcpListener::bind((node_address, DEFAULT_NODE_PORT)).map_err(|e| {
+        format!("can't listen on {node_address}:{DEFAULT_NODE_PORT} for the other machines: {e}")
     })?;
     tcp::limit_packet_size(&listener);
     let join_listener = JoinListener { listener, secret: secret.clone() };
-    print_invitation(own_address, &secret);
+    print_invitation(node_address, &secret);
     print("When all machines are there, press Enter.");
-    let joining_nodes = wait_for_joining_nodes(&join_listener, own_address)?;
+    let joining_nodes = wait_for_joining_nodes(&join_listener, node_address)?;
     drop(join_listener); // kube-vip itself needs the port.
-    let (own_id, mut peers) = (host::node_name(), format!("{}:{own_address}", host::node_name()));
+    let (own_id, mut peers) = (host::node_name(), format!("{}:{node_address}", host::node_name()));
     for (n, node) in joining_nodes.iter().enumerate() {
         // Machines that were installed from the same image have the same name.
         let is_duplicate = node.id.as_str() == own_id
@@ -239,7 +238,7 @@ fn set_up_with_joining_nodes(
             let id = node.id.clone();
             node.send_config_file(&text).err().map(|e| {
                 format!(
-                    "lost the connection to {id}: {e}. Run `sudo kube-vip join {own_address}` there"
+                    "lost the connection to {id}: {e}. Run `sudo kube-vip join {node_address}` there"
                 )
             })
         })
@@ -255,7 +254,7 @@ fn set_up_with_joining_nodes(
 /// Collects the machines that join, until the user presses Enter.
 fn wait_for_joining_nodes(
     join_listener: &JoinListener,
-    own_address: IpAddr,
+    node_address: IpAddr,
 ) -> Result<Vec<JoiningNode>, Failure> {
     let (stdin, mut nodes) = (io::stdin(), Vec::<JoiningNode>::new());
     let mut rejections = BTreeMap::<IpAddr, u32>::new();
@@ -269,7 +268,7 @@ fn wait_for_joining_nodes(
             let stays = has_left.next() != Some(&true);
             if !stays {
                 print(&format!(
-                    "{} ({}) has left. To include it, run `sudo kube-vip join {own_address}` there again.",
+                    "{} ({}) has left. To include it, run `sudo kube-vip join {node_address}` there again.",
                     node.id, node.address
                 ));
             }
@@ -322,7 +321,7 @@ fn wait_for_joining_nodes(
     }
 }
 
-/// `join`: gets the configuration from a running node or from `up`, and starts kube-vip.
+/// `join`: gets the configuration from a running node or from `init`, and starts kube-vip.
 pub fn run_join(args: &JoinArgs) -> ProgramExit {
     let (node, file, witness) = (&args.node, args.secret.as_deref(), args.witness);
     if witness && !has_systemd_unit() {
@@ -384,10 +383,10 @@ fn fetch_config(
     let id = NodeId::new(&host::node_name())
         .map_err(|reason| format!("can't use the name of this machine: it {reason}"))?;
     let (secret, was_typed) = read_secret(file, node.ip())?;
-    let own_address = host::find_interface_for(node.ip())
+    let node_address = host::find_interface_for(node.ip())
         .map_or_else(|| "ADDRESS".to_owned(), |(_, address)| address.to_string());
     let entry = format!(
-        "{{id: {id}, address: {own_address}{}}}",
+        "{{id: {id}, address: {node_address}{}}}",
         if witness { ", witness: true" } else { "" }
     );
     let on_accepted = || {
@@ -423,10 +422,10 @@ fn explain_join_error(node: SocketAddr, error: &io::Error) -> String {
             "no answer. Is that its address? If it has a firewall, open port {port} there, TCP and UDP"
         ),
         ErrorKind::ConnectionRefused => format!(
-            "nothing listens there. Start `kube-vip up` on {address} first, or name a machine on which kube-vip runs"
+            "nothing listens there. Start `kube-vip init` on {address} first, or name a machine on which kube-vip runs"
         ),
         ErrorKind::UnexpectedEof => format!(
-            "it closed the connection. If `kube-vip up` was ended on {address}, type it again there, and then this command here. If kube-vip runs there, its log says why"
+            "it closed the connection. If `kube-vip init` was ended on {address}, type it again there, and then this command here. If kube-vip runs there, its log says why"
         ),
         _ => error.to_string(),
     }
@@ -435,7 +434,7 @@ fn explain_join_error(node: SocketAddr, error: &io::Error) -> String {
 /// Explains where to find the secret, for users who mistyped it.
 fn secret_hint(node: IpAddr) -> String {
     format!(
-        "Type the one that `kube-vip up` printed on {node}. It is also in {} there",
+        "Type the one that `kube-vip init` printed on {node}. It is also in {} there",
         secret::DEFAULT_SECRET_PATH
     )
 }
@@ -454,7 +453,7 @@ fn read_secret(file: Option<&Path>, node: IpAddr) -> Result<(ClusterSecret, bool
         return Ok((secret, false));
     } else {
         if io::stdin().is_terminal() {
-            eprint!("The secret that `kube-vip up` printed: ");
+            eprint!("The secret that `kube-vip init` printed: ");
         }
         io::stdin().read_line(&mut text).map_err(|e| format!("can't read the secret: {e}"))?;
     }
@@ -487,7 +486,7 @@ struct InstalledNode {
 }
 
 impl InstalledNode {
-    /// Waits for the first election, then prints where the address is.
+    /// Waits for the first election, then prints where the VIP is.
     fn print_result(&self) -> ProgramExit {
         let Some(socket) = &self.control_socket else {
             return print(&format!(
@@ -548,10 +547,10 @@ fn install_and_start(text: &str, secret: &ClusterSecret) -> Result<InstalledNode
             print_problems(&problems);
             format!("kube-vip wasn't started. Fix these problems, then run `{}`", start_command())
         })?;
-    let own_address = config.local.address.ip();
+    let node_address = config.local.address.ip();
     let is_started = start_service()?;
     Ok(InstalledNode {
-        address: own_address,
+        address: node_address,
         control_socket: is_started.then_some(config.control_socket),
     })
 }

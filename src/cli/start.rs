@@ -144,7 +144,7 @@ fn log_summary(config: &Config) {
     );
 }
 
-/// Becomes the keeper and starts the daemon. A node that never has an address is only a daemon.
+/// Becomes the keeper and starts the daemon. A node that never has a VIP is only a daemon.
 fn start_processes(config: Config, threads: usize) -> Result<ProgramExit, StartFailure> {
     let secret = ExitSecret::random().map_err(failed_to("read random numbers"))?;
     let manager = ServiceManager::take_from_environment().unwrap_or_else(|reason| {
@@ -318,7 +318,7 @@ pub fn exit_for_error(kind: KeeperOpenErrorKind) -> ProgramExit {
     }
 }
 
-/// `node cleanup`: removes shared addresses that an earlier run left on this machine, with their firewall
+/// `node cleanup`: removes VIPs that an earlier run left on this machine, with their firewall
 /// rules, and kills their units.
 pub fn clean_up(args: &CleanupArgs) -> ProgramExit {
     if let Err(reason) = preflight::check_file_owner(&args.config) {

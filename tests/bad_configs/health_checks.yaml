@@ -1,7 +1,7 @@
 vip: 192.168.0.100
 interface: eth0
 nodes: [a]
-follow: {http: "http://localhost/", tls: true, send: hello}
+healthCheck: {http: "http://localhost/", tls: true, send: hello}
 loadBalancers:
   - {listen: 80, backends: 10.0.0.7, closeWhenDown: true}
   - {listen: 81, backends: 10.0.0.7, healthCheck: {tcp: true, send: "PING\r\n"}}

@@ -139,8 +139,8 @@ impl Scene {
         }
         let begun = Instant::now();
         self.nodes = self.cluster.pods(SERVICES, "");
-        wait_until("one has the address", LIMIT, || self.nodes.iter().any(Node::has_vip));
-        row("first start until a node has the address", &format_secs(begun));
+        wait_until("one has the VIP", LIMIT, || self.nodes.iter().any(Node::has_vip));
+        row("first start until a node has the VIP", &format_secs(begun));
         let begun = Instant::now();
         self.cluster.create(&service("web", &format!("loadBalancerIP: {WEB},"), &self.web, None));
         Prober::connect(&self.client, (WEB, 80).into()).wait_answer(LIMIT);
@@ -158,7 +158,7 @@ impl Scene {
             // Not `Node::status`: the program for comparison may have other fields.
             let (_, json, _) = node.run_command(&["status", "--json"]);
             serde_json::from_str(&json).is_ok_and(|status: serde_json::Value| {
-                status["role"] != "quiet" && status["outlook"]["isSafe"] != false
+                status["raftRole"] != "quiet" && status["redundancy"]["isSafe"] != false
             })
         };
         wait_until("all nodes take part", LIMIT, || self.nodes.iter().all(is_ready));
@@ -166,7 +166,7 @@ impl Scene {
     }
 
     fn wait_taken_over(&self, address: Ipv4Addr, old: usize) {
-        wait_until("another node has the address", LIMIT, || {
+        wait_until("another node has the VIP", LIMIT, || {
             self.nodes.iter().enumerate().any(|(i, node)| i != old && node.host.has(address))
         });
     }
@@ -301,7 +301,7 @@ impl Scene {
         let addresses =
             "get services -n default -o jsonpath={.items[*].status.loadBalancer.ingress[*].ip}";
         let known = || self.cluster.kubectl_ok(addresses).split_whitespace().count();
-        row(&format!("{what}: all have an address after"), &until(begun, before + count, known));
+        row(&format!("{what}: all have a VIP after"), &until(begun, before + count, known));
         row(
             &format!("{what}: nodes hold all of them after"),
             &until(begun, before + count, || self.held()),

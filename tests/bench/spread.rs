@@ -29,8 +29,8 @@ const LOAD_PORT: u16 = 81;
 const PROXY_PORT_OFFSET: u16 = 8000;
 const LIMIT: Duration = secs(120);
 const ROWS: [&str; 11] = [
-    "broken in planned moves: of other machines",
-    "broken in planned moves: of the nodes themselves",
+    "broken in handovers: of other machines",
+    "broken in handovers: of the nodes themselves",
     "broken in reboots, of connections that last 2 s",
     "attempts to connect that failed in these moves and reboots",
     "broken in power losses of the holder",
@@ -44,7 +44,7 @@ const ROWS: [&str; 11] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Contestant {
-    /// The client uses the nodes' own addresses.
+    /// The client uses the nodes' node addresses.
     Direct,
     Spread,
     HaProxy,
@@ -82,13 +82,13 @@ fn main() {
             (0..3).for_each(|node| scene.power_off(node));
         }
         println!(
-            "{} planned moves, {} reboots, {} power losses\n",
+            "{} handovers, {} reboots, {} power losses\n",
             10 * scale,
             2 * scale,
             scale.min(3)
         );
         println!(
-            "| | IPVS + keepalived | HAProxy + keepalived | kube-vip, spread | no balancer |\n|---|---|---|---|---|"
+            "| | IPVS + keepalived | HAProxy + keepalived | kube-vip, spread | no load balancer |\n|---|---|---|---|---|"
         );
         for (n, row) in ROWS.iter().enumerate() {
             let cells: Vec<&str> = columns.iter().map(|column| column[n].as_str()).collect();
@@ -210,7 +210,7 @@ impl Scene {
         host.spawn(&name, Command::new("haproxy").args(["-db", "-f", &file]))
     }
 
-    /// Direct routing: each node has the address on `lo`, but only keepalived's answers ARP. Packets
+    /// Direct routing: each node has the VIP on `lo`, but only keepalived's answers ARP. Packets
     /// that another node has passed on get no mark, so they aren't balanced again.
     fn start_ipvs(&self, host: &Host) -> Process {
         let others = self.hosts.iter().filter(|other| other.name() != host.name());
@@ -244,7 +244,7 @@ impl Scene {
 
     fn holder(&self) -> usize {
         let holders = || (0..3).filter(|n| self.hosts[*n].has(VIP4)).collect::<Vec<_>>();
-        wait_for("one node has the address", LIMIT, || {
+        wait_for("one node has the VIP", LIMIT, || {
             holders().try_into().ok().map(|[one]: [_; 1]| one)
         })
     }
@@ -259,7 +259,7 @@ impl Scene {
         let served = || (0..20).map(open).collect::<Option<std::collections::BTreeSet<_>>>();
         wait_until("all serve", LIMIT, || served().is_some_and(|nodes| nodes.len() == 3));
         for node in self.machines.iter().filter_map(|machine| machine.node.as_ref()) {
-            let is_safe = || node.status()?.outlook.map(|outlook| outlook.is_safe);
+            let is_safe = || node.status()?.redundancy.map(|redundancy| redundancy.is_safe);
             wait_until("any node may fail", LIMIT, || is_safe() == Some(true));
         }
         std::thread::sleep(secs(1)); // keepalived's checks and its sync daemon tell nothing
@@ -274,12 +274,12 @@ impl Scene {
         wait_until("it has moved", LIMIT, || self.holder() != old);
     }
 
-    /// The usual way to move its address. HAProxy and IPVS keep running.
+    /// The usual way to move its VIP. HAProxy and IPVS keep running.
     fn restart_vrrp(&mut self, n: usize) {
         let keepalived = &self.machines[n].programs[0];
         keepalived.signal(Signal::SIGTERM);
         keepalived.wait_exit(LIMIT);
-        wait_until("another node has the address", LIMIT, || self.holder() != n);
+        wait_until("another node has the VIP", LIMIT, || self.holder() != n);
         self.machines[n].programs[0] = self.start_vrrp(n);
     }
 

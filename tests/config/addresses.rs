@@ -1,4 +1,4 @@
-//! The shared addresses, and configuration files printed by the program of 2020.
+//! The VIPs, and configuration files printed by the program of 2020.
 
 use kube_vip_config::{
     BindAddress, Config, ConfigOverrides, HealthCheckKind, HolderChoice, VipConfig, check_text,
@@ -31,16 +31,18 @@ fn vips(more: &str) -> Vec<String> {
     config.vips.iter().map(word).collect()
 }
 
-/// `follow` at the top level applies only to addresses without their own.
+/// `healthCheck` at the top level applies only to addresses without their own.
 #[test]
 fn follow_can_be_set_for_one_address_or_for_all() {
-    let vips = "vip:\n- 10.0.0.9\n- {address: 10.0.0.10, follow: {command: [/bin/check, a b], unit: nginx}}";
+    let vips = "vip:\n- 10.0.0.9\n- {address: 10.0.0.10, healthCheck: {command: [/bin/check, a b], unit: nginx}}";
     let (config, _) =
-        load(&format!("{NODES}interface: eth0\nfollow: {{dns: a.lan, strict: true}}\n{vips}"))
+        load(&format!("{NODES}interface: eth0\nhealthCheck: {{dns: a.lan, strict: true}}\n{vips}"))
             .expect("sound");
     let [first, second] = &config.vips[..] else { panic!("{:?}", config.vips) };
-    let (first, second) =
-        (first.follow.as_ref().expect("the file's"), second.follow.as_ref().expect("its own"));
+    let (first, second) = (
+        first.health_check.as_ref().expect("the file's"),
+        second.health_check.as_ref().expect("its own"),
+    );
     let [("dns", check)] = &first.checks[..] else { panic!("{first:?}") };
     assert_eq!((&check.kind, check.port), (&HealthCheckKind::Dns("a.lan".into()), Some(53)));
     assert_eq!((check.interval.as_millis(), check.fall, first.strict), (2000, 3, true));
@@ -92,7 +94,7 @@ fn invalid_addresses_are_refused() {
         ),
         (
             "vip: [{address: 10.0.0.2}]",
-            "f:3: vip[0].address: 10.0.0.2 is the own address of nodes[1] (line 1)",
+            "f:3: vip[0].address: 10.0.0.2 is the node address of nodes[1] (line 1)",
         ),
         ("vip: [{prefer: pi1}]", "f:3: vip[0]: has no `address`"),
         (
@@ -105,7 +107,7 @@ fn invalid_addresses_are_refused() {
         ),
         (
             "vip: 10.0.0.9\nprefer: [pi1, small]",
-            "f:4: prefer: small is a witness, which never gets an address",
+            "f:4: prefer: small is a witness, which never gets a VIP",
         ),
         ("vip: [10.0.0.9, x y]", "f:3: vip[1]: \"x y\" is not an IP address"),
         ("vip: 10.0.0.9/33", "f:3: vip: 10.0.0.9/33 has an invalid prefix length"),
@@ -141,10 +143,7 @@ fn a_balancer_listens_on_all_of_them_or_on_one() {
         "{told}"
     );
     let told = load(&text("10.0.0.9", "10.0.0.11")).expect_err("nobody's");
-    assert!(
-        told.contains("10.0.0.11 is not a shared address. Choose one of 10.0.0.9, 10.0.0.10"),
-        "{told}"
-    );
+    assert!(told.contains("10.0.0.11 is not a VIP. Choose one of 10.0.0.9, 10.0.0.10"), "{told}");
 }
 
 #[test]
@@ -258,14 +257,14 @@ fn the_configuration_shows_which_ports_are_for_clients() {
     use kube_vip_balancer::health::ClientPort;
     let balancer = "loadBalancers: [{listen: 'vip:80', backends: ['10.0.0.7:81']}]";
     for (keys, expected) in [
-        ("spread: [53/udp]\nfollow: {dns: a}", "UDP port 53"),
-        ("spread: [53, 53/udp]\nfollow: {dns: a}", "TCP port 53, UDP port 53"),
-        (&format!("{balancer}\nfollow: {{dns: a}}"), "TCP port 80, UDP port 53"),
-        (&format!("{balancer}\nfollow: {{tcp: 81}}"), "TCP port 80"),
-        ("follow: {http: 'http://localhost:81/'}", "TCP port 81"),
-        ("follow: {http: 'http://localhost:81/'}\nredirect: [82]", "TCP port 82"),
-        ("runs: postgresql\nredirect: [5432]", "TCP port 5432"),
-        ("runs: postgresql", "TCP port 9"),
+        ("spread: [53/udp]\nhealthCheck: {dns: a}", "UDP port 53"),
+        ("spread: [53, 53/udp]\nhealthCheck: {dns: a}", "TCP port 53, UDP port 53"),
+        (&format!("{balancer}\nhealthCheck: {{dns: a}}"), "TCP port 80, UDP port 53"),
+        (&format!("{balancer}\nhealthCheck: {{tcp: 81}}"), "TCP port 80"),
+        ("healthCheck: {http: 'http://localhost:81/'}", "TCP port 81"),
+        ("healthCheck: {http: 'http://localhost:81/'}\nredirect: [82]", "TCP port 82"),
+        ("systemdUnit: postgresql\nredirect: [5432]", "TCP port 5432"),
+        ("systemdUnit: postgresql", "TCP port 9"),
     ] {
         let text = format!("nodes: ['a:10.0.0.1', 'b:10.0.0.2']\nvip: 10.0.0.100\n{keys}\n");
         let config = crate::load(&text, &["10.0.0.1"]).expect("a valid file");

@@ -1,4 +1,4 @@
-//! The keys of a balancer and its backends: how each is read, and the error for each invalid value.
+//! The keys of a load balancer and its backends: how each is read, and the error for each invalid value.
 
 use kube_vip_config::{
     BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress, Config,
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const BACKENDS: &str = "backends: [{address: 10.0.0.7:1, maxConnections: 9}]";
 
-/// Returns a file with one balancer. `more` are lines of the balancer, `top` lines at the beginning
+/// Returns a file with one balancer. `more` are lines of the load balancer, `top` lines at the beginning
 /// of the file.
 fn file(top: &str, more: &str) -> String {
     let lines: String = more.lines().map(|line| format!("  {line}\n")).collect();
@@ -25,7 +25,7 @@ fn load(text: &str) -> Result<(Config, Vec<String>), String> {
     draft.resolve(&[], None).map(|placed| (placed.config, warnings)).map_err(|p| p.to_string())
 }
 
-/// Loads a balancer with these lines. It gets a backend unless the lines contain `backends`.
+/// Loads a load balancer with these lines. It gets a backend unless the lines contain `backends`.
 fn with(more: &str) -> Result<(BalancerConfig, Vec<String>), String> {
     let more =
         if more.contains("backends:") { more.to_owned() } else { format!("{BACKENDS}\n{more}") };
@@ -124,8 +124,9 @@ fn checks(value: &str) -> Vec<HealthCheck> {
 #[test]
 fn backends_are_checked_with_the_keys_of_follow() {
     let keys = "{dns: a.lan, tcp: 443, tls: a.lan, http: /up, port: 81, interval: 1s, timeout: 2s, fall: 4}";
-    let text = file(&format!("follow: {keys}\n"), BACKENDS);
-    let followed = load(&text).expect("valid").0.vips.remove(0).follow.expect("follow").checks;
+    let text = file(&format!("healthCheck: {keys}\n"), BACKENDS);
+    let followed =
+        load(&text).expect("valid").0.vips.remove(0).health_check.expect("healthCheck").checks;
     assert_eq!(followed.len(), 3);
     assert_eq!(checks(keys), followed.into_iter().map(|(_, check)| check).collect::<Vec<_>>());
 }
@@ -194,7 +195,7 @@ fn limits_themselves_are_valid() {
     }
 }
 
-/// Lines of a balancer and the expected error. They begin on line 7, after the backends on line 6.
+/// Lines of a load balancer and the expected error. They begin on line 7, after the backends on line 6.
 const BAD: &[(&str, &str)] = &[
     (
         "balance: leastConnection",

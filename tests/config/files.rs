@@ -151,7 +151,7 @@ fn a_command_that_expects_a_shell_gets_a_warning() {
         ("/bin/a || /bin/b", true),
         ("/bin/a > /tmp/b", true),
     ] {
-        for key in ["hooks:\n  gained", "follow:\n  command"] {
+        for key in ["hooks:\n  gained", "healthCheck:\n  command"] {
             let text = format!("nodes: a\nvip: 10.0.0.9\n{key}: {command}");
             let checked = check_text(Path::new("f"), &text, &ConfigOverrides::default());
             let warnings = checked.expect(command).warnings.concat();

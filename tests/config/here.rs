@@ -41,11 +41,13 @@ fn check_here_tries_what_an_address_follows() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a listener");
     let port = listener.local_addr().expect("bound").port();
     let (_, _, err) = check_here(
-        "follow",
-        &format!("follow: {{tcp: {port}, http: \"http://127.0.0.1:1/\", command: /no/such}}\n"),
+        "healthCheck",
+        &format!(
+            "healthCheck: {{tcp: {port}, http: \"http://127.0.0.1:1/\", command: /no/such}}\n"
+        ),
     );
-    let says = ".yaml: warning: 198.51.100.9: follow: http fails on this machine now: ";
-    assert!(err.contains(says) && !err.contains("follow: tcp"), "{err}");
+    let says = ".yaml: warning: 198.51.100.9: healthCheck: http fails on this machine now: ";
+    assert!(err.contains(says) && !err.contains("healthCheck: tcp"), "{err}");
     assert!(
         err.contains(
             ".yaml:4: warning: follow: /no/such can't run on this machine: No such file or directory"
@@ -119,8 +121,8 @@ fn check_here_verifies_the_users_of_hooks() {
 
 #[test]
 fn a_machine_without_the_unit_is_not_ready() {
-    let (code, out, err) = check_here("unit", "runs: no-such-service\n");
-    assert!(code == 77 || code == 78 && err.contains(".yaml: runs: "), "{out}{err}");
+    let (code, out, err) = check_here("unit", "systemdUnit: no-such-service\n");
+    assert!(code == 77 || code == 78 && err.contains(".yaml: systemdUnit: "), "{out}{err}");
 }
 
 #[test]

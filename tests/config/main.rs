@@ -2,8 +2,8 @@
 //!
 //! `BLESS=1` updates the expected output: review the diff afterwards.
 
-mod addresses; // the shared addresses
-mod balancers; // the keys of a balancer and its backends
+mod addresses; // the VIPs
+mod balancers; // the keys of a load balancer and its backends
 mod command_line;
 mod completions; // completion files for shells
 mod files; // whole files: valid ones, invalid ones, those of 2020

@@ -45,11 +45,14 @@ fn the_sample_passes_check_and_reads_back_as_given() {
     assert_eq!(
         backends,
         ["10.0.0.7:8443", "[2001:db8::7]:8443", "10.0.0.8:443"],
-        "without a port of its own: the balancer's"
+        "without a port of its own: the load balancer's"
     );
-    let (_, text, _) = run(&["sample", "config", "--vip", "10.0.0.9", "--set", "page=8080"]);
+    let (_, text, _) = run(&["sample", "config", "--vip", "10.0.0.9", "--set", "statusPage=8080"]);
     let config = load(&text, &["192.168.0.1"]).expect("sound");
-    assert!(config.balancers.is_empty() && config.page.is_some(), "nobody asked for a balancer");
+    assert!(
+        config.balancers.is_empty() && config.page.is_some(),
+        "nobody asked for a load balancer"
+    );
 }
 
 /// The environment variables of 2020.
@@ -106,9 +109,9 @@ fn flags_and_variables_replace_values_and_are_named_in_messages() {
         (
             "vip",
             "192.168.0.2",
-            "f: --vip: 192.168.0.2 is the own address of remotePeers[0] (line 2)",
+            "f: --vip: 192.168.0.2 is the node address of remotePeers[0] (line 2)",
         ),
-        ("remotePeers", "x:192.168.0.75", "is the own address of --remotePeers"),
+        ("remotePeers", "x:192.168.0.75", "is the node address of --remotePeers"),
         ("laese", "3s", "f: --laese: unknown key; did you mean `lease`?"),
     ] {
         let error = check(overrides(&[(key, value)])).expect_err(value).to_string();
@@ -155,7 +158,7 @@ fn flags_override_the_file() {
 #[test]
 fn a_sample_with_impossible_values_says_so() {
     for (flag, says) in [
-        ("--vip=192.168.0.1", "is the own address of nodes[0]"),
+        ("--vip=192.168.0.1", "is the node address of nodes[0]"),
         ("--lbPort=70000", "port: 70000 is not allowed"),
         ("--addPeersAsBackends=maybe", "addPeersAsBackends: maybe is neither true nor false"),
         ("--lbBackends=10.0.0.1:web", "is not an IP address"),
@@ -235,7 +238,7 @@ fn a_static_pod_with_flags_is_checked() {
         ];
         let (code, pod, err) = run(&flags);
         assert_eq!((code, err.as_str()), (0, ""));
-        let args = r#"args: ["start", "--vip=10.0.0.9", "--interface=eth0", "--follow=kube-apiserver", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
+        let args = r#"args: ["start", "--vip=10.0.0.9", "--interface=eth0", "--health-check=kube-apiserver", "--kubeconfig=/etc/kubernetes/admin.conf"]"#;
         assert!(pod.contains(args), "{pod}");
         assert!(
             pod.contains(
@@ -285,10 +288,10 @@ fn the_file_of_up_has_only_what_was_given() {
 #[test]
 fn a_flag_can_have_keys_of_its_own() {
     let flags =
-        ["sample", "config", "--follow", "{tcp: 443}", "--set=hooks={gained: [/a, 'b, c']}"];
+        ["sample", "config", "--health-check", "{tcp: 443}", "--set=hooks={gained: [/a, 'b, c']}"];
     let (code, text, err) = run(&flags);
     assert_eq!((code, err.as_str()), (0, ""), "{text}");
     let vip = load(&text, &["192.168.0.1"]).expect("sound").vips.remove(0);
-    assert_eq!(vip.follow.expect("follow").checks[0].1.port, Some(443));
+    assert_eq!(vip.health_check.expect("healthCheck").checks[0].1.port, Some(443));
     assert_eq!(vip.hooks.gained, ["/a", "b, c"]);
 }

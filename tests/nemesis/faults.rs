@@ -52,7 +52,7 @@ fn take_step(world: &World, step: &Step) {
     let (id, fault) = (find_node(world, &step.target), &step.fault);
     let claims = claims(fault, &id);
     while !take_claims(world, &claims) {
-        if step.length != Length::UntilTakeover {
+        if step.length != Length::UntilFailover {
             return world.say(&format!("{id}: {fault} is left out, because of another fault"));
         }
         sleep(ms(50));
@@ -64,9 +64,9 @@ fn take_step(world: &World, step: &Step) {
         Length::For(time) => sleep(time),
         Length::Hiccup => sleep(world.plan.lease * 2 / 5),
         Length::Lasting => wait_for_steps(world, 0),
-        Length::UntilTakeover => {
+        Length::UntilFailover => {
             wait_for_steps(world, 0);
-            world.wait_for_takeover(&id);
+            world.wait_for_failover(&id);
         }
     });
     world.say(&format!("{id}: end of {fault}"));
@@ -136,7 +136,7 @@ fn take_claims(world: &World, claims: &[Claim]) -> bool {
     are_free
 }
 
-/// Returns what may lose its addresses because of this fault.
+/// Returns what may lose its VIPs because of this fault.
 fn scope(world: &World, fault: &Fault, id: &str) -> Option<Scope> {
     use Fault::*;
     match fault {
@@ -210,7 +210,7 @@ fn inflict(world: &World, machine: &Machine, fault: &Fault, last: &dyn Fn()) {
             world.wait(world.plan.patience, || {
                 let (ip, mut holders) = (dependency.address(), world.holders());
                 let stays = holders.remove(&ip).is_none_or(|holder| holder == id);
-                Vec::from_iter(stays.then(|| Check::Takeover.fails(format!("{ip} stays on {id}"))))
+                Vec::from_iter(stays.then(|| Check::Failover.fails(format!("{ip} stays on {id}"))))
             });
             set_dependency(world, machine, *dependency, true);
         }
@@ -324,7 +324,7 @@ fn drop_frames(
 }
 
 fn upset_interface(machine: &Machine, words: &str, last: &dyn Fn()) {
-    // `ip addr flush` fails if the program removes an address at the same time.
+    // `ip addr flush` fails if the program removes a VIP at the same time.
     machine.sh(&format!("ip {words} || true"));
     last();
     let (four, six) = (machine.host.ip4(), machine.host.ip6());

@@ -25,10 +25,10 @@ pub enum Check {
     NoCrash,
     /// The hook `gained` has run on each holder.
     Hooks,
-    /// An address stays and answers while its holder and a majority are well.
+    /// An address stays and answers while its holder and a quorum are well.
     Stays,
-    /// While one machine is away, or its service or backend fails, the others serve all addresses.
-    Takeover,
+    /// While one machine is away, or its service or backend fails, the others serve all VIPs.
+    Failover,
     /// After the faults, commands work and all addresses serve, also while the files differ.
     Heals,
     /// When all is calm, `status` on each node is content, and names the true holders.
@@ -46,7 +46,7 @@ pub struct Finding {
 impl Check {
     const ALL: [Check; 8] = {
         use Check::*;
-        [OneHolder, NoCrash, Hooks, Stays, Takeover, Heals, Status, Promise]
+        [OneHolder, NoCrash, Hooks, Stays, Failover, Heals, Status, Promise]
     };
 
     pub fn fails(self, text: impl Into<String>) -> Finding {
@@ -107,7 +107,7 @@ pub fn doubles(ip: IpAddr, periods: &[Period]) -> Option<Finding> {
     Some(Check::OneHolder.fails(format!("{names} answered for {ip} at {from:.2?}, {count} times")))
 }
 
-/// Finds the first time that a holder lost the address without a reason.
+/// Finds the first time that a holder lost the VIP without a reason.
 pub fn needless_loss(
     address: &Address,
     periods: &[Period],
@@ -124,8 +124,7 @@ pub fn needless_loss(
             || is_return
             || heir == Some(old) && troubles.iter().any(|it| it.loses_frames_at(at))
             || has_reason(address.ip, old, at, troubles, nodes);
-        let text =
-            format!("{old} and a majority were well, but it lost {} at {at:.2?}", address.ip);
+        let text = format!("{old} and a quorum were well, but it lost {} at {at:.2?}", address.ip);
         (!is_fine).then(|| Check::Stays.fails(text))
     })
 }
@@ -157,7 +156,7 @@ pub fn panic_in(name: &str, log: &str) -> Option<Finding> {
     Some(Check::NoCrash.fails(format!("{name}: {line}")))
 }
 
-/// The machine that answers for each address, if any does.
+/// The machine that answers for each VIP, if any does.
 pub type Holders = BTreeMap<IpAddr, String>;
 
 /// Complains unless each `wanted` address is on one of the `able` nodes, and the group is together.
@@ -178,7 +177,7 @@ pub fn leftovers(holders: &Holders, wanted: &[IpAddr]) -> Vec<String> {
 }
 
 /// Keys of `status --json`, at any depth, that are null, false or empty in a calm cluster.
-const WARNINGS: &str = "stuck cordoned lostAddress offParts copy problem quiet \
+const WARNINGS: &str = "stuck cordoned lostAddress failedComponents copy problem quiet \
     refuses foreign fenceProblem linkDown draining";
 /// The same for keys that a witness may use to say that it is one.
 const OBSTACLES: &str = "obstacle obstacles serviceProblem spreadProblem";
@@ -200,11 +199,11 @@ pub fn status_complaints(
     let mut voters = list("voters");
     voters.sort_by_key(Value::to_string);
     expect("voters", voters.into(), nodes.into());
-    expect("outlook.isSafe", status["outlook"]["isSafe"].clone(), true.into());
+    expect("redundancy.isSafe", status["redundancy"]["isSafe"].clone(), true.into());
     expect("diskOk", status["diskOk"].clone(), true.into());
-    expect("the number of addresses", list("addresses").len().into(), holders.len().into());
+    expect("the number of addresses", list("vips").len().into(), holders.len().into());
     for (ip, holder) in holders {
-        let entry = list("addresses").into_iter().find(|entry| entry["address"] == ip.to_string());
+        let entry = list("vips").into_iter().find(|entry| entry["address"] == ip.to_string());
         let said = entry.unwrap_or_default()["holder"].clone();
         expect(&format!("the holder of {ip}"), said, holder.as_str().into());
     }
@@ -221,7 +220,7 @@ fn find_warnings(value: &Value, witness: Option<&str>, of_witness: bool, found: 
         let is_among = |keys: &str| keys.split(' ').any(|known| known == key);
         let is_empty = ["null", "false", "[]", "{}"].contains(&inner.to_string().as_str());
         let is_warning =
-            is_among(WARNINGS) || is_among(OBSTACLES) && !of_witness || key == "lastClaim";
+            is_among(WARNINGS) || is_among(OBSTACLES) && !of_witness || key == "lastConflict";
         if is_warning && !is_empty {
             found.push(format!("{key} is {inner}"));
         }
@@ -296,8 +295,8 @@ mod tests {
     #[test]
     fn a_status_must_be_content_and_true() {
         let good = json!({
-            "id": "n1", "voters": ["n2", "n1", "n3"], "outlook": {"isSafe": true}, "diskOk": true,
-            "addresses": [{"address": IP, "holder": "n2", "obstacle": null}],
+            "id": "n1", "voters": ["n2", "n1", "n3"], "redundancy": {"isSafe": true}, "diskOk": true,
+            "vips": [{"address": IP, "holder": "n2", "obstacle": null}],
             "peers": [{"id": "n2", "problem": null}, {"id": "n3", "obstacles": {"all": "a witness"}}],
         });
         let holders = Holders::from([(IP, "n2".into())]);
@@ -305,11 +304,11 @@ mod tests {
         assert_eq!(judge(good.clone()), [""; 0]);
         for (place, bad) in [
             ("/voters", json!(["n1", "n2"])),
-            ("/outlook", json!(null)),
+            ("/redundancy", json!(null)),
             ("/diskOk", json!(false)),
-            ("/addresses", json!([good["addresses"][0], {"address": "10.99.0.110"}])),
-            ("/addresses/0/holder", json!("n1")),
-            ("/addresses/0/obstacle", json!("no link")),
+            ("/vips", json!([good["vips"][0], {"address": "10.99.0.110"}])),
+            ("/vips/0/holder", json!("n1")),
+            ("/vips/0/obstacle", json!("no link")),
             ("/peers/0/problem", json!("refused")),
         ] {
             let mut status = good.clone();

@@ -86,11 +86,11 @@ fn a_move_during_a_hiccup_is_found() {
 }
 
 #[test]
-fn a_missing_takeover_is_found() {
+fn a_missing_failover_is_found() {
     let plan = "patience 1\nround
         0 0 n2 sh ip link set eth0 down
-        0 takeover n1 power";
-    assert_finds("no-takeover", plan, &[(Check::Takeover, "without n1, ")]);
+        0 failover n1 power";
+    assert_finds("no-failover", plan, &[(Check::Failover, "without n1, ")]);
 }
 
 /// The nodes can't see a route that only concerns clients.

@@ -11,7 +11,7 @@
 //! round
 //! 0.50 3.20 n1 freeze keeper          when, for how many seconds, where, what
 //! 0.70 0.00 leader reload lease
-//! 2.00 takeover 10.99.0.100 power     at that address's holder, until the others serve
+//! 2.00 failover 10.99.0.100 power     at that address's holder, until the others serve
 //! 3.00 lasting n2 service off         until the other faults of the round have ended
 //! 9.00 hiccup n3 silent               for 40 % of the lease. A round of these must move nothing
 //! ```
@@ -52,7 +52,7 @@ pub struct Step {
 pub enum Length {
     For(Duration),
     /// Until all other faults have ended, and the other machines serve all addresses.
-    UntilTakeover,
+    UntilFailover,
     /// Until the steps with a time have ended.
     Lasting,
     /// So short that no address may move.
@@ -109,7 +109,7 @@ pub enum Fault {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Dependency {
     Service,
-    /// The way to the balancer's backend.
+    /// The way to the load balancer's backend.
     Backend,
 }
 
@@ -414,12 +414,12 @@ fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
         // One of a pair goes on with the router.
         let fault =
             Fault::random(rng, |it| it.disables() && !(is_pair && matches!(it, Fault::Isolate(_))));
-        steps.push(Step { at: hundredths(at), length: Length::UntilTakeover, target, fault });
+        steps.push(Step { at: hundredths(at), length: Length::UntilFailover, target, fault });
     }
     // The end of a cordon needs both machines of a pair.
-    let awaits_takeover = !may_be_grave;
+    let awaits_failover = !may_be_grave;
     let fits = |fault: &Fault| match is_pair {
-        true => !(awaits_takeover && (fault.suspends_router() || *fault == Fault::Cordon)),
+        true => !(awaits_failover && (fault.suspends_router() || *fault == Fault::Cordon)),
         false => !matches!(fault, Fault::Router(_)),
     };
     for _ in 0..rng.within(4, 4 * names.len() as u64) {
@@ -441,7 +441,7 @@ fn random_round(rng: &mut Rng, names: &[String]) -> Vec<Step> {
         }
     }
     if steps.iter().any(|step| step.fault.is_grave()) {
-        // With neither its state nor its own address, a node can't know which one it is.
+        // With neither its state nor its node address, a node can't know which one it is.
         steps.retain(|step| step.fault != Fault::FlushAddresses);
     }
     steps.sort_by_key(|step| step.at);
@@ -475,7 +475,7 @@ impl FromStr for Step {
             Ok::<_, String>(ms((seconds * 1000.0).round() as u64))
         };
         let length = match length {
-            "takeover" => Length::UntilTakeover,
+            "failover" => Length::UntilFailover,
             "lasting" => Length::Lasting,
             "hiccup" => Length::Hiccup,
             seconds => Length::For(time(seconds)?),
@@ -514,7 +514,7 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let length = match self.length {
             Length::For(time) => format!("{:.2}", time.as_secs_f64()),
-            Length::UntilTakeover => "takeover".to_owned(),
+            Length::UntilFailover => "failover".to_owned(),
             Length::Lasting => "lasting".to_owned(),
             Length::Hiccup => "hiccup".to_owned(),
         };
@@ -548,7 +548,7 @@ fn random_plans_have_every_fault_and_ask_for_nothing_impossible() {
     for (words, _, fault) in FAULTS {
         assert!(rounds.iter().flatten().any(|step| step.fault == *fault), "no {words}");
     }
-    let is_hard = |step: &&Step| step.fault.is_grave() || step.length == Length::UntilTakeover;
+    let is_hard = |step: &&Step| step.fault.is_grave() || step.length == Length::UntilFailover;
     assert!(rounds.iter().all(|round| round.iter().filter(is_hard).count() <= 1));
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-/// A shared address that is always in the configuration.
+/// A VIP that is always in the configuration.
 pub struct Address {
     pub ip: IpAddr,
     /// Where clients get an answer.
@@ -16,9 +16,13 @@ pub struct Address {
 }
 
 pub const ADDRESSES: [Address; 6] = [
-    Address { prefer: Some("n1"), ..plain(v4(100), 80, "follow: {tcp: 80}") },
+    Address { prefer: Some("n1"), ..plain(v4(100), 80, "healthCheck: {tcp: 80}") },
     Address { prefer: Some("n2"), is_in_group: true, ..plain(v4(101), 80, "") },
-    Address { prefer: Some("n2"), is_in_group: true, ..plain(v6(0x101), 80, "follow: {tcp: 80}") },
+    Address {
+        prefer: Some("n2"),
+        is_in_group: true,
+        ..plain(v6(0x101), 80, "healthCheck: {tcp: 80}")
+    },
     plain(v4(102), 81, "spread: [81]"),
     plain(v6(0x102), 81, "spread: [81]"),
     plain(v4(103), 8080, ""),

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// How often the observers ask who has an address.
+/// How often the observers ask who has a VIP.
 const QUESTIONS: Duration = ms(20);
 
 /// Several clients, so that `spread` sends them to several nodes.
@@ -26,7 +26,7 @@ const CLIENTS: std::ops::Range<u8> = 201..207;
 pub struct World {
     pub plan: Plan,
     pub nft: PathBuf,
-    /// The machine of the balancer's backend.
+    /// The machine of the load balancer's backend.
     pub server: Host,
     /// Only for a pair.
     pub router: Option<Host>,
@@ -49,7 +49,7 @@ pub struct State {
     pub leader: String,
     pub claims: Vec<faults::Claim>,
     pub troubles: Vec<Trouble>,
-    /// Steps of this round that haven't ended, apart from those that wait for a takeover.
+    /// Steps of this round that haven't ended, apart from those that wait for a failover.
     pub steps_left: usize,
     /// The number of the last edit.
     pub revision: u32,
@@ -225,8 +225,8 @@ impl World {
         }));
     }
 
-    /// Waits until the other nodes serve all addresses that are always in the file.
-    pub fn wait_for_takeover(&self, absent: &str) {
+    /// Waits until the other nodes serve all VIPs that are always in the file.
+    pub fn wait_for_failover(&self, absent: &str) {
         let mut able = self.able_nodes();
         able.retain(|node| node != absent);
         let wanted = ADDRESSES.map(|address| address.ip);
@@ -235,7 +235,7 @@ impl World {
             if complaints.is_empty() {
                 complaints.extend(self.unserved_client());
             }
-            let finding = |text| Check::Takeover.fails(format!("without {absent}, {text}"));
+            let finding = |text| Check::Failover.fails(format!("without {absent}, {text}"));
             complaints.into_iter().map(finding).collect()
         });
         if has_happened {
@@ -416,7 +416,7 @@ impl World {
         }
     }
 
-    /// Returns who answered since `begin`. Two holders are also returned if they were earlier, so
+    /// Returns who answered since `begin`. Split brain are also returned if they were earlier, so
     /// that none is missed between two rounds.
     fn periods(&self, watch: &ArpWatch, begin: Duration) -> Vec<Period> {
         let asked = watch.asked();

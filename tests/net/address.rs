@@ -1,7 +1,7 @@
 //! The VIP on its interface: announced with the right bytes, restored when somebody removes it,
 //! never taken from another machine, never left behind.
 
-use kube_vip_status::NodeRole;
+use kube_vip_status::RaftRole;
 use lab::net::{VIP4, VIP6, mac_text};
 use lab::packet::{Arp, BROADCAST, unsolicited_na};
 use lab::{
@@ -41,7 +41,7 @@ fn the_address_is_added_as_documented() {
             "nothing ends the VIP if both processes die: {shown}"
         );
         let status = node.wait_status();
-        assert_eq!((status.role, status.term), (NodeRole::Single, 0));
+        assert_eq!((status.role, status.term), (RaftRole::Single, 0));
         wait_until("status says held", SOON, || node.held());
         assert!(node.stop(Signal::SIGTERM).success());
         assert!(!node.has_vip(), "the VIP stayed behind");

@@ -23,7 +23,7 @@ fn remove(host: &Host, address: IpAddr) {
     ));
 }
 
-/// The configured shared address is already that of the router.
+/// The configured VIP is already that of the router.
 fn a_new_cluster_leaves_it_alone(v6: bool) {
     let lab = Lab::new();
     let router = lab.host("router");
@@ -40,7 +40,7 @@ fn a_new_cluster_leaves_it_alone(v6: bool) {
     }
     assert!(cluster.holders().is_empty());
     remove(&router, vip);
-    wait_until("a node takes the address, now that it is free", secs(60), || {
+    wait_until("a node takes the VIP, now that it is free", secs(60), || {
         cluster.holders().len() == 1
     });
 }
@@ -69,10 +69,10 @@ fn assert_left_alone(stranger: &Host, nodes: &[Node], resume: impl FnOnce()) {
     wait_until("a node has found the other machine", secs(30), || {
         assert!(!nodes.iter().any(Node::has_vip), "a node took the address of another machine");
         let status = nodes[0].status();
-        status.is_some_and(|s| !s.addresses[0].held && s.addresses[0].last_claim == mac)
+        status.is_some_and(|s| !s.addresses[0].held && s.addresses[0].last_conflict == mac)
     });
     remove(stranger, vip);
-    wait_until("a node takes the address, now that it is free", secs(40), || {
+    wait_until("a node takes the VIP, now that it is free", secs(40), || {
         nodes.iter().any(Node::has_vip)
     });
 }
@@ -101,13 +101,13 @@ fn restarted_nodes_leave_the_address_to_a_machine_that_got_it_meanwhile() {
 }
 
 #[test]
-fn a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
-    isolated("a_majority_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it", || {
+fn a_quorum_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it() {
+    isolated("a_quorum_that_returns_leaves_an_ipv6_address_to_a_machine_that_got_it", || {
         let lab = Lab::new();
         let cluster = Cluster::start_with(&lab, 3, true, |_| {});
         cluster.wait_settled();
         cluster.nodes[1..].iter().for_each(|node| node.host.detach());
-        wait_until("nobody has the address", secs(20), || cluster.holders().is_empty());
+        wait_until("nobody has the VIP", secs(20), || cluster.holders().is_empty());
         cluster.nodes.iter().for_each(wait_unconfirmed);
         let attach = || cluster.nodes[1..].iter().for_each(|node| node.host.attach());
         assert_left_alone(&lab.host("stranger"), &cluster.nodes, attach);
@@ -123,7 +123,7 @@ fn a_frozen_node_that_continues_leaves_the_address_to_a_machine_that_got_it() {
         let stranger = lab.host("stranger");
         let frozen = cluster.wait_settled();
         cluster.nodes[frozen].signal_daemon(Signal::SIGSTOP);
-        wait_until("nobody has the address", secs(20), || !cluster.nodes.iter().any(Node::has_vip));
+        wait_until("nobody has the VIP", secs(20), || !cluster.nodes.iter().any(Node::has_vip));
         wait_unconfirmed(&cluster.nodes[1 - frozen]);
         let resume = || cluster.nodes[frozen].signal_daemon(Signal::SIGCONT);
         assert_left_alone(&stranger, &cluster.nodes, resume);
@@ -136,7 +136,7 @@ fn a_single_node_that_starts_leaves_an_address_in_use_alone() {
         let lab = Lab::new();
         let host = lab.host("n1");
         let nodes = [Node::start(&host, &NodeConfig::single(&host))];
-        wait_until("it has the address", secs(20), || nodes[0].has_vip());
+        wait_until("it has the VIP", secs(20), || nodes[0].has_vip());
         nodes[0].stop(Signal::SIGTERM);
         assert_left_alone(&lab.host("stranger"), &nodes, || nodes[0].restart());
     });
@@ -177,8 +177,8 @@ fn a_new_cluster_leaves_an_address_alone_whose_owner_answers_late() {
     });
 }
 
-/// Another machine has a node's own address, e.g. because an SD card was copied.
-fn a_nodes_own_address_elsewhere_is_reported(v6: bool) {
+/// Another machine has a node's address, e.g. because an SD card was copied.
+fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
     let lab = Lab::new();
     let cluster = Cluster::start_with(&lab, 3, v6, |_| {});
     let copy = lab.host("copy");
@@ -198,16 +198,16 @@ fn a_nodes_own_address_elsewhere_is_reported(v6: bool) {
 }
 
 #[test]
-fn another_machine_with_a_nodes_own_address_is_reported() {
-    isolated("another_machine_with_a_nodes_own_address_is_reported", || {
-        a_nodes_own_address_elsewhere_is_reported(false)
+fn another_machine_with_a_nodes_node_address_is_reported() {
+    isolated("another_machine_with_a_nodes_node_address_is_reported", || {
+        a_nodes_node_address_elsewhere_is_reported(false)
     });
 }
 
 #[test]
 fn another_machine_with_a_nodes_own_ipv6_address_is_reported() {
     isolated("another_machine_with_a_nodes_own_ipv6_address_is_reported", || {
-        a_nodes_own_address_elsewhere_is_reported(true)
+        a_nodes_node_address_elsewhere_is_reported(true)
     });
 }
 
@@ -223,7 +223,7 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
     });
     remove(&node.host, cluster.vip);
     node.wait_for_log("no other program has ", secs(5));
-    wait_until("the node can take the address again", secs(30), || {
+    wait_until("the node can take the VIP again", secs(30), || {
         node.run_command(&["handover", "--to", node.id()]).0
     });
     assert_eq!(cluster.wait_holder_other_than(before), (before + 1) % 3);
@@ -243,14 +243,14 @@ fn a_shared_ipv6_address_added_by_hand_is_reported_at_once() {
     });
 }
 
-/// Anybody on the network can send such frames. They must not move the address, because no other
+/// Anybody on the network can send such frames. They must not move the VIP, because no other
 /// machine can become its holder.
 fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
     let lab = Lab::new();
     let cluster = Cluster::start_with(&lab, nodes, v6, |_| {});
     let stranger = lab.host("stranger");
     let before = cluster.wait_settled();
-    // An earlier claim would mean that the other machine had the address first.
+    // An earlier claim would mean that the other machine had the VIP first.
     std::thread::sleep(secs(3));
     // While a slow cluster starts, the address may have been on another node.
     let gains = || Vec::from_iter(cluster.nodes.iter().map(|n| n.wait_status().addresses[0].gains));
@@ -275,8 +275,8 @@ fn claims_of_all_nodes_addresses_move_nothing(nodes: usize, v6: bool) {
 }
 
 #[test]
-fn claims_of_the_nodes_own_addresses_move_nothing() {
-    isolated("claims_of_the_nodes_own_addresses_move_nothing", || {
+fn claims_of_the_nodes_node_addresses_move_nothing() {
+    isolated("claims_of_the_nodes_node_addresses_move_nothing", || {
         claims_of_all_nodes_addresses_move_nothing(3, false)
     });
 }
@@ -289,8 +289,8 @@ fn claims_of_the_nodes_own_ipv6_addresses_move_nothing() {
 }
 
 #[test]
-fn claims_of_both_nodes_own_addresses_move_nothing() {
-    isolated("claims_of_both_nodes_own_addresses_move_nothing", || {
+fn claims_of_both_nodes_node_addresses_move_nothing() {
+    isolated("claims_of_both_nodes_node_addresses_move_nothing", || {
         claims_of_all_nodes_addresses_move_nothing(2, false)
     });
 }

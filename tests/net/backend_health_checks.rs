@@ -18,7 +18,7 @@ use std::thread;
 const TCP: &str = "{tcp: true, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
 const HTTP: &str = "{http: /healthz, interval: 200ms, timeout: 200ms, rise: 2, fall: 2}";
 
-/// Adds a balancer on VIP:80 with a health check. `backends` are in YAML.
+/// Adds a load balancer on VIP:80 with a health check. `backends` are in YAML.
 fn web(config: &mut NodeConfig, backends: &[String], check: &str) {
     let backends = backends.join(", ");
     config.balancers.push(format!(
@@ -423,7 +423,7 @@ fn a_host_name_is_resolved_and_a_changed_answer_moves_connections() {
             state_of(&node, backends[0].address()).is_none()
         });
 
-        // First the name has no addresses any more, then the DNS server doesn't respond at all. The
+        // First the name has no VIPs any more, then the DNS server doesn't respond at all. The
         // known addresses stay in use.
         dns.set(Some(&[]));
         node.wait_for_log("can't resolve api.lan", secs(20));

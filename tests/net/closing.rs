@@ -62,14 +62,14 @@ impl NewsConnection {
 }
 
 /// Services listen in every possible way, behind a firewall that drops packets which don't belong
-/// to a connection. Connections to the host's own addresses continue.
+/// to a connection. Connections to the host's node addresses continue.
 fn both_ends_notice(method: ClosingMethod) {
     let lab = Lab::new();
     let (host, client) = (lab.host("n1"), lab.host("client"));
     host.sh("nft 'table inet host { chain input { type filter hook input priority 0; ct state invalid drop; }; }'");
     let mut config = NodeConfig::single(&host);
     config.vips = vec![VIP4.to_string(), format!("\"{VIP6}\"")];
-    config.extra = vec![format!("redirect: [{}, {}]", PORT + 2, PORT + 6)]; // on the own addresses
+    config.extra = vec![format!("redirect: [{}, {}]", PORT + 2, PORT + 6)]; // on the node addresses
     let node = Node::start(&host, &config);
     wait_until("it has both", secs(20), || node.has_vip() && host.has(VIP6));
     // The keeper would delete the rules for resets as those of a stranger. Its translations stay.
@@ -137,7 +137,7 @@ fn both_ends_are_reset_if_the_kernel_cannot_close_connections() {
     });
 }
 
-/// Opens a connection to each node's service, and one through its balancer.
+/// Opens a connection to each node's service, and one through its load balancer.
 fn open_both(cluster: &Cluster, holder: usize) -> [NewsConnection; 2] {
     let host = &cluster.nodes[holder].host;
     let backend = host.enter(|| TcpListener::bind((host.ip4(), 8080)).expect("a free port"));
@@ -215,7 +215,7 @@ fn connections_continue_if_the_same_node_gets_the_address_back() {
             assert!(good, "{why}");
         }
         others().for_each(|(_, node)| node.signal_daemon(Signal::SIGSTOP));
-        wait_until("it has no majority", secs(20), || !cluster.nodes[before].has_vip());
+        wait_until("it has no quorum", secs(20), || !cluster.nodes[before].has_vip());
         others().for_each(|(_, node)| node.signal_daemon(Signal::SIGCONT));
         assert_eq!(cluster.wait_settled(), before);
         connections.iter_mut().for_each(NewsConnection::send_news);

@@ -1,7 +1,7 @@
 //! Three nodes elect one holder. Whatever stops it, another one takes over, and the LAN never sees
 //! two.
 
-use kube_vip_status::NodeRole;
+use kube_vip_status::RaftRole;
 use lab::process::{alive, spent};
 use lab::{ArpWatch, Cluster, Lab, Node, NodeConfig, isolated, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -26,7 +26,7 @@ fn three_nodes_elect_one_holder() {
             let status = node.wait_status();
             assert_eq!(
                 status.role,
-                if node.id() == leader { NodeRole::Leader } else { NodeRole::Follower },
+                if node.id() == leader { RaftRole::Leader } else { RaftRole::Follower },
                 "{}",
                 node.id()
             );
@@ -253,8 +253,8 @@ fn death_and_return_of_another_node_do_not_move_the_vip() {
 }
 
 #[test]
-fn without_a_majority_nobody_holds() {
-    isolated("without_a_majority_nobody_holds", || {
+fn without_a_quorum_nobody_holds() {
+    isolated("without_a_quorum_nobody_holds", || {
         let cluster = Cluster::start(&Lab::new(), 3);
         let watch = watch(&cluster);
         let old = cluster.wait_settled();
@@ -299,7 +299,7 @@ fn all_restarted_at_once_elect_again() {
                 "{signal}: term {newer} after {term}: terms must survive a restart"
             );
         }
-        // After SIGKILL of all processes of a node, the LAN may see two holders for a moment: only
+        // After SIGKILL of all processes of a node, the LAN may see split brain for a moment: only
         // the address lifetime removes that VIP.
     });
 }
@@ -492,7 +492,7 @@ fn a_cordoned_holder_hands_over_and_stays_away_until_uncordoned() {
         node.restart();
         assert!(node.wait_status().cordoned, "the restart forgot it");
         cluster.wait_settled();
-        // If no other node may hold the address either, it stays.
+        // If no other node may hold the VIP either, it stays.
         let error = run_err(&cluster.nodes[third], &["cordon"]);
         assert!(error.contains("no other node could take 10.99.0.100"), "{error}");
         let words = run_ok(&cluster.nodes[third], &["cordon", "--force"]);
@@ -516,12 +516,12 @@ fn a_witness_votes_and_never_holds() {
         let first = cluster.wait_settled();
         assert_ne!(first, 0, "the witness holds");
         assert!(cluster.nodes[0].wait_status().witness && !cluster.nodes[1].wait_status().witness);
-        // With one of the other two gone, the witness's vote completes the majority.
+        // With one of the other two gone, the witness's vote completes the quorum.
         cluster.nodes[first].kill_both();
         let second = cluster.wait_holder_other_than(first);
         assert_eq!(second, 3 - first);
         watch.wait_answer_by(&cluster.nodes[second].host, MOVE);
-        // Handing over to the witness is refused, so it never holds the address, even as the only
+        // Handing over to the witness is refused, so it never holds the VIP, even as the only
         // candidate.
         wait_until("the dead node is known as lost", MOVE, || {
             cluster.nodes[second].status().is_some()

@@ -14,7 +14,7 @@ fn the_kernel_fence_allows_a_lifetime_that_is_rarely_renewed() {
         }
         let host = Lab::new().host("n1");
         let node = Node::start(&host, &NodeConfig::single(&host));
-        wait_until("the node holds the address", secs(20), || node.held());
+        wait_until("the node holds the VIP", secs(20), || node.held());
         wait_until("the kernel keeps it for long", secs(20), || {
             lifetime(&host, VIP4.into()) >= secs(5)
         });

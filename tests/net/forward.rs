@@ -1,4 +1,4 @@
-//! TCP through the VIP of real nodes. The balancer's own tests cover half-closes, resets and large
+//! TCP through the VIP of real nodes. The load balancer's own tests cover half-closes, resets and large
 //! transfers.
 
 use lab::net::VIP4;

@@ -97,13 +97,13 @@ fn fill_disk(node: &Node) {
 }
 
 #[test]
-fn a_spare_with_a_full_disk_obeys_decisions_and_takes_over() {
-    isolated("a_spare_with_a_full_disk_obeys_decisions_and_takes_over", || {
+fn a_standby_with_a_full_disk_obeys_decisions_and_takes_over() {
+    isolated("a_standby_with_a_full_disk_obeys_decisions_and_takes_over", || {
         let cluster = start_pair(&Lab::new(), |_| {});
         let first = cluster.wait_settled();
-        let (holder, spare) = (&cluster.nodes[first], &cluster.nodes[1 - first]);
-        fill_disk(spare);
-        for to in [spare, holder] {
+        let (holder, standby) = (&cluster.nodes[first], &cluster.nodes[1 - first]);
+        fill_disk(standby);
+        for to in [standby, holder] {
             let (done, _, why) = holder.run_command(&["handover", "--to", to.id()]);
             assert!(done && to.has_vip(), "{why}");
         }
@@ -118,7 +118,7 @@ fn a_group_follows_its_service_while_all_disks_are_full() {
         let group = [100, 101, 102, 103].map(|last| std::net::Ipv4Addr::new(10, 99, 0, last));
         let cluster = start_pair(&Lab::new(), |config| {
             config.vips = group.map(|address| format!("{{address: {address}, group: all}}")).into();
-            config.extra.push("follow: {tcp: 8080}".into());
+            config.extra.push("healthCheck: {tcp: 8080}".into());
         });
         let mut servers =
             [0, 1].map(|n| Some(Backend::start(&cluster.nodes[n].host, 8080, Kind::Name)));

@@ -33,7 +33,7 @@ fn pods_of_the_go_program_work() {
         }
         assert_eq!(holders(VIP4), 0);
         cluster.kubectl_ok("-n default delete lease kubevip-web");
-        wait_until("one node has the address", secs(40), || holders(VIP4) == 1);
+        wait_until("one node has the VIP", secs(40), || holders(VIP4) == 1);
         let web = lab.host("web");
         cluster.create(&service("any", "", &web, None));
         cluster.create(&service("web", &format!("loadBalancerIP: {WEB},"), &web, None));
@@ -41,7 +41,7 @@ fn pods_of_the_go_program_work() {
             let path = "{.status.loadBalancer.ingress[*].ip}";
             cluster.kubectl_ok(&format!("get service {name} -o jsonpath={path}"))
         };
-        wait_until("the Service has the address it requests", secs(40), || {
+        wait_until("the Service has the VIP it requests", secs(40), || {
             addresses("web") == WEB.to_string() && holders(WEB) == 1
         });
         assert_eq!(addresses("any"), "", "only its owner or a cloud provider chooses an address");
@@ -64,7 +64,7 @@ fn pods_of_the_go_program_work() {
         std::fs::write(NAMESPACE_FILE, "kube-system").expect("/run is the test's own");
         let spec = format!("loadBalancerIP: {WEB}, externalTrafficPolicy: Local,");
         cluster.create(&service("web", &spec, &web, None));
-        wait_until("it has its address again", secs(40), || holders(WEB) == 1);
+        wait_until("it has its VIP again", secs(40), || holders(WEB) == 1);
         wait_until("the holder says that it has no Pod", secs(40), || {
             pods.iter().any(|pod| pod.output().contains("has a ready Pod of it"))
         });
@@ -90,7 +90,7 @@ fn lease(name: &str) -> String {
     )
 }
 
-/// Returns true if a Lease decides who has the addresses, according to the process's arguments.
+/// Returns true if a Lease decides who has the VIPs, according to the process's arguments.
 fn uses_lease(pod: &Process) -> bool {
     let args = std::fs::read_to_string(format!("/proc/{}/cmdline", pod.pid())).expect("it runs");
     args.contains("--set=election=lease")

@@ -53,7 +53,7 @@ fn timed_each_silence_without_a_move_is_reported() {
             config.extra.push("prefer: n1".into());
         });
         let node = &cluster.nodes[0];
-        wait_until("n1 has the address", secs(30), || cluster.settled() == Some(0));
+        wait_until("n1 has the VIP", secs(30), || cluster.settled() == Some(0));
         for other in ["n2", "n3"] {
             assert!(node.run_command(&["cordon", other]).0);
         }
@@ -71,6 +71,6 @@ fn timed_each_silence_without_a_move_is_reported() {
         node.host.detach();
         wait_until("it gives up the address", secs(10), || !node.has_vip());
         node.host.attach();
-        wait_silence(node, "no_quorum", "no majority");
+        wait_silence(node, "no_quorum", "no quorum");
     });
 }

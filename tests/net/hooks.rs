@@ -183,7 +183,7 @@ fn a_hook_can_run_as_another_user_and_ends_with_the_daemon() {
             |file: &str, then: &str| format!("[sh, -c, \"id -u > {LAB_DIR}/said/{file}; {then}\"]");
         let hooks = |gained: &str| format!("hooks: {{user: root, gained: {gained}}}");
         config.extra.push(format!(
-            "{}\nuser: \"65534\"\nfollow: {{command: {}}}",
+            "{}\nuser: \"65534\"\nhealthCheck: {{command: {}}}",
             hooks(&says("first", "")),
             says("plain", "")
         ));
@@ -231,9 +231,11 @@ fn without_the_process_that_runs_hooks_a_node_stops_normally_and_logs_why() {
         || {
             let host = Lab::new().host("n1");
             let mut config = NodeConfig::single(&host);
-            config.extra.push("user: \"65534\"\nfollow: {command: \"true\", user: root}".into());
+            config
+                .extra
+                .push("user: \"65534\"\nhealthCheck: {command: \"true\", user: root}".into());
             let node = Node::start(&host, &config);
-            wait_until("it has the address", secs(20), || node.has_vip());
+            wait_until("it has the VIP", secs(20), || node.has_vip());
             let (_, launcher) = daemon_and_launcher(&node);
             kill(launcher, Signal::SIGTERM).expect("it runs");
             kill(launcher, Signal::SIGKILL).expect("SIGTERM is not for it");
@@ -293,7 +295,7 @@ fn a_node_that_stops_waits_for_losing() {
         let program = format!("sleep 7; ip -o addr show to {VIP4} > {LAB_DIR}/seen");
         config.extra.push(format!("hooks: {{losing: [sh, -c, '{program}'], timeout: 30s}}"));
         let node = Node::start(&host, &config);
-        wait_until("it has the address", secs(20), || node.held());
+        wait_until("it has the VIP", secs(20), || node.held());
         node.signal(Signal::SIGTERM);
         assert!(node.wait_exit(secs(30)).success());
         assert!(std::fs::read(format!("{LAB_DIR}/seen")).is_ok_and(|text| !text.is_empty()));

@@ -38,7 +38,7 @@ fn a_saved_ruleset_can_be_loaded_while_the_address_is_held_and_after_it_has_move
         let answers = |host: &Host| {
             watch.wait_answer_by(host, secs(20));
             let socket = client_socket(&cluster.client, (VIP4, 53).into());
-            wait_until("the name server answers", secs(20), || {
+            wait_until("the DNS server answers", secs(20), || {
                 ask(&socket, b"?") == Some(host.name().into())
             });
         };
@@ -110,13 +110,13 @@ fn no_tables_are_left() {
     isolated("no_tables_are_left", || {
         let host = Lab::new().host("n1");
         let node = lab::Node::start(&host, &lab::NodeConfig::single(&host));
-        wait_until("the node holds the address", secs(20), || node.held());
+        wait_until("the node holds the VIP", secs(20), || node.held());
         let tables = || host.sh("nft list tables").lines().count();
         let count = tables();
         assert!(count > 0);
         node.kill_both();
         node.restart();
-        wait_until("it holds the address again", secs(20), || node.held());
+        wait_until("it holds the VIP again", secs(20), || node.held());
         assert_eq!(tables(), count);
         node.stop(Signal::SIGTERM);
         assert_eq!(tables(), 0);

@@ -61,7 +61,7 @@ fn nodes_find_each_other_and_keep_their_addresses_whatever_fails() {
 }
 
 fn wait_holder(nodes: &[Node]) -> usize {
-    wait_for("one node has the address", MOVE, || {
+    wait_for("one node has the VIP", MOVE, || {
         let with: Vec<usize> = (0..nodes.len()).filter(|&i| nodes[i].has_vip()).collect();
         <[usize; 1]>::try_from(with).ok().map(|[one]| one)
     })
@@ -73,8 +73,8 @@ fn wait_safe(nodes: &[Node]) {
     let is_safe = |node: &Node| {
         let s = node.status()?;
         let votes = s.voters.len() >= 3 && s.machines().all(|it| it.is_running && !it.quiet);
-        let outlook = s.outlook?;
-        Some(outlook.is_safe || votes && outlook.text.starts_with("clients of "))
+        let redundancy = s.redundancy?;
+        Some(redundancy.is_safe || votes && redundancy.text.starts_with("clients of "))
     };
     wait_until("all nodes take part", secs(60), || {
         nodes.iter().all(|node| is_safe(node) == Some(true))
@@ -226,7 +226,7 @@ fn services_need_no_api_server(cluster: &Kubernetes, nodes: &[Node], client: &Ho
     nodes[old].restart();
     wait_safe(nodes);
     let old = nodes.iter().position(|node| node.host.has(WEB)).expect("it was taken over");
-    nodes[old].kill_both(); // the others have a majority only with the node that was restarted
+    nodes[old].kill_both(); // the others have a quorum only with the node that was restarted
     wait_taken_over(nodes, old, WEB);
     nodes[old].restart();
     cluster.etcd.signal(Signal::SIGCONT);
@@ -238,7 +238,7 @@ fn the_address_leaves_a_dead_api_server(cluster: &mut Kubernetes, nodes: &[Node]
     wait_taken_over(nodes, old, VIP4);
 }
 
-/// The nodes can't use their port, so they never find a majority.
+/// The nodes can't use their port, so they never find a quorum.
 #[test]
 fn the_control_plane_needs_nothing_but_its_api() {
     isolated_for(secs(240), "the_control_plane_needs_nothing_but_its_api", || {
@@ -309,7 +309,7 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
     });
 }
 
-/// A node that is the only voter could hold the address alone, also with a log from long ago.
+/// A node that is the only voter could hold the VIP alone, also with a log from long ago.
 #[test]
 fn a_pair_passes_on_its_vote_and_forgets_earlier_clusters() {
     isolated_for(secs(240), "a_pair_passes_on_its_vote_and_forgets_earlier_clusters", || {
@@ -400,7 +400,7 @@ fn a_lease_is_the_third_vote_of_two_nodes() {
         wait_voters(&nodes, &[nodes[1 - old].id()]);
         let log = nodes[1 - old].log();
         let (_, after) = log.rsplit_once("now holding").expect("it holds");
-        assert!(after.contains("founded anew") && !after.contains("releasing"), "{after}");
+        assert!(after.contains("bootstrapped again") && !after.contains("releasing"), "{after}");
         watch.assert_one_holder();
     });
 }
@@ -506,7 +506,7 @@ fn the_keeper_learns_every_service_and_node() {
         create("c");
         wait_until("the address expires", MOVE, || !node.host.has(LAST));
         node.signal(Signal::SIGCONT);
-        wait_until("it has the address again", MOVE, || node.host.has(LAST));
+        wait_until("it has the VIP again", MOVE, || node.host.has(LAST));
     });
 }
 
@@ -634,7 +634,7 @@ fn connections_to_pods_survive_a_move(cluster: &Kubernetes, nodes: &[Node], clie
     let ending = "nodeName: n2, conditions: {ready: false, serving: true, terminating: true}";
     cluster.create(&yaml.replace("web, labels", "n2, labels").replace("nodeName: n2", ending));
     wait_servers(nodes, WEB, &["n3"]);
-    wait_until("the address follows", MOVE, || nodes[2].host.has(WEB));
+    wait_until("the VIP follows", MOVE, || nodes[2].host.has(WEB));
     for session in &mut sessions {
         assert_eq!(session.ask().map_err(|e| e.kind()), Ok(session.node));
     }
@@ -663,7 +663,7 @@ fn only_the_watches_of_a_dead_api_server_end(cluster: &Kubernetes, nodes: &[Node
     });
 }
 
-/// The address moves from the Go program to this one and back, one node after the other.
+/// The VIP moves from the Go program to this one and back, one node after the other.
 #[test]
 fn two_programs_never_share_the_address_during_a_migration() {
     isolated_for(secs(240), "two_programs_never_share_the_address_during_a_migration", || {

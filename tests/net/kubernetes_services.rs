@@ -36,7 +36,7 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
         };
 
         cluster.create(&service("web", "default", &format!("loadBalancerIP: {FIRST},"), 80));
-        wait_until("the node has the address", MOVE, || node.host.has(FIRST));
+        wait_until("the node has the VIP", MOVE, || node.host.has(FIRST));
         cluster.kubectl_ok("create namespace git");
         cluster.create(&service("ssh", "git", &format!("loadBalancerIP: {FIRST},"), 22));
         is_told("default/web in another namespace has it");
@@ -52,7 +52,7 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
         is_told("10.99.0.255 belongs to a machine, to the control plane or to the whole network");
 
         cluster.create(&service("local", "default", "externalTrafficPolicy: Local,", 81));
-        is_told("no node that can have the address has a ready Pod of it");
+        is_told("no node that can have the VIP has a ready Pod of it");
         cluster.create(
             "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
               metadata: {name: local, labels: {kubernetes.io/service-name: local}},
@@ -66,9 +66,9 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
         assert!(node.stop(Signal::SIGTERM).success());
         assert!(!node.host.has(FIRST));
         node.restart();
-        wait_until("it has the address again", MOVE, || node.host.has(FIRST));
+        wait_until("it has the VIP again", MOVE, || node.host.has(FIRST));
 
-        // A Service that was deleted meanwhile loses its address.
+        // A Service that was deleted meanwhile loses its VIP.
         cluster.restart_server(0);
         cluster.kubectl_ok("delete service web local");
         wait_until("the address is gone", MOVE, || !node.host.has(FIRST));
@@ -139,12 +139,14 @@ fn helm_installs_and_upgrades_the_chart() {
         assert_eq!(get("daemonset", "..nodeSelector.edge"), "a");
         assert_eq!(get("daemonset", "..requests.cpu"), "100m");
         helm("--reuse-values --set config.vip=10.99.0.100");
-        assert!(get("configmap", r".data.config\.yaml").contains("\nfollow: kube-apiserver\n"));
+        assert!(
+            get("configmap", r".data.config\.yaml").contains("\nhealthCheck: kube-apiserver\n")
+        );
         assert_eq!(get("daemonset", ".metadata.generation"), "3", "the Pods are replaced");
     });
 }
 
-/// The nodes start with the addresses that they have saved, so this needs no API server.
+/// The nodes start with the VIPs that they have saved, so this needs no API server.
 #[test]
 fn timed_a_thousand_addresses_are_held_and_taken_over() {
     const COUNT: usize = 1000;
@@ -164,7 +166,7 @@ fn timed_a_thousand_addresses_are_held_and_taken_over() {
             let list = |node: &Node| node.host.sh("ip -o -4 addr | grep ' 10.99.[4-7][.]' || true");
             nodes.iter().map(|node| list(node).lines().count()).sum()
         };
-        wait_until("the nodes hold all addresses", MOVE, || held(&nodes) == COUNT);
+        wait_until("the nodes hold all VIPs", MOVE, || held(&nodes) == COUNT);
         nodes[0].kill_both();
         wait_until("the others hold all of them", MOVE, || held(&nodes[1..]) == COUNT);
     });

@@ -1,4 +1,4 @@
-//! Services that run on every node, and their clients, when the address moves.
+//! Services that run on every node, and their clients, when the VIP moves.
 
 use lab::{Cluster, Host, Lab, isolated, secs, wait_until};
 use std::io::{ErrorKind, Read, Write};
@@ -18,7 +18,7 @@ fn send_news(host: &Host, at: IpAddr) -> JoinHandle<ErrorKind> {
     })
 }
 
-/// A client only receives. When the address moves, both it and the service notice at once that the
+/// A client only receives. When the VIP moves, both it and the service notice at once that the
 /// connection is over. `at` returns where the service on a node listens.
 ///
 /// The move waits for that no longer than `MAX_CLOSING_TIME`, so these are tests about time.
@@ -69,7 +69,7 @@ fn timed_a_move_ends_ipv6_connections() {
     });
 }
 
-/// The services start before the address arrives, as at boot. The recipes name the sysctl for that.
+/// The services start before the VIP arrives, as at boot. The recipes name the sysctl for that.
 fn a_service_on_the_shared_address_alone_answers_after_a_move(v6: bool) {
     let cluster = Cluster::start_with(&Lab::new(), 3, v6, |_| {});
     let before = cluster.wait_settled();

@@ -25,12 +25,12 @@ mod kubernetes; // holders elected by a Lease, and addresses for Services
 #[cfg(feature = "kubernetes")]
 mod kubernetes_services; // addresses and events of Services
 mod lab_self; // the lab itself
-mod local_services; // services on the nodes, when the address moves
+mod local_services; // services on the nodes, when the VIP moves
 mod members; // adding and removing nodes
 mod multiple_vips; // several addresses
 mod neighbours; // routers and other hosts follow the address
 mod new_router; // all machines get addresses of another network
-mod node_address; // the holder's own address next to the VIP
+mod node_address; // the holder's address next to the VIP
 mod other_interfaces; // the VIP on other interfaces of the nodes
 mod own_file; // each machine owns its configuration file
 mod packet_size; // paths that drop long packets
@@ -39,7 +39,7 @@ mod peers; // strangers and damaged frames on the peers' port
 mod privileges; // what the daemon's user can make root do
 mod redirect; // local services of the holder
 mod reload; // configuration changes while a node runs
-mod reporting; // any node reports where an address is, and why
+mod reporting; // any node reports where a VIP is, and why
 mod second_network; // an address in another network than the one of the nodes
 mod secrets; // secrets, and a witness without privileges
 mod spread; // addresses that all nodes serve at the same time

@@ -68,7 +68,7 @@ fn nodes_with_separate_files_can_change_members() {
         assert!(cluster.nodes[0].stop(Signal::SIGTERM).success());
         reload(&cluster.nodes[1..], &hosts[1..], "nodes");
         wait_for_log(&cluster.nodes, "members: n1 has no vote any more");
-        // Two of the remaining three are a majority. They wouldn't be of four.
+        // Two of the remaining three are a quorum. They wouldn't be of four.
         assert!(cluster.nodes[1].stop(Signal::SIGTERM).success());
         assert!(cluster.wait_settled() > 1);
         watch.assert_one_holder();
@@ -160,7 +160,7 @@ fn nodes_are_added_replaced_and_removed_by_editing_the_files() {
         });
         cluster.nodes[other].kill_both();
         wait_until("one of three holds nothing", secs(30), || cluster.holders().is_empty());
-        never_within("the one that was removed made a majority", secs(5), || {
+        never_within("the one that was removed made a quorum", secs(5), || {
             cluster.holders().first().copied()
         });
         watch.assert_one_holder();
@@ -177,9 +177,7 @@ fn a_node_that_only_one_file_has_dropped_still_counts_in_a_failover() {
         edit_all([here], |text| without_node(text, dropped.id()));
         here.wait_status_says(&format!("is incomplete: {} still has a vote", dropped.id()));
         cluster.nodes[holder].host.power_off();
-        wait_until("another node has the address", secs(30), || {
-            here.has_vip() || dropped.has_vip()
-        });
+        wait_until("another node has the VIP", secs(30), || here.has_vip() || dropped.has_vip());
     });
 }
 
@@ -196,13 +194,13 @@ fn a_replacement_has_no_vote_while_a_running_node_has_the_old_file() {
         first.wait_status_says("not seen for");
         edit_all([first], |text| with_node(text, "n3", &host));
         let new = join(&host, "n3", first);
-        new.wait_status_says("should have the address");
+        new.wait_status_says("should have the VIP");
         let has_vote = || (!new.wait_status().voters.is_empty()).then_some(());
         never_within("it has got the log", secs(8), has_vote);
         stale.host.detach();
         never_within("the stale node's silence has ended its refusal", secs(8), has_vote);
         stale.host.attach();
-        wait_until("it is back", CHANGE, || stale.wait_status().majority);
+        wait_until("it is back", CHANGE, || stale.wait_status().quorum);
         edit_all([stale], |text| with_node(text, "n3", &host));
         wait_until("it has the log", CHANGE, || has_vote().is_some());
     });
@@ -292,7 +290,7 @@ fn the_leader_leaves_when_the_others_have_dropped_it() {
         let leader = cluster.nodes[0].wait_status().leader.expect("it has settled");
         let others: Vec<&Node> = cluster.nodes.iter().filter(|it| it.id() != leader).collect();
         assert!(others[0].run_command(&["cordon", &leader]).0);
-        wait_until("another node has the address", CHANGE, || {
+        wait_until("another node has the VIP", CHANGE, || {
             cluster.nodes[cluster.wait_settled()].id() != leader
         });
         edit_all(others.iter().copied(), |text| without_node(text, &leader));

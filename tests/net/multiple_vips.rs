@@ -125,7 +125,7 @@ fn the_addresses_of_a_router_move_together() {
         let why =
             "last choice for 10.99.0.100: it moves together with 192.0.2.100, and eth1 has no link";
         let flat = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
-        wait_until("the others know why, and where the addresses are", MOVE, || {
+        wait_until("the others know why, and where the VIPs are", MOVE, || {
             let (is_ok, text, _) = left.run_command(&["status"]);
             is_ok && flat(text).contains(why)
         });
@@ -160,7 +160,7 @@ fn each_node_has_the_address_that_prefers_it_and_gets_it_back() {
         assert!(cluster.nodes[0].host.has(ALL[0]) && cluster.nodes[2].host.has(ALL[2]));
         watches[1].wait_answer_by(&cluster.nodes[moved].host, MOVE);
         cluster.nodes[1].restart();
-        wait_until("it has its address again", MOVE, || wait_holders(&cluster) == [0, 1, 2]);
+        wait_until("it has its VIP again", MOVE, || wait_holders(&cluster) == [0, 1, 2]);
         assert_eq!(
             cluster.nodes[0].wait_status().addresses[0].gains,
             1,

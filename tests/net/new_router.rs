@@ -87,7 +87,7 @@ fn a_pair_moves_to_another_router() {
         }
         let lab = Lab::new();
         let (old, new) = (lab.host("old"), lab.host("new"));
-        let setting = format!("router: {}", old.ip4());
+        let setting = format!("tiebreaker: {}", old.ip4());
         let cluster = Cluster::start_with(&lab, 2, false, |it| it.extra.push(setting.clone()));
         let wait_for_vote = |router: String| {
             let votes = |status: NodeStatus| {

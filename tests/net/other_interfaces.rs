@@ -1,4 +1,4 @@
-//! Machines that have the shared address on another interface too: kube-proxy in IPVS mode adds it
+//! Machines that have the VIP on another interface too: kube-proxy in IPVS mode adds it
 //! to `kube-ipvs0`, and direct routing by LVS needs it on `lo`.
 
 use lab::net::VIP4;
@@ -20,11 +20,11 @@ fn one_node_has_it_on_the_network(name: &str, interface: &str) {
             let is_holder = |n: &usize| cluster.nodes[*n].held();
             (0..3).filter(is_holder).collect()
         };
-        wait_until("a node holds the address", secs(30), || holders().len() == 1);
+        wait_until("a node holds the VIP", secs(30), || holders().len() == 1);
         let old = holders()[0];
         arp.wait_answer_by(&cluster.nodes[old].host, secs(10));
         let next = &cluster.nodes[(old + 1) % 3];
-        wait_until("the address moves", secs(30), || {
+        wait_until("the VIP moves", secs(30), || {
             next.run_command(&["handover", "--to", next.id()]).0
         });
         arp.wait_answer_by(&next.host, secs(10));
@@ -50,14 +50,12 @@ fn copies_stay_silent_while_the_address_moves() {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
             lab::sh(&format!("ip -n {} addr add {VIP4}/32 dev lo", config.id));
         });
-        wait_until("a node holds the address", secs(30), || {
-            cluster.nodes.iter().any(lab::Node::held)
-        });
+        wait_until("a node holds the VIP", secs(30), || cluster.nodes.iter().any(lab::Node::held));
         let arp = ArpWatch::start_every(&cluster.client, VIP4, lab::ms(2));
         let first = cluster.nodes.iter().position(lab::Node::held).expect("a holder");
         for n in first + 1..first + 9 {
             let next = &cluster.nodes[n % 3];
-            wait_until("the address moves", secs(30), || {
+            wait_until("the VIP moves", secs(30), || {
                 next.run_command(&["handover", "--to", next.id()]).0
             });
             arp.wait_answer_by(&next.host, secs(10));

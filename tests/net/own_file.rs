@@ -67,7 +67,7 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
 
         nodes[1..].iter().for_each(Node::restart);
         nodes[2].wait_status_says("the files of n1 and n3 differ in lease, prefer, vip");
-        wait_until("n1 has the address", secs(60), || cluster.settled() == Some(0));
+        wait_until("n1 has the VIP", secs(60), || cluster.settled() == Some(0));
         nodes[0].host.power_off();
         wait_until("another node has it", secs(30), || nodes[1..].iter().any(Node::has_vip));
         watch.assert_one_holder();
@@ -139,11 +139,11 @@ fn a_secret_is_added_and_replaced_node_by_node() {
         }
         wait_until_content(&cluster);
         assert_eq!((cluster.holders(), pings.outages().len()), (vec![holder], 0));
-        let spare = &cluster.nodes[(holder + 1) % 3];
-        spare.stop(Signal::SIGTERM);
-        std::fs::write(spare.file().with_extension("secret"), old).expect("writable");
-        spare.restart();
-        spare.wait_status_says("it has a different secret");
+        let standby = &cluster.nodes[(holder + 1) % 3];
+        standby.stop(Signal::SIGTERM);
+        std::fs::write(standby.file().with_extension("secret"), old).expect("writable");
+        standby.restart();
+        standby.wait_status_says("it has a different secret");
         watch.assert_one_holder();
     });
 }

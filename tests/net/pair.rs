@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Longer than a holder could go on without a vote, and than a takeover.
+/// Longer than a holder could go on without a vote, and than a failover.
 const A_WHILE: Duration = secs(6);
 /// Longer than the pause between two tests of the router, and two tests.
 const PATIENCE: Duration = secs(100);
@@ -45,7 +45,7 @@ impl Pair {
         Some(pair)
     }
 
-    /// Returns a pair whose router votes, its holder and its spare.
+    /// Returns a pair whose router votes, its holder and its standby.
     fn with_router(lab: &Lab, is_ipv6: bool, extra: &str) -> Option<(Self, usize, usize)> {
         let pair = Self::start(lab, is_ipv6, |_| {}, extra)?;
         let holder = pair.wait_vote(|vote| vote.router.is_some());
@@ -113,7 +113,7 @@ impl Pair {
         });
     }
 
-    /// The address stays on this node while `fault` lasts.
+    /// The VIP stays on this node while `fault` lasts.
     #[track_caller]
     fn assert_stays(&self, holder: usize, fault: impl FnOnce()) {
         let gains = || self.node(holder).wait_status().addresses[0].gains;
@@ -158,24 +158,24 @@ fn run(node: &Node, words: &[&str]) -> String {
 }
 
 fn survives_each_power_cut(is_ipv6: bool, extra: &str) {
-    let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), is_ipv6, extra) else {
+    let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), is_ipv6, extra) else {
         return;
     };
     (0..2).for_each(|node| pair.wait_status(node, "survives the loss of any one machine"));
 
     pair.power_off(holder);
-    pair.wait_holder(spare);
+    pair.wait_holder(standby);
     Prober::start(&pair.router, pair.cluster.vip).wait_answer(PATIENCE);
-    pair.wait_status(spare, "or the router fails, nobody has");
-    let (has_worked, _, why) = pair.node(spare).run_command(&["handover"]);
+    pair.wait_status(standby, "or the router fails, nobody has");
+    let (has_worked, _, why) = pair.node(standby).run_command(&["handover"]);
     assert!(!has_worked && why.contains("2 are needed"), "{why}");
 
     pair.power_on(holder);
-    pair.wait_status(spare, "survives the loss of any one machine");
-    pair.assert_stays(spare, || pair.power_off(holder));
+    pair.wait_status(standby, "survives the loss of any one machine");
+    pair.assert_stays(standby, || pair.power_off(holder));
 
-    // All lose power, and only the former spare returns.
-    pair.power_off(spare);
+    // All lose power, and only the former standby returns.
+    pair.power_off(standby);
     pair.router.sh("ip neigh flush all");
     pair.power_on(holder);
     pair.wait_holder(holder);
@@ -207,7 +207,9 @@ fn a_pair_survives_each_power_cut_with_a_lock_address() {
 #[test]
 fn a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
     isolated_for(secs(300), "a_pair_with_a_long_lease_fails_over_and_keeps_the_address", || {
-        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
         for node in &pair.cluster.nodes {
             let edit = |text: String| text.replace("lease:", "#lease:") + "\nlease: 10s\n";
             node.reload_with(edit).expect("a valid lease");
@@ -218,10 +220,10 @@ fn a_pair_with_a_long_lease_fails_over_and_keeps_the_address() {
         });
         pair.wait_vote(|vote| vote.router.is_some());
         pair.power_off(holder);
-        pair.wait_holder(spare);
+        pair.wait_holder(standby);
         let pings = Prober::start(&pair.cluster.client, VIP4);
         pings.wait_answer(PATIENCE);
-        (0..2).for_each(|_| pair.assert_stays(spare, || {}));
+        (0..2).for_each(|_| pair.assert_stays(standby, || {}));
         assert!(pings.outages().is_empty(), "{:?}", pings.outages());
     });
 }
@@ -251,16 +253,18 @@ fn addresses_in_a_network_without_a_router_fail_over_too() {
 #[test]
 fn in_a_split_the_holder_stays_even_if_the_switch_floods() {
     isolated("in_a_split_the_holder_stays_even_if_the_switch_floods", || {
-        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
         let pings = Prober::start(&pair.router, VIP4);
         pings.wait_answer(PATIENCE);
         pair.assert_stays(holder, || pair.split(true));
-        pair.wait_status(spare, "doesn't know the holder");
-        let (status, log) = (pair.status(spare), || pair.node(spare).log());
+        pair.wait_status(standby, "doesn't know the holder");
+        let (status, log) = (pair.status(standby), || pair.node(standby).log());
         wait_until("the log says so", PATIENCE, || log().contains("doesn't know the holder"));
         assert!(status.contains("port 10000") && !(status + &log()).contains("NOBODY"));
         assert!(pings.outages().is_empty(), "{:?}", pings.outages());
-        // Now the spare sees every reply that is meant for the holder.
+        // Now the standby sees every reply that is meant for the holder.
         pair.assert_stays(holder, || drop(lab::sh("ip link set br0 type bridge ageing_time 0")));
     });
 }
@@ -279,11 +283,11 @@ fn with_one_machine_hooks_run_and_spread_serves() {
             nodes.iter().map(|node| NameService::start(&node.host, 80)).collect();
         pair.wait_status(0, "n1 (50 %), n2 (50 %)");
         let holder = pair.cluster.wait_settled();
-        let spare = 1 - holder;
+        let standby = 1 - holder;
         services.remove(holder);
         pair.power_off(holder);
         let last_line = || lab::sh(&format!("tail -1 {log}"));
-        wait_until("the hook has run", PATIENCE, || last_line().trim() == pair.node(spare).id());
+        wait_until("the hook has run", PATIENCE, || last_line().trim() == pair.node(standby).id());
         let open = || Session::open(&pair.cluster.client, (IpAddr::from(VIP4), 80)).is_some();
         wait_until("all clients are served", PATIENCE, || (0..16).all(|_| open()));
     });
@@ -295,7 +299,7 @@ fn with_one_machine_a_balancer_serves_even_after_a_restart() {
         let lab = Lab::new();
         let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
         let extra = format!("loadBalancers: [{{listen: vip:80, backends: [{}]}}]", backend.yaml());
-        let Some((pair, holder, spare)) = Pair::with_router(&lab, false, &extra) else { return };
+        let Some((pair, holder, standby)) = Pair::with_router(&lab, false, &extra) else { return };
         let is_served = || {
             connect(&pair.cluster.client, VIP4, 80)
                 .and_then(read_text)
@@ -303,15 +307,15 @@ fn with_one_machine_a_balancer_serves_even_after_a_restart() {
         };
         pair.power_off(holder);
         wait_until("the other machine serves", PATIENCE, is_served);
-        assert!(pair.node(spare).stop(Signal::SIGTERM).success());
+        assert!(pair.node(standby).stop(Signal::SIGTERM).success());
         assert!(!is_served());
-        pair.node(spare).restart();
+        pair.node(standby).restart();
         wait_until("it serves again", PATIENCE, is_served);
         pair.watch.assert_one_holder();
     });
 }
 
-/// Returns after the pair has refused its router with these words, and has lost its spare.
+/// Returns after the pair has refused its router with these words, and has lost its standby.
 fn assert_refused(name: &str, prepare: impl Fn(&Host), extra: &str, words: &str) {
     isolated(name, || {
         let Some(pair) = Pair::start(&Lab::new(), false, prepare, extra) else { return };
@@ -362,9 +366,11 @@ fn a_router_without_ipv6_needs_a_lock_address_that_no_host_has() {
 #[test]
 fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
     isolated_for(secs(400), "a_silent_router_keeps_its_vote_and_a_new_one_is_adopted", || {
-        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
         let read_disk =
-            || std::fs::read(pair.node(spare).state_dir().join("pair")).expect("a file");
+            || std::fs::read(pair.node(standby).state_dir().join("pair")).expect("a file");
         let before = read_disk();
         pair.router.detach();
         pair.wait_vote(|vote| vote.router.is_some() && has_problem(vote, "doesn't answer pings"));
@@ -375,21 +381,23 @@ fn a_silent_router_keeps_its_vote_and_a_new_one_is_adopted() {
             vote.router.is_some() && vote.problem.is_none() && read_disk() != before
         });
         pair.power_off(holder);
-        pair.wait_holder(spare);
+        pair.wait_holder(standby);
     });
 }
 
 #[test]
 fn the_tiebreaker_does_not_change_until_a_restarted_standby_votes() {
     isolated("the_tiebreaker_does_not_change_until_a_restarted_standby_votes", || {
-        let Some((pair, holder, spare)) = Pair::with_router(&Lab::new(), false, "") else { return };
-        let spare = pair.node(spare);
+        let Some((pair, holder, standby)) = Pair::with_router(&Lab::new(), false, "") else {
+            return;
+        };
+        let standby = pair.node(standby);
         pair.assert_stays(holder, || {
-            spare.stop(Signal::SIGTERM);
-            let edit = |text: String| text + "\nrouter: false\n";
+            standby.stop(Signal::SIGTERM);
+            let edit = |text: String| text + "\ntiebreaker: false\n";
             pair.node(holder).reload_with(edit).expect("a valid key");
-            spare.restart();
-            pair.wait_refusal("router");
+            standby.restart();
+            pair.wait_refusal("tiebreaker");
         });
     });
 }
@@ -446,16 +454,16 @@ fn a_router_is_not_blamed_for_a_lost_arp_request_or_a_frozen_keeper() {
 #[test]
 fn a_router_that_is_turned_off_in_the_file_does_not_vote() {
     let name = "a_router_that_is_turned_off_in_the_file_does_not_vote";
-    assert_refused(name, |_| {}, "router: false", "`router: false`");
+    assert_refused(name, |_| {}, "tiebreaker: false", "`tiebreaker: false`");
 }
 
 #[test]
 fn a_router_that_answers_the_wrong_machine_loses_its_vote() {
     isolated_for(secs(300), "a_router_that_answers_the_wrong_machine_loses_its_vote", || {
-        let Some((pair, _, spare)) = Pair::with_router(&Lab::new(), false, IPV4_LOCK) else {
+        let Some((pair, _, standby)) = Pair::with_router(&Lab::new(), false, IPV4_LOCK) else {
             return;
         };
-        let mac = lab::net::mac_text(pair.node(spare).host.mac());
+        let mac = lab::net::mac_text(pair.node(standby).host.mac());
         pair.router.sh(&format!("ip neigh replace {LOCK} lladdr {mac} dev eth0 nud permanent"));
         pair.wait_refusal("doesn't send its replies");
         pair.router.sh(&format!("ip neigh del {LOCK} dev eth0"));
@@ -468,7 +476,8 @@ fn the_file_can_name_another_host() {
     isolated("the_file_can_name_another_host", || {
         let lab = Lab::new();
         let printer = lab.host("printer").ip4().to_string();
-        let Some((pair, ..)) = Pair::with_router(&lab, false, &format!("router: {printer}")) else {
+        let Some((pair, ..)) = Pair::with_router(&lab, false, &format!("tiebreaker: {printer}"))
+        else {
             return;
         };
         pair.wait_vote(|vote| vote.router.as_ref() == Some(&printer));
@@ -484,9 +493,7 @@ fn without_a_router_a_holder_that_stops_hands_over() {
             let holder = wait_vote(&cluster, |vote| vote.router.is_none());
             let (old, new) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
             assert!(old.stop(Signal::SIGTERM).success());
-            never_within("the other one has no address", A_WHILE, || {
-                (!new.has_vip()).then_some(())
-            });
+            never_within("the other one has no VIP", A_WHILE, || (!new.has_vip()).then_some(()));
             old.restart();
         }
         watch.assert_one_holder();
@@ -502,7 +509,7 @@ fn recover_goes_on_alone_until_the_other_machine_returns() {
         let (old, new) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
         assert!(!new.run_command(&RECOVER).0, "both run");
         power_off(old);
-        never_within("the spare takes over unasked", A_WHILE, || new.has_vip().then_some(()));
+        never_within("the standby takes over unasked", A_WHILE, || new.has_vip().then_some(()));
         let (_, status, _) = new.run_command(&["status"]);
         assert!(status.contains("kube-vip node recover"), "{status}");
         let (has_worked, _, why) = new.run_command(&["node", "recover"]);
@@ -534,7 +541,7 @@ fn two_machines_that_have_both_gone_on_alone_become_a_pair_again() {
         secs(300),
         "two_machines_that_have_both_gone_on_alone_become_a_pair_again",
         || {
-            let Some(pair) = Pair::start(&Lab::new(), false, |_| {}, "router: false") else {
+            let Some(pair) = Pair::start(&Lab::new(), false, |_| {}, "tiebreaker: false") else {
                 return;
             };
             pair.wait_vote(|vote| vote.router.is_none());
@@ -581,11 +588,11 @@ fn recover_is_refused_if_a_connected_node_can_not_write() {
     isolated("recover_is_refused_if_a_connected_node_can_not_write", || {
         let cluster = Cluster::start(&Lab::new(), 2);
         let holder = wait_vote(&cluster, |_| true);
-        let (holder, spare) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
-        let state = spare.state_dir().display().to_string();
-        spare.host.sh(&format!("mv {state} {state}.away; touch {state}"));
-        holder.run_command(&["cordon", spare.id()]);
-        wait_until("its disk has failed", PATIENCE, || !spare.wait_status().disk_ok);
+        let (holder, standby) = (&cluster.nodes[holder], &cluster.nodes[1 - holder]);
+        let state = standby.state_dir().display().to_string();
+        standby.host.sh(&format!("mv {state} {state}.away; touch {state}"));
+        holder.run_command(&["cordon", standby.id()]);
+        wait_until("its disk has failed", PATIENCE, || !standby.wait_status().disk_ok);
         let (has_worked, _, why) = holder.run_command(&RECOVER);
         assert!(!has_worked && why.contains("can't write to its disk"), "{why}");
     });
@@ -604,15 +611,13 @@ fn a_removed_partner_stays_out_once_it_has_had_contact() {
         let text = std::fs::read_to_string(kept.file()).expect("a file");
         write_config(kept.id(), &lab::node::without_node(text, id));
         kept.restart();
-        wait_until("the single node has the address", PATIENCE, || kept.has_vip());
+        wait_until("the single node has the VIP", PATIENCE, || kept.has_vip());
         pair.power_on(former);
         pair.node(former).wait_for_log("has gone on without this node", PATIENCE);
         pair.split(true);
         pair.power_off(former);
         pair.power_on(former);
-        never_within("it takes the address", A_WHILE * 2, || {
-            pair.node(former).has_vip().then_some(())
-        });
+        never_within("it takes the VIP", A_WHILE * 2, || pair.node(former).has_vip().then_some(()));
     });
 }
 
@@ -621,26 +626,26 @@ fn a_dead_machine_of_a_pair_can_be_replaced() {
     isolated_for(secs(300), "a_dead_machine_of_a_pair_can_be_replaced", || {
         let lab = Lab::new();
         let extra = format!("secretFile: {}", keygen(&lab.host("desk"), "secret").display());
-        let Some((mut pair, holder, spare)) = Pair::with_router(&lab, false, &extra) else {
+        let Some((mut pair, holder, standby)) = Pair::with_router(&lab, false, &extra) else {
             return;
         };
         pair.power_off(holder);
-        pair.wait_holder(spare);
-        pair.wait_status(spare, "is already missing");
+        pair.wait_holder(standby);
+        pair.wait_status(standby, "is already missing");
         let (host, id) = (lab.host("new"), pair.node(holder).id().to_owned());
         pair.add_routes(&host);
         let replace = |text| lab::node::with_node(text, &id, &host);
-        let why = pair.node(spare).reload_with(replace).expect_err("it has no quorum");
+        let why = pair.node(standby).reload_with(replace).expect_err("it has no quorum");
         assert!(why.contains("kube-vip node recover"), "{why}");
-        pair.assert_stays(spare, || drop(run(pair.node(spare), &RECOVER)));
-        run(pair.node(spare), &["reload"]);
+        pair.assert_stays(standby, || drop(run(pair.node(standby), &RECOVER)));
+        run(pair.node(standby), &["reload"]);
         std::fs::remove_dir_all(pair.node(holder).state_dir()).expect("the old disk");
         let file =
-            write_config(&id, &std::fs::read_to_string(pair.node(spare).file()).expect("a file"));
+            write_config(&id, &std::fs::read_to_string(pair.node(standby).file()).expect("a file"));
         pair.cluster.nodes[holder] =
             Node::start_file(&host, &NodeConfig { id, ..NodeConfig::single(&host) }, &file);
         pair.wait_vote(|vote| vote.router.is_some());
-        pair.power_off(spare);
+        pair.power_off(standby);
         pair.wait_holder(holder);
         pair.watch.assert_one_holder();
     });

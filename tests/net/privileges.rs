@@ -124,7 +124,7 @@ fn cleanup_uses_the_daemons_copy_of_the_file_only_as_that_user() {
         let file = "/run/lab/roots.yaml";
         sh("cd /run/lab; mkdir bin; printf '#!/bin/sh\\nid -u >>/run/lab/said/users; exit 1' >bin/systemctl
             chmod 755 bin/systemctl");
-        std::fs::write(file, config.yaml() + "user: nobody\nruns: app").expect("writable");
+        std::fs::write(file, config.yaml() + "user: nobody\nsystemdUnit: app").expect("writable");
         let node = Node::start_file(&host, &config, Path::new(file));
         wait_until("it has saved the file", secs(30), || {
             node.state_dir().join("last-config").exists()
@@ -160,7 +160,7 @@ fn each_process_only_has_the_privileges_that_it_needs() {
         let (host, config) = machine();
         let config = NodeConfig { extra: vec!["user: nobody".to_owned()], ..config };
         let node = Node::start(&host, &config);
-        wait_until("it has the address", secs(30), || node.has_vip());
+        wait_until("it has the VIP", secs(30), || node.has_vip());
         let (keeper, daemon) = (node.keeper_pid(), node.daemon_pid());
         let permitted = |pid| {
             sh(&format!("cat /proc/{pid}/task/*/status | awk '/^CapPrm/ {{print $2}}' | sort -u"))

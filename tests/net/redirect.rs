@@ -1,4 +1,4 @@
-//! A shared address is a plain address: services and the firewall of its holder see it like one that
+//! A VIP is a plain address: services and the firewall of its holder see it like one that
 //! `ip addr add` has added. Only the ports in `redirect` are translated.
 
 use crate::vip_health_checks::{QUESTION, dnsmasq, is_missing};
@@ -55,7 +55,7 @@ fn start_holder(host: &Host, lines: &[&str]) -> (Node, NodeConfig) {
     (node, config)
 }
 
-/// Returns the host's own address and the shared one, for IPv4 and IPv6.
+/// Returns the host's node address and the shared one, for IPv4 and IPv6.
 fn both_families(host: &Host) -> [(IpAddr, IpAddr); 2] {
     [(host.ip4().into(), VIP4.into()), (host.ip6().into(), VIP6.into())]
 }
@@ -243,11 +243,11 @@ fn unbound(host: &Host) -> Option<Process> {
 }
 
 #[test]
-fn check_here_names_the_setting_that_a_name_server_needs() {
+fn check_here_names_the_setting_that_a_dns_server_needs() {
     if lab::emulator_has_no_nftables() {
         return;
     }
-    isolated("check_here_names_the_setting_that_a_name_server_needs", || {
+    isolated("check_here_names_the_setting_that_a_dns_server_needs", || {
         let lab = Lab::new();
         let (host, client) = (lab.host("n1"), lab.host("client"));
         if is_missing() {
@@ -259,12 +259,12 @@ fn check_here_names_the_setting_that_a_name_server_needs() {
             assert!(good, "{err}");
             err.replace("note: singleNode", "") // the lab's file has this old key
         };
-        let name_server = dnsmasq(&host);
+        let dns_server = dnsmasq(&host);
         wait_answer(&client, (VIP4, 53), QUESTION);
         assert!(!advice().contains("note:"), "{}", advice());
-        drop(name_server);
+        drop(dns_server);
 
-        let Some(_name_server) = unbound(&host) else { return };
+        let Some(_dns_server) = unbound(&host) else { return };
         wait_answer(&client, (host.ip4(), 53), QUESTION);
         assert!(advice().contains("needs `redirect: [53/udp]`"), "{}", advice());
         config.extra = vec!["redirect: [53/udp]".into()];
@@ -331,7 +331,7 @@ fn udp_clients_are_answered_after_the_node_got_another_address() {
 }
 
 /// The client keeps using the same port. A node that forwards packets has
-/// already seen this flow before it got the address.
+/// already seen this flow before it got the VIP.
 #[test]
 fn old_flows_do_not_keep_a_client_from_the_new_holder() {
     if lab::emulator_has_no_nftables() {

@@ -26,7 +26,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// `edit` gets the YAML of the name servers' addresses and of the echo server's.
+    /// `edit` gets the YAML of the DNS servers' addresses and of the echo server's.
     fn start(lab: &Lab, edit: impl Fn(&mut NodeConfig, &[String], &str)) -> Rig {
         let (host, client) = (lab.host("n1"), lab.host("client"));
         let servers: Vec<Host> = ["b1", "b2", "b3"].iter().map(|name| lab.host(name)).collect();
@@ -178,7 +178,7 @@ fn a_reload_loses_no_connection() {
         wait_until("it goes on", secs(20), || stream.count("b2") > second + 10);
         assert!(stream.count("b1") <= before, "the one removed is met no more");
         assert_eq!(rig.met(3, 81), BTreeMap::from([("b3".to_owned(), 3)]));
-        wait_until("nobody listens for the balancer removed", secs(5), || {
+        wait_until("nobody listens for the load balancer removed", secs(5), || {
             connect(&rig.client, VIP4, 82).is_err()
         });
         echoes(&open).expect("what was open goes on");
@@ -189,7 +189,7 @@ fn a_reload_loses_no_connection() {
             connect(&rig.client, VIP4, 90).is_err()
         });
         wait_until("all three are met", secs(20), || stream.count("b1") > before + 5);
-        echoes(&open).expect("what was open goes on, also where its balancer is gone");
+        echoes(&open).expect("what was open goes on, also where its load balancer is gone");
         assert!(rig.run_ok(&["reload"]).trim().ends_with(": nothing has changed"));
 
         assert_eq!(stream.end(), [""; 0], "no client noticed");
@@ -323,7 +323,7 @@ fn a_file_that_cannot_be_applied_changes_nothing_and_says_why() {
         let error = String::from_utf8_lossy(&out.stderr).into_owned();
         assert!(!out.status.success() && error.contains("n1.yaml, whose text differs"), "{error}");
         as_before();
-        // A file that the daemon can't read, because it has given up root's rights.
+        // A file that the daemon can't read, because it has given up root's permissions.
         let mode = |mode: u32| {
             use std::os::unix::fs::PermissionsExt;
             std::fs::set_permissions(rig.node.file(), std::fs::Permissions::from_mode(mode))

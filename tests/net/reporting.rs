@@ -1,4 +1,4 @@
-//! Any node can report where an address is, also if no node has it, and why.
+//! Any node can report where a VIP is, also if no node has it, and why.
 
 use kube_vip_status::{MoveStatus, NodeStatus};
 
@@ -35,7 +35,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
                 (i32::from(i != holder), id.to_owned())
             );
             let s = node.wait_status();
-            assert_eq!((s.addresses[0].holder.as_deref(), s.majority), (Some(id), true));
+            assert_eq!((s.addresses[0].holder.as_deref(), s.quorum), (Some(id), true));
             let held_since =
                 |s: &NodeStatus| s.addresses[0].held_since.expect("it is held").cast_signed();
             let difference = held_since(&s) - held_since(&cluster.nodes[holder].wait_status());
@@ -64,7 +64,7 @@ fn any_node_reports_the_holder_or_that_there_is_none() {
         let mut s = left.wait_status();
         let address = s.addresses.remove(0);
         assert_eq!(
-            (address.holder, address.held_since, s.leader, s.majority),
+            (address.holder, address.held_since, s.leader, s.quorum),
             (None, None, None, false)
         );
         wait_until("the log says so", LONG, || count_lines("doesn't know the holder") > 0);
@@ -188,7 +188,7 @@ fn history_tells_a_stop_from_a_loss_and_from_an_outage_of_all_nodes() {
             let mut s = cluster.nodes[cluster.settled()?].status()?;
             s.addresses[0].moves.pop().filter(|last| *last != moved)
         });
-        assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no majority", None));
+        assert_eq!((&*last.why, last.outage_ms), ("the nodes were off, or had no quorum", None));
     });
 }
 
@@ -205,16 +205,16 @@ fn any_node_tells_that_a_firewall_makes_the_holder_vital() {
             });
         };
         all_say("This cluster survives the loss of any one machine");
-        let spares: Vec<&Node> =
+        let standbys: Vec<&Node> =
             cluster.nodes.iter().filter(|node| node.id() != cluster.nodes[holder].id()).collect();
-        spares[0].host.block_frames_from(&spares[1].host);
+        standbys[0].host.block_frames_from(&standbys[1].host);
         let holder = cluster.nodes[holder].id();
         all_say(&format!(
             "WARNING: if {holder} fails, nobody has 10.99.0.100: {} and {} can't reach each other on port 10000. Check their firewalls",
-            spares[0].id(),
-            spares[1].id()
+            standbys[0].id(),
+            standbys[1].id()
         ));
-        spares[0].host.unblock_frames();
+        standbys[0].host.unblock_frames();
         all_say("This cluster survives the loss of any one machine");
     });
 }
@@ -269,7 +269,9 @@ fn wait_until_all_say(cluster: &Cluster, code: i32, text: &str) {
 fn start_with_service() -> (Cluster, Vec<TcpListener>) {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
         (config.witness, config.own_file) = (config.id == "n3", true);
-        config.extra.push("follow: {tcp: 443, interval: 500ms, fall: 4}\nprefer: n1".to_owned());
+        config
+            .extra
+            .push("healthCheck: {tcp: 443, interval: 500ms, fall: 4}\nprefer: n1".to_owned());
     });
     let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
     let services = cluster.nodes[..2].iter().map(|node| listen(node).expect("free")).collect();
@@ -278,8 +280,8 @@ fn start_with_service() -> (Cluster, Vec<TcpListener>) {
 }
 
 #[test]
-fn all_nodes_show_a_dead_service_on_the_spare_and_on_the_holder() {
-    isolated("all_nodes_show_a_dead_service_on_the_spare_and_on_the_holder", || {
+fn all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder() {
+    isolated("all_nodes_show_a_dead_service_on_the_standby_and_on_the_holder", || {
         let (cluster, mut services) = start_with_service();
         services.pop();
         let reason = "(tcp: connect: Connection refused";
@@ -291,8 +293,8 @@ fn all_nodes_show_a_dead_service_on_the_spare_and_on_the_holder() {
 }
 
 #[test]
-fn all_nodes_show_a_frozen_keeper_on_the_spare() {
-    isolated("all_nodes_show_a_frozen_keeper_on_the_spare", || {
+fn all_nodes_show_a_frozen_keeper_on_the_standby() {
+    isolated("all_nodes_show_a_frozen_keeper_on_the_standby", || {
         let (cluster, _services) = start_with_service();
         cluster.nodes[1].signal(Signal::SIGSTOP);
         wait_until_all_say(&cluster, 3, "its keeper process doesn't respond");
@@ -303,8 +305,8 @@ fn all_nodes_show_a_frozen_keeper_on_the_spare() {
 }
 
 #[test]
-fn a_drill_finds_a_firewall_that_only_the_spare_has() {
-    isolated("a_drill_finds_a_firewall_that_only_the_spare_has", || {
+fn a_drill_finds_a_firewall_that_only_the_standby_has() {
+    isolated("a_drill_finds_a_firewall_that_only_the_standby_has", || {
         let (cluster, _services) = start_with_service();
         // A rule of routing works without nf_tables.
         let rule = format!("ipproto tcp sport 443 to {} blackhole", cluster.nodes[0].host.ip4());
@@ -322,7 +324,7 @@ fn a_drill_fails_if_the_only_backend_is_switched_off() {
         });
         wait_until_all_say(&cluster, 0, "This cluster survives");
         let (has_worked, _, why) = cluster.nodes[0].run_command(&["drill"]);
-        assert!(!has_worked && why.contains("the balancer finds no backend"), "{why}");
+        assert!(!has_worked && why.contains("the load balancer finds no backend"), "{why}");
     });
 }
 
@@ -331,9 +333,9 @@ fn check_does_not_call_a_machine_ready_whose_service_fails() {
     isolated("check_does_not_call_a_machine_ready_whose_service_fails", || {
         let host = Lab::new().host("n1");
         let service = host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
-        let extra = vec!["follow: {tcp: 443}".to_owned()];
+        let extra = vec!["healthCheck: {tcp: 443}".to_owned()];
         let node = Node::start(&host, &NodeConfig { extra, ..NodeConfig::single(&host) });
-        wait_until("it has the address", LONG, || node.has_vip());
+        wait_until("it has the VIP", LONG, || node.has_vip());
         let check = || node.run_command(&["check", "--here"]);
         assert!(check().1.contains("n1 and ready"), "{:?}", check());
         drop(service);
@@ -353,8 +355,8 @@ fn history_names_a_failed_service_and_counts_from_its_first_failed_check() {
 }
 
 #[test]
-fn history_tells_a_lost_majority_from_a_lost_holder() {
-    isolated("history_tells_a_lost_majority_from_a_lost_holder", || {
+fn history_tells_a_lost_quorum_from_a_lost_holder() {
+    isolated("history_tells_a_lost_quorum_from_a_lost_holder", || {
         let cluster = Cluster::start(&Lab::new(), 3);
         let holder = &cluster.nodes[cluster.wait_settled()];
         let before = holder.wait_status().addresses[0].moves.len();
@@ -365,6 +367,6 @@ fn history_tells_a_lost_majority_from_a_lost_holder() {
         let moved = wait_for("the outage is in the history", LONG, || {
             holder.status()?.addresses[0].moves.get(before).cloned()
         });
-        assert!(moved.why.contains("no majority") && moved.outage_ms > Some(4000), "{moved:?}");
+        assert!(moved.why.contains("no quorum") && moved.outage_ms > Some(4000), "{moved:?}");
     });
 }

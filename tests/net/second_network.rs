@@ -23,7 +23,7 @@ fn an_address_follows_its_service_where_the_nodes_are_isolated() {
             sh(&format!("bridge link set dev {}-1 isolated on", config.id));
             config.vip = VIP.parse().expect("an address");
             config.interface = "eth1".into();
-            config.extra.push("follow: {tcp: 81}".into());
+            config.extra.push("healthCheck: {tcp: 81}".into());
         });
         let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 81)));
         let mut services: Vec<_> = cluster.nodes.iter().map(listen).collect();

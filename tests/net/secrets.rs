@@ -79,7 +79,7 @@ fn only_nodes_with_the_secret_are_accepted() {
         );
         let address = odd.wait_status().addresses.remove(0);
         assert_eq!(
-            (address.last_claim, address.nobody_since),
+            (address.last_conflict, address.nobody_since),
             (None, None),
             "it can't know, and raises no alarm"
         );
@@ -227,7 +227,7 @@ fn any_user_may_run_a_witness() {
         println!("{listens} TCP port, {} KiB", lab::process::rss_kib(pid));
         assert_eq!(listens, 1);
 
-        // The witness's vote completes the majority.
+        // The witness's vote completes the quorum.
         nodes[holder].kill_both();
         wait_until("the other holds", secs(20), || nodes[1 - holder].has_vip());
         assert!(!hosts[2].has(third.vip));
@@ -268,15 +268,15 @@ fn with_own_etc(host: &Host, words: &[&str]) -> Command {
 
 /// Other services may be private, and firewalld would accept what is redirected.
 #[test]
-fn up_redirects_only_a_name_server_that_needs_it() {
-    isolated("up_redirects_only_a_name_server_that_needs_it", || {
+fn up_redirects_only_a_dns_server_that_needs_it() {
+    isolated("up_redirects_only_a_dns_server_that_needs_it", || {
         let lab = Lab::new();
         let redirect_line = |name: &str, port: u16| {
             let host = lab.host(name);
             crate::redirect::echo(&host, ([0; 4], port).into());
             let (vip, peers) =
                 (lab::net::VIP4.to_string(), format!("a:{},b:10.99.0.98,c:10.99.0.99", host.ip4()));
-            let out = host.run(&with_own_etc(&host, &["up", "--vip", &vip, "--nodes", &peers]));
+            let out = host.run(&with_own_etc(&host, &["init", "--vip", &vip, "--nodes", &peers]));
             assert!(out.status.success(), "{out:?}");
             let file = std::fs::read_to_string(etc_of(&host).join("kube-vip/config.yaml"));
             file.expect("a file")
@@ -314,7 +314,7 @@ fn one_command_on_each_machine_is_enough() {
         };
 
         let (done, out, err) =
-            run(&hosts[0], &["up", "--vip", &vip.to_string(), "--nodes", &peers]);
+            run(&hosts[0], &["init", "--vip", &vip.to_string(), "--nodes", &peers]);
         assert!(done && err.is_empty(), "{out}{err}");
         let mut running = vec![started(&hosts[0])];
         running[0].wait_for_log("INFO", secs(10));
@@ -348,7 +348,7 @@ fn one_command_on_each_machine_is_enough() {
         running[holder].wait_for_log("this node had a secret, and finds none now", secs(10));
         running[1 - holder].signal(Signal::SIGTERM);
         wait_until("it holds again", secs(20), || has(&hosts[holder]));
-        let (done, _, err) = run(&hosts[0], &["up", "--vip", "10.99.0.101", "--nodes", &peers]);
+        let (done, _, err) = run(&hosts[0], &["init", "--vip", "10.99.0.101", "--nodes", &peers]);
         assert!(
             !done
                 && err.contains("/etc/kube-vip/config.yaml already exists with different content"),
@@ -367,8 +367,8 @@ fn the_first_machine_waits_for_others_with_the_secret() {
         let keyboard = etc_of(&hosts[0]).with_extension("typed");
         hosts[0].sh(&format!("mkfifo {}", keyboard.display()));
         let up = hosts[0].spawn(
-            "up",
-            with_own_etc(&hosts[0], &["up", "--vip", &vip.to_string()]).env("NODE_NAME", "pi"),
+            "init",
+            with_own_etc(&hosts[0], &["init", "--vip", &vip.to_string()]).env("NODE_NAME", "pi"),
         );
         let mut keyboard =
             std::fs::File::options().write(true).open(keyboard).expect("somebody reads");
@@ -394,7 +394,7 @@ fn the_first_machine_waits_for_others_with_the_secret() {
             let why = String::from_utf8_lossy(&stranger.stderr).into_owned();
             assert!(
                 !stranger.status.success()
-                    && why.contains("Type the one that `kube-vip up` printed"),
+                    && why.contains("Type the one that `kube-vip init` printed"),
                 "{why}"
             );
         }
@@ -473,7 +473,7 @@ fn up_asks_for_a_lock_address_only_if_the_router_has_no_ipv6() {
             let keyboard = etc_of(&first).with_extension("typed");
             first.sh(&format!("mkfifo {}", keyboard.display()));
             let vip = lab::net::VIP4.to_string();
-            let up = first.spawn(names[0], &with_own_etc(&first, &["up", "--vip", &vip]));
+            let up = first.spawn(names[0], &with_own_etc(&first, &["init", "--vip", &vip]));
             let mut keyboard =
                 std::fs::File::options().write(true).open(keyboard).expect("somebody reads");
             up.wait_for_log("press Enter", secs(10));

@@ -34,7 +34,7 @@ const FAR4: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
 fn configure(config: &mut NodeConfig) {
     config.vips = VIPS.map(|vip| format!("{{address: \"{vip}\", group: both}}")).into();
     let spread = format!("spread: [{PORT}, {OTHER_PORT}, {UDP_PORT}/udp]");
-    config.extra = vec![spread, format!("follow: {{tcp: {PORT}}}"), "drainTimeout: 3s".into()];
+    config.extra = vec![spread, format!("healthCheck: {{tcp: {PORT}}}"), "drainTimeout: 3s".into()];
 }
 
 /// Starts three nodes. Their client has many addresses.
@@ -115,7 +115,7 @@ fn run(node: &Node, words: &[&str]) -> String {
 fn hand_over(cluster: &Cluster, to: usize) {
     let words = ["handover", &VIP4.to_string(), "--to", cluster.nodes[to].id()];
     let has_moved = || cluster.nodes[to].has_vip() || cluster.nodes[0].run_command(&words).0;
-    wait_until("the address moves", secs(20), has_moved);
+    wait_until("the VIP moves", secs(20), has_moved);
 }
 
 /// A program that keeps logins in its memory needs that.
@@ -338,7 +338,7 @@ fn stray_packets_take_at_most_one_step_between_nodes() {
     });
 }
 
-/// A router sends "packet too big" to the shared address, but another node than the holder has to
+/// A router sends "packet too big" to the VIP, but another node than the holder has to
 /// know it.
 #[test]
 fn clients_behind_a_narrow_link_can_download_from_all_nodes() {
@@ -437,7 +437,7 @@ E"
     );
 }
 
-/// Makes the switch drop packets from the shared addresses at a port, like a hypervisor.
+/// Makes the switch drop packets from the VIPs at a port, like a hypervisor.
 fn filter_shared_addresses(port: &str) {
     sh(&format!(
         "nft -f - <<E
@@ -487,7 +487,7 @@ fn only_nodes_serve_that_can_and_status_says_why() {
     });
 }
 
-/// Like a Raspberry Pi with a cable and Wi-Fi. Both interfaces answer ARP requests for all addresses.
+/// Like a Raspberry Pi with a cable and Wi-Fi. Both interfaces answer ARP requests for all VIPs.
 #[test]
 fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
     if lab::emulator_has_no_nftables() {
@@ -520,7 +520,7 @@ fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
     });
 }
 
-/// Without `follow`, all ports are checked.
+/// Without `healthCheck`, all ports are checked.
 #[test]
 fn nodes_that_are_unwilling_stopped_or_removed_leave_no_client_without_a_service() {
     if lab::emulator_has_no_nftables() {

@@ -42,7 +42,7 @@ fn an_interface_can_have_an_alternative_name() {
     });
 }
 
-/// As at boot, the kernel still checks whether another machine has the node's own address.
+/// As at boot, the kernel still checks whether another machine has the node's address.
 #[test]
 fn a_node_starts_while_its_own_ipv6_address_is_being_checked() {
     isolated("a_node_starts_while_its_own_ipv6_address_is_being_checked", || {
@@ -112,10 +112,10 @@ fn a_node_without_an_interface_votes(
     assert!(!is_applied && error.contains("eth7 doesn't exist on this machine"), "{error}");
 
     restore(&second.host);
-    wait_until("the node can have the address now", secs(20), || {
+    wait_until("the node can have the VIP now", secs(20), || {
         second.run_command(&["handover", SECOND_VIP, "--to", second.id()]).0
     });
-    wait_until("the node has the address", secs(10), || has_second_vip(second));
+    wait_until("the node has the VIP", secs(10), || has_second_vip(second));
     let is_fenced = second.wait_status().addresses[1].fenced;
     assert!(is_fenced || lab::emulator_has_no_nftables(), "{}", second.log());
 }
@@ -145,7 +145,7 @@ fn a_node_whose_interface_is_missing_votes_and_uses_it_later() {
     });
 }
 
-/// Another program on two of three nodes uses the balancer's port.
+/// Another program on two of three nodes uses the load balancer's port.
 #[test]
 fn an_address_goes_to_a_node_whose_balancer_can_listen() {
     isolated("an_address_goes_to_a_node_whose_balancer_can_listen", || {
@@ -158,8 +158,8 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
         let others: Vec<TcpListener> = nodes[..2].iter().map(|(host, _)| listen(host)).collect();
         let cluster = start(&lab, &nodes);
         let fails = |n: usize| cluster.nodes[n].wait_status().addresses[0].service_problem.clone();
-        wait_until("the third node has the address", secs(30), || cluster.nodes[2].has_vip());
-        let reason = fails(0).expect("its balancer can't listen");
+        wait_until("the third node has the VIP", secs(30), || cluster.nodes[2].has_vip());
+        let reason = fails(0).expect("its load balancer can't listen");
         assert!(reason.contains("balancer web: can't listen on 10.99.0.100:80"), "{reason}");
         assert_eq!(fails(2), None);
         cluster.nodes[2].kill_both();
@@ -167,7 +167,9 @@ fn an_address_goes_to_a_node_whose_balancer_can_listen() {
             cluster.nodes[..2].iter().any(Node::has_vip)
         });
         drop(others);
-        wait_until("the balancers listen", secs(20), || fails(0).is_none() && fails(1).is_none());
+        wait_until("the load balancers listen", secs(20), || {
+            fails(0).is_none() && fails(1).is_none()
+        });
     });
 }
 

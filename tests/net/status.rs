@@ -287,7 +287,8 @@ fn foreign_claims_of_the_vip_are_counted_and_logged_once() {
         wait_until("two claims are counted", secs(40), || {
             stranger.enter(|| PacketSocket::open().send(&announce));
             let status = node.wait_status();
-            status.addresses[0].claims > 1 && status.addresses[0].last_claim == Some(mac_text(mac))
+            status.addresses[0].claims > 1
+                && status.addresses[0].last_conflict == Some(mac_text(mac))
         });
         let told = format!("another host ({}) claims 10.99.0.100", mac_text(mac));
         assert_eq!(node.log().matches(&told).count(), 1, "{}", node.log());

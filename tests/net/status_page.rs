@@ -20,7 +20,7 @@ fn nodes(lab: &Lab, edit: impl Fn(&mut NodeConfig)) -> (Vec<Node>, Host) {
     let hosts = ["pi1", "pi2", "pi3"].map(|name| lab.host(name));
     let start = |host: &Host| {
         let mut config = NodeConfig { ..NodeConfig::member(host, &hosts, false) };
-        config.extra.push("page: 8080".to_owned());
+        config.extra.push("statusPage: 8080".to_owned());
         edit(&mut config);
         Node::start(host, &config)
     };
@@ -42,7 +42,7 @@ fn get(from: &Host, node: &Node, path: &str) -> (String, String) {
 }
 
 fn holder(nodes: &[Node]) -> usize {
-    lab::wait_for("one has the address", LONG, || nodes.iter().position(Node::has_vip))
+    lab::wait_for("one has the VIP", LONG, || nodes.iter().position(Node::has_vip))
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn the_page_shows_the_status_and_nothing_else() {
         let (host, desk) = (lab.host("n1"), lab.host("desk"));
         let node = Node::start(
             &host,
-            &NodeConfig { extra: vec!["page: 8080".to_owned()], ..NodeConfig::single(&host) },
+            &NodeConfig { extra: vec!["statusPage: 8080".to_owned()], ..NodeConfig::single(&host) },
         );
         wait_until("the address is held", LONG, || node.has_vip() && node.held());
         wait_until("Prometheus is told", LONG, || {
@@ -83,13 +83,18 @@ fn a_taken_port_turns_off_only_the_page() {
         let other = host.enter(|| TcpListener::bind(("0.0.0.0", 8080))).expect("free");
         let node = Node::start(
             &host,
-            &NodeConfig { extra: vec!["page: 8080".to_owned()], ..NodeConfig::single(&host) },
+            &NodeConfig { extra: vec!["statusPage: 8080".to_owned()], ..NodeConfig::single(&host) },
         );
         wait_until("the address is held", LONG, || node.has_vip() && node.held());
         let status = node.run_command(&["status"]).1;
-        assert!(status.contains("ERROR: the status page is off: `page` can't listen"), "{status}");
+        assert!(
+            status.contains("ERROR: the status page is off: `statusPage` can't listen"),
+            "{status}"
+        );
         drop(other);
-        wait_until("the page is off no more", LONG, || node.wait_status().off_parts.is_empty());
+        wait_until("the page is off no more", LONG, || {
+            node.wait_status().failed_components.is_empty()
+        });
         assert_eq!(get(&desk, &node, "/healthz").0, "200");
     });
 }
@@ -103,7 +108,7 @@ fn a_reload_starts_moves_and_ends_the_page() {
         node.wait_status();
         let is_open = |port| desk.enter(|| TcpStream::connect((host.ip4(), port)).is_ok());
         for (line, open) in
-            [("page: 80", [true, false]), ("page: 81", [false, true]), ("", [false; 2])]
+            [("statusPage: 80", [true, false]), ("statusPage: 81", [false, true]), ("", [false; 2])]
         {
             std::fs::write(node.file(), node.config.yaml() + line).expect("writable");
             let (has_worked, _, why) = node.run_command(&["reload"]);
@@ -111,7 +116,7 @@ fn a_reload_starts_moves_and_ends_the_page() {
             wait_until(&format!("`{line}` is in force"), LONG, || [80, 81].map(is_open) == open);
         }
         let _other = host.enter(|| TcpListener::bind(("0.0.0.0", 82))).expect("free");
-        std::fs::write(node.file(), node.config.yaml() + "page: 82").expect("writable");
+        std::fs::write(node.file(), node.config.yaml() + "statusPage: 82").expect("writable");
         let (has_worked, _, why) = node.run_command(&["reload"]);
         assert!(!has_worked && why.contains("`sudo ss -ltnp 'sport = :82'`"), "{why}");
     });
@@ -123,7 +128,7 @@ fn a_thousand_connections_to_the_page_disturb_nobody() {
         raise_fd_limit().expect("more descriptors");
         let (nodes, desk) = nodes(&Lab::new(), |_| {});
         let holder = &nodes[holder(&nodes)];
-        let gains = || holder.wait_status().addresses[0].gains;
+        let gains = || holder.wait_status().vips[0].gains;
         assert_eq!(gains(), 1);
         let place = page(holder);
         let connect = || TcpStream::connect(place).expect("it listens");
@@ -212,28 +217,28 @@ fn a_browser_sees_a_dead_service_a_move_and_an_outage() {
         let web = ["web1", "web2"].map(|name| Backend::start(&lab.host(name), 80, Kind::Web));
         let (nodes, desk) = nodes(&lab, |config| {
             config.balancer("web", 80, true, &[web[0].yaml(), web[1].yaml()]);
-            config.extra.push("follow: {tcp: 443}\nprefer: pi1".to_owned());
+            config.extra.push("healthCheck: {tcp: 443}\nprefer: pi1".to_owned());
             (config.witness, config.own_file) = (config.id == "pi3", true);
         });
         let [first, second, watched] = &nodes[..] else { unreachable!("there are three") };
         let listen = |node: &Node| node.host.enter(|| TcpListener::bind(("0.0.0.0", 443)));
-        let (_service, spare_service) = (listen(first), listen(second));
+        let (_service, standby_service) = (listen(first), listen(second));
         let Some(browser) = Browser::start(&desk) else { return };
-        wait_until("pi1 has the address", LONG, || first.has_vip());
+        wait_until("pi1 has the VIP", LONG, || first.has_vip());
         browser.open(&format!("http://{}/", page(watched)));
         browser.evaluate("window.neverLoadedAgain = true");
         let _clients = [(); 3].map(|()| desk.enter(|| TcpStream::connect((lab::net::VIP4, 80))));
         expect_page(&browser, &["All is well", "Has it", "Ready", "2 open", "Timeline"]);
         assert_eq!(browser.evaluate("document.title"), "pi1 has 10.99.0.100");
 
-        drop(spare_service);
+        drop(standby_service);
         expect_page(&browser, &["needs attention", "If pi1 fails", "Connection refused"]);
         if let Some(file) = std::env::var_os("KUBE_VIP_SCREENSHOT") {
             browser.screenshot(900, Path::new(&file));
         }
         assert!(browser.evaluate("document.querySelector('td.bad').innerText").contains("tcp: "));
 
-        let _spare_service = listen(second);
+        let _standby_service = listen(second);
         first.kill_both();
         expect_page(&browser, &["on pi2 for", "pi1 was lost", "Missing"]);
         second.kill_both();

@@ -70,7 +70,7 @@ fn the_security_exposure_does_not_grow() {
 }
 
 /// Returns the first command of this key that doesn't run as root, for this node's configuration
-/// and with exactly the unit's capabilities: uid 0 has no special rights.
+/// and with exactly the unit's capabilities: uid 0 has no special permissions.
 fn command(key: &str, config: &Path) -> Command {
     let lower = |c: &str| c.trim_start_matches("CAP_").to_lowercase();
     let set = |key: &str| {
@@ -160,7 +160,7 @@ fn three_nodes_work_with_only_the_units_privileges() {
         run(&hosts[first], "ExecStopPost", &files[first]);
         let second = wait_for("another holds", secs(30), || holder(first));
 
-        // All its processes are dead, but the kernel still has the address. ExecStopPost= handles
+        // All its processes are dead, but the kernel still has the VIP. ExecStopPost= handles
         // that.
         signal_both(&nodes[second], Signal::SIGSTOP);
         let pids = children(nodes[second].pid());

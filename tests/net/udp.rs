@@ -80,7 +80,7 @@ fn session_server(host: &Host) {
     });
 }
 
-/// One of several clients, each with its own address.
+/// One of several clients, each with its node address.
 struct Client {
     socket: UdpSocket,
     id: u8,
@@ -91,7 +91,7 @@ impl Client {
     fn new(host: &Host, id: u8) -> Self {
         let own = Ipv4Addr::new(10, 99, 0, 200 + id);
         host.sh(&format!("ip addr add {own}/24 dev eth0"));
-        let socket = host.enter(|| UdpSocket::bind((own, 0)).expect("its own address"));
+        let socket = host.enter(|| UdpSocket::bind((own, 0)).expect("its node address"));
         socket.connect((VIP4, PORT)).expect("a route");
         socket.set_read_timeout(Some(Duration::from_millis(20))).expect("an option");
         Self { socket, id, number: 0 }

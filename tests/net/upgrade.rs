@@ -70,7 +70,7 @@ fn run(node: &Node, words: &[&str]) {
     assert!(has_worked, "{words:?} on {}: {why}", node.id());
 }
 
-/// Replaces the program of a node while that has the address.
+/// Replaces the program of a node while that has the VIP.
 fn replace_program(cluster: &Cluster, index: usize, program: &OsStr) {
     let node = &cluster.nodes[index];
     // Until the restart, commands and daemon are of different builds.
@@ -82,7 +82,7 @@ fn replace_program(cluster: &Cluster, index: usize, program: &OsStr) {
     cluster.wait_settled();
 }
 
-/// Lets a node that has just got its program vote, hold the address, follow the log and crash.
+/// Lets a node that has just got its program vote, hold the VIP, follow the log and crash.
 fn work_together(cluster: &Cluster, index: usize) {
     let (node, other) = (&cluster.nodes[index], &cluster.nodes[(index + 1) % 3]);
     for command in ["cordon", "uncordon"] {
@@ -99,7 +99,7 @@ fn work_together(cluster: &Cluster, index: usize) {
     node.restart();
     cluster.wait_settled();
     wait_until("each node understands the reports of the others", secs(20), || {
-        cluster.nodes.iter().all(|node| node.wait_status().outlook.is_some_and(|it| it.is_safe))
+        cluster.nodes.iter().all(|node| node.wait_status().redundancy.is_some_and(|it| it.is_safe))
     });
 }
 

@@ -48,10 +48,10 @@ pub fn answering_node(cluster: &Cluster) -> Option<Ipv4Addr> {
 fn start_pair(follow: &str, more: &str) -> (Cluster, Vec<Option<Process>>) {
     let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
         config.witness = config.id == "n3";
-        config.extra.extend([format!("follow: {follow}"), more.into()]);
+        config.extra.extend([format!("healthCheck: {follow}"), more.into()]);
     });
     let servers = cluster.nodes[..2].iter().map(|node| Some(dnsmasq(&node.host))).collect();
-    wait_until("both name servers are known to work", MOVE, || {
+    wait_until("both DNS servers are known to work", MOVE, || {
         (0..2).all(|i| problem(&cluster, i).is_none())
     });
     cluster.wait_settled();
@@ -65,7 +65,7 @@ fn problem(cluster: &Cluster, node: usize) -> Option<String> {
 #[track_caller]
 fn wait_answer_of(cluster: &Cluster, node: usize) {
     let own = cluster.nodes[node].host.ip4();
-    wait_until("its name server answers clients", MOVE, || answering_node(cluster) == Some(own));
+    wait_until("its DNS server answers clients", MOVE, || answering_node(cluster) == Some(own));
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
         let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(words.contains("CLIENTS GET NO ANSWER: it fails on "), "{table}");
 
-        // A service that hangs is no better. The first one that answers gets the address.
+        // A service that hangs is no better. The first one that answers gets the VIP.
         servers[other] = Some(dnsmasq(&cluster.nodes[other].host));
         wait_until("it works again", MOVE, || problem(&cluster, other).is_none());
         servers[first] = Some(dnsmasq(&cluster.nodes[first].host));
@@ -119,7 +119,7 @@ fn an_address_moves_to_a_working_dns_server_and_stays_if_none_works() {
 fn an_address_stays_while_all_dns_servers_are_slow() {
     isolated("an_address_stays_while_all_dns_servers_are_slow", || {
         let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
-            config.extra.push("follow: {dns: server.lan, localhost: true}".into());
+            config.extra.push("healthCheck: {dns: server.lan, localhost: true}".into());
         });
         let servers: Vec<Dns> =
             cluster.nodes.iter().map(|node| Dns::start(&node.host, &[node.host.ip4()])).collect();
@@ -189,7 +189,7 @@ fn a_check_command_runs_without_privileges() {
     isolated("a_check_command_runs_without_privileges", || {
         let host = Lab::new().host("n1");
         let mut config = NodeConfig::single(&host);
-        config.extra.push("follow: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
+        config.extra.push("healthCheck: {command: [sh, -c, \"ls /proc/self/fd; grep CapEff /proc/self/status; exit 3\"]}".into());
         let node = Node::start(&host, &config);
         let checked = |why: &String| why != "command: not checked yet";
         let why = wait_for("it has ended", MOVE, || {
@@ -199,7 +199,7 @@ fn a_check_command_runs_without_privileges() {
             // inherited from the process that started the test
             host.sh("ls /proc/self/fd").split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(why, format!("command: exit status: 3: {inherited} CapEff: 0000000000000000"));
-        wait_until("a node alone has the address all the same", MOVE, || node.has_vip());
+        wait_until("a node alone has the VIP all the same", MOVE, || node.has_vip());
     });
 }
 
@@ -224,7 +224,7 @@ fn listen(node: &Node, ip: Ipv4Addr) -> TcpListener {
 #[test]
 fn a_service_may_listen_only_on_the_shared_address() {
     isolated("a_service_may_listen_only_on_the_shared_address", || {
-        let cluster = follow_with(&["follow: {tcp: 80, interval: 200ms}"]);
+        let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 200ms}"]);
         let mut services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, VIP4)).collect();
         let first = cluster.wait_settled();
         wait_until("all is well", MOVE, || exit_code(&cluster.nodes[first]) == 0);
@@ -240,9 +240,9 @@ fn a_service_may_listen_only_on_the_shared_address() {
 #[test]
 fn an_address_does_not_circle_among_services_that_ignore_it() {
     isolated("an_address_does_not_circle_among_services_that_ignore_it", || {
-        let cluster = follow_with(&["follow: {tcp: 80, interval: 100ms}", "prefer: n1"]);
+        let cluster = follow_with(&["healthCheck: {tcp: 80, interval: 100ms}", "prefer: n1"]);
         let _services: Vec<_> = cluster.nodes.iter().map(|it| listen(it, it.host.ip4())).collect();
-        let is_deaf = |i| problem(&cluster, i).is_some_and(|it| it.contains("shared address"));
+        let is_deaf = |i| problem(&cluster, i).is_some_and(|it| it.contains("VIP"));
         wait_until("each has tried", MOVE, || (0..3).all(is_deaf));
         let last = cluster.wait_settled();
         never_within("it moves", secs(12), || (cluster.holders() != [last]).then_some(()));
@@ -252,7 +252,7 @@ fn an_address_does_not_circle_among_services_that_ignore_it() {
 #[test]
 fn with_strict_a_failing_standby_is_normal() {
     isolated("with_strict_a_failing_standby_is_normal", || {
-        let cluster = follow_with(&["follow: {tcp: 80, localhost: true, strict: true}"]);
+        let cluster = follow_with(&["healthCheck: {tcp: 80, localhost: true, strict: true}"]);
         let _primary = listen(&cluster.nodes[1], Ipv4Addr::LOCALHOST);
         assert_eq!(cluster.wait_settled(), 1);
         wait_until("all is well", MOVE, || cluster.nodes.iter().all(|it| exit_code(it) == 0));

@@ -7,7 +7,7 @@ vip: 10.99.0.100
 interface: eth0
 lease: LEASE
 loadBalancers:
-  # `down` leads to servers that send data, `up` to servers that check the data they receive.
+  # `down` leads to servers that send data, `init` to servers that check the data they receive.
   - name: down
     listen: vip:80
     backends: [10.99.0.3:80, 10.99.0.4:80]

@@ -5,7 +5,7 @@ use super::board::Board;
 use super::options::Options;
 use super::transfer::Servers;
 use super::view::View;
-use kube_vip_status::NodeRole;
+use kube_vip_status::RaftRole;
 use lab::net::VIP4;
 use lab::{Host, Lab, process, secs, wait_for, wait_until};
 use std::io::ErrorKind;
@@ -104,20 +104,20 @@ impl TestRun {
     fn check_fences(&mut self, wanted: bool) {
         for board in &mut self.boards {
             let status = wait_for("kube-vip status answers", STEP_TIMEOUT, || board.status());
-            let address = &status.addresses[0];
-            let what = match (&address.fence_problem, address.fenced) {
+            let address = &status.vips[0];
+            let what = match (&address.fence_problem, address.fence_armed) {
                 (_, true) => "kernel fence in place".to_owned(),
                 (Some(why), _) => format!("no kernel fence: {why}"),
                 (None, _) => "no kernel fence".to_owned(),
             };
-            note(&format!("kube-vip status on {}: {:?}, {what}", status.id, status.role));
-            if address.fenced != wanted {
+            note(&format!("kube-vip status on {}: {:?}, {what}", status.id, status.raft_role));
+            if address.fence_armed != wanted {
                 self.faults.push(format!("{}: {what}", status.id));
             }
         }
     }
 
-    /// No process is left to remove the address: the kernel fence silences the VIP, and the
+    /// No process is left to remove the VIP: the kernel fence silences the VIP, and the
     /// lifetime removes it.
     fn kill_processes(&mut self) {
         let (old, at) =
@@ -132,7 +132,7 @@ impl TestRun {
         let gone = at.elapsed();
         self.moved("kill -9 of everything", old, at);
         note(&format!(
-            "{}'s kernel had the address until {} to {} ms after the kill, where its lifetime ended it",
+            "{}'s kernel had the VIP until {} to {} ms after the kill, where its lifetime ended it",
             self.boards[old].id(),
             (had - at).as_millis(),
             gone.as_millis()
@@ -251,7 +251,7 @@ impl TestRun {
                 self.boards.iter_mut().filter(|b| b.is_on()).map(Board::status).collect();
             let Some(views) = views.into_iter().collect::<Option<Vec<_>>>() else { return false };
             views.iter().all(|v| {
-                matches!(v.role, NodeRole::Leader | NodeRole::Follower)
+                matches!(v.raft_role, RaftRole::Leader | RaftRole::Follower)
                     && v.leader == views[0].leader
                     && v.peers.iter().all(|p| p.problem.is_none())
             })

@@ -81,11 +81,11 @@ impl View {
         texts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the number of requests that two boards answered: those that prove two holders, and
+    /// Returns the number of requests that two boards answered: those that prove split brain, and
     /// all.
     ///
     /// A request can wait in a stalled emulator until its board holds the VIP, although the
-    /// previous holder answered it long ago. So two holders are only proven if both boards had
+    /// previous holder answered it long ago. So split brain are only proven if both boards had
     /// answered an earlier request before this one was sent, and both answer again.
     pub fn doubles(&self) -> (usize, usize) {
         let (asked, answers) = (self.watch.asked(), self.watch.answers());

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const LIFETIMES: [Time; 2] = [7 * SEC, 2 * SEC];
 /// How much later the kernel may remove it.
 const MAX_REMOVAL_DELAY: Time = 1500 * MS;
-/// Time that a keeper has to remove the address after it continues from a pause or a stall.
+/// Time that a keeper has to remove the VIP after it continues from a pause or a stall.
 const REMOVAL_TIME: Time = 20 * MS;
 /// Time that a daemon has to kill a unit after it continues from a pause.
 const UNIT_KILL_TIME: Time = 500 * MS;
@@ -56,7 +56,7 @@ pub struct Check {
     pub tracks: Vec<TrackedAddress>,
     /// The longest allowed overlap of two answering nodes.
     pub allowed_overlap: Time,
-    /// The longest time that a healthy majority needed until every address had a holder again.
+    /// The longest time that a healthy quorum needed until every address had a holder again.
     pub slowest: Time,
     waiting: bool,
     /// When each node last had no daemon that could stop a unit.
@@ -88,7 +88,7 @@ impl Check {
         self.violation.get_or_insert(why);
     }
 
-    /// Checks that at most one node answers for each address, that in quiet phases this is always
+    /// Checks that at most one node answers for each VIP, that in quiet phases this is always
     /// the same one, and that none answers for the address of another machine.
     pub fn answers(&mut self, now: Time, hosts: &mut [Host]) {
         if self.overlaps.is_empty() && hosts.iter().all(|host| host.kernel.changed.is_empty()) {
@@ -213,7 +213,7 @@ impl Check {
         }
     }
 
-    /// Returns for how long nobody has answered for the address.
+    /// Returns for how long nobody has answered for the VIP.
     pub fn away(&self, vip: usize, now: Time) -> Time {
         self.tracks[vip].lost.map_or(0, |(_, since)| now - since)
     }
@@ -231,7 +231,7 @@ impl Check {
         self.waiting = true;
     }
 
-    /// Checks that a connected majority finds a holder for each address within the time limit.
+    /// Checks that a connected quorum finds a holder for each VIP within the time limit.
     pub fn recovers(&mut self, now: Time, since: Time, within: Time) {
         let missing = self.tracks.iter().position(|track| track.answering.is_empty());
         match missing {

@@ -53,7 +53,7 @@ const WEIGHTS: [(&str, u64); 34] = [
     ("fence deleted", 3),
     ("fence lost", 3),
     ("SIGTERM", 5),
-    ("planned move", 7),
+    ("handover", 7),
     ("cordon", 3),
     ("carrier lost", 5),
     (CABLE_CUT, 3),
@@ -76,10 +76,10 @@ pub const SERVICE_FAILS: &str = "service fails";
 pub const CABLE_CUT: &str = "one cable cut";
 pub const ONE_CABLE_CUT: [bool; 2] = [false, true];
 
-/// Sequences of faults that would lead to two holders if one specific rule didn't prevent it.
+/// Sequences of faults that would lead to split brain if one specific rule didn't prevent it.
 /// Random faults rarely occur in this order.
 ///
-/// In each, one node stops receiving the holder's heartbeats and asks for its address without
+/// In each, one node stops receiving the holder's heartbeats and asks for its VIP without
 /// success. The holder then depends on the grant of the third node.
 ///
 /// In this one, the third node restarts. It has forgotten its grant and has to wait.
@@ -238,7 +238,7 @@ impl World {
             "fence lost" if self.setup.full_disks > 0 => return false,
             "fence lost" => return self.lose_fence(node, long),
             "SIGTERM" => self.terminate(node),
-            "planned move" => {
+            "handover" => {
                 let to = self
                     .faults
                     .rng

@@ -117,7 +117,7 @@ impl Host {
             let prefer = prefer
                 .map_or(String::new(), |first| format!(", prefer: [{}]", ids(first).join(", ")));
             let group = if setup.is_grouped(vip) { ", group: router" } else { "" };
-            let unit = if setup.units { format!(", runs: '{vip}'") } else { String::new() };
+            let unit = if setup.units { format!(", systemdUnit: '{vip}'") } else { String::new() };
             let _ = writeln!(text, "- {{address: '{address}'{prefer}{group}{unit}}}");
         }
         let draft = check_text(&self.root.join("config.yaml"), &text, &ConfigOverrides::default())
@@ -154,7 +154,7 @@ impl Host {
             Some(k) => format!(
                 "{}{}",
                 if k.paused { "stopped " } else { "" },
-                if k.is_in_call() { "in call" } else { "runs" }
+                if k.is_in_call() { "in call" } else { "systemdUnit" }
             ),
         };
         let daemon = match &self.daemon {

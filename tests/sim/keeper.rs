@@ -10,7 +10,7 @@ use super::kernel::{Event, Kernel, KernelRequest, interface_of};
 use super::setup::{Setup, address_of, vip_of};
 use kube_vip_keeper::decisions::{
     AddressKeeper, AddressKeeperConfig, AddressPresence, Deadlines, KeeperAction, KeeperInput,
-    KeeperLifecycle, PerSource, SourceTerms, TransactionKind,
+    KeeperLifecycle, PerSource, SourceLimits, TransactionKind,
 };
 use kube_vip_keeper::frames::FrameKind;
 use kube_vip_keeper::shared_deadlines::SharedDeadlines;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const SOURCE: HoldSource = HoldSource::Sessions;
-/// After this time, the work for all addresses together doesn't wait for further single ones.
+/// After this time, the work for all VIPs together doesn't wait for further single ones.
 const TURN: Duration = Duration::from_millis(12);
 
 /// What the keeper wants the world to do.
@@ -92,7 +92,7 @@ pub struct Keeper {
     process: KeeperLifecycle,
     pub deadlines: Deadlines,
     words: Arc<SharedDeadlines>,
-    terms: PerSource<SourceTerms>,
+    terms: PerSource<SourceLimits>,
     /// The last deadline that it has followed, in true time.
     pub until: Time,
     clock: Clock,
@@ -165,7 +165,7 @@ impl Keeper {
             wake_at: Time::MAX,
             in_use: setup.in_use,
         };
-        keeper.process.defend_own_address(host.clock.show(now));
+        keeper.process.defend_node_address(host.clock.show(now));
         keeper
     }
 
@@ -192,7 +192,7 @@ impl Keeper {
             if self.is_in_call() {
                 return self.wait([]);
             }
-            self.read_terms(local);
+            self.read_limits(local);
             self.take_answers(local, kernel);
             self.read(local, kernel);
             if let Some(&row) = self.rows.due.first().filter(|_| local < self.turn_end) {
@@ -240,11 +240,11 @@ impl Keeper {
     }
 
     /// Tells all addresses the terms. Returns false if they know them.
-    fn read_terms(&mut self, local: Instant) -> bool {
+    fn read_limits(&mut self, local: Instant) -> bool {
         let terms = self.deadlines.terms();
         let are_new = std::mem::replace(&mut self.terms, terms) != terms;
         if are_new {
-            self.rows.tell_all(KeeperInput::Terms(terms), local);
+            self.rows.tell_all(KeeperInput::Limits(terms), local);
         }
         are_new
     }
@@ -278,7 +278,7 @@ impl Keeper {
         None
     }
 
-    /// Returns false if nothing is left to do for the addresses.
+    /// Returns false if nothing is left to do for the VIPs.
     fn work_for_all(&mut self, local: Instant, kernel: &mut Kernel) -> bool {
         self.write_fence(local, kernel);
         if !self.rows.to_dump.is_empty() {
@@ -292,7 +292,7 @@ impl Keeper {
             self.deadlines.on_lifetimes_short(SOURCE);
         }
         self.keep_deadline(local, kernel);
-        self.read_terms(local) || !self.rows.due.is_empty() || self.deadlines.needs_transaction()
+        self.read_limits(local) || !self.rows.due.is_empty() || self.deadlines.needs_transaction()
     }
 
     fn write_fence(&mut self, local: Instant, kernel: &mut Kernel) {
@@ -300,7 +300,7 @@ impl Keeper {
             return;
         }
         self.keep_deadline(local, kernel);
-        self.read_terms(local);
+        self.read_limits(local);
         let needing = |kind| match kind {
             TransactionKind::Clear => &self.rows.to_clear,
             _ => &self.rows.to_update,
@@ -348,7 +348,7 @@ impl Keeper {
             self.rows.change(row, |address| address.finish_fence_change(self.has_tables));
         }
         self.keep_deadline(local, kernel);
-        self.read_terms(local);
+        self.read_limits(local);
     }
 
     /// Reads events first, like the product, then other input.
@@ -369,7 +369,7 @@ impl Keeper {
                     if let KeeperOrder::Hold { hold, source } = order {
                         self.deadlines.begin_hold(source, hold, address.is_ipv6());
                         self.keep_deadline(local, kernel);
-                        self.read_terms(local);
+                        self.read_limits(local);
                     }
                     self.rows.tell(vip_of(address), KeeperInput::Order(order), local);
                 }

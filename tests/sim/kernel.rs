@@ -13,7 +13,7 @@ use std::rc::Rc;
 /// How much later than requested a timer of the fence may end.
 const MAX_TICK: Time = 4 * MS;
 
-/// Returns which of two interfaces has the address. The nodes talk to each other over a third one.
+/// Returns which of two interfaces has the VIP. The nodes talk to each other over a third one.
 pub fn interface_of(vip: usize) -> usize {
     vip.min(1)
 }
@@ -134,7 +134,7 @@ impl Kernel {
         self.change_all();
     }
 
-    /// Removes the interfaces with their addresses.
+    /// Removes the interfaces with their VIPs.
     pub fn remove_interface(&mut self) {
         self.has_interface = false;
         self.remove_all();
@@ -148,7 +148,7 @@ impl Kernel {
         self.present.borrow()[vip]
     }
 
-    /// Returns true if the kernel answers requests for the address.
+    /// Returns true if the kernel answers requests for the VIP.
     pub fn answers(&self, vip: usize) -> bool {
         let is_held = self.vips[vip].entry.is_some_and(|entry| entry.source.is_some());
         let passes = !self.is_guarded(vip) || is_held && self.timer.is_some();

@@ -128,7 +128,7 @@ fn print(sum: &Totals, options: &Options, took: f64) {
         sum.allowed_overlap / MS
     );
     println!(
-        "{:>12} ms: longest time until a healthy majority held every address again",
+        "{:>12} ms: longest time until a healthy quorum held every address again",
         sum.slowest / MS
     );
     println!(

@@ -11,7 +11,7 @@ use super::net::NetworkFault;
 use super::setup::Plan;
 use super::world::World;
 use kube_vip_holds::NodeId;
-use kube_vip_status::{NodeRole, NodeStatus};
+use kube_vip_status::{NodeStatus, RaftRole};
 use std::collections::BTreeSet;
 
 /// How often the current phase is checked.
@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Time = 100 * MS;
 /// How often the nodes are asked for their status, which takes long with many addresses.
 const STATUS_INTERVAL: Time = SEC;
 /// After a quiet start, everything must be in order for this long before the quiet time begins.
-/// Longer than a preferred node must be ready before it gets its address back.
+/// Longer than a preferred node must be ready before it gets its VIP back.
 const STABLE_TIME: Time = 12 * SEC;
 /// Time limit until raft has a leader, all nodes take part, and each address is where the bids say.
 const SETTLE_TIMEOUT: Time = 150 * SEC;
@@ -59,7 +59,7 @@ pub const EVENTS: [&str; 13] = [
     COLD_START,
     SERVICE_FAILS,
     CABLE_CUT,
-    "planned move",
+    "handover",
     "daemon killed",
     "keeper killed",
     "both killed",
@@ -74,7 +74,7 @@ pub const LEADER: &str = "raft's leader dead";
 /// All machines lose their power, and start again.
 pub const COLD_START: &str = "cold start";
 /// The events that raft has to decide.
-const DECISIONS: [&str; 2] = ["planned move", "cordoned"];
+const DECISIONS: [&str; 2] = ["handover", "cordoned"];
 
 impl World {
     /// Checks whether the next phase begins.
@@ -263,7 +263,7 @@ impl World {
         self.event(name);
     }
 
-    /// Returns true if a majority runs and can write to its disks.
+    /// Returns true if a quorum runs and can write to its disks.
     fn can_decide(&self) -> bool {
         let can_write = |host: &&Host| self.faults.healthy[host.index] && !host.disk.stays_full;
         self.hosts.iter().filter(can_write).count() * 2 > self.hosts.len()
@@ -321,7 +321,7 @@ impl World {
             if status.stuck {
                 return Some(format!("{name} is stuck"));
             }
-            if !matches!(status.role, NodeRole::Leader | NodeRole::Follower)
+            if !matches!(status.role, RaftRole::Leader | RaftRole::Follower)
                 || !status.disk_ok
                 || status.leader.is_none()
             {
@@ -366,7 +366,7 @@ impl World {
         *self.counts.entry(name).or_default() += 1;
         let chosen = self.faults.rng.below(self.setup.vips.len() as u64) as usize;
         let typed = node;
-        if let "planned move" | SERVICE_FAILS = name {
+        if let "handover" | SERVICE_FAILS = name {
             node = *self.check.tracks[chosen].answering.first().unwrap_or(&node);
         }
         let setup = &self.setup;
@@ -375,7 +375,7 @@ impl World {
                 |other: usize| other == vip || setup.is_grouped(other) && setup.is_grouped(vip);
             let concerned = match name {
                 COLD_START => true,
-                "planned move" | SERVICE_FAILS => moves_with(chosen),
+                "handover" | SERVICE_FAILS => moves_with(chosen),
                 CABLE_CUT => track.answering == [node] && moves_with(0),
                 _ => track.answering == [node],
             };
@@ -384,7 +384,7 @@ impl World {
         self.phase =
             Phase::Event { name, node, since: self.hub.now(), bound: self.bound(name, node) };
         match name {
-            "planned move" => self.move_by_order(typed, chosen),
+            "handover" => self.move_by_order(typed, chosen),
             SERVICE_FAILS => self.fail_service(node, chosen, Time::MAX),
             COLD_START => (0..self.hosts.len()).for_each(|node| _ = self.off(node, SEC)),
             "daemon killed" => self.kill_daemon(node),
@@ -443,7 +443,7 @@ impl World {
         };
         let wrong = self.check.tracks.iter().enumerate().find_map(|(vip, track)| {
             // `prefer` may have brought it back.
-            let is_back = name == "planned move" && track.moved.is_some();
+            let is_back = name == "handover" && track.moved.is_some();
             if must_leave && !is_back && track.event.is_some() && track.answering == [node] {
                 return Some(format!("node{} still has address {vip} after: {name}", node + 1));
             }
@@ -458,8 +458,8 @@ impl World {
         if name == COLD_START {
             return self.setup.recovery();
         }
-        if let "planned move" | "daemon killed" | "stopped" | "cordoned" | CABLE_CUT
-        | SERVICE_FAILS = name
+        if let "handover" | "daemon killed" | "stopped" | "cordoned" | CABLE_CUT | SERVICE_FAILS =
+            name
         {
             let unit = if self.setup.units && name == CABLE_CUT { UNIT_STOP_TIME } else { 0 };
             return self.setup.lease() + unit + 100 * MS; // the keeper proves that the address is gone

@@ -438,7 +438,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
     let report = match message {
         FromKeeper::Address(_, report) => report,
         FromKeeper::Stopping => return ("keeper is stopping", 0),
-        FromKeeper::OwnAddressClaimed { .. } => return ("keeper heard a copy of this node", 0),
+        FromKeeper::NodeAddressConflict { .. } => return ("keeper heard a copy of this node", 0),
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),
         FromKeeper::Pong => return ("keeper answers a ping", QUIET),
         FromKeeper::FenceWasClosed { .. } => return ("keeper renewed the fence late", 0),
@@ -454,7 +454,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         KeeperReport::Restored { .. } => ("keeper restored it", 0),
         KeeperReport::Link { up, .. } => ("keeper saw the link", u64::from(*up)),
         KeeperReport::Probing => ("keeper probes", 0),
-        KeeperReport::Claimed { .. } => ("keeper heard a claim", 0),
+        KeeperReport::Conflict { .. } => ("keeper heard a claim", 0),
         KeeperReport::Foreign { present } => {
             ("keeper saw another program's address", u64::from(*present))
         }

@@ -43,7 +43,7 @@ pub struct Setup {
     /// A machine outside of the cluster uses all these addresses, so no node may ever answer for
     /// them.
     pub in_use: bool,
-    /// Each address of the configuration has a systemd unit, which runs only where the address is.
+    /// Each address of the configuration has a systemd unit, which runs only where the VIP is.
     pub units: bool,
     pub plan: Plan,
 }
@@ -142,7 +142,7 @@ impl Setup {
         self.grouped && vip < 2
     }
 
-    /// Returns how long a keeper may need to add or remove all addresses of Services.
+    /// Returns how long a keeper may need to add or remove all VIPs of Services.
     pub fn services_time(&self) -> Time {
         self.services as Time * MS / 2
     }
@@ -163,7 +163,7 @@ impl Setup {
         (self.lease() + if fenced { 0 } else { 3500 * MS * 5 / 4 }) * 10 / 9
     }
 
-    /// Returns the time within which a connected majority without faults must have a holder for
+    /// Returns the time within which a connected quorum without faults must have a holder for
     /// each address: a quiet start, the end of earlier sessions, restarts, back-offs, and a few
     /// leases.
     pub fn recovery(&self) -> Time {

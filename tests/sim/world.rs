@@ -42,7 +42,7 @@ pub struct Outcome {
     pub counts: BTreeMap<&'static str, u64>,
     /// How long addresses were unreachable because of each single event.
     pub outages: BTreeMap<&'static str, Vec<Time>>,
-    /// The longest allowed overlap of two holders, the longest time until all addresses had a
+    /// The longest allowed overlap of split brain, the longest time until all addresses had a
     /// holder again, and the longest until everything was in order.
     pub allowed_overlap: Time,
     pub slowest: Time,

@@ -21,10 +21,10 @@
 {{- with .Values.resources }}{{ $_ = set $container "resources" . }}{{ end }}
 {{- with .Values.metrics.port }}
 {{- $_ = set $container "ports" (list (dict "name" "metrics" "containerPort" .)) }}
-{{- $_ = set $config "page" (int .) }}
+{{- $_ = set $config "statusPage" (int .) }}
 {{- end }}
-{{- if and $config.vip (not $config.follow) }}{{ $_ = set $config "follow" "kube-apiserver" }}{{ end }}
-{{- if and (not $config.services) (hasPrefix "kube-apiserver" (toString $config.follow)) }}
+{{- if and $config.vip (not $config.healthCheck) }}{{ $_ = set $config "healthCheck" "kube-apiserver" }}{{ end }}
+{{- if and (not $config.services) (hasPrefix "kube-apiserver" (toString $config.healthCheck)) }}
 {{- $_ = set $pod.spec "affinity" (fromYaml "{nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]}]}}}") }}
 {{- end }}
 {{- range $key := list "affinity" "nodeSelector" "tolerations" "imagePullSecrets" }}
@@ -32,11 +32,11 @@
 {{- end }}
 {{- /* Another configuration replaces the Pods. */}}
 {{- $_ = set $pod.metadata "annotations" (merge (dict "kube-vip.io/config" (sha256sum (toYaml $config))) .Values.podAnnotations) }}
-{{- $rights := .Files.Get "rbac.yaml" }}
+{{- $permissions := .Files.Get "rbac.yaml" }}
 {{- if not (or $config.services (contains "spread:" (toYaml $config))) }}
-{{- $rights = first (splitList "---\n# The rest" $rights) }}
+{{- $permissions = first (splitList "---\n# The rest" $permissions) }}
 {{- end }}
-{{- range splitList "\n---\n" $rights }}
+{{- range splitList "\n---\n" $permissions }}
 {{- $object := fromYaml . }}
 {{- if eq $object.kind "ServiceAccount" }}
 {{- $_ = set $object "metadata" $own }}

@@ -140,7 +140,7 @@ impl ForwardingEngine {
     }
 
     /// Returns the index of the VIP that a client connected to, or [`NO_VIP`] if the client can
-    /// stay when the address moves.
+    /// stay when the VIP moves.
     ///
     /// `socket_vip` is the address of the listening socket. `local_address` is called if it has
     /// none.

@@ -159,7 +159,7 @@ impl Forwarder {
 
     /// See [`ForwarderHandle::apply_config`](super::ForwarderHandle::apply_config).
     ///
-    /// Looks up new host names first, so that no balancer is without backends in the meantime.
+    /// Looks up new host names first, so that no load balancer is without backends in the meantime.
     pub(super) fn resolve_and_apply(
         &self,
         config: ForwarderConfig,
@@ -198,14 +198,14 @@ impl Forwarder {
     /// start, such a listener is tried again later.
     pub fn apply_config(&self, config: ForwarderConfig) -> Result<(), ListenError> {
         let names = backend_host_names(&config.balancers);
-        let (follow, node_address) =
-            (config.follow.clone(), config.node_addresses.first().copied());
+        let (health_check, node_address) =
+            (config.health_check.clone(), config.node_addresses.first().copied());
         let applied = self.engine().apply_config(config.clone());
         if applied.is_ok() {
             self.retry_closed_sockets(config);
             self.0.host_names.replace(names);
             let node_address = node_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-            self.0.service_monitor.monitor_services(&follow, node_address);
+            self.0.service_monitor.monitor_services(&health_check, node_address);
         }
         self.update_resolver();
         let backends = self.engine().backends_to_check();
@@ -213,7 +213,7 @@ impl Forwarder {
         applied
     }
 
-    /// Reports the balancers that can't listen, and applies the configuration again until all can.
+    /// Reports the load balancers that can't listen, and applies the configuration again until all can.
     fn retry_closed_sockets(&self, config: ForwarderConfig) {
         let this = Self(self.0.clone());
         let retry = async move {

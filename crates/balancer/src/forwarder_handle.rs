@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 /// Controls the forwarder. [`start_forwarder`] creates it.
 ///
 /// The forwarder has its own thread with normal priority. Health checks, DNS lookups and programs
-/// that addresses `follow` run there too.
+/// that addresses `healthCheck` run there too.
 ///
 /// No method blocks: each puts a message into a bounded queue and wakes the forwarder. An `async`
 /// method completes when the reply arrives, and must be awaited in the [`reactor`]
@@ -151,7 +151,7 @@ impl ForwarderHandle {
         })
     }
 
-    /// Returns the status and counters of each balancer, in the order of the configuration.
+    /// Returns the status and counters of each load balancer, in the order of the configuration.
     pub async fn counters(&self) -> Vec<BalancerStatus> {
         self.query_forwarder(Forwarder::counters).await.unwrap_or_default()
     }

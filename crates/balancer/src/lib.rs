@@ -45,7 +45,7 @@ pub use listener::ListenError;
 pub use service_monitor::{FailingService, FailingServices};
 
 use kube_vip_config::{
-    BackendTarget, BalancerConfig, Config, FollowConfig, HealthCheck, ProxyVersion,
+    BackendTarget, BalancerConfig, Config, HealthCheck, ProxyVersion, VipHealthCheck,
 };
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -65,12 +65,12 @@ pub struct ForwarderOptions {
 #[derive(Clone, Debug, Default)]
 pub struct ForwarderConfig {
     pub balancers: Vec<BalancerConfig>,
-    /// The addresses on which a balancer with [`BindAddress::Vips`](kube_vip_config::BindAddress)
+    /// The addresses on which a load balancer with [`BindAddress::Vips`](kube_vip_config::BindAddress)
     /// listens, even before this node holds them.
     pub vips: Vec<IpAddr>,
     /// The services on this node that each VIP follows.
-    pub follow: Vec<(IpAddr, FollowConfig)>,
-    /// The nodes' own addresses, beginning with this one's.
+    pub health_check: Vec<(IpAddr, VipHealthCheck)>,
+    /// The nodes' node addresses, beginning with this one's.
     pub node_addresses: Vec<IpAddr>,
 }
 
@@ -81,7 +81,9 @@ impl From<&Config> for ForwarderConfig {
         Self {
             balancers: config.balancers.clone(),
             vips: config.vips.iter().map(|vip| vip.address).collect(),
-            follow: followed.filter_map(|vip| Some((vip.address, vip.follow.clone()?))).collect(),
+            health_check: followed
+                .filter_map(|vip| Some((vip.address, vip.health_check.clone()?)))
+                .collect(),
             node_addresses: nodes.map(|node| node.address.ip()).collect(),
         }
     }

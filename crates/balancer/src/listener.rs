@@ -1,4 +1,4 @@
-//! A balancer's listening sockets, its backends and its counters.
+//! A load balancer's listening sockets, its backends and its counters.
 
 use super::ForwarderLimits;
 use super::pool::{BackendChange, BackendPool};
@@ -35,7 +35,7 @@ pub struct ListenSocket {
 }
 
 impl ListenSocket {
-    /// Opens a socket for a balancer.
+    /// Opens a socket for a load balancer.
     pub fn open(
         balancer: &BalancerConfig,
         vip: Option<IpAddr>,
@@ -177,7 +177,7 @@ pub fn match_listeners(old: &[(usize, ListenKey)], new: &[BalancerConfig]) -> Ve
     new.iter().map(&mut take).collect()
 }
 
-/// Returns the VIPs that a balancer listens on. None stands for all addresses of this machine.
+/// Returns the VIPs that a load balancer listens on. None stands for all addresses of this machine.
 pub fn listen_addresses(balancer: &BalancerConfig, vips: &[IpAddr]) -> Vec<Option<IpAddr>> {
     match balancer.bind {
         BindAddress::All => vec![None],
@@ -189,7 +189,7 @@ pub fn listen_addresses(balancer: &BalancerConfig, vips: &[IpAddr]) -> Vec<Optio
 fn explain_listen_error(balancer: &BalancerConfig, address: SocketAddr, e: &io::Error) -> String {
     let mut why = tcp::explain_bind_error(e, address.port(), balancer.udp);
     if e.kind() == io::ErrorKind::AddrInUse && balancer.bind == BindAddress::All {
-        why += ", or listen on the shared addresses only (`listen: vip:PORT`)";
+        why += ", or listen on the VIPs only (`listen: vip:PORT`)";
     }
     format!("balancer {}: can't listen on {address}: {why}", balancer.name)
 }

@@ -18,7 +18,7 @@ use std::net::IpAddr;
 /// streams.
 const RESERVED_FDS: usize = 64;
 
-/// The sockets of a balancer: the index of each, and the socket itself if it was just opened.
+/// The sockets of a load balancer: the index of each, and the socket itself if it was just opened.
 type ListenerSockets = Vec<(usize, Option<ListenSocket>)>;
 
 impl ForwardingEngine {
@@ -92,7 +92,7 @@ impl ForwardingEngine {
         }
     }
 
-    /// Finds or opens the sockets of each balancer. Also returns those that can't be opened.
+    /// Finds or opens the sockets of each load balancer. Also returns those that can't be opened.
     fn prepare_sockets(
         &self,
         balancers: &[BalancerConfig],
@@ -282,7 +282,7 @@ impl ForwardingEngine {
         }
     }
 
-    /// Returns true if a host name leads back to this balancer, here or on another node. The
+    /// Returns true if a host name leads back to this load balancer, here or on another node. The
     /// configuration can only refuse that for addresses.
     fn is_loop(&self, balancer: &BalancerConfig, backend: &PoolBackend) -> bool {
         let ip = backend.address.ip();
@@ -305,7 +305,7 @@ impl ForwardingEngine {
         let loops: Vec<_> = loops.map(|it| (it.address, it.target.clone())).collect();
         for (address, target) in loops {
             let (listener, reason) =
-                (&mut self.listeners[i], "its name leads to the balancer itself");
+                (&mut self.listeners[i], "its name leads to the load balancer itself");
             let changes =
                 listener.pool.on_health_result((address, &target), false, reason, self.now);
             listener.log_backend_changes(changes);
@@ -336,7 +336,7 @@ impl ForwardingEngine {
     /// the backend is down.
     pub fn on_health_result(&mut self, backend: &CheckedBackendId, up: bool, reason: &str) {
         let CheckedBackendId { balancer, address, target } = backend;
-        // A late result for a balancer whose checks were just removed is ignored. If it marked the
+        // A late result for a load balancer whose checks were just removed is ignored. If it marked the
         // backend as down, no later check would mark it as up again.
         let is_checked = |i: &usize| {
             let config = &self.listeners[*i].config;
@@ -359,7 +359,7 @@ fn describe_drain(open: u64, config: &BalancerConfig) -> String {
     }
 }
 
-/// Returns true if the balancer has a backend with this host name.
+/// Returns true if the load balancer has a backend with this host name.
 fn has_backend_host(balancer: &BalancerConfig, host: &str) -> bool {
     balancer.backends.iter().any(|backend| backend.target.host() == Some(host))
 }

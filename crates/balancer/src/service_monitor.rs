@@ -3,7 +3,7 @@
 
 use super::health::{self, CheckSubject, HealthChecker, HealthFinding};
 use super::task_spawner::TaskSpawner;
-use kube_vip_config::FollowConfig;
+use kube_vip_config::VipHealthCheck;
 use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::host;
 use kube_vip_sys::reactor::ReplySender;
@@ -17,7 +17,7 @@ use std::time::Duration;
 /// comes to a node whose services may not work.
 const NOT_CHECKED_YET: &str = "not checked yet";
 
-/// Shortest and longest time for which a failure at the shared address counts after that has left. A
+/// Shortest and longest time for which a failure at the VIP counts after that has left. A
 /// standby can't check it, and each try is a move. It is four times as long each time.
 const RETRY_PAUSE: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(3600)];
 
@@ -29,7 +29,7 @@ pub struct FailingService {
     pub address: IpAddr,
     /// No node should have the address unless its service works there.
     pub strict: bool,
-    /// For example `dns: SERVFAIL`, or why a balancer can't listen. None if the last checks are
+    /// For example `dns: SERVFAIL`, or why a load balancer can't listen. None if the last checks are
     /// inconclusive: this node may keep the address, but shouldn't get it.
     pub reason: Option<String>,
 }
@@ -49,7 +49,7 @@ impl ServiceNotifier {
         }
     }
 
-    /// Replaces the balancers that can't listen.
+    /// Replaces the load balancers that can't listen.
     pub fn update_balancers(&self, services: FailingServices) {
         if self.balancers.replace(services.clone()) != services {
             self.notify_waiters();
@@ -85,7 +85,7 @@ struct FollowedService {
     /// Why the service fails, or None if it works.
     failure: Option<String>,
     in_doubt: bool,
-    /// How often in a row it has failed at the shared address only, and until when that counts.
+    /// How often in a row it has failed at the VIP only, and until when that counts.
     holder_failures: u32,
     retry_at: Option<Instant>,
 }
@@ -142,12 +142,16 @@ impl ServiceMonitor {
     ///
     /// A service that a reload adds to an existing address counts as working until a check fails:
     /// the address must not move just because of a new line in the configuration.
-    pub fn monitor_services(&self, follow: &[(IpAddr, FollowConfig)], node_address: IpAddr) {
+    pub fn monitor_services(
+        &self,
+        health_check: &[(IpAddr, VipHealthCheck)],
+        node_address: IpAddr,
+    ) {
         let is_reload = self.started.replace(true);
         let mut old_services = self.services.take();
         let (mut services, mut checks) = (Vec::new(), Vec::new());
-        for (address, follow) in follow {
-            let (address, strict) = (*address, follow.strict);
+        for (address, health_check) in health_check {
+            let (address, strict) = (*address, health_check.strict);
             let add_service = |key| {
                 let known = old_services.iter().position(|known| known.is(address, key));
                 let service = match known {
@@ -170,7 +174,7 @@ impl ServiceMonitor {
                 works
             };
             let new_checks =
-                health::build_follow_checks(address, follow, node_address, add_service);
+                health::build_vip_checks(address, health_check, node_address, add_service);
             checks.extend(new_checks);
         }
         self.services.replace(services);
@@ -194,14 +198,14 @@ impl FollowedService {
             return false;
         }
         let pause = RETRY_PAUSE[0] * 4_u32.pow(self.holder_failures.min(4) - 1);
-        self.failure.as_ref().is_some_and(|it| it.starts_with(health::ONLY_AT_OWN_ADDRESS))
+        self.failure.as_ref().is_some_and(|it| it.starts_with(health::ONLY_AT_NODE_ADDRESS))
             && now() < *self.retry_at.get_or_insert(now() + pause.min(RETRY_PAUSE[1]))
     }
 
     /// Records the result of a check. Returns true if it should be logged: the first result, and
     /// each change between working and failing.
     fn record_result(&mut self, failure: Option<&str>) -> bool {
-        if failure.is_some_and(|it| it.starts_with(health::ONLY_AT_OWN_ADDRESS)) {
+        if failure.is_some_and(|it| it.starts_with(health::ONLY_AT_NODE_ADDRESS)) {
             (self.holder_failures, self.retry_at) = (self.holder_failures.saturating_add(1), None);
         }
         let before = std::mem::replace(&mut self.failure, failure.map(str::to_owned));

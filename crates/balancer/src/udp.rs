@@ -4,7 +4,7 @@
 //! it to match answers and ICMP errors to the client.
 //!
 //! ```text
-//!   clients ⇄ the balancer's socket ⇄ the session's socket ⇄ backend
+//!   clients ⇄ the load balancer's socket ⇄ the session's socket ⇄ backend
 //! ```
 
 use super::engine::ForwardingEngine;

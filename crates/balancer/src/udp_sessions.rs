@@ -1,7 +1,7 @@
 //! UDP sessions: each forwards the datagrams between one client and a backend.
 //!
 //! Nothing in UDP marks the end of a session. It ends after `idleTimeout` without datagrams, or
-//! together with its VIP or balancer. In a balancer for DNS, a session ends as soon as all its
+//! together with its VIP or balancer. In a load balancer for DNS, a session ends as soon as all its
 //! queries are answered. If a backend goes down, its sessions end too, because their clients would
 //! continue to use it.
 
@@ -73,7 +73,7 @@ pub struct UdpSession {
     /// The client's datagrams so far, until the backend is known to be reachable. The length of
     /// each comes first.
     unanswered: Vec<u8>,
-    /// `None` unless the balancer is for DNS.
+    /// `None` unless the load balancer is for DNS.
     dns_queries: Option<PendingDnsQueries>,
     tried: TriedBackends,
     /// Time of the last datagram, see [`ForwardingEngine::elapsed_ms`].

@@ -1,4 +1,4 @@
-//! The last moves of addresses, and other changes that `status` shows. Pure.
+//! The last moves of VIPs, and other changes that `status` shows. Pure.
 //!
 //! The node that causes a change records it, and the nodes pass on what is new to them. So this
 //! needs neither a leader nor a disk. No hold depends on it.
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 /// Maximum number of changes.
 const MAX_CHANGES: usize = 48;
-/// Maximum number of addresses in all of them together.
+/// Maximum number of VIPs in all of them together.
 const MAX_ADDRESSES: usize = 8192;
-/// A node that has had an address for this long works again: its earlier failures no longer count.
+/// A node that has had a VIP for this long works again: its earlier failures no longer count.
 const STEADY_HOLD_SECS: u64 = 3600;
 
 /// The last changes, the newest one at the end.
@@ -32,24 +32,24 @@ pub struct Change {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// The node has got these addresses, which are sorted.
+    /// The node has got these VIPs, which are sorted.
     Moved(Vec<IpAddr>, Arrival),
     /// A command on the node has cordoned or uncordoned `node`.
     CordonSet { node: NodeId, is_cordoned: bool },
 }
 
-/// How an address has come to a node.
+/// How a VIP has come to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrival {
     /// The last holder, and why its hold has ended. `None` if there was none.
     pub from: Option<(NodeId, Reason)>,
     /// The node on which a user has ordered the move.
     pub ordered_by: Option<NodeId>,
-    /// What was broken on the last holder, in its own words. If that is the same node: why the address
+    /// What was broken on the last holder, in its own words. If that is the same node: why the VIP
     /// was silent.
     pub cause: Option<String>,
-    /// The new holder had no majority for most of the outage.
-    pub lacked_majority: bool,
+    /// The new holder had no quorum for most of the outage.
+    pub lacked_quorum: bool,
     /// For how many ms clients got no answer. `None` if that isn't known.
     pub outage_ms: Option<u32>,
 }
@@ -86,7 +86,7 @@ impl History {
         self.0.binary_search_by_key(&(change.order, &change.node), |it| (it.order, &it.node))
     }
 
-    /// Returns the moves of an address, the newest one at the end.
+    /// Returns the moves of a VIP, the newest one at the end.
     pub fn moves(&self, address: IpAddr) -> impl DoubleEndedIterator<Item = (&Change, &Arrival)> {
         self.0.iter().filter_map(move |change| match &change.event {
             Event::Moved(addresses, arrival) if addresses.binary_search(&address).is_ok() => {
@@ -100,7 +100,7 @@ impl History {
         self.moves(address).next_back().map(|(change, _)| &change.node)
     }
 
-    /// Returns how often in a row the node has failed soon after it got the address, and when it
+    /// Returns how often in a row the node has failed soon after it got the VIP, and when it
     /// last failed, in seconds since 1970.
     pub fn failures(&self, address: IpAddr, node: &NodeId) -> (u32, u64) {
         let (mut count, mut last_failed, mut got_at) = (0, 0, 0);
@@ -137,23 +137,23 @@ impl Arrival {
         self.from.as_ref().map_or("first-holder", |(_, reason)| reason.code())
     }
 
-    /// Says why the address has come to the node `to`.
+    /// Says why the VIP has come to the node `to`.
     pub fn describe(&self, to: &NodeId) -> String {
         let Some((from, reason)) = &self.from else { return "first holder".to_owned() };
         let cause = self.cause.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
         match (reason, &self.ordered_by) {
-            _ if self.outage_ms.is_none() => "the nodes were off, or had no majority".to_owned(),
+            _ if self.outage_ms.is_none() => "the nodes were off, or had no quorum".to_owned(),
             _ if from == to && self.cause.is_some() => format!("no move, but silent{cause}"),
             (Reason::Handover | Reason::Together, Some(by)) => {
                 format!("ordered with a command on {by}")
             }
             (Reason::Handover, None) => "ordered with a command".to_owned(),
-            (Reason::NoMajority, _) => format!("{from} had no majority"),
-            (Reason::Stopped, _) if self.lacked_majority && from != to => {
-                format!("{from} was stopped, and the others had no majority")
+            (Reason::NoQuorum, _) => format!("{from} had no quorum"),
+            (Reason::Stopped, _) if self.lacked_quorum && from != to => {
+                format!("{from} was stopped, and the others had no quorum")
             }
-            (Reason::Lost, _) if self.lacked_majority => {
-                format!("there was no majority, and {from} was off or cut off")
+            (Reason::Lost, _) if self.lacked_quorum => {
+                format!("there was no quorum, and {from} was off or cut off")
             }
             (Reason::Stopped, _) if from == to => "it was restarted".to_owned(),
             (Reason::Stopped, _) => format!("{from} was stopped"),

@@ -101,13 +101,13 @@ fn check_keys(keys: &FileKeys, diagnostics: &mut Diagnostics) -> Config {
         services: keys.services.clone(),
         kubeconfig: keys.kubeconfig.clone(),
         lease: keys.lease.unwrap_or(DEFAULT_LEASE),
-        router: keys.router,
+        tiebreaker: keys.tiebreaker,
         lock_address: keys.lock_address,
         kubernetes_lease: Duration::from_secs(
             keys.lease.unwrap_or_default().as_secs().max(MIN_KUBERNETES_LEASE_SECS),
         ),
         drain_timeout: keys.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT),
-        page: keys.page,
+        status_page: keys.status_page,
         secret_file: keys.secret_file.clone(),
         user: keys.user.clone(),
         ..Config::default()
@@ -125,7 +125,7 @@ fn check_keys(keys: &FileKeys, diagnostics: &mut Diagnostics) -> Config {
         // Each renewal of the Lease is that check.
         let is_api_server = |(_, check): &mut (_, HealthCheck)| matches!(&check.kind, HealthCheckKind::Http { path, .. } if path == short_forms::API_SERVER_PATH);
         let checks =
-            config.vips.iter_mut().flat_map(|vip| &mut vip.follow).map(|it| &mut it.checks);
+            config.vips.iter_mut().flat_map(|vip| &mut vip.health_check).map(|it| &mut it.checks);
         let ports = checks.flat_map(|it| it.extract_if(.., is_api_server)).map(|(_, it)| it.port);
         config.api_server_port = ports.last().flatten();
     }
@@ -165,7 +165,7 @@ impl CheckedFile {
 
     /// Finds out which node a machine is, and returns its configuration.
     ///
-    /// `own_addresses` are the addresses of the machine. They only matter if the file is shared.
+    /// `node_addresses` are the addresses of the machine. They only matter if the file is shared.
     ///
     /// `state_directory` is systemd's `$STATE_DIRECTORY`. The state goes into a sub-directory named
     /// after the node's id, unless the directory itself has that name. With
@@ -175,11 +175,11 @@ impl CheckedFile {
     /// None or several of its nodes are this machine.
     pub fn resolve(
         &self,
-        own_addresses: &[IpAddr],
+        node_addresses: &[IpAddr],
         state_directory: Option<&Path>,
     ) -> Result<ResolvedConfig, ConfigError> {
         let index = self
-            .find_local_node(own_addresses)
+            .find_local_node(node_addresses)
             .map_err(|problem| ConfigError::new(&self.common.file, problem))?;
         let (mut config, node) = (self.common.clone(), index.map(|n| &self.keys.nodes[n]));
         if let Some(node) = node {
@@ -214,12 +214,12 @@ impl CheckedFile {
         })
     }
 
-    fn find_local_node(&self, own_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
+    fn find_local_node(&self, node_addresses: &[IpAddr]) -> Result<Option<usize>, ConfigProblem> {
         if !self.common.is_shared {
             return Ok(self.keys.nodes.first().map(|_| 0));
         }
         let is_local = |n: &usize| {
-            self.keys.nodes[*n].ip().is_some_and(|address| own_addresses.contains(&address))
+            self.keys.nodes[*n].ip().is_some_and(|address| node_addresses.contains(&address))
         };
         let matches: Vec<usize> = (0..self.keys.nodes.len()).filter(is_local).collect();
         let text = match matches[..] {
@@ -227,7 +227,7 @@ impl CheckedFile {
             [] => {
                 format!(
                     "none of these nodes has an address of this machine. Correct its entry, or add a node with one of its addresses: {}",
-                    join_first(own_addresses, ", ")
+                    join_first(node_addresses, ", ")
                 )
             }
             _ => {

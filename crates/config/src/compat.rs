@@ -203,7 +203,7 @@ fn join_listen(balancer: &mut Value, path: &str, places: &mut Places) -> Result<
     Ok(())
 }
 
-/// Moves `url`, `port` and the balancer's `backendPort` into the address, which may be a URL too.
+/// Moves `url`, `port` and the load balancer's `backendPort` into the address, which may be a URL too.
 fn join_backend_address(
     backend: &mut Value,
     path: &str,

@@ -26,7 +26,7 @@ pub enum RefusedChange {
     #[error("a change of {0} needs a restart. Restart kube-vip, or undo the change")]
     NeedsRestart(String),
     #[error(
-        "{unit} would move from {from} to {to}, and run twice until all nodes have this file. First remove it from `runs` and reload on all nodes, then add it again"
+        "{unit} would move from {from} to {to}, and run twice until all nodes have this file. First remove it from `systemdUnit` and reload on all nodes, then add it again"
     )]
     MovedUnit { unit: String, from: IpAddr, to: IpAddr },
 }
@@ -48,16 +48,16 @@ impl SettingsDigest {
             ("weight", of_nodes(|node| u64::from(node.weight).saturating_sub(1))),
             ("vip", hash_set(vips().map(|vip| (vip.address, vip.prefix_len, vip.group)))),
             ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
-            ("follow", hash_per_vip(config, |vip| &vip.follow)),
+            ("healthCheck", hash_per_vip(config, |vip| &vip.health_check)),
             ("hooks", hash_per_vip(config, |vip| &vip.hooks)),
-            ("runs", hash_per_vip(config, |vip| &vip.unit)),
+            ("systemdUnit", hash_per_vip(config, |vip| &vip.unit)),
             ("redirect", hash_per_vip(config, |vip| &vip.redirect)),
-            ("router", hash_set([config.router])),
+            ("tiebreaker", hash_set([config.tiebreaker])),
             ("lockAddress", hash_set(config.lock_address)),
             ("spread", hash_per_vip(config, |vip| &vip.spread)),
             ("loadBalancers", hash_set(balancers)),
             ("lease", hash_set([config.lease])),
-            ("page", hash_set(config.page.map(|page| page.port()))),
+            ("statusPage", hash_set(config.status_page.map(|page| page.port()))),
             ("drainTimeout", hash_set([config.drain_timeout])),
             ("services", hash_set(&config.services)),
         ];
@@ -129,7 +129,7 @@ pub fn list_changes(old: &Config, new: &Config) -> Result<String, RefusedChange>
     let mut keys = old.digest.differences(&new.digest);
     keys.extend(changed_keys([
         ("interface", new_interfaces().next().is_some()),
-        ("page", old.page != new.page && !keys.contains(&"page")),
+        ("statusPage", old.status_page != new.status_page && !keys.contains(&"statusPage")),
         ("secretFile", old.secret_file != new.secret_file),
         ("the secret", old.secrets != new.secrets),
     ]));
@@ -170,22 +170,26 @@ loadBalancers:
             let choices = (&old.holder_choice, &new.holder_choice);
             assert_eq!(list_changes(old, new).is_ok(), old == new, "{choices:?}");
         }
-        let founders = ["a".to_owned()].into();
-        let found_more = with(FoundNodes(VoterNames { founders, ..VoterNames::default() }));
+        let bootstrap_nodes = ["a".to_owned()].into();
+        let found_more = with(FoundNodes(VoterNames { bootstrap_nodes, ..VoterNames::default() }));
         assert_eq!(list_changes(&all[1], &found_more), Ok(String::new()));
     }
 
     #[test]
     fn a_unit_does_not_move_to_another_address() {
         let with = |vips: &str| config(&FILE.replace("10.0.0.9", vips));
-        let old = with("[{address: 10.0.0.9, runs: db}, 10.0.0.10]");
-        for moved in
-            ["[10.0.0.9, {address: 10.0.0.10, runs: db}]", "[{address: 10.0.0.11, runs: db}]"]
-        {
+        let old = with("[{address: 10.0.0.9, systemdUnit: db}, 10.0.0.10]");
+        for moved in [
+            "[10.0.0.9, {address: 10.0.0.10, systemdUnit: db}]",
+            "[{address: 10.0.0.11, systemdUnit: db}]",
+        ] {
             let why = list_changes(&old, &with(moved)).expect_err(moved).to_string();
             assert!(why.starts_with("db.service would move from 10.0.0.9 to 10.0.0.1"), "{why}");
         }
-        assert_eq!(list_changes(&old, &with("[10.0.0.9, 10.0.0.10]")), Ok("runs".to_owned()));
+        assert_eq!(
+            list_changes(&old, &with("[10.0.0.9, 10.0.0.10]")),
+            Ok("systemdUnit".to_owned())
+        );
     }
 
     #[test]
@@ -208,7 +212,10 @@ loadBalancers:
         let (a, b) = ("a:10.0.0.1", "b:10.0.0.2");
         assert_eq!(differences(&(of_2020(a, b) + "\nstartAsLeader: true"), &of_2020(b, a)), "");
         assert_eq!(differences(FILE, &of_2020(b, a)), "loadBalancers");
-        assert_eq!(differences(FILE, &format!("{FILE}page: 81\nprefer: a")), "page prefer");
+        assert_eq!(
+            differences(FILE, &format!("{FILE}statusPage: 81\nprefer: a")),
+            "statusPage prefer"
+        );
     }
 
     #[test]
@@ -218,7 +225,7 @@ loadBalancers:
             ("", "", Ok("")),
             ("vip: 10.0.0.9\n", "vip: [10.0.0.9, 10.0.0.10]\n", Ok("vip")),
             ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nprefer: [b, a]\n", Ok("prefer")),
-            ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nfollow: {tcp: 53}\n", Ok("follow")),
+            ("vip: 10.0.0.9\n", "vip: 10.0.0.9\nhealthCheck: {tcp: 53}\n", Ok("healthCheck")),
             ("10.0.0.2", "10.0.0.3", Ok("nodes")),
             ("interface: eth0", "interface: eth0\nlease: 3s", Ok("lease")),
             ("{id: b,", "{id: b, witness: true,", Ok("witness")),

@@ -101,7 +101,7 @@ impl LastConfig {
     /// Returns true if this user may start a node with it.
     ///
     /// If root starts kube-vip and the daemon has another user, the copy belongs to that user. A
-    /// compromised daemon could change it, or replace it while it is read, to get root's rights.
+    /// compromised daemon could change it, or replace it while it is read, to get root's permissions.
     pub fn is_trusted(&self) -> bool {
         self.owner == geteuid().as_raw()
             && !(capabilities::can_change_user() && find_open_place(&self.path, None).is_some())

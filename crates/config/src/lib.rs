@@ -35,9 +35,9 @@ pub use schema::keys::Hooks;
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
-    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, FollowConfig,
-    HealthCheck, HealthCheckKind, HolderChoice, KeyOverride, ListenKey, MAX_LEASE, PreferredNodes,
-    ProxyVersion, RUNTIME_DIR, RouterChoice, STATE_FILES, STATE_ROOT, VipConfig, VoterNames,
+    ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, HealthCheck,
+    HealthCheckKind, HolderChoice, KeyOverride, ListenKey, MAX_LEASE, PreferredNodes, ProxyVersion,
+    RUNTIME_DIR, STATE_FILES, STATE_ROOT, TiebreakerChoice, VipConfig, VipHealthCheck, VoterNames,
 };
 
 use kube_vip_holds::NodeId;

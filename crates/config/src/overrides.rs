@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 impl KeyOverride {
     /// Creates the value of a flag like `--vip`.
     pub fn flag(key: &str, value: &str) -> Self {
-        Self { source: format!("--{key}"), key: key.to_owned(), value: value.to_owned() }
+        let source = format!("--{}", key.replace("healthCheck", "health-check"));
+        Self { source, key: key.to_owned(), value: value.to_owned() }
     }
 
     /// Returns true if this sets that key of the top level, or a part of it.

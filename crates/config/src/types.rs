@@ -54,14 +54,14 @@ pub struct Config {
     pub digest: SettingsDigest,
     /// Settings from flags of `start`.
     pub overrides: ConfigOverrides,
-    /// Who decides which node has an address.
+    /// Who decides which node has a VIP.
     pub holder_choice: HolderChoice,
     /// This node. A single node may have an unspecified address.
     pub local: ClusterNode,
     /// The other nodes. Empty without a [cluster](Self::has_cluster), and as long as this node has
     /// found no other one.
     pub remotes: Vec<ClusterNode>,
-    /// The shared addresses, without duplicates. There is at least one, unless `services` is set.
+    /// The VIPs, without duplicates. There is at least one, unless `services` is set.
     pub vips: Vec<VipConfig>,
     /// `interface` of this node or of the file, for addresses of Services. Empty if there is none.
     pub interface: String,
@@ -69,20 +69,20 @@ pub struct Config {
     pub services: Option<String>,
     /// Path of the kubeconfig file. `None`: use the Pod's service account.
     pub kubeconfig: Option<PathBuf>,
-    /// Never hold an address (`-d`).
+    /// Never hold a VIP (`-d`).
     pub disable_vip: bool,
-    /// With a Lease and `follow: kube-apiserver`: the port of this machine's API server.
+    /// With a Lease and `healthCheck: kube-apiserver`: the port of this machine's API server.
     pub api_server_port: Option<u16>,
     /// The load balancers.
     pub balancers: Vec<BalancerConfig>,
     /// How long after a holder's last heartbeat another node may take over.
     pub lease: Duration,
-    pub router: RouterChoice,
+    pub tiebreaker: TiebreakerChoice,
     /// The address whose entry in the router is the lock of a pair. `None`: a link-local one.
     pub lock_address: Option<IpAddr>,
     /// The least duration of a Lease in Kubernetes, in whole seconds.
     pub kubernetes_lease: Duration,
-    /// This node votes, but never holds an address.
+    /// This node votes, but never holds a VIP.
     pub witness: bool,
     /// This node's share of the clients of `spread`, compared with the other nodes.
     pub weight: u8,
@@ -93,7 +93,7 @@ pub struct Config {
     /// The daemon's control socket, for `kube-vip status` and other commands.
     pub control_socket: PathBuf,
     /// Address of the status page and of the metrics.
-    pub page: Option<SocketAddr>,
+    pub status_page: Option<SocketAddr>,
     /// File with the cluster's secrets. `None`: the default locations.
     pub secret_file: Option<PathBuf>,
     /// The cluster's secrets. Only `start` and a reload read them.
@@ -103,22 +103,22 @@ pub struct Config {
     pub user: Option<String>,
 }
 
-/// Who decides which node has an address. It can't change while the program runs.
+/// Who decides which node has a VIP. It can't change while the program runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum HolderChoice {
-    /// A majority of the nodes that the file lists.
+    /// A quorum of the nodes that the file lists.
     #[default]
     ListedNodes,
-    /// For Services, a majority of the voters among nodes that find each other through a Kubernetes
+    /// For Services, a quorum of the voters among nodes that find each other through a Kubernetes
     /// cluster. For the addresses of the file, a Lease there.
     FoundNodes(VoterNames),
     /// Leases in a Kubernetes cluster: one for the addresses of the file, and one for Services.
     Lease,
-    /// Nobody: the file lists only one node, so it takes the addresses immediately.
+    /// Nobody: the file lists only one node, so it takes the VIPs immediately.
     SingleNode,
 }
 
-/// One shared address.
+/// One VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VipConfig {
     /// The address. No machine has it as its own.
@@ -134,20 +134,20 @@ pub struct VipConfig {
     /// The first address of its group, which can be itself. All addresses of a group are on the
     /// same node.
     pub group: Option<IpAddr>,
-    pub follow: Option<FollowConfig>,
+    pub health_check: Option<VipHealthCheck>,
     pub hooks: Hooks,
-    /// A systemd unit that runs only on the node with the address, e.g. `nginx.service`.
+    /// A systemd unit that runs only on the node with the VIP, e.g. `nginx.service`.
     pub unit: Option<String>,
-    /// The ports that all nodes serve together, whichever has the address.
+    /// The ports that all nodes serve together, whichever has the VIP.
     pub spread: SpreadPorts,
-    /// The ports whose packets are translated to the holder's own address.
+    /// The ports whose packets are translated to the holder's address.
     pub redirect: Vec<SpreadPort>,
 }
 
 /// Which host may be the tiebreaker of two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RouterChoice {
-    /// The default router, but it lets no node take an address that has a unit.
+pub enum TiebreakerChoice {
+    /// The default router, but it lets no node take a VIP that has a unit.
     #[default]
     Unset,
     Off,
@@ -156,7 +156,7 @@ pub enum RouterChoice {
     Named(IpAddr),
 }
 
-impl RouterChoice {
+impl TiebreakerChoice {
     pub fn named(self) -> Option<IpAddr> {
         if let Self::Named(host) = self { Some(host) } else { None }
     }
@@ -198,14 +198,14 @@ impl VipConfig {
     }
 }
 
-/// Services that must work on the node with the address.
+/// Services that must work on the node with the VIP.
 ///
-/// Each node checks itself: the holder at the shared address, and a standby at its own.
+/// Each node checks itself: the holder at the VIP, and a standby at its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FollowConfig {
+pub struct VipHealthCheck {
     /// The checks, each with its key in the file. All must succeed.
     pub checks: Vec<(&'static str, HealthCheck)>,
-    /// If the service works on no node: true means that no node has the address, false that it
+    /// If the service works on no node: true means that no node has the VIP, false that it
     /// stays where it is.
     pub strict: bool,
 }
@@ -217,7 +217,7 @@ impl Config {
         !self.disable_vip && !self.witness
     }
 
-    /// Returns the systemd units that this node runs when it has their addresses.
+    /// Returns the systemd units that this node runs when it has their VIPs.
     pub fn units(&self) -> impl Iterator<Item = &String> {
         self.vips.iter().filter_map(|vip| vip.unit.as_ref()).filter(|_| self.can_hold())
     }
@@ -253,10 +253,11 @@ impl Config {
 
     /// Returns all programs of the configuration.
     pub fn programs(&self) -> impl Iterator<Item = ConfiguredProgram<'_>> {
-        let followed = self.vips.iter().flat_map(|vip| &vip.follow).flat_map(|follow| {
-            let own = follow.checks.iter().filter(|(key, _)| *key == "command");
-            own.map(|(_, check)| ("follow", check))
-        });
+        let followed =
+            self.vips.iter().flat_map(|vip| &vip.health_check).flat_map(|health_check| {
+                let own = health_check.checks.iter().filter(|(key, _)| *key == "command");
+                own.map(|(_, check)| ("healthCheck", check))
+            });
         let backend_checks = self.balancers.iter().flat_map(|balancer| &balancer.health_checks);
         let checks = followed.chain(backend_checks.map(|check| ("loadBalancers", check)));
         let check_programs = checks.filter_map(|(key, check)| match &check.kind {
@@ -281,13 +282,13 @@ impl Config {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VoterNames {
     /// Identifies the log that the nodes share. `None` while this node takes no part.
-    pub founding: Option<u64>,
+    pub bootstrap: Option<u64>,
     /// The index of the list of members that Kubernetes has a copy of.
     pub published_index: u64,
     /// Nodes that say that they have left, or have lost the log.
     pub absent: BTreeSet<String>,
     /// The voters of a new cluster. Empty as long as they aren't known.
-    pub founders: BTreeSet<String>,
+    pub bootstrap_nodes: BTreeSet<String>,
     /// The nodes of the control plane.
     pub preferred: BTreeSet<String>,
 }
@@ -298,7 +299,7 @@ pub struct ClusterNode {
     /// Unique name of the node in the cluster, 1–64 bytes.
     pub id: String,
     pub address: SocketAddr,
-    /// True if the node only votes and never holds an address. Only known for this node, and if the
+    /// True if the node only votes and never holds a VIP. Only known for this node, and if the
     /// file is shared.
     pub witness: bool,
 }
@@ -334,20 +335,20 @@ pub struct BalancerConfig {
     pub timeouts: BalancerTimeouts,
 }
 
-/// The addresses that a balancer listens on.
+/// The addresses that a load balancer listens on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BindAddress {
     /// All addresses of every node, always.
     #[default]
     All,
-    /// All shared addresses, while the node holds them.
+    /// All VIPs, while the node holds them.
     Vips,
-    /// One of the shared addresses.
+    /// One of the VIPs.
     Vip(IpAddr),
 }
 
 impl BindAddress {
-    /// Returns true if clients of this shared address reach the balancer.
+    /// Returns true if clients of this VIP reach the load balancer.
     pub fn includes(&self, vip: IpAddr) -> bool {
         !matches!(self, Self::Vip(other) if *other != vip)
     }
@@ -406,10 +407,10 @@ pub struct HealthCheck {
     pub rise: u32,
     /// Failed checks in a row until a service counts as down.
     pub fall: u32,
-    /// Only in `follow`: the service isn't meant for clients, and is asked at 127.0.0.1 or else at the
-    /// node's own address.
+    /// Only in `healthCheck`: the service isn't meant for clients, and is asked at 127.0.0.1 or else at the
+    /// node's address.
     pub is_private: bool,
-    /// Only in `follow`: clients arrive at the node's own address, even on the holder.
+    /// Only in `healthCheck`: clients arrive at the node's address, even on the holder.
     pub is_redirected: bool,
 }
 
@@ -457,7 +458,7 @@ pub enum ProxyVersion {
     V2,
 }
 
-/// How long a balancer waits. It checks once a second, so timeouts may end up to 1 s late.
+/// How long a load balancer waits. It checks once a second, so timeouts may end up to 1 s late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BalancerTimeouts {
     /// For a backend to accept a connection. Then the next one is tried.
@@ -472,12 +473,12 @@ impl Default for BalancerTimeouts {
     }
 }
 
-/// Port, address and protocol (true for UDP) of a balancer. As long as they stay the same, so do
+/// Port, address and protocol (true for UDP) of a load balancer. As long as they stay the same, so do
 /// its sockets.
 pub type ListenKey = (u16, BindAddress, bool);
 
 impl BalancerConfig {
-    /// A balancer with these settings and the defaults of all others.
+    /// A load balancer with these settings and the defaults of all others.
     pub fn new(name: String, port: u16, bind: BindAddress, backends: Vec<BackendConfig>) -> Self {
         Self { name, port, bind, backends, ..Self::default() }
     }
@@ -514,7 +515,7 @@ impl BackendTarget {
         }
     }
 
-    /// Returns the host name, or `None` for an address.
+    /// Returns the host name, or `None` for a VIP.
     pub fn host(&self) -> Option<&str> {
         if let BackendTarget::Name { host, .. } = self { Some(host) } else { None }
     }

@@ -34,7 +34,7 @@ const PAGE_CACHE_DURATION: Duration = Duration::from_millis(500);
 
 /// The page can't be served.
 #[derive(Debug, thiserror::Error)]
-#[error("`page` can't listen on {address}: {}", tcp::explain_bind_error(cause, address.port(), false))]
+#[error("`statusPage` can't listen on {address}: {}", tcp::explain_bind_error(cause, address.port(), false))]
 pub struct PageError {
     address: SocketAddr,
     cause: io::Error,

@@ -19,11 +19,11 @@ pub enum ControlRequest {
     Query(StatusQuery, OutputFormat),
     /// The response follows when the command is finished.
     Command(ControlCommand),
-    /// Asks for a [`DrillPlan`] for this address, or for each one. The response is a [`PlanResult`].
+    /// Asks for a [`DrillPlan`] for this VIP, or for each one. The response is a [`PlanResult`].
     PlanDrill(Option<IpAddr>),
 }
 
-/// The plans, or why no address should be moved now.
+/// The plans, or why no VIP should be moved now.
 pub type PlanResult = Result<Vec<DrillPlan>, Refusal>;
 
 /// What to show.
@@ -31,10 +31,10 @@ pub type PlanResult = Result<Vec<DrillPlan>, Refusal>;
 pub enum StatusQuery {
     /// Everything, from a [`NodeStatus`](super::NodeStatus).
     Everything,
-    /// The holder of this address, or of the only one.
+    /// The holder of this VIP, or of the only one.
     Holder(Option<IpAddr>),
-    /// Where the addresses are, and what happens if a machine fails, in one line. The exit code is
-    /// 0 if each address has a holder and survives the loss of any one machine.
+    /// Where the VIPs are, and what happens if a machine fails, in one line. The exit code is
+    /// 0 if each VIP has a holder and survives the loss of any one machine.
     Summary,
     /// If this node does its part, so that another one may stop. An error says why not.
     Ready,
@@ -52,18 +52,18 @@ pub enum OutputFormat {
 /// A command from the user to the running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlCommand {
-    /// Move an address to another node.
-    HandOver {
-        /// `None`: the only address.
+    /// Move a VIP to another node.
+    Handover {
+        /// `None`: the only VIP.
         address: Option<IpAddr>,
         /// `None`: the best other node.
         to: Option<String>,
     },
-    /// Move all addresses away from a node, and keep them away even after a restart.
+    /// Move all VIPs away from a node, and keep them away even after a restart.
     Cordon {
         /// `None`: this node.
         node: Option<String>,
-        /// Also if no other node can have its addresses.
+        /// Also if no other node can have its VIPs.
         force: bool,
     },
     Uncordon {
@@ -83,7 +83,7 @@ pub enum ControlCommand {
     },
     /// Take no new clients of ports that all nodes serve, and wait for open connections.
     Drain,
-    /// Have a node that doesn't hold the address ask at its ports, or at this one.
+    /// Have a node that doesn't hold the VIP ask at its ports, or at this one.
     AskAsClient {
         address: IpAddr,
         port: Option<u16>,
@@ -104,9 +104,9 @@ impl Refusal {
 /// The text to print and the exit code; or an error message.
 pub type QueryResult = Result<(String, u8), Refusal>;
 
-/// Exit code: another node has the address.
+/// Exit code: another node has the VIP.
 pub const EXIT_HELD_ELSEWHERE: u8 = 1;
-/// Exit code: nobody has the address, or its clients get no answer.
+/// Exit code: nobody has the VIP, or its clients get no answer.
 pub const EXIT_NO_ANSWER: u8 = 2;
 /// Exit code: clients get answers, but something needs an administrator.
 pub const EXIT_WEAK: u8 = 3;
@@ -129,7 +129,7 @@ impl ControlCommand {
     /// Describes the command in one line, for the log.
     pub fn describe(&self) -> String {
         let words = match self {
-            Self::HandOver { address, to } => {
+            Self::Handover { address, to } => {
                 format!("handover{}{}", optional_word(" ", address), optional_word(" to ", to))
             }
             Self::Cordon { node, force } => {
@@ -163,7 +163,7 @@ mod tests {
     fn only_complete_messages_can_be_decoded() {
         let long = "ä".repeat(150);
         let question =
-            ControlRequest::Command(ControlCommand::HandOver { address: None, to: Some(long) });
+            ControlRequest::Command(ControlCommand::Handover { address: None, to: Some(long) });
         let bytes = encode_message(&question);
         assert!(bytes.len() as u64 <= MAX_CONTROL_REQUEST_BYTES);
         assert_eq!(decode_message(&bytes), Some(question));

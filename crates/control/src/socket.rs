@@ -12,8 +12,8 @@ use kube_vip_common::os_error::OsError;
 use kube_vip_config::MAX_LEASE;
 use kube_vip_config::STATE_ROOT;
 use kube_vip_spread::MAX_DRAIN_TIMEOUT;
-use kube_vip_status::picture::Health;
-use kube_vip_status::{AddressStatus, NodeStatus, explanation, metrics, table};
+use kube_vip_status::cluster_status::Health;
+use kube_vip_status::{NodeStatus, VipStatus, explanation, metrics, table};
 use kube_vip_sys::reactor::{self, AsyncFd};
 use serde::de::DeserializeOwned;
 use smol::future::FutureExt;
@@ -30,14 +30,14 @@ use std::time::Duration;
 const CONTROL_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the daemon may take for a status. It asks the other nodes first.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum duration of a command, in addition to three leases: the time to remove an address and
+/// Maximum duration of a command, in addition to three leases: the time to remove a VIP and
 /// for what follows an election.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum size of a response. The JSON of an address has about a kilobyte.
+/// Maximum size of a response. The JSON of a VIP has about a kilobyte.
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
-/// How long a node may take to ask at all ports of an address.
+/// How long a node may take to ask at all ports of a VIP.
 pub const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of clients that can be served at the same time, each by one [`serve_clients`]. Others
@@ -51,7 +51,7 @@ pub trait ControlHandler {
     fn run_command(&self, command: ControlCommand) -> impl Future<Output = CommandResult>;
 }
 
-/// Returns how long a command may take: a move of an address, and if that fails an election.
+/// Returns how long a command may take: a move of a VIP, and if that fails an election.
 pub fn command_timeout(command: &ControlCommand, lease: Duration) -> Duration {
     let work = match command {
         ControlCommand::AskAsClient { .. } => DRILL_TIMEOUT,
@@ -100,7 +100,7 @@ fn bind_at(path: &Path) -> Result<ControlSocket, BindError> {
     }
     remove_stale_socket(path)?;
     let listener = UnixListener::bind(path).map_err(describe_error)?;
-    // Only for the owner and its group, because the status contains addresses and counters.
+    // Only for the owner and its group, because the status contains VIPs and counters.
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
         .map_err(describe_error)?;
     let inode = std::fs::symlink_metadata(path).map_err(describe_error)?.ino();
@@ -208,9 +208,9 @@ async fn answer_client(
 
 fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) -> QueryResult {
     let exit_code = match status.health {
-        Health::Good => 0,
-        Health::Weak => EXIT_WEAK,
-        Health::Failing => EXIT_NO_ANSWER,
+        Health::Healthy => 0,
+        Health::Degraded => EXIT_WEAK,
+        Health::Down => EXIT_NO_ANSWER,
     };
     match (query, format) {
         (StatusQuery::Everything, OutputFormat::Json) => {
@@ -224,11 +224,13 @@ fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) 
         }
         (StatusQuery::Holder(address), _) => find_holder(status, *address),
         (StatusQuery::Summary, _) => {
-            let is_safe = status.outlook.as_ref().is_some_and(|outlook| outlook.is_safe);
+            let is_safe = status.redundancy.as_ref().is_some_and(|redundancy| redundancy.is_safe);
             let text = explanation::summarize_addresses(status);
-            let outlook =
-                status.outlook.iter().map(|outlook| format!(". {}", outlook.to_sentence()));
-            Ok((text + &outlook.collect::<String>(), if is_safe { 0 } else { EXIT_WEAK }))
+            let redundancy = status
+                .redundancy
+                .iter()
+                .map(|redundancy| format!(". {}", redundancy.to_sentence()));
+            Ok((text + &redundancy.collect::<String>(), if is_safe { 0 } else { EXIT_WEAK }))
         }
         (StatusQuery::Ready, _) => match explanation::explain_not_ready(status) {
             Some(why) => Err(Refusal(format!("this node isn't ready: {why}"))),
@@ -239,7 +241,7 @@ fn render_query(status: &NodeStatus, query: &StatusQuery, format: OutputFormat) 
 
 fn plan_drill(s: &NodeStatus, which: Option<IpAddr>) -> PlanResult {
     let chosen = which.map(|_| find_address(s, which)).transpose()?;
-    let addresses = chosen.map_or(&s.addresses[..], std::slice::from_ref);
+    let addresses = chosen.map_or(&s.vips[..], std::slice::from_ref);
     addresses.iter().map(|a| explanation::plan_drill(s, a).map_err(Refusal)).collect()
 }
 
@@ -252,15 +254,15 @@ fn find_holder(s: &NodeStatus, which: Option<IpAddr>) -> QueryResult {
     })
 }
 
-/// Finds an address. Without `which`, there must be only one.
-fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&AddressStatus, Refusal> {
+/// Finds a VIP. Without `which`, there must be only one.
+fn find_address(s: &NodeStatus, which: Option<IpAddr>) -> Result<&VipStatus, Refusal> {
     let wanted = which.map(|address| address.to_string());
     let mut found =
-        s.addresses.iter().filter(|a| wanted.as_ref().is_none_or(|wanted| *wanted == a.address));
+        s.vips.iter().filter(|a| wanted.as_ref().is_none_or(|wanted| *wanted == a.address));
     if let (Some(a), None) = (found.next(), found.next()) {
         return Ok(a);
     }
-    let names: Vec<&str> = s.addresses.iter().map(|a| a.address.as_str()).collect();
+    let names: Vec<&str> = s.vips.iter().map(|a| a.address.as_str()).collect();
     Err(Refusal(format!("choose one of these addresses: {}", names.join(", "))))
 }
 
@@ -308,7 +310,7 @@ pub fn query_status(
     send_request(path, &ControlRequest::Query(what, form), QUERY_TIMEOUT)
 }
 
-/// Gets the plans for a drill of this address, or of all. Blocks; only for the command line.
+/// Gets the plans for a drill of this VIP, or of all. Blocks; only for the command line.
 pub fn query_drill_plans(
     path: &Path,
     address: Option<IpAddr>,
@@ -322,7 +324,7 @@ pub fn send_command(path: &Path, command: ControlCommand) -> Result<String, Cont
     // The daemon has the real limits: its lease, and those for clients, hooks and units.
     let may_wait = matches!(
         command,
-        ControlCommand::HandOver { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain
+        ControlCommand::Handover { .. } | ControlCommand::Cordon { .. } | ControlCommand::Drain
     );
     let limit = command_timeout(&command, MAX_LEASE) + MAX_DRAIN_TIMEOUT * 2 * may_wait.into();
     send_request(path, &ControlRequest::Command(command), limit + CONTROL_CLIENT_TIMEOUT * 2)
@@ -399,7 +401,7 @@ mod tests {
     impl ControlHandler for Slow {
         fn node_status(&self) -> impl Future<Output = NodeStatus> {
             Box::pin(async {
-                NodeStatus { id: "a".into(), health: Health::Good, ..NodeStatus::default() }
+                NodeStatus { id: "a".into(), health: Health::Healthy, ..NodeStatus::default() }
             })
         }
 
@@ -427,11 +429,11 @@ mod tests {
         let talk = executor.run(async {
             let silent = UnixStream::connect(&path).expect("it listens");
             let other = path.clone();
-            let move_it = ControlCommand::HandOver { address: None, to: Some("n2".to_string()) };
+            let move_it = ControlCommand::Handover { address: None, to: Some("n2".to_string()) };
             let result = smol::unblock(move || send_command(&other, move_it));
             assert_eq!(
                 begins.recv().await,
-                Ok(ControlCommand::HandOver { address: None, to: Some("n2".to_string()) })
+                Ok(ControlCommand::Handover { address: None, to: Some("n2".to_string()) })
             );
             let other = path.clone();
             let shown = smol::unblock(move || {
@@ -486,15 +488,19 @@ mod tests {
     fn the_exit_code_shows_who_has_the_address() {
         let address = |address: &str, holder: Option<&str>| {
             let holder = holder.map(str::to_owned);
-            AddressStatus { address: address.to_owned(), holder, ..AddressStatus::default() }
+            VipStatus { address: address.to_owned(), holder, ..VipStatus::default() }
         };
         let addresses = vec![
             address("10.0.0.1", Some("n1")),
             address("10.0.0.2", Some("n2")),
             address("fd00::3", None),
         ];
-        let s =
-            NodeStatus { id: "n1".to_owned(), majority: true, addresses, ..NodeStatus::default() };
+        let s = NodeStatus {
+            id: "n1".to_owned(),
+            quorum: true,
+            vips: addresses,
+            ..NodeStatus::default()
+        };
         let handler = |which: &str| find_holder(&s, Some(which.parse().expect("an address")));
         assert_eq!(handler("10.0.0.1"), Ok(("n1".to_owned(), 0)));
         assert_eq!(handler("10.0.0.2"), Ok(("n2".to_owned(), EXIT_HELD_ELSEWHERE)));
@@ -511,8 +517,8 @@ mod tests {
 
     #[test]
     fn the_status_of_ten_thousand_addresses_arrives_whole() {
-        let addresses = vec![AddressStatus::default(); 10_000];
-        let status = NodeStatus { addresses, ..NodeStatus::default() };
+        let addresses = vec![VipStatus::default(); 10_000];
+        let status = NodeStatus { vips: addresses, ..NodeStatus::default() };
         let answer = render_query(&status, &StatusQuery::Everything, OutputFormat::Json);
         let bytes = protocol::encode_message(&answer);
         let path = std::env::temp_dir().join(format!("kube-vip-large-{}.sock", std::process::id()));

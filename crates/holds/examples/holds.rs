@@ -4,7 +4,7 @@ use kube_vip_holds::Offer;
 use kube_vip_holds_simulator::chaos::{Chaos, FAULTS, Plan};
 use kube_vip_holds_simulator::explore::explore;
 use kube_vip_holds_simulator::pair::run_pair;
-use kube_vip_holds_simulator::trials::{MOVES, Outcome, Size, TAKEOVERS, cluster};
+use kube_vip_holds_simulator::trials::{FAILOVERS, MOVES, Outcome, Size, cluster};
 use kube_vip_holds_simulator::{FIT, MS, SECOND, Time};
 use std::collections::BTreeMap;
 use std::process::{ExitCode, exit};
@@ -65,7 +65,7 @@ fn run_chaos(options: &Options) -> Result<(), String> {
         nodes: options.get("--nodes"),
         addresses: options.get("--addresses"),
         faults: options.0.get("--only").iter().flat_map(|it| it.split(',')).map(fault).collect(),
-        skips_liveness: wanted == "two holders",
+        skips_liveness: wanted == "split brain",
     };
     let hours = |time: Time| time as f64 / (3600 * SECOND) as f64;
     let (mut time, mut holds, mut recoveries) = (0, 0, Vec::new());
@@ -117,7 +117,7 @@ fn spread(mut times: Vec<Time>) -> String {
 fn measure() {
     println!("Lease 250 ms, delay 0.25 ms. Least, median and most of 200 trials, in ms.");
     println!("{:36} {:20} without a holder", "", "until the next hold");
-    for (trials, is_planned) in [(&TAKEOVERS[..], false), (&MOVES[..], true)] {
+    for (trials, is_planned) in [(&FAILOVERS[..], false), (&MOVES[..], true)] {
         for trial in trials {
             let outcomes: Vec<Outcome> = (0..200).map(|seed| trial.run(seed)).collect();
             let of = |time: fn(&Outcome) -> Time| spread(outcomes.iter().map(time).collect());
@@ -130,7 +130,7 @@ fn measure() {
     }
 }
 
-/// The first node holds all addresses, and loses its power.
+/// The first node holds all VIPs, and loses its power.
 fn measure_size(size: Size, addresses: u32) {
     let offer = |node, _| Some(Offer { handover: u64::from(node == 0), ..FIT });
     let mut world = cluster(1, size, addresses, offer);
@@ -141,7 +141,7 @@ fn measure_size(size: Size, addresses: u32) {
     world.run_for(SECOND);
     assert_eq!(world.tally.acquired, u64::from(addresses));
     println!(
-        "{} nodes, {addresses} addresses: {idle} datagrams/s; takeover in {} ms with {} messages, \
+        "{} nodes, {addresses} addresses: {idle} datagrams/s; failover in {} ms with {} messages, \
          simulated in {:.0?}",
         size.0,
         world.acquired.last().map_or(0, |it| (it.at - cut_at) / MS),

@@ -1,37 +1,37 @@
-//! The only place that decides which node should hold an address.
+//! The only place that decides which node should hold a VIP.
 //!
 //! The choice depends on nothing but the bids. So all voters put the candidates in the same order,
-//! however outdated their own configuration is. The best candidate that reaches a majority is
-//! then the choice of that majority, and votes can't stay split.
+//! however outdated their own configuration is. The best candidate that reaches a quorum is
+//! then the choice of that quorum, and votes can't stay split.
 
 use crate::{NodeId, RunId, fingerprint, mix_bits};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// How well a node could serve an address, from worst to best.
+/// How well a node could serve a VIP, from worst to best.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum Fitness {
-    /// Releases the address immediately, because the node was asked to stop.
+    /// Releases the VIP immediately, because the node was asked to stop.
     Stopping,
-    /// Releases the address immediately, for example because the link is down.
+    /// Releases the VIP immediately, for example because the link is down.
     #[default]
     Unable,
-    /// Doesn't take the address, but keeps it until another node is ready.
+    /// Doesn't take the VIP, but keeps it until another node is ready.
     Cordoned,
-    /// Takes the address only if no fit node does: the service behind it fails here.
+    /// Takes the VIP only if no fit node does: the service behind it fails here.
     Poor,
     Fit,
 }
 
-/// A candidate's application for one address.
+/// A candidate's application for one VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Bid {
     pub fitness: Fitness,
-    /// The first address of the group, according to this candidate's configuration.
+    /// The first VIP of the group, according to this candidate's configuration.
     pub anchor: IpAddr,
-    /// The candidate holds the anchor, and that is another address.
+    /// The candidate holds the anchor, and that is another VIP.
     pub has_anchor: bool,
     /// Number of the handover that names this node, or 0. Later ones have greater numbers.
     pub handover: u64,
@@ -41,18 +41,18 @@ pub struct Bid {
     pub stance: Stance,
 }
 
-/// The relation of a candidate to the address that it bids for.
+/// The relation of a candidate to the VIP that it bids for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Stance {
     /// Became ready only recently, so its preference doesn't count against a holder.
     Probation,
-    /// The same, but it held the address until it lost its majority. It goes first among equals.
+    /// The same, but it held the VIP until it lost its quorum. It goes first among equals.
     Returning,
     Standby,
-    /// Holds the address, but hasn't added it to its interface yet.
+    /// Holds the VIP, but hasn't added it to its interface yet.
     Acquiring,
     Holding,
-    /// Holds the address until it has removed it.
+    /// Holds the VIP until it has removed it.
     Leaving(Reason),
 }
 
@@ -62,10 +62,10 @@ pub enum Reason {
     /// The holder has disappeared without a word.
     Lost,
     /// There is no time to finish anything: the deadline is near or has passed.
-    NoMajority,
+    NoQuorum,
     Stopped,
     Unable,
-    /// The address has left the holder's configuration.
+    /// The VIP has left the holder's configuration.
     Removed,
     Cordoned,
     /// Another node can serve it better.
@@ -89,7 +89,7 @@ impl Reason {
     pub fn code(self) -> &'static str {
         match self {
             Self::Lost => "lease-expired",
-            Self::NoMajority => "no-quorum",
+            Self::NoQuorum => "no-quorum",
             Self::Stopped => "stopped",
             Self::Unable => "unable",
             Self::Removed => "removed",
@@ -103,7 +103,7 @@ impl Reason {
 
     /// Returns true if something went wrong on the holder.
     pub fn is_failure(self) -> bool {
-        matches!(self, Self::Lost | Self::NoMajority | Self::Unable | Self::Fitter)
+        matches!(self, Self::Lost | Self::NoQuorum | Self::Unable | Self::Fitter)
     }
 }
 
@@ -112,12 +112,12 @@ impl Bid {
         matches!(self.stance, Stance::Acquiring | Stance::Holding | Stance::Leaving(_))
     }
 
-    /// Returns true if the candidate holds the address, and has no successor that it doesn't know of.
+    /// Returns true if the candidate holds the VIP, and has no successor that it doesn't know of.
     fn has_tenure(&self) -> bool {
-        self.is_holding() && self.stance != Stance::Leaving(Reason::NoMajority)
+        self.is_holding() && self.stance != Stance::Leaving(Reason::NoQuorum)
     }
 
-    /// Returns true if the candidate holds the address, or did so until it was cut off.
+    /// Returns true if the candidate holds the VIP, or did so until it was cut off.
     pub(crate) fn is_incumbent(&self) -> bool {
         self.is_holding() || self.stance == Stance::Returning
     }
@@ -135,7 +135,7 @@ impl Bid {
 }
 
 impl<'a> Bidder<'a> {
-    /// Returns the bidder that should hold an address.
+    /// Returns the bidder that should hold a VIP.
     pub fn choose(bidders: &[Self]) -> Option<Self> {
         let is_held = bidders.iter().any(|bidder| bidder.bid.has_tenure());
         // A bid from an expired session may still say `Acquiring`.
@@ -152,7 +152,7 @@ impl<'a> Bidder<'a> {
     }
 }
 
-/// Returns the weight for rendezvous hashing, which spreads addresses evenly over equal nodes.
+/// Returns the weight for rendezvous hashing, which spreads VIPs evenly over equal nodes.
 ///
 /// All versions of the program have to use the same function.
 fn rendezvous(address: IpAddr, node: &NodeId) -> u64 {
@@ -167,7 +167,7 @@ fn rendezvous(address: IpAddr, node: &NodeId) -> u64 {
 mod tests {
     use super::*;
 
-    /// Returns true if a preferred node with this bid gets the address from a holder.
+    /// Returns true if a preferred node with this bid gets the VIP from a holder.
     fn displaces(fitness: Fitness, stance: Stance) -> bool {
         let (anchor, nodes) = ([10, 0, 0, 9].into(), [1, 2].map(NodeId::from));
         let bid = Bid { fitness, anchor, has_anchor: false, handover: 0, preference: 1, stance };
@@ -183,6 +183,6 @@ mod tests {
         assert!(!displaces(Fitness::Poor, Stance::Standby));
         assert!(!displaces(Fitness::Fit, Stance::Probation));
         assert!(!displaces(Fitness::Fit, Stance::Acquiring));
-        assert!(!displaces(Fitness::Fit, Stance::Leaving(Reason::NoMajority)));
+        assert!(!displaces(Fitness::Fit, Stance::Leaving(Reason::NoQuorum)));
     }
 }

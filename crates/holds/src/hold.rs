@@ -10,11 +10,11 @@ use std::time::Duration;
 /// News for a source of holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HoldInput {
-    /// Adds, changes or removes an address.
+    /// Adds, changes or removes a VIP.
     Offer(IpAddr, Option<Offer>),
-    /// An acquired address is on its interface now.
+    /// An acquired VIP is on its interface now.
     Added(IpAddr),
-    /// An acquired address is certainly gone, whether or not it was released. Reported once.
+    /// An acquired VIP is certainly gone, whether or not it was released. Reported once.
     ///
     /// It may be acquired again at once, unless the offer has become [`Fitness::Unable`] before.
     Removed(IpAddr),
@@ -25,25 +25,25 @@ pub enum HoldInput {
 pub enum HoldEvent {
     /// Replaces the last one, and may be earlier. It has to be in force before any later `Acquire`.
     Deadline(Deadline),
-    /// This node may have the address until the deadline. With its last holder, if that is known.
+    /// This node may have the VIP until the deadline. With its last holder, if that is known.
     Acquire(IpAddr, Option<Departure>),
-    /// Remove the address. [`Reason::NoMajority`] may follow another reason.
+    /// Remove the VIP. [`Reason::NoQuorum`] may follow another reason.
     Release(IpAddr, Release),
 }
 
-/// When all addresses from one source have to go. The source allows for the time to remove them.
+/// When all VIPs from one source have to go. The source allows for the time to remove them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Deadline {
     pub until: Instant,
-    /// The next holder waits so briefly that the kernel fence has to end the addresses in time.
+    /// The next holder waits so briefly that the kernel fence has to end the VIPs in time.
     pub is_fenced: bool,
 }
 
-/// What this node's own checks and its copy of the configuration say about an address.
+/// What this node's own checks and its copy of the configuration say about a VIP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Offer {
     pub fitness: Fitness,
-    /// The first address of its group.
+    /// The first VIP of its group.
     pub anchor: Option<IpAddr>,
     /// See [`Bid::handover`](crate::Bid::handover). It counts until this node fails.
     pub handover: u64,
@@ -55,7 +55,7 @@ pub struct Offer {
     pub needs_partner: bool,
 }
 
-/// Why a holder has to remove an address.
+/// Why a holder has to remove a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Release {
     pub reason: Reason,
@@ -63,7 +63,7 @@ pub struct Release {
     pub to: Option<NodeId>,
 }
 
-/// How the last hold of an address ended. Safety doesn't depend on it.
+/// How the last hold of a VIP ended. Safety doesn't depend on it.
 ///
 /// A hold counts from [`HoldInput::Added`]. Voters that have restarted, or were cut off, may only
 /// know an earlier one.
@@ -71,7 +71,7 @@ pub struct Release {
 pub struct Departure {
     pub node: NodeId,
     pub reason: Reason,
-    /// How long ago that node last had the address. It may be too small by one lease, and by the
+    /// How long ago that node last had the VIP. It may be too small by one lease, and by the
     /// delay of two messages.
     pub ago: Duration,
 }

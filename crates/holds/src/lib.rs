@@ -1,8 +1,8 @@
-//! At most one holder for each address.
+//! At most one holder for each VIP.
 //!
 //! This is Maekawa's quorum mutual exclusion, with leases. A [`Candidate`] keeps one *session*
-//! with each [`Voter`], and *bids* for addresses. A voter *grants* each address to one session at a
-//! time. The candidate *holds* an address while a majority of the voters grant it.
+//! with each [`Voter`], and *bids* for VIPs. A voter *grants* each VIP to one session at a
+//! time. The candidate *holds* a VIP while a quorum of the voters grant it.
 //!
 //! ```text
 //! candidate                    voter
@@ -11,27 +11,27 @@
 //!     │ ◀── Recall ──────────────┤
 //!     ├── Return ──────────────▶ │
 //!     │                          │
-//!     ├╌╌ Heartbeat ╌╌╌╌╌╌╌╌╌╌╌▶ │   datagrams, whose size doesn't depend on the addresses
+//!     ├╌╌ Heartbeat ╌╌╌╌╌╌╌╌╌╌╌▶ │   datagrams, whose size doesn't depend on the VIPs
 //!     │ ◀╌╌ Ack ╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌┤
 //! ```
 //!
-//! # Why two nodes never hold one address
+//! # Why two nodes never hold one VIP
 //!
-//! 1. Any two majorities have a voter in common, and that voter grants the address to one session.
-//! 2. It grants the address again only after the candidate has returned it, which happens when the
-//!    address is gone, or after the session has ended: it has expired, or its process has exited.
+//! 1. Any two quorums have a voter in common, and that voter grants the VIP to one session.
+//! 2. It grants the VIP again only after the candidate has returned it, which happens when the
+//!    VIP is gone, or after the session has ended: it has expired, or its process has exited.
 //! 3. The candidate's deadline comes before the session expires: it counts from when a heartbeat
-//!    was *sent*, and allows for wrong clocks and for the time to remove an address.
+//!    was *sent*, and allows for wrong clocks and for the time to remove a VIP.
 //! 4. A voter that restarts has forgotten its grants. So it grants nothing for as long as the
 //!    longest lease that it has acknowledged, which is on its disk. Only if every member says that
 //!    it has had no session with this node, there is nothing to wait for.
-//! 5. A voter renews no session of a candidate that counts its majority by an older list of
+//! 5. A voter renews no session of a candidate that counts its quorum by an older list of
 //!    members.
 //!
 //! Two nodes have a tiebreaker, which `tiebreaker.rs` and `candidate/lock.rs` explain.
 //!
-//! Which node *should* hold an address is a separate question, and `choice.rs` answers it. A wrong
-//! answer there can cause an outage, but never two holders.
+//! Which node *should* hold a VIP is a separate question, and `choice.rs` answers it. A wrong
+//! answer there can cause an outage, but never split brain.
 //!
 //! # What the caller has to do
 //!
@@ -42,11 +42,11 @@
 //! - Messages are authentic, and all nodes begin with the same [`Members`].
 //! - The clock is at most 10 % fast or slow, and goes on while the machine is suspended.
 //! - What was saved is never replaced by an older copy.
-//! - The addresses of an earlier process are gone before a [`Candidate`] starts.
-//! - All addresses stop answering within [`Timing::removal_time`] after the [`Deadline`], even if
+//! - The VIPs of an earlier process are gone before a [`Candidate`] starts.
+//! - All VIPs stop answering within [`Timing::removal_time`] after the [`Deadline`], even if
 //!   this process doesn't run any more.
 //! - Nothing from a connection is delivered after a newer one to the same node has begun.
-//! - [`VoterInput::Exited`] is only reported when all addresses of that process are gone.
+//! - [`VoterInput::Exited`] is only reported when all VIPs of that process are gone.
 //! - The [`Members`] change as described there.
 //! - A router gets a node's frames at most once, and in order. Nothing else writes the lock.
 #![forbid(unsafe_code)]

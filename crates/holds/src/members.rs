@@ -1,10 +1,10 @@
-//! The nodes of a cluster, and what a majority of them is.
+//! The nodes of a cluster, and what a quorum of them is.
 
 use crate::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Identifies an entry of the replicated log. Later entries are greater.
+/// Identifies an entry of the Raft log. Later entries are greater.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EntryId {
     pub term: u64,
@@ -21,7 +21,7 @@ impl EntryId {
 
 /// The nodes of a cluster. The default is an empty list, with which nothing is granted or held.
 ///
-/// Only one voter may join or leave at a time. The next change has to wait until a majority of the
+/// Only one voter may join or leave at a time. The next change has to wait until a quorum of the
 /// new list has stored it, and then for the longest lease. A third voter is first listed under
 /// `others`, which is such a change too: it takes the tiebreaker away. A pair only becomes a single
 /// node if both have stored that, or if the other one is off for good.
@@ -29,9 +29,9 @@ impl EntryId {
 pub struct Members {
     /// The entry that contains the list. `None` for the first list of a cluster.
     pub version: Option<EntryId>,
-    /// One set of voters. While the list changes there are two, and a majority of each is needed.
+    /// One set of voters. While the list changes there are two, and a quorum of each is needed.
     pub voter_sets: Vec<BTreeSet<NodeId>>,
-    /// Nodes that hold addresses, but have no vote.
+    /// Nodes that hold VIPs, but have no vote.
     pub others: BTreeSet<NodeId>,
 }
 
@@ -60,12 +60,12 @@ impl Members {
         voters
     }
 
-    /// Returns true if `agrees` is true for a majority of the voters.
-    pub fn has_majority(&self, agrees: impl Fn(&NodeId) -> bool) -> bool {
-        let is_majority = |set: &BTreeSet<NodeId>| {
+    /// Returns true if `agrees` is true for a quorum of the voters.
+    pub fn has_quorum(&self, agrees: impl Fn(&NodeId) -> bool) -> bool {
+        let is_quorum = |set: &BTreeSet<NodeId>| {
             set.iter().filter(|voter| agrees(voter)).count() > set.len() / 2
         };
-        !self.is_empty() && self.voter_sets.iter().all(is_majority)
+        !self.is_empty() && self.voter_sets.iter().all(is_quorum)
     }
 
     /// Returns true if `agrees` is true for every node, with or without a vote.
@@ -73,7 +73,7 @@ impl Members {
         !self.is_empty() && self.voter_sets.iter().flatten().chain(&self.others).all(agrees)
     }
 
-    /// Returns the greatest value that a majority of the voters has reached.
+    /// Returns the greatest value that a quorum of the voters has reached.
     pub(crate) fn quorum_value<T: Ord>(&self, value: impl Fn(&NodeId) -> Option<T>) -> Option<T> {
         let of_set = |set: &BTreeSet<NodeId>| {
             let mut values: Vec<T> = set.iter().filter_map(&value).collect();
@@ -83,7 +83,7 @@ impl Members {
         self.voter_sets.iter().map(of_set).min().flatten()
     }
 
-    /// Returns a list whose majorities are also majorities of the voters other than `node`.
+    /// Returns a list whose quorums are also quorums of the voters other than `node`.
     ///
     /// The whole sets stay. Otherwise, two nodes that each leave out their own vote could both win.
     pub(crate) fn doubting(&self, node: &NodeId) -> Self {

@@ -21,7 +21,7 @@ pub enum CandidateMessage {
     },
     /// Makes, changes or withdraws a bid.
     Bid { address: IpAddr, bid: Option<Bid> },
-    /// Ends a grant. The address is not on the sender's machine.
+    /// Ends a grant. The VIP is not on the sender's machine.
     Return { address: IpAddr, session: SessionId },
 }
 
@@ -45,7 +45,7 @@ pub enum VoterMessage {
     },
 }
 
-/// No other session gets this address until it is returned, or until this session expires.
+/// No other session gets this VIP until it is returned, or until this session expires.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Grant {
     pub address: IpAddr,
@@ -55,9 +55,9 @@ pub struct Grant {
 /// Why a voter wants a grant back.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Recall {
-    /// As far as the voter knows, the candidate doesn't hold the address. A holder ignores this.
+    /// As far as the voter knows, the candidate doesn't hold the VIP. A holder ignores this.
     Unused,
-    /// The candidate holds the address, but a better one is ready.
+    /// The candidate holds the VIP, but a better one is ready.
     Move { to: NodeId, reason: Reason },
 }
 
@@ -68,12 +68,12 @@ pub struct Heartbeat {
     /// The time on the candidate's clock.
     pub sent_at: Instant,
     pub lease: Duration,
-    /// Version of the list that the candidate uses to count a majority.
+    /// Version of the list that the candidate uses to count a quorum.
     pub members_version: Option<EntryId>,
-    /// The candidate reaches a majority of the voters, and could use their grants now.
+    /// The candidate reaches a quorum of the voters, and could use their grants now.
     pub can_acquire: bool,
-    /// The candidate has no address.
-    pub is_spare: bool,
+    /// The candidate has no VIP.
+    pub is_standby: bool,
 }
 
 /// The datagram that acknowledges a [`Heartbeat`].

@@ -91,13 +91,15 @@ pub struct Negotiator {
 /// Why a router doesn't vote. Each text continues a sentence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RouterProblem {
-    #[error("the configuration has `router: false`")]
+    #[error("the configuration has `tiebreaker: false`")]
     Off,
-    #[error("the files of the nodes differ in `router` or `lockAddress`")]
+    #[error("the files of the nodes differ in `tiebreaker` or `lockAddress`")]
     OtherSettings,
     #[error("one of the nodes is a witness, or has no kernel fence")]
     NoFence,
-    #[error("there is no default router. `router: ADDRESS` names any other host that is always on")]
+    #[error(
+        "there is no default router. `tiebreaker: ADDRESS` names any other host that is always on"
+    )]
     Missing,
     #[error("the router {0} doesn't answer pings")]
     Silent(IpAddr),

@@ -22,7 +22,7 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// How long a session lasts after a heartbeat has arrived.
     pub lease: Duration,
-    /// How long an address may still answer after the deadline: seconds without a kernel fence.
+    /// How long a VIP may still answer after the deadline: seconds without a kernel fence.
     pub removal_time: Duration,
     /// `removal_time` relies on the kernel fence.
     pub is_fenced: bool,

@@ -91,14 +91,11 @@ fn all_machines_get_the_same_nodes() {
         summary.contains("seems to be the backup") && !summary.contains("Fill in"),
         "{summary}"
     );
-    // Without an own address, the file says which line is missing.
+    // Without a node address, the file says which line is missing.
     let (config, _) = import(
         "vrrp_instance A {\nunicast_peer {\n10.0.0.2\n}\nvirtual_ipaddress {\n10.0.0.100\n}\n}",
     );
-    assert_has(
-        &config,
-        &["FILL IN this machine's own address", "- {id: node2, address: 10.0.0.2}"],
-    );
+    assert_has(&config, &["FILL IN this machine's address", "- {id: node2, address: 10.0.0.2}"]);
 }
 
 #[test]
@@ -152,7 +149,7 @@ fn addresses_that_moved_together_are_a_group() {
         &[
             "- address: 10.0.0.1\n  group: ROUTER\n  interface: lan0",
             "- address: 192.0.2.1/24\n  group: ROUTER\n  interface: wan0",
-            "\nfollow: {unit: dnsmasq, interval: 2s}",
+            "\nhealthCheck: {unit: dnsmasq, interval: 2s}",
         ],
     );
     assert_eq!(config.matches("gained: [/bin/up").count(), 1, "{config}");
@@ -160,7 +157,7 @@ fn addresses_that_moved_together_are_a_group() {
 }
 
 #[test]
-fn only_name_servers_that_may_need_it_get_a_redirect() {
+fn only_dns_servers_that_may_need_it_get_a_redirect() {
     for (script, is_redirected) in [
         ("pidof unbound", true),
         ("/usr/bin/dig @127.0.0.1 example.com", true),

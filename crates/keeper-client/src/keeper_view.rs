@@ -43,7 +43,7 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug)]
 struct OrderedHold {
     source: HoldSource,
-    /// The keeper has reported that it has the address.
+    /// The keeper has reported that it has the VIP.
     was_held: bool,
     is_released: bool,
 }

@@ -2,9 +2,9 @@
 
 pub mod keeper_view; // what the daemon knows about the keeper
 mod link; // the daemon's end of the connection
-mod probe; // finds other hosts with an address
+mod probe; // finds other hosts with a VIP
 mod router; // finds the router of a pair
-mod spread_check; // whether all nodes could serve an address
+mod spread_check; // whether all nodes could serve a VIP
 
 pub use link::{KeeperClient, KeeperLink};
 pub use probe::{OwnerProbe, describe_conflict, is_address_present};

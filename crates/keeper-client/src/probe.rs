@@ -1,4 +1,4 @@
-//! Finds the hosts that answer for an address: before an administrator configures it, and while it
+//! Finds the hosts that answer for a VIP: before an administrator configures it, and while it
 //! moves.
 
 use kube_vip_keeper::frames::{self, EthernetFrame, FrameKind, MacAddress};
@@ -15,8 +15,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Interval between probes while an address is being watched.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns an error message if another host has the address, except for the cluster's own
-/// `members`. Blocks for up to `PROBE_TIMEOUT` for each address that it probes.
+/// Returns an error message if another host has the VIP, except for the cluster's own
+/// `members`. Blocks for up to `PROBE_TIMEOUT` for each VIP that it probes.
 pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -> Option<String> {
     // If this process isn't allowed to probe, the address counts as free.
     let mac = find_owner(interface, address)?;
@@ -30,12 +30,12 @@ pub fn describe_conflict(interface: &str, address: IpAddr, members: &[IpAddr]) -
     })
 }
 
-/// Returns true if any interface of this host has the address. Needs no privileges.
+/// Returns true if any interface of this host has the VIP. Needs no privileges.
 pub fn is_address_present(address: IpAddr) -> io::Result<bool> {
     Ok(Route::open()?.addresses(address.is_ipv6())?.iter().any(|it| it.network.addr() == address))
 }
 
-/// Returns the first other host that answers for an address within `PROBE_TIMEOUT`.
+/// Returns the first other host that answers for a VIP within `PROBE_TIMEOUT`.
 pub(super) fn find_owner(interface: &str, address: IpAddr) -> Option<MacAddress> {
     let probe = OwnerProbe::open(interface, address).ok()?;
     probe.collect_answers(PROBE_TIMEOUT, 1).first().copied()
@@ -70,7 +70,7 @@ impl OwnerProbe {
     }
 
     /// Sends one probe. Returns the hosts that have claimed the address since the last call, and this
-    /// one if it has had the address all along. During a move, these may be the old and the new holder.
+    /// one if it has had the VIP all along. During a move, these may be the old and the new holder.
     pub fn find_owners(&self) -> Vec<MacAddress> {
         let is_here = || is_address_present(self.address).unwrap_or(false);
         let was_here = is_here();

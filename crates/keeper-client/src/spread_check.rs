@@ -1,4 +1,4 @@
-//! For `check --here`: finds out whether this machine could serve an address together with others.
+//! For `check --here`: finds out whether this machine could serve a VIP together with others.
 
 use crate::probe::{find_owner, is_address_present};
 use kube_vip_common::ip_network::IpNet;
@@ -46,11 +46,11 @@ pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> V
     }
     let mut nft = Nft::open();
     if nft.tables().is_ok_and(|tables| tables.iter().any(|table| table.name == "firewalld")) {
-        warn("firewalld lets these ports pass for everybody who reaches the shared address, whatever its zones say, because it accepts all that NAT has redirected. Only name ports in `spread` that may be open".into());
+        warn("firewalld lets these ports pass for everybody who reaches the VIP, whatever its zones say, because it accepts all that NAT has redirected. Only name ports in `spread` that may be open".into());
     }
     if let Err(errno) = nft.check(&sample_table(place, own)) {
         warn(format!(
-            "this node would only serve while it has the address: {}",
+            "this node would only serve while it has the VIP: {}",
             describe_spread_refusal(errno as u32)
         ));
     }
@@ -73,7 +73,7 @@ pub fn check_spread(place: &InterfaceAddress, me: IpAddr, peers: &[IpAddr]) -> V
         closed_port(peer).map(&mut warn);
         if std::mem::take(&mut can_test) && is_filtered(address, own, peer).unwrap_or(false) {
             warn(format!(
-                "{peer} gets packets from {own}, but none from the shared address. A switch or hypervisor seems to filter them: allow the address for this machine"
+                "{peer} gets packets from {own}, but none from the VIP. A switch or hypervisor seems to filter them: allow the address for this machine"
             ));
         }
     }
@@ -108,7 +108,7 @@ fn sample_table(place: &InterfaceAddress, own: IpAddr) -> Table {
     rules::spread::build_table(&served, own, vec![&other], 0, true)
 }
 
-/// Pings a peer from this machine's own address and from an unused one. It replies to the first ping,
+/// Pings a peer from this machine's address and from an unused one. It replies to the first ping,
 /// and asks the network for the sender of the second one. Returns true if only the first arrives.
 fn is_filtered(unused: IpAddr, own: IpAddr, peer: IpAddr) -> io::Result<bool> {
     let (sender, replies) = open_probe_sockets(own, PING_MAGIC)?;

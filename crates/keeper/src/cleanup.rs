@@ -105,7 +105,7 @@ fn remove_old_addresses(route: &mut Route, ours: &Rules) -> io::Result<[Vec<Stri
     left.map_or(Ok([removed, foreign]), |a| Err(with_address(&a, &still_there)))
 }
 
-/// Deletes the tables of dead keepers, after their addresses are gone. A keeper is dead if the address
+/// Deletes the tables of dead keepers, after their VIPs are gone. A keeper is dead if the address
 /// that its table is named after isn't locked, or is one of `ours`.
 fn remove_dead_tables(
     route: &mut Route,

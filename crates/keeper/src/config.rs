@@ -37,7 +37,7 @@ pub struct KeeperConfig {
     pub old_services: Vec<InterfaceAddress>,
 }
 
-/// A shared address and its interface.
+/// A VIP and its interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceAddress {
     pub address: IpAddr,
@@ -46,9 +46,9 @@ pub struct InterfaceAddress {
     /// Name of the interface, e.g. `eth0`. If it is empty, the keeper waits for an interface in the
     /// address's network.
     pub interface: String,
-    /// The ports that all nodes serve, whichever has the address.
+    /// The ports that all nodes serve, whichever has the VIP.
     pub spread: SpreadPorts,
-    /// The ports that are translated to this node's own address.
+    /// The ports that are translated to this node's address.
     pub redirect: Vec<SpreadPort>,
 }
 
@@ -56,7 +56,7 @@ pub struct InterfaceAddress {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Peers {
     /// The address at which they reach this node.
-    pub own_address: IpAddr,
+    pub node_address: IpAddr,
     pub addresses: Vec<SocketAddr>,
     /// Maximum duration of a hold by their votes. One by a Kubernetes Lease can be much longer.
     pub max_hold: Duration,

@@ -4,7 +4,7 @@
 //! program holds the kernel's lock for them. That must not end the holds. The thread also is all
 //! that wakes up regularly, and it only wakes the loop if the addresses have something to do.
 
-use crate::decisions::{Deadlines, PerSource, SourceTerms};
+use crate::decisions::{Deadlines, PerSource, SourceLimits};
 use crate::messages::HoldSource;
 use crate::renewer::FenceRenewer;
 use crate::shared_deadlines::SharedDeadlines;
@@ -37,7 +37,7 @@ struct State {
     renewer: Option<FenceRenewer>,
     timer: Timer,
     /// What the loop has learned last.
-    known_terms: PerSource<SourceTerms>,
+    known_limits: PerSource<SourceLimits>,
 }
 
 impl DeadlineKeeper {
@@ -51,7 +51,7 @@ impl DeadlineKeeper {
                 words: None,
                 renewer: None,
                 timer,
-                known_terms: Default::default(),
+                known_limits: Default::default(),
             }),
         })))
     }
@@ -74,11 +74,11 @@ impl DeadlineKeeper {
     }
 
     /// Does what is due. Returns the terms, and the time until which no further hold expires.
-    pub(crate) fn terms(&self) -> (PerSource<SourceTerms>, Instant) {
+    pub(crate) fn limits(&self) -> (PerSource<SourceLimits>, Instant) {
         let mut state = self.lock();
         state.keep_deadlines();
-        state.known_terms = state.deadlines.terms();
-        (state.known_terms, state.deadlines.next_look().unwrap_or(Instant::NEVER))
+        state.known_limits = state.deadlines.limits();
+        (state.known_limits, state.deadlines.next_look().unwrap_or(Instant::NEVER))
     }
 
     /// Sets the daemon's deadlines.
@@ -135,6 +135,6 @@ impl State {
     }
 
     fn has_news(&self) -> bool {
-        self.deadlines.terms() != self.known_terms || self.deadlines.needs_transaction()
+        self.deadlines.limits() != self.known_limits || self.deadlines.needs_transaction()
     }
 }

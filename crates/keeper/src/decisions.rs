@@ -6,7 +6,7 @@
 //! wait. After a delay, the keeper acts on the newest order, not on the oldest.
 //!
 //! An address doesn't know its deadline. [`Deadlines`] has one for each source, and the caller passes
-//! on its [`SourceTerms`] before each action if a hold may have expired.
+//! on its [`SourceLimits`] before each action if a hold may have expired.
 
 mod announcing;
 mod deadlines;
@@ -16,7 +16,7 @@ mod lifecycle;
 mod types;
 
 pub use deadlines::{
-    Deadlines, MIN_TIMEOUT, PerSource, Protection, Renewal, SourceTerms, TimerEnd, Transaction,
+    Deadlines, MIN_TIMEOUT, PerSource, Protection, Renewal, SourceLimits, TimerEnd, Transaction,
     TransactionKind, renewal_timeouts,
 };
 pub use fencing::{FenceEntry, FenceState};
@@ -53,7 +53,7 @@ const MAX_RENEWAL_DELAY: Duration = Duration::from_millis(250);
 const DUMP_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between reports of kernel errors.
 const MIN_ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the keeper tries to add an address that exists according to the kernel (EEXIST), but
+/// How often the keeper tries to add a VIP that exists according to the kernel (EEXIST), but
 /// isn't in the dump.
 const MAX_ADD_ATTEMPTS: u8 = 5;
 
@@ -78,7 +78,7 @@ pub struct AddressKeeper {
     ending: Option<EndingHold>,
     /// The newest hold that has ended.
     last_ended: Option<HoldId>,
-    terms: PerSource<SourceTerms>,
+    limits: PerSource<SourceLimits>,
     /// `None` if unknown. The keeper then reads the addresses before it does anything else.
     seen: Option<AddressPresence>,
     /// The result of the last complete dump.
@@ -155,7 +155,7 @@ impl AddressKeeper {
         self.config.max_hold = max_hold;
     }
 
-    /// Doesn't add, renew or remove the address before this time, because many others were changed.
+    /// Doesn't add, renew or remove the VIP before this time, because many others were changed.
     pub fn delay_changes(&mut self, until: Instant) {
         self.changes_from = until;
     }
@@ -165,7 +165,7 @@ impl AddressKeeper {
         self.has_long_lifetime
     }
 
-    /// Keeps what the kernel's fence has for the address from an earlier state.
+    /// Keeps what the kernel's fence has for the VIP from an earlier state.
     pub fn with_fence(self, fence: FenceState) -> Self {
         Self { fence, ..self }
     }
@@ -194,7 +194,7 @@ impl AddressKeeper {
             KeeperInput::Order(KeeperOrder::Hold { hold, source }) => {
                 self.handle_hold_order(hold, source, now)
             }
-            KeeperInput::Terms(terms) => self.set_terms(terms, now),
+            KeeperInput::Limits(limits) => self.set_limits(limits, now),
             KeeperInput::Order(KeeperOrder::Release { hold }) => {
                 self.release_hold(hold, RemovalReason::Released, now)
             }
@@ -338,7 +338,7 @@ impl AddressKeeper {
         Some(recently.map_or(lost, |(first, _)| first))
     }
 
-    /// Returns true if another node should have the address, because this one could not put it back
+    /// Returns true if another node should have the VIP, because this one could not put it back
     /// for the length of a hold.
     fn cannot_restore(&self, now: Instant) -> bool {
         self.config.has_peers
@@ -355,9 +355,9 @@ impl AddressKeeper {
             .then(|| self.request_change(change))
     }
 
-    /// Returns the lifetime for the address. It is long only if the fence ends the hold in time.
+    /// Returns the lifetime for the VIP. It is long only if the fence ends the hold in time.
     pub fn address_lifetime(&self) -> Duration {
-        let is_long = self.hold.is_some_and(|c| self.terms[c.source as usize].has_long_lifetime);
+        let is_long = self.hold.is_some_and(|c| self.limits[c.source as usize].has_long_lifetime);
         if is_long { ADDRESS_LIFETIME } else { UNFENCED_ADDRESS_LIFETIME }
     }
 

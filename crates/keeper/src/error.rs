@@ -13,9 +13,9 @@ pub struct KeeperOpenError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeeperOpenErrorKind {
     Privileges,
-    /// The interface doesn't exist or can't have the address.
+    /// The interface doesn't exist or can't have the VIP.
     Interface,
-    /// Another keeper on this host has the address.
+    /// Another keeper on this host has the VIP.
     OtherKeeper,
     Other,
 }

@@ -1,4 +1,4 @@
-//! What this host has, and what that means for a shared address. Pure.
+//! What this host has, and what that means for a VIP. Pure.
 
 use crate::frames::MacAddress;
 use crate::kernel::route::{HostAddress, Link};
@@ -26,7 +26,7 @@ struct Addresses {
     networks: Vec<HostAddress>,
 }
 
-/// A shared address on this host.
+/// A VIP on this host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Situation {
     /// What this program has added, even if its interface was renamed or isn't the configured one.
@@ -40,7 +40,7 @@ pub struct Situation {
     pub foreign: bool,
     /// Another interface has it too: `lo` for direct routing, or `kube-ipvs0`.
     pub has_copy: bool,
-    /// This node's own address on the interface: if possible in the same network, and permanent.
+    /// This node's address on the interface: if possible in the same network, and permanent.
     pub own: Option<IpNet>,
 }
 
@@ -62,7 +62,7 @@ impl Host {
         self.links.values().find(|link| link.is_named(name))
     }
 
-    /// Returns the first interface that has an address.
+    /// Returns the first interface that has a VIP.
     pub fn link_with(&self, address: IpAddr) -> Option<&Link> {
         self.links.get(&self.family(address).find(address).first()?.1.interface_index)
     }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_address_is_the_first_one_in_the_same_network() {
+    fn the_node_address_is_the_first_one_in_the_same_network() {
         let all = ["1 10.0.0.7/24", "2 10.1.0.1/24", "2 10.0.0.1/24", "2 10.0.0.2/24"];
         let own = situation("10.0.0.9", &all).own.map(|own| own.to_string());
         assert_eq!(own.as_deref(), Some("10.0.0.1/24"));

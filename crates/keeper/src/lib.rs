@@ -8,7 +8,7 @@
 //!         └─ deadlines ──▶ deadline_thread ─▶ the fence's timers
 //! ```
 //!
-//! Three mechanisms remove an address, the fastest first:
+//! Three mechanisms remove a VIP, the fastest first:
 //! 1. The keeper removes it at the deadline, or when the daemon ends. This takes milliseconds.
 //!    In the second case, the peers are notified.
 //! 2. The [kernel fence](rules::fence) blocks it even if all processes are dead or frozen. It is exact
@@ -27,7 +27,7 @@ pub mod frames; // ARP, neighbour discovery and other packets (pure)
 mod host; // this host's interfaces and addresses (pure)
 pub mod kernel; // requests over netlink
 mod link; // connects daemon and keeper
-mod locks; // one keeper for each address
+mod locks; // one keeper for each VIP
 pub mod messages; // orders and reports
 mod ownership; // which addresses are ours
 mod process; // the loop

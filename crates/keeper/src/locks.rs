@@ -1,4 +1,4 @@
-//! Locks that allow only one keeper for an address on this host.
+//! Locks that allow only one keeper for a VIP on this host.
 //!
 //! A lock is a TCP socket that is bound to the address, on a port that only privileged programs can
 //! use. So no other user can block it, and the kernel releases it when the process ends. It is
@@ -86,7 +86,7 @@ impl AddressLocks {
         self.first
     }
 
-    /// Returns true if no other keeper has the address.
+    /// Returns true if no other keeper has the VIP.
     pub(super) fn is_ours_or_free(&self, address: IpAddr) -> bool {
         self.has(address) || lock_address(address).is_ok()
     }

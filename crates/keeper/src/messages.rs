@@ -23,14 +23,14 @@ use std::time::Duration;
 )]
 pub struct HoldId(pub u64);
 
-/// What allows this node to hold an address. All addresses of one source have the same deadline.
+/// What allows this node to hold a VIP. All addresses of one source have the same deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum HoldSource {
     /// The sessions with the voters. A single node uses this one too.
     Sessions,
     /// The Kubernetes Lease for the configured addresses.
     Lease,
-    /// The Kubernetes Lease for the addresses of Services.
+    /// The Kubernetes Lease for the VIPs of Services.
     ServicesLease,
 }
 
@@ -72,14 +72,14 @@ pub enum KeeperOrder {
         hold: HoldId,
     },
     /// Like `Release`, but as if the deadline had passed: the connections stay open, because this
-    /// node may get the address back.
+    /// node may get the VIP back.
     Expire { hold: HoldId },
-    /// Ask the network several times whether another host has the address.
+    /// Ask the network several times whether another host has the VIP.
     ///
-    /// The reply is [`KeeperReport::Probing`]. An answer is reported as [`KeeperReport::Claimed`].
+    /// The reply is [`KeeperReport::Probing`]. An answer is reported as [`KeeperReport::Conflict`].
     /// Silence isn't reported.
     Probe,
-    /// Close the connections that are left from earlier holds, because another node has the address
+    /// Close the connections that are left from earlier holds, because another node has the VIP
     /// now. Ignored during a hold.
     CloseConnections,
 }
@@ -90,14 +90,14 @@ pub enum FromKeeper {
     Address(IpAddr, KeeperReport),
     /// The keeper has to stop. The daemon must hand over its addresses and exit.
     Stopping,
-    /// Another machine claims this node's own address. Sent at most every 10 s for each machine.
-    OwnAddressClaimed {
+    /// Another machine claims this node's address. Sent at most every 10 s for each machine.
+    NodeAddressConflict {
         mac: [u8; 6],
     },
-    /// Reply to [`ToKeeper::Reload`]. After an error, the keeper continues with the addresses it
+    /// Reply to [`ToKeeper::Reload`]. After an error, the keeper continues with the VIPs it
     /// had.
     Reloaded(Result<(), KeeperReloadError>),
-    /// State of the kernel fence, which works for all addresses or for none. Sent at the start and
+    /// State of the kernel fence, which works for all VIPs or for none. Sent at the start and
     /// after each change.
     ///
     /// Without the fence, an address that no process removes stays until its lifetime ends.
@@ -149,10 +149,10 @@ pub enum KeeperReport {
     },
     /// Reply to [`KeeperOrder::Probe`].
     Probing,
-    /// Another host answers for the address or announces it, while this node holds it or probes for
+    /// Another host answers for the VIP or announces it, while this node holds it or probes for
     /// it. Sent at most every 10 s for each host, and for at most four hosts in that time,
     /// unless there is a new order to probe.
-    Claimed { mac: [u8; 6] },
+    Conflict { mac: [u8; 6] },
     /// Another program on this host has added the address, or another keeper has locked it. Or that
     /// has ended.
     Foreign { present: bool },
@@ -176,13 +176,13 @@ pub enum RemovalReason {
     NotConfigured,
     /// The keeper is frozen or was killed, and the kernel has blocked the address.
     ///
-    /// This node can't hold the address until the keeper sends a report about it.
+    /// This node can't hold the VIP until the keeper sends a report about it.
     KeeperUnresponsive,
 }
 
 impl RemovalReason {
     /// Returns true if this node has given the address up, so the connections to it are over.
-    /// Otherwise they continue if it gets the address back.
+    /// Otherwise they continue if it gets the VIP back.
     pub fn ends_connections(self) -> bool {
         matches!(self, Self::Released | Self::NotConfigured)
     }
@@ -202,7 +202,7 @@ pub enum RefusalReason {
     /// The hold had begun, but the address disappeared and could not be put back for the length of a
     /// hold.
     KeepsDisappearing,
-    /// The kernel refused to add the address. Contains the OS error number, e.g. EPERM.
+    /// The kernel refused to add the VIP. Contains the OS error number, e.g. EPERM.
     Kernel(i32),
 }
 
@@ -270,9 +270,9 @@ impl fmt::Display for RefusalReason {
 impl fmt::Display for KernelTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Add => "add the address",
+            Self::Add => "add the VIP",
             Self::Renew => "renew the lifetime of the address",
-            Self::Remove => "remove the address",
+            Self::Remove => "remove the VIP",
             Self::Dump => "list the addresses of this host",
             Self::Redirect => "translate the ports of `redirect` (needs the kernel modules nft_nat, nft_ct, nft_fib and nft_socket)",
             Self::Fence => "find its nf_tables tables",
@@ -297,15 +297,15 @@ pub struct SpreadReport {
     /// The [`SpreadState::version`] of the kernel's rules.
     pub version: u64,
     pub addresses: Vec<SpreadResult>,
-    /// By the servers' own addresses.
+    /// By the servers' node addresses.
     pub contacts: Vec<(IpAddr, Contact)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadResult {
     pub address: IpAddr,
-    /// This node's own address in that network, if the rules work.
-    pub own_address: Option<IpAddr>,
+    /// This node's address in that network, if the rules work.
+    pub node_address: Option<IpAddr>,
     /// The OS error number if the kernel has refused them, otherwise 0.
     pub errno: u32,
     pub busy: Option<BusySlots>,

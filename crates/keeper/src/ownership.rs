@@ -15,7 +15,7 @@ use std::path::Path;
 /// The first version of Linux that stores who has added an address (IFA_PROTO).
 pub const KERNEL_WITH_OWNERS: (u32, u32) = (5, 18);
 
-/// What identifies the addresses that this program has added for one shared address (VIP).
+/// What identifies the addresses that this program has added for one VIP (VIP).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnershipRule {
     pub vip: IpAddr,
@@ -48,7 +48,7 @@ pub fn looks_like_ours(a: &HostAddress) -> bool {
         && a.proto.is_none_or(|proto| proto == OUR_ADDRESS_PROTO)
 }
 
-/// A file with the addresses that are ours, for kernels that don't store owners. It is only valid
+/// A file with the VIPs that are ours, for kernels that don't store owners. It is only valid
 /// until the next boot, like the addresses themselves.
 #[derive(Debug)]
 pub struct OwnershipRecord(File);

@@ -10,7 +10,7 @@ mod fencing; // connects the addresses with their deadlines and the fence
 mod network; // frames to and from other hosts
 mod open; // the start and the end
 mod reload; // changes of the configuration
-mod router; // frames to and from the router of a pair // one shared address
+mod router; // frames to and from the router of a pair // one VIP
 
 use crate::config::{KeeperConfig, ReadConfig, Reader};
 use crate::deadline_thread::DeadlineKeeper;
@@ -22,7 +22,7 @@ use crate::ownership::OwnershipRecord;
 use crate::worker::{Job, Outcome, Services};
 use actions::FrameBudget;
 use address::AddressRow;
-use fencing::{Fence, KnownTerms};
+use fencing::{Fence, KnownLimits};
 use kube_vip_sys::clock::{self, Instant, Timer};
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::netlink::Netlink;
@@ -78,7 +78,7 @@ pub struct Keeper {
     rows: Vec<AddressRow>,
     lifecycle: KeeperLifecycle,
     deadlines: DeadlineKeeper,
-    terms: KnownTerms,
+    limits: KnownLimits,
     /// `None` until there is an address to name its tables after.
     fence: Option<Fence>,
     host: HostWatch,
@@ -110,7 +110,7 @@ struct HostWatch {
     route: Route,
     events: Netlink,
     known: Host,
-    /// The names of the interfaces that have shared addresses. Events about others change nothing.
+    /// The names of the interfaces that have VIPs. Events about others change nothing.
     row_interfaces: BTreeSet<String>,
     /// Events about interfaces were lost.
     needs_links: bool,
@@ -139,9 +139,9 @@ impl Keeper {
         self.rows.binary_search_by_key(&address, |row| row.place.address).ok()
     }
 
-    /// Returns this node's own address, which the other nodes use to reach it.
-    fn own_address(&self) -> Option<IpAddr> {
-        self.config.peers.as_ref().map(|peers| peers.own_address)
+    /// Returns this node's address, which the other nodes use to reach it.
+    fn node_address(&self) -> Option<IpAddr> {
+        self.config.peers.as_ref().map(|peers| peers.node_address)
     }
 
     /// Handles an input that concerns the process and all addresses.

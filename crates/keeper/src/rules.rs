@@ -27,7 +27,7 @@ pub struct ServedAddress {
     pub address: IpAddr,
     pub spread: SpreadPorts,
     pub redirect: Vec<SpreadPort>,
-    /// This node's own address on the same interface, at which its services answer.
+    /// This node's address on the same interface, at which its services answer.
     pub own: Option<IpNet>,
     /// The kernel's names for the interfaces in that network. A Raspberry Pi often has two, and both
     /// answer ARP requests for all its addresses.

@@ -101,7 +101,7 @@ impl Worker {
         let mut tables = Tables::open(locks, outcomes.clone());
         let log_error = |e| {
             log::info!(
-                "this kernel can't close connections ({e}): after an address has moved, a client that only receives waits until its own timeout"
+                "this kernel can't close connections ({e}): after a VIP has moved, a client that only receives waits until its own timeout"
             );
         };
         Self {
@@ -185,7 +185,7 @@ impl Worker {
             return clock::now();
         }
         let Services { addresses, are_all_known, .. } = &self.services;
-        // Rules of the last run, or for an own address that is gone, are better than none.
+        // Rules of the last run, or for a node address that is gone, are better than none.
         let may_be_needed = |id: &TableId| {
             let is_spread = |it: &ServedAddress| {
                 !it.spread.ports.is_empty() && rules::spread::table_id(it.address) == *id

@@ -1,4 +1,4 @@
-//! For nodes of a Kubernetes cluster: a Lease decides which node holds the addresses, and Services
+//! For nodes of a Kubernetes cluster: a Lease decides which node holds the VIPs, and Services
 //! of type LoadBalancer get addresses.
 
 pub mod api; // a client of the API server

@@ -1,7 +1,7 @@
 //! Parts of a node that the others don't need. One that can't start is off: `status` shows why, and
 //! it is started again and again until it works.
 //!
-//! Addresses and balancers are retried in the same way, where they are started: by the keeper and
+//! VIPs and balancers are retried in the same way, where they are started: by the keeper and
 //! the forwarder.
 
 use kube_vip_sys::runtime;
@@ -15,9 +15,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The parts that are off at the moment, each with the reason.
 #[derive(Debug, Default)]
-pub struct OffParts(RefCell<BTreeMap<&'static str, String>>);
+pub struct FailedComponents(RefCell<BTreeMap<&'static str, String>>);
 
-impl OffParts {
+impl FailedComponents {
     /// Starts a part. If that fails, tries again until it works.
     pub async fn start<T, E: Display>(
         &self,

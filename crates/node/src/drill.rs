@@ -1,4 +1,4 @@
-//! The node's part in `kube-vip drill`: tries the ports of a shared address as a client would.
+//! The node's part in `kube-vip drill`: tries the ports of a VIP as a client would.
 
 use crate::context::Context;
 use crate::error::CommandError;
@@ -16,7 +16,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A port is only closed if this many requests in a row get no answer. Packets get lost.
 const ATTEMPTS: u32 = 3;
 
-/// Has a node that doesn't hold the address ask at its ports. Returns that node.
+/// Has a node that doesn't hold the VIP ask at its ports. Returns that node.
 pub async fn ask_from_outside(
     node: &Context,
     address: IpAddr,
@@ -44,7 +44,7 @@ pub async fn ask_from_outside(
     }
 }
 
-/// Asks at the ports of an address from this machine. Returns the first that doesn't answer, and why.
+/// Asks at the ports of a VIP from this machine. Returns the first that doesn't answer, and why.
 pub async fn ask_as_client(node: &Context, address: IpAddr, chosen: Option<u16>) -> Option<String> {
     let config = node.config();
     let Some(vip) = config.vips.iter().find(|vip| vip.address == address) else {
@@ -64,7 +64,7 @@ pub async fn ask_as_client(node: &Context, address: IpAddr, chosen: Option<u16>)
     let balancers = config.balancers.iter().filter(is_asked).cloned();
     for (port, visit) in balancers.map(start_visit).collect::<Vec<_>>() {
         if let Ok(Err(e)) = visit.await {
-            return Some(format!("TCP port {port} (the balancer finds no backend: {e})"));
+            return Some(format!("TCP port {port} (the load balancer finds no backend: {e})"));
         }
     }
     None

@@ -48,7 +48,7 @@ pub enum NodeError {
 /// A command has failed.
 #[derive(Debug, Error)]
 pub enum CommandError {
-    #[error("no other node can ask at the address now. Wait until all nodes are connected")]
+    #[error("no other node can ask at the VIP now. Wait until all nodes are connected")]
     NoAsker,
     #[error(
         "{0} answers on another machine ({1}), so that one isn't off. Repair the connection between the nodes instead"
@@ -70,7 +70,7 @@ pub enum CommandError {
     NoCluster,
     /// With the explanation of `status`.
     #[error("the nodes can't agree on anything now: {0}")]
-    NoMajority(String),
+    NoQuorum(String),
     #[error("{0} is not a node of this cluster. Its nodes: {1}")]
     UnknownNode(String, String),
     #[error("{0} is not in the configuration. Its addresses: {all}", all = join_all(.1))]
@@ -91,11 +91,11 @@ pub enum CommandError {
     Reload(#[from] ReloadError),
 }
 
-/// An address can't move as ordered.
+/// A VIP can't move as ordered.
 #[derive(Debug, Error)]
 pub enum HandoverError {
     #[error(
-        "{me} has no vote and doesn't know which nodes can take the address: run the command on a \
+        "{me} has no vote and doesn't know which nodes can take the VIP: run the command on a \
          node that votes{}",
         leader.as_ref().map(|id| format!(", for example {id}")).unwrap_or_default()
     )]

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::core::address::{AddressInput, Hold, Silence};
-use crate::core::{Input, Wish};
+use crate::core::{Input, Placement};
 use crate::{settings, stored};
 use kube_vip_cluster::history::{Arrival, Change, Event, History};
 use kube_vip_cluster::peers::{PeerMessage, Route};
@@ -22,19 +22,19 @@ use std::time::Duration;
 
 const FILE_NAME: &str = "history";
 
-/// How long arrivals are collected, so that addresses that move together are one change. Thousands
-/// of Services take longer than the addresses of the configuration.
+/// How long arrivals are collected, so that VIPs that move together are one change. Thousands
+/// of Services take longer than the VIPs of the configuration.
 const COLLECTING_TIME: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
 
 /// A failover that a node learns of later than this is no warning any more.
 const NEWS_TIME: Duration = Duration::from_secs(60);
 
-/// Addresses that have come for the same reason.
+/// VIPs that have come for the same reason.
 type Arrived = (Vec<IpAddr>, Arrival);
 
 pub struct SharedHistory {
     pub log: RefCell<History>,
-    /// Addresses that have arrived, but aren't recorded yet: of the configuration, and of Services.
+    /// VIPs that have arrived, but aren't recorded yet: of the configuration, and of Services.
     arrivals: [RefCell<Vec<Arrived>>; 2],
     unsaved: Notify,
 }
@@ -60,7 +60,7 @@ impl SharedHistory {
         }
     }
 
-    /// Returns how an address has come to this node.
+    /// Returns how a VIP has come to this node.
     pub fn describe_arrival(&self, node: &Context, address: IpAddr, hold: &Hold) -> Arrival {
         let Some((from, reason, left_at)) = hold.previous.clone() else {
             let from = self.log.borrow().last_holder(address).cloned();
@@ -71,18 +71,18 @@ impl SharedHistory {
         let handover =
             node.cluster().and_then(|it| it.consensus.state().handovers.get(&anchor).cloned());
         let outage = hold.added_at.unwrap_or_else(now) - left_at;
-        // A takeover needs one lease.
-        let takeover_end = left_at + settings::longest_lease(&node.config()) * 2;
+        // A failover needs one lease.
+        let failover_end = left_at + settings::longest_lease(&node.config()) * 2;
         Arrival {
             from: Some((from, reason)),
             ordered_by: handover.filter(|it| it.to == node.run).map(|it| it.ordered_by),
             cause: None,
-            lacked_majority: node.core().majority_since > takeover_end,
+            lacked_quorum: node.core().quorum_since > failover_end,
             outage_ms: Some(u32::try_from(outage.as_millis()).unwrap_or(u32::MAX)),
         }
     }
 
-    /// Records in a moment that this node has got an address. If it was the last holder too, that is no
+    /// Records in a moment that this node has got a VIP. If it was the last holder too, that is no
     /// move but the end of a `silence`.
     pub fn record_arrival(
         self: &Rc<Self>,
@@ -97,7 +97,7 @@ impl SharedHistory {
         }
     }
 
-    /// Records in the log, the metrics and the history that an address has been silent until now.
+    /// Records in the log, the metrics and the history that a VIP has been silent until now.
     pub fn record_silence(
         self: &Rc<Self>,
         node: &Rc<Context>,
@@ -173,7 +173,7 @@ impl SharedHistory {
         }
         news.iter().for_each(|change| self.log_move(node, change));
         self.unsaved.notify();
-        self.update_wishes(node);
+        self.update_placements(node);
     }
 
     /// Logs a move, unless it is outdated. The holder has logged its own silences already.
@@ -195,23 +195,24 @@ impl SharedHistory {
         }
     }
 
-    /// Tells the core what the log and the history say about the addresses.
-    pub(crate) fn update_wishes(&self, node: &Context) {
+    /// Tells the core what the log and the history say about the VIPs.
+    pub(crate) fn update_placements(&self, node: &Context) {
         let (config, history) = (node.config(), self.log.borrow());
         let state = node.cluster().map(|cluster| cluster.consensus.state()).unwrap_or_default();
-        let wish = |vip: &VipConfig| {
+        let placement = |vip: &VipConfig| {
             let handover = state.handovers.get(&vip.group.unwrap_or(vip.address));
             let handover = handover.filter(|it| it.to == node.run).map_or(0, |it| it.number);
-            let mut wish = Wish { handover, ..Wish::default() };
+            let mut placement = Placement { handover, ..Placement::default() };
             if config.has_cluster() && !vip.spread.is_service {
-                wish.failures = history.failures(vip.address, &node.me).0;
-                wish.was_elsewhere =
+                placement.failures = history.failures(vip.address, &node.me).0;
+                placement.was_elsewhere =
                     history.last_holder(vip.address).is_some_and(|id| *id != node.me);
             }
-            (wish != Wish::default()).then_some((vip.address, wish))
+            (placement != Placement::default()).then_some((vip.address, placement))
         };
-        let wishes: BTreeMap<IpAddr, Wish> = config.vips.iter().filter_map(wish).collect();
-        node.handle(Input::Wishes(wishes));
+        let placements: BTreeMap<IpAddr, Placement> =
+            config.vips.iter().filter_map(placement).collect();
+        node.handle(Input::Placements(placements));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Runs the programs of `hooks` when an address comes to this node or leaves it, or can't come any
-//! more. The programs of one address run one after another, but none waits for `gained`: that is
+//! Runs the programs of `hooks` when a VIP comes to this node or leaves it, or can't come any
+//! more. The programs of one VIP run one after another, but none waits for `gained`: that is
 //! stopped instead.
 
 use crate::context::Context;
@@ -32,7 +32,7 @@ const GAINED_PATIENCE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct HookQueues {
-    /// The last entry of each address in the file. It outlasts a reload that removes the address,
+    /// The last entry of each VIP in the file. It outlasts a reload that removes the VIP,
     /// because `lost` runs after that.
     vips: RefCell<BTreeMap<IpAddr, VipConfig>>,
     counts: RefCell<BTreeMap<IpAddr, HookCounts>>,
@@ -41,7 +41,7 @@ pub struct HookQueues {
     pending: RefCell<BTreeMap<IpAddr, (Instant, String)>>,
 }
 
-/// The programs of one address.
+/// The programs of one VIP.
 #[derive(Clone, Copy, Default)]
 struct HookCounts {
     queued: u64,
@@ -68,8 +68,8 @@ impl HookQueues {
         self.counts.borrow().get(&address).map_or(0, |counts| counts.failed)
     }
 
-    pub fn has_follow(&self, address: IpAddr) -> bool {
-        self.vips.borrow().get(&address).is_some_and(|vip| vip.follow.is_some())
+    pub fn has_health_check(&self, address: IpAddr) -> bool {
+        self.vips.borrow().get(&address).is_some_and(|vip| vip.health_check.is_some())
     }
 
     /// Returns why `gained` hasn't succeeded yet.
@@ -136,12 +136,12 @@ impl HookQueues {
         })
     }
 
-    /// Waits until this many programs of the address have ended.
+    /// Waits until this many programs of the VIP have ended.
     async fn wait_for_programs(&self, node: &Context, address: IpAddr, count: u64) {
         node.wait_for(|| (self.update(address, |_| {}).finished >= count).then_some(())).await
     }
 
-    /// Runs `gained` until it succeeds, the address begins to leave, or a newer request replaces it.
+    /// Runs `gained` until it succeeds, the VIP begins to leave, or a newer request replaces it.
     async fn keep_gained(
         self: Rc<Self>,
         node: Rc<Context>,
@@ -189,7 +189,7 @@ impl HookQueues {
         program: ProgramSpec,
     ) -> Result<(), ProgramError> {
         let (started, key, name) = (now(), hook.key(), program.command[0].clone());
-        // The process that runs the program may hang. The address must not wait for it.
+        // The process that runs the program may hang. The VIP must not wait for it.
         let limit = program.timeout + HOOK_GRACE_TIME;
         let result = runtime::timeout(limit, (node.parts.run_program)(program)).await;
         let result = result.unwrap_or(Err(ProgramError::TimedOut(limit)));

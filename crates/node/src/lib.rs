@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! peers, keeper, checks,        ┌─ Core (pure) ───────────┐          peers, keeper, balancer,
-//! log, timers ──────── Input ─▶ │ Sessions ◀─▶ Address, … │ ─ Output ─▶ hooks, disk, log
+//! log, timers ──────── Input ─▶ │ Sessions ◀─▶ VIP, … │ ─ Output ─▶ hooks, disk, log
 //!                               └─────────────────────────┘
 //! ```
 //!

@@ -1,6 +1,6 @@
 //! A node is its [`Context`] and its features.
 
-use crate::components::OffParts;
+use crate::components::FailedComponents;
 use crate::context::Context;
 use crate::error::NodeError;
 use crate::history::SharedHistory;
@@ -26,7 +26,7 @@ pub struct Node {
     pub(crate) units: Rc<Units>,
     pub(crate) spread: Rc<SpreadWork>,
     pub(crate) services: Services,
-    pub(crate) off_parts: OffParts,
+    pub(crate) failed_components: FailedComponents,
     /// The keeper's reply after it has read the configuration file again.
     pub(crate) keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
     /// Held while waiting for that reply: two requests at once would get only one.

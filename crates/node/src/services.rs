@@ -6,7 +6,7 @@ use crate::core::fitness::{Obstacle, Scope};
 use kube_vip_balancer::FailingService;
 use kube_vip_config::{BalancerConfig, VipConfig};
 use kube_vip_holds::Instant;
-use kube_vip_status::picture::{MachineStatus, ObstacleStatus};
+use kube_vip_status::cluster_status::{MachineStatus, ObstacleStatus};
 use kube_vip_status::{BackendState, BackendStatus, BalancerStatus};
 use kube_vip_sys::runtime::{self, now};
 use std::cell::RefCell;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// How long to wait for the balancer's counters. If it is too busy, the last ones are shown.
+/// How long to wait for the load balancer's counters. If it is too busy, the last ones are shown.
 const COUNTERS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What the forwarder's thread has last said.
@@ -23,7 +23,7 @@ pub struct Services {
     /// The services that fail or are in doubt, and since when.
     failing: RefCell<Vec<(FailingService, Instant)>>,
     pub balancers: RefCell<Vec<BalancerStatus>>,
-    /// The addresses whose backends only other nodes reach, and since when.
+    /// The VIPs whose backends only other nodes reach, and since when.
     without_backend: RefCell<BTreeMap<IpAddr, Instant>>,
 }
 
@@ -37,7 +37,7 @@ impl Services {
         self.failing.replace(failing.iter().map(with_time).collect());
     }
 
-    /// Returns why the services of an address fail, and since when.
+    /// Returns why the services of a VIP fail, and since when.
     pub fn explain(&self, address: IpAddr) -> Option<(String, Instant)> {
         let failing = self.failing.borrow();
         let own = || failing.iter().filter(|(it, _)| it.address == address);
@@ -47,7 +47,7 @@ impl Services {
         Some((text.to_owned(), own().next()?.1))
     }
 
-    /// Gets the state of the balancers.
+    /// Gets the state of the load balancers.
     pub async fn refresh(&self, node: &Context) {
         let config = node.config();
         let counters = match config.balancers.is_empty() {
@@ -56,9 +56,9 @@ impl Services {
         };
         let Ok(mut balancers) = counters else { return };
         // Without checks and clients, nothing would ever show that a backend works again.
-        let is_spare = config.has_cluster() && node.core().is_idle();
+        let is_standby = config.has_cluster() && node.core().is_idle();
         let is_blind = |it: &&mut BalancerStatus| {
-            (!it.serving || is_spare && it.open == 0)
+            (!it.serving || is_standby && it.open == 0)
                 && config.balancers.iter().any(|b| b.name == it.name && b.health_checks.is_empty())
         };
         for backend in balancers.iter_mut().filter(is_blind).flat_map(|it| &mut it.backends) {
@@ -71,10 +71,10 @@ impl Services {
         self.balancers.replace(balancers);
     }
 
-    /// Lowers the bid for each address with a balancer that has no working backend here, but on one of
+    /// Lowers the bid for each VIP with a load balancer that has no working backend here, but on one of
     /// the `peers`.
     ///
-    /// If a backend fails or recovers, the nodes notice that one after another. So an address only leaves
+    /// If a backend fails or recovers, the nodes notice that one after another. So a VIP only leaves
     /// when the difference has outlasted two more checks.
     pub fn compare_backends(&self, node: &Context, peers: &[&MachineStatus]) {
         let (config, own) = (node.config(), self.balancers.borrow());

@@ -4,7 +4,7 @@ use crate::core::Timings;
 use crate::core::address::{AddressSettings, Hook};
 use kube_vip_cluster::consensus::{ConfiguredNodes, VoterChoice};
 use kube_vip_cluster::peers::{MemberAddress, PeerNetworkSettings};
-use kube_vip_config::{ClusterNode, Config, HolderChoice, RouterChoice, VipConfig};
+use kube_vip_config::{ClusterNode, Config, HolderChoice, TiebreakerChoice, VipConfig};
 use kube_vip_holds::{NodeId, RunId, Timing};
 use kube_vip_keeper::{HoldSource, MAX_UNFENCED_ADDRESS_LIFETIME, Peers};
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ const SINGLE_NODE_LEASE: Duration = Duration::from_secs(3);
 /// A Lease in Kubernetes grows up to this while writes are slow.
 const GROWN_KUBERNETES_LEASE: Duration = Duration::from_secs(15);
 const HEARTBEATS_PER_LEASE: u32 = 5;
-/// How long after its deadline the kernel fence may still let an address answer.
+/// How long after its deadline the kernel fence may still let a VIP answer.
 const REMOVAL_TIME: Duration = Duration::from_millis(10);
 
 /// Returns all nodes of a configuration, starting with this one.
@@ -32,10 +32,10 @@ pub fn node_id(name: &str) -> NodeId {
 pub fn configured_nodes(config: &Config) -> ConfiguredNodes {
     let to_ids = |names: &BTreeSet<String>| names.iter().map(|name| node_id(name)).collect();
     let voter_choice = config.voter_names().map(|names| VoterChoice {
-        founding: names.founding,
+        bootstrap: names.bootstrap,
         published_index: names.published_index,
         absent: to_ids(&names.absent),
-        founders: to_ids(&names.founders),
+        bootstrap_nodes: to_ids(&names.bootstrap_nodes),
         preferred: to_ids(&names.preferred),
     });
     ConfiguredNodes { ids: all_nodes(config).map(|node| node_id(&node.id)).collect(), voter_choice }
@@ -71,8 +71,8 @@ pub fn address_settings(config: &Config) -> Vec<AddressSettings> {
             anchor: vip.group,
             preference: place.map_or(0, |place| u8::MAX - place.min(254) as u8),
             // Anybody in the network can forge a router's answers.
-            needs_partner: config.router == RouterChoice::Off
-                || config.router == RouterChoice::Unset && vip.unit.is_some(),
+            needs_partner: config.tiebreaker == TiebreakerChoice::Off
+                || config.tiebreaker == TiebreakerChoice::Unset && vip.unit.is_some(),
         }
     };
     config.vips.iter().map(settings).collect()
@@ -87,7 +87,7 @@ fn shortest_lease(config: &Config) -> Duration {
     }
 }
 
-/// Returns how long a node may hold an address after it sent an acknowledged heartbeat. One fifth
+/// Returns how long a node may hold a VIP after it sent an acknowledged heartbeat. One fifth
 /// of the lease allows for clocks that run up to 10 % fast or slow.
 fn hold_time(lease: Duration) -> Duration {
     (lease * 4 / 5).saturating_sub(REMOVAL_TIME)
@@ -95,7 +95,7 @@ fn hold_time(lease: Duration) -> Duration {
 
 /// Returns the timing with and without a kernel fence.
 ///
-/// Without it, the next holder has to wait until the kernel has removed the addresses of a dead one.
+/// Without it, the next holder has to wait until the kernel has removed the VIPs of a dead one.
 pub fn timing(config: &Config) -> Timings {
     let lease = shortest_lease(config);
     let heartbeat = lease / HEARTBEATS_PER_LEASE;
@@ -126,7 +126,7 @@ pub fn hold_margin(config: &Config) -> Duration {
 /// Returns the nodes that get the keeper's exit notice.
 pub fn keeper_peers(config: &Config) -> Option<Peers> {
     config.has_cluster().then(|| Peers {
-        own_address: config.local.address.ip(),
+        node_address: config.local.address.ip(),
         max_hold: hold_time(config.lease),
         lock_address: config.lock_address,
         addresses: config.remotes.iter().map(|node| node.address).collect(),

@@ -1,4 +1,4 @@
-//! Addresses that all nodes serve together: passes their slots from the shared log to the keeper, and
+//! VIPs that all nodes serve together: passes their slots from the Raft log to the keeper, and
 //! writes to the log what [`kube_vip_spread`] plans.
 
 use crate::context::Context;
@@ -15,7 +15,7 @@ use kube_vip_keeper_client::describe_spread_refusal;
 use kube_vip_spread::{
     AddressFacts, Contact, MAX_SERVERS, SLOT_COUNT, Server, SlotTable, SpreadChange, SpreadState,
 };
-use kube_vip_status::picture::DrainStatus;
+use kube_vip_status::cluster_status::DrainStatus;
 use kube_vip_status::{ServerStatus, explanation};
 use kube_vip_sys::reactor::AsyncFd;
 use kube_vip_sys::runtime::{self, now};
@@ -37,7 +37,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node doesn't wait for its clients if the log doesn't know after this time that it drains.
 const DRAIN_START_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// This node's part in serving addresses together.
+/// This node's part in serving VIPs together.
 #[derive(Default)]
 pub struct SpreadWork {
     /// The connection to the keeper's worker.
@@ -53,7 +53,7 @@ pub struct SpreadWork {
     write_error: RefCell<Option<WriteError>>,
 }
 
-/// A node of a cluster, as far as it serves addresses together with the others.
+/// A node of a cluster, as far as it serves VIPs together with the others.
 #[derive(Clone)]
 pub struct Spread {
     pub node: Rc<Context>,
@@ -101,7 +101,7 @@ impl Spread {
         }
     }
 
-    /// Keeps the log and the kernel up to date. Sleeps while no address is served by all nodes.
+    /// Keeps the log and the kernel up to date. Sleeps while no VIP is served by all nodes.
     pub async fn maintain_slots(self) {
         let Self { node, cluster, work } = &self;
         let (mut losses, mut sent, mut leading_since) = (Vec::new(), None, now());
@@ -109,7 +109,7 @@ impl Spread {
         let mut config = node.config();
         let mut configured = list_spread_addresses(&config);
         loop {
-            // This runs after each change of any address, and there may be thousands.
+            // This runs after each change of any VIP, and there may be thousands.
             if !Rc::ptr_eq(&config, &node.config()) {
                 config = node.config();
                 configured = list_spread_addresses(&config);
@@ -185,7 +185,7 @@ impl Spread {
             let server = state.table(address).and_then(|table| table.server(me));
             let is_serving = server.is_some_and(|server| server.weight > 0);
             let local = core.address(address);
-            // A node that serves continues if it is only in doubt, or only can't have the address.
+            // A node that serves continues if it is only in doubt, or only can't have the VIP.
             let scope = if is_serving { Scope::Always } else { Scope::Taking };
             let lacks = |test: &dyn Fn(Obstacle) -> bool| {
                 local.is_none_or(|it| core.obstacles(it, scope).any(test))
@@ -199,7 +199,7 @@ impl Spread {
                 });
             let facts = AddressFacts {
                 address,
-                own_address: result.and_then(|result| result.own_address),
+                node_address: result.and_then(|result| result.node_address),
                 weight: if can_serve && !work.is_draining.get() { config.weight } else { 0 },
                 has_service,
                 is_holder: local.is_some_and(|local| local.held_since().is_some()),
@@ -298,7 +298,7 @@ impl Spread {
         self.cluster.consensus.state().spread.table(address).map(server_status).unwrap_or_default()
     }
 
-    /// Returns why this node isn't among the servers of an address, if that is a problem.
+    /// Returns why this node isn't among the servers of a VIP, if that is a problem.
     pub fn find_problem(&self, vip: &VipConfig) -> Option<String> {
         let (Self { node, cluster, .. }, address) = (self, vip.address);
         if vip.spread.ports.is_empty() {
@@ -319,7 +319,7 @@ impl Spread {
                 None
             }
             Some(result) if result.errno != 0 => Some(describe_spread_refusal(result.errno)),
-            Some(result) if result.own_address.is_none() => {
+            Some(result) if result.node_address.is_none() => {
                 Some("it has no address of its own on that interface".into())
             }
             _ if table.is_some_and(|table| table.servers.len() >= MAX_SERVERS) => {

@@ -1,7 +1,7 @@
-//! Which node serves which clients, if all nodes serve an address together. Pure.
+//! Which node serves which clients, if all nodes serve a VIP together. Pure.
 //!
 //! A hash of the client's address chooses a slot, and each slot has an owner. The holder of the shared
-//! address passes the client's packets on to that node, which replies directly.
+//! VIP passes the client's packets on to that node, which replies directly.
 //!
 //! A slot changes hands without breaking a TCP connection, because several nodes can receive it for a
 //! while. Only the owner accepts new connections. The others get copies of all packets, and ignore
@@ -25,9 +25,9 @@ use std::time::Duration;
 
 /// Up to six nodes get equal shares.
 pub const SLOT_COUNT: u32 = 60;
-/// Maximum number of addresses that all nodes serve. Each one makes all packets a little slower.
+/// Maximum number of VIPs that all nodes serve. Each one makes all packets a little slower.
 pub const MAX_SPREAD_ADDRESSES: usize = 32;
-/// Maximum number of such ports of one address.
+/// Maximum number of such ports of one VIP.
 pub const MAX_SPREAD_PORTS: usize = 16;
 /// The longest time that a node waits for its connections when it drains.
 pub const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -62,7 +62,7 @@ impl fmt::Display for SpreadPort {
     }
 }
 
-/// The ports of an address that all nodes serve.
+/// The ports of a VIP that all nodes serve.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadPorts {
     pub ports: Vec<SpreadPort>,

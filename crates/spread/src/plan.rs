@@ -47,18 +47,18 @@ pub struct BusySlots {
     pub connections: u32,
 }
 
-/// What a node knows about a shared address.
+/// What a node knows about a VIP.
 #[derive(Clone, Debug)]
 pub struct AddressFacts<'a> {
     pub address: IpAddr,
-    /// Its own address in that network. `None` if its kernel has no rules for the shared one.
-    pub own_address: Option<IpAddr>,
+    /// Its node address in that network. `None` if its kernel has no rules for the shared one.
+    pub node_address: Option<IpAddr>,
     /// 0 if it can't serve now.
     pub weight: u8,
     /// Its service works, even if it wants no clients.
     pub has_service: bool,
     pub is_holder: bool,
-    /// By the servers' own addresses.
+    /// By the servers' node addresses.
     pub contacts: &'a [(IpAddr, Contact)],
     pub busy: Option<BusySlots>,
 }
@@ -90,14 +90,14 @@ impl SpreadState {
             plan(me, SlotChange::Finish(busy.version, !busy.slots));
         }
         let listed = servers.iter().find(|server| server.node == *me).map(|own| own.address);
-        if let Some(own) = facts.own_address.or(listed) {
+        if let Some(own) = facts.node_address.or(listed) {
             let is_needed = facts.is_holder
                 && facts.has_service
                 && !servers.iter().any(|server| server.node != *me && server.is_open());
             let weight = facts.weight.max(is_needed.into());
-            plan(me, SlotChange::Offer(own, facts.own_address.map_or(0, |_| weight)));
+            plan(me, SlotChange::Offer(own, facts.node_address.map_or(0, |_| weight)));
         }
-        if !facts.is_holder || facts.own_address.is_none() {
+        if !facts.is_holder || facts.node_address.is_none() {
             return;
         }
         plan(me, SlotChange::Reach(me.clone(), true));

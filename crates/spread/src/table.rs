@@ -1,18 +1,18 @@
-//! The slots in the shared log. All members apply the same changes.
+//! The slots in the Raft log. All members apply the same changes.
 
 use super::{ALL_SLOTS, MAX_SPREAD_ADDRESSES, SLOT_COUNT, Slots};
 use kube_vip_holds::NodeId;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// Maximum number of nodes that serve one address.
+/// Maximum number of nodes that serve one VIP.
 pub const MAX_SERVERS: usize = 20;
 
-/// A node that serves an address, or wants to.
+/// A node that serves a VIP, or wants to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     pub node: NodeId,
-    /// Its own address in the network of the shared one.
+    /// Its node address in the network of the shared one.
     pub address: IpAddr,
     /// Its share of the clients, compared with the others. 0 if it takes no new ones.
     pub weight: u8,
@@ -47,7 +47,7 @@ impl Server {
     }
 }
 
-/// The nodes that serve one address together. The holder serves slots without an owner.
+/// The nodes that serve one VIP together. The holder serves slots without an owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotTable {
     pub address: IpAddr,
@@ -58,7 +58,7 @@ pub struct SlotTable {
     pub servers: Vec<Server>,
 }
 
-/// The slots of all addresses.
+/// The slots of all VIPs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpreadState {
     pub version: u64,
@@ -67,17 +67,17 @@ pub struct SpreadState {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SpreadChange {
-    /// Concerns a shared address and one of its servers.
+    /// Concerns a VIP and one of its servers.
     Server(IpAddr, NodeId, SlotChange),
     /// The kernels of all running nodes have this version, or a newer one. From the leader.
     Known(u64),
-    /// No node wants to serve this address any more. From the leader.
+    /// No node wants to serve this VIP any more. From the leader.
     Remove(IpAddr),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlotChange {
-    /// The server's own address and weight. From itself, or from the leader if it is silent.
+    /// The server's node address and weight. From itself, or from the leader if it is silent.
     Offer(IpAddr, u8),
     /// Whether this holder can reach the server. From the holder.
     Reach(NodeId, bool),

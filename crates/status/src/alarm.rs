@@ -1,8 +1,8 @@
-//! Decides when the log reports that an address has no holder, or is at risk. Pure.
+//! Decides when the log reports that a VIP has no holder, or is at risk. Pure.
 
 use crate::NodeStatus;
 use crate::explanation::{SETTLING_SECS, STUCK_ADVICE, describe_address, format_elapsed};
-use crate::outlook::Outlook;
+use crate::redundancy::Redundancy;
 use kube_vip_common::text::to_printable;
 use log::Level;
 use std::collections::BTreeMap;
@@ -11,20 +11,20 @@ use std::collections::BTreeMap;
 /// of another node is shorter.
 const OUTLOOK_DELAY_SECS: u64 = 60;
 
-/// Maximum number of log lines at once. Thousands of addresses can lose their holder together.
+/// Maximum number of log lines at once. Thousands of VIPs can lose their holder together.
 const MAX_ALARM_LINES: usize = 20;
 
-/// Decides when to log that an address has no holder, that it has one again, and that the nodes
+/// Decides when to log that a VIP has no holder, that it has one again, and that the nodes
 /// can't agree on changes. Each is logged once.
 #[derive(Debug, Default)]
 pub struct HolderAlarm {
-    /// Addresses that were reported without a holder, and since when they had none.
+    /// VIPs that were reported without a holder, and since when they had none.
     without_holder: BTreeMap<String, u64>,
     stuck: bool,
     /// What would happen if a machine failed, and since when that is so.
-    outlook: Option<(Outlook, u64)>,
-    /// The last outlook in the log. Initially, nothing is wrong.
-    logged_outlook: Option<Outlook>,
+    redundancy: Option<(Redundancy, u64)>,
+    /// The last redundancy in the log. Initially, nothing is wrong.
+    logged_redundancy: Option<Redundancy>,
 }
 
 impl HolderAlarm {
@@ -35,8 +35,8 @@ impl HolderAlarm {
             messages.push((Level::Warn, STUCK_ADVICE.to_owned()));
         }
         self.stuck = s.stuck;
-        messages.extend(self.update_outlook(s));
-        for a in &s.addresses {
+        messages.extend(self.update_redundancy(s));
+        for a in &s.vips {
             match (&a.holder, a.nobody_since) {
                 (Some(holder), _) => {
                     if let Some(since) = self.without_holder.remove(&a.address) {
@@ -70,39 +70,39 @@ impl HolderAlarm {
         messages
     }
 
-    /// Returns the outlook if it has changed for good. A node that restarts is no news.
-    fn update_outlook(&mut self, s: &NodeStatus) -> Option<(Level, String)> {
-        let outlook = s.outlook.as_ref()?;
-        let since = match &self.outlook {
-            Some((known, since)) if known == outlook => *since,
+    /// Returns the redundancy if it has changed for good. A node that restarts is no news.
+    fn update_redundancy(&mut self, s: &NodeStatus) -> Option<(Level, String)> {
+        let redundancy = s.redundancy.as_ref()?;
+        let since = match &self.redundancy {
+            Some((known, since)) if known == redundancy => *since,
             _ => s.at,
         };
-        self.outlook = Some((outlook.clone(), since));
-        let was_safe = self.logged_outlook.as_ref().is_none_or(|logged| logged.is_safe);
+        self.redundancy = Some((redundancy.clone(), since));
+        let was_safe = self.logged_redundancy.as_ref().is_none_or(|logged| logged.is_safe);
         if s.at < since + OUTLOOK_DELAY_SECS
-            || self.logged_outlook.as_ref() == Some(outlook)
-            || was_safe && outlook.is_safe
+            || self.logged_redundancy.as_ref() == Some(redundancy)
+            || was_safe && redundancy.is_safe
         {
             return None;
         }
-        self.logged_outlook = Some(outlook.clone());
-        let level = if outlook.is_safe { Level::Info } else { Level::Warn };
-        Some((level, to_printable(&outlook.text)))
+        self.logged_redundancy = Some(redundancy.clone());
+        let level = if redundancy.is_safe { Level::Info } else { Level::Warn };
+        Some((level, to_printable(&redundancy.text)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::picture::tests::{healthy, judged};
+    use crate::cluster_status::tests::{healthy, judged};
 
     #[test]
     fn a_weakness_is_logged_once_it_lasts_and_so_is_its_end() {
         let mut alarm = HolderAlarm::default();
         let mut update = |at, is_safe| {
             let text = if is_safe { "survives" } else { "if pi1 fails" };
-            let outlook = Some(Outlook { is_safe, text: text.into() });
-            let s = NodeStatus { at, outlook, ..healthy("a") };
+            let redundancy = Some(Redundancy { is_safe, text: text.into() });
+            let s = NodeStatus { at, redundancy, ..healthy("a") };
             alarm.update(&s).into_iter().map(|(_, text)| text).collect::<String>()
         };
         let expected = [
@@ -128,12 +128,12 @@ mod tests {
         let mut alarm = HolderAlarm::default();
         let held = healthy("abc");
         let mut lost = judged(&held);
-        (lost.addresses[0].holder, lost.addresses[0].nobody_since) = (None, Some(1000));
+        (lost.vips[0].holder, lost.vips[0].nobody_since) = (None, Some(1000));
         lost.at = 1004;
         assert_eq!(
             (alarm.update(&held), alarm.update(&lost)),
             (vec![], vec![]),
-            "this may be a start or a takeover"
+            "this may be a start or a failover"
         );
         lost.at = 1005;
         let messages = alarm.update(&lost);

@@ -1,14 +1,14 @@
-//! Describes in one sentence where an address is, or why nobody has it and what to do. `status`,
+//! Describes in one sentence where a VIP is, or why nobody has it and what to do. `status`,
 //! the log and the service manager all show the same text.
 
-use crate::outlook::list_obstacles;
-use crate::picture::MachineStatus;
-use crate::{AddressStatus, LeaseStatus, NodeRole, NodeStatus, ServerStatus};
+use crate::cluster_status::MachineStatus;
+use crate::redundancy::list_obstacles;
+use crate::{LeaseStatus, NodeStatus, RaftRole, ServerStatus, VipStatus};
 use kube_vip_common::text::{join_all, join_first, join_with};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// A start and a takeover are shorter than this many seconds.
+/// A start and a failover are shorter than this many seconds.
 pub(crate) const SETTLING_SECS: u64 = 5;
 
 /// What to do if the nodes can't agree on changes any more.
@@ -25,7 +25,7 @@ pub fn describe_last_config(problem: &str) -> String {
 }
 
 /// Returns e.g. `10.0.0.100 has been on pi1 for 3 d 4 h`.
-pub fn describe_address(s: &NodeStatus, a: &AddressStatus) -> String {
+pub fn describe_address(s: &NodeStatus, a: &VipStatus) -> String {
     let duration_since = |since: Option<u64>| {
         since.map(|since| format!(" for {}", format_elapsed(s.at.saturating_sub(since) * 1000)))
     };
@@ -58,14 +58,13 @@ pub fn describe_address(s: &NodeStatus, a: &AddressStatus) -> String {
     }
 }
 
-/// Describes all addresses without times, so that the text only changes if something happens.
+/// Describes all VIPs without times, so that the text only changes if something happens.
 pub fn summarize_addresses(s: &NodeStatus) -> String {
-    let (held, lost): (Vec<_>, Vec<_>) = s.addresses.iter().partition(|a| a.holder.is_some());
-    let describe_lost =
-        |a: &&AddressStatus| match explain_isolation(s).filter(|_| a.lease.is_none()) {
-            Some(reason) => format!("{}: {reason}", join_addresses(&lost)),
-            None => format!("NOBODY HOLDS {}. {}", join_addresses(&lost), explain_no_holder(s, a)),
-        };
+    let (held, lost): (Vec<_>, Vec<_>) = s.vips.iter().partition(|a| a.holder.is_some());
+    let describe_lost = |a: &&VipStatus| match explain_isolation(s).filter(|_| a.lease.is_none()) {
+        Some(reason) => format!("{}: {reason}", join_addresses(&lost)),
+        None => format!("NOBODY HOLDS {}. {}", join_addresses(&lost), explain_no_holder(s, a)),
+    };
     let mut parts: Vec<String> = lost.iter().take(1).map(describe_lost).collect();
     parts.extend(held.iter().take(20).map(|a| {
         let fails = if a.problem.is_some() { ", but FAILS" } else { "" };
@@ -75,12 +74,12 @@ pub fn summarize_addresses(s: &NodeStatus) -> String {
     parts.join("; ")
 }
 
-fn join_addresses(addresses: &[&AddressStatus]) -> String {
+fn join_addresses(addresses: &[&VipStatus]) -> String {
     join_first(&addresses.iter().map(|a| &a.address).collect::<Vec<_>>(), ", ")
 }
 
-/// Returns why clients of the address get no answer, and what to do. `None`: they do.
-pub(crate) fn explain_no_answer(s: &NodeStatus, a: &AddressStatus) -> Option<String> {
+/// Returns why clients of the VIP get no answer, and what to do. `None`: they do.
+pub(crate) fn explain_no_answer(s: &NodeStatus, a: &VipStatus) -> Option<String> {
     let Some(holder) = a.holder.as_ref().filter(|_| s.lost_address.is_none()) else {
         return Some(explain_no_holder(s, a));
     };
@@ -96,29 +95,29 @@ pub(crate) fn explain_no_answer(s: &NodeStatus, a: &AddressStatus) -> Option<Str
     (!faults.is_empty()).then(|| format!("it fails {}", join_first(&faults, "; ")))
 }
 
-/// If this node can't know who has an address, although other nodes may know it, returns the reason
+/// If this node can't know who has a VIP, although other nodes may know it, returns the reason
 /// and what to do.
 fn explain_isolation(s: &NodeStatus) -> Option<String> {
     let explain_no_quorum = || {
-        let why = s.addresses.iter().find(|a| a.link_down).map(explain_no_link);
-        let why = why.unwrap_or_else(|| explain_no_majority(s));
+        let why = s.vips.iter().find(|a| a.link_down).map(explain_no_link);
+        let why = why.unwrap_or_else(|| explain_no_quorum(s));
         format!("this node has no quorum, so it doesn't know the holder. {why}")
     };
-    explain_exclusion(s).or_else(|| (!s.majority && !s.peers.is_empty()).then(explain_no_quorum))
+    explain_exclusion(s).or_else(|| (!s.quorum && !s.peers.is_empty()).then(explain_no_quorum))
 }
 
 /// Returns why this node can't take part although the others may run, and what to do.
 pub fn explain_exclusion(s: &NodeStatus) -> Option<String> {
-    if let Some(address) = s.lost_address.as_ref().filter(|_| !s.majority) {
-        // Network managers remove the addresses of an interface without a link.
-        if let Some(a) = s.addresses.iter().find(|a| a.link_down && !a.interface_missing) {
-            return Some(format!("{}. Another node may have the address", explain_no_link(a)));
+    if let Some(address) = s.lost_address.as_ref().filter(|_| !s.quorum) {
+        // Network managers remove the VIPs of an interface without a link.
+        if let Some(a) = s.vips.iter().find(|a| a.link_down && !a.interface_missing) {
+            return Some(format!("{}. Another node may have the VIP", explain_no_link(a)));
         }
         return Some(format!(
-            "this machine has lost its own address, {address}. Give it back, or write the new one into `nodes` on every machine, restart kube-vip here, and run `sudo kube-vip reload` on the others. If all machines have new addresses (a new router), restart kube-vip on each"
+            "this machine has lost its node address, {address}. Give it back, or write the new one into `nodes` on every machine, restart kube-vip here, and run `sudo kube-vip reload` on the others. If all machines have new addresses (a new router), restart kube-vip on each"
         ));
     }
-    let is_left_out = !s.majority || s.role == NodeRole::Joining;
+    let is_left_out = !s.quorum || s.raft_role == RaftRole::Joining;
     if let Some(peer) = s.peers.iter().find(|it| is_left_out && !it.is_reachable && it.refuses) {
         return Some(format!(
             "{} refuses this node: {}",
@@ -126,48 +125,48 @@ pub fn explain_exclusion(s: &NodeStatus) -> Option<String> {
             peer.problem.as_deref().unwrap_or_default()
         ));
     }
-    (s.role == NodeRole::Joining && s.peers.iter().any(|peer| peer.is_reachable)).then(|| {
-        "this node has no vote yet, so it doesn't know who has the address. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`"
+    (s.raft_role == RaftRole::Joining && s.peers.iter().any(|peer| peer.is_reachable)).then(|| {
+        "this node has no vote yet, so it doesn't know who has the VIP. It gets one when all running nodes have it in `nodes`: copy the file there, and run `sudo kube-vip reload`"
             .to_owned()
     })
 }
 
 /// Returns why another node shouldn't stop yet, as far as that depends on this one. `None`: it is ready.
 pub fn explain_not_ready(s: &NodeStatus) -> Option<String> {
-    if s.addresses.iter().any(|a| a.lease == Some(LeaseStatus::NoApiServer)) {
+    if s.vips.iter().any(|a| a.lease == Some(LeaseStatus::NoApiServer)) {
         return Some("it can't read the Lease".to_owned());
     }
-    match s.role {
-        NodeRole::Quiet | NodeRole::Joining => Some("it has just started".to_owned()),
+    match s.raft_role {
+        RaftRole::Quiet | RaftRole::Joining => Some("it has just started".to_owned()),
         // Without that port, the role only says who has the Lease.
-        NodeRole::Single | NodeRole::Leader | NodeRole::Follower
-            if !s.majority && s.voters.is_empty() =>
+        RaftRole::Single | RaftRole::Leader | RaftRole::Follower
+            if !s.quorum && s.voters.is_empty() =>
         {
             Some("it has no port for other nodes".to_owned())
         }
-        // A cluster that replaces a Lease is only founded when the last old Pod has ended.
-        _ if !s.majority && !s.voters.is_empty() => Some(explain_no_majority(s)),
+        // A cluster that replaces a Lease is only bootstrapped when the last old Pod has ended.
+        _ if !s.quorum && !s.voters.is_empty() => Some(explain_no_quorum(s)),
         _ => None,
     }
 }
 
-/// Returns why no holder of the address is known, and what to do.
-fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
+/// Returns why no holder of the VIP is known, and what to do.
+fn explain_no_holder(s: &NodeStatus, a: &VipStatus) -> String {
     if let Some(reason) = explain_isolation(s).filter(|_| a.lease.is_none()) {
         return reason;
     }
     // The other nodes still count as connected for a moment after the cable was pulled, so check
     // this first.
     if a.link_down {
-        return format!("{}. Another node may have the address", explain_no_link(a));
+        return format!("{}. Another node may have the VIP", explain_no_link(a));
     }
     if a.lease == Some(LeaseStatus::NoApiServer) {
         return "This node can't read its Lease. Check the API servers; the log has their last error".to_owned();
     }
-    if a.lease.is_none() && !s.majority {
-        return explain_no_majority(s);
+    if a.lease.is_none() && !s.quorum {
+        return explain_no_quorum(s);
     }
-    if let Some(mac) = &a.last_claim {
+    if let Some(mac) = &a.last_conflict {
         return format!(
             "Another machine ({mac}) uses it, so no node takes it. Give that machine another address, or choose one for kube-vip that your router doesn't assign to anybody"
         );
@@ -183,11 +182,11 @@ fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
         };
     }
     match &a.wanted_on {
-        _ if s.role == NodeRole::Quiet => {
+        _ if s.raft_role == RaftRole::Quiet => {
             "The nodes have just started. They wait for a few seconds, because another node may still have it from before".to_owned()
         }
         _ if !s.machines().any(|machine| machine.can_hold(&a.address)) => {
-// Nodes that have just started, or just got this address, can't have it yet.
+// Nodes that have just started, or just got this VIP, can't have it yet.
             if a.nobody_since.is_some_and(|since| s.at < since + SETTLING_SECS) {
                 return "A node takes it in a few seconds".to_owned();
             }
@@ -201,8 +200,8 @@ fn explain_no_holder(s: &NodeStatus, a: &AddressStatus) -> String {
     }
 }
 
-/// Returns why this node can't have an address whose interface doesn't work.
-fn explain_no_link(a: &AddressStatus) -> String {
+/// Returns why this node can't have a VIP whose interface doesn't work.
+fn explain_no_link(a: &VipStatus) -> String {
     match &a.interface[..] {
         name if a.interface_missing => format!(
             "There is no {name} here. If it was renamed, restart kube-vip: `sudo systemctl restart kube-vip`"
@@ -212,7 +211,7 @@ fn explain_no_link(a: &AddressStatus) -> String {
     }
 }
 
-/// Through which nodes a drill moves an address.
+/// Through which nodes a drill moves a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillPlan {
     pub address: IpAddr,
@@ -223,11 +222,11 @@ pub struct DrillPlan {
     pub faults: Vec<String>,
 }
 
-/// Plans the drill of an address.
+/// Plans the drill of a VIP.
 ///
 /// # Errors
 /// Why it isn't a good time to move it.
-pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, String> {
+pub fn plan_drill(s: &NodeStatus, a: &VipStatus) -> Result<DrillPlan, String> {
     let (Some(holder), Ok(address)) = (a.holder.clone(), a.address.parse()) else {
         return Err(describe_address(s, a));
     };
@@ -253,7 +252,7 @@ pub fn plan_drill(s: &NodeStatus, a: &AddressStatus) -> Result<DrillPlan, String
 
 /// Returns e.g. `1 of 3 nodes is available, but 2 are needed. pi1 and pi3 don't answer: start one
 /// of them`.
-pub fn explain_no_majority(s: &NodeStatus) -> String {
+pub fn explain_no_quorum(s: &NodeStatus) -> String {
     if let Some(reason) = explain_exclusion(s) {
         return reason;
     }
@@ -316,7 +315,7 @@ pub fn format_outage(ms: u64) -> String {
 
 /// What to check if the holder can't reach a node that wants to serve.
 pub const UNREACHABLE_SERVER: &str = "it is down, or not in the same layer-2 network, or a switch or \
-    hypervisor doesn't let it send packets from the shared address";
+    hypervisor doesn't let it send packets from the VIP";
 
 /// Returns each node's share of the clients, e.g. `a (50 %), b (50 %), c (0 %, draining)`.
 pub fn describe_servers(servers: &[ServerStatus]) -> String {

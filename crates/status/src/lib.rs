@@ -1,16 +1,16 @@
 //! The status of a running node and its cluster as one value, [`NodeStatus`], and all views of it:
 //! text, JSON and metrics. Pure.
 
-pub mod alarm; // what the log says when addresses get no answer, or are at risk
-pub mod explanation; // describes in one sentence where an address is, or why nobody has it
+pub mod alarm; // what the log says when VIPs get no answer, or are at risk
+pub mod cluster_status; // for each VIP and machine: could it serve now?
+pub mod explanation; // describes in one sentence where a VIP is, or why nobody has it
 pub mod metrics; // for Prometheus
-pub mod outlook; // what happens to the addresses if a machine fails now
 pub mod pair; // what is different with two nodes
-pub mod picture; // for each address and machine: could it serve now?
+pub mod redundancy; // what happens to the VIPs if a machine fails now
 pub mod table; // the output of `kube-vip status`
 
-use outlook::Outlook;
-use picture::{Health, MachineStatus};
+use cluster_status::{Health, MachineStatus};
+use redundancy::Redundancy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -22,14 +22,14 @@ pub struct NodeStatus {
     pub id: String,
     /// Time of this snapshot, in seconds since 1970.
     pub at: u64,
-    pub role: NodeRole,
+    pub raft_role: RaftRole,
     /// Current raft term; 0 on a single node.
     pub term: u64,
-    /// The leader of the replicated log. `None` without a majority.
+    /// The leader of the Raft log. `None` without a quorum.
     pub leader: Option<String>,
     /// True if more than half of the nodes are connected, including this one.
-    pub majority: bool,
-    /// True if this node hasn't had a leader for a minute despite a majority. `kube-vip node recover`
+    pub quorum: bool,
+    /// True if this node hasn't had a leader for a minute despite a quorum. `kube-vip node recover`
     /// fixes that.
     pub stuck: bool,
     /// The nodes that have a vote. Empty until the nodes have agreed on them.
@@ -41,21 +41,21 @@ pub struct NodeStatus {
     /// A Lease in Kubernetes is the tiebreaker of the two voters.
     pub lease_votes: bool,
     pub health: Health,
-    /// What happens to the addresses if a machine fails now. `None` if this node can't know that.
-    pub outlook: Option<Outlook>,
-    pub addresses: Vec<AddressStatus>,
+    /// What happens to the VIPs if a machine fails now. `None` if this node can't know that.
+    pub redundancy: Option<Redundancy>,
+    pub vips: Vec<VipStatus>,
     /// The last changes that the members agreed on, the newest at the end.
     pub history: Vec<ChangeStatus>,
-    /// True after `kube-vip cordon`: the node votes, but doesn't hold addresses.
+    /// True after `kube-vip cordon`: the node votes, but doesn't hold VIPs.
     pub cordoned: bool,
-    /// True if its configuration makes it a witness: it votes, but never holds addresses.
+    /// True if its configuration makes it a witness: it votes, but never holds VIPs.
     pub witness: bool,
     /// This node's own IP address, if the machine doesn't have it any more.
     pub lost_address: Option<String>,
     /// Parts of this node that don't work, such as the status page, each with the reason.
-    pub off_parts: Vec<String>,
+    pub failed_components: Vec<String>,
     /// MAC address of another machine that uses this node's own IP address.
-    pub copy: Option<String>,
+    pub duplicate_node: Option<String>,
     /// How late the daemon reacted to a deadline at most in the last minute, in ms. `None` if it
     /// isn't measured.
     pub loop_delay_ms: Option<u64>,
@@ -75,7 +75,7 @@ pub struct NodeStatus {
 /// The part that a node has in the cluster's decisions. With a Lease, the holder is the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum NodeRole {
+pub enum RaftRole {
     Leader,
     Follower,
     Candidate,
@@ -89,10 +89,10 @@ pub enum NodeRole {
     Stopped,
 }
 
-/// A shared address, as this node knows it.
+/// A VIP, as this node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct AddressStatus {
+pub struct VipStatus {
     pub address: String,
     pub interface: String,
     /// The node that has it. `None`: nobody, as far as this node knows.
@@ -103,14 +103,14 @@ pub struct AddressStatus {
     pub nobody_since: Option<u64>,
     /// Why its clients get no answer, and what to do.
     pub problem: Option<String>,
-    /// The names of the balancers that serve its clients.
+    /// The names of the load balancers that serve its clients.
     pub balancers: Vec<String>,
     /// Its last moves, the newest at the end.
     pub moves: Vec<MoveStatus>,
     /// Until when and why it doesn't return to the node that `prefer` names. Only set if that node
     /// failed repeatedly.
     pub return_delay: Option<String>,
-    /// The first address of its group, if that is another one. Both are always on the same node.
+    /// The first VIP of its group, if that is another one. Both are always on the same node.
     pub moves_with: Option<String>,
     /// The node that should have it, according to the members.
     pub wanted_on: Option<String>,
@@ -138,25 +138,25 @@ pub struct AddressStatus {
     pub service_problem: Option<String>,
     /// True if the kernel disables it at the deadline (nf_tables), even if no process runs any
     /// more.
-    pub fenced: bool,
+    pub fence_armed: bool,
     /// Why the kernel can't do that. `None` if it can, or if it wasn't tried yet.
     pub fence_problem: Option<String>,
     /// How often another machine has claimed it.
-    pub claims: u64,
-    /// MAC address of that machine. Set if this node has the address, or if no node takes it
+    pub conflicts: u64,
+    /// MAC address of that machine. Set if this node has the VIP, or if no node takes it
     /// because of that machine.
-    pub last_claim: Option<String>,
+    pub last_conflict: Option<String>,
     /// How often one of its `hooks` failed on this node, or took too long.
     pub hook_failures: u64,
     /// With `spread`: the nodes that serve its clients, or want to. Sorted by name.
     pub servers: Vec<ServerStatus>,
-    /// Why this node can't serve clients while another node has the address. `None` without `spread`.
+    /// Why this node can't serve clients while another node has the VIP. `None` without `spread`.
     pub spread_problem: Option<String>,
     /// `None` unless a Lease in Kubernetes chooses its holder.
     pub lease: Option<LeaseStatus>,
 }
 
-/// What a node knows about the Lease of an address.
+/// What a node knows about the Lease of a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum LeaseStatus {
@@ -169,7 +169,7 @@ pub enum LeaseStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TiebreakerStatus {
-    /// Until both nodes have agreed on the router, or on having none, the addresses need both.
+    /// Until both nodes have agreed on the router, or on having none, the VIPs need both.
     pub is_agreed: bool,
     /// The address of the router that votes.
     pub router: Option<String>,
@@ -177,7 +177,7 @@ pub struct TiebreakerStatus {
     pub problem: Option<String>,
 }
 
-/// A node that serves an address together with others.
+/// A node that serves a VIP together with others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServerStatus {
@@ -197,7 +197,7 @@ impl ServerStatus {
     }
 }
 
-/// A move of an address to another node.
+/// A move of a VIP to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MoveStatus {
@@ -206,7 +206,7 @@ pub struct MoveStatus {
     pub from: Option<String>,
     pub to: String,
     pub why: String,
-    /// How long nobody had the address, in ms. `None` if the new holder didn't know.
+    /// How long nobody had the VIP, in ms. `None` if the new holder didn't know.
     pub outage_ms: Option<u32>,
 }
 
@@ -239,17 +239,17 @@ pub struct BalancerStatus {
     pub bytes_in: u64,
     /// Bytes from backends to clients.
     pub bytes_out: u64,
-    /// One entry per address of a backend, in the order of the configuration. After them come
+    /// One entry per VIP of a backend, in the order of the configuration. After them come
     /// backends that were removed but still have open connections.
     pub backends: Vec<BackendStatus>,
 }
 
-/// One address of a backend and its counters.
+/// One VIP of a backend and its counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackendStatus {
     pub address: String,
-    /// The host name in the configuration, if it isn't an address.
+    /// The host name in the configuration, if it isn't a VIP.
     pub host: Option<String>,
     pub state: BackendState,
     pub why: Option<String>,

@@ -1,8 +1,8 @@
 //! Renders the status as metrics for Prometheus: in its text format, with names that follow the
 //! conventions of OpenMetrics.
 
-use crate::picture::{Health, MachineStatus};
-use crate::{AddressStatus, BackendState, BalancerStatus, NodeStatus};
+use crate::cluster_status::{Health, MachineStatus};
+use crate::{BackendState, BalancerStatus, NodeStatus, VipStatus};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -35,19 +35,19 @@ impl Metrics {
             self.of(&[("peer", &peer.id)])("peer_up", peer.is_reachable.into(), "The other node is connected");
         }
         let mut add = self.of(&[]);
-        add("healthy", (s.health == Health::Good).into(), "Clients get answers, and nothing needs an administrator");
-        add("quorum", s.majority.into(), "More than half of the nodes are connected");
+        add("healthy", (s.health == Health::Healthy).into(), "Clients get answers, and nothing needs an administrator");
+        add("quorum", s.quorum.into(), "More than half of the nodes are connected");
         add("cordoned", s.cordoned.into(), "This node gets no VIP until kube-vip uncordon");
         add("disk_writable", s.disk_ok.into(), "The state directory can be written");
         add("delay_seconds", s.loop_delay_ms.unwrap_or_default(), "The longest delay of a timer in the last minute");
         add("start_time_seconds", (s.at * 1000).saturating_sub(s.uptime_ms), "Start of this node, since 1970");
-        if let Some(outlook) = &s.outlook {
-            add("survives_failure", outlook.is_safe.into(), "Clients get an answer at each VIP, whichever node fails");
+        if let Some(redundancy) = &s.redundancy {
+            add("survives_failure", redundancy.is_safe.into(), "Clients get an answer at each VIP, whichever node fails");
         }
     }
 
     #[rustfmt::skip]
-    fn add_vip(&mut self, s: &NodeStatus, a: &AddressStatus) {
+    fn add_vip(&mut self, s: &NodeStatus, a: &VipStatus) {
         let vip = ("address", a.address.as_str());
         for (cause, ms) in &a.silent_ms {
             self.of(&[vip, ("cause", cause)])("address_silent_seconds_total", *ms, "How long the VIP was silent without a move");
@@ -64,9 +64,9 @@ impl Metrics {
         add("address_served", a.problem.is_none().into(), "Its clients get an answer, from whichever node");
         add("address_ready_nodes", s.machines().filter(is_ready).count() as u64, "How many nodes could serve it now");
         add("address_services_up", a.service_problem.is_none().into(), "Its health checks pass on this node");
-        add("address_fenced", a.fenced.into(), "The kernel silences the VIP if kube-vip crashes");
+        add("address_fence_armed", a.fence_armed.into(), "The kernel silences the VIP if kube-vip crashes");
         add("address_gains_total", a.gains, "How often this node got it");
-        add("address_claims_total", a.claims, "Address conflicts with machines outside the cluster");
+        add("address_conflicts_total", a.conflicts, "Address conflicts with machines outside the cluster");
         add("address_hook_failures_total", a.hook_failures, "How often one of its hooks failed or took too long");
         if let Some(ms) = a.moves.last().and_then(|newest| newest.outage_ms) {
             add("address_outage_seconds", ms.into(), "How long clients got no answer during its last move");
@@ -97,7 +97,7 @@ impl Metrics {
 pub fn render_metrics(s: &NodeStatus) -> String {
     let (mut metrics, mut out) = (Metrics::default(), String::new());
     metrics.add_node(s);
-    s.addresses.iter().for_each(|vip| metrics.add_vip(s, vip));
+    s.vips.iter().for_each(|vip| metrics.add_vip(s, vip));
     s.machine.balancers.iter().for_each(|balancer| metrics.add_balancer(balancer));
     for (name, (help, values)) in metrics.0 {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
@@ -118,7 +118,7 @@ fn format_label(name: &str, value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outlook::Outlook;
+    use crate::redundancy::Redundancy;
     use crate::{BackendStatus, BalancerStatus, MoveStatus};
     use std::collections::BTreeSet;
 
@@ -136,22 +136,22 @@ mod tests {
             ..Default::default()
         };
         let moves = vec![MoveStatus { outage_ms: Some(238), ..Default::default() }];
-        let address = |address: &str| AddressStatus {
+        let address = |address: &str| VipStatus {
             address: address.into(),
             held: true,
             gains: 2,
             ..Default::default()
         };
-        let moved = AddressStatus { moves, ..address("10.0.0.100") };
+        let moved = VipStatus { moves, ..address("10.0.0.100") };
         render_metrics(&NodeStatus {
             id: "pi1".into(),
             version: "0.1.0".into(),
             at: 1_000,
             uptime_ms: 1_500,
             loop_delay_ms: Some(7),
-            outlook: Some(Outlook { is_safe: true, text: String::new() }),
+            redundancy: Some(Redundancy { is_safe: true, text: String::new() }),
             peers: vec![MachineStatus { id: "pi2".into(), ..Default::default() }],
-            addresses: vec![moved, address("fd00::100")],
+            vips: vec![moved, address("fd00::100")],
             machine: MachineStatus {
                 balancers: vec![balancer("web"), balancer("an \"API\"\\")],
                 ..Default::default()

@@ -1,9 +1,9 @@
 //! Describes the tiebreaker of a pair, and which failures the pair would survive. Pure.
 
-use crate::picture::MachineStatus;
-use crate::{AddressStatus, NodeStatus, TiebreakerStatus};
+use crate::cluster_status::MachineStatus;
+use crate::{NodeStatus, TiebreakerStatus, VipStatus};
 
-/// Part of the outlook of a new pair, until the result is known.
+/// Part of the redundancy of a new pair, until the result is known.
 pub const TESTING: &str = "the nodes are testing whether their router can be the tiebreaker";
 
 /// Returns the other node of a pair.
@@ -16,7 +16,7 @@ pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
     let (peer, TiebreakerStatus { is_agreed, router, problem }) =
         (partner(s)?, s.tiebreaker.as_ref()?);
     let missing = format!("{} is already missing", peer.id);
-    let explain = |a: &AddressStatus| {
+    let explain = |a: &VipStatus| {
         let holder = a.holder.clone()?;
         let (failing, reason) = match (router, problem) {
             (Some(_), _) if !peer.is_running => (holder + " or the router", missing.clone()),
@@ -27,12 +27,12 @@ pub(crate) fn explain_missing_vote(s: &NodeStatus) -> Option<String> {
             (None, _) => (holder, TESTING.to_owned()),
             (Some(_), Some(why)) => ("either machine".to_owned(), why.clone()),
             (Some(_), None) if a.needs_partner => {
-                let why = "it has `runs`, and anybody could forge a router's answers. `router: true` accepts that";
+                let why = "it has `systemdUnit`, and anybody could forge a router's answers. `tiebreaker: true` accepts that";
                 (holder, why.to_owned())
             }
             (Some(_), None) => return None,
         };
         Some(format!("if {failing} fails, nobody has {}: {reason}", a.address))
     };
-    s.addresses.iter().find_map(explain)
+    s.vips.iter().find_map(explain)
 }

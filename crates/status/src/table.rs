@@ -1,8 +1,8 @@
 //! Renders the status as a table for people.
 
+use crate::cluster_status::{DrainStatus, Health, Impact, MachineStatus, ObstacleStatus, Severity};
 use crate::explanation::{self, format_elapsed};
-use crate::picture::{DrainStatus, Health, Impact, MachineStatus, ObstacleStatus, Severity};
-use crate::{AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, outlook};
+use crate::{BackendState, BackendStatus, BalancerStatus, NodeStatus, VipStatus, redundancy};
 use kube_vip_common::text::{join_first, to_printable, wrap_line};
 use std::fmt::{Display, Write};
 
@@ -21,16 +21,17 @@ const MAX_CHANGES_SHOWN: usize = 3;
 /// Renders the most important parts of the status. Its JSON form has more.
 pub fn render_table(s: &NodeStatus) -> String {
     let mut out = TableText::default();
-    s.addresses.iter().for_each(|a| out.add_sentence(explanation::describe_address(s, a)));
+    s.vips.iter().for_each(|a| out.add_sentence(explanation::describe_address(s, a)));
     out.add_machine(s, &s.machine);
     s.peers.iter().for_each(|peer| out.add_machine(s, peer));
-    s.addresses.iter().for_each(|a| out.add_address_details(a));
+    s.vips.iter().for_each(|a| out.add_address_details(a));
     if let Some(router) = s.tiebreaker.as_ref().and_then(|it| it.router.as_ref()) {
         out.add_line("votes", format!("the router {router} is the tiebreaker"));
     }
-    let is_explained =
-        |link: &String| s.outlook.iter().any(|outlook| outlook.text.ends_with(link.as_str()));
-    for link in outlook::broken_links(s).iter().filter(|link| !is_explained(link)) {
+    let is_explained = |link: &String| {
+        s.redundancy.iter().any(|redundancy| redundancy.text.ends_with(link.as_str()))
+    };
+    for link in redundancy::broken_links(s).iter().filter(|link| !is_explained(link)) {
         out.add_line("link", link);
     }
     for change in s.history.iter().rev().take(MAX_CHANGES_SHOWN) {
@@ -50,15 +51,15 @@ pub fn render_table(s: &NodeStatus) -> String {
 
 /// Returns the last line. It is a warning unless the exit code is 0.
 fn conclude(s: &NodeStatus) -> String {
-    match (&s.outlook, s.health) {
-        (Some(outlook), health) if !outlook.is_safe || health == Health::Good => {
-            outlook.to_sentence()
+    match (&s.redundancy, s.health) {
+        (Some(redundancy), health) if !redundancy.is_safe || health == Health::Healthy => {
+            redundancy.to_sentence()
         }
-        (_, Health::Good) => "Nothing needs attention".to_owned(),
-        (_, Health::Weak) => {
+        (_, Health::Healthy) => "Nothing needs attention".to_owned(),
+        (_, Health::Degraded) => {
             "WARNING: clients get an answer, but something above needs attention".to_owned()
         }
-        (_, Health::Failing) => {
+        (_, Health::Down) => {
             "WARNING: clients get no answer, or this node can't know. See above".to_owned()
         }
     }
@@ -69,7 +70,7 @@ pub fn wrap_text(text: &str) -> String {
     text.lines().map(|line| wrap_line(line, TABLE_WIDTH, TABLE_INDENT) + "\n").collect()
 }
 
-/// Returns each obstacle of a machine once, with the addresses that have it.
+/// Returns each obstacle of a machine once, with the VIPs that have it.
 fn group_obstacles(machine: &MachineStatus) -> Vec<(&ObstacleStatus, String)> {
     let mut groups: Vec<(&ObstacleStatus, Vec<&String>)> = Vec::new();
     for (address, obstacle) in &machine.obstacles {
@@ -84,7 +85,7 @@ fn group_obstacles(machine: &MachineStatus) -> Vec<(&ObstacleStatus, String)> {
 
 /// If an interface has no link, the peer may already be lost, so its last contact is shown.
 fn describe_contact(s: &NodeStatus, peer: &MachineStatus) -> String {
-    let is_doubtful = !peer.is_running || s.addresses.iter().any(|a| a.link_down);
+    let is_doubtful = !peer.is_running || s.vips.iter().any(|a| a.link_down);
     let contact = match peer.last_contact_ms {
         Some(ms) if !peer.is_reachable => format!("not seen for {}", format_elapsed(ms)),
         Some(ms) if is_doubtful || ms > SILENT_PEER_MS || peer.problem.is_some() => {
@@ -147,7 +148,7 @@ impl TableText {
         }
     }
 
-    fn add_address_details(&mut self, a: &AddressStatus) {
+    fn add_address_details(&mut self, a: &VipStatus) {
         if !a.servers.is_empty() {
             let servers = explanation::describe_servers(&a.servers);
             self.add_line("clients", format!("{} is served by {servers}", a.address));
@@ -164,7 +165,7 @@ impl TableText {
         }
     }
 
-    /// Adds each balancer once: as it runs here if it has clients here, or else on the holder.
+    /// Adds each load balancer once: as it runs here if it has clients here, or else on the holder.
     fn add_balancers(&mut self, s: &NodeStatus) {
         let machines = || [&s.machine].into_iter().chain(&s.peers);
         let all = || machines().flat_map(|it| it.balancers.iter().map(|b| (&it.id, b)));
@@ -172,7 +173,7 @@ impl TableText {
         for own in configured.into_iter().flatten() {
             match all().find(|(_, it)| it.name == own.name && it.serving) {
                 Some((id, serving)) => self.add_balancer(serving, &format!(" on {id}")),
-                None => self.add_balancer(own, ", waiting for the address"),
+                None => self.add_balancer(own, ", waiting for the VIP"),
             }
         }
     }
@@ -215,8 +216,8 @@ impl TableText {
 mod tests {
     use super::*;
     use crate::ChangeStatus;
-    use crate::picture::Problem;
-    use crate::picture::tests::{healthy, judged, obstruct, row, stop};
+    use crate::cluster_status::Problem;
+    use crate::cluster_status::tests::{healthy, judged, obstruct, row, stop};
 
     fn backend(address: &str) -> BackendStatus {
         BackendStatus {
@@ -248,7 +249,7 @@ mod tests {
             backends: vec![backend("10.0.0.9:80"), failing],
             ..Default::default()
         };
-        s.addresses[0].holder = Some("b".into());
+        s.vips[0].holder = Some("b".into());
         s.machine.balancers = vec![web.clone()];
         row(&mut s, "b").balancers =
             vec![BalancerStatus { serving: true, open: 2, accepted: 9, ..web }];
@@ -311,7 +312,7 @@ WARNING: if a fails, clients of 10.0.0.100 get no answer: it fails on b (dns:
     #[test]
     fn no_line_is_wider_than_a_terminal() {
         let mut s = healthy("abc");
-        (s.majority, s.addresses[0].holder) = (false, None);
+        (s.quorum, s.vips[0].holder) = (false, None);
         ["b", "c"].into_iter().for_each(|id| stop(&mut s, id));
         obstruct(&mut s, "a", Impact::Failing, &"a long word ".repeat(20));
         let text = render(&s);

@@ -32,12 +32,12 @@ pub struct HostInterface {
 impl HostInterface {
     /// Returns true if `address` is in a network of this interface.
     pub fn is_in_network_of(&self, address: IpAddr) -> bool {
-        self.own_address_near(address).is_some()
+        self.node_address_near(address).is_some()
     }
 
-    /// Returns the interface's own address in the network of `address`. An address with the prefix
-    /// length 32 or 128 isn't in a network, so a copy of a shared address doesn't count.
-    fn own_address_near(&self, address: IpAddr) -> Option<IpAddr> {
+    /// Returns the interface's node address in the network of `address`. An address with the prefix
+    /// length 32 or 128 isn't in a network, so a copy of a VIP doesn't count.
+    fn node_address_near(&self, address: IpAddr) -> Option<IpAddr> {
         let is_near = |n: &&IpNet| !is_single_address(**n) && n.contains(&address);
         self.networks.iter().find(is_near).map(|network| network.addr())
     }
@@ -136,8 +136,8 @@ pub(crate) fn parse_listener(line: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Returns this machine's own addresses in the network of a shared one.
-pub fn own_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
+/// Returns this machine's addresses in the network of a shared one.
+pub fn node_addresses_near(vip: IpAddr) -> Vec<IpAddr> {
     let networks = list_interfaces().into_iter().flatten().flat_map(|i| i.networks);
     networks.filter(|n| n.addr() != vip && n.contains(&vip)).map(|n| n.addr()).collect()
 }
@@ -148,12 +148,12 @@ pub fn choose_interface(interfaces: &[HostInterface], address: IpAddr) -> Option
     near().find(|i| i.up).or_else(|| near().next())
 }
 
-/// Finds the interface for `address` with [`choose_interface`]. Returns its name and its own address
+/// Finds the interface for `address` with [`choose_interface`]. Returns its name and its node address
 /// in that network.
 pub fn find_interface_for(address: IpAddr) -> Option<(String, IpAddr)> {
     let interfaces = list_interfaces()?;
     let interface = choose_interface(&interfaces, address)?;
-    Some((interface.name.clone(), interface.own_address_near(address)?))
+    Some((interface.name.clone(), interface.node_address_near(address)?))
 }
 
 /// Returns the address from which this machine sends packets by its default route. Sends none.

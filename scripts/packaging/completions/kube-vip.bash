@@ -2,9 +2,9 @@
 _kube_vip() {
     local words='up join start status check reload handover drill cordon uncordon node allow sample import'
     case "${COMP_WORDS[*]:1:COMP_CWORD-1} " in
-    'up '*) words='--vip --nodes --interface --follow --services --kubeconfig --set --help' ;;
+    'up '*) words='--vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'join '*) words='--witness --help' ;;
-    'start '*) words='--config --log --vip --nodes --interface --follow --services --kubeconfig --set --help' ;;
+    'start '*) words='--config --log --vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'status '*) words='--config --json --holder --ready --help' ;;
     'check '*) words='--config --here --help' ;;
     'reload '*) words='--config --help' ;;
@@ -18,8 +18,8 @@ _kube_vip() {
     'node cleanup '*) words='--config --help' ;;
     'node '*) words='list recover drain cleanup' ;;
     'allow '*) words='--help' ;;
-    'sample config '*) words='--vip --nodes --interface --follow --services --kubeconfig --set --help' ;;
-    'sample manifest '*) words='--image --config --daemonset --rbac --vip --nodes --interface --follow --services --kubeconfig --set --help' ;;
+    'sample config '*) words='--vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
+    'sample manifest '*) words='--image --config --daemonset --rbac --vip --nodes --interface --health-check --services --kubeconfig --set --help' ;;
     'sample secret '*) words='--help' ;;
     'sample '*) words='config manifest secret' ;;
     'import '*) words='--help' ;;

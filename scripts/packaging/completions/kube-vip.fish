@@ -4,11 +4,11 @@ function __kube_vip
     set -l words up join start status check reload handover drill cordon uncordon node allow sample import
     switch "$before[2..-1] "
         case 'up *'
-            set words --vip --nodes --interface --follow --services --kubeconfig --set --help
+            set words --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'join *'
             set words --witness --help
         case 'start *'
-            set words --config --log --vip --nodes --interface --follow --services --kubeconfig --set --help
+            set words --config --log --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'status *'
             set words --config --json --holder --ready --help
         case 'check *'
@@ -36,9 +36,9 @@ function __kube_vip
         case 'allow *'
             set words --help
         case 'sample config *'
-            set words --vip --nodes --interface --follow --services --kubeconfig --set --help
+            set words --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'sample manifest *'
-            set words --image --config --daemonset --rbac --vip --nodes --interface --follow --services --kubeconfig --set --help
+            set words --image --config --daemonset --rbac --vip --nodes --interface --health-check --services --kubeconfig --set --help
         case 'sample secret *'
             set words --help
         case 'sample *'

@@ -48,26 +48,26 @@ use Treatment::{Missing, NotNeeded, Refused, Translated};
 const SETTINGS: &[(&str, Treatment, &str)] = &[
     ("address=address vip_address=vip cp_enable=controlplane", Translated, "`vip`. It has to be an IP address, not a name"),
     ("vip_interface=interface vip_servicesinterface=serviceInterface", Translated, "`interface`. If they differ, each address gets the interface that is in its network"),
-    ("port=port", Translated, "`follow: kube-apiserver`. The address leaves a node whose API server fails"),
+    ("port=port", Translated, "`healthCheck: kube-apiserver`. The VIP leaves a node whose API server fails"),
     ("svc_enable=services", Translated, "`services: requested`. You can replace `true` by a range of addresses, e.g. `192.168.0.200-192.168.0.250`"),
     ("vip_nodename=nodeName", Translated, "the environment variable `NODE_NAME`"),
     ("k8s_config_file=k8sConfigPath", Translated, "`kubeconfig`"),
-    ("lb_enable=enableLoadBalancer lb_port=lbPort", Translated, "`loadBalancers`, if `lb_port` differs from `port`. All connections go to the API server of the node that has the address"),
-    ("prometheus_server=prometheusHTTPServer", Translated, "`page`, with the path `/metrics`. The metrics have other names"),
+    ("lb_enable=enableLoadBalancer lb_port=lbPort", Translated, "`loadBalancers`, if `lb_port` differs from `port`. All connections go to the API server of the node that has the VIP"),
+    ("prometheus_server=prometheusHTTPServer", Translated, "`statusPage`, with the path `/metrics`. The metrics have other names"),
     ("vip_arp=arp vip_ndp vip_arpRate", NotNeeded, "always on"),
     ("vip_subnet=vipSubnet vip_cidr=cidr vip_skipdad vip_interfaceloglobal=loInterfaceGlobalScope lb_fwdmethod=lbForwardingMethod", NotNeeded, "not needed"),
     ("vip_leaseduration=leaseDuration", Translated, "`lease`: the least duration of the Lease, from 5 s to 60 s"),
     ("vip_leaderelection=leaderElection vip_renewdeadline=leaseRenewDuration vip_retryperiod=leaseRetry vip_leaseannotations", NotNeeded, "not needed: the holder renews its Lease every second"),
     ("svc_election=servicesElection svc_leasename=servicesLeaseName per_service_election_on_demand=perServiceElectionOnDemand", NotNeeded, "not needed with this program's manifest: each address can be on a different node"),
     ("cp_detect=autodetectcp kubernetes_addr", NotNeeded, "not needed: a node asks its own API server first"),
-    ("vip_allow_interface_not_up=allowInterfaceNotUp vip_loseleadership=loseLeadership vip_loseleadership_timeout_seconds=loseLeadershiptTimeoutSeconds", NotNeeded, "not needed: a node that the others can't reach loses its addresses"),
+    ("vip_allow_interface_not_up=allowInterfaceNotUp vip_loseleadership=loseLeadership vip_loseleadership_timeout_seconds=loseLeadershiptTimeoutSeconds", NotNeeded, "not needed: a node that the others can't reach loses its VIPs"),
     ("vip_loglevel=log", NotNeeded, "the flag `--log` of `start`"),
     ("enable_endpoints=enableEndpoints lb_class_legacy_handling=lbClassNameLegacyHandling dns_mode=dnsMode dhcp_mode=dhcpMode dhcp_backoff_attempts=dhcpBackoffAttempts debounce_time=debounceTime instance_name=instanceName iptables_backend backend_health_check_interval vip_singlenode vip_startleader=startAsLeader", NotNeeded, "not needed"),
     ("enable_service_security=onlyAllowTrafficServicePorts", Missing, "other ports of these addresses are not blocked. Use a firewall"),
-    ("vip_preserve_on_leadership_loss=preserveVipOnLeadershipLoss", Missing, "a node always removes an address that it has lost"),
+    ("vip_preserve_on_leadership_loss=preserveVipOnLeadershipLoss", Missing, "a node always removes a VIP that it has lost"),
     ("svc_namespace", Missing, "Services of all namespaces get addresses"),
     ("disable_service_updates=disableServiceUpdates", Missing, "addresses are always written to the status of Services"),
-    ("enable_node_labeling=enableNodeLabeling", Missing, "nodes get no label. `kube-vip status` shows where each address is"),
+    ("enable_node_labeling=enableNodeLabeling", Missing, "nodes get no label. `kube-vip status` shows where each VIP is"),
     ("egress_podcidr egress_servicecidr egress_withnftables=egressWithNftables egress_enableinternalsnat egress_clean", Missing, "connections from Pods keep the address of their node, also with the annotation `kube-vip.io/egress`"),
     ("mirror_dest_interface=mirrorDestInterface", Missing, "traffic is not mirrored"),
     ("enable_upnp", Missing, "no ports are opened on the router"),
@@ -141,7 +141,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
     if let Some(address) = get("address").or(get("vip_address")).filter(|_| has_vip) {
         add("vip", address);
         let port = if api_port == API_PORT { "" } else { &format!(":{api_port}") };
-        add("follow", &format!("kube-apiserver{port}"));
+        add("healthCheck", &format!("kube-apiserver{port}"));
     }
     match (get("vip_interface"), get("vip_servicesinterface").filter(|name| *name != "auto")) {
         (Some(vip), Some(services)) if vip != services && has_vip => {}
@@ -163,7 +163,7 @@ fn translate(values: &GoValues) -> Result<Vec<String>, Failure> {
         add("lease", &format!("{seconds}s"));
     }
     if let Some(address) = get("prometheus_server") {
-        add("page", address.trim_start_matches(':'));
+        add("statusPage", address.trim_start_matches(':'));
     }
     Ok(flags)
 }
@@ -196,25 +196,25 @@ mod tests {
         for (line, expected) in [
             (
                 "--interface eth0 --address 10.0.0.9 --controlplane --services --arp --leaderElection",
-                "--vip=10.0.0.9 --follow=kube-apiserver --interface=eth0 --services=requested",
+                "--vip=10.0.0.9 --health-check=kube-apiserver --interface=eth0 --services=requested",
             ),
             (
                 "--vip 10.0.0.9 --interface=eth0 --services 10.0.0.20-10.0.0.30 --image x",
-                "--vip=10.0.0.9 --follow=kube-apiserver --interface=eth0 --services=10.0.0.20-10.0.0.30 --image x",
+                "--vip=10.0.0.9 --health-check=kube-apiserver --interface=eth0 --services=10.0.0.20-10.0.0.30 --image x",
             ),
             (
                 "--address 10.0.0.9 --cidr 32 --bgp=False --services=0",
-                "--vip=10.0.0.9 --follow=kube-apiserver",
+                "--vip=10.0.0.9 --health-check=kube-apiserver",
             ),
             // Without the control plane, its address isn't used.
             ("--services --address 10.0.0.9 --inCluster --taint", "--services=requested"),
             (
                 "--address ::9 --port 16443 --interface eth0 --serviceInterface eth1",
-                "--vip=::9 --follow=kube-apiserver:16443",
+                "--vip=::9 --health-check=kube-apiserver:16443",
             ),
             (
                 "--controlplane --enableLoadBalancer --lbPort 8443 --prometheusHTTPServer :2112",
-                "--set=loadBalancers.listen=vip:8443 --set=loadBalancers.backends=127.0.0.1:6443 --set=page=2112",
+                "--set=loadBalancers.listen=vip:8443 --set=loadBalancers.backends=127.0.0.1:6443 --set=statusPage=2112",
             ),
             (
                 "--enableLoadBalancer --lbPort 6443 --namespace kube-system --leaseName=plndr-cp-lock",

@@ -57,8 +57,10 @@ pub(super) fn run_manager(args: &[String]) -> Option<ProgramExit> {
 /// A flag has no value, or this program can't do what the Go program would.
 pub(super) fn translate(args: &[String]) -> Result<Vec<String>, Failure> {
     let args = translate_command(args)?;
-    if !matches!(as_words(&args)[..], ["start" | "up", ..] | ["sample", "config" | "manifest", ..])
-    {
+    if !matches!(
+        as_words(&args)[..],
+        ["start" | "init", ..] | ["sample", "config" | "manifest", ..]
+    ) {
         return Ok(flags::normalize_args(&args));
     }
     let args = flags::normalize_args(&translate_settings(&args)?);
@@ -179,11 +181,11 @@ mod tests {
         let line = "kubeadm init --interface eth0 --vip 10.0.0.9 --leaderElection --startAsLeader";
         assert_eq!(
             run(line).as_deref(),
-            Ok("sample manifest --vip 10.0.0.9 --follow kube-apiserver --interface eth0")
+            Ok("sample manifest --vip 10.0.0.9 --health-check kube-apiserver --interface eth0")
         );
         assert_eq!(
             run("manifest daemonset --image x --inCluster --vip=::9").as_deref(),
-            Ok("sample manifest --daemonset --vip ::9 --follow kube-apiserver --image x")
+            Ok("sample manifest --daemonset --vip ::9 --health-check kube-apiserver --image x")
         );
         assert_eq!(run("manifest rbac").as_deref(), Ok("sample manifest --rbac"));
         assert_eq!(run("manifest").as_deref(), Ok("sample manifest --help"));

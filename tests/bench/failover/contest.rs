@@ -52,7 +52,7 @@ pub enum Kind {
 }
 
 impl Setting {
-    /// Returns the port on which something answers at the VIP: a balancer, or a service on the node
+    /// Returns the port on which something answers at the VIP: a load balancer, or a service on the node
     /// itself.
     pub fn port(&self) -> u16 {
         match self.kind {

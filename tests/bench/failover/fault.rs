@@ -8,13 +8,13 @@ use lab::Host;
 pub enum Fault {
     /// A planned stop: SIGTERM to the program, as from a service manager.
     Term,
-    /// A planned move by command. Nothing is stopped.
+    /// A handover by command. Nothing is stopped.
     Handover,
     /// SIGKILL to the daemon, or to keepalived's VRRP process.
     KillDaemon,
     /// SIGKILL to the keeper, or to keepalived's parent process.
     KillKeeper,
-    /// SIGKILL to both at once, so that no process can remove the address.
+    /// SIGKILL to both at once, so that no process can remove the VIP.
     KillBoth,
     /// SIGSTOP to the daemon, or to keepalived's VRRP process.
     StopDaemon,
@@ -91,7 +91,7 @@ impl Fault {
         matches!(self, Fault::Cable | Fault::SilentPort | Fault::Unheard | Fault::Deaf)
     }
 
-    /// Returns true if no process can remove the address afterwards. Then only the kernel can
+    /// Returns true if no process can remove the VIP afterwards. Then only the kernel can
     /// silence it.
     pub fn leaves_nobody(self) -> bool {
         matches!(self, Fault::KillBoth | Fault::StopBoth)

@@ -1,6 +1,6 @@
 //! Measures how long the VIP doesn't answer after each fault of its holder, and whether two hosts
 //! ever answer at the same time. Compares kube-vip with keepalived. `scripts/bench failover` starts
-//! it. It exits with 1 only if kube-vip had two holders or one of its trials failed, and never
+//! it. It exits with 1 only if kube-vip had split brain or one of its trials failed, and never
 //! because of the times.
 //!
 //! ```text
@@ -180,7 +180,7 @@ impl Run {
         println!();
     }
 
-    /// Returns 1 if kube-vip had two holders without an excuse, or if one of its trials failed.
+    /// Returns 1 if kube-vip had split brain without an excuse, or if one of its trials failed.
     fn verdict(&self) -> i32 {
         let ours: Vec<&Cell> = self.cells.iter().filter(|c| c.setting.kind == Kind::Ours).collect();
         let fences: Vec<Option<bool>> =
@@ -214,7 +214,7 @@ impl Run {
             if two > 0 {
                 let judged = if broken > 0 { "BROKEN" } else { "expected without a kernel fence" };
                 println!(
-                    "two holders: {} / {}: {two} of {} trials: {judged}",
+                    "split brain: {} / {}: {two} of {} trials: {judged}",
                     cell.setting.title,
                     cell.fault.title(),
                     cell.trials.len()

@@ -3,7 +3,7 @@
 use super::contest::{Contestant, Kind, Setting};
 use super::fault::Fault;
 use super::scene::{Scene, steady, until};
-use kube_vip_status::{NodeRole, NodeStatus};
+use kube_vip_status::{NodeStatus, RaftRole};
 use lab::node::kube_vip;
 use lab::process::{alive, children};
 use lab::{Node, NodeConfig, ms, secs};
@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::time::Duration;
 
-/// Port of the balancer.
+/// Port of the load balancer.
 pub const BALANCER: u16 = 80;
 
 /// Three nodes with one lease.
@@ -50,9 +50,9 @@ impl Ours {
     fn view(&self, scene: &Scene) -> Option<usize> {
         let views: Vec<NodeStatus> =
             self.nodes.iter().map(|n| n.status()).collect::<Option<_>>()?;
-        let (leader, holder) = (views[0].leader.as_ref()?, views[0].addresses[0].holder.as_ref()?);
+        let (leader, holder) = (views[0].leader.as_ref()?, views[0].vips[0].holder.as_ref()?);
         let agree = |v: &NodeStatus| {
-            v.leader.as_ref() == Some(leader) && v.addresses[0].holder.as_ref() == Some(holder)
+            v.leader.as_ref() == Some(leader) && v.vips[0].holder.as_ref() == Some(holder)
         };
         // Idle peers send a frame every second.
         let heard = |v: &NodeStatus| {
@@ -61,7 +61,7 @@ impl Ours {
                 .all(|p| p.problem.is_none() && p.last_contact_ms.is_some_and(|ms| ms < 1500))
         };
         let index = self.nodes.iter().position(|n| n.id() == holder)?;
-        (views.iter().all(|v| agree(v) && heard(v) && v.role != NodeRole::Quiet)
+        (views.iter().all(|v| agree(v) && heard(v) && v.raft_role != RaftRole::Quiet)
             && scene.holders() == [index])
         .then_some(index)
     }
@@ -178,7 +178,7 @@ impl Contestant for Ours {
         let node = &self.nodes[index];
         let out = node.host.run(kube_vip().args(["status", "--json", "-c"]).arg(node.file()));
         let status: serde_json::Value = serde_json::from_slice(&out.stdout).ok()?;
-        status["addresses"][0]["fenced"].as_bool()
+        status["vips"][0]["fenceArmed"].as_bool()
     }
 
     fn setting(&self) -> &Setting {

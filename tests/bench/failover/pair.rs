@@ -5,7 +5,7 @@ use super::contest::Setting;
 use super::keepalived::{self, Keepalived};
 use super::options::Options;
 use super::scene::until;
-use kube_vip_status::NodeRole;
+use kube_vip_status::RaftRole;
 use lab::net::VIP4;
 use lab::process::children;
 use lab::{ArpWatch, Host, Lab, Node, NodeConfig, Process, ms, secs, sh};
@@ -25,7 +25,7 @@ const QUESTIONS: Duration = ms(5);
 enum Also {
     Nothing,
     KillHolder,
-    KillSpare,
+    KillStandby,
     Freeze,
     Forget,
     LimitPings,
@@ -33,17 +33,17 @@ enum Also {
 }
 
 /// The name, the frames that the switch drops, and the rest. `hr` are those from the holder to the
-/// router, `s` is the spare, and a number is a percentage.
+/// router, `s` is the standby, and a number is a percentage.
 const FAULTS: [(&str, &str, Also); 14] = [
     ("the holder is cut off", "hs sh hr rh", Also::Nothing),
     ("the holder loses power", "", Also::KillHolder),
     ("the holder is frozen", "", Also::Freeze),
     ("the holder is deaf", "sh rh", Also::Nothing),
     ("the holder is mute", "hs hr", Also::Nothing),
-    ("the spare loses power, and returns", "", Also::KillSpare),
+    ("the standby loses power, and returns", "", Also::KillStandby),
     ("the router is down", "hr rh sr rs", Also::Nothing),
     ("split", "hs sh", Also::Nothing),
-    ("the spare doesn't hear the holder", "hs", Also::Nothing),
+    ("the standby doesn't hear the holder", "hs", Also::Nothing),
     ("split, and the router forgets", "hs sh", Also::Forget),
     ("split, and 30 % loss to the router", "hs sh hr30 rh30 sr30 rs30", Also::Nothing),
     ("split, and the router limits pings", "hs sh", Also::LimitPings),
@@ -66,12 +66,12 @@ struct Stage {
 /// What the observer has seen during a fault and after it.
 struct Seen {
     is_double: bool,
-    /// From the fault until the spare answered.
-    takeover: Option<Duration>,
+    /// From the fault until the standby answered.
+    failover: Option<Duration>,
     longest_gap: Duration,
 }
 
-/// Prints the table. Returns false if kube-vip had two holders.
+/// Prints the table. Returns false if kube-vip had split brain.
 pub fn measure(options: &Options) -> bool {
     let trials = options.trials;
     let is_chosen =
@@ -88,7 +88,7 @@ pub fn measure(options: &Options) -> bool {
         host.sh(&format!("ip route add default via {}", stage.router.ip4()));
     }
     println!(
-        "| fault | program | two holders | moved | takeover: median, max | longest gap: median, max |"
+        "| fault | program | split brain | moved | failover: median, max | longest gap: median, max |"
     );
     println!("|---|---|---:|---:|---:|---:|");
     let mut doubles = 0;
@@ -116,17 +116,17 @@ pub fn measure(options: &Options) -> bool {
 }
 
 impl Stage {
-    /// Returns the number of trials with two holders.
+    /// Returns the number of trials with split brain.
     fn run(&mut self, program: &str, trials: usize) -> usize {
         let mut all_doubles = 0;
         for (name, lost, also) in FAULTS {
             let seen: Vec<Seen> = (0..trials).map(|_| self.trial(lost, also)).collect();
             let doubles = seen.iter().filter(|it| it.is_double).count();
-            let takeovers: Vec<Duration> = seen.iter().filter_map(|it| it.takeover).collect();
-            let (moved, gaps) = (takeovers.len(), seen.iter().map(|it| it.longest_gap).collect());
-            let (takeovers, gaps) = (median_and_max(takeovers), median_and_max(gaps));
+            let failovers: Vec<Duration> = seen.iter().filter_map(|it| it.failover).collect();
+            let (moved, gaps) = (failovers.len(), seen.iter().map(|it| it.longest_gap).collect());
+            let (failovers, gaps) = (median_and_max(failovers), median_and_max(gaps));
             println!(
-                "| {name} | {program} | {doubles} of {trials} | {moved} | {takeovers} | {gaps} |"
+                "| {name} | {program} | {doubles} of {trials} | {moved} | {failovers} | {gaps} |"
             );
             all_doubles += doubles;
         }
@@ -138,11 +138,11 @@ impl Stage {
         let watch = ArpWatch::start_every(&self.observer, VIP4, QUESTIONS);
         let holder = self.settle();
         let (first_round, victim) =
-            (watch.rounds(), if also == Also::KillSpare { 1 - holder } else { holder });
+            (watch.rounds(), if also == Also::KillStandby { 1 - holder } else { holder });
         self.drop_frames(lost, also, holder);
         let began = Instant::now();
         match also {
-            Also::KillHolder | Also::KillSpare => self.kill(victim),
+            Also::KillHolder | Also::KillStandby => self.kill(victim),
             Also::Freeze => self.signal(holder, Signal::SIGSTOP),
             _ => {}
         }
@@ -155,8 +155,8 @@ impl Stage {
         sh("nft flush ruleset");
         self.router.sh("nft flush ruleset");
         match (also, &self.programs[victim]) {
-            (Also::KillHolder | Also::KillSpare, Program::Ours(node)) => node.restart(),
-            (Also::KillHolder | Also::KillSpare, _) => {
+            (Also::KillHolder | Also::KillStandby, Program::Ours(node)) => node.restart(),
+            (Also::KillHolder | Also::KillStandby, _) => {
                 self.programs[victim] = self.start_keepalived(victim)
             }
             (Also::Freeze, _) => self.signal(holder, Signal::SIGCONT),
@@ -166,25 +166,25 @@ impl Stage {
         let (asked, mut answers) = (watch.asked(), watch.answers());
         answers.retain(|reply| reply.round >= first_round);
         let time = |round: u32| asked[(round as usize - 1).min(asked.len() - 1)];
-        let by_spare = answers.iter().find(|reply| reply.mac == self.hosts[1 - holder].mac());
+        let by_standby = answers.iter().find(|reply| reply.mac == self.hosts[1 - holder].mac());
         let rounds: BTreeSet<u32> =
             answers.iter().map(|it| it.round).chain([watch.rounds()]).collect();
         let gaps = rounds.iter().zip(rounds.iter().skip(1)).map(|(a, b)| QUESTIONS * (b - a - 1));
         Seen {
             is_double: watch.doubles().iter().any(|(round, _)| *round >= first_round),
-            takeover: by_spare.map(|reply| time(reply.round).saturating_duration_since(began)),
+            failover: by_standby.map(|reply| time(reply.round).saturating_duration_since(began)),
             longest_gap: gaps.max().unwrap_or_default(),
         }
     }
 
-    /// Waits until one machine has the address, and kube-vip's router votes. Returns the holder.
+    /// Waits until one machine has the VIP, and kube-vip's router votes. Returns the holder.
     fn settle(&self) -> usize {
         let is_ready = |program: &Program| match program {
             Program::Ours(node) => node.status().is_some_and(|s| {
                 s.tiebreaker.is_some_and(|it| it.router.is_some())
-                    && s.majority
-                    && s.role != NodeRole::Quiet
-                    && s.addresses[0].holder.is_some()
+                    && s.quorum
+                    && s.raft_role != RaftRole::Quiet
+                    && s.vips[0].holder.is_some()
             }),
             Program::Theirs(_) => true,
         };

@@ -8,7 +8,7 @@ use lab::ms;
 
 /// More trials of another program give no new information.
 const FOREIGN_TRIALS: usize = 5;
-/// After this many trials in which another program permanently had two holders, skip the rest,
+/// After this many trials in which another program permanently had split brain, skip the rest,
 /// because each takes long and ends the same way.
 pub const ENDLESS_ENOUGH: usize = 2;
 /// What to measure, and how often.
@@ -97,7 +97,7 @@ impl Plan {
             .map_or_else(|why| format!("keepalived is skipped: {why}"), String::clone);
         let keepalived = format!(
             "{program}: priorities 250, 200, 150, nopreempt, VRRP 2 at 1 s, else 3;\n\
-             at most {FOREIGN_TRIALS} trials, {ENDLESS_ENOUGH} where two holders stay; \"daemon\" is its VRRP process, \"keeper\" its parent.\n"
+             at most {FOREIGN_TRIALS} trials, {ENDLESS_ENOUGH} where split brain stay; \"daemon\" is its VRRP process, \"keeper\" its parent.\n"
         );
         let beside = self.settings.iter().any(|s| s.kind == Kind::Keepalived);
         format!(

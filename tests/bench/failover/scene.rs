@@ -11,9 +11,9 @@ pub struct Scene {
     pub nodes: Vec<Host>,
     pub client: Host,
     pub observer: Host,
-    /// The backend of the balancer.
+    /// The backend of the load balancer.
     pub server: Backend,
-    /// A service on each node itself, for programs without a balancer.
+    /// A service on each node itself, for programs without a load balancer.
     _services: Vec<Backend>,
 }
 

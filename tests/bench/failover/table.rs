@@ -65,7 +65,7 @@ fn columns(cell: &Cell) -> [String; 8] {
     ]
 }
 
-/// Returns `0`, or the longest time with two holders and the number of trials in which it occurred.
+/// Returns `0`, or the longest time with split brain and the number of trials in which it occurred.
 fn two_answers(cell: &Cell) -> String {
     let seen = cell.trials.iter().filter(|t| t.endless || t.double() > 0.0).count();
     if seen == 0 {
@@ -74,7 +74,7 @@ fn two_answers(cell: &Cell) -> String {
     format!("**{}** ({seen} of {})", longest_double(&cell.trials), cell.trials.len())
 }
 
-/// Describes the longest time with two holders.
+/// Describes the longest time with split brain.
 pub fn longest_double(trials: &[Trial]) -> String {
     if trials.iter().any(|t| t.endless) {
         return format!("> {} s", DOUBLE_CAP.as_secs());

@@ -30,7 +30,7 @@ pub struct Trial {
     pub endless: bool,
     /// The longest time without an answered ping while the repaired node returned, in ms.
     pub return_gap: f64,
-    /// Time with two holders while the repaired node returned, in ms.
+    /// Time with split brain while the repaired node returned, in ms.
     pub return_doubles: f64,
     /// Whether the kernel fence was active before the fault, if the program has one.
     pub fenced: Option<bool>,
@@ -47,7 +47,7 @@ impl Trial {
         self.gap.map_or(0.0, |(from, to)| to - from)
     }
 
-    /// Returns the time with two holders, in ms.
+    /// Returns the time with split brain, in ms.
     pub fn double(&self) -> f64 {
         self.doubles.iter().map(|(from, to)| to - from).sum()
     }
@@ -61,7 +61,7 @@ impl Trial {
 /// Time between two ARP requests, in ms.
 pub const EVERY: f64 = 10.0;
 
-/// Returns the periods with two holders. A single lost reply doesn't end a period, but a real end
+/// Returns the periods with split brain. A single lost reply doesn't end a period, but a real end
 /// does.
 pub fn doubles(rounds: &[(f64, Round)]) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();

@@ -14,7 +14,7 @@ pub const DOUBLE_CAP: Duration = secs(5);
 const MOVE_TIMEOUT: Duration = secs(20);
 /// How long to watch for a second answering node after a move.
 const WATCH_AFTER_MOVE: Duration = ms(300);
-/// In its first second, a holder's sessions still have the longer lease of a spare.
+/// In its first second, a holder's sessions still have the longer lease of a standby.
 const REST: Duration = ms(700);
 
 /// The observers of a trial, and when the fault happened.

@@ -124,7 +124,7 @@ pub fn measure(trials: usize) -> bool {
     print_row(&format!("all {} hiccups", trials * HICCUPS.len()), total.map(Outcome::cell));
     LONG_PAUSES.into_iter().for_each(|pause| run(pause, &mut total));
     field.wait_calm();
-    field.print_takeovers();
+    field.print_failovers();
     !has_doubles
 }
 
@@ -157,7 +157,7 @@ impl Outcome {
         let counts = [
             (self.moves, "moves"),
             (self.broken_connections, "broken connections"),
-            (self.doubles, "with two holders"),
+            (self.doubles, "with split brain"),
         ];
         let counts = counts.iter().filter(|(count, _)| *count > 0);
         let counts: String = counts.map(|(count, what)| format!(", {count} {what}")).collect();
@@ -196,7 +196,7 @@ impl Contender {
     fn calm_holder(&self) -> Option<usize> {
         let is_ready = |program: &Program| match program {
             Program::Ours(node) => node.status().is_some_and(|status| {
-                status.majority && status.tiebreaker.is_none_or(|it| it.router.is_some())
+                status.quorum && status.tiebreaker.is_none_or(|it| it.router.is_some())
             }),
             Program::Theirs(_) => true,
         };
@@ -312,7 +312,7 @@ impl Field {
         })
     }
 
-    fn print_takeovers(&self) {
+    fn print_failovers(&self) {
         let (holders, observers) = (self.wait_calm(), self.observe());
         let hosts = (1..4).map(|n| &self.contenders[n].hosts[holders[n]]);
         drop_frames("lost", hosts, secs(60));

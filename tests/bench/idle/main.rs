@@ -31,7 +31,7 @@ fn with_cluster(lease: &str, measure: impl FnOnce(&Cluster, usize)) {
         sleep(secs(5)); // until the announcements of the start are over
         println!("three nodes with lease {lease}, idle for {SECONDS} s");
         measure(&cluster, holder);
-        assert_eq!(cluster.holders(), [holder], "the address has moved: this machine is too busy");
+        assert_eq!(cluster.holders(), [holder], "the VIP has moved: this machine is too busy");
     });
 }
 

@@ -52,7 +52,7 @@ impl Backend {
     pub fn start_on(host: &Host, ip: IpAddr, port: u16, kind: Kind) -> Backend {
         let listener = host
             .enter(|| TcpListener::bind((ip, port)).unwrap_or_else(|e| panic!("{ip}:{port}: {e}")));
-        let address = listener.local_addr().expect("a bound socket has an address");
+        let address = listener.local_addr().expect("a bound socket has a VIP");
         let shared = Arc::new(Shared {
             name: host.name().to_owned(),
             health: 200.into(),

@@ -14,11 +14,11 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// Listens on `host`. All hosts of this test use it as their name server, for programs that
+    /// Listens on `host`. All hosts of this test use it as their DNS server, for programs that
     /// start after this call.
     pub fn start(host: &Host, answer: &[Ipv4Addr]) -> Dns {
         let socket = host
-            .enter(|| UdpSocket::bind((host.ip4(), 53)).expect("a fresh host has no name server"));
+            .enter(|| UdpSocket::bind((host.ip4(), 53)).expect("a fresh host has no DNS server"));
         let dns = Dns {
             answer: Arc::new(Mutex::new(Some(answer.to_vec()))),
             asked: Arc::default(),
@@ -76,7 +76,7 @@ fn wants_ipv4(question: &[u8]) -> bool {
     question[..question_end(question)].ends_with(&[0, 1, 0, 1])
 }
 
-/// Replies as in RFC 1035 section 4.1: the question, followed by an A record for each address.
+/// Replies as in RFC 1035 section 4.1: the question, followed by an A record for each VIP.
 /// Queries for other types get no records.
 fn reply(socket: &UdpSocket, to: SocketAddr, question: &[u8], addresses: &[Ipv4Addr]) {
     let end = question_end(question);

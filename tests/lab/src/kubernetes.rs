@@ -1,5 +1,5 @@
 //! A real Kubernetes control plane on hosts of the lab. kubeadm creates certificates, accounts and
-//! the flags of the API servers, and kube-proxy forwards traffic for the addresses of Services.
+//! the flags of the API servers, and kube-proxy forwards traffic for the VIPs of Services.
 //! There is no kubelet: the test itself starts the processes that would run in Pods.
 //!
 //! ```text

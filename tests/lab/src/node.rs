@@ -3,7 +3,7 @@
 use super::net::{VIP4, VIP6};
 use super::process::{alive, children};
 use super::{Host, LAB_DIR, Lab, Process, kubernetes, secs, wait_for, wait_until};
-use kube_vip_status::{NodeRole, NodeStatus};
+use kube_vip_status::{NodeStatus, RaftRole};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::cell::RefCell;
@@ -105,7 +105,7 @@ impl NodeConfig {
             let _ = writeln!(text, "- {}", peer(id, ip, *port));
         }
         if self.peers.is_empty() {
-            text += "singleNode: true\n"; // it keeps its own address that way
+            text += "singleNode: true\n"; // it keeps its node address that way
         }
         if self.vips.is_empty() {
             let _ = writeln!(text, "vip: \"{}\"", self.vip);
@@ -376,14 +376,14 @@ impl Node {
 
     /// Returns the role from its status.
     #[track_caller]
-    pub fn role(&self) -> NodeRole {
-        self.wait_status().role
+    pub fn role(&self) -> RaftRole {
+        self.wait_status().raft_role
     }
 
     /// Returns true if its status says that it holds the VIP.
     #[track_caller]
     pub fn held(&self) -> bool {
-        self.wait_status().addresses[0].held
+        self.wait_status().vips[0].held
     }
 
     /// Returns true if the kernel of its host has the VIP.
@@ -477,16 +477,13 @@ impl Cluster {
         let running: Vec<&Node> = self.nodes.iter().filter(|node| !node.ended()).collect();
         let views: Vec<NodeStatus> =
             running.iter().map(|node| node.status()).collect::<Option<_>>()?;
-        let holder = views[0].addresses[0].holder.clone()?;
-        let stays =
-            |v: &NodeStatus| v.addresses[0].moves.last().is_some_and(|last| last.to == holder);
+        let holder = views[0].vips[0].holder.clone()?;
+        let stays = |v: &NodeStatus| v.vips[0].moves.last().is_some_and(|last| last.to == holder);
         let agree = |v: &NodeStatus| {
-            v.addresses[0].holder.as_ref() == Some(&holder)
-                && v.leader == views[0].leader
-                && stays(v)
+            v.vips[0].holder.as_ref() == Some(&holder) && v.leader == views[0].leader && stays(v)
         };
         let takes_part = |v: &NodeStatus| {
-            v.leader.is_some() && v.role != NodeRole::Quiet && v.role != NodeRole::Joining
+            v.leader.is_some() && v.raft_role != RaftRole::Quiet && v.raft_role != RaftRole::Joining
         };
         let index = self.nodes.iter().position(|node| node.id() == holder)?;
         let heard =

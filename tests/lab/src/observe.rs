@@ -63,7 +63,7 @@ pub struct ArpReply {
 }
 
 /// Sends an ARP request for the VIP every 10 ms and records all replies. Replies from two MAC
-/// addresses to the same request mean two holders. For IPv6, the requests are neighbour
+/// addresses to the same request mean split brain. For IPv6, the requests are neighbour
 /// solicitations.
 pub struct ArpWatch {
     watcher: Watcher<ArpLog>,
@@ -136,7 +136,7 @@ impl ArpWatch {
         let doubles = self.doubles();
         if !doubles.is_empty() {
             panic!(
-                "two holders: {} of {} questions answered twice, the first {:?}\n{}",
+                "split brain: {} of {} questions answered twice, the first {:?}\n{}",
                 doubles.len(),
                 self.rounds(),
                 doubles.first(),
@@ -221,7 +221,7 @@ fn watch_arp(
     }
 }
 
-/// Asks once by ARP for each address, and returns how many of them answer.
+/// Asks once by ARP for each VIP, and returns how many of them answer.
 pub fn count_answering(host: &Host, addresses: &[Ipv4Addr]) -> usize {
     let ask = || {
         host.join_namespace();

@@ -77,7 +77,7 @@ pub struct RequestedCheck {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CheckSubject {
     Backend(CheckedBackendId),
-    /// A service on this node that an address follows: the address and the key in `follow`.
+    /// A service on this node that an address follows: the address and the key in `healthCheck`.
     Service(IpAddr, &'static str),
 }
 
@@ -212,9 +212,9 @@ impl HealthCheckTask {
         ProbeOutcome::Good
     }
 
-    /// Reports a name server as unreliable if half of the timeout passes without a response.
+    /// Reports a DNS server as unreliable if half of the timeout passes without a response.
     ///
-    /// When the upstream of name servers is slow, they are slow on all nodes at once, so moving an
+    /// When the upstream of DNS servers is slow, they are slow on all nodes at once, so moving an
     /// address wouldn't help.
     async fn report_slow_response<T>(&self, context: &CheckerContext) -> T {
         if self.probes[0].is_dns() {

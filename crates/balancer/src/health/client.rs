@@ -1,4 +1,4 @@
-//! Asks at the ports of a shared address as a client would.
+//! Asks at the ports of a VIP as a client would.
 
 use super::probe::{HealthProbe, ProbeOutcome};
 use crate::connection::CONNECT_RETRIES;
@@ -15,9 +15,9 @@ use std::time::Duration;
 /// The port of the discard protocol. Usually nothing listens there, so the machine that has the
 /// address refuses the connection, which proves that it is reachable.
 const DISCARD_PORT: u16 = 9;
-/// How long a balancer may need to reset a client when it has no backend left to try.
+/// How long a load balancer may need to reset a client when it has no backend left to try.
 const RESET_TIME: Duration = Duration::from_millis(700);
-/// No visit to a balancer takes longer, however many backends it has to try.
+/// No visit to a load balancer takes longer, however many backends it has to try.
 const LONGEST_VISIT: Duration = Duration::from_secs(20);
 
 /// A port at which clients of an address may ask.
@@ -30,8 +30,8 @@ pub struct ClientPort {
 
 impl ClientPort {
     /// Returns the ports for a drill: the `chosen` one, or those that are meant for clients, or those
-    /// in `follow`. Without any, it is one that only shows whether a machine has the address. UDP has
-    /// no handshake, so only name servers are among them.
+    /// in `healthCheck`. Without any, it is one that only shows whether a machine has the address. UDP has
+    /// no handshake, so only DNS servers are among them.
     pub fn list(config: &Config, vip: &VipConfig, chosen: Option<u16>) -> Vec<Self> {
         let tcp = |number| Self { number, kind: HealthCheckKind::Tcp };
         if let Some(number) = chosen {
@@ -49,7 +49,7 @@ impl ClientPort {
         }
         let (has_others, mut only_checked) = (!ports.is_empty(), Vec::new());
         ports.extend(vip.redirect.iter().filter(|port| !port.is_udp).map(|port| tcp(port.port)));
-        for (_, check) in vip.follow.iter().flat_map(|follow| &follow.checks) {
+        for (_, check) in vip.health_check.iter().flat_map(|health_check| &health_check.checks) {
             let Some(number) = check.port else { continue };
             let is_udp = matches!(check.kind, HealthCheckKind::Dns(_));
             let named = SpreadPort { port: number, is_udp };
@@ -95,7 +95,7 @@ impl ClientPort {
     }
 }
 
-/// Opens a real connection to a balancer, so that it tries its backends.
+/// Opens a real connection to a load balancer, so that it tries its backends.
 ///
 /// # Errors
 /// It resets the connection, because none of them answers.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   backends ─────────────▶ checker.rs ──▶ probe.rs: connects, sends, receives
-//!   follow ─▶ follow.rs ──▶ (one task      └─▶ protocol.rs (pure): what to send, and is the
+//!   a VIP ──▶ vip.rs ─────▶ (one task      └─▶ protocol.rs (pure): what to send, and is the
 //!                            per check)                            response good?
 //!                              └──────────▶ rise_fall.rs (pure): does the state change?
 //! ```
@@ -12,7 +12,6 @@
 
 mod checker;
 mod client;
-mod follow;
 mod probe;
 mod protocol;
 mod rise_fall;
@@ -20,12 +19,13 @@ mod rise_fall;
 mod tests;
 #[cfg(feature = "https")]
 mod tls;
+mod vip;
 
 pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding,
     MAX_PARALLEL_CHECKS, RequestedCheck,
 };
 pub use client::{ClientPort, visit_balancer};
-pub use follow::{build_follow_checks, probe_services_once};
-pub(crate) use probe::ONLY_AT_OWN_ADDRESS;
+pub(crate) use probe::ONLY_AT_NODE_ADDRESS;
 pub use protocol::judge_response;
+pub use vip::{build_vip_checks, probe_services_once};

@@ -19,7 +19,7 @@ use std::time::Duration;
 const UDP_REFUSAL_TIME: Duration = Duration::from_millis(20);
 
 /// Begins the reason if a service works on the holder, but not where its clients arrive.
-pub const ONLY_AT_OWN_ADDRESS: &str = "it runs, but doesn't answer at the shared address";
+pub const ONLY_AT_NODE_ADDRESS: &str = "it runs, but doesn't answer at the VIP";
 
 /// What to check, and where.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -27,7 +27,7 @@ pub(super) struct HealthProbe {
     pub(super) check: HealthCheck,
     /// Port 0 for a program that needs no address.
     pub(super) to: SocketAddr,
-    /// This node's own address, for a service that an address follows.
+    /// This node's address, for a service that an address follows.
     pub(super) node_address: Option<IpAddr>,
     /// Version of the PROXY protocol header that the service expects first.
     pub(super) proxy_version: Option<ProxyVersion>,
@@ -109,7 +109,7 @@ impl HealthProbe {
             standby.check.is_redirected = true;
             standby.check.timeout = self.check.timeout.min(Duration::from_secs(1));
             if standby.run_once().await == ProbeOutcome::Good {
-                return ProbeOutcome::Bad(format!("{ONLY_AT_OWN_ADDRESS} ({reason})"));
+                return ProbeOutcome::Bad(format!("{ONLY_AT_NODE_ADDRESS} ({reason})"));
             }
         }
         outcome
@@ -148,17 +148,17 @@ impl HealthProbe {
         }
     }
 
-    /// Returns this node's own addresses in the network of the shared one, or else the one that it has
+    /// Returns this node's addresses in the network of the shared one, or else the one that it has
     /// for other nodes. The kernel redirects clients to one of them.
-    fn own_addresses(&self) -> Vec<IpAddr> {
-        let mut own = host::own_addresses_near(self.to.ip());
+    fn node_addresses(&self) -> Vec<IpAddr> {
+        let mut own = host::node_addresses_near(self.to.ip());
         if own.is_empty() {
             own.extend(self.node_address);
         }
         own
     }
 
-    /// Asks where clients arrive: on the holder at the shared address.
+    /// Asks where clients arrive: on the holder at the VIP.
     async fn try_addresses(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
         let Some(node_address) = self.node_address else {
             return self.try_address(self.to, progress).await;
@@ -182,11 +182,11 @@ impl HealthProbe {
             && host::list_addresses().contains(&self.to.ip())
     }
 
-    /// Asks at this node's own addresses. If the service only listens on the shared one, that has to
+    /// Asks at this node's addresses. If the service only listens on the shared one, that has to
     /// be enough.
     async fn try_as_standby(&self, progress: &ProbeProgress) -> io::Result<CheckVerdict> {
         let mut result = Ok(Ok(()));
-        for own in self.own_addresses() {
+        for own in self.node_addresses() {
             result = self.try_address((own, self.to.port()).into(), progress).await;
             if matches!(result, Ok(Ok(()))) {
                 break;
@@ -241,7 +241,7 @@ impl HealthProbe {
         if self.is_dns() && self.asks_as_holder() {
             // A server may reply from the address that is nearest to its client. Those of other
             // machines ignore such a reply, and this check must do so too.
-            let own = self.own_addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
+            let own = self.node_addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
             let _ = own.map(|own| socket.bind(&SocketAddr::new(own, 0).into()));
         } else if !request.is_empty() {
             let _ = socket.set_tcp_quickack(false); // the request carries the ACK

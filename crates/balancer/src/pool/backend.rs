@@ -21,7 +21,7 @@ pub const DOWN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub enum CheckState {
     /// There is no result yet, so it gets no clients.
     Pending,
-    /// Also if the balancer has no checks.
+    /// Also if the load balancer has no checks.
     Passing,
     Failing,
 }

@@ -20,7 +20,7 @@ pub struct PoolChanges {
 }
 
 impl BackendPool {
-    /// Applies a balancer's configuration. Connections to backends that are no longer in it
+    /// Applies a load balancer's configuration. Connections to backends that are no longer in it
     /// continue.
     pub fn configure(&mut self, balancer: &BalancerConfig, hosts: &ResolvedHosts) -> PoolChanges {
         (self.balance, self.has_checks) = (balancer.balance, !balancer.health_checks.is_empty());
@@ -127,7 +127,7 @@ fn list_backend_addresses<'a>(
             BackendTarget::Name { host, port } => {
                 let mut ips: Vec<IpAddr> =
                     hosts.get(host).into_iter().flatten().flatten().copied().collect();
-                ips.sort_unstable(); // name servers rotate the order
+                ips.sort_unstable(); // DNS servers rotate the order
                 ips.dedup();
                 addresses.extend(ips.into_iter().map(|ip| (SocketAddr::new(ip, *port), backend)));
             }

@@ -38,10 +38,10 @@ fn weights_give_exact_shares() {
 
 #[test]
 fn a_backup_takes_over_and_gives_back() {
-    let (main, spare) = (letter_backend('m'), letter_backend('s'));
+    let (main, standby) = (letter_backend('m'), letter_backend('s'));
     let rig = Rig::with(spec(vec![with(vec![
         main.into(),
-        BackendConfig { backup: true, ..spare.into() },
+        BackendConfig { backup: true, ..standby.into() },
     ])]));
     assert_eq!(response(&rig), "m");
     rig.ask(move |c| c.engine().on_health_result(&member("b", main), false, "status 500"));
@@ -55,7 +55,7 @@ fn a_backup_takes_over_and_gives_back() {
     assert_eq!((response(&rig), rig.counters().backends[0].why.clone()), ("m".into(), None));
     rig.ask(move |c| {
         c.engine().on_health_result(&member("b", main), false, "status 500");
-        c.engine().on_health_result(&member("b", spare), false, "status 500");
+        c.engine().on_health_result(&member("b", standby), false, "status 500");
     });
     assert_eq!(
         read_out(&mut rig.connect()),

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 pub const LONG: Duration = Duration::from_secs(60);
 
-/// The shared address in these tests.
+/// The VIP in these tests.
 pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// A forwarder in its own thread.

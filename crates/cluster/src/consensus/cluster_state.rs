@@ -18,11 +18,11 @@ pub struct ClusterState {
     pub cordoned: BTreeSet<NodeId>,
     /// The last handover of each address, or of the first one of each group.
     pub handovers: BTreeMap<IpAddr, Handover>,
-    /// The nodes that serve an address together.
+    /// The nodes that serve a VIP together.
     pub spread: SpreadState,
 }
 
-/// A user wants a process to have an address.
+/// A user wants a process to have a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
     /// The index of its log entry.
@@ -56,7 +56,7 @@ impl ClusterState {
 
     pub fn apply_command(&mut self, id: &LogId, command: ClusterCommand) {
         match command {
-            ClusterCommand::HandOver { address, to, node, ordered_by } => {
+            ClusterCommand::Handover { address, to, node, ordered_by } => {
                 self.handovers.insert(address, Handover { number: id.index, to, node, ordered_by });
                 if self.handovers.len() > MAX_HANDOVERS {
                     let oldest = self.handovers.values().map(|handover| handover.number).min();
@@ -102,7 +102,7 @@ mod tests {
         let (to, ordered_by) = (RunId([7, 7]), node("c"));
         state.apply_command(
             &id(1),
-            ClusterCommand::HandOver { address, to, node: node("b"), ordered_by },
+            ClusterCommand::Handover { address, to, node: node("b"), ordered_by },
         );
         assert_eq!(state.handovers[&address].number, 1);
         state.apply_command(

@@ -74,7 +74,7 @@ pub enum WriteError {
     #[error("the leader can't write to its disk")]
     NoDisk,
     #[error(
-        "no majority has confirmed this within {} s, but it may still be done later: check with `kube-vip status`",
+        "no quorum has confirmed this within {} s, but it may still be done later: check with `kube-vip status`",
         LOG_WRITE_TIMEOUT.as_secs()
     )]
     Unconfirmed,
@@ -101,7 +101,7 @@ pub enum RecoveryError {
         "{answering} of {all} nodes answer and have the same `nodes` in their configuration, but \
          more than half are needed: start more nodes, or correct their `nodes`"
     )]
-    NoMajority { answering: usize, all: usize },
+    NoQuorum { answering: usize, all: usize },
     #[error("this node has no log: run `kube-vip node recover` on a node that has one")]
     NoLog,
     #[error("{0} has a newer log than this node: run `kube-vip node recover` there")]

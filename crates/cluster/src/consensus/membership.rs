@@ -23,14 +23,14 @@ const FIRST_MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval while the list matches the configuration. A member may still lose its state.
 const IDLE_MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(30);
-/// How long to wait until a majority has confirmed a change.
+/// How long to wait until a quorum has confirmed a change.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What this node has observed as the leader.
 struct MembershipHistory {
     term: u64,
     list: StoredMembership,
-    /// Since when the list has had the same majorities.
+    /// Since when the list has had the same quorums.
     since: Instant,
     /// When each node last answered. Before the first answer, this is the start of the term.
     last_answers: BTreeMap<NodeId, Instant>,
@@ -112,7 +112,8 @@ impl RaftSupervisor {
     /// Writes the first list of members if that is up to this node. The others get it from raft.
     async fn bootstrap_cluster(&self) {
         let configured = self.client.configured.borrow().clone();
-        if !configured.founders().contains(&self.client.me) || !self.client.has_current_log() {
+        if !configured.bootstrap_nodes().contains(&self.client.me) || !self.client.has_current_log()
+        {
             return;
         }
         let answers = self.query_members().await;
@@ -120,7 +121,7 @@ impl RaftSupervisor {
             && self.client.store.is_empty()
             && !self.must_stay_out()
         {
-            let count = configured.founders().len();
+            let count = configured.bootstrap_nodes().len();
             info!("new cluster: this node writes the first list of {count} members");
             self.restart(RecoveryAction::StartLog);
         }
@@ -139,12 +140,12 @@ impl RaftSupervisor {
             Some(history) if history.term == leading_term => history,
             _ => history.insert(MembershipHistory::new(leading_term, stored.clone())),
         };
-        // The pause after a change begins when a majority has it.
+        // The pause after a change begins when a quorum has it.
         let is_committed = self.client.store.decisions().members.log_id() >= stored.log_id();
         let (list, configured) = (stored.membership(), self.client.configured.borrow().clone());
         // Nodes that find each other wait for a new voter in another way, below.
         let is_same = history.list == stored
-            || configured.voter_choice.is_some() && have_same_majorities(&history.list, &stored);
+            || configured.voter_choice.is_some() && have_same_quorums(&history.list, &stored);
         if !is_same || !is_committed {
             (history.list, history.since) = (stored.clone(), now());
         }
@@ -177,7 +178,7 @@ impl RaftSupervisor {
                 BUSY_MEMBERSHIP_INTERVAL
             };
         };
-        // By then, every holder that counted its majority according to the previous list has given
+        // By then, every holder that counted its quorum according to the previous list has given
         // up its address or uses this list. The first list stays for as long, because the nodes of a
         // new cluster are only sure of each other's start while it is in use.
         let min_pause = membership_rules::time_to_outlast_holds(&answers);
@@ -218,15 +219,15 @@ impl RaftSupervisor {
             Ok(Ok(Err(why))) => debug!("members: {description}: {why}"),
             Ok(Err(_)) => {}
             Err(_) => {
-                info!("members: waiting for a majority to confirm that {description}")
+                info!("members: waiting for a quorum to confirm that {description}")
             }
         }
         BUSY_MEMBERSHIP_INTERVAL
     }
 }
 
-/// Learners don't change what a majority is, except in a pair: there they turn off the tiebreaker.
-fn have_same_majorities(old: &StoredMembership, new: &StoredMembership) -> bool {
+/// Learners don't change what a quorum is, except in a pair: there they turn off the tiebreaker.
+fn have_same_quorums(old: &StoredMembership, new: &StoredMembership) -> bool {
     let has_same_voters =
         old.membership().get_joint_config() == new.membership().get_joint_config();
     has_same_voters && new.voter_ids().count() != 2

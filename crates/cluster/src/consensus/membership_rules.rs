@@ -16,19 +16,19 @@ const MAX_CHOSEN_VOTERS: usize = 5;
 /// Returns true if `me` should write the first list of members now.
 ///
 /// That is the case if
-/// - a majority of the founders answered (including `me`),
-/// - no node that answered has a log, and all have the same founders in their configuration, and
+/// - a quorum of the bootstrap nodes answered (including `me`),
+/// - no node that answered has a log, and all have the same bootstrap nodes in their configuration, and
 /// - `me` has the lowest id of them.
 pub fn is_bootstrap_node(
     me: &NodeId,
     configured: &ConfiguredNodes,
     answers: &BTreeMap<NodeId, MemberInfo>,
 ) -> bool {
-    let founders = configured.founders();
+    let bootstrap_nodes = configured.bootstrap_nodes();
     let own = answers.get(me).map(MemberInfo::accepted_voters);
-    let mut answering = answers.iter().filter(|(id, _)| founders.contains(*id));
-    let majority = answering.clone().count() * 2 > founders.len();
-    majority
+    let mut answering = answers.iter().filter(|(id, _)| bootstrap_nodes.contains(*id));
+    let quorum = answering.clone().count() * 2 > bootstrap_nodes.len();
+    quorum
         && answers.values().all(|info| info.last_entry.is_none())
         && answering.clone().all(|(_, info)| Some(info.accepted_voters()) == own)
         && answering.next().is_some_and(|(id, _)| id == me)
@@ -65,11 +65,11 @@ pub fn next_change<'a>(
     if !voters.contains(me) {
         return None;
     }
-    if !has_majority_with(&configured.ids, voters, answers) {
+    if !has_quorum_with(&configured.ids, voters, answers) {
         // The file of a node that leaves still lists it.
         let others = configured.ids.iter().filter(|id| *id != me).cloned().collect();
         let must_leave =
-            configured.voter_choice.is_none() && has_majority_with(&others, voters, answers);
+            configured.voter_choice.is_none() && has_quorum_with(&others, voters, answers);
         return must_leave.then(|| MembershipChange::RemoveVoter(me.clone()));
     }
     let change = match configured.voter_choice.as_ref() {
@@ -145,7 +145,7 @@ impl VoterFacts<'_> {
         let is_silent = |id: &NodeId| !self.answers.contains_key(id);
         let addition = chosen.difference(self.voters).next().cloned();
 
-        // A voter that can't grant anything goes before its successor comes. Otherwise, a majority
+        // A voter that can't grant anything goes before its successor comes. Otherwise, a quorum
         // would need the successor in between.
         let is_useless = |id: &&NodeId| {
             self.has_lost_state(id) || is_silent(id) && !chosen.is_empty() && !chosen.contains(*id)
@@ -216,7 +216,7 @@ fn odd_voter_count(count: usize) -> usize {
 }
 
 /// Returns true if more than half of the voters have exactly these nodes in their configuration.
-fn has_majority_with(
+fn has_quorum_with(
     nodes: &BTreeSet<NodeId>,
     voters: &BTreeSet<NodeId>,
     answers: &BTreeMap<NodeId, MemberInfo>,
@@ -243,10 +243,10 @@ pub fn node_set_fingerprint(ids: impl IntoIterator<Item = NodeId>) -> u64 {
     fingerprint(ids.iter().flat_map(|id| id.as_str().bytes().chain([0])))
 }
 
-/// Returns how long a holder may still count its majority by a list of members that was replaced.
+/// Returns how long a holder may still count its quorum by a list of members that was replaced.
 ///
 /// A node that has missed a change of `lease` may have a lease that only some voters know of. But
-/// every majority that answers includes one of them.
+/// every quorum that answers includes one of them.
 pub fn time_to_outlast_holds(answers: &BTreeMap<NodeId, MemberInfo>) -> Duration {
     let longest = answers.values().map(|info| info.longest_lease).max();
     longest.unwrap_or(MAX_LEASE).min(MAX_LEASE) * 5 / 4
@@ -279,7 +279,7 @@ mod tests {
             has_leader: true,
             last_entry: None,
             configured_fingerprint: node_set_fingerprint(set(configured)),
-            founders_fingerprint: None,
+            bootstrap_nodes_fingerprint: None,
         };
         all.iter()
             .map(|(id, configured)| (NodeId::new(id).unwrap(), info(*id, configured)))
@@ -397,7 +397,7 @@ mod tests {
             .filter(|id| !silent.contains(id.as_str()) && !lost.contains(id.as_str()))
             .map(|id| (id.clone(), answers(&[(id.as_str(), &all)])[id].clone()))
             .collect();
-        answers.values_mut().for_each(|info| info.founders_fingerprint = Some(0));
+        answers.values_mut().for_each(|info| info.bootstrap_nodes_fingerprint = Some(0));
         let nodes: BTreeMap<NodeId, ()> = ids.iter().map(|id| (id.clone(), ())).collect();
         let mut steps = Vec::new();
         for _ in 0..20 {
@@ -419,7 +419,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
             let answering = voters.iter().filter(|id| answers.contains_key(*id)).count();
-            assert!(answering * 2 > voters.len(), "the majority isn't alive: {voters:?}");
+            assert!(answering * 2 > voters.len(), "the quorum isn't alive: {voters:?}");
         }
         panic!("the votes wander: {steps:?}");
     }
@@ -493,7 +493,7 @@ mod tests {
                 has_leader: false,
                 last_entry: last(empty),
                 configured_fingerprint: configured,
-                founders_fingerprint: None,
+                bootstrap_nodes_fingerprint: None,
             };
             all.iter()
                 .map(|(id, empty, configured)| {
@@ -506,8 +506,8 @@ mod tests {
         let table: [(&str, usize, Said, &str); 7] = [
             ("all empty", 3, &[("a", e, 1), ("b", e, 1), ("c", e, 1)], "a"),
             ("lowest id silent", 3, &[("b", e, 1), ("c", e, 1)], "b"),
-            ("no majority", 3, &[("a", e, 1)], ""),
-            ("half is no majority", 4, &[("a", e, 1), ("b", e, 1)], ""),
+            ("no quorum", 3, &[("a", e, 1)], ""),
+            ("half is no quorum", 4, &[("a", e, 1), ("b", e, 1)], ""),
             ("a member has a log", 3, &[("a", e, 1), ("b", no, 1), ("c", e, 1)], ""),
             ("two nodes", 2, &[("a", e, 1), ("b", e, 1)], "a"),
             ("other members are configured", 3, &[("a", e, 1), ("b", e, 2), ("c", e, 1)], ""),

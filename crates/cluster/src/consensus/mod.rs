@@ -2,7 +2,7 @@
 //!
 //! It records what administrators have decided: the members, cordons and handovers.
 //! Only the list of members is needed to keep an address on one node, because holders
-//! count their majority by it. No address waits for the log when it moves.
+//! count their quorum by it. No address waits for the log when it moves.
 //!
 //! ```text
 //! commands, membership ─▶ openraft ◀─▶ raft_client ─▶ other members
@@ -32,7 +32,7 @@ pub use types::{
 };
 
 use kube_vip_holds::{EntryId, Instant, Members, NodeId};
-use kube_vip_status::NodeRole;
+use kube_vip_status::RaftRole;
 use kube_vip_sys::runtime::{LocalFuture, now, sleep, spawn};
 use raft_supervisor::RaftSupervisor;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long to wait until a majority has confirmed a command. It may still be executed later.
+/// How long to wait until a quorum has confirmed a command. It may still be executed later.
 const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new leader is elected within this time, even if the first attempt fails.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
@@ -93,7 +93,7 @@ pub trait ConsensusTransport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
     /// `leader`, `follower`, `candidate`, `learner` (without a vote) or `stopped`.
-    pub role: NodeRole,
+    pub role: RaftRole,
     pub term: u64,
     pub leader: Option<NodeId>,
     /// True if the vote and the log can be written to the disk.
@@ -104,7 +104,7 @@ pub struct RaftStatus {
 impl RaftStatus {
     /// Returns the term in which this node is the leader, or 0 if it isn't.
     pub fn leading_term(&self) -> u64 {
-        if self.role == NodeRole::Leader { self.term } else { 0 }
+        if self.role == RaftRole::Leader { self.term } else { 0 }
     }
 }
 
@@ -142,12 +142,12 @@ impl Consensus {
     /// Returns the newest list of members, committed or not. It is empty until this node has the log.
     pub fn members(&self) -> Members {
         let client = &self.0.client;
-        // The only founder keeps its addresses until it has continued its log.
-        let may_use = client.has_current_log() || client.is_sole_founder();
+        // The only bootstrap node keeps its addresses until it has continued its log.
+        let may_use = client.has_current_log() || client.bootstraps_alone();
         if may_use { client.store.members() } else { Members::default() }
     }
 
-    /// Returns the founding that the log belongs to. If the log has caught up, also the last committed
+    /// Returns the bootstrap that the log belongs to. If the log has caught up, also the last committed
     /// voters with the index of their entry: none while they change.
     pub fn log_summary(&self) -> (Option<u64>, Option<(u64, BTreeSet<NodeId>)>) {
         let store = &self.0.client.store;
@@ -157,7 +157,7 @@ impl Consensus {
             _ => BTreeSet::new(),
         };
         let index = list.log_id().as_ref().map_or(0, |id| id.index);
-        (store.saved().founding, store.has_caught_up().then_some((index, voters)))
+        (store.saved().bootstrap, store.has_caught_up().then_some((index, voters)))
     }
 
     /// Asks all nodes for their state. Returns what those that answer report, including this one.
@@ -188,11 +188,11 @@ impl Consensus {
             && self.members().others.contains(&self.0.client.me)
     }
 
-    /// Writes a command to the log and waits until a majority has it. If another node is the
+    /// Writes a command to the log and waits until a quorum has it. If another node is the
     /// leader, the command is sent there.
     ///
     /// # Errors
-    /// There is no leader, or no majority answered.
+    /// There is no leader, or no quorum answered.
     pub async fn write_command(&self, command: ClusterCommand) -> Result<EntryId, WriteError> {
         match self.0.raft_status().leader {
             None => Err(WriteError::NoLeader),
@@ -229,7 +229,7 @@ impl Consensus {
 
     /// Sets the configured nodes after a reload.
     ///
-    /// The leader adapts the list of members, one node at a time, as soon as a majority has the
+    /// The leader adapts the list of members, one node at a time, as soon as a quorum has the
     /// same nodes configured.
     pub fn set_configured_members(&self, members: impl Into<ConfiguredNodes>) {
         self.0.client.configured.replace(members.into());
@@ -251,7 +251,7 @@ impl Consensus {
         self.0.longest_lease.set(lease);
     }
 
-    /// Returns true if this node follows a leader, or is one that a majority follows.
+    /// Returns true if this node follows a leader, or is one that a quorum follows.
     pub fn has_leader(&self) -> bool {
         self.0.has_leader()
     }

@@ -36,17 +36,17 @@ pub struct RaftClient {
 }
 
 impl RaftClient {
-    /// Returns false if the log belongs to another founding than the configured one. It must not be
+    /// Returns false if the log belongs to another bootstrap than the configured one. It must not be
     /// sent to other nodes then.
     pub fn has_current_log(&self) -> bool {
         self.configured.borrow().voter_choice.as_ref().is_none_or(|choice| {
-            choice.founding.is_some() && choice.founding == self.store.saved().founding
+            choice.bootstrap.is_some() && choice.bootstrap == self.store.saved().bootstrap
         })
     }
 
     /// Returns true if this node is the only voter of a new cluster.
-    pub fn is_sole_founder(&self) -> bool {
-        self.configured.borrow().founders().iter().eq([&self.me])
+    pub fn bootstraps_alone(&self) -> bool {
+        self.configured.borrow().bootstrap_nodes().iter().eq([&self.me])
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::membership_rules::node_set_fingerprint;
 use super::raft_client::{RaftClient, RaftPeerFactory, RefusalLog};
-use super::recovery::{RecoveryAction, majorities_overlap};
+use super::recovery::{RecoveryAction, quorums_overlap};
 use super::runtime::AsyncMutex;
 use super::store::{RETAINED_LOG_ENTRIES, Raft, RaftStore};
 use super::types::{
@@ -14,7 +14,7 @@ use super::types::{
 use super::validate;
 use super::{ConsensusSettings, ConsensusTransport, LOG_WRITE_TIMEOUT, RaftStatus};
 use super::{StorageError, WriteError};
-use kube_vip_status::NodeRole;
+use kube_vip_status::RaftRole;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::runtime::Notify;
 use kube_vip_sys::runtime::{self, now};
@@ -36,7 +36,7 @@ const BORROW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Pause before a command that raft didn't accept is tried again.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// A leader counts as lost if it was silent, or not confirmed by a majority, for longer than this.
+/// A leader counts as lost if it was silent, or not confirmed by a quorum, for longer than this.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This node's member, whether or not raft is running.
@@ -140,19 +140,19 @@ impl RaftSupervisor {
         }
     }
 
-    /// Returns false if there is no founding to take part in, or the disk can't be written.
-    async fn enter_founding(&self) -> bool {
-        let founding =
-            self.client.configured.borrow().voter_choice.as_ref().and_then(|it| it.founding);
-        if founding.is_some() && !self.client.has_current_log() {
+    /// Returns false if there is no bootstrap to take part in, or the disk can't be written.
+    async fn enter_bootstrap(&self) -> bool {
+        let bootstrap =
+            self.client.configured.borrow().voter_choice.as_ref().and_then(|it| it.bootstrap);
+        if bootstrap.is_some() && !self.client.has_current_log() {
             self.recovery.take();
-            self.client.store.enter_founding(founding, self.client.is_sole_founder()).await;
+            self.client.store.enter_bootstrap(bootstrap, self.client.bootstraps_alone()).await;
         }
         self.client.has_current_log()
     }
 
     async fn start_raft_or_wait(&self) {
-        if !self.enter_founding().await {
+        if !self.enter_bootstrap().await {
             return self.reconfigured.wait().or(runtime::sleep(DISK_RETRY_INTERVAL)).await;
         }
         let (store, voters) = (&self.client.store, self.voters_after_recovery());
@@ -164,7 +164,7 @@ impl RaftSupervisor {
             }
             (Some(RecoveryAction::CopyFromOthers), _) => store.reset(),
             (Some(RecoveryAction::ContinueLog), Some(list))
-                if majorities_overlap(list.membership(), &voters) =>
+                if quorums_overlap(list.membership(), &voters) =>
             {
                 store.continue_log(&voters, 1).await
             }
@@ -290,7 +290,7 @@ impl RaftSupervisor {
         let metrics = self.metrics().filter(|m| m.running_state.is_ok());
         let saved = self.client.store.saved().vote.as_ref().map_or(0, |vote| vote.leader_id.term);
         RaftStatus {
-            role: metrics.as_ref().map_or(NodeRole::Stopped, |m| to_role(m.state)),
+            role: metrics.as_ref().map_or(RaftRole::Stopped, |m| to_role(m.state)),
             term: metrics.as_ref().map_or(saved, |m| m.current_term),
             leader: metrics
                 .map_or_else(|| self.reported_leader.borrow().clone(), |m| m.current_leader),
@@ -302,20 +302,21 @@ impl RaftSupervisor {
     /// Returns what this node reports about itself to the others.
     pub fn member_info(&self) -> MemberInfo {
         let (store, configured) = (&self.client.store, self.client.configured.borrow());
-        let founders = configured.voter_choice.as_ref().map(|choice| choice.founders.clone());
+        let bootstrap_nodes =
+            configured.voter_choice.as_ref().map(|choice| choice.bootstrap_nodes.clone());
         MemberInfo {
-            is_sole_voter: self.client.store.members().has_majority(|id| *id == self.client.me),
+            is_sole_voter: self.client.store.members().has_quorum(|id| *id == self.client.me),
             is_leaving: self.is_leaving.get(),
             caught_up: store.has_caught_up(),
             has_leader: self.has_leader(),
             last_entry: store.saved().log.last().cloned(),
             configured_fingerprint: node_set_fingerprint(configured.ids.clone()),
-            founders_fingerprint: founders.map(node_set_fingerprint),
+            bootstrap_nodes_fingerprint: bootstrap_nodes.map(node_set_fingerprint),
             longest_lease: self.longest_lease.get(),
         }
     }
 
-    /// Returns how long ago this node followed a leader, or was one with a majority.
+    /// Returns how long ago this node followed a leader, or was one with a quorum.
     ///
     /// An elected leader that can't commit anything doesn't count.
     pub fn leaderless_time(&self) -> Duration {
@@ -344,7 +345,7 @@ impl RaftSupervisor {
         })
     }
 
-    /// Returns true if this node is new, and a running node doesn't list it at its address.
+    /// Returns true if this node is new, and a running node doesn't list it at its VIP.
     ///
     /// That node may belong to a cluster that new nodes would bootstrap a second time. Or it still
     /// accepts the machine that this one replaces, and then two machines could vote in one name.
@@ -362,7 +363,7 @@ impl RaftSupervisor {
         }
         let answers = self.query_members().await;
         let configured = self.client.configured.borrow();
-        let mut voters = configured.founders().iter().filter_map(|id| answers.get(id));
+        let mut voters = configured.bootstrap_nodes().iter().filter_map(|id| answers.get(id));
         voters.any(|voter| voter.caught_up && voter.last_entry > candidate.last_log_id)
     }
 
@@ -384,7 +385,7 @@ impl RaftSupervisor {
     }
 
     /// Writes a command. Retries while this node is the leader, because a leader accepts nothing
-    /// until a majority has answered it, for example just after its election.
+    /// until a quorum has answered it, for example just after its election.
     async fn try_write_command(&self, written: ClusterCommand) -> Result<EntryId, WriteError> {
         loop {
             let raft = self.raft().ok_or(WriteError::NoDisk)?;
@@ -529,13 +530,13 @@ fn answer_outvoted(request: &RaftRequest, own: Option<&Vote>) -> Option<Consensu
     }
 }
 
-fn to_role(state: ServerState) -> NodeRole {
+fn to_role(state: ServerState) -> RaftRole {
     match state {
-        ServerState::Leader => NodeRole::Leader,
-        ServerState::Candidate => NodeRole::Candidate,
-        ServerState::Follower => NodeRole::Follower,
-        ServerState::Learner => NodeRole::Joining,
-        ServerState::Shutdown => NodeRole::Stopped,
+        ServerState::Leader => RaftRole::Leader,
+        ServerState::Candidate => RaftRole::Candidate,
+        ServerState::Follower => RaftRole::Follower,
+        ServerState::Learner => RaftRole::Joining,
+        ServerState::Shutdown => RaftRole::Stopped,
     }
 }
 

@@ -2,11 +2,11 @@
 //! backup, or after the list of members changed at a bad moment. It never runs on its own.
 //!
 //! Meanwhile each address stays on one node, because every member grants it to one node only,
-//! whatever the lists of members are. But holders count their majority according to the list of
+//! whatever the lists of members are. But holders count their quorum according to the list of
 //! members. So a new list is only used if
-//! - it has a node in common with every majority of the last list,
-//! - no majority has agreed on a newer list, and
-//! - no node holds an address according to an older list any more.
+//! - it has a node in common with every quorum of the last list,
+//! - no quorum has agreed on a newer list, and
+//! - no node holds a VIP according to an older list any more.
 //!
 //! Nodes without a quorum can't know any of that. They rely on the administrator's promise that the
 //! others are off.
@@ -60,7 +60,7 @@ fn find_recovery_action(
     let list = list.ok_or(RecoveryError::NoLog)?;
     if same_config.len() * 2 <= configured.len() {
         let (answering, all) = (same_config.len(), configured.len());
-        return Err(RecoveryError::NoMajority { answering, all });
+        return Err(RecoveryError::NoQuorum { answering, all });
     }
 
     if let Some((id, newest)) = answers
@@ -75,7 +75,7 @@ fn find_recovery_action(
             false => Err(RecoveryError::NewerLog(id.clone())),
         };
     }
-    if !majorities_overlap(list, configured) {
+    if !quorums_overlap(list, configured) {
         return Err(RecoveryError::OtherMembers(list.voter_ids().collect()));
     }
     Ok(RecoveryAction::ContinueLog)
@@ -111,9 +111,9 @@ pub fn must_yield(me: &NodeId, answers: &BTreeMap<NodeId, MemberInfo>) -> bool {
     })
 }
 
-/// Returns true if every majority of `configured` has a node in common with every majority of the
+/// Returns true if every quorum of `configured` has a node in common with every quorum of the
 /// list.
-pub fn majorities_overlap(list: &Membership, configured: &BTreeSet<NodeId>) -> bool {
+pub fn quorums_overlap(list: &Membership, configured: &BTreeSet<NodeId>) -> bool {
     let overlaps = |set: &BTreeSet<NodeId>| {
         set.len() / 2 + configured.len() / 2 + 2 > set.union(configured).count()
     };
@@ -129,7 +129,7 @@ impl RaftSupervisor {
             Some(list) if configured.voter_choice.is_some() => {
                 list.membership().get_joint_config().last().cloned().unwrap_or_default()
             }
-            _ => configured.founders().clone(),
+            _ => configured.bootstrap_nodes().clone(),
         }
     }
 
@@ -146,7 +146,7 @@ impl RaftSupervisor {
         if !is_listed {
             answers.retain(|id, _| voters.contains(id) || *id == self.client.me);
         } else if let Some(list) = &list
-            && !members.has_majority(|id| answers.contains_key(id))
+            && !members.has_quorum(|id| answers.contains_key(id))
         {
             return plan_without_quorum(&self.client.me, list.membership(), &answers);
         }
@@ -161,7 +161,7 @@ impl RaftSupervisor {
     pub async fn recover(&self, action: RecoveryAction) -> Result<String, RecoveryError> {
         let list = self.client.store.newest_membership();
         if action == RecoveryAction::ContinueLog {
-            // after this, no node holds an address according to an older list
+            // after this, no node holds a VIP according to an older list
             sleep(time_to_outlast_holds(&self.query_members().await)).await;
         }
         if self.plan_recovery().await? != action || self.client.store.newest_membership() != list {
@@ -223,7 +223,7 @@ mod tests {
             has_leader,
             last_entry: last(at),
             configured_fingerprint: configured,
-            founders_fingerprint: None,
+            bootstrap_nodes_fingerprint: None,
         };
         all.iter()
             .map(|(id, has_leader, at, file)| {

@@ -8,7 +8,7 @@ use kube_vip_holds::RunId;
 pub use kube_vip_holds::{EntryId, NodeId};
 use kube_vip_holds::{Router, RouterEntry, RouterProblem, Statement};
 use kube_vip_spread::SpreadChange;
-use kube_vip_status::picture::MachineStatus;
+use kube_vip_status::cluster_status::MachineStatus;
 pub use openraft::ServerState;
 use openraft::alias;
 use openraft::impls::leader_id_adv;
@@ -31,7 +31,7 @@ openraft::declare_raft_types!(
 
 /// Term and node. They are totally ordered, so two nodes can win the same term one after the other.
 pub type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
-/// Term, node, and whether a majority has granted the vote.
+/// Term, node, and whether a quorum has granted the vote.
 pub type Vote = alias::VoteOf<TypeConfig>;
 /// Leader and index of a log entry.
 pub type LogId = alias::LogIdOf<TypeConfig>;
@@ -69,9 +69,9 @@ pub struct ConfiguredNodes {
 /// How the leader chooses the voters. The other nodes hold addresses without a vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VoterChoice {
-    /// Identifies the log. A node discards the log of another founding, unless it is the only founder:
+    /// Identifies the log. A node discards the log of another bootstrap, unless it is the only bootstrap node:
     /// then it continues that log. With `None`, it takes no part, and keeps its log.
-    pub founding: Option<u64>,
+    pub bootstrap: Option<u64>,
     /// The index of the list of members that Kubernetes has a copy of. The voters only change while
     /// that is the newest list. Names wouldn't do: an earlier list may have had the same voters.
     pub published_index: u64,
@@ -81,15 +81,15 @@ pub struct VoterChoice {
     ///
     /// Must be empty on a node that had the log of this cluster before, and lost it. Otherwise, it
     /// could elect a leader together with a node that doesn't know the newest voters.
-    pub founders: BTreeSet<NodeId>,
+    pub bootstrap_nodes: BTreeSet<NodeId>,
     /// Nodes that should vote if they can, for example those of the control plane.
     pub preferred: BTreeSet<NodeId>,
 }
 
 impl ConfiguredNodes {
     /// Returns the voters of a new cluster.
-    pub fn founders(&self) -> &BTreeSet<NodeId> {
-        self.voter_choice.as_ref().map_or(&self.ids, |choice| &choice.founders)
+    pub fn bootstrap_nodes(&self) -> &BTreeSet<NodeId> {
+        self.voter_choice.as_ref().map_or(&self.ids, |choice| &choice.bootstrap_nodes)
     }
 }
 
@@ -103,7 +103,7 @@ impl From<Vec<NodeId>> for ConfiguredNodes {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
     /// Moves an address, which is the first of its group, to a process.
-    HandOver { address: IpAddr, to: RunId, node: NodeId, ordered_by: NodeId },
+    Handover { address: IpAddr, to: RunId, node: NodeId, ordered_by: NodeId },
     /// Cordons or uncordons a node.
     SetCordon { node: NodeId, is_cordoned: bool },
     /// Changes which nodes serve which clients of an address.
@@ -139,7 +139,7 @@ pub enum ConsensusRequest {
     Pair(Box<PairReport>),
     /// Asks the other node of a pair to help with a test of their router.
     TestRouter(Box<TestStep>),
-    /// Asks the member to try the ports of a shared address, or this one, as a client would.
+    /// Asks the member to try the ports of a VIP, or this one, as a client would.
     AskAsClient(IpAddr, Option<u16>),
 }
 
@@ -223,7 +223,7 @@ pub struct NodeReport {
     /// The addresses in its configuration, each with its holder and for how many seconds that has
     /// had it, as far as the node knows.
     pub addresses: BTreeMap<IpAddr, Option<(NodeId, u64)>>,
-    /// Its row in the picture of the cluster.
+    /// Its row in the status of the cluster.
     pub machine: MachineStatus,
     pub has_log: bool,
     pub settings: SettingsDigest,
@@ -238,14 +238,14 @@ pub struct MemberInfo {
     pub is_leaving: bool,
     /// Its log has contained all committed entries at least once.
     pub caught_up: bool,
-    /// It follows a leader, or is one that a majority follows.
+    /// It follows a leader, or is one that a quorum follows.
     pub has_leader: bool,
     /// The last entry in its log, if it has any.
     pub last_entry: Option<LogId>,
     /// Fingerprint of the node ids in its configuration.
     pub configured_fingerprint: u64,
     /// Fingerprint of the voters of a new cluster, if those are chosen. See [`VoterChoice`].
-    pub founders_fingerprint: Option<u64>,
+    pub bootstrap_nodes_fingerprint: Option<u64>,
     /// The longest lease that a session with it may have.
     pub longest_lease: Duration,
 }
@@ -253,6 +253,6 @@ pub struct MemberInfo {
 impl MemberInfo {
     /// Returns the fingerprint of the only voters that the node accepts before it has the log.
     pub fn accepted_voters(&self) -> u64 {
-        self.founders_fingerprint.unwrap_or(self.configured_fingerprint)
+        self.bootstrap_nodes_fingerprint.unwrap_or(self.configured_fingerprint)
     }
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 const SECRET_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait for a node that the user has named.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// A running node answers faster than this. `kube-vip up` answers only when all machines have
+/// A running node answers faster than this. `kube-vip init` answers only when all machines have
 /// connected.
 const RUNNING_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -41,9 +41,9 @@ pub fn find_secret_mismatches(
     })
 }
 
-/// Requests the configuration file from a running node, or from `kube-vip up`.
+/// Requests the configuration file from a running node, or from `kube-vip init`.
 ///
-/// `kube-vip up` answers only when all machines have connected. `on_waiting` is called if the
+/// `kube-vip init` answers only when all machines have connected. `on_waiting` is called if the
 /// answer takes that long.
 pub fn request_config_file(
     node: SocketAddr,
@@ -66,7 +66,7 @@ pub fn request_config_file(
     }
 }
 
-/// Accepts connections from new machines in `kube-vip up`, before there are any nodes.
+/// Accepts connections from new machines in `kube-vip init`, before there are any nodes.
 pub struct JoinListener {
     pub listener: TcpListener,
     pub secret: ClusterSecret,

@@ -55,14 +55,14 @@ pub fn three() -> World {
 }
 
 #[test]
-fn a_fresh_cluster_has_a_leader_as_soon_as_a_majority_is_there() {
+fn a_fresh_cluster_has_a_leader_as_soon_as_a_quorum_is_there() {
     let mut world = World::new();
     world.start("c", "abc");
     world.run(Duration::from_secs(60));
     assert_eq!(
         (world.leader(), world.members("c")),
         (None, String::new()),
-        "one of three is no majority"
+        "one of three is no quorum"
     );
     let alone = world.frames();
     world.start("b", "abc");
@@ -126,12 +126,12 @@ fn a_lost_leader_is_replaced_and_comes_back_as_a_follower() {
 }
 
 #[test]
-fn a_leader_without_a_majority_writes_nothing() {
+fn a_leader_without_a_quorum_writes_nothing() {
     let mut world = three();
     let cut_off = world.leader().unwrap();
     world.cut(&cut_off);
     let why = world.write(&cut_off, hand_over(ADDRESS, "a")).unwrap_err();
-    assert!(why.contains("no majority has confirmed this within 5 s"), "{why}");
+    assert!(why.contains("no quorum has confirmed this within 5 s"), "{why}");
     assert_eq!(world.handed_to(&cut_off), None);
     let find_leader = |world: &World| {
         let is_leader = |name: &&str| world.agree(name).raft_status().leading_term() > 0;
@@ -199,7 +199,7 @@ fn a_member_without_state_rejoins_if_the_list_never_changed() {
     }
 }
 
-/// The member that has lost its state is needed for the majority, because no other node could send
+/// The member that has lost its state is needed for the quorum, because no other node could send
 /// it the log.
 #[test]
 fn a_member_without_state_can_vote_while_another_is_missing() {
@@ -237,7 +237,7 @@ fn a_member_without_state_elects_nobody_who_lacks_what_it_had() {
     }
 }
 
-/// a and b would be a majority of the members in a's list. But according to b's configuration there
+/// a and b would be a quorum of the members in a's list. But according to b's configuration there
 /// are more members now, and those may have moved on.
 #[test]
 fn a_member_without_state_ignores_lists_that_differ_from_its_file() {

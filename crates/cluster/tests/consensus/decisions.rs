@@ -2,7 +2,7 @@
 
 use crate::world::{ADDRESS, World, hand_over, id, ids};
 use kube_vip_cluster::consensus::ClusterCommand;
-use kube_vip_status::NodeRole;
+use kube_vip_status::RaftRole;
 use std::time::Duration;
 
 #[test]
@@ -58,7 +58,7 @@ fn a_node_whose_disk_is_full_learns_decisions_and_sends_commands() {
                 lab::sh(&format!("rm {disk}/fill"));
                 write(&mut world, "b", hand_over(ADDRESS, "d"));
                 world.until("it follows again", |w| {
-                    w.agree(full).raft_status().role == NodeRole::Follower
+                    w.agree(full).raft_status().role == RaftRole::Follower
                 });
                 world.until_handed_to("abcd", "d");
                 world.kill(full);

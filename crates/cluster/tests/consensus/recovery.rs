@@ -130,7 +130,7 @@ fn two_of_three_lose_their_disks_after_the_list_has_changed() {
 /// c was away while a and b agreed on something. b has lost that, and has since agreed on more with
 /// c.
 #[test]
-fn a_member_left_behind_by_the_majority_copies_its_log() {
+fn a_member_left_behind_by_the_quorum_copies_its_log() {
     let mut world = begin("abc");
     world.kill("c");
     write(&mut world, 2);

@@ -8,10 +8,11 @@ use std::time::Duration;
 const LONG_SILENCE: Duration = LOST_VOTER_TIMEOUT.saturating_add(Duration::from_secs(40));
 
 /// Returns a configuration in which the nodes of `preferred` should vote.
-fn found(names: &str, founders: &str, preferred: &str) -> ConfiguredNodes {
+fn found(names: &str, bootstrap_nodes: &str, preferred: &str) -> ConfiguredNodes {
     let set = |names| ids(names).into_iter().collect();
-    let (founders, preferred) = (set(founders), set(preferred));
-    let choice = VoterChoice { founding: Some(1), founders, preferred, ..VoterChoice::default() };
+    let (bootstrap_nodes, preferred) = (set(bootstrap_nodes), set(preferred));
+    let choice =
+        VoterChoice { bootstrap: Some(1), bootstrap_nodes, preferred, ..VoterChoice::default() };
     ConfiguredNodes { ids: set(names), voter_choice: Some(choice) }
 }
 
@@ -36,7 +37,7 @@ impl World {
     }
 }
 
-/// Starts nodes that were founded by a, b and c.
+/// Starts nodes that were bootstrapped by a, b and c.
 fn cluster(names: &str, preferred: &str) -> World {
     let mut world = World::new();
     world.start_with(names, &found(names, "abc", preferred));
@@ -50,7 +51,7 @@ fn up_to_five_nodes_vote_and_all_have_the_log() {
     let nodes = found("abcdefg", "bcd", "bcdg");
     world.start_with("aefg", &nodes);
     world.run(Duration::from_secs(10));
-    assert_eq!(world.leader(), None, "only founders start a cluster");
+    assert_eq!(world.leader(), None, "only bootstrap nodes start a cluster");
     world.start_with("cdb", &nodes);
     let (leader, took) = world.until_leader();
     assert!(took < Duration::from_secs(1), "{took:?}");
@@ -81,7 +82,7 @@ fn a_voter_is_replaced_after_a_long_silence_and_returns_without_a_vote() {
     world.until_leader();
     assert_eq!(world.members("a"), "abc", "it may only restart");
     world.until("the list changes", |w| w.members("a") != "abc");
-    assert_eq!(world.members("a"), "abc+ac", "no majority needs the successor");
+    assert_eq!(world.members("a"), "abc+ac", "no quorum needs the successor");
     world.until_members("acd", "acd");
     world.kill("c");
     let (leader, _) = world.until_leader();
@@ -130,10 +131,10 @@ fn what_only_the_leader_has_found_changes_nothing() {
 }
 
 /// b missed that d has replaced it. Together with c, which was in the first list too, it would be a
-/// second majority. So a node that had the log doesn't accept the founders any more.
+/// second quorum. So a node that had the log doesn't accept the bootstrap nodes any more.
 #[test]
 fn a_founder_that_lost_its_state_elects_no_outdated_leader() {
-    for (founders, is_elected) in [("", false), ("abc", true)] {
+    for (bootstrap_nodes, is_elected) in [("", false), ("abc", true)] {
         let mut world = cluster("abcd", "abcd");
         world.run(Duration::from_secs(20));
         world.kill("b");
@@ -141,10 +142,10 @@ fn a_founder_that_lost_its_state_elects_no_outdated_leader() {
         world.until_members("acd", "acd");
         world.kill("acd");
         world.wipe("c");
-        let nodes = found("abcd", founders, "abcd");
+        let nodes = found("abcd", bootstrap_nodes, "abcd");
         world.start_with("bc", &nodes);
         world.run(Duration::from_secs(60));
-        assert_eq!(world.leader().is_some(), is_elected, "founders: {founders}");
+        assert_eq!(world.leader().is_some(), is_elected, "bootstrap nodes: {bootstrap_nodes}");
         if !is_elected {
             world.start_with("ad", &nodes);
             world.until_leader();
@@ -210,9 +211,9 @@ fn the_founder_continues_its_log_and_the_others_discard_theirs() {
     world.write(&leader, hand_over(ADDRESS, "d")).unwrap();
     world.until_handed_to("abcd", "d");
     world.kill("bc");
-    let anew = |founding| with_choice(found("ad", "a", "ad"), |it| it.founding = founding);
+    let anew = |bootstrap| with_choice(found("ad", "a", "ad"), |it| it.bootstrap = bootstrap);
 
-    world.configure("d", &with_choice(found("d", "", ""), |it| it.founding = None));
+    world.configure("d", &with_choice(found("d", "", ""), |it| it.bootstrap = None));
     assert_eq!(world.members("d"), "", "it takes no part");
     world.run(Duration::from_secs(10));
     world.configure("d", &found("abcd", "", "abc"));
@@ -222,7 +223,7 @@ fn the_founder_continues_its_log_and_the_others_discard_theirs() {
     assert_eq!(world.members("d"), "", "it counts by the old list");
     world.configure("a", &anew(Some(2)));
     world.until("a goes on alone", |w| {
-        assert_ne!(w.members("a"), "", "it would lose its addresses");
+        assert_ne!(w.members("a"), "", "it would lose its VIPs");
         w.members("a") == "a"
     });
     world.until_members("ad", "ad");

@@ -1,4 +1,4 @@
-//! Nodes with a secret, and attackers: some use a node's own address, others sit between two nodes.
+//! Nodes with a secret, and attackers: some use a node's address, others sit between two nodes.
 
 use crate::recorder::{ack, greeting, id, note, plain_frame, spec};
 use crate::virtual_time::{LEASE, MEMBERS, Node, cluster, hosts, start, until_heard};

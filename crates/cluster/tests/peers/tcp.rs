@@ -120,7 +120,7 @@ fn addresses<const N: usize>() -> [IpAddr; N] {
 
 fn dial(from: IpAddr, to: IpAddr) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    socket.bind(&SocketAddr::new(from, 0).into()).expect("an own address");
+    socket.bind(&SocketAddr::new(from, 0).into()).expect("a node address");
     socket.connect_timeout(&SocketAddr::new(to, 10000).into(), LONG).expect("it listens");
     let stream = TcpStream::from(socket);
     stream.set_read_timeout(Some(LONG)).expect("a timeout");
@@ -199,7 +199,7 @@ fn messages_requests_and_notices_arrive() {
     assert_eq!(told, ["c Err(NotConnected)", "b Ok(DifferentMembers)", "b Err(TimedOut(2s))"]);
 
     let secret = ExitSecret([1; 32]);
-    let socket = UdpSocket::bind((b, 0)).expect("an own address");
+    let socket = UdpSocket::bind((b, 0)).expect("a node address");
     for bytes in [&secret.notice()[1..], &secret.notice()] {
         socket.send_to(bytes, (a, 10000)).expect("sent");
     }
@@ -291,7 +291,7 @@ fn many_strangers_do_not_hide_the_errors_of_a_peer() {
 fn a_peer_with_ever_new_errors_is_logged_only_a_few_times() {
     log_lines();
     let [a, b] = addresses();
-    let peer = TcpListener::bind((b, 10000)).expect("an own address");
+    let peer = TcpListener::bind((b, 10000)).expect("a node address");
     let _one = Node::start("a", &[("a", a), ("b", b)]);
     for n in 0..12 {
         let (mut stream, _) = peer.accept().expect("it calls again");

@@ -1,4 +1,4 @@
-//! Checks the load balancers and their backends against the nodes, the shared addresses and each
+//! Checks the load balancers and their backends against the nodes, the VIPs and each
 //! other.
 
 use super::health::build_backend_checks;
@@ -38,7 +38,7 @@ impl BalancerChecker<'_> {
         balancers
     }
 
-    /// Gives the balancer a unique name of one line, for the log and for status. The file may use a
+    /// Gives the load balancer a unique name of one line, for the log and for status. The file may use a
     /// name twice, or none.
     fn assign_name(
         &mut self,
@@ -78,7 +78,7 @@ impl BalancerChecker<'_> {
         Some(self.diagnostics.places.describe(&item_path("nodes", n)))
     }
 
-    /// Returns why a balancer can't listen there.
+    /// Returns why a load balancer can't listen there.
     fn find_conflict(&self, listen: Listen, earlier: &[BalancerKeys]) -> Option<String> {
         let Listen { bind, port } = listen;
         let overlaps = |other: Listen| match (bind, other.bind) {
@@ -94,7 +94,7 @@ impl BalancerChecker<'_> {
                 "port {port} is already used by {node} to talk to the other nodes. Choose another port, or write `listen: vip:{port}`"
             )),
             BindAddress::Vip(vip) if self.vips().next().is_some() && self.vips().all(|it| it != vip) => {
-                Some(format!("{vip} is not a shared address. Choose one of {}", join_all(self.vips())))
+                Some(format!("{vip} is not a VIP. Choose one of {}", join_all(self.vips())))
             }
             BindAddress::Vip(_) | BindAddress::Vips => None,
         }
@@ -102,14 +102,14 @@ impl BalancerChecker<'_> {
 
     /// The status page needs a port that no node and no TCP balancer uses.
     fn check_page_port(&mut self) {
-        let Some(port) = self.file.page.map(|address| address.port()) else { return };
+        let Some(port) = self.file.status_page.map(|address| address.port()) else { return };
         let uses_it = |it: &BalancerKeys| it.listen.port == SpreadPort { port, is_udp: false };
         let balancer = self.file.load_balancers.iter().position(uses_it);
         let balancer =
             balancer.map(|n| self.diagnostics.places.describe(&item_path("loadBalancers", n)));
         if let Some(other) = self.find_node_with(port).or(balancer) {
             let text = format!("{port} is already used by {other}. Choose another port");
-            self.diagnostics.add_problem("page", text);
+            self.diagnostics.add_problem("statusPage", text);
         }
     }
 
@@ -161,7 +161,7 @@ impl BalancerChecker<'_> {
         backends
     }
 
-    /// Returns true if the balancer itself listens at the address of this backend.
+    /// Returns true if the load balancer itself listens at the address of this backend.
     fn is_itself(&self, listen: Listen, target: &BackendTarget) -> bool {
         let is_on_all = listen.bind == BindAddress::All;
         let is_own =

@@ -1,8 +1,8 @@
-//! Builds the checks of `follow` and `healthCheck`.
+//! Builds the checks of `healthCheck`.
 
 use crate::diagnostics::{Diagnostics, key_path};
 use crate::schema::keys::CheckKeys;
-use crate::types::{FollowConfig, HealthCheck, HealthCheckKind};
+use crate::types::{HealthCheck, HealthCheckKind, VipHealthCheck};
 use kube_vip_common::url::HttpUrl;
 use std::time::Duration;
 
@@ -16,19 +16,22 @@ pub(super) fn build_backend_checks(
         [("unit", entry.unit.is_some()), ("localhost", entry.localhost), ("strict", entry.strict)]
     {
         if is_set {
-            diagnostics.add_problem(&key_path(path, key), "works only in `follow`. Remove it");
+            diagnostics.add_problem(
+                &key_path(path, key),
+                "works only in the `healthCheck` of a VIP. Remove it",
+            );
         }
     }
     check_keys(entry, path, diagnostics);
     list_checks(entry).map(|(_, kind, port)| build_check(entry, kind, port)).collect()
 }
 
-/// Checks the `follow` at `path`, of the file or of an address.
-pub(super) fn build_follow(
+/// Checks the `healthCheck` at `path`, of the file or of an address.
+pub(super) fn build_vip_check(
     entry: &CheckKeys,
     path: &str,
     diagnostics: &mut Diagnostics,
-) -> FollowConfig {
+) -> VipHealthCheck {
     if entry.tcp.as_ref().is_some_and(|port| port.0.is_none()) {
         diagnostics.add_problem(&key_path(path, "tcp"), "needs a port here. Write e.g. {tcp: 443}");
     }
@@ -46,7 +49,7 @@ pub(super) fn build_follow(
             entry.localhost || url.is_some_and(|url| matches!(url.host, "localhost" | "127.0.0.1"));
         (key, HealthCheck { is_private, ..build_check(entry, kind, port) })
     };
-    FollowConfig { checks: list_checks(entry).map(build).collect(), strict: entry.strict }
+    VipHealthCheck { checks: list_checks(entry).map(build).collect(), strict: entry.strict }
 }
 
 /// With the defaults, a service may restart for 3 s, and one that stays down is found within 8 s.

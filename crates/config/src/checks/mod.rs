@@ -3,5 +3,5 @@
 
 pub(crate) mod balancers; // load balancers and their backends
 mod health; // health checks of backends, and services that addresses follow
-pub(crate) mod nodes; // nodes, and how they decide who has an address
-pub(crate) mod vips; // shared addresses
+pub(crate) mod nodes; // nodes, and how they decide who has a VIP
+pub(crate) mod vips; // VIPs

@@ -1,4 +1,4 @@
-//! Checks the nodes, and how they decide who has an address: with heartbeats between them, or with
+//! Checks the nodes, and how they decide who has a VIP: with heartbeats between them, or with
 //! a Lease in a Kubernetes cluster.
 
 use crate::diagnostics::{Diagnostics, item_path, key_path};
@@ -7,7 +7,7 @@ use crate::schema::validators::BUILT_WITHOUT_KUBERNETES;
 use crate::types::{ClusterNode, Config, DEFAULT_NODE_PORT, HolderChoice, VoterNames};
 use kube_vip_sys::host;
 
-/// Finds out who decides which node has an address, and refuses keys that contradict each other.
+/// Finds out who decides which node has a VIP, and refuses keys that contradict each other.
 pub(crate) fn check_holder_choice(file: &FileKeys, diagnostics: &mut Diagnostics) -> HolderChoice {
     let is_kubernetes = file.kubeconfig.is_some() || host::is_pod();
     let mut spread = file.vip.iter().flat_map(|vip| &vip.spread).chain([&file.spread]);
@@ -19,7 +19,7 @@ pub(crate) fn check_holder_choice(file: &FileKeys, diagnostics: &mut Diagnostics
     };
     if !file.nodes.is_empty() {
         refuse_lease(
-            "lease can't be combined with a list of nodes, which decide by themselves who has the address. Remove election, or remove the nodes to let Kubernetes decide",
+            "lease can't be combined with a list of nodes, which decide by themselves who has the VIP. Remove election, or remove the nodes to let Kubernetes decide",
         );
         return match file.nodes.len() {
             1 => HolderChoice::SingleNode,
@@ -52,7 +52,7 @@ pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
         check_duplicate(node, &nodes[..n], diagnostics);
     }
     if nodes.iter().all(|node| node.witness) {
-        let text = "all are witnesses, so nobody would ever have the address. Remove `witness` from at least one";
+        let text = "all are witnesses, so nobody would ever have the VIP. Remove `witness` from at least one";
         diagnostics.add_problem("nodes", text);
     }
     // A pair has a tiebreaker.

@@ -1,11 +1,11 @@
-//! Checks the shared addresses.
+//! Checks the VIPs.
 
-use super::health::build_follow;
+use super::health::build_vip_check;
 use crate::diagnostics::{Diagnostics, item_path, key_path};
 use crate::schema::hosts::Listen;
 use crate::schema::keys::{AddressKeys, FileKeys};
 use crate::types::{
-    BindAddress, Config, FollowConfig, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig,
+    BindAddress, Config, HealthCheck, HealthCheckKind, PreferredNodes, VipConfig, VipHealthCheck,
 };
 use kube_vip_common::ip_network::{is_ipv6_link_local, is_single_address};
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
@@ -20,7 +20,7 @@ pub const MAX_VIPS: usize = 256;
 /// Maximum number of ports in `redirect` of one address.
 const MAX_REDIRECT_PORTS: usize = 16;
 
-/// Checks all shared addresses. The returned list is only complete if there is no problem.
+/// Checks all VIPs. The returned list is only complete if there is no problem.
 pub(crate) fn check_vips(
     file: &FileKeys,
     common: &Config,
@@ -60,20 +60,27 @@ pub(crate) fn check_vips(
             redirect,
         );
     }
-    let follow = file.follow.as_ref().map(|entry| build_follow(entry, "follow", diagnostics));
+    let health_check =
+        file.health_check.as_ref().map(|entry| build_vip_check(entry, "healthCheck", diagnostics));
     let mut checked = Vec::new();
     for (n, vip) in vips.iter().enumerate() {
         let mut config = check_vip(n, file, diagnostics);
-        config.follow = config.follow.or_else(|| follow.clone());
+        config.health_check = config.health_check.or_else(|| health_check.clone());
         // A node without the service must not get clients.
-        config.follow = config.follow.or_else(|| follow_ports(&config.spread.ports));
-        for (key, check) in config.follow.iter_mut().flat_map(|follow| &mut follow.checks) {
+        config.health_check =
+            config.health_check.or_else(|| check_spread_ports(&config.spread.ports));
+        for (key, check) in
+            config.health_check.iter_mut().flat_map(|health_check| &mut health_check.checks)
+        {
             let mut translated = config.redirect.iter().chain(&config.spread.ports);
             check.is_redirected |=
                 translated.any(|it| (Some(it.port), it.is_udp) == (check.port, *key == "dns"));
         }
         // With a Lease, no node knows whether the service works on another one.
-        config.follow.iter_mut().for_each(|follow| follow.strict |= common.has_lease());
+        config
+            .health_check
+            .iter_mut()
+            .for_each(|health_check| health_check.strict |= common.has_lease());
         // The unit of a group runs with its first address.
         let has_same_unit = |other: &VipConfig| {
             config.group.is_some() && (other.group, &other.unit) == (config.group, &config.unit)
@@ -81,8 +88,8 @@ pub(crate) fn check_vips(
         if checked.iter().any(has_same_unit) {
             config.unit = None;
         }
-        let section = if vip.runs.is_some() { &item_path("vip", n) } else { "" };
-        check_unit(&config, &checked, &key_path(section, "runs"), diagnostics);
+        let section = if vip.systemd_unit.is_some() { &item_path("vip", n) } else { "" };
+        check_unit(&config, &checked, &key_path(section, "systemdUnit"), diagnostics);
         checked.push(config);
     }
     let count = checked.iter().filter(|vip| !vip.spread.ports.is_empty()).count();
@@ -96,10 +103,10 @@ pub(crate) fn check_vips(
 
 /// Checks that the router and the lock of a pair have addresses of their own.
 fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
-    let router = file.router.named();
+    let router = file.tiebreaker.named();
     for (key, address, advice) in [
         (
-            "router",
+            "tiebreaker",
             router,
             "Name another host that is always on, or remove the key to use the default router",
         ),
@@ -112,7 +119,7 @@ fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
             "a virtual IP"
         } else if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
             "no address of a host in the network"
-        } else if key != "router" && Some(address) == router {
+        } else if key != "tiebreaker" && Some(address) == router {
             "the router"
         } else {
             continue;
@@ -121,7 +128,7 @@ fn check_router(file: &FileKeys, diagnostics: &mut Diagnostics) {
     }
 }
 
-/// Checks that the unit belongs to one address, and that nodes without it can get the address.
+/// Checks that the unit belongs to one address, and that nodes without it can get the VIP.
 fn check_unit(vip: &VipConfig, earlier: &[VipConfig], path: &str, diagnostics: &mut Diagnostics) {
     let Some(unit) = &vip.unit else { return };
     if let Some(other) = earlier.iter().find(|other| other.unit == vip.unit) {
@@ -137,9 +144,9 @@ fn check_unit(vip: &VipConfig, earlier: &[VipConfig], path: &str, diagnostics: &
         }
         _ => false,
     };
-    if vip.follow.iter().flat_map(|follow| &follow.checks).any(follows_it) {
+    if vip.health_check.iter().flat_map(|health_check| &health_check.checks).any(follows_it) {
         let text = format!(
-            "{unit} only runs on the node with the address, so `follow` would find it on no other node. Remove it there: the address moves anyway if the unit fails"
+            "{unit} only runs on the node with the VIP, so `healthCheck` would find it on no other node. Remove it there: the VIP moves anyway if the unit fails"
         );
         diagnostics.add_problem(path, text);
     }
@@ -167,7 +174,7 @@ fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Vi
     if let Some(n) = file.nodes.iter().position(|node| node.ip() == Some(address)) {
         let node = diagnostics.places.describe(&item_path("nodes", n));
         let text = format!(
-            "{address} is the own address of {node}. Choose an address that no machine uses"
+            "{address} is the node address of {node}. Choose an address that no machine uses"
         );
         diagnostics.add_problem(&path("address"), text);
     }
@@ -195,16 +202,19 @@ fn check_vip(index: usize, file: &FileKeys, diagnostics: &mut Diagnostics) -> Vi
         interface: vip.interface.clone().unwrap_or_default(),
         prefer: PreferredNodes(chooser.map_or(&file.prefer, |chooser| &chooser.prefer).clone()),
         group: group.map(|first| first.address.addr()).next(),
-        follow: vip.follow.as_ref().map(|entry| build_follow(entry, &path("follow"), diagnostics)),
+        health_check: vip
+            .health_check
+            .as_ref()
+            .map(|entry| build_vip_check(entry, &path("healthCheck"), diagnostics)),
         hooks: vip.hooks.as_ref().or(file.hooks.as_ref()).cloned().unwrap_or_default(),
-        unit: vip.runs.as_deref().or(file.runs.as_deref()).map(full_unit_name),
+        unit: vip.systemd_unit.as_deref().or(file.systemd_unit.as_deref()).map(full_unit_name),
         spread: SpreadPorts { ports, is_service: false },
         redirect: vip.redirect.as_ref().unwrap_or(&file.redirect).clone(),
     }
 }
 
 /// Returns a check of all these ports, if there are any.
-fn follow_ports(spread: &[SpreadPort]) -> Option<FollowConfig> {
+fn check_spread_ports(spread: &[SpreadPort]) -> Option<VipHealthCheck> {
     let kind = HealthCheckKind::Ports(spread.to_vec());
     // It only asks the kernel, and no connection ends with its result. So it can be fast.
     let interval = Duration::from_millis(500);
@@ -215,10 +225,10 @@ fn follow_ports(spread: &[SpreadPort]) -> Option<FollowConfig> {
         is_redirected: true,
         ..HealthCheck::default()
     };
-    (!spread.is_empty()).then(|| FollowConfig { checks: vec![("spread", check)], strict: false })
+    (!spread.is_empty()).then(|| VipHealthCheck { checks: vec![("spread", check)], strict: false })
 }
 
-/// Returns the first of these ports on which a balancer listens only at the shared `address`, or at
+/// Returns the first of these ports on which a load balancer listens only at the shared `address`, or at
 /// any if that is `None`.
 fn find_bound_port(
     ports: &[SpreadPort],
@@ -246,7 +256,7 @@ fn find_spread_problem(ports: &[SpreadPort], file: &FileKeys, common: &Config) -
     }
     let port = find_bound_port(ports, None, file)?;
     Some(format!(
-        "port {port} belongs to a load balancer that only works on the node with the address. Remove {port} here, or write `listen: {port}` there"
+        "port {port} belongs to a load balancer that only works on the node with the VIP. Remove {port} here, or write `listen: {port}` there"
     ))
 }
 
@@ -260,18 +270,18 @@ fn find_redirect_problem(
     }
     let port = find_bound_port(ports, address, file)?;
     Some(format!(
-        "port {port} belongs to a load balancer that listens on the shared address itself. Remove {port} here"
+        "port {port} belongs to a load balancer that listens on the VIP itself. Remove {port} here"
     ))
 }
 
-/// Returns why a node in `prefer` can't have an address.
+/// Returns why a node in `prefer` can't have a VIP.
 fn find_prefer_problem(id: &str, file: &FileKeys) -> Option<String> {
     let ids = || file.nodes.iter().map(|node| node.id.as_str());
     match file.nodes.iter().find(|node| node.id == id) {
         _ if file.nodes.len() < 2 => None,
-        Some(node) => node.witness.then(|| {
-            format!("{id} is a witness, which never gets an address. Choose another node")
-        }),
+        Some(node) => node
+            .witness
+            .then(|| format!("{id} is a witness, which never gets a VIP. Choose another node")),
         None => Some(match find_nearest(id, ids()) {
             Some(nearest) => format!("there is no node {id}; did you mean {nearest}?"),
             None => format!("there is no node {id}. The nodes are {}", join_all(ids())),

@@ -1,4 +1,4 @@
-//! Checks whether other machines can reach the shared addresses, and whether this machine might
+//! Checks whether other machines can reach the VIPs, and whether this machine might
 //! answer for them without holding them: on another interface, or by proxy ARP. The keeper can't
 //! prevent the latter.
 
@@ -8,8 +8,8 @@ use kube_vip_common::text::join_first;
 use kube_vip_sys::host::HostInterface;
 use std::net::IpAddr;
 
-/// Warns about each shared address that isn't in a network of its interface. The interface may have
-/// shared addresses itself at the moment; those don't count.
+/// Warns about each VIP that isn't in a network of its interface. The interface may have
+/// VIPs itself at the moment; those don't count.
 pub(super) fn warn_unreachable_vips(
     resolved: &ResolvedConfig,
     interfaces: &[HostInterface],
@@ -37,21 +37,21 @@ pub(super) fn warn_unreachable_vips(
             );
             diagnostics.add_warning("vip", text);
         } else if !interface.networks.is_empty() && !interface.is_in_network_of(vip.address) {
-            let own_addresses: Vec<IpAddr> =
+            let node_addresses: Vec<IpAddr> =
                 interface.networks.iter().map(|own| own.addr()).collect();
             let text = format!(
                 "{} is not in the network of {}, whose addresses are {}. Other machines can't reach it, unless a router has a route to it. Choose an unused address \
                  of that network",
                 vip.address,
                 vip.interface,
-                join_first(&own_addresses, ", ")
+                join_first(&node_addresses, ", ")
             );
             diagnostics.add_warning("vip", text);
         }
     }
 }
 
-/// Also warns about each interface that would answer ARP for a shared address that this machine
+/// Also warns about each interface that would answer ARP for a VIP that this machine
 /// doesn't hold there.
 pub(super) fn check_networks(
     resolved: &ResolvedConfig,
@@ -85,7 +85,7 @@ fn find_arp_conflict(vip: &VipConfig, interface: &HostInterface) -> Option<Strin
              To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.arp_ignore=1`"
         )),
         (true, false) if interface.proxy_arp => Some(format!(
-            "{name} has proxy_arp turned on and isn't in the network of the shared address, so it may answer while another node has the address. \
+            "{name} has proxy_arp turned on and isn't in the network of the VIP, so it may answer while another node has the address. \
              To turn it off, run `sudo sysctl -w net.ipv4.conf.{name}.proxy_arp=0`"
         )),
         _ => None,
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn warns_if_the_address_is_in_another_network() {
         let mut eth0 = interface("eth0", [10, 0, 0, 1]);
-        // The interface holds the shared address at the moment.
+        // The interface holds the VIP at the moment.
         eth0.networks.push(IpNet::new_assert([10, 0, 7, 100].into(), 32));
         let warned = warnings_for("10.0.7.100", &[eth0]);
         assert!(

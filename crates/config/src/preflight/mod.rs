@@ -1,15 +1,15 @@
 //! Checks whether this machine can run a configuration, before anything is changed.
 
+mod dns_server; // whether it needs `redirect`
 mod files; // directories that the daemon writes to, and programs that it runs
-mod lan; // network settings that could make this machine answer for an address it doesn't hold
-mod name_server; // whether it needs `redirect`
-mod requirements; // everything that can be judged from `MachineFacts` alone
-mod rights; // who may own the file and the directories
+mod lan; // network settings that could make this machine answer for a VIP it doesn't hold
+mod privileges;
+mod requirements; // everything that can be judged from `MachineFacts` alone // who may own the file and the directories
 
 pub use files::find_replaceable_program;
-pub use rights::{UntrustedFile, check_file_owner, make_directories};
+pub use privileges::{UntrustedFile, check_file_owner, make_directories};
 
-pub use name_server::name_server_redirects;
+pub use dns_server::dns_server_redirects;
 
 use crate::{
     Config, ConfigError, ConfigWarning, Diagnostics, HolderChoice, LastConfig, ResolvedConfig,
@@ -44,7 +44,7 @@ pub fn check_machine(
     Ok(resolved)
 }
 
-/// Returns a warning for each shared address that other machines in the network can't reach.
+/// Returns a warning for each VIP that other machines in the network can't reach.
 pub fn find_unreachable_vips(resolved: &ResolvedConfig) -> Vec<ConfigWarning> {
     let mut diagnostics = Diagnostics::new(resolved.places.clone());
     lan::warn_unreachable_vips(
@@ -66,20 +66,20 @@ fn with_kernel_names(resolved: &ResolvedConfig) -> ResolvedConfig {
     resolved
 }
 
-/// The rights with which this program was started. The daemon gives most of them up, but the next
+/// The permissions with which this program was started. The daemon gives most of them up, but the next
 /// start has them again.
 #[derive(Clone, Copy, Debug)]
-struct StartRights {
+struct StartPrivileges {
     capabilities: Option<CapabilitySet>,
     is_root: bool,
     can_change_user: bool,
 }
 
-impl StartRights {
+impl StartPrivileges {
     /// The first call is that of the `start` command. Processes that it forks inherit the result.
     fn get() -> Self {
-        static RIGHTS: OnceLock<StartRights> = OnceLock::new();
-        *RIGHTS.get_or_init(|| Self {
+        static RBAC: OnceLock<StartPrivileges> = OnceLock::new();
+        *RBAC.get_or_init(|| Self {
             capabilities: capabilities::effective_capabilities().ok(),
             is_root: geteuid().is_root(),
             can_change_user: capabilities::can_change_user(),
@@ -110,7 +110,7 @@ fn gather_facts(
     diagnostics: &mut Diagnostics,
 ) -> MachineFacts {
     let config = &resolved.config;
-    let StartRights { capabilities, is_root, can_change_user } = StartRights::get();
+    let StartPrivileges { capabilities, is_root, can_change_user } = StartPrivileges::get();
     let user_ids = capabilities::find_user_ids(config.user.as_deref())
         .map_err(|e| diagnostics.add_problem("user", e.to_string()));
 
@@ -124,7 +124,7 @@ fn gather_facts(
     }
     if can_change_user
         && running.is_none()
-        && let Some(problem) = rights::find_state_problem(config, daemon_ids.0)
+        && let Some(problem) = privileges::find_state_problem(config, daemon_ids.0)
     {
         diagnostics.add_problem("stateDir", problem);
     }
@@ -157,7 +157,7 @@ fn find_secrets(config: &Config, running: Option<&Config>) -> Result<ClusterSecr
     let path = config.secret_file.as_deref().unwrap_or(secret::DEFAULT_SECRET_PATH.as_ref());
     if let Some(running) = running
         && running.secret_file == config.secret_file
-        && StartRights::get().is_root
+        && StartPrivileges::get().is_root
         && File::open(path).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied)
     {
         // The daemon has given up the right to read it. The next start has it again.

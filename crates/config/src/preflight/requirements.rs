@@ -23,7 +23,7 @@ pub(super) fn check_requirements(
     diagnostics: &mut Diagnostics,
 ) {
     check_interfaces(resolved, facts.interfaces.as_deref(), running, diagnostics);
-    check_own_address(resolved, facts, diagnostics);
+    check_node_address(resolved, facts, diagnostics);
     check_privileges(&resolved.config, facts, diagnostics);
     check_secrets(resolved, facts, diagnostics);
     lan::check_networks(resolved, facts.interfaces.as_deref().unwrap_or_default(), diagnostics);
@@ -32,7 +32,7 @@ pub(super) fn check_requirements(
 /// Reports each address that this machine can't have, because its interface is missing or turned
 /// off.
 ///
-/// This doesn't prevent a start: the node votes, and can have the address as soon as the interface
+/// This doesn't prevent a start: the node votes, and can have the VIP as soon as the interface
 /// works. But if a reload adds the address, it is more likely a mistake in the file.
 fn check_interfaces(
     resolved: &ResolvedConfig,
@@ -90,7 +90,7 @@ fn find_interface_problem(vip: &VipConfig, interfaces: &[HostInterface]) -> Opti
     }
 }
 
-fn check_own_address(
+fn check_node_address(
     resolved: &ResolvedConfig,
     facts: &MachineFacts,
     diagnostics: &mut Diagnostics,
@@ -99,16 +99,16 @@ fn check_own_address(
     else {
         return;
     };
-    let own_addresses: Vec<IpAddr> =
+    let node_addresses: Vec<IpAddr> =
         interfaces.iter().flat_map(|i| &i.networks).map(|network| network.addr()).collect();
     let wanted = resolved.config.local.address.ip();
-    if !own_addresses.contains(&wanted) && !wanted.is_loopback() {
-        let addresses = join_first(&own_addresses, ", ");
+    if !node_addresses.contains(&wanted) && !wanted.is_loopback() {
+        let addresses = join_first(&node_addresses, ", ");
         let text = format!(
             "{wanted} is not an address of this machine. Write the one that the other nodes can reach: {addresses}"
         );
         match resolved.config.file_problem {
-            // This node has worked with the address before, so it waits for it.
+            // This node has worked with the VIP before, so it waits for it.
             Some(_) => diagnostics.add_warning(&key_path(&resolved.local_path, "address"), text),
             None => diagnostics.add_problem(&key_path(&resolved.local_path, "address"), text),
         }
@@ -119,7 +119,7 @@ fn check_privileges(config: &Config, facts: &MachineFacts, diagnostics: &mut Dia
     let Some(available) = facts.capabilities else { return };
     let first_free_port = facts.first_unprivileged_port;
     let node_port = config.has_cluster().then_some(config.local.address.port());
-    let page = config.page.map(|hint| hint.port());
+    let page = config.status_page.map(|hint| hint.port());
     let privileged_port = config
         .balancers
         .iter()

@@ -53,7 +53,7 @@ impl Listen {
 
     /// Parses `80`, `vip:80` or `192.168.0.100:80`, each with `/udp` if it isn't TCP.
     pub(crate) fn parse(text: &str) -> Result<Self, InvalidValue> {
-        const ADVICE: &str = "is not a place to listen. Write a port from 1 to 65535, e.g. 80, 53/udp, vip:80 (on the shared addresses) or 192.168.0.100:80 (on one of them)";
+        const ADVICE: &str = "is not a place to listen. Write a port from 1 to 65535, e.g. 80, 53/udp, vip:80 (on the VIPs) or 192.168.0.100:80 (on one of them)";
         let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
         let bind = match host.trim_matches(['[', ']']) {
             "" => BindAddress::All,
@@ -188,7 +188,7 @@ fn looks_like_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
 }
 
-/// Parses a shared address, with or without the prefix length of its network.
+/// Parses a VIP, with or without the prefix length of its network.
 pub fn parse_vip(text: &str) -> Result<IpNet, InvalidValue> {
     let (host, prefix) =
         text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));

@@ -6,7 +6,7 @@
 use super::hosts::{Listen, ServerAddress};
 use super::read;
 use super::validators::{PortOrOwn, TlsChoice};
-use crate::types::{BalancePolicy, ProxyVersion, RouterChoice};
+use crate::types::{BalancePolicy, ProxyVersion, TiebreakerChoice};
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_spread::SpreadPort;
 use serde::Deserialize;
@@ -19,36 +19,36 @@ use std::time::Duration;
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct FileKeys {
     /// All nodes. Each one finds itself in the list by its own IP address. With only one entry, the
-    /// node takes the shared address without asking anybody.
+    /// node takes the VIP without asking anybody.
     #[serde(deserialize_with = "read::non_empty")]
     pub nodes: Vec<NodeKeys>,
-    /// The shared address, IPv4 or IPv6, or a list of them. Choose unused ones from the nodes'
+    /// The VIP, IPv4 or IPv6, or a list of them. Choose unused ones from the nodes'
     /// network.
     #[serde(deserialize_with = "read::non_empty")]
     pub vip: Vec<AddressKeys>,
-    /// The network interface that gets the address. Without it, the one in the same network.
+    /// The network interface that gets the VIP. Without it, the one in the same network.
     #[serde(deserialize_with = "read::interface")]
     pub interface: Option<String>,
-    /// Nodes that should have the address, the best one first, e.g. [pi1, pi2]. It moves to the
+    /// Nodes that should have the VIP, the best one first, e.g. [pi1, pi2]. It moves to the
     /// first that has been ready for 10s (longer after repeated failures), also after
     /// `kube-vip handover`. Without this key, it stays where it is.
     #[serde(deserialize_with = "read::node_ids")]
     pub prefer: Vec<String>,
-    /// A service that must work on the node with the address, e.g. dns or {tcp: 443}. If it fails
-    /// there, the address moves.
-    pub follow: Option<CheckKeys>,
-    /// Programs to run when the address moves, e.g. {gained: /usr/local/bin/start-it}.
+    /// A service that must work on the node with the VIP, e.g. dns or {tcp: 443}. If it fails
+    /// there, the VIP moves.
+    pub health_check: Option<CheckKeys>,
+    /// Programs to run when the VIP moves, e.g. {gained: /usr/local/bin/start-it}.
     pub hooks: Option<Hooks>,
-    /// A systemd unit that runs only on the node with the address, e.g. postgresql. kube-vip starts
-    /// it after the address has arrived, and stops it before the address leaves.
+    /// A systemd unit that runs only on the node with the VIP, e.g. postgresql. kube-vip starts
+    /// it after the VIP has arrived, and stops it before the VIP leaves.
     #[serde(deserialize_with = "read::unit")]
-    pub runs: Option<String>,
-    /// Ports that NAT translates to the node's own address, e.g. [53/udp], for a service that
+    pub systemd_unit: Option<String>,
+    /// Ports that NAT translates to the node's address, e.g. [53/udp], for a service that
     /// answers or listens only there. firewalld lets everybody reach them.
     #[serde(deserialize_with = "read::ports")]
     pub redirect: Vec<SpreadPort>,
     /// Ports that all nodes serve at the same time, e.g. [80, 443, 53/udp]. Their services must run
-    /// on every node. Clients stay with their nodes when the address moves.
+    /// on every node. Clients stay with their nodes when the VIP moves.
     #[serde(deserialize_with = "read::ports")]
     pub spread: Vec<SpreadPort>,
     /// Load balancers for TCP and UDP, e.g. [{listen: vip:80, backends: [web1:8080, web2:8080]}].
@@ -57,23 +57,23 @@ pub(crate) struct FileKeys {
     /// Default: `30s`.
     #[serde(deserialize_with = "read::drain_timeout")]
     pub drain_timeout: Option<Duration>,
-    /// If the node with the address fails, another one takes over after this time. Pauses and lost
+    /// If the node with the VIP fails, another one takes over after this time. Pauses and lost
     /// packets of up to half of it move nothing. From 50ms to 1m. A Lease in Kubernetes lasts at least
     /// 5s. Default: `2s`.
     #[serde(deserialize_with = "read::lease")]
     pub lease: Option<Duration>,
     /// With two nodes, the tiebreaker: true (the default router), the address of a host in one of their
     /// networks, or false (none, and so no failover). Without this key: true, but an address with
-    /// `runs` doesn't fail over.
+    /// `systemdUnit` doesn't fail over.
     #[serde(deserialize_with = "read::router")]
-    pub router: RouterChoice,
+    pub tiebreaker: TiebreakerChoice,
     /// With two nodes whose router has no IPv6: an unused address in its network, outside the DHCP
     /// range. Its ARP entry is their lock. Without this key: a link-local IPv6 address.
     #[serde(deserialize_with = "read::lock_address")]
     pub lock_address: Option<IpAddr>,
     /// Port, or address:port, of a read-only status page. It has /metrics for Prometheus.
     #[serde(deserialize_with = "read::page")]
-    pub page: Option<SocketAddr>,
+    pub status_page: Option<SocketAddr>,
     /// File with the secret by which the nodes recognize each other. Without this key:
     /// /etc/kube-vip/secret, if it exists.
     #[serde(deserialize_with = "read::path")]
@@ -86,7 +86,7 @@ pub(crate) struct FileKeys {
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
     /// Path of a kubeconfig file; not needed in a Pod. Without `nodes`, a Lease in that cluster
-    /// decides who has the address.
+    /// decides who has the VIP.
     #[serde(deserialize_with = "read::path")]
     pub kubeconfig: Option<PathBuf>,
     /// Addresses for Kubernetes Services of type LoadBalancer, e.g. [10.0.0.200-10.0.0.250].
@@ -121,7 +121,7 @@ pub(crate) struct NodeKeys {
     /// instead of 10000. A single node has none.
     #[serde(default, deserialize_with = "read::node_address")]
     pub address: Option<SocketAddr>,
-    /// true: the node only votes and never gets the address. It needs no root. Default: `false`.
+    /// true: the node only votes and never gets the VIP. It needs no root. Default: `false`.
     #[serde(default, deserialize_with = "read::switch")]
     pub witness: bool,
     /// With spread: the node's share of the clients, up to 100. Default: `1`.
@@ -140,9 +140,9 @@ impl NodeKeys {
 
 /// In `vip`. Short form: only the address.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct AddressKeys {
-    /// The shared address. If the interface has no other one in its network, add the prefix length,
+    /// The VIP. If the interface has no other one in its network, add the prefix length,
     /// like 203.0.113.10/29.
     #[serde(deserialize_with = "read::vip")]
     pub address: IpNet,
@@ -154,21 +154,21 @@ pub(crate) struct AddressKeys {
     pub interface: Option<String>,
     #[serde(default, deserialize_with = "read::node_ids")]
     pub prefer: Vec<String>,
-    pub follow: Option<CheckKeys>,
+    pub health_check: Option<CheckKeys>,
     pub hooks: Option<Hooks>,
     #[serde(default, deserialize_with = "read::unit")]
-    pub runs: Option<String>,
+    pub systemd_unit: Option<String>,
     #[serde(default, deserialize_with = "read::ports")]
     pub redirect: Option<Vec<SpreadPort>>,
     #[serde(default, deserialize_with = "read::ports")]
     pub spread: Option<Vec<SpreadPort>>,
 }
 
-/// In `follow` and `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`,
+/// In `healthCheck` and `healthCheck`. If you set several checks, all must succeed. Short forms: `tcp`,
 /// `http` (for `/`), `dns` (for `localhost`), `kube-apiserver` and `kube-apiserver:PORT`.
 ///
-/// With `healthCheck`, each node checks all backends. With `follow`, it checks its own services: the
-/// holder at the shared address, and a standby at its own. The address only moves to a node whose latest checks were
+/// With `healthCheck`, each node checks all backends. With `healthCheck`, it checks its own services: the
+/// holder at the VIP, and a standby at its own. The address only moves to a node whose latest checks were
 /// successful.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -183,7 +183,7 @@ pub(crate) struct CheckKeys {
     /// Host header, and localhost also sets the key of that name. https needs kube-vip-kubernetes, and accepts any certificate.
     #[serde(deserialize_with = "read::http_target")]
     pub http: Option<String>,
-    /// Only in follow: this systemd unit must be active.
+    /// Only for a VIP: this systemd unit must be active.
     pub unit: Option<String>,
     /// This program must exit with code 0. It finds a backend in KUBE_VIP_BACKEND and
     /// KUBE_VIP_BACKEND_PORT.
@@ -220,12 +220,12 @@ pub(crate) struct CheckKeys {
     /// After this many failures in a row, it has failed. Default: `3`.
     #[serde(deserialize_with = "read::check_count")]
     pub fall: Option<u32>,
-    /// Only in follow. true: ask at 127.0.0.1 or else at the node's own address, for a service
+    /// Only for a VIP. true: ask at 127.0.0.1 or else at the node's address, for a service
     /// that isn't meant for clients.
     /// Default: `false`.
     #[serde(deserialize_with = "read::switch")]
     pub localhost: bool,
-    /// Only in follow. true: if the service works on no node, none has the address, and it is normal
+    /// Only for a VIP. true: if the service works on no node, none has the VIP, and it is normal
     /// that it fails on a standby. Always true with a Kubernetes Lease. Default: `false`.
     #[serde(deserialize_with = "read::switch")]
     pub strict: bool,
@@ -237,12 +237,12 @@ pub(crate) struct CheckKeys {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Hooks {
-    /// Runs before the node gets the address, which waits for it.
+    /// Runs before the node gets the VIP, which waits for it.
     pub gaining: Vec<String>,
     /// Runs whenever the address has been added, and up to ten more times until it succeeds. So it
-    /// must be safe to repeat. It is stopped when the address leaves.
+    /// must be safe to repeat. It is stopped when the VIP leaves.
     pub gained: Vec<String>,
-    /// Runs before the address leaves, which waits for it. Doesn't run if the node fails.
+    /// Runs before the VIP leaves, which waits for it. Doesn't run if the node fails.
     pub losing: Vec<String>,
     /// Runs when the address is gone from the node.
     pub lost: Vec<String>,
@@ -251,7 +251,7 @@ pub struct Hooks {
     /// Run the programs as this user. Works only if root starts kube-vip.
     #[serde(deserialize_with = "read::account")]
     pub user: Option<String>,
-    /// A program that takes longer is stopped, and the unit in `runs` is killed if it takes longer to
+    /// A program that takes longer is stopped, and the unit in `systemdUnit` is killed if it takes longer to
     /// stop. Without this key: 30s for gained, 2s for the other programs, and 90s for the unit.
     #[serde(deserialize_with = "read::hook_timeout")]
     pub timeout: Option<Duration>,
@@ -281,8 +281,8 @@ pub(crate) struct BalancerKeys {
     /// Name in the log and in `kube-vip status`, instead of one like port-80.
     #[serde(default)]
     pub name: String,
-    /// `80`: this port on all addresses of every node, always. `vip:80`: on the shared addresses,
-    /// while the node has them. `192.168.0.100:80`: on this shared address only. For UDP, add `/udp`.
+    /// `80`: this port on all addresses of every node, always. `vip:80`: on the VIPs,
+    /// while the node has them. `192.168.0.100:80`: on this VIP only. For UDP, add `/udp`.
     #[serde(deserialize_with = "read::listen")]
     pub listen: Listen,
     /// The servers that get the connections.

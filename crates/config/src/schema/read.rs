@@ -5,7 +5,7 @@ use super::keys::FileKeys;
 use super::limits;
 use super::validators::{self, PortOrOwn, TlsChoice};
 use crate::diagnostics::{ConfigProblem, InvalidValue, Places, item_path, key_path};
-use crate::{RouterChoice, parse_node_id};
+use crate::{TiebreakerChoice, parse_node_id};
 use kube_vip_common::ip_network::IpNet;
 use kube_vip_common::text::{find_nearest, join_all, printable_value};
 use kube_vip_spread::SpreadPort;
@@ -107,7 +107,7 @@ readers! {
     port: u16 = single(|text| limits::PORT.parse_number(text));
     port_or_own: PortOrOwn = single(PortOrOwn::parse);
     ports: Vec<SpreadPort> = set(hosts::parse_port);
-    router: RouterChoice = single(validators::parse_router);
+    router: TiebreakerChoice = single(validators::parse_router);
     server: ServerAddress = single(hosts::parse_server);
     services: String = joined(validators::parse_services);
     status_range: (u16, u16) = single(validators::parse_status_range);

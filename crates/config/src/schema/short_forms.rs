@@ -44,7 +44,7 @@ pub(crate) fn expand(
         let long_form: Parser<Value> = match key {
             "nodes" | "localPeer" | "remotePeers" => |text| Ok(expand_node(text)),
             "vip" | "backends" => |text| Ok(json!({"address": text})),
-            "follow" | "healthCheck" => expand_check,
+            "healthCheck" => expand_check,
             "hooks" => |_| {
                 Err("doesn't say when to run. Write e.g. {gained: /usr/local/bin/start-it}".into())
             },

@@ -11,8 +11,8 @@ const SECTIONS: [(&str, &str, &str); 7] = [
     ("FileKeys", "The file", ""),
     ("NodeKeys", "A node", "nodes."),
     ("AddressKeys", "An address", "vip."),
-    ("CheckKeys", "A check", "follow."),
-    ("Hooks", "Programs that run when the address moves", "hooks."),
+    ("CheckKeys", "A check", "healthCheck."),
+    ("Hooks", "Programs that run when the VIP moves", "hooks."),
     ("BalancerKeys", "A load balancer", "loadBalancers."),
     ("BackendKeys", "A backend", "loadBalancers.backends."),
 ];
@@ -49,7 +49,7 @@ fn render_header() -> String {
 
 - The file should be the same on all nodes. After an edit, [copy it and reload on each](operations.md#change-the-configuration). These need a restart instead: {restart}, a node's own entry, a change between one node and several, and the first program with a `user`.
 - Durations look like `250ms`, `3s` or `1m30s`. One entry needs no list.
-- `--set KEY=VALUE` overrides the file for `up`, `start` and `sample`: `--set lease=3s`, `--set follow.tcp=443`. The common keys have flags, like `--vip`.
+- `--set KEY=VALUE` overrides the file for `init`, `start` and `sample`: `--set lease=3s`, `--set healthCheck.tcp=443`. The common keys have flags, like `--vip`.
 - A command is split at spaces, without a shell. For anything else, write a list: `[sh, -c, \"a || b\"]`.
 "
     )
@@ -142,7 +142,7 @@ fn load(text: &str, flag: Option<(&str, &str)>) -> Config {
 #[test]
 fn the_defaults_in_the_comments_are_the_real_ones() {
     let text = "nodes: [{id: a, address: 10.0.0.1}, b:10.0.0.2]\nvip: {address: 10.0.0.9}\n\
-        follow: {http: /}\nloadBalancers: {listen: 80, backends: {address: web}}";
+        healthCheck: {http: /}\nloadBalancers: {listen: 80, backends: {address: web}}";
     for (name, _, section) in SECTIONS {
         for key in parse_struct(name).1.iter().filter(|key| !key.default.is_empty()) {
             let path = format!("{section}{}", key.name);
@@ -159,11 +159,11 @@ fn exactly_the_listed_keys_need_a_restart() {
     for Key { name, .. } in parse_struct("FileKeys").1 {
         let (text, value) = match &*name {
             "nodes" => (LISTED, "[{id: a, address: 10.0.0.1}, b:10.0.0.3]"),
-            "vip" | "router" | "lockAddress" => (LISTED, "10.0.0.8"),
-            "prefer" | "interface" | "runs" | "user" => (LISTED, "b"),
-            "follow" => (LISTED, "{tcp: 443}"),
+            "vip" | "tiebreaker" | "lockAddress" => (LISTED, "10.0.0.8"),
+            "prefer" | "interface" | "systemdUnit" | "user" => (LISTED, "b"),
+            "healthCheck" => (LISTED, "{tcp: 443}"),
             "hooks" => (LISTED, "{gained: [/bin/echo, a b]}"),
-            "redirect" | "spread" | "page" => (LISTED, "80"),
+            "redirect" | "spread" | "statusPage" => (LISTED, "80"),
             "loadBalancers" => (LISTED, "{listen: vip:80, backends: web}"),
             "drainTimeout" | "lease" => (LISTED, "7s"),
             "secretFile" | "stateDir" | "kubeconfig" => (LISTED, "/b"),

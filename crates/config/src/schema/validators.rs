@@ -2,7 +2,7 @@
 //! sentence that starts with the value.
 
 use super::{hosts, limits};
-use crate::{InvalidValue, RouterChoice};
+use crate::{InvalidValue, TiebreakerChoice};
 use kube_vip_common::url::HttpUrl;
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ pub const BUILT_WITHOUT_KUBERNETES: &str = "this program was built without Kuber
 /// rules (`dev_valid_name`, net/core/dev.c, and ALTIFNAMSIZ).
 pub fn check_interface(text: &str) -> Result<(), InvalidValue> {
     if text.is_empty() {
-        return Err("is empty. Write the interface that gets the shared address, e.g. eth0".into());
+        return Err("is empty. Write the interface that gets the VIP, e.g. eth0".into());
     }
     if text.len() > 127 {
         return Err(format!(
@@ -71,11 +71,11 @@ impl TlsChoice {
     }
 }
 
-pub(crate) fn parse_router(text: &str) -> Result<RouterChoice, InvalidValue> {
+pub(crate) fn parse_router(text: &str) -> Result<TiebreakerChoice, InvalidValue> {
     match (parse_switch(text), text.parse()) {
-        (Ok(true), _) => Ok(RouterChoice::On),
-        (Ok(false), _) => Ok(RouterChoice::Off),
-        (_, Ok(host)) => Ok(RouterChoice::Named(host)),
+        (Ok(true), _) => Ok(TiebreakerChoice::On),
+        (Ok(false), _) => Ok(TiebreakerChoice::Off),
+        (_, Ok(host)) => Ok(TiebreakerChoice::Named(host)),
         _ => Err("is neither true, false nor the IP address of a host".into()),
     }
 }

@@ -1,7 +1,7 @@
 //! Visits every state of one voter and two candidates, within a budget of faults and time.
 //!
-//! Messages take any time and interleave in any order. With one voter, "never two holders" is the
-//! claim that no grant is used after it has ended. That two majorities share a voter is arithmetic.
+//! Messages take any time and interleave in any order. With one voter, "never split brain" is the
+//! claim that no grant is used after it has ended. That two quorums share a voter is arithmetic.
 
 use crate::{FIRST, FIT, members, name, number};
 use kube_vip_holds::{
@@ -26,7 +26,7 @@ const TIMING: Timing = Timing {
 #[derive(Debug)]
 pub struct Explored {
     pub states: usize,
-    /// States in which the second candidate has the address.
+    /// States in which the second candidate has the VIP.
     pub after_a_move: usize,
 }
 
@@ -67,7 +67,7 @@ enum Step {
 enum Fault {
     Reconnect(usize),
     ToggleFitness(usize),
-    /// The keeper removes the address unasked.
+    /// The keeper removes the VIP unasked.
     Expire(usize),
     RestartVoter,
 }
@@ -75,7 +75,7 @@ enum Fault {
 /// Lets time pass at most `ticks` times, and injects at most `faults` faults.
 ///
 /// # Errors
-/// The steps that lead to two holders.
+/// The steps that lead to split brain.
 pub fn explore(ticks: u8, faults: u8) -> Result<Explored, String> {
     let (hasher, mut seen) = (RandomState::new(), HashSet::new());
     let first = State::new(ticks, faults);
@@ -90,7 +90,7 @@ pub fn explore(ticks: u8, faults: u8) -> Result<Explored, String> {
         if seen.insert(hasher.hash_one(&next)) {
             path.push(step);
             if next.sides.iter().all(|side| side.is_present && side.fence > next.now) {
-                return Err(format!("two holders after {path:?}"));
+                return Err(format!("split brain after {path:?}"));
             }
             after_a_move += usize::from(next.sides[1].is_present);
             stack.push((next.steps(), next));
@@ -106,7 +106,7 @@ fn start_voter(run: u8, now: Instant) -> Voter {
 }
 
 impl State {
-    /// Both candidates have a session, and the first one holds the address.
+    /// Both candidates have a session, and the first one holds the VIP.
     fn new(ticks: u8, faults: u8) -> Self {
         let side = |node| Side {
             candidate: Candidate::new(name(node), RunId([node as u64, 1]), TIMING),

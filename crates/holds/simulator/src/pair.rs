@@ -1,5 +1,5 @@
 //! Two machines and a router under random faults. Then the faults end, one machine loses power, and
-//! the other one must get all addresses.
+//! the other one must get all VIPs.
 
 use crate::{FIT, MS, Path, Random, SECOND, Time, World, address, timing};
 use kube_vip_holds::{Fitness, Offer, OwnVote, Router, RouterEntry, Tiebreaker};
@@ -120,7 +120,7 @@ fn inject(world: &mut World, fault: Fault, address: IpAddr) {
 }
 
 fn check_liveness(world: &mut World, addresses: &[IpAddr]) {
-    const TAKEOVER_TIME: Time = 2 * SECOND;
+    const FAILOVER_TIME: Time = 2 * SECOND;
     world.heal_network();
     world.router.cables.iter_mut().for_each(|cable| cable.repair());
     world.advance(SECOND);
@@ -137,7 +137,7 @@ fn check_liveness(world: &mut World, addresses: &[IpAddr]) {
     world.advance(8 * SECOND);
     let lost = world.random.index(2);
     world.cut_power(lost);
-    world.advance(TAKEOVER_TIME);
+    world.advance(FAILOVER_TIME);
     if let Some(address) = addresses.iter().find(|it| world.holder(**it) != Some(1 - lost)) {
         world.fail(format!("no holder: {address}, after {lost} has lost power"));
     }

@@ -36,7 +36,7 @@ const fn trial(
 }
 
 /// The holder says nothing any more.
-pub const TAKEOVERS: [Trial; 5] = [
+pub const FAILOVERS: [Trial; 5] = [
     trial("power cut", (3, 3), Reason::Lost, World::cut_power),
     trial("power cut, 5 voters", (5, 5), Reason::Lost, World::cut_power),
     trial("power cut, 8 nodes", (8, 3), Reason::Lost, World::cut_power),
@@ -47,7 +47,7 @@ pub const TAKEOVERS: [Trial; 5] = [
     }),
 ];
 
-/// The holder removes the address, and says so.
+/// The holder removes the VIP, and says so.
 pub const MOVES: [Trial; 8] = [
     trial("daemon killed", (3, 3), Reason::Lost, World::kill_daemon),
     trial("stop", (3, 3), Reason::Stopped, |it, holder| it.set_fitness(holder, Fitness::Stopping)),

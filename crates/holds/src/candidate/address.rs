@@ -1,6 +1,6 @@
-//! One address at a candidate: what to bid for it, and when to acquire or release it.
+//! One VIP at a candidate: what to bid for it, and when to acquire or release it.
 
-use super::{Outlook, Urgency};
+use super::{QuorumView, Urgency};
 use crate::{
     Bid, Departure, Fitness, Instant, Members, NodeId, Offer, Reason, Recall, Release, Stance,
 };
@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// How long a handover counts after the address has arrived. Then `prefer` decides again.
+/// How long a handover counts after the VIP has arrived. Then `prefer` decides again.
 const HANDOVER_TIME: Duration = Duration::from_secs(10);
 
-/// Whose grants are enough for an address.
+/// Whose grants are enough for a VIP.
 #[derive(Clone, Copy)]
 pub(super) struct Quorum<'a> {
     pub members: &'a Members,
@@ -33,20 +33,20 @@ pub(super) enum AddressState {
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Address {
     pub state: AddressState,
-    /// `None` once the address has left the configuration.
+    /// `None` once the VIP has left the configuration.
     pub offer: Option<Offer>,
-    /// The voters that grant the address.
+    /// The voters that grant the VIP.
     pub grants: BTreeMap<NodeId, Granted>,
     /// The bid that the voters have got.
     pub sent_bid: Option<Bid>,
-    /// When the address has to be reviewed again.
+    /// When the VIP has to be reviewed again.
     pub timer: Option<Instant>,
-    /// Since when this node has been fit and has reached a majority.
+    /// Since when this node has been fit and has reached a quorum.
     ready_since: Option<Instant>,
-    /// The last hold ended for lack of a majority, and the probation isn't over yet.
+    /// The last hold ended for lack of a quorum, and the probation isn't over yet.
     was_cut_off: bool,
     spent_handover: u64,
-    /// When the handover that has brought the address here is spent.
+    /// When the handover that has brought the VIP here is spent.
     handover_end: Option<Instant>,
 }
 
@@ -75,50 +75,50 @@ impl Address {
         self.offer.unwrap_or_default().fitness
     }
 
-    /// Returns true if a majority grants the address now, without a recall that `counts`.
-    fn is_granted(&self, quorum: Quorum, outlook: &Outlook, counts: fn(&Recall) -> bool) -> bool {
+    /// Returns true if a quorum grants the VIP now, without a recall that `counts`.
+    fn is_granted(&self, quorum: Quorum, view: &QuorumView, counts: fn(&Recall) -> bool) -> bool {
         let agrees = |voter: &NodeId| {
-            let grant = self.grants.get(voter).filter(|_| outlook.fresh.contains(voter));
+            let grant = self.grants.get(voter).filter(|_| view.fresh.contains(voter));
             grant.is_some_and(|grant| !grant.recall.as_ref().is_some_and(counts))
         };
-        quorum.members.has_majority(agrees) || quorum.tie_broken_by.is_some_and(agrees)
+        quorum.members.has_quorum(agrees) || quorum.tie_broken_by.is_some_and(agrees)
     }
 
-    pub fn should_acquire(&self, quorum: Quorum, outlook: &Outlook) -> bool {
+    pub fn should_acquire(&self, quorum: Quorum, view: &QuorumView) -> bool {
         self.state == AddressState::Idle
             && self.fitness() >= Fitness::Poor
-            && outlook.urgency == Urgency::Calm
-            && self.is_granted(quorum, outlook, |_| true)
+            && view.urgency == Urgency::Calm
+            && self.is_granted(quorum, view, |_| true)
     }
 
-    /// Returns a new reason to release the address.
-    pub fn find_release(&self, quorum: Quorum, outlook: &Outlook) -> Option<Release> {
-        let is_granted = self.is_granted(quorum, outlook, |_| false);
-        let is_lost = match outlook.urgency {
+    /// Returns a new reason to release the VIP.
+    pub fn find_release(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
+        let is_granted = self.is_granted(quorum, view, |_| false);
+        let is_lost = match view.urgency {
             Urgency::Calm => false,
-            // This address holds back the deadline of the others.
-            Urgency::Near => outlook.has_majority && !is_granted,
+            // This VIP holds back the deadline of the others.
+            Urgency::Near => view.has_quorum && !is_granted,
             Urgency::Expired => true,
         };
         let reason = match self.state {
-            AddressState::Idle | AddressState::Releasing(Reason::NoMajority) => return None,
-            _ if is_lost => Reason::NoMajority,
+            AddressState::Idle | AddressState::Releasing(Reason::NoQuorum) => return None,
+            _ if is_lost => Reason::NoQuorum,
             AddressState::Releasing(_) => return None,
             _ if self.offer.is_none() => Reason::Removed,
             _ if self.fitness() == Fitness::Stopping => Reason::Stopped,
             _ if self.fitness() == Fitness::Unable => Reason::Unable,
-            _ if is_granted => return self.find_successor(quorum, outlook),
+            _ if is_granted => return self.find_successor(quorum, view),
             _ => return None,
         };
         Some(Release { reason, to: None })
     }
 
-    /// Returns a move if the voters that don't ask for one are no majority.
-    fn find_successor(&self, quorum: Quorum, outlook: &Outlook) -> Option<Release> {
-        if self.is_granted(quorum, outlook, |recall| *recall != Recall::Unused) {
+    /// Returns a move if the voters that don't ask for one are no quorum.
+    fn find_successor(&self, quorum: Quorum, view: &QuorumView) -> Option<Release> {
+        if self.is_granted(quorum, view, |recall| *recall != Recall::Unused) {
             return None;
         }
-        outlook.fresh.iter().find_map(|voter| match &self.grants.get(voter)?.recall {
+        view.fresh.iter().find_map(|voter| match &self.grants.get(voter)?.recall {
             Some(Recall::Move { to, reason }) => {
                 Some(Release { reason: *reason, to: Some(to.clone()) })
             }
@@ -128,7 +128,7 @@ impl Address {
 
     pub fn start_release(&mut self, reason: Reason) {
         if self.is_held() {
-            self.was_cut_off = reason == Reason::NoMajority;
+            self.was_cut_off = reason == Reason::NoQuorum;
         }
         if reason.is_failure() {
             self.record_failure();
@@ -151,8 +151,8 @@ impl Address {
     /// Returns the newest departure that a voter knows.
     ///
     /// Only fresh grants count. Others may have waited for long while this process was frozen.
-    pub fn previous(&self, outlook: &Outlook, now: Instant) -> Option<Departure> {
-        let known = outlook.fresh.iter().filter_map(|voter| {
+    pub fn previous(&self, view: &QuorumView, now: Instant) -> Option<Departure> {
+        let known = view.fresh.iter().filter_map(|voter| {
             let Granted { previous, arrived_at, .. } = self.grants.get(voter)?;
             let departure = previous.clone()?;
             Some(Departure { ago: departure.ago.saturating_add(now - *arrived_at), ..departure })
@@ -160,8 +160,8 @@ impl Address {
         known.min_by_key(|departure| departure.ago)
     }
 
-    pub fn update_readiness(&mut self, outlook: &Outlook, now: Instant) {
-        let is_ready = outlook.has_majority && self.fitness() >= Fitness::Poor;
+    pub fn update_readiness(&mut self, view: &QuorumView, now: Instant) {
+        let is_ready = view.has_quorum && self.fitness() >= Fitness::Poor;
         self.ready_since = is_ready.then(|| self.ready_since.unwrap_or(now));
         self.was_cut_off &= !self.has_passed_probation(now);
         let handover = self.offer.unwrap_or_default().handover;

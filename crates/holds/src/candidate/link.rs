@@ -45,7 +45,7 @@ impl Link {
     }
 
     /// Returns how often the acknowledged lease has to be renewed. If it is too short to hold an
-    /// address with, the session is only kept alive.
+    /// VIP with, the session is only kept alive.
     pub fn needed_interval(&self, removal_time: Duration) -> Option<Duration> {
         let lease = self.session().and(self.lease)?;
         let to_hold = lease.saturating_sub(removal_time * 5 / 4) / 4;

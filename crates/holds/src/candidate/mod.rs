@@ -1,4 +1,4 @@
-//! A candidate bids for addresses, and holds those that a majority of the voters grant to it.
+//! A candidate bids for VIPs, and holds those that a quorum of the voters grant to it.
 
 mod address;
 mod fence;
@@ -70,31 +70,31 @@ pub enum CandidateOutput {
 /// Whether the vote of the candidate's own node counts.
 ///
 /// A copy of the machine would have the same name and a voter of its own, so each of the two could
-/// find a majority. A majority of the *other* voters exists only once. This keeps the two copies
+/// find a quorum. A quorum of the *other* voters exists only once. This keeps the two copies
 /// apart. It doesn't help two other nodes, of which each gets the vote of another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OwnVote {
     Counts,
-    /// There may be a copy. The vote helps to keep addresses, but not to acquire one.
+    /// There may be a copy. The vote helps to keep VIPs, but not to acquire one.
     OnlyKeeps,
     /// The copy seems to have one of this node's addresses.
     Void,
 }
 
-/// The side of a node that holds addresses.
+/// The side of a node that holds VIPs.
 #[derive(Clone, Debug, Hash)]
 pub struct Candidate {
     node: NodeId,
     run: RunId,
     members: Members,
     own_vote: OwnVote,
-    /// The voters that count for keeping an address, and for acquiring one.
+    /// The voters that count for keeping a VIP, and for acquiring one.
     keeping: Members,
     acquiring: Members,
     timing: Timing,
     links: BTreeMap<NodeId, Link>,
     addresses: BTreeMap<IpAddr, Address>,
-    /// The other addresses of each anchor's group.
+    /// The other VIPs of each anchor's group.
     groups: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     /// The greatest [`Members::recoveries`] that a voter has reported.
     recoveries: u64,
@@ -102,27 +102,27 @@ pub struct Candidate {
     lock: Option<Lock>,
     /// The last [`CandidateInput::Lease`].
     lease_until: Instant,
-    /// The addresses that this node doesn't hold, and that only its own voter grants.
+    /// The VIPs that this node doesn't hold, and that only its own voter grants.
     wanted: BTreeSet<IpAddr>,
     fence: Fence,
-    outlook: Outlook,
+    view: QuorumView,
     last_heartbeat: Instant,
     pace: Pace,
-    /// Addresses to review now, and later.
+    /// VIPs to review now, and later.
     changed: BTreeSet<IpAddr>,
     sweep: Sweep,
     timers: BTreeSet<(Instant, IpAddr)>,
     outputs: VecDeque<CandidateOutput>,
 }
 
-/// The facts that all addresses depend on. Unless they change, a heartbeat touches no address.
+/// The facts that all VIPs depend on. Unless they change, a heartbeat touches no VIP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Outlook {
+struct QuorumView {
     /// The voters whose grants last for at least one more heartbeat.
     fresh: BTreeSet<NodeId>,
     /// The tiebreaker lasts for at least one more heartbeat.
     has_tie: bool,
-    has_majority: bool,
+    has_quorum: bool,
     urgency: Urgency,
 }
 
@@ -140,7 +140,7 @@ enum Urgency {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Pace {
     Regular,
-    /// No majority has answered for a while.
+    /// No quorum has answered for a while.
     Repeating,
     /// A voter waits for what the heartbeat says.
     AtOnce,
@@ -166,7 +166,7 @@ impl Candidate {
             lease_until: Instant::default(),
             wanted: BTreeSet::new(),
             fence: Fence::default(),
-            outlook: Outlook::default(),
+            view: QuorumView::default(),
             last_heartbeat: Instant::default(),
             pace: Pace::Regular,
             changed: BTreeSet::new(),
@@ -179,7 +179,7 @@ impl Candidate {
     pub fn handle(&mut self, input: CandidateInput, now: Instant) {
         let could_acquire = (self.can_acquire(), self.could_take_alone());
         self.record_input(input, now);
-        self.update_outlook(now);
+        self.update_view(now);
         self.changed.extend(self.sweep.take_some(&self.addresses));
         while let Some(address) = self.changed.pop_first() {
             self.review_address(address, now);
@@ -204,22 +204,22 @@ impl Candidate {
             return Instant::default();
         }
         let interval = self.heartbeat_interval();
-        let fence = self.fence.deadline().and_then(|deadline| match self.outlook.urgency {
+        let fence = self.fence.deadline().and_then(|deadline| match self.view.urgency {
             Urgency::Calm => Some(deadline.until - interval),
             Urgency::Near => Some(deadline.until),
             Urgency::Expired => None,
         });
-        let voters = self.outlook.fresh.iter().map(|voter| self.grant_limit(voter) - interval);
+        let voters = self.view.fresh.iter().map(|voter| self.grant_limit(voter) - interval);
         let timer = self.timers.first().map(|(at, _)| *at);
-        let tie = self.outlook.has_tie.then(|| self.tie_limit() - interval);
+        let tie = self.view.has_tie.then(|| self.tie_limit() - interval);
         let others = [fence, timer, tie, self.next_frame()].into_iter().flatten();
         voters.chain(others).fold(self.next_heartbeat(), Instant::min)
     }
 
-    /// Returns true if this node reaches a majority of the voters, and could use their grants now.
+    /// Returns true if this node reaches a quorum of the voters, and could use their grants now.
     pub fn can_acquire(&self) -> bool {
-        self.outlook.urgency != Urgency::Expired
-            && self.acquiring.has_majority(|voter| self.outlook.fresh.contains(voter))
+        self.view.urgency != Urgency::Expired
+            && self.acquiring.has_quorum(|voter| self.view.fresh.contains(voter))
     }
 
     fn record_input(&mut self, input: CandidateInput, now: Instant) {
@@ -301,11 +301,11 @@ impl Candidate {
         self.address_mut(id).set_offer(offer);
     }
 
-    /// If the address wasn't released, the deadline has come first. The voters learn that reason.
+    /// If the VIP wasn't released, the deadline has come first. The voters learn that reason.
     fn record_removal(&mut self, id: IpAddr, now: Instant) {
         if let Some(mut address) = self.addresses.remove(&id) {
             if address.is_held() {
-                address.start_release(Reason::NoMajority);
+                address.start_release(Reason::NoQuorum);
                 self.send_bid(id, &mut address, now);
                 self.changed.extend(self.groups.get(&id).into_iter().flatten());
             }
@@ -342,7 +342,7 @@ impl Candidate {
     }
 
     /// A session has ended before its time, so this machine was paused together with its clock. No
-    /// deadline can be trusted, and another node may have the addresses.
+    /// deadline can be trusted, and another node may have the VIPs.
     fn on_clock_stopped(&mut self, now: Instant) {
         self.links.values_mut().for_each(|link| link.valid_until = now);
         if let Some(deadline) = self.fence.deadline() {
@@ -356,7 +356,7 @@ impl Candidate {
         self.address_mut(grant.address).grants.insert(voter, granted);
     }
 
-    /// After a session has expired, its voter no longer believes that an address is here.
+    /// After a session has expired, its voter no longer believes that a VIP is here.
     fn repeat_holding_bids(&mut self) {
         for (id, address) in &mut self.addresses {
             if address.state == AddressState::Added {
@@ -374,7 +374,7 @@ impl Candidate {
         }
     }
 
-    /// Returns an address, and marks it for review.
+    /// Returns a VIP, and marks it for review.
     fn address_mut(&mut self, id: IpAddr) -> &mut Address {
         self.changed.insert(id);
         self.addresses.entry(id).or_default()
@@ -404,7 +404,7 @@ impl Candidate {
         valid_until.unwrap_or_default() - self.timing.removal_time
     }
 
-    /// Returns until when this node may hold an address that these voters grant.
+    /// Returns until when this node may hold a VIP that these voters grant.
     fn hold_limit(&self, voters: &[NodeId]) -> Deadline {
         let limit = |voter: &NodeId| voters.contains(voter).then(|| self.grant_limit(voter));
         let with_tie = Some(self.tie_limit()).min(limit(&self.node));
@@ -412,48 +412,48 @@ impl Candidate {
         Deadline { until, is_fenced: self.timing.is_fenced }
     }
 
-    fn update_outlook(&mut self, now: Instant) {
+    fn update_view(&mut self, now: Instant) {
         let soon = now + self.heartbeat_interval();
         let mut fresh = self.members.voters();
         fresh.retain(|voter| self.grant_limit(voter) > soon);
-        let has_majority = self.keeping.has_majority(|voter| fresh.contains(voter));
+        let has_quorum = self.keeping.has_quorum(|voter| fresh.contains(voter));
         let urgency = match self.fence.deadline() {
             Some(deadline) if deadline.until <= now => Urgency::Expired,
             Some(deadline) if deadline.until <= soon => Urgency::Near,
             Some(deadline) if deadline.is_fenced != self.timing.is_fenced => Urgency::Near,
             _ => Urgency::Calm,
         };
-        let outlook = Outlook { fresh, has_tie: self.tie_limit() > soon, has_majority, urgency };
-        if outlook != self.outlook {
-            self.outlook = outlook;
+        let view = QuorumView { fresh, has_tie: self.tie_limit() > soon, has_quorum, urgency };
+        if view != self.view {
+            self.view = view;
             self.sweep.restart();
         }
     }
 
-    /// Acquires or releases an address, and sends what the voters need to know about it.
+    /// Acquires or releases a VIP, and sends what the voters need to know about it.
     fn review_address(&mut self, id: IpAddr, now: Instant) {
         let Some(mut address) = self.addresses.remove(&id) else { return };
         let was_held = address.is_held();
         let cohort: Vec<NodeId> = address.grants.keys().cloned().collect();
-        let tie_broken_by = self.outlook.has_tie.then_some(&self.node);
+        let tie_broken_by = self.view.has_tie.then_some(&self.node);
         let keeping = Quorum { members: &self.keeping, tie_broken_by };
         let tie_broken_by = self.may_take_alone(&address, now).then_some(&self.node);
         let acquiring = Quorum { members: &self.acquiring, tie_broken_by };
         // Others have gone on without this node, and its quorum of returning nodes means nothing.
         let is_left_behind = self.recoveries > self.members.recoveries();
-        if let Some(release) = address.find_release(keeping, &self.outlook) {
+        if let Some(release) = address.find_release(keeping, &self.view) {
             address.start_release(release.reason);
             self.emit(HoldEvent::Release(id, release));
-        } else if address.should_acquire(acquiring, &self.outlook) && !is_left_behind {
+        } else if address.should_acquire(acquiring, &self.view) && !is_left_behind {
             address.state = AddressState::Acquired;
             let deadline = self.fence.tighten_to(self.hold_limit(&cohort));
             self.emit_deadline(deadline);
-            self.emit(HoldEvent::Acquire(id, address.previous(&self.outlook, now)));
+            self.emit(HoldEvent::Acquire(id, address.previous(&self.view, now)));
         }
         if was_held != address.is_held() {
             self.changed.extend(self.groups.get(&id).into_iter().flatten());
         }
-        address.update_readiness(&self.outlook, now);
+        address.update_readiness(&self.view, now);
         self.send_bid(id, &mut address, now);
         self.wanted.remove(&id);
         if address.state == AddressState::Idle {
@@ -498,9 +498,9 @@ impl Candidate {
         });
     }
 
-    /// A deadline that has passed stays as it is, until all addresses are removed.
+    /// A deadline that has passed stays as it is, until all VIPs are removed.
     fn extend_deadline(&mut self) {
-        if self.outlook.urgency != Urgency::Expired {
+        if self.view.urgency != Urgency::Expired {
             let limits = self.fence.cohorts().map(|cohort| self.hold_limit(cohort));
             let limit = limits.min_by_key(|limit| limit.until);
             let deadline = limit.and_then(|limit| self.fence.extend_to(limit));
@@ -522,7 +522,7 @@ impl Candidate {
     fn send_heartbeats(&mut self, now: Instant) {
         let (overdue, can_acquire) = (now - self.heartbeat_interval() * 3 / 2, self.can_acquire());
         // With a tiebreaker, this node's own grant is enough.
-        let own_is_enough = self.outlook.urgency != Urgency::Expired && self.could_take_alone();
+        let own_is_enough = self.view.urgency != Urgency::Expired && self.could_take_alone();
         let is_asked = |node: &NodeId| self.members.has_vote(node);
         for (voter, link) in self.links.iter_mut().filter(|(node, _)| is_asked(node)) {
             let Some(session) = link.session() else { continue };
@@ -532,7 +532,7 @@ impl Candidate {
                 lease: self.timing.lease,
                 members_version: self.members.version.clone(),
                 can_acquire: can_acquire || own_is_enough && *voter == self.node,
-                is_spare: self.fence.deadline().is_none(),
+                is_standby: self.fence.deadline().is_none(),
             };
             let is_repeat = link.acked_at < link.sent_at && link.acked_at <= overdue;
             link.sent_at = now;

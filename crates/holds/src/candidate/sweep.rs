@@ -1,26 +1,26 @@
-//! After a change of the outlook, all addresses are reviewed, but only a few at a time.
+//! After a change of the view, all VIPs are reviewed, but only a few at a time.
 //!
-//! Thousands at once would delay the heartbeats of a busy machine. That would change the outlook
+//! Thousands at once would delay the heartbeats of a busy machine. That would change the view
 //! again, and the overload would never end. Nothing is unsafe meanwhile: the deadline follows the
-//! grants, whether or not an address was reviewed.
+//! grants, whether or not a VIP was reviewed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// After this many addresses, the caller gets a turn.
+/// After this many VIPs, the caller gets a turn.
 const REVIEWS_PER_INPUT: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Sweep {
-    /// The last address that was reviewed, in the middle of a pass.
+    /// The last VIP that was reviewed, in the middle of a pass.
     position: Option<IpAddr>,
     /// How many passes have to end, including the current one.
     passes: u8,
 }
 
 impl Sweep {
-    /// A pass that has begun ends first, so that the last addresses get their turn, too.
+    /// A pass that has begun ends first, so that the last VIPs get their turn, too.
     pub fn restart(&mut self) {
         self.passes = if self.position.is_some() { 2 } else { 1 };
     }
@@ -29,7 +29,7 @@ impl Sweep {
         self.passes > 0
     }
 
-    /// Returns the next addresses to review.
+    /// Returns the next VIPs to review.
     pub fn take_some<T>(&mut self, all: &BTreeMap<IpAddr, T>) -> Vec<IpAddr> {
         if !self.is_running() {
             return Vec::new();

@@ -28,7 +28,7 @@ impl Candidate {
         self.tiebreaker().and(self.lock.as_ref())
     }
 
-    /// Returns until when this node's own vote is enough to keep an address.
+    /// Returns until when this node's own vote is enough to keep a VIP.
     pub(super) fn tie_limit(&self) -> Instant {
         match (self.lock(), self.tiebreaker()) {
             (Some(lock), _) => lock.keep_until - self.timing.removal_time,
@@ -38,12 +38,12 @@ impl Candidate {
         }
     }
 
-    /// Returns true if this node's own vote is enough to take addresses, or may soon be.
+    /// Returns true if this node's own vote is enough to take VIPs, or may soon be.
     pub(super) fn could_take_alone(&self) -> bool {
-        self.lock().is_some() || self.tiebreaker().is_none() && self.outlook.has_tie
+        self.lock().is_some() || self.tiebreaker().is_none() && self.view.has_tie
     }
 
-    /// Returns true if this node's own vote is enough to take this address now.
+    /// Returns true if this node's own vote is enough to take this VIP now.
     pub(super) fn may_take_alone(&self, address: &Address, now: Instant) -> bool {
         let has_won = |lock: &Lock| {
             let (won_at, grant) = (lock.won_at?, address.grants.get(&self.node)?);
@@ -53,7 +53,7 @@ impl Candidate {
         // A copy of this machine would have the tiebreaker, too.
         self.own_vote == OwnVote::Counts
             && self.could_take_alone()
-            && self.outlook.has_tie
+            && self.view.has_tie
             && self.lock().is_none_or(|lock| has_won(lock) == Some(true))
     }
 

@@ -1,4 +1,4 @@
-//! Which node has each address on its interface, or had it last, according to the bids.
+//! Which node has each VIP on its interface, or had it last, according to the bids.
 //!
 //! This is for people, and for the next holder. No grant depends on it.
 
@@ -30,7 +30,7 @@ impl Holders {
         Some(Departure { node: node.clone(), reason: *reason, ago: now - (*ended_at)? })
     }
 
-    /// Follows the bids for an address. If two contradict, the node that was heard last is right.
+    /// Follows the bids for a VIP. If two contradict, the node that was heard last is right.
     pub fn update(
         &mut self,
         address: IpAddr,
@@ -55,7 +55,7 @@ impl Holders {
             (Some((_, Stance::Leaving(reason))), Some(tenure)) => {
                 tenure.reason = reason;
                 // It stops answering at the deadline, however long the removal takes.
-                tenure.ended_at = (reason == Reason::NoMajority).then_some(now);
+                tenure.ended_at = (reason == Reason::NoQuorum).then_some(now);
             }
             (_, Some(Tenure { reason: Reason::Removed, .. })) => _ = self.0.remove(&address),
             (_, Some(tenure)) => tenure.ended_at = Some(now),
@@ -63,7 +63,7 @@ impl Holders {
         }
     }
 
-    /// Ends the holds of a process that was last known to run at `at`. Returns their addresses.
+    /// Ends the holds of a process that was last known to run at `at`. Returns their VIPs.
     pub fn end_run(&mut self, run: RunId, at: Instant) -> Vec<IpAddr> {
         let own = self.0.iter_mut().filter(|(_, it)| it.run == run && it.ended_at.is_none());
         let end = |(address, tenure): (&IpAddr, &mut Tenure)| {

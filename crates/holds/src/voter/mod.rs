@@ -1,6 +1,6 @@
-//! A voter grants each address to one session at a time.
+//! A voter grants each VIP to one session at a time.
 //!
-//! It needs no configuration: it learns the addresses from the bids.
+//! It needs no configuration: it learns the VIPs from the bids.
 
 mod holders;
 mod ledger;
@@ -20,13 +20,13 @@ use std::time::Duration;
 use std::{iter, mem};
 use windows::Windows;
 
-/// After this many addresses, the caller gets a turn. So heartbeats never wait behind a takeover.
+/// After this many VIPs, the caller gets a turn. So heartbeats never wait behind a failover.
 const REVIEWS_PER_INPUT: u32 = 16;
 
 /// A bidding window lasts one lease, but no longer than this.
 const MAX_WINDOW: Duration = Duration::from_secs(1);
 
-/// No table has more addresses. This leaves room to replace the largest configuration at once.
+/// No table has more VIPs. This leaves room to replace the largest configuration at once.
 const MAX_ADDRESSES: usize = 65_536;
 
 /// A node with more sessions gets no answer until one has expired. Each restart leaves one behind.
@@ -39,7 +39,7 @@ pub enum VoterInput {
     Heartbeat(NodeId, Heartbeat),
     /// The connection has ended. This must come before any message of the node's next connection.
     Disconnected(NodeId),
-    /// This process has ended, and it was verified that all its addresses are gone.
+    /// This process has ended, and it was verified that all its VIPs are gone.
     Exited(RunId),
     /// The newest list that this node has stored.
     Members(Members),
@@ -76,7 +76,7 @@ pub struct Voter {
     grants: BTreeMap<IpAddr, Granted>,
     windows: Windows,
     holders: Holders,
-    /// Addresses for which the choice may have changed.
+    /// VIPs for which the choice may have changed.
     changed: BTreeSet<IpAddr>,
     outputs: VecDeque<VoterOutput>,
 }
@@ -132,7 +132,7 @@ impl Voter {
     }
 
     pub fn next_deadline(&self) -> Option<Instant> {
-        let expiries = self.sessions.values().filter_map(|session| Some(session.term?.until));
+        let expiries = self.sessions.values().filter_map(|session| Some(session.validity?.until));
         let at_once = self.changed.first().map(|_| Instant::default());
         expiries.chain(self.quiet_until).chain(self.windows.next_end()).chain(at_once).min()
     }
@@ -147,20 +147,21 @@ impl Voter {
         self.ledger.lease()
     }
 
-    /// Returns the node that has the address on its interface, according to its bid. Only a node
+    /// Returns the node that has the VIP on its interface, according to its bid. Only a node
     /// with a vote gets bids.
     pub fn holder(&self, address: IpAddr) -> Option<&NodeId> {
         self.holders.holder(address)
     }
 
-    /// Returns the processes that hold the address, or could get it now.
+    /// Returns the processes that hold the VIP, or could get it now.
     pub fn bidders(&self, address: IpAddr) -> Vec<Bidder<'_>> {
         list_bidders(&self.sessions, address)
     }
 
     fn handle_time(&mut self, now: Instant) {
         self.changed.extend(iter::from_fn(|| self.windows.close_next(now)));
-        let has_expired = |session: &Session| session.term.is_some_and(|term| term.until <= now);
+        let has_expired =
+            |session: &Session| session.validity.is_some_and(|validity| validity.until <= now);
         while let Some((&run, session)) = self.sessions.iter().find(|(_, it)| has_expired(it)) {
             self.end_session(run, session.heard_at, now);
         }
@@ -218,12 +219,12 @@ impl Voter {
             return;
         }
         // The first heartbeat, and the bids, may have waited while this process was frozen.
-        if session.term.is_none() && now > session.heard_at + heartbeat.lease {
+        if session.validity.is_none() && now > session.heard_at + heartbeat.lease {
             return self.end_session(run, now, now);
         }
         let lease = self.ledger.admit(heartbeat.lease);
         // Such a node may not hear anything, and would then never return its grants.
-        let is_blocking = heartbeat.is_spare
+        let is_blocking = heartbeat.is_standby
             && !heartbeat.can_acquire
             && self.grants.values().any(|granted| granted.to == run);
         if session.renew(heartbeat, if is_blocking { Duration::ZERO } else { lease }, now) {
@@ -275,7 +276,7 @@ impl Voter {
     fn handle_disconnect(&mut self, node: &NodeId) {
         let Some((run, session)) = self.connected_session(node) else { return };
         session.can_acquire = false;
-        if session.term.is_none() {
+        if session.validity.is_none() {
             self.sessions.remove(&run);
         } else {
             self.changed.extend(self.sessions[&run].bids.keys());
@@ -294,7 +295,7 @@ impl Voter {
         let left = self.holders.end_run(run, last_seen);
         self.outputs.extend(left.into_iter().map(|address| VoterOutput::Holder(address, None)));
         if self.connections.get(&node) == Some(&run) {
-            // The address may be long gone when the process is heard again. If not, it says so.
+            // The VIP may be long gone when the process is heard again. If not, it says so.
             for bid in bids.values_mut().filter(|bid| bid.stance == Stance::Holding) {
                 bid.stance = Stance::Acquiring;
                 bid.handover = 0;
@@ -303,7 +304,7 @@ impl Voter {
         }
     }
 
-    /// Grants a free address to the best bidder, or recalls it from another one.
+    /// Grants a free VIP to the best bidder, or recalls it from another one.
     ///
     /// `alive` is the process from which something has just arrived.
     fn review_address(&mut self, address: IpAddr, alive: Option<RunId>, now: Instant) {
@@ -312,7 +313,8 @@ impl Voter {
         let best = Bidder::choose(&bidders);
         let may_get_better = match best {
             Some(best) => {
-                let lease = self.sessions[&best.run].term.map_or(MAX_WINDOW, |term| term.lease);
+                let lease =
+                    self.sessions[&best.run].validity.map_or(MAX_WINDOW, |validity| validity.lease);
                 let has_bid = |node: &NodeId| bidders.iter().any(|bidder| bidder.node == node);
                 self.windows.open(address, now + lease.min(MAX_WINDOW))
                     && !best.bid.is_incumbent()
@@ -374,11 +376,11 @@ impl Voter {
     }
 
     fn save_longest_lease(&mut self) {
-        let leases = self.sessions.values().filter_map(|session| Some(session.term?.lease));
+        let leases = self.sessions.values().filter_map(|session| Some(session.validity?.lease));
         if let Some(longest) = leases.max().filter(|_| !self.is_quiet()) {
             // The others may need a longer lease when they are back, and the disk may be full then.
             let is_there = |node: &NodeId| self.connections.contains_key(node);
-            let is_alone = !self.members.has_majority(is_there);
+            let is_alone = !self.members.has_quorum(is_there);
             let longest = if is_alone { longest.max(self.ledger.lease()) } else { longest };
             self.outputs.extend(self.ledger.start_saving(longest).map(VoterOutput::Save));
         }

@@ -11,20 +11,20 @@ pub(super) struct Session {
     pub id: SessionId,
     pub node: NodeId,
     /// `None` until the first heartbeat.
-    pub term: Option<Term>,
+    pub validity: Option<Validity>,
     pub can_acquire: bool,
     /// When the newest heartbeat was sent, on the candidate's clock.
     pub newest_heartbeat: Instant,
     /// When it arrived, or else when the session was opened.
     pub heard_at: Instant,
     pub bids: BTreeMap<IpAddr, Bid>,
-    /// Addresses to recall for this candidate once its next heartbeat shows that it is alive.
+    /// VIPs to recall for this candidate once its next heartbeat shows that it is alive.
     pub successions: BTreeSet<IpAddr>,
 }
 
 /// How long a session lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Term {
+pub(super) struct Validity {
     pub until: Instant,
     /// The lease that the candidate asked for.
     pub lease: Duration,
@@ -35,7 +35,7 @@ impl Session {
         Self {
             id,
             node,
-            term: None,
+            validity: None,
             can_acquire: false,
             newest_heartbeat: Instant::default(),
             heard_at: now,
@@ -46,9 +46,9 @@ impl Session {
 
     /// Extends the session, but never shortens it. Returns true if other bids count from now on.
     pub fn renew(&mut self, heartbeat: &Heartbeat, lease: Duration, now: Instant) -> bool {
-        let is_news = self.term.is_none() || self.can_acquire != heartbeat.can_acquire;
-        let term = Term { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };
-        self.term = self.term.max(Some(term));
+        let is_news = self.validity.is_none() || self.can_acquire != heartbeat.can_acquire;
+        let validity = Validity { until: now + lease, lease: heartbeat.lease.min(MAX_LEASE) };
+        self.validity = self.validity.max(Some(validity));
         self.can_acquire = heartbeat.can_acquire;
         (self.newest_heartbeat, self.heard_at) = (heartbeat.sent_at, now);
         is_news
@@ -61,9 +61,9 @@ impl Session {
         }
     }
 
-    /// Returns the bid for an address, if the candidate holds it or could get a majority for it.
+    /// Returns the bid for a VIP, if the candidate holds it or could get a quorum for it.
     pub fn valid_bid(&self, address: IpAddr) -> Option<Bid> {
-        let bid = self.term.and(self.bids.get(&address))?;
+        let bid = self.validity.and(self.bids.get(&address))?;
         (self.can_acquire || bid.is_holding()).then_some(*bid)
     }
 }

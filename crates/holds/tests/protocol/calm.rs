@@ -1,4 +1,4 @@
-//! Events that must not move an address needlessly.
+//! Events that must not move a VIP needlessly.
 
 use crate::{PREFERRED, scene};
 use kube_vip_holds::{Fitness, Offer};
@@ -113,7 +113,7 @@ fn the_successor_dies_just_before_it_is_needed() {
 }
 
 #[test]
-fn the_successor_reaches_no_majority() {
+fn the_successor_reaches_no_quorum() {
     let mut world = scene((6, 5));
     (2..5).for_each(|voter| world.paths[voter][5] = CUT);
     world.run_for(2 * SECOND);
@@ -133,7 +133,7 @@ fn the_preferred_node_learns_of_a_new_address_late() {
 }
 
 #[test]
-fn another_address_of_the_holder_loses_its_majority() {
+fn another_address_of_the_holder_loses_its_quorum() {
     let (mut world, second) = (scene((3, 3)), address(1));
     // Voter 2 doesn't get the bid for the second address in time, and voter 1 fails.
     world.paths[0][2].stalls_streams = true;
@@ -211,9 +211,9 @@ fn the_switch_reboots() {
     }
 }
 
-/// While every node has an address, the voters have only the short lease on their disks.
+/// While every node has a VIP, the voters have only the short lease on their disks.
 #[test]
-fn becoming_a_holder_or_a_spare_costs_no_session() {
+fn becoming_a_holder_or_a_standby_costs_no_session() {
     for (is_fenced, is_disk_full) in [(true, false), (true, true), (false, false), (false, true)] {
         let mut world = World::new(1, 3, 3);
         for node in 0..3 {

@@ -2,7 +2,7 @@
 
 use crate::scene;
 use kube_vip_holds::{Departure, Fitness, Reason};
-use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS};
+use kube_vip_holds_simulator::trials::{FAILOVERS, MOVES};
 use kube_vip_holds_simulator::{FIRST, MS, Random, SECOND, Time, World, micros, name};
 
 /// Expects that the newest holder has learned this, with an error of at most 300 ms.
@@ -16,7 +16,7 @@ fn expect_departure(world: &World, node: usize, reason: Reason, left_at: Time) {
     assert!(acquired.previous.as_ref().is_some_and(is_right), "wrong departure: {acquired:?}");
 }
 
-/// Node 0 holds the address, and no other wants it.
+/// Node 0 holds the VIP, and no other wants it.
 fn only_bidder(size: (usize, usize)) -> World {
     let mut world = scene(size);
     (1..size.0).for_each(|node| world.set_fitness(node, Fitness::Unable));
@@ -26,7 +26,7 @@ fn only_bidder(size: (usize, usize)) -> World {
 
 #[test]
 fn the_new_holder_knows_the_last_one_and_its_reason() {
-    for (trial, seed) in TAKEOVERS.iter().chain(&MOVES).flat_map(|it| [(it, 1), (it, 2), (it, 3)]) {
+    for (trial, seed) in FAILOVERS.iter().chain(&MOVES).flat_map(|it| [(it, 1), (it, 2), (it, 3)]) {
         let outcome = trial.run(seed);
         let previous = outcome.previous.filter(|it| micros(it.ago) <= 251 * MS);
         let (known, expected) =
@@ -53,7 +53,7 @@ fn the_keeper_has_removed_the_address_unasked() {
     world.expire(0);
     world.run_for(SECOND);
     assert_eq!(world.acquired.len(), 2);
-    expect_departure(&world, 0, Reason::NoMajority, left_at);
+    expect_departure(&world, 0, Reason::NoQuorum, left_at);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Peers that send anything, in any order. They can cause two holders, but no panic, no busy loop,
+//! Peers that send anything, in any order. They can cause split brain, but no panic, no busy loop,
 //! and no growth without a bound.
 
 use kube_vip_holds::*;
@@ -77,7 +77,7 @@ impl Forger {
     }
 
     fn reason(&mut self) -> Reason {
-        self.random.pick(&[Reason::Lost, Reason::NoMajority, Reason::Removed, Reason::Handover])
+        self.random.pick(&[Reason::Lost, Reason::NoQuorum, Reason::Removed, Reason::Handover])
     }
 
     fn fitness(&mut self) -> Fitness {
@@ -144,7 +144,7 @@ impl Forger {
             lease: self.duration(),
             members_version: self.members().version,
             can_acquire: self.random.percent(80),
-            is_spare: self.random.percent(50),
+            is_standby: self.random.percent(50),
         }
     }
 
@@ -305,7 +305,7 @@ impl Target {
             lease,
             members_version: None,
             can_acquire: true,
-            is_spare: true,
+            is_standby: true,
         };
         self.handle(VoterInput::Heartbeat(name(0), heartbeat));
     }

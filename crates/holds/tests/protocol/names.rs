@@ -1,4 +1,4 @@
-//! Names, entries and majorities.
+//! Names, entries and quorums.
 
 use kube_vip_holds::{EntryId, Members, NodeId, fingerprint};
 use kube_vip_holds_simulator::{members, number};
@@ -37,17 +37,17 @@ fn fingerprints_are_fnv_1a() {
 }
 
 #[test]
-fn a_majority_is_needed_in_each_set() {
-    let has_majority = |sets: &[&[usize]], agreeing: &[usize]| {
-        members(0, 9, sets).has_majority(|node| agreeing.contains(&number(node)))
+fn a_quorum_is_needed_in_each_set() {
+    let has_quorum = |sets: &[&[usize]], agreeing: &[usize]| {
+        members(0, 9, sets).has_quorum(|node| agreeing.contains(&number(node)))
     };
-    assert!(!Members::default().has_majority(|_| true));
-    assert!(!has_majority(&[&[]], &[0]));
-    assert!(has_majority(&[&[0]], &[0]));
-    assert!(!has_majority(&[&[0, 1]], &[0, 8]));
-    assert!(has_majority(&[&[0, 1, 2]], &[0, 2]));
-    assert!(!has_majority(&[&[0, 1, 2, 3]], &[0, 2]));
-    assert!(!has_majority(&[&[0, 1, 2], &[2, 3, 4]], &[0, 1, 2]), "one set has decided");
-    assert!(!has_majority(&[&[0, 1, 2], &[2, 3, 4]], &[2, 3, 4]), "one set has decided");
-    assert!(has_majority(&[&[0, 1, 2], &[2, 3, 4]], &[1, 2, 3]));
+    assert!(!Members::default().has_quorum(|_| true));
+    assert!(!has_quorum(&[&[]], &[0]));
+    assert!(has_quorum(&[&[0]], &[0]));
+    assert!(!has_quorum(&[&[0, 1]], &[0, 8]));
+    assert!(has_quorum(&[&[0, 1, 2]], &[0, 2]));
+    assert!(!has_quorum(&[&[0, 1, 2, 3]], &[0, 2]));
+    assert!(!has_quorum(&[&[0, 1, 2], &[2, 3, 4]], &[0, 1, 2]), "one set has decided");
+    assert!(!has_quorum(&[&[0, 1, 2], &[2, 3, 4]], &[2, 3, 4]), "one set has decided");
+    assert!(has_quorum(&[&[0, 1, 2], &[2, 3, 4]], &[1, 2, 3]));
 }

@@ -17,7 +17,7 @@ fn pair(seed: u64) -> (World, usize, usize) {
     (world, holder, 1 - holder)
 }
 
-/// Returns a pair in which each node has the address with its own number.
+/// Returns a pair in which each node has the VIP with its own number.
 fn two_servers() -> World {
     let mut world = calm_pair(1, 2, Tiebreaker::Router(router(250)));
     for node in 0..2 {
@@ -80,7 +80,7 @@ fn one_lost_reply_does_not_restart_the_wait() {
 }
 
 #[test]
-fn the_survivor_keeps_its_own_address_even_if_the_router_forgets() {
+fn the_survivor_keeps_its_node_address_even_if_the_router_forgets() {
     let mut world = two_servers();
     world.cut_power(0);
     for _ in 0..20 {

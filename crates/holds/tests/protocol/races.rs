@@ -1,4 +1,4 @@
-//! Ways to two holders that random faults rarely take. The world itself looks for two holders.
+//! Ways to split brain that random faults rarely take. The world itself looks for split brain.
 
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, OwnVote};
@@ -44,7 +44,7 @@ fn a_return_arrives_over_an_old_connection() {
 }
 
 #[test]
-fn a_new_address_has_an_older_majority_and_its_holder_freezes() {
+fn a_new_address_has_an_older_quorum_and_its_holder_freezes() {
     let second = address(1);
     for wait in 5..14 {
         let mut world = scene((5, 3));
@@ -94,7 +94,7 @@ fn a_former_voter_restarts_and_has_no_list_yet() {
     assert_eq!(world.holder(FIRST), Some(1));
 }
 
-/// Node 0 has the only vote, and node 1 holds the address.
+/// Node 0 has the only vote, and node 1 holds the VIP.
 fn holder_without_a_vote() -> World {
     let mut world = scene((2, 1));
     world.set_offer(1, FIRST, Some(Offer { handover: 1, ..FIT }));

@@ -2,12 +2,12 @@
 
 use crate::scene;
 use kube_vip_holds::{Fitness, Offer, Reason};
-use kube_vip_holds_simulator::trials::{MOVES, TAKEOVERS};
+use kube_vip_holds_simulator::trials::{FAILOVERS, MOVES};
 use kube_vip_holds_simulator::{FIRST, FIT, MS, SECOND, World, address};
 
 #[test]
-fn a_takeover_needs_one_lease() {
-    for (trial, seed) in TAKEOVERS.iter().flat_map(|it| (0..10).map(move |seed| (it, seed))) {
+fn a_failover_needs_one_lease() {
+    for (trial, seed) in FAILOVERS.iter().flat_map(|it| (0..10).map(move |seed| (it, seed))) {
         let outcome = trial.run(seed);
         assert!(outcome.took <= 251 * MS, "too slow: {}", trial.name);
         assert_eq!(outcome.moves, 1, "needless move: {}", trial.name);
@@ -61,7 +61,7 @@ fn three_idle_nodes_send_12_datagrams_for_each_heartbeat() {
 }
 
 #[test]
-fn a_node_that_hears_no_majority_repeats_no_faster_than_eight_times() {
+fn a_node_that_hears_no_quorum_repeats_no_faster_than_eight_times() {
     let mut world = scene((3, 3));
     (1..3).for_each(|voter| world.paths[voter][0].drops_datagrams = true);
     world.run_for(2 * SECOND);

@@ -11,8 +11,8 @@ pub const SECTIONS: &str = "global, defaults, frontend, listen, backend, peers, 
 /// Statements that need an HTTP proxy. They have no effect without `mode http`.
 pub const NEEDS_HTTP: &str = "http-request, http-response, http-after-response, http-error, http-send-name-header, block, redirect, req*, rsp*, compression, monitor, monitor-uri, monitor-net, unique-id-format, unique-id-header, use-fcgi-app, option http-use-proxy-header, option forwardfor, option forwarded, option originalto";
 
-pub const KEEP_HAPROXY: &str = "kube-vip doesn't look into connections. If you need this, keep HAProxy behind the address, with `follow: {unit: haproxy}`.";
-pub const NO_STATS: &str = "`kube-vip status` shows the servers instead. `page: 8080` adds a web page, with metrics for Prometheus.";
+pub const KEEP_HAPROXY: &str = "kube-vip doesn't look into connections. If you need this, keep HAProxy behind the address, with `healthCheck: {unit: haproxy}`.";
+pub const NO_STATS: &str = "`kube-vip status` shows the servers instead. `statusPage: 8080` adds a web page, with metrics for Prometheus.";
 
 #[rustfmt::skip]
 pub const ROWS: &[Row] = &[

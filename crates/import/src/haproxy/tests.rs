@@ -337,14 +337,14 @@ fn addresses_only_follow_what_still_runs() {
     };
     for check in ["killall -0 haproxy", "</dev/tcp/127.0.0.1/82"] {
         let replaced = import(check, "bind :80");
-        assert!(!replaced.contains("\nfollow:"), "{replaced}");
+        assert!(!replaced.contains("\nhealthCheck:"), "{replaced}");
         let needed = import(check, "bind :80 ssl crt a.pem");
-        assert_has(&needed, &["\nfollow: {"]);
+        assert_has(&needed, &["\nhealthCheck: {"]);
     }
-    assert!(!import("/bin/check_haproxy.sh", "bind :80").contains("\nfollow:"));
-    assert_has(&import("killall -0 named", "bind :80"), &["\nfollow: {unit: named"]);
+    assert!(!import("/bin/check_haproxy.sh", "bind :80").contains("\nhealthCheck:"));
+    assert_has(&import("killall -0 named", "bind :80"), &["\nhealthCheck: {unit: named"]);
     let rule = "bind :80\nmode http\ndefault_backend a\nuse_backend b if { path /b }";
-    assert_has(&import("killall -0 haproxy", rule), &["\nfollow: {unit: haproxy"]);
+    assert_has(&import("killall -0 haproxy", rule), &["\nhealthCheck: {unit: haproxy"]);
 }
 
 #[test]

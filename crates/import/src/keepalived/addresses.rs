@@ -1,4 +1,4 @@
-//! Reads `vrrp_instance` and `vrrp_sync_group`: shared addresses, and which of them move together.
+//! Reads `vrrp_instance` and `vrrp_sync_group`: VIPs, and which of them move together.
 
 use super::nodes::{self, Neighbours};
 use super::{Machine, global_setting, parse_address};
@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 /// A `vrrp_instance` of one machine.
 pub struct Instance<'a> {
-    /// Position of the machine, its own address, and all its statements.
+    /// Position of the machine, its node address, and all its statements.
     pub machine: usize,
     pub own: Option<IpAddr>,
     pub file: &'a [Statement],
@@ -20,7 +20,7 @@ pub struct Instance<'a> {
     pub vip: usize,
 }
 
-/// Adds the shared addresses and the nodes of all machines.
+/// Adds the VIPs and the nodes of all machines.
 pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a>> {
     let found = machines.iter().enumerate().flat_map(|(n, machine)| {
         take_all(&machine.statements, "vrrp_instance")
@@ -43,7 +43,7 @@ pub fn read<'a>(machines: &'a [Machine], config: &mut Config) -> Vec<Instance<'a
         };
         let known = vips.iter().filter_map(|vip| find(&config.vips, vip));
         if config.vips.len() + vips.len() - known.clone().count() > MAX_VIPS {
-            statement.lost(&format!("There can only be {MAX_VIPS} shared addresses."));
+            statement.lost(&format!("There can only be {MAX_VIPS} VIPs."));
             continue;
         }
         let known = known.min();
@@ -113,12 +113,12 @@ fn read_vips(instance: &Statement, interface: Option<&str>) -> Vec<Vip> {
         .concat()
     {
         let Some(address) = parse_address(entry.name()) else {
-            entry.lost("This isn't an IP address. Write the shared address under `vip`.");
+            entry.lost("This isn't an IP address. Write the VIP under `vip`.");
             continue;
         };
         let mut vip = Vip::new(address);
         let device = entry.words.iter().position(|word| word == "dev").map(|at| entry.word(at + 1));
-        // On `lo`, nobody could be told that the address has moved.
+        // On `lo`, nobody could be told that the VIP has moved.
         vip.interface = device
             .filter(|name| *name != "lo")
             .or(interface)

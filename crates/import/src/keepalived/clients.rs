@@ -153,7 +153,7 @@ impl<'a> Call<'a> {
         Some((host, check))
     }
 
-    /// Returns the name server that is asked, and the check.
+    /// Returns the DNS server that is asked, and the check.
     fn read_query(&self) -> Option<(String, Check)> {
         let record_type = regex!("(?i)^(A|AAAA|NS|SOA|MX|TXT|IN)$");
         let operands: Vec<_> =

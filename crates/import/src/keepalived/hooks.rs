@@ -82,7 +82,7 @@ pub fn read(
                 program.statement.changed(&format!("It was left out: kube-vip replaces {name}."))
             }
             Some(name) if unit.as_deref() == Some(name) => program.statement.changed(&format!(
-                "With `runs: {name}`, the service runs only where the address is."
+                "With `systemdUnit: {name}`, the service runs only where the address is."
             )),
             _ => return true,
         }

@@ -4,16 +4,16 @@
 //! with those of the others. The readers therefore collect [`Machine`]s first, and then make one
 //! configuration for all of them.
 
-mod addresses; // vrrp_instance: shared addresses
+mod addresses; // vrrp_instance: VIPs
 mod clients; // curl, dig and the like, as built-in checks
-mod follow; // track_*: what an address needs
 mod hooks; // notify_*: programs that run when an address moves
 mod lines; // includes, variables, conditions and lists
 mod nodes; // which machines there are, and which of them is preferred
 mod programs; // scripts, and what they ask for
 mod rows; // what to say about statements that aren't converted
 mod servers; // virtual_server: load balancers
-mod statements; // blocks and words
+mod statements;
+mod tracking; // track_*: what an address needs // blocks and words
 
 use crate::output::{Balancer, Config};
 use crate::replaced::OldBalancer;
@@ -64,9 +64,9 @@ pub fn read_services(instances: &[Instance<'_>], replaced: &[&OldBalancer], conf
         let members: Vec<_> =
             instances.iter().filter(|one| config.vips[one.vip].group == group).collect();
         let prefer = nodes::read_preferred(&members, instances, &config.nodes);
-        let follow = follow::read(&members, &vips, replaced);
+        let health_check = tracking::read(&members, &vips, replaced);
         for vip in config.vips.iter_mut().filter(|vip| vip.group == group) {
-            (vip.prefer, vip.follow) = (prefer.clone(), follow.clone());
+            (vip.prefer, vip.health_check) = (prefer.clone(), health_check.clone());
         }
     }
 }

@@ -16,7 +16,7 @@ pub struct Neighbours {
     pub peers: Vec<IpAddr>,
 }
 
-/// Lists the nodes, each with one address, and returns the own address of each machine.
+/// Lists the nodes, each with one address, and returns the node address of each machine.
 ///
 /// A machine can have several addresses: one for each instance. Those of the first instance count.
 pub fn list_nodes(
@@ -38,7 +38,7 @@ pub fn list_nodes(
             }
         }
     }
-    // If a machine's file doesn't contain its own address, the files of the others may do.
+    // If a machine's file doesn't contain its node address, the files of the others may do.
     for n in 0..names.len() {
         let named_by_others =
             (0..names.len()).filter(|other| *other != n).flat_map(|other| &peers[other]);
@@ -54,7 +54,7 @@ pub fn list_nodes(
     }
     peers.iter().flatten().for_each(|address| config.add_node(*address, None));
     let known = config.nodes.len();
-    config.own_address_unknown =
+    config.node_address_unknown =
         known > 0 && own.contains(&None) && known <= peers.iter().map(Vec::len).max().unwrap_or(0);
     own
 }

@@ -2,7 +2,7 @@
 //!
 //! Most of them only ask whether a process is alive. systemd answers the same question.
 //!
-//! Each [`Check`] from here also has a `command` that does the same, because `follow` has room for
+//! Each [`Check`] from here also has a `command` that does the same, because `healthCheck` has room for
 //! only one check of each kind.
 
 use super::clients;

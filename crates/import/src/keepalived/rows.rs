@@ -8,22 +8,22 @@ const CHECK: &str = "TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK 
 
 #[rustfmt::skip]
 pub const ROWS: &[Row] = &[
-    (" vrrp_instance vrrp_sync_group", "track_file, vrrp_track_file", "`kube-vip cordon` keeps addresses away from a machine, and `follow: {command: …}` can look into the file."),
+    (" vrrp_instance vrrp_sync_group", "track_file, vrrp_track_file", "`kube-vip cordon` keeps addresses away from a machine, and `healthCheck: {command: …}` can look into the file."),
     (" vrrp_instance vrrp_sync_group", "bfd_instance, track_bfd", "There is no BFD. The nodes notice a failure themselves."),
     ("", "static_ipaddress, static_routes, static_rules", "Move it to the configuration of the network (systemd-networkd, netplan, NetworkManager …)."),
     ("", "net_namespace, net_namespace_ipvs", "kube-vip uses the network namespace in which it is started."),
     ("", "vrrp_sync_group, vrrp_script, vrrp_track_process, virtual_server_group, include, track_group, garp_group, linkbeat_interfaces, linkbeat_use_polling, interface_up_down_delays, SSL, namespace_with_ipsets, instance, use_pid_dir, child_wait_time", QUIET),
 
-    ("global_defs vrrp_instance", "lvs_sync_daemon, lvs_sync_daemon_interface", "Open connections end when the address moves."),
+    ("global_defs vrrp_instance", "lvs_sync_daemon, lvs_sync_daemon_interface", "Open connections end when the VIP moves."),
     ("global_defs vrrp_instance vrrp_sync_group", "smtp_alert, smtp_alert_vrrp, smtp_alert_checker", "kube-vip sends no e-mail. A program in `hooks` can."),
     ("global_defs", "startup_script, shutdown_script", "Add it to the unit: `systemctl edit kube-vip`, with `ExecStartPre=` or `ExecStopPost=`."),
     ("global_defs", "notify_fifo*, vrrp_notify_fifo*, lvs_notify_fifo*", "Use `hooks`, or `kube-vip status --json`."),
-    ("global_defs", "enable_traps, enable_snmp_*, snmp_*, enable_dbus, dbus_*", "There is no SNMP and no D-Bus. The status page has metrics for Prometheus: `page: 8080`."),
+    ("global_defs", "enable_traps, enable_snmp_*, snmp_*, enable_dbus, dbus_*", "There is no SNMP and no D-Bus. The status page has metrics for Prometheus: `statusPage: 8080`."),
     ("global_defs", "script_user, enable_script_security, default_interface, router_id, notification_email, notification_email_from, smtp_server, smtp_helo_name, smtp_connect_timeout, no_email_faults, no_checker_emails, vrrp_*, nftables*, v3_checksum_as_v2, disable_local_igmp, log_unknown_vrids, vmac_prefix, vmac_addr_prefix, rs_init_notifies, process_name*, checker_*, lvs_*, bfd_*, process_monitor_*, use_symlink_paths, set_supplementary_groups, startup_script_timeout, shutdown_script_timeout, max_auto_priority, min_auto_priority_delay, dynamic_interfaces, fifo_write_vrrp_states_on_reload, umask, random_seed, reload_*, include_check, config_save_dir, tmp_config_directory, data_use_instance, iproute_usr_dir, iproute_etc_dir, state_*, stats_*, json_*, instance, linkbeat_use_polling", QUIET),
 
     (INSTANCE, "authentication, auth_hmac", "The nodes use a secret instead. Create it with `kube-vip sample secret /etc/kube-vip/secret`, and copy it to each machine."),
     (INSTANCE, "preempt_delay", "With `prefer`, the address returns when that node has been ready for 10 s, and later if it keeps failing."),
-    (INSTANCE, "use_vmac, use_vmac_addr", "The MAC address changes when the address moves. Gratuitous ARP tells the network."),
+    (INSTANCE, "use_vmac, use_vmac_addr", "The MAC address changes when the VIP moves. Gratuitous ARP tells the network."),
     (INSTANCE, "no_accept", "The node accepts connections to the address. If it only routes, block them with your firewall."),
     (INSTANCE, "vrf", "The nodes can't talk to each other in a VRF. Give them addresses outside of it."),
     (INSTANCE, "virtual_routes, virtual_rules", "Add them in `hooks: {gained: …}` and remove them in `lost`, with `ip` and `user: root`."),
@@ -36,9 +36,9 @@ pub const ROWS: &[Row] = &[
 
     (SERVER, "quorum 0, quorum 1, lb_kind NAT, lb_kind nat, lvs_method NAT, lvs_method nat", QUIET),
     (SERVER, "quorum", "The backup gets connections only while no other server works."),
-    (SERVER, "lb_kind, lvs_method", "Connections are forwarded, so remove the address from the loopback interface of the servers. A server on one of these machines must listen on the machine's own address only."),
+    (SERVER, "lb_kind, lvs_method", "Connections are forwarded, so remove the address from the loopback interface of the servers. A server on one of these machines must listen on the machine's address only."),
     (SERVER, "persistence_granularity, persistence_engine", "`balance: sourceHash` sends each client address to one server, not whole networks or SIP calls."),
-    (SERVER, "quorum_up, quorum_down, notify_up, notify_down, smtp_alert", "Nothing runs when a server fails. The status page and its metrics show it: `page: 8080`."),
+    (SERVER, "quorum_up, quorum_down, notify_up, notify_down, smtp_alert", "Nothing runs when a server fails. The status page and its metrics show it: `statusPage: 8080`."),
     (SERVER, "UDP_CHECK, BFD_CHECK, FILE_CHECK", "Write a `healthCheck` with `dns`, `tcp` or `command`."),
     (SERVER, "TCP_CHECK, HTTP_GET, SSL_GET, SMTP_CHECK, DNS_CHECK, MISC_CHECK, PING_CHECK", "A load balancer has only one `healthCheck`, and this isn't the one."),
     (SERVER, "lthreshold", "A server gets connections again as soon as it has less than `maxConnections`."),

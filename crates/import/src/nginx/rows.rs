@@ -5,7 +5,7 @@ use crate::report::{QUIET, Row};
 /// Blocks, and lines with parameters. `stream` can have the settings of a server for all of them.
 const STREAM: &str = "stream server upstream listen";
 
-pub const KEEP_NGINX: &str = "kube-vip doesn't look into connections. If you need this, keep nginx behind the address, with `follow: {unit: nginx}`.";
+pub const KEEP_NGINX: &str = "kube-vip doesn't look into connections. If you need this, keep nginx behind the address, with `healthCheck: {unit: nginx}`.";
 
 #[rustfmt::skip]
 pub const ROWS: &[Row] = &[

@@ -44,7 +44,7 @@ fn web_servers_stay() {
         "events {}\nhttp { upstream a { server b; }\nserver { listen 80; location / { proxy_pass http://a; } } }",
     );
     assert!(!config.contains("loadBalancers"), "{config}");
-    assert_has(&summary, &["http: kube-vip doesn't look", "follow: {unit: nginx}"]);
+    assert_has(&summary, &["http: kube-vip doesn't look", "healthCheck: {unit: nginx}"]);
 }
 
 #[test]

@@ -28,36 +28,37 @@ impl Config {
         let has_dns_balancer = self.balancers.iter().any(|one| one.udp && one.port == DNS_PORT);
         for vip in &mut self.vips {
             remove_invalid(&mut vip.hooks.user, "user", values::check_account, &mut self.notes);
-            let Some(follow) = &mut vip.follow else { continue };
-            remove_invalid(&mut follow.user, "user", values::check_account, &mut self.notes);
-            // A name server on the machines may answer from their own addresses, which clients ignore.
-            if !has_dns_balancer && follow.checks.iter().any(is_dns) {
+            let Some(health_check) = &mut vip.health_check else { continue };
+            remove_invalid(&mut health_check.user, "user", values::check_account, &mut self.notes);
+            // A DNS server on the machines may answer from their node addresses, which clients ignore.
+            if !has_dns_balancer && health_check.checks.iter().any(is_dns) {
                 vip.redirect = vec![format!("{DNS_PORT}/udp")];
                 self.notes.push(format!("`redirect` makes the DNS server answer from {}, and opens its port in firewalld. Pi-hole, dnsmasq and BIND don't need it.", vip.address));
             }
         }
         if self.needs_root() || self.vips.iter().any(|vip| vip.unit.is_some()) {
-            self.notes.push("Type `sudo kube-vip allow` on each machine: `runs` and programs with a `user` need it.".to_owned());
+            self.notes.push("Type `sudo kube-vip allow` on each machine: `systemdUnit` and programs with a `user` need it.".to_owned());
         }
     }
 
     /// Returns true if a program has a user of its own. Then root starts the daemon, which needs one, too.
     pub(super) fn needs_root(&self) -> bool {
         let has_user = |vip: &Vip| {
-            vip.hooks.user.is_some() || vip.follow.iter().any(|follow| follow.user.is_some())
+            vip.hooks.user.is_some()
+                || vip.health_check.iter().any(|health_check| health_check.user.is_some())
         };
         let used = self.balancers.iter().filter(|balancer| balancer.is_enabled());
         let mut checks = used.flat_map(|balancer| &balancer.check);
         self.vips.iter().any(has_user) || checks.any(|check| check.user.is_some())
     }
 
-    /// If no file names shared addresses, they are those on which load balancers listened.
+    /// If no file names VIPs, they are those on which load balancers listened.
     fn guess_vips(&mut self) {
         let bound = self.balancers.iter().filter_map(|balancer| balancer.address);
         let addresses: BTreeSet<_> = bound.filter(|ip| can_be_shared(*ip)).collect();
         for address in addresses.into_iter().take(MAX_VIPS) {
             self.vips.push(Vip::new(address));
-            self.notes.push(format!("{address} is under `vip`, because a load balancer listened on it. Replace it if it is a machine's own address."));
+            self.notes.push(format!("{address} is under `vip`, because a load balancer listened on it. Replace it if it is a machine's address."));
         }
     }
 
@@ -109,7 +110,7 @@ impl Config {
     }
 }
 
-/// Returns true if the followed service seems to be a name server, but not Pi-hole.
+/// Returns true if the followed service seems to be a DNS server, but not Pi-hole.
 fn is_dns(check: &Check) -> bool {
     // dnsmasq, Pi-hole and BIND are missing, because they answer from the right address.
     let words = regex!("(^|[^[:alnum:]])(dns|k?dig|drill|nslookup|unbound|kresd)($|[^[:alnum:]])");
@@ -125,7 +126,7 @@ fn can_be_shared(address: IpAddr) -> bool {
 }
 
 impl Balancer {
-    /// Returns why the balancer can't work, if so.
+    /// Returns why the load balancer can't work, if so.
     fn find_obstacle(&self, earlier: &[Balancer], vips: &[Vip]) -> Option<String> {
         let uses_same_port = |other: &&Balancer| {
             let are_apart = self.address.zip(other.address).is_some_and(|(a, b)| a != b);
@@ -170,7 +171,7 @@ impl Balancer {
         }
     }
 
-    /// If the servers run on the nodes, on the same port, the balancer must leave their addresses to
+    /// If the servers run on the nodes, on the same port, the load balancer must leave their addresses to
     /// them.
     fn avoid_circles(&mut self, nodes: &[Node], vips: &[Vip], notes: &mut Notes) {
         let (port, own) = (self.port, self.address);
@@ -197,7 +198,7 @@ impl Balancer {
             self.backends.iter().any(|backend| is_same_port(backend) && is_on_node(backend));
         self.only_vips = own.is_none() && (port == DEFAULT_NODE_PORT || has_own_server);
         if has_own_server {
-            notes.push(format!("Its servers on the machines themselves also use port {port}. There, they must listen on the machine's own address only, not on all addresses."));
+            notes.push(format!("Its servers on the machines themselves also use port {port}. There, they must listen on the machine's address only, not on all addresses."));
         } else if self.only_vips {
             notes.push(format!("It listens only on the addresses in `vip`, because the nodes use port {port} themselves."));
         }

@@ -22,7 +22,7 @@ pub struct Config {
     pub notes: Vec<String>,
     pub nodes: Vec<Node>,
     /// True if `nodes` lacks the machine whose file this is.
-    pub own_address_unknown: bool,
+    pub node_address_unknown: bool,
 
     pub vips: Vec<Vip>,
     pub balancers: Vec<Balancer>,
@@ -37,7 +37,7 @@ pub struct Node {
     pub interface: Option<String>,
 }
 
-/// A shared address.
+/// A VIP.
 pub struct Vip {
     pub address: IpAddr,
     /// That of its network, if the interface may have no other address there.
@@ -48,15 +48,15 @@ pub struct Vip {
     pub prefer: Vec<IpAddr>,
     /// Addresses with the same group are always on the same node.
     pub group: String,
-    pub follow: Option<Follow>,
+    pub health_check: Option<Tracking>,
     pub hooks: Hooks,
     /// A systemd unit that runs only on the node with the address.
     pub unit: Option<String>,
-    /// Ports that are translated to the node's own address. `finish` sets them.
+    /// Ports that are translated to the node's address. `finish` sets them.
     pub redirect: Vec<String>,
 }
 
-/// A shared address that the user has to fill in.
+/// A VIP that the user has to fill in.
 pub const UNKNOWN_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
 
 impl Vip {
@@ -68,7 +68,7 @@ impl Vip {
             interface: None,
             prefer: Vec::new(),
             group: address.to_string(),
-            follow: None,
+            health_check: None,
             hooks: Hooks::default(),
             unit: None,
             redirect: Vec::new(),
@@ -78,7 +78,7 @@ impl Vip {
 
 /// What must work on the node with the address.
 #[derive(Clone)]
-pub struct Follow {
+pub struct Tracking {
     /// None of them excludes another. Their own users and paces don't count.
     pub checks: Vec<Check>,
     pub user: Option<String>,
@@ -123,7 +123,7 @@ pub struct Balancer {
     pub connect_timeout: Option<Duration>,
     pub idle_timeout: Option<Duration>,
     pub close_when_down: bool,
-    /// Listen only on the shared addresses. `finish` sets it.
+    /// Listen only on the VIPs. `finish` sets it.
     pub only_vips: bool,
 }
 
@@ -185,7 +185,7 @@ impl Check {
         !regex.contains(|c| r"\.+*?()|[]{}^$".contains(c))
     }
 
-    /// Returns true if one `follow` can't have both, because they need the same key.
+    /// Returns true if one `healthCheck` can't have both, because they need the same key.
     pub fn excludes(&self, other: &Self) -> bool {
         let needs = |check: &Self| match check.kind {
             "tls" => ["tcp"; 2],

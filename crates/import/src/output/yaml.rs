@@ -1,6 +1,6 @@
 //! Writes the configuration as YAML.
 
-use super::{Backend, Balancer, Check, Config, Follow, Hooks, Pace, UNKNOWN_ADDRESS, Vip};
+use super::{Backend, Balancer, Check, Config, Hooks, Pace, Tracking, UNKNOWN_ADDRESS, Vip};
 use kube_vip_config::BindAddress;
 use kube_vip_config::values::{Listen, format_duration};
 use std::net::IpAddr;
@@ -122,7 +122,7 @@ impl Check {
         }
     }
 
-    /// Returns these keys for `follow`, where each protocol has its usual port, and `port` would apply
+    /// Returns these keys for `healthCheck`, where each protocol has its usual port, and `port` would apply
     /// to all checks.
     fn follow_keys(&self) -> Map {
         let mut check = self.clone();
@@ -134,13 +134,13 @@ impl Check {
         check.keys()
     }
 
-    /// Writes what the check asks in `follow`, on one line.
+    /// Writes what the check asks in `healthCheck`, on one line.
     pub fn describe(&self) -> String {
         format_value(&self.follow_keys())
     }
 }
 
-impl ToValue for Follow {
+impl ToValue for Tracking {
     fn value(&self) -> Option<Value> {
         let checks = self.checks.iter().flat_map(Check::follow_keys).collect();
         [checks, map(&[("user", &self.user)]), self.pace.keys()].concat().value()
@@ -306,27 +306,28 @@ impl Config {
         }
         let known = self.nodes.len();
         let (what, examples) = match known {
-            0 => ("the own address of each machine:", 1..3),
-            _ if self.own_address_unknown => {
-                ("this machine's own address, with its last number in the name:", 1..2)
+            0 => ("the node address of each machine:", 1..3),
+            _ if self.node_address_unknown => {
+                ("this machine's address, with its last number in the name:", 1..2)
             }
-            _ => {
-                ("the own addresses of the other machines, with the last number in the name:", 2..3)
-            }
+            _ => (
+                "the node addresses of the other machines, with the last number in the name:",
+                2..3,
+            ),
         };
-        if known < 2 || self.own_address_unknown {
+        if known < 2 || self.node_address_unknown {
             page.fill_in(what);
             examples
                 .for_each(|n| page.line(&format!("#- {{id: node{n}, address: 192.168.0.{n}}}")));
         }
-        if known + usize::from(self.own_address_unknown) != 2 {
+        if known + usize::from(self.node_address_unknown) != 2 {
             return;
         }
         if self.vips.iter().any(|vip| vip.unit.is_some()) {
-            page.fill_in("whether the router may be the tiebreaker, although the unit in `runs` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
-            page.line("#router: true");
+            page.fill_in("whether the router may be the tiebreaker, although the unit in `systemdUnit` then depends on answers that anybody can forge. Otherwise, the other machine never takes over by itself:");
+            page.line("#tiebreaker: true");
         } else {
-            page.comment("Their default router is the tiebreaker. If they are the routers, name any host: `router: ADDRESS`");
+            page.comment("Their default router is the tiebreaker. If they are the routers, name any host: `tiebreaker: ADDRESS`");
         }
         page.comment("Without such a host, as with two rented servers, there is no failover. Add a witness then.");
     }
@@ -339,9 +340,9 @@ impl Config {
             map(&[
                 ("interface", &vip.interface),
                 ("prefer", &one_or_list(&prefer)),
-                ("follow", &vip.follow),
+                ("healthCheck", &vip.health_check),
                 ("hooks", &vip.hooks),
-                ("runs", &vip.unit),
+                ("systemdUnit", &vip.unit),
                 ("redirect", &vip.redirect),
             ])
         };
@@ -353,7 +354,7 @@ impl Config {
             let (mut start, mut address) = ("", vip.address.to_string());
             address.extend(vip.prefix_len.map(|len| format!("/{len}")));
             if vip.address == UNKNOWN_ADDRESS {
-                page.fill_in("the shared address:");
+                page.fill_in("the VIP:");
                 (start, address) = ("#", "192.168.0.100".to_owned());
             }
             if self.vips.len() < 2 {

@@ -11,10 +11,10 @@ fn file(own: u8, scripts: &[&str], lines: &str) -> String {
 }
 
 fn follow(config: &str) -> String {
-    section(config, "follow")
+    section(config, "healthCheck")
 }
 
-/// Converts a command, and returns the keys that say what `follow` checks.
+/// Converts a command, and returns the keys that say what `healthCheck` checks.
 fn checks(command: &str) -> String {
     let keys = follow(&import(&file(1, &[&format!("script \"{command}\"")], "")).0);
     keys.split(", interval").next().unwrap_or_default().to_owned()
@@ -182,7 +182,7 @@ fn each_script_is_told_how_it_differs_from_the_common_check() {
     assert_has(
         &summary,
         &[
-            "vrrp_script s0 (and 4 more): `follow` checks it with {interval: 100ms, timeout: 36s, rise: 1, fall: 3}.",
+            "vrrp_script s0 (and 4 more): `healthCheck` checks it with {interval: 100ms, timeout: 36s, rise: 1, fall: 3}.",
             "vrrp_script s0 (and 2 more): It runs as the user root",
             "missing: It isn't defined",
         ],
@@ -209,7 +209,7 @@ fn nothing_of_a_second_machine_is_lost_in_silence() {
         &[
             "/bin/two: `gained` has another program",
             "vrrp_script s1: All machines get the checks of the first file",
-            "vrrp_script s0: `follow` checks it with {interval: 1s",
+            "vrrp_script s0: `healthCheck` checks it with {interval: 1s",
             "A later one has other servers",
         ],
     );
@@ -221,7 +221,7 @@ fn an_address_does_not_follow_its_own_unit() {
     let hooks = "notify_master \"systemctl start a\"\nnotify_backup \"systemctl stop a\"";
     let (config, summary) = import(&file(1, &["script \"pidof a\""], hooks));
     assert_has(&summary, &["`sudo kube-vip allow`"]);
-    assert!(config.contains("\nruns: a\n") && follow(&config).is_empty(), "{config}");
+    assert!(config.contains("\nsystemdUnit: a\n") && follow(&config).is_empty(), "{config}");
 }
 
 #[test]
@@ -233,8 +233,8 @@ fn haproxy_is_only_forgotten_if_all_its_work_is_taken_over() {
         import_all(&[("keepalived.conf", &keepalived), ("haproxy.cfg", &haproxy)])
     };
     let (config, summary) = import("");
-    assert!(!config.contains("follow") && !config.contains("hooks"), "{config}");
-    assert!(!summary.contains("follow") && !summary.contains("`hooks`"), "{summary}");
+    assert!(!config.contains("healthCheck") && !config.contains("hooks"), "{config}");
+    assert!(!summary.contains("healthCheck") && !summary.contains("`hooks`"), "{summary}");
     for more in [
         "listen b\nbind 10.0.0.100:81\nserver s 10.0.0.100:81",
         "frontend b\nbind :81\nuse_backend a if { path /a }\nuse_backend c if { path /c }\nbackend c\nserver s 10.0.1.2",
@@ -265,14 +265,17 @@ fn programs_run_when_they_ran_before() {
     let (config, _) = instance(
         "notify_master \"/bin/systemctl start dhcpd\"\nnotify_backup \"/bin/systemctl stop dhcpd\"\nnotify_fault \"/bin/systemctl stop dhcpd\"",
     );
-    assert_has(&config, &["\nruns: dhcpd\n"]);
+    assert_has(&config, &["\nsystemdUnit: dhcpd\n"]);
     assert!(!config.contains("hooks"), "{config}");
     let other = "vrrp_instance TWO {\nvirtual_ipaddress {\n10.0.0.101\n}\nnotify_master \"systemctl start dhcpd\"\nnotify_backup \"systemctl stop dhcpd\"\n}";
     let (config, summary) =
         import(&(other.replace("TWO", "ONE").replace(".101", ".100") + "\n" + other));
-    assert_eq!(config.matches("  runs: dhcpd\n").count(), 1, "{config}");
+    assert_eq!(config.matches("  systemdUnit: dhcpd\n").count(), 1, "{config}");
     assert_has(&config, &["gained: [systemctl, start, dhcpd]", "lost: [systemctl, stop, dhcpd]"]);
-    assert_has(&summary, &["(and 1 more): With `runs: dhcpd`", "(and 1 more): It is in `hooks`"]);
+    assert_has(
+        &summary,
+        &["(and 1 more): With `systemdUnit: dhcpd`", "(and 1 more): It is in `hooks`"],
+    );
 
     let (config, summary) = instance("notify_backup /bin/one\nnotify_stop /bin/two");
     assert_has(&config, &["lost: [/bin/one]"]);

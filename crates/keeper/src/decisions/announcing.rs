@@ -1,7 +1,7 @@
 //! Announcements and probes: when they are sent, and how claims of other hosts are handled (RFC
 //! 5227 §2.4).
 //!
-//! If another host claims a shared address, the keeper reports it, announces the address again, and
+//! If another host claims a VIP, the keeper reports it, announces the address again, and
 //! keeps it. Two nodes of one cluster never hold the same address, so the other host doesn't belong
 //! to the cluster, and an administrator has to find it. The same is done for this node's own
 //! address.
@@ -22,13 +22,13 @@ const fn ms(n: u64) -> Duration {
 const ARP_OFFSETS: &[Duration] = &[ms(0), ms(50), ms(200), ms(1300), ms(2400), ms(3500), ms(4600)];
 /// Announcements for IPv6: at most three, 1 s apart (RFC 4861 §7.2.6).
 const ADVERTISEMENT_OFFSETS: &[Duration] = &[ms(0), ms(1000), ms(2000)];
-/// Two probes before a node may take the address, and two later ones.
+/// Two probes before a node may take the VIP, and two later ones.
 const PROBE_OFFSETS: &[Duration] = &[ms(0), ms(300), ms(1000), ms(2000)];
 /// A holder sends its first probe when the frames of the last holder have stopped. Without probes,
-/// it would never notice a host that answers for the address but doesn't announce it.
+/// it would never notice a host that answers for the VIP but doesn't announce it.
 const HOLDER_PROBE_OFFSETS: &[Duration] = &[ms(2000)];
-/// How often a node checks whether another machine has the node's own address.
-const OWN_ADDRESS_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a node checks whether another machine has the node's address.
+const NODE_ADDRESS_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Switches forget an address after 300 s without frames.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(45);
 /// Minimum time between two frames. It prevents a burst after a delay.
@@ -39,17 +39,17 @@ const PROBE_ANSWER_TIMEOUT: Duration = ms(1000);
 /// Minimum time between two reports about the same host, and between two announcements against
 /// claims (DEFEND_INTERVAL in RFC 5227).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Frames of the last holder may arrive until this long after the address has moved here.
+/// Frames of the last holder may arrive until this long after the VIP has moved here.
 const HANDOVER_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of hosts that are reported within [`DEFEND_INTERVAL`].
 const MAX_REPORTED_HOSTS: usize = 4;
 
-/// Minimum time between two announcements of this node's own address.
+/// Minimum time between two announcements of this node's address.
 ///
 /// After each claim, the peers may send their replies to the other machine. A holder that gets none
 /// for most of a lease has to release its addresses, so the answer must be fast.
-const OWN_ADDRESS_DEFEND_INTERVAL: Duration = Duration::from_millis(100);
-/// A machine that claims this node's own address this soon after the start had it first.
+const NODE_ADDRESS_DEFEND_INTERVAL: Duration = Duration::from_millis(100);
+/// A machine that claims this node's address this soon after the start had it first.
 const FIRST_CLAIM_WINDOW: Duration = Duration::from_secs(3);
 /// That machine is considered gone after this time without a claim.
 const CLAIM_EXPIRY: Duration = Duration::from_secs(30);
@@ -85,9 +85,9 @@ impl FrameSchedule {
         Self::new(HOLDER_PROBE_OFFSETS, Some(ANNOUNCE_INTERVAL), now)
     }
 
-    /// Probes for this node's own address.
-    fn probe_own_address(now: Instant) -> Self {
-        Self::new(PROBE_OFFSETS, Some(OWN_ADDRESS_PROBE_INTERVAL), now)
+    /// Probes for this node's address.
+    fn probe_node_address(now: Instant) -> Self {
+        Self::new(PROBE_OFFSETS, Some(NODE_ADDRESS_PROBE_INTERVAL), now)
     }
 
     /// Moves the next frame forward to `now`.
@@ -154,7 +154,7 @@ impl AddressKeeper {
             return;
         }
         if self.claims.reported.should_log(now, mac) {
-            self.queue_report(KeeperReport::Claimed { mac });
+            self.queue_report(KeeperReport::Conflict { mac });
         }
         // There are only announcements during a hold.
         if let Some(announcing) = &mut self.announcing
@@ -211,9 +211,9 @@ impl AddressKeeper {
     }
 }
 
-/// Detects other machines that claim this node's own address, and announces it against them.
+/// Detects other machines that claim this node's address, and announces it against them.
 #[derive(Debug)]
-pub(super) struct OwnAddressDefence {
+pub(super) struct NodeAddressDefence {
     probes: FrameSchedule,
     claims: AddressClaims,
     /// Until then, the address is left to a machine that had it first. Otherwise two copies of a
@@ -224,10 +224,10 @@ pub(super) struct OwnAddressDefence {
     needs_announcement: bool,
 }
 
-impl OwnAddressDefence {
+impl NodeAddressDefence {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            probes: FrameSchedule::probe_own_address(now),
+            probes: FrameSchedule::probe_node_address(now),
             claims: AddressClaims::default(),
             yields_until: now + FIRST_CLAIM_WINDOW,
             announce_at: now,
@@ -249,7 +249,7 @@ impl OwnAddressDefence {
     pub(super) fn next_frame(&mut self, now: Instant) -> Option<FrameKind> {
         if self.needs_announcement && now >= self.announce_at {
             self.needs_announcement = false;
-            self.announce_at = now + OWN_ADDRESS_DEFEND_INTERVAL;
+            self.announce_at = now + NODE_ADDRESS_DEFEND_INTERVAL;
             return Some(FrameKind::Announce);
         }
         if !self.probes.is_due(now) {
@@ -333,7 +333,7 @@ mod tests {
 
     /// Returns the frames that are sent in the second after `from` (ms), while another machine
     /// claims the address 500 times.
-    fn flood(own: &mut OwnAddressDefence, from: u64) -> Vec<FrameKind> {
+    fn flood(own: &mut NodeAddressDefence, from: u64) -> Vec<FrameKind> {
         let each = (from..from + 1000).step_by(2).map(|ms| Instant::from_nanos(ms * 1_000_000));
         each.flat_map(|now| {
             own.on_claim([2; 6], now);
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn many_claims_cause_at_most_ten_announcements_a_second() {
-        let mut own = OwnAddressDefence::new(Instant::default());
+        let mut own = NodeAddressDefence::new(Instant::default());
         (0..4).for_each(|n| {
             assert_eq!(
                 own.next_frame(Instant::from_nanos(n * 1_000_000_000)),
@@ -356,9 +356,9 @@ mod tests {
 
     #[test]
     fn a_machine_that_had_the_address_first_keeps_it() {
-        let mut own = OwnAddressDefence::new(Instant::default());
+        let mut own = NodeAddressDefence::new(Instant::default());
         let announces =
-            |own: &mut OwnAddressDefence, from| flood(own, from).contains(&FrameKind::Announce);
+            |own: &mut NodeAddressDefence, from| flood(own, from).contains(&FrameKind::Announce);
         assert_eq!([1000, 25_000, 54_000].map(|ms| announces(&mut own, ms)), [false; 3]);
         assert!(announces(&mut own, 86_000), "the other machine was silent for more than 30 s");
     }

@@ -42,9 +42,9 @@ pub fn renewal_timeouts(max_hold: Duration) -> impl Iterator<Item = Duration> {
     (1..=RENEWAL_RULES).map(move |count| step * count).take_while(move |time| *time <= max_hold)
 }
 
-/// What a source means for its addresses. A renewal changes none of it.
+/// What a source means for its VIPs. A renewal changes none of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SourceTerms {
+pub struct SourceLimits {
     /// This hold and all earlier ones have expired.
     pub expired: HoldId,
     pub protection: Protection,
@@ -81,7 +81,7 @@ pub struct Renewal {
     pub families: [bool; 2],
 }
 
-/// What a transaction does with the addresses.
+/// What a transaction does with the VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionKind {
     /// Makes the changes that they need.
@@ -167,7 +167,7 @@ impl Deadlines {
         all.for_each(|followed| followed.look_at = Instant::default());
     }
 
-    /// Handles an order to hold an address. The deadline is due now, because it may be earlier.
+    /// Handles an order to hold a VIP. The deadline is due now, because it may be earlier.
     pub fn begin_hold(&mut self, source: HoldSource, hold: HoldId, is_ipv6: bool) {
         let state = &mut self.sources[source as usize];
         state.newest = state.newest.max(hold);
@@ -190,9 +190,9 @@ impl Deadlines {
         self.sources[source as usize].followed = None;
     }
 
-    /// Must be called when a source has no address with a long lifetime, and its terms forbid one.
+    /// Must be called when a source has no VIP with a long lifetime, and its terms forbid one.
     pub fn on_lifetimes_short(&mut self, source: HoldSource) {
-        let is_allowed = self.terms_of(source).has_long_lifetime;
+        let is_allowed = self.limits_of(source).has_long_lifetime;
         if let Some(followed) = &mut self.sources[source as usize].followed
             && followed.had_long_lifetime
             && !is_allowed
@@ -277,15 +277,15 @@ impl Deadlines {
         std::mem::take(&mut self.sources[source as usize].silence)
     }
 
-    pub fn terms(&self) -> PerSource<SourceTerms> {
-        HoldSource::ALL.map(|source| self.terms_of(source))
+    pub fn limits(&self) -> PerSource<SourceLimits> {
+        HoldSource::ALL.map(|source| self.limits_of(source))
     }
 
-    fn terms_of(&self, source: HoldSource) -> SourceTerms {
+    fn limits_of(&self, source: HoldSource) -> SourceLimits {
         let state = &self.sources[source as usize];
         let expired = state.expired;
         let Some(followed) = state.followed else {
-            return SourceTerms { expired, ..SourceTerms::default() };
+            return SourceLimits { expired, ..SourceLimits::default() };
         };
         let is_starting = self.pending.is_some_and(|(t, _)| t.timers[source as usize].is_some());
         let protection = match self.health {
@@ -298,7 +298,7 @@ impl Deadlines {
         let has_long_lifetime = self.health == FenceHealth::Working
             && followed.is_fence_wanted
             && followed.had_long_lifetime;
-        SourceTerms { expired, protection, has_long_lifetime }
+        SourceLimits { expired, protection, has_long_lifetime }
     }
 
     /// Returns true if a timer needs a transaction.

@@ -97,13 +97,13 @@ impl AddressKeeper {
 
     fn is_held_without_fence(&self) -> bool {
         let Guard::Held(source, _) = self.fence.guard else { return false };
-        self.terms[source as usize].protection == Protection::Lifetime
+        self.limits[source as usize].protection == Protection::Lifetime
     }
 
     /// Puts the address into the fence. Returns true if it may be added.
     pub(super) fn guard_hold(&mut self, source: HoldSource, hold: HoldId) -> bool {
         self.fence.guard = Guard::Held(source, hold);
-        match self.terms[source as usize].protection {
+        match self.limits[source as usize].protection {
             Protection::Missing => false,
             Protection::Timer => [self.fence.current, self.fence.next] == [self.wanted_entry(); 2],
             Protection::Lifetime => true,
@@ -113,7 +113,7 @@ impl AddressKeeper {
     /// Blocks the address if its hold has expired, because the timer may start again for others.
     pub(super) fn block_if_expired(&mut self) {
         if let Guard::Held(source, hold) = self.fence.guard
-            && hold <= self.terms[source as usize].expired
+            && hold <= self.limits[source as usize].expired
         {
             self.fence.guard = Guard::Blocked;
         }

@@ -1,6 +1,6 @@
 //! How a hold begins and ends. Each hold begins at most once, and its end is always reported.
 
-use super::deadlines::{PerSource, SourceTerms};
+use super::deadlines::{PerSource, SourceLimits};
 use super::{ADDRESS_LIFETIME, AddressKeeper, Closing};
 use crate::messages::{HoldId, HoldSource, KeeperReport, RefusalReason, RemovalReason};
 use kube_vip_sys::clock::Instant;
@@ -52,15 +52,15 @@ impl AddressKeeper {
         }
     }
 
-    pub(super) fn set_terms(&mut self, terms: PerSource<SourceTerms>, now: Instant) {
-        self.terms = terms;
+    pub(super) fn set_limits(&mut self, limits: PerSource<SourceLimits>, now: Instant) {
+        self.limits = limits;
         self.expire_hold(now);
         if self.has_long_lifetime && self.address_lifetime() < ADDRESS_LIFETIME {
             self.renew_at = now;
         }
     }
 
-    /// Ends the current hold. The daemon gets a report even if the order to hold the address never
+    /// Ends the current hold. The daemon gets a report even if the order to hold the VIP never
     /// arrived, because it waits for one.
     pub(super) fn release_hold(&mut self, id: HoldId, why: RemovalReason, now: Instant) {
         self.expire_hold(now);
@@ -80,7 +80,7 @@ impl AddressKeeper {
     pub(super) fn end_hold(&mut self, why: RemovalReason, now: Instant) {
         let Some(current) = self.hold.take() else { return };
         let id = current.id;
-        // Without a cable, clients wouldn't notice it, and this node may get the address back.
+        // Without a cable, clients wouldn't notice it, and this node may get the VIP back.
         let is_final = self.is_stopping || self.not_configured || self.has_link();
         if current.is_held && why.ends_connections() && is_final {
             self.closing = Closing::Needed;
@@ -96,7 +96,7 @@ impl AddressKeeper {
 
     pub(super) fn expire_hold(&mut self, now: Instant) {
         self.block_if_expired();
-        if self.hold.is_some_and(|hold| hold.id <= self.terms[hold.source as usize].expired) {
+        if self.hold.is_some_and(|hold| hold.id <= self.limits[hold.source as usize].expired) {
             self.end_hold(RemovalReason::Deadline, now);
         }
     }

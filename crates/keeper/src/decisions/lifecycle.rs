@@ -1,7 +1,7 @@
 //! Decisions that concern the keeper process as a whole: when it kills the daemon, when it tells the peers
-//! and exits, and how it defends this node's own address. Pure, like the decisions about shared addresses.
+//! and exits, and how it defends this node's address. Pure, like the decisions about VIPs.
 
-use super::announcing::OwnAddressDefence;
+use super::announcing::NodeAddressDefence;
 use super::types::{KeeperAction, KeeperInput, MAX_ADDRESS_LIFETIME};
 use crate::messages::{FromKeeper, KeeperReport};
 use kube_vip_sys::clock::Instant;
@@ -27,7 +27,7 @@ pub struct KeeperLifecycle {
     /// How much longer it may take to exit.
     exit_delay: Duration,
     was_killed: bool,
-    /// Since when the daemon has been unable to send orders, with all addresses gone.
+    /// Since when the daemon has been unable to send orders, with all VIPs gone.
     vacated_at: Option<Instant>,
     sent_notices: usize,
     daemon_ended_at: Option<Instant>,
@@ -35,13 +35,13 @@ pub struct KeeperLifecycle {
     fence_errno: Option<i32>,
     reports: ReportQueue,
     /// `None` if the node has no peers.
-    own_address: Option<OwnAddressDefence>,
+    node_address: Option<NodeAddressDefence>,
 }
 
 impl KeeperLifecycle {
-    /// Starts to check for other machines with this node's own address.
-    pub fn defend_own_address(&mut self, now: Instant) {
-        self.own_address = Some(OwnAddressDefence::new(now));
+    /// Starts to check for other machines with this node's address.
+    pub fn defend_node_address(&mut self, now: Instant) {
+        self.node_address = Some(NodeAddressDefence::new(now));
     }
 
     /// Gives the daemon more time to exit. If it hangs meanwhile, its holds end at their deadlines.
@@ -66,7 +66,7 @@ impl KeeperLifecycle {
         }
     }
 
-    /// Handles an input. Those that concern only a shared address are ignored.
+    /// Handles an input. Those that concern only a VIP are ignored.
     pub fn handle_input(&mut self, input: KeeperInput, now: Instant) {
         match input {
             KeeperInput::Stop => {
@@ -79,9 +79,9 @@ impl KeeperLifecycle {
                 self.daemon_ended_at.get_or_insert(now);
             }
             KeeperInput::Claim(mac)
-                if self.own_address.as_mut().is_some_and(|own| own.on_claim(mac, now)) =>
+                if self.node_address.as_mut().is_some_and(|own| own.on_claim(mac, now)) =>
             {
-                self.queue_report(FromKeeper::OwnAddressClaimed { mac });
+                self.queue_report(FromKeeper::NodeAddressConflict { mac });
             }
             KeeperInput::ReportSent => self.reports.remove_sent(),
             KeeperInput::SocketFull(true) => self.reports.block(),
@@ -108,7 +108,7 @@ impl KeeperLifecycle {
         if let Some(report) = self.reports.next_to_send() {
             return KeeperAction::SendReport(report);
         }
-        if let Some(kind) = self.own_address.as_mut().and_then(|own| own.next_frame(now)) {
+        if let Some(kind) = self.node_address.as_mut().and_then(|own| own.next_frame(now)) {
             return KeeperAction::SendFrame(kind);
         }
         let kill_at = self.stop_at.map(|at| at + DAEMON_EXIT_TIMEOUT + self.exit_delay);
@@ -137,13 +137,13 @@ impl KeeperLifecycle {
             kill_at,
             kill_at.map(|at| at + DAEMON_KILL_TIMEOUT),
             self.daemon_ended_at.map(|at| at + MAX_ADDRESS_LIFETIME),
-            self.own_address.as_ref().and_then(OwnAddressDefence::next_frame_time),
+            self.node_address.as_ref().and_then(NodeAddressDefence::next_frame_time),
         ];
         KeeperAction::Wait(times.into_iter().flatten().filter(|at| *at > now).min())
     }
 
     fn next_notice_time(&self) -> Option<Instant> {
-        let has_peers = self.own_address.is_some();
+        let has_peers = self.node_address.is_some();
         Some(self.vacated_at.filter(|_| has_peers)? + *NOTICE_OFFSETS.get(self.sent_notices)?)
     }
 }

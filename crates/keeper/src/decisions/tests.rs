@@ -47,7 +47,7 @@ fn reading_shared_deadlines_keeps_the_hold_with_few_wake_ups() {
     while w.now < at(5000) {
         w.now = w.wake.expect("a hold has an end");
         wake_ups += 1;
-        assert!(w.fence.is_open(w.now + Duration::from_millis(45)), "little time to spare");
+        assert!(w.fence.is_open(w.now + Duration::from_millis(45)), "little time to standby");
         let sent = (w.now - at(0)).as_millis() as u64 / 50 * 50; // acknowledged immediately
         w.order(A, sent + 190);
         w.run_actions();
@@ -109,9 +109,9 @@ fn connections_are_closed_when_the_address_leaves_for_good() {
     let mut w = World::new(false);
     w.order(A, 100);
     w.input(close);
-    assert!(w.closings.is_empty(), "a node closes none while it holds the address");
+    assert!(w.closings.is_empty(), "a node closes none while it holds the VIP");
     w.input(KeeperInput::Order(RELEASE));
-    assert_eq!(w.closings, [true], "before a planned move");
+    assert_eq!(w.closings, [true], "before a handover");
 
     for is_unplugged in [false, true] {
         let mut w = World::new(false);
@@ -122,10 +122,7 @@ fn connections_are_closed_when_the_address_leaves_for_good() {
         }
         w.run_until(101);
         assert!(!w.ours);
-        assert!(
-            w.closings.is_empty(),
-            "after an unplanned loss, this node may get the address back"
-        );
+        assert!(w.closings.is_empty(), "after an unplanned loss, this node may get the VIP back");
         w.input(close);
         assert_eq!(w.closings, [false], "another node has got it");
     }
@@ -395,7 +392,7 @@ fn nothing_is_changed_before_the_first_complete_dump() {
     assert_eq!(keeper.next_action(at(10)), KeeperAction::DumpAddresses);
 }
 
-/// The daemon waits for the end of its newest hold, even if the order to hold the address was late
+/// The daemon waits for the end of its newest hold, even if the order to hold the VIP was late
 /// or never arrived.
 #[test]
 fn a_release_ends_a_hold_that_never_began() {
@@ -517,12 +514,12 @@ fn claims_are_reported_once_while_probing() {
         w.run_until(n * 50);
         w.input(KeeperInput::Claim(MAC));
     }
-    assert_eq!(w.take_reports(), [KeeperReport::Probing, KeeperReport::Claimed { mac: MAC }]);
+    assert_eq!(w.take_reports(), [KeeperReport::Probing, KeeperReport::Conflict { mac: MAC }]);
     w.run_until(5000);
     assert_eq!(w.frames, [frames::FrameKind::Probe; 4]);
     w.input(KeeperInput::Order(KeeperOrder::Probe));
     w.input(KeeperInput::Claim(MAC));
-    assert_eq!(w.take_reports(), [KeeperReport::Probing, KeeperReport::Claimed { mac: MAC }]);
+    assert_eq!(w.take_reports(), [KeeperReport::Probing, KeeperReport::Conflict { mac: MAC }]);
     w.run_until(16_000);
     w.input(KeeperInput::Claim(MAC));
     assert_eq!(w.take_reports(), []);
@@ -597,6 +594,6 @@ fn random_faults_break_no_rule() {
         // A failed change of the fence is repeated after 1 s.
         w.run_until((w.now - at(0)).as_millis() as u64 + 1500);
         w.run_actions();
-        assert!(!w.fence.is_guarded(), "seed {seed}: the fence exists without an address");
+        assert!(!w.fence.is_guarded(), "seed {seed}: the fence exists without a VIP");
     }
 }

@@ -1,6 +1,6 @@
 //! Inputs and actions of the keeper's decisions.
 
-use super::deadlines::{PerSource, SourceTerms};
+use super::deadlines::{PerSource, SourceLimits};
 use crate::frames::{FrameKind, MacAddress};
 use crate::kernel::route::AddressChange;
 use crate::messages::{FromKeeper, KeeperOrder};
@@ -22,7 +22,7 @@ pub const UNFENCED_ADDRESS_LIFETIME: Duration = Duration::from_secs(2);
 /// overloaded.
 pub const RENEWAL_MARGIN: Duration = Duration::from_secs(1);
 
-/// How much later than possible the kernel may remove an address (measured on Linux 6.18).
+/// How much later than possible the kernel may remove a VIP (measured on Linux 6.18).
 const MAX_REMOVAL_DELAY: Duration = Duration::from_millis(1500);
 /// How long the kernel may keep an address after its last renewal if no process removes it.
 pub const MAX_ADDRESS_LIFETIME: Duration = ADDRESS_LIFETIME.saturating_add(MAX_REMOVAL_DELAY);
@@ -36,7 +36,7 @@ pub struct AddressKeeperConfig {
     pub max_hold: Duration,
     pub announce: bool,
     pub address: IpAddr,
-    /// There are other nodes that could hold the address.
+    /// There are other nodes that could hold the VIP.
     pub has_peers: bool,
     /// It belongs to a Kubernetes Service, so there may be thousands like it.
     pub is_service: bool,
@@ -57,9 +57,9 @@ impl Default for AddressKeeperConfig {
 /// Which programs have added the address to this host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AddressPresence {
-    /// Our interface has the address, and this program added it.
+    /// Our interface has the VIP, and this program added it.
     pub ours: bool,
-    /// This host has the address, and another program added it.
+    /// This host has the VIP, and another program added it.
     pub foreign: bool,
     /// An interface outside its network has it too, for which the kernel would answer ARP requests.
     pub has_copy: bool,
@@ -68,8 +68,8 @@ pub struct AddressPresence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeeperInput {
     Order(KeeperOrder),
-    /// The terms of all sources. Sent before each order to hold the address, and after each change.
-    Terms(PerSource<SourceTerms>),
+    /// The terms of all sources. Sent before each order to hold the VIP, and after each change.
+    Limits(PerSource<SourceLimits>),
     /// Result of a [`KeeperAction::ChangeAddress`], or of a failed [`KeeperAction::DumpAddresses`]:
     /// 0 or an errno.
     KernelAnswer(i32),
@@ -92,7 +92,7 @@ pub enum KeeperInput {
     },
     /// The interface has another MAC address now.
     NewMac,
-    /// Another host claims the address. For [`super::KeeperLifecycle`], this node's own address.
+    /// Another host claims the address. For [`super::KeeperLifecycle`], this node's address.
     Claim(MacAddress),
     /// The keeper has to stop.
     Stop,

@@ -28,7 +28,7 @@ const CHANGE_TIME_FRACTION: u32 = 16;
 /// would be a turn over all addresses for every few changes.
 const MAX_CHANGE_COST: Duration = Duration::from_micros(150);
 /// The keeper pauses after each turn for twice as long as that took, but at most for this time. It has
-/// a higher priority than the daemon, and would look at all addresses after each single order.
+/// a higher priority than the daemon, and would look at all VIPs after each single order.
 const MAX_PAUSE: Duration = Duration::from_millis(3);
 /// After so many orders at once, more are on their way. Those for Services wait for them, because one
 /// may be for a configured address.
@@ -106,7 +106,7 @@ impl Keeper {
             let are_gone = || self.rows.iter().all(|row| row.decisions.is_gone());
             match self.lifecycle.next_action(clock::now(), are_gone) {
                 KeeperAction::SendReport(report) => self.send_report(None, &report),
-                KeeperAction::SendFrame(kind) => self.send_own_address_frame(kind),
+                KeeperAction::SendFrame(kind) => self.send_node_address_frame(kind),
                 KeeperAction::SendExitNotice => self.send_exit_notice(),
                 KeeperAction::KillDaemon => {
                     // That fails if it has just ended.
@@ -124,15 +124,15 @@ impl Keeper {
                         times.into_iter().flatten().min().unwrap_or(Instant::NEVER),
                     );
                 }
-                _ => {} // only for shared addresses
+                _ => {} // only for VIPs
             }
         }
     }
 
     /// Lets each address act until it waits. Returns when the next action is due.
     fn run_turn(&mut self, change_time: &mut Duration) -> Option<Instant> {
-        self.read_terms();
-        self.terms.are_new = false;
+        self.read_limits();
+        self.limits.are_new = false;
         let (count, first) = (self.rows.len(), self.frame_budget.first_row);
         let (mut wake_at, mut ending) = (None, Vec::new());
         // Configured addresses get time and frames before those of Services.

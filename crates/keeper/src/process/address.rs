@@ -1,4 +1,4 @@
-//! One shared address: its configuration, its decisions, and what this host has.
+//! One VIP: its configuration, its decisions, and what this host has.
 
 use crate::config::InterfaceAddress;
 use crate::decisions::{AddressKeeper, AddressPresence, KeeperInput};
@@ -64,7 +64,7 @@ impl AddressRow {
             return route.change(change, &address).map(|()| self.situation.ours = Some(address));
         }
         let removed = match ours.unwrap_or(wanted) {
-            // With a route, other shared addresses may depend on it.
+            // With a route, other VIPs may depend on it.
             address if address.has_route || has_secondaries => route.remove_alone(&address),
             address => route.change(change, &address),
         };
@@ -79,7 +79,7 @@ impl AddressRow {
             matches!(own.addr(), IpAddr::V4(own) if !own.is_link_local()) && has_own_nat(spread)
         };
         let (prefix_len, has_route) = match (own, prefix_len) {
-            // Only then do programs on this node use the own address as their source when they
+            // Only then do programs on this node use the node address as their source when they
             // connect to the shared one, so that their connections survive a move.
             (Some(own), _) if needs_secondary(own) => (own.prefix_len(), false),
             (None, Some(prefix_len)) => (prefix_len, true),
@@ -93,7 +93,7 @@ impl AddressRow {
         }
     }
 
-    /// Returns true if the address has to be added again, behind the host's own address or with
+    /// Returns true if the address has to be added again, behind the host's node address or with
     /// another prefix.
     pub fn must_move_back(&self) -> bool {
         let wanted = self.wanted();
@@ -103,7 +103,7 @@ impl AddressRow {
             && ours.is_some_and(|ours| self.situation.is_first || ours.network != wanted.network)
     }
 
-    /// Returns the ports whose connections continue when the address moves.
+    /// Returns the ports whose connections continue when the VIP moves.
     pub fn lasting_ports(&self) -> &[SpreadPort] {
         if self.decisions.is_configured() { &self.place.spread.ports } else { &[] }
     }

@@ -140,13 +140,13 @@ impl Keeper {
         // thousands that are in no network.
         let link = self.host.known.links.get(&changed.interface_index);
         self.host.needs_addresses[usize::from(address.is_ipv6())] |= Some(address)
-            == self.own_address()
+            == self.node_address()
             || changed.is_usable_source()
                 && (!is_single_address(changed.network)
                     || link.is_some_and(|it| self.has_rows(it)));
     }
 
-    /// Returns true if the change concerns a shared address.
+    /// Returns true if the change concerns a VIP.
     fn set_link(&mut self, index: u32, link: Option<Link>) -> bool {
         let old = self.host.known.links.remove(&index);
         let is_news = old != link && old.iter().chain(&link).any(|link| self.has_rows(link));

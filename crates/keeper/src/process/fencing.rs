@@ -1,7 +1,7 @@
 //! Connects the addresses with the deadlines of their sources, and with the kernel fence.
 
 use super::Keeper;
-use crate::decisions::{KeeperInput, PerSource, SourceTerms, TransactionKind};
+use crate::decisions::{KeeperInput, PerSource, SourceLimits, TransactionKind};
 use crate::kernel::errno_of;
 use crate::messages::{FromKeeper, HoldId, HoldSource, KeeperOrder};
 use crate::renewer::FenceRenewer;
@@ -14,8 +14,8 @@ use std::net::IpAddr;
 
 /// What the addresses know about their sources.
 #[derive(Default)]
-pub(super) struct KnownTerms {
-    terms: PerSource<SourceTerms>,
+pub(super) struct KnownLimits {
+    limits: PerSource<SourceLimits>,
     /// No further hold expires before this time.
     valid_until: Instant,
     /// Not all addresses have acted on them yet.
@@ -31,7 +31,7 @@ pub(super) struct Fence {
 }
 
 impl Keeper {
-    /// Prepares the fence. Its tables are named after an address that no other keeper can have.
+    /// Prepares the fence. Its tables are named after a VIP that no other keeper can have.
     pub(super) fn open_fence(&mut self, locked: IpAddr) {
         let [token @ .., _, _, _] = RandomState::new().hash_one(locked).to_ne_bytes(); // the kernel seeds it
         let (name, sources) = (table_name(locked), vec![HoldSource::Sessions]);
@@ -49,34 +49,34 @@ impl Keeper {
         self.fence = Some(Fence { rules, sent_rules: None, has_tables: false });
     }
 
-    /// Handles an order to hold an address. Its deadline is read afterwards.
+    /// Handles an order to hold a VIP. Its deadline is read afterwards.
     pub(super) fn begin_hold(&mut self, row: usize, hold: HoldId, source: HoldSource) {
         if let Some(fence) = self.fence.as_mut().filter(|it| !it.rules.sources.contains(&source)) {
             fence.rules.sources.push(source);
         }
         let is_ipv6 = self.rows[row].place.address.is_ipv6();
         self.deadlines.update(|deadlines| deadlines.begin_hold(source, hold, is_ipv6));
-        self.read_terms();
-        self.rows[row].tell(KeeperInput::Terms(self.terms.terms));
+        self.read_limits();
+        self.rows[row].tell(KeeperInput::Limits(self.limits.limits));
         self.rows[row].tell(KeeperInput::Order(KeeperOrder::Hold { hold, source }));
     }
 
     /// Ends the holds that have expired, for example during a system call. Returns the time.
     pub(super) fn check_deadlines(&mut self) -> Instant {
         let now = clock::now();
-        if now >= self.terms.valid_until {
-            self.read_terms();
+        if now >= self.limits.valid_until {
+            self.read_limits();
         }
         now
     }
 
     /// Tells all addresses the terms of the sources, if these have changed.
-    pub(super) fn read_terms(&mut self) {
-        let (terms, valid_until) = self.deadlines.terms();
-        self.terms.valid_until = valid_until;
-        if terms != self.terms.terms {
-            (self.terms.terms, self.terms.are_new) = (terms, true);
-            self.rows.iter_mut().for_each(|row| row.tell(KeeperInput::Terms(terms)));
+    pub(super) fn read_limits(&mut self) {
+        let (limits, valid_until) = self.deadlines.limits();
+        self.limits.valid_until = valid_until;
+        if limits != self.limits.limits {
+            (self.limits.limits, self.limits.are_new) = (limits, true);
+            self.rows.iter_mut().for_each(|row| row.tell(KeeperInput::Limits(limits)));
         }
     }
 
@@ -89,14 +89,14 @@ impl Keeper {
             let mut users = all.filter(|address| address.uses_source(source)).peekable();
             if users.peek().is_none() {
                 self.deadlines.update(|deadlines| deadlines.on_source_unused(source));
-            } else if !self.terms.terms[source as usize].has_long_lifetime
+            } else if !self.limits.limits[source as usize].has_long_lifetime
                 && !users.any(|address| address.has_long_lifetime())
             {
                 self.deadlines.update(|deadlines| deadlines.on_lifetimes_short(source));
             }
         }
-        self.read_terms();
-        self.terms.are_new || self.deadlines.update(|deadlines| deadlines.needs_transaction())
+        self.read_limits();
+        self.limits.are_new || self.deadlines.update(|deadlines| deadlines.needs_transaction())
     }
 
     fn start_transaction(&mut self) {
@@ -112,7 +112,7 @@ impl Keeper {
             return;
         };
         // A hold may have expired just now. Its address must not pass when the timer starts again.
-        self.read_terms();
+        self.read_limits();
         let Self { rows, fence: Some(fence), worker, .. } = self else { return };
         rows.iter_mut().for_each(|row| row.decisions.start_fence_change(transaction.kind));
         let entry =

@@ -70,8 +70,8 @@ impl Keeper {
         }
     }
 
-    /// Sends a frame about a shared address. A router that ignores announcements still learns from
-    /// a question for its own address.
+    /// Sends a frame about a VIP. A router that ignores announcements still learns from
+    /// a question for its node address.
     pub(super) fn send_row_frame(&mut self, row: usize, kind: FrameKind) {
         let (index, address) =
             (self.rows[row].ownership.interface_index, self.rows[row].place.address);
@@ -83,9 +83,9 @@ impl Keeper {
         }
     }
 
-    /// Sends a frame about this node's own address, on the interface that has it.
-    pub(super) fn send_own_address_frame(&self, kind: FrameKind) {
-        let Some(address) = self.own_address() else { return };
+    /// Sends a frame about this node's address, on the interface that has it.
+    pub(super) fn send_node_address_frame(&self, kind: FrameKind) {
+        let Some(address) = self.node_address() else { return };
         if let Some(link) = self.host.known.link_with(address) {
             self.send_frame(link.index, kind, address);
         }
@@ -126,7 +126,7 @@ impl Keeper {
             if self.rows[row].ownership.interface_index == index && !host.has_mac(mac) {
                 self.rows[row].tell(KeeperInput::Claim(mac));
             }
-        } else if Some(address) == self.own_address()
+        } else if Some(address) == self.node_address()
             && host.link_with(address).is_some_and(|link| link.index == index)
             && !host.has_mac(mac)
         {

@@ -90,7 +90,7 @@ impl Keeper {
                 rows: Vec::new(),
                 lifecycle: Default::default(),
                 deadlines: DeadlineKeeper::open(config.max_holds())?,
-                terms: Default::default(),
+                limits: Default::default(),
                 fence: None,
                 host,
                 worker: WorkerLink {
@@ -127,7 +127,7 @@ impl Keeper {
             });
         restrict_loop(child);
         if self.config.peers.is_some() {
-            self.lifecycle.defend_own_address(clock::now());
+            self.lifecycle.defend_node_address(clock::now());
         }
         let addresses_removed = self.run_until_exit();
         // Copies of the addresses must not answer until the next start, which replaces the tables.
@@ -214,7 +214,7 @@ impl HostWatch {
         let links = route.links();
         let needs_links = links.is_err();
         known.links = links.into_iter().flatten().map(|link| (link.index, link)).collect();
-        let own_family = config.peers.as_ref().map(|peers| peers.own_address.is_ipv6());
+        let own_family = config.peers.as_ref().map(|peers| peers.node_address.is_ipv6());
         let needs_addresses = [false, true].map(|is_ipv6| own_family == Some(is_ipv6));
         Ok(Self {
             route,
@@ -258,7 +258,7 @@ fn open_frame_sockets(
 }
 
 fn open_exit_sender(config: &KeeperConfig, secret: &ExitSecret) -> Option<ExitSender> {
-    let from = config.peers.as_ref()?.own_address;
+    let from = config.peers.as_ref()?.node_address;
     let log_error = |e| {
         log::warn!(
             "can't send from {from}: {e}; if the daemon crashes, the other nodes have to wait until the lease expires"
@@ -270,7 +270,7 @@ fn open_exit_sender(config: &KeeperConfig, secret: &ExitSecret) -> Option<ExitSe
 fn create_record(KeeperConfig { state_file, .. }: &KeeperConfig) -> Option<OwnershipRecord> {
     let log_error = |e| {
         log::warn!(
-            "can't write {}: {e}. Before Linux 5.18, kube-vip needs this file to recognize its own addresses after a crash",
+            "can't write {}: {e}. Before Linux 5.18, kube-vip needs this file to recognize its node addresses after a crash",
             state_file.display()
         )
     };

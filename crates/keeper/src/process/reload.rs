@@ -12,7 +12,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// How often to check whether another keeper still has an address.
+/// How often to check whether another keeper still has a VIP.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Keeper {
@@ -57,7 +57,7 @@ impl Keeper {
         (self.config.addresses, self.config.max_hold) = (config.addresses, config.max_hold);
         self.rows.iter_mut().for_each(|row| row.decisions.set_max_hold(config.max_hold));
         if let Some((peers, new)) = self.config.peers.as_mut().zip(config.peers) {
-            *peers = Peers { own_address: peers.own_address, ..new };
+            *peers = Peers { node_address: peers.node_address, ..new };
         }
         let max_holds = self.config.max_holds();
         self.deadlines.update(|deadlines| deadlines.set_max_holds(max_holds));
@@ -171,7 +171,7 @@ impl Keeper {
                 self.config.has_services.then(|| others.map(|place| place.address).collect());
         }
         if let Some(frames) = &self.frames {
-            frames.listen_for(places.clone().map(|place| place.address).chain(self.own_address()));
+            frames.listen_for(places.clone().map(|place| place.address).chain(self.node_address()));
         }
         let _ = self.record.as_ref().map(|record| record.write(places));
     }

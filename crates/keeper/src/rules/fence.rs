@@ -9,14 +9,14 @@
 //! renewed without one: the keeper sends a frame to itself on `lo`, and a rule renews the timer unless
 //! it has ended. The rule only accepts frames with a random token of this process, so no other keeper
 //! on the host renews this fence, and no later run does. Other machines can't reach `lo`, and local
-//! programs need CAP_NET_RAW to send such frames, with which they could answer for the address anyway.
+//! programs need CAP_NET_RAW to send such frames, with which they could answer for the VIP anyway.
 //!
 //! ARP packets of other hosts pass, because this host's own neighbour entry must follow the address
 //! to its next holder. Frames that the keeper sends itself pass too. If it was frozen just before
 //! sending one, the next holder announces the address again.
 //!
 //! Another interface may have a copy of an address (`lo`, `kube-ipvs0`), which other machines must
-//! not find. So ARP is blocked whenever this node doesn't hold the address, even before the copy
+//! not find. So ARP is blocked whenever this node doesn't hold the VIP, even before the copy
 //! exists. Other packets for a copy always pass, for clients on this machine. IPv6 needs no rule for
 //! that: the kernel only answers for addresses of the interface that was asked.
 
@@ -77,7 +77,7 @@ fn version(ip: &Ip) -> &'static str {
     if ip.family == IP.family { "4" } else { "6" }
 }
 
-/// Keeps SSH, the API server and the kubelet from answering at the addresses of Services. By this hook,
+/// Keeps SSH, the API server and the kubelet from answering at the VIPs of Services. By this hook,
 /// kube-proxy has translated or taken the packets for their own ports.
 fn close_host_ports(other_addresses: &[IpAddr]) -> Chain {
     let mut chain = Chain::hooked("services", "filter", NF_INET_LOCAL_IN, LAST_PRIORITY);
@@ -169,7 +169,7 @@ impl FenceRules {
     }
 
     /// Accepts the packets whose address needs no fence, or is held while its timer runs. Each kind
-    /// of packets has a condition, a field with the address, and the ending of the names of its sets.
+    /// of packets has a condition, a field with the VIP, and the ending of the names of its sets.
     fn accept_held(&self, chain: &mut Chain, kinds: &[(Statement, Field, &str)]) {
         // First, because this is the end for most packets.
         for (is_kind, address, version) in kinds {

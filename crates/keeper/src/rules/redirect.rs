@@ -1,7 +1,7 @@
-//! Translates the ports that `redirect` names from a shared address to this node's own.
+//! Translates the ports that `redirect` names from a VIP to this node's own.
 //!
 //! A table only exists if it has such ports, because it makes the kernel track all connections of
-//! its family. The rules have no effect while this node doesn't have the address, so the map `own`
+//! its family. The rules have no effect while this node doesn't have the VIP, so the map `own`
 //! also contains addresses that are on other nodes, and a dead process does no harm.
 
 use super::{ServedAddress, protocol_of};
@@ -27,19 +27,19 @@ pub fn tables(name: &str, addresses: &[ServedAddress]) -> Vec<Table> {
 }
 
 fn table(name: &str, ip: &Ip, addresses: &[ServedAddress]) -> Option<Table> {
-    let (mut elements, mut own_addresses) = (BTreeMap::new(), BTreeSet::new());
+    let (mut elements, mut node_addresses) = (BTreeMap::new(), BTreeSet::new());
     for served in addresses.iter().filter(|served| Ip::of(served.address).family == ip.family) {
         let Some(own) = served.own else { continue };
         for port in &served.redirect {
             let key = concat(&[&served.address, &protocol_of(*port), &port.port]);
             elements.insert(key, Some(octets(own.addr())));
-            own_addresses.insert(own.addr());
+            node_addresses.insert(own.addr());
         }
     }
     if elements.is_empty() {
         return None;
     }
-    let zone = udp_zone(own_addresses).to_ne_bytes();
+    let zone = udp_zone(node_addresses).to_ne_bytes();
     let key_type = ip.addr_type.and(INET_PROTO).and(INET_SERVICE);
     let own = Set { value: Some(ip.addr_type), elements, ..Set::new("own", key_type, []) };
     let [to, from] = [ip.daddr, ip.saddr].map(|address| [address, META_L4PROTO, TH_DPORT]);
@@ -52,13 +52,13 @@ fn table(name: &str, ip: &Ip, addresses: &[ServedAddress]) -> Option<Table> {
     let use_zone = CT_ORIGINAL_ZONE.set(constant(&zone[..]));
     apart.rule(&[META_L4PROTO.is(UDP), in_set(&to, "own"), is_here(), use_zone]);
 
-    // A service that is bound to the shared address needs no translation, nor does TCP on all.
+    // A service that is bound to the VIP needs no translation, nor does TCP on all.
     let mut arriving = Chain::hooked("arriving", "nat", NF_INET_PRE_ROUTING, DNAT_PRIORITY);
     arriving.rule(&[SOCKET_WILDCARD.is(0u8), accept()]);
     arriving.rule(&[META_L4PROTO.is(TCP), SOCKET_WILDCARD.is(1u8), accept()]);
     arriving.rule(&[is_here(), dnat_to(ip, map(&to, "own"))]);
 
-    // Programs on this node have the shared address as their source. A UDP server on all addresses
+    // Programs on this node have the VIP as their source. A UDP server on all addresses
     // would answer from there, which NAT doesn't expect.
     let mut leaving = Chain::hooked("leaving", "nat", NF_INET_LOCAL_OUT, DNAT_PRIORITY);
     leaving.rule(&[is_here(), dnat_to(ip, map(&to, "own"))]);
@@ -69,9 +69,9 @@ fn table(name: &str, ip: &Ip, addresses: &[ServedAddress]) -> Option<Table> {
     Some(Table { id, sets: vec![own], chains: vec![apart, arriving, leaving, looping] })
 }
 
-/// Returns another zone after this node's own address has changed, because the kernel would
+/// Returns another zone after this node's address has changed, because the kernel would
 /// redirect the packets of known clients to the old one.
-fn udp_zone(own_addresses: BTreeSet<IpAddr>) -> u16 {
+fn udp_zone(node_addresses: BTreeSet<IpAddr>) -> u16 {
     let add = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
-    own_addresses.into_iter().flat_map(octets).fold(CONNTRACK_ZONE, add).max(1)
+    node_addresses.into_iter().flat_map(octets).fold(CONNTRACK_ZONE, add).max(1)
 }

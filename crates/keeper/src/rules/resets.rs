@@ -4,7 +4,7 @@
 //! that doesn't belong into its connection with an acknowledgement that contains them (RFC 9293
 //! §3.10.7.4). So each socket gets two such segments, and these rules turn its first answer into a
 //! reset for the client, and the second into one for the socket itself. All this happens within this
-//! host, while it still has the address. The table only exists for that moment.
+//! host, while it still has the VIP. The table only exists for that moment.
 
 use super::{RESETS_SUFFIX, table_name};
 use crate::frames::STRAY_SEGMENT_ACK;
@@ -23,7 +23,7 @@ const LAST_PRIORITY: i32 = 400;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndingConnections {
     pub address: IpAddr,
-    /// This host still has the address.
+    /// This host still has the VIP.
     pub is_present: bool,
     /// The address of this host that they may have been redirected to. Its others stay open.
     pub redirected_to: Option<IpAddr>,

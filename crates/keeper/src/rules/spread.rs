@@ -5,8 +5,8 @@
 //! such a mark. Nor does routing: `forwarded` drops it. A machine without these rules may send it back,
 //! but then it still has a mark.
 //!
-//! Connections don't depend on which node has the address, because they are redirected to the node's
-//! own address even there. The rules name no interface that has to exist, so a saved rule set can be
+//! Connections don't depend on which node has the VIP, because they are redirected to the node's
+//! node address even there. The rules name no interface that has to exist, so a saved rule set can be
 //! loaded early in a boot. They stay when the keeper ends, because this node's connections go on.
 
 use super::{SPREAD_SUFFIX, ServedAddress, protocol_of, table_name};
@@ -235,7 +235,7 @@ impl Rules<'_> {
         chain
     }
 
-    /// Redirects connections to this node's own address. NAT only looks at their first packet, which
+    /// Redirects connections to this node's address. NAT only looks at their first packet, which
     /// has that address already when it reaches the rules that publish ports there.
     ///
     /// If this node's service works, it also serves its own programs, and clients on other interfaces.
@@ -265,7 +265,7 @@ impl Rules<'_> {
         hooks.into_iter().flat_map(to_chains).collect()
     }
 
-    /// With IPv6, programs on the holder have the address as their source (RFC 6724, rule 1). After a
+    /// With IPv6, programs on the holder have the VIP as their source (RFC 6724, rule 1). After a
     /// move, the replies would go to the next holder.
     fn replies(&self) -> [Chain; 2] {
         let Self { ip, address, own, .. } = *self;

@@ -1,4 +1,4 @@
-//! Closes the TCP connections to a shared address before it moves to another node.
+//! Closes the TCP connections to a VIP before it moves to another node.
 //!
 //! Both the client and the local service notice it. A client that only receives would otherwise
 //! wait forever: it sends nothing that the next holder could reject.

@@ -35,7 +35,7 @@ pub(super) struct SpreadWatch {
     /// The servers that got the last probe.
     probed: BTreeMap<IpAddr, ProbeHistory>,
     next_probe: Instant,
-    /// The result of the last search for each address, and when the next one is due.
+    /// The result of the last search for each VIP, and when the next one is due.
     busy: BTreeMap<IpAddr, (BusySlots, Instant)>,
     search: Option<Search>,
     reported: SpreadReport,
@@ -73,7 +73,7 @@ impl SpreadWatch {
             let result = table_result(address);
             SpreadResult {
                 address,
-                own_address: own.filter(|_| result == Some(Ok(()))).map(|own| own.addr()),
+                node_address: own.filter(|_| result == Some(Ok(()))).map(|own| own.addr()),
                 errno: result.map_or(0, errno_of) as u32,
                 busy: self.busy.get(&address).map(|(busy, _)| *busy),
             }

@@ -361,7 +361,7 @@ fn clear_errors_before_anything_is_touched() {
         capabilities::keep_only_capabilities(capabilities::CapabilitySet::empty())
             .expect("dropping is allowed");
         let e = keeper::remove_leftovers(&spec(VIP).addresses, &spec(VIP).state_file, false);
-        assert!(e.is_ok(), "nothing to remove needs no rights: {e:?}");
+        assert!(e.is_ok(), "nothing to remove needs no permissions: {e:?}");
         let lock = keeper::lock_address(VIP.parse().expect("an address")).map_err(|e| e.kind());
         assert_eq!(
             lock.err(),
@@ -499,8 +499,8 @@ fn foreign_claims_are_reported() {
             let mut k = start_keeper(vip);
             k.order(k.vip, KeeperOrder::Probe);
             let claimed =
-                k.expect("an answer to the probe", |r| matches!(r, KeeperReport::Claimed { .. }));
-            assert_eq!(claimed, KeeperReport::Claimed { mac: [2, 0, 0, 0, 0, 0xb] }, "{vip}");
+                k.expect("an answer to the probe", |r| matches!(r, KeeperReport::Conflict { .. }));
+            assert_eq!(claimed, KeeperReport::Conflict { mac: [2, 0, 0, 0, 0, 0xb] }, "{vip}");
         }
     });
 }
@@ -518,8 +518,8 @@ fn a_silent_foreign_machine_is_found_and_the_address_announced_again() {
             ));
             let mut k = start_keeper(vip);
             k.expect_held(A);
-            let claimed = k.expect("the stranger", |r| matches!(r, KeeperReport::Claimed { .. }));
-            assert_eq!(claimed, KeeperReport::Claimed { mac: [2, 0, 0, 0, 0, 0xb] }, "{vip}");
+            let claimed = k.expect("the stranger", |r| matches!(r, KeeperReport::Conflict { .. }));
+            assert_eq!(claimed, KeeperReport::Conflict { mac: [2, 0, 0, 0, 0, 0xb] }, "{vip}");
             if vip == VIP6 {
                 let ours = || frames("33330000000102000000000a86dd").len();
                 k.renew_until("a fourth announcement, for three are usual", || ours() > 3);
@@ -581,7 +581,7 @@ fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone()
         let config = Peers {
             max_hold: HOLD,
             lock_address: None,
-            own_address: "10.9.0.1".parse().expect("an address"),
+            node_address: "10.9.0.1".parse().expect("an address"),
             addresses: peers.iter().map(|p| p.local_addr().expect("bound")).collect(),
         };
         let spec = KeeperConfig { peers: Some(config.clone()), ..spec(VIP) };
@@ -600,7 +600,7 @@ fn peers_get_the_exit_notice_when_the_daemon_has_ended_and_the_address_is_gone()
             peer.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout");
             let (n, from) = peer.recv_from(&mut bytes).expect("a notice");
             assert!(!present(VIP), "it is still there");
-            assert_eq!(from.ip(), config.own_address);
+            assert_eq!(from.ip(), config.node_address);
             assert_eq!(
                 kube_vip_common::exit_notice::ExitSecret::parse_notice(&bytes[..n]),
                 Some(keeper_process::exit_secret().run())

@@ -74,8 +74,8 @@ fn each_hold_ends_separately_and_all_of_them_with_the_daemon() {
 }
 
 #[test]
-fn a_lost_interface_affects_only_its_own_addresses() {
-    isolated("a_lost_interface_affects_only_its_own_addresses", || {
+fn a_lost_interface_affects_only_its_node_addresses() {
+    isolated("a_lost_interface_affects_only_its_node_addresses", || {
         network();
         let places = eight_addresses();
         let mut k = KeeperProcess::up(&keeper_process::config_for(places.clone()), || {});
@@ -209,7 +209,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
     isolated("a_reload_adds_and_removes_addresses_while_others_are_held", || {
         network();
         let places = eight_addresses();
-        // a keeper without root rights reads files that belong to its own user
+        // a keeper without root permissions reads files that belong to its own user
         sh("install -m 600 /dev/null /run/addresses");
         let mut k = reloading_keeper(&places[..3], "/run/addresses");
         let [stays, goes, moves, comes] = [0, 1, 2, 6].map(|n| places[n].address);

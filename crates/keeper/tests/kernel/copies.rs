@@ -1,4 +1,4 @@
-//! A machine that has the shared address on another interface too, like `kube-ipvs0`.
+//! A machine that has the VIP on another interface too, like `kube-ipvs0`.
 
 use crate::fence::{is_solicited, start_keeper};
 use kube_vip_keeper::{HoldId, frames};

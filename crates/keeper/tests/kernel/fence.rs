@@ -72,7 +72,7 @@ pub fn sleep_until(at: clock::Instant) {
     }
 }
 
-/// Returns the nf_tables tables on a host that are named after an address.
+/// Returns the nf_tables tables on a host that are named after a VIP.
 fn tables(host: &Host, vip: IpAddr) -> Vec<TableId> {
     let mut all = host.enter(|| Nft::open().tables()).expect("nf_tables");
     all.retain(|table| table.name == table_name(vip));
@@ -164,7 +164,7 @@ fn the_kernel_stops_answering_at_the_deadline_without_any_process() {
                 own.wait_answer(secs(10));
                 assert!(
                     own.outages().is_empty(),
-                    "the host's own address was disturbed: {:?}",
+                    "the host's node address was disturbed: {:?}",
                     own.outages()
                 );
                 if signal == Signal::SIGSTOP {
@@ -345,7 +345,7 @@ fn without_keeper_and_fence_the_lifetime_ends_the_address() {
         k.signal(Signal::SIGSTOP);
         assert_eq!(delete_tables(&host), Ok(true));
         let bound = keeper::MAX_ADDRESS_LIFETIME;
-        wait_until("the kernel removes the address", bound, || !host.has(VIP4));
+        wait_until("the kernel removes the VIP", bound, || !host.has(VIP4));
         k.signal(Signal::SIGKILL);
     });
 }

@@ -143,7 +143,7 @@ fn the_kernel_agrees_about_the_slot_of_a_client() {
         for client in clients.into_iter().flatten() {
             let (family, slot) =
                 (if client.is_ipv4() { "ip" } else { "ip6" }, slot_of(client).trailing_zeros());
-            // The kernel adds the route of an IPv6 address a moment after the address.
+            // The kernel adds the route of an IPv6 address a moment after the VIP.
             script += &format!(
                 "ip addr add {client} dev lo nodad
                  until ip route get {client} | grep -q ^local; do sleep 0.01; done

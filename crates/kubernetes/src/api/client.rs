@@ -15,7 +15,7 @@ use std::time::Duration;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The certificate of every API server is valid for this name too.
 const API_SERVER_NAME: &str = "kubernetes";
-/// It works even before the cluster's own addresses do. On workers, some distributions have a proxy
+/// It works even before the cluster's node addresses do. On workers, some distributions have a proxy
 /// there.
 const LOCAL_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 6443);
 

@@ -24,7 +24,7 @@ pub struct LeaseSettings {
     pub holder_identity: String,
     /// The least duration, in whole seconds.
     pub lease: Duration,
-    /// How long after the end of a hold the kernel may keep an address that nobody removes.
+    /// How long after the end of a hold the kernel may keep a VIP that nobody removes.
     pub kernel_removal_delay: Duration,
     /// Time since 1970, for people who read the record.
     pub wall_clock: fn() -> Duration,
@@ -60,7 +60,7 @@ pub enum LeaseResponse {
     Unknown(Duration),
 }
 
-/// What the owner of the addresses would like.
+/// What the owner of the VIPs would like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePreference {
     pub keep: bool,
@@ -68,7 +68,7 @@ pub struct LeasePreference {
     pub take_after: Option<Duration>,
     /// Nothing is held here, nor on its way out.
     pub has_no_holds: bool,
-    /// The kernel silences the addresses at the end of a hold.
+    /// The kernel silences the VIPs at the end of a hold.
     pub is_fenced: bool,
     pub addresses: AddressNote,
 }
@@ -94,7 +94,7 @@ struct SeenLease {
     waited: Duration,
 }
 
-/// A node that had an address.
+/// A node that had a VIP.
 #[derive(Clone, Debug)]
 pub struct LastHolder {
     pub node: NodeId,
@@ -120,7 +120,7 @@ pub struct LeaseClaim {
     answered_at: Option<Instant>,
     /// When recent writes ended, and how long each took.
     write_times: Vec<(Instant, Duration)>,
-    /// The other process that had the addresses, by the last change that this node has followed.
+    /// The other process that had the VIPs, by the last change that this node has followed.
     last_holder: Option<LastHolder>,
     /// When a write of another process was last found.
     pub(super) other_wrote_at: Instant,
@@ -145,7 +145,7 @@ impl LeaseClaim {
         }
     }
 
-    /// Returns until when this node may hold the addresses.
+    /// Returns until when this node may hold the VIPs.
     pub fn current_hold(&self, now: Instant) -> Option<Deadline> {
         self.hold.filter(|hold| now < hold.until)
     }
@@ -159,7 +159,7 @@ impl LeaseClaim {
         self.seen.as_ref()?.record.holder.as_deref()
     }
 
-    /// Returns the other process that is known to have had the addresses last, or to have them.
+    /// Returns the other process that is known to have had the VIPs last, or to have them.
     pub fn last_holder(&self) -> Option<&LastHolder> {
         self.last_holder.as_ref()
     }

@@ -1,4 +1,4 @@
-//! A source of holds: gives all addresses to this node while it has the Lease.
+//! A source of holds: gives all VIPs to this node while it has the Lease.
 
 use super::claim::{LastHolder, LeaseClaim, LeasePreference, node_of};
 use super::{AddressNote, LeaseRequest, LeaseResponse, LeaseSettings};
@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// An address that left no longer ago than this can't have been given to another machine since.
+/// A VIP that left no longer ago than this can't have been given to another machine since.
 const JUST_NOW: Duration = Duration::from_secs(1);
 
-/// One Lease for all addresses: they are together on one node.
+/// One Lease for all VIPs: they are together on one node.
 ///
 /// After any input, call [`Self::tick`], and then take the events and requests.
 #[derive(Debug)]
@@ -23,13 +23,13 @@ pub struct LeaseHolds {
     addresses: BTreeMap<IpAddr, Address>,
     /// The last one that was given out.
     deadline: Deadline,
-    /// The kernel silences the addresses at the end of a hold.
+    /// The kernel silences the VIPs at the end of a hold.
     fenced: bool,
     /// Its service failed already when this node took the addresses: there was no better one.
     accepts_poor_fitness: bool,
     /// Others go first until then, or until one of them has it.
     step_aside_until: Option<Instant>,
-    /// This node takes the Lease even while it has no addresses.
+    /// This node takes the Lease even while it has no VIPs.
     pub is_always_wanted: bool,
     events: VecDeque<HoldEvent>,
     requests: Vec<LeaseRequest>,
@@ -55,7 +55,7 @@ enum Hold {
 }
 
 impl LeaseHolds {
-    /// Begins without addresses. Those of an earlier process must be gone.
+    /// Begins without VIPs. Those of an earlier process must be gone.
     pub fn new(settings: LeaseSettings, now: Instant) -> Self {
         Self {
             lease: settings.lease,
@@ -72,7 +72,7 @@ impl LeaseHolds {
         }
     }
 
-    /// Takes news about an address. Of an offer, only the fitness counts.
+    /// Takes news about a VIP. Of an offer, only the fitness counts.
     pub fn handle(&mut self, input: HoldInput, now: Instant) {
         let (HoldInput::Offer(ip, _) | HoldInput::Added(ip) | HoldInput::Removed(ip)) = input;
         let address = self.addresses.entry(ip).or_insert_with(|| Address::new(now));
@@ -91,7 +91,7 @@ impl LeaseHolds {
         }
     }
 
-    /// Sets whether the kernel silences the addresses at the end of a hold.
+    /// Sets whether the kernel silences the VIPs at the end of a hold.
     pub fn set_fenced(&mut self, fenced: bool) {
         self.fenced = fenced;
     }
@@ -116,7 +116,7 @@ impl LeaseHolds {
         let keep = fitness == Fitness::Fit || self.accepts_poor_fitness;
         let allowed = self.claim.current_hold(now);
         if allowed.is_none() || now >= self.deadline.until {
-            self.release_all(Reason::NoMajority);
+            self.release_all(Reason::NoQuorum);
         }
         match allowed {
             Some(deadline) if keep => self.hold_all(now, deadline),
@@ -129,9 +129,9 @@ impl LeaseHolds {
         ends.filter(|end| now < *end).fold(next, Instant::min)
     }
 
-    /// Returns how well this node could serve all addresses that it can have.
+    /// Returns how well this node could serve all VIPs that it can have.
     ///
-    /// The addresses move together, so the worst one counts.
+    /// The VIPs move together, so the worst one counts.
     fn common_fitness(&self) -> Fitness {
         let offered = || self.addresses.values().filter_map(|address| address.fitness);
         if self.step_aside_until.is_some() {
@@ -148,11 +148,10 @@ impl LeaseHolds {
         self.events.extend(all.filter_map(|(ip, address)| address.release(*ip, reason)));
     }
 
-    /// Extends the hold, and acquires all addresses that this node is fit for.
+    /// Extends the hold, and acquires all VIPs that this node is fit for.
     fn hold_all(&mut self, now: Instant, deadline: Deadline) {
-        // A new deadline would bring the addresses of an expired hold back to life.
-        if self.addresses.values().any(|address| address.hold == Hold::Leaving(Reason::NoMajority))
-        {
+        // A new deadline would bring the VIPs of an expired hold back to life.
+        if self.addresses.values().any(|address| address.hold == Hold::Leaving(Reason::NoQuorum)) {
             return;
         }
         if std::mem::replace(&mut self.deadline, deadline) != deadline {
@@ -252,7 +251,7 @@ impl Address {
         Self { fitness: None, offered_at: now, hold: Hold::Absent, is_added: false, left: None }
     }
 
-    /// Returns why this node can't have the address.
+    /// Returns why this node can't have the VIP.
     fn obstacle(&self) -> Option<Reason> {
         match self.fitness {
             None => Some(Reason::Removed),
@@ -267,7 +266,7 @@ impl Address {
         let is_news = match self.hold {
             Hold::Absent => false,
             Hold::Acquired => true,
-            Hold::Leaving(earlier) => reason == Reason::NoMajority && earlier != reason,
+            Hold::Leaving(earlier) => reason == Reason::NoQuorum && earlier != reason,
         };
         is_news.then(|| {
             self.hold = Hold::Leaving(reason);
@@ -278,7 +277,7 @@ impl Address {
     fn on_removed(&mut self, now: Instant, deadline: Deadline) {
         let reason = match std::mem::replace(&mut self.hold, Hold::Absent) {
             Hold::Leaving(reason) => reason,
-            _ if now >= deadline.until => Reason::NoMajority,
+            _ if now >= deadline.until => Reason::NoQuorum,
             _ => Reason::Unable,
         };
         if std::mem::take(&mut self.is_added) {

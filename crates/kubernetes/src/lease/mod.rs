@@ -1,4 +1,4 @@
-//! Chooses the holder of addresses with a Lease of a Kubernetes cluster: at most one node at a time.
+//! Chooses the holder of VIPs with a Lease of a Kubernetes cluster: at most one node at a time.
 //!
 //! A Lease is an object that names its holder, and a duration D for which the others must wait. Each
 //! write names the version that it replaces, so of two writers one is refused. The rules:
@@ -8,24 +8,24 @@
 //! 2. A standby reads, and pauses. Each answer with an unchanged version counts as one pause, and it
 //!    writes when it has counted D. So a stall that all nodes see doesn't count against the holder.
 //! 3. A released record, or one of this very process, is taken at once. A release is written after
-//!    the addresses are gone.
+//!    the VIPs are gone.
 //! 4. D is 5 s. While writes are slow it grows, up to 15 s. A write never names less than an earlier
-//!    hold still needs. Without a kernel fence an address may outlive its hold, so D is longer.
+//!    hold still needs. Without a kernel fence a VIP may outlive its hold, so D is longer.
 //! 5. The Go program has no fence, so its record counts three times, and its release 1 s.
 //! 6. After a deletion, the others wait for the longest D while the holder writes the Lease again.
-//!    Only a node that has never seen one waits just 1 s, and then probes before it adds an address.
+//!    Only a node that has never seen one waits just 1 s, and then probes before it adds a VIP.
 //!
 //! **Why two nodes never hold at once.** B replaces version v, so nothing was written after v. Every
 //! hold therefore rests on a write that was sent before B first saw v. B has paused for D since then,
 //! which outlasts 0.8 D even if both clocks are 10 % wrong. The database must not lose confirmed writes.
 //!
-//! For the control plane's address, a node takes and renews the Lease only through its own API server.
+//! For the control plane's VIP, a node takes and renews the Lease only through its own API server.
 //! So a renewal is the health check, which a worker can't pass.
 //!
 //! Only [`thread`] reads a clock or a socket.
 
 mod claim; // the rules
-mod lease_holds; // holds for the addresses, as the claim allows
+mod lease_holds; // holds for the VIPs, as the claim allows
 mod record; // what a Lease says
 pub mod thread; // reads and writes the Lease on a thread of its own
 

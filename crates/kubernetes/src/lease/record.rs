@@ -25,9 +25,9 @@ pub struct LeaseRecord {
     pub addresses: AddressNote,
 }
 
-/// What the writer of a Lease says about its addresses. Safety doesn't depend on it.
+/// What the writer of a Lease says about its VIPs. Safety doesn't depend on it.
 ///
-/// The next holder needn't look for another machine that uses an address, but only if the last one
+/// The next holder needn't look for another machine that uses a VIP, but only if the last one
 /// really had it. Having the Lease isn't enough: that node may have found such a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum AddressNote {

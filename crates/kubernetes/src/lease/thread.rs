@@ -27,7 +27,7 @@ pub struct LeaseThreadSettings {
     pub source: ApiAccessSource,
 
     pub name: String,
-    /// Addresses at which nobody is asked, because they depend on the answer.
+    /// VIPs at which nobody is asked, because they depend on the answer.
     pub floating: Vec<IpAddr>,
     /// This machine's API server, if the Lease must only be taken and renewed through that.
     pub own_server: Option<SocketAddr>,

@@ -4,7 +4,7 @@
 //! That program holds addresses while it has a Lease. If none of its Pods takes a free Lease, they are
 //! all gone. Then a node writes into the Lease that the nodes decide from now on, for years: the
 //! Go program respects that. The nodes found their cluster only after that, so no address ever has
-//! two holders. Pure.
+//! split brain. Pure.
 
 use crate::api::{ApiError, ApiResponse};
 use crate::lease::thread::LeaseObject;
@@ -22,8 +22,8 @@ pub const CLOSED_BY: &str = "nodes-decide";
 /// Ten years. Versions before 0.6.1 (2023) don't respect it.
 const CLOSED_DURATION: Duration = Duration::from_secs(10 * 365 * 86400);
 /// A running Pod takes a free Lease within this time: it looks every 2.4 s at most. Another Pod may
-/// need a moment to remove its addresses after it has released the Lease.
-const TAKEOVER_TIME: Duration = Duration::from_secs(5);
+/// need a moment to remove its VIPs after it has released the Lease.
+const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 /// What a Lease says about the Go program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl LeaseObserver {
             _ => now,
         };
         self.seen = Some((found, since));
-        if now < since + lasts + TAKEOVER_TIME { LeaseState::Taken } else { LeaseState::Abandoned }
+        if now < since + lasts + FAILOVER_TIME { LeaseState::Taken } else { LeaseState::Abandoned }
     }
 }
 
@@ -192,14 +192,14 @@ mod tests {
         assert_eq!(check(403, "", ""), [false; 3]);
     }
 
-    /// A Pod of the Go program. It looks at the Lease every 2 s, and holds the address as the leader.
+    /// A Pod of the Go program. It looks at the Lease every 2 s, and holds the VIP as the leader.
     #[derive(Default)]
     struct GoPod {
         next_look: u64,
         /// The last content, and when the Pod saw it first.
         seen: (FoundLease, u64),
         renewed: Option<u64>,
-        /// A Pod that has released the Lease may need up to 1 s to remove the address.
+        /// A Pod that has released the Lease may need up to 1 s to remove the VIP.
         holds_until: u64,
         cut_off_until: u64,
     }
@@ -269,7 +269,7 @@ mod tests {
                 return true;
             }
         }
-        assert!(is_closed, "seed {seed}: the nodes never get the address");
+        assert!(is_closed, "seed {seed}: the nodes never get the VIP");
         false
     }
 

@@ -3,14 +3,14 @@
 //! ```text
 //! data:
 //!   secret: the nodes' secret, as in the file of `kube-vip sample secret`
-//!   founding: 5be3a1c09f7d2e46               a random number for the log that the nodes share
+//!   bootstrap: 5be3a1c09f7d2e46               a random number for the log that the nodes share
 //!   voters: 12 n1,n2,n3                      a copy of its voters, with the index of their entry
 //!   node.n1: 10.0.0.1:10000 node=n1 member   one for each node, which writes it itself
 //! ```
 //!
 //! The Secret only proposes members. The nodes that vote decide when to change the list that counts
 //! (`consensus`). Each node saves what it found, so that it can restart while no API server answers.
-//! If no majority of the voters can return, the others found the cluster anew (`writer`).
+//! If no quorum of the voters can return, the others bootstrap the cluster again (`writer`).
 
 mod go_program; // waits until the Go program kube-vip has given up the addresses (pure)
 mod node_list; // what the Secret contains (pure)

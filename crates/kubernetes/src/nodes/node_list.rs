@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 const SECRET_KEY: &str = "secret";
-const FOUNDING_KEY: &str = "founding";
+const FOUNDING_KEY: &str = "bootstrap";
 const VOTERS_KEY: &str = "voters";
 /// Comes before the name of a node.
 const NODE_PREFIX: &str = "node.";
@@ -34,7 +34,7 @@ pub struct FoundNode {
     pub has_left: bool,
 }
 
-/// Whether a node has the log of this founding.
+/// Whether a node has the log of this bootstrap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogState {
     #[default]
@@ -44,10 +44,10 @@ pub enum LogState {
     Lost,
 }
 
-/// A list of voters that a majority has stored.
+/// A list of voters that a quorum has stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Voters {
-    /// The index of its entry in the log. 0: the founders.
+    /// The index of its entry in the log. 0: the bootstrap nodes.
     pub index: u64,
     pub names: BTreeSet<String>,
 }
@@ -57,7 +57,7 @@ pub struct Voters {
 pub struct FoundNodes {
     pub nodes: BTreeMap<String, FoundNode>,
     /// Tells the log that the nodes share from earlier ones.
-    pub founding: Option<u64>,
+    pub bootstrap: Option<u64>,
     /// The real list differs by one voter at most, because it only changes when this one is current.
     pub voters: Voters,
     pub secrets: Vec<ClusterSecret>,
@@ -72,7 +72,7 @@ impl FoundNodes {
         let text = |key| data.get(key).map_or("", String::as_str);
         Self {
             nodes: nodes.collect(),
-            founding: u64::from_str_radix(text(FOUNDING_KEY), 16).ok(),
+            bootstrap: u64::from_str_radix(text(FOUNDING_KEY), 16).ok(),
             voters: Voters::parse(text(VOTERS_KEY)).unwrap_or_default(),
             secrets: secret::parse_secrets(text(SECRET_KEY), SECRET_KEY).unwrap_or_default(),
         }
@@ -85,7 +85,7 @@ impl FoundNodes {
         let voters: Vec<&str> = self.voters.names.iter().map(String::as_str).collect();
         let secrets: Vec<String> = self.secrets.iter().map(ClusterSecret::to_hex).collect();
         let others = [
-            (FOUNDING_KEY, self.founding.map(|it| format!("{it:016x}"))),
+            (FOUNDING_KEY, self.bootstrap.map(|it| format!("{it:016x}"))),
             (
                 VOTERS_KEY,
                 voters.first().map(|_| format!("{} {}", self.voters.index, voters.join(","))),
@@ -98,10 +98,10 @@ impl FoundNodes {
 
     /// Returns true if the nodes can work with it. Until then, it may lack some of them.
     pub fn is_complete(&self) -> bool {
-        self.founding.is_some() && !self.voters.names.is_empty() && !self.secrets.is_empty()
+        self.bootstrap.is_some() && !self.voters.names.is_empty() && !self.secrets.is_empty()
     }
 
-    /// Returns true if this node may use the log of this founding, vote and hold addresses.
+    /// Returns true if this node may use the log of this bootstrap, vote and hold addresses.
     pub fn takes_part(&self, id: &str) -> bool {
         self.is_complete() && self.nodes.get(id).is_some_and(|node| !node.has_left)
     }
@@ -113,7 +113,7 @@ impl FoundNodes {
 
     /// Returns the voters with which this node may start the log, or accept it. A node that has lost
     /// it gets none: it could elect a leader together with one that doesn't know the newest voters.
-    pub fn founders_for(&self, id: &str) -> BTreeSet<String> {
+    pub fn bootstrap_nodes_for(&self, id: &str) -> BTreeSet<String> {
         let is_new = self.nodes.get(id).is_some_and(|node| node.log == LogState::Never);
         self.voters.names.iter().filter(|_| is_new && self.voters.index == 0).cloned().collect()
     }
@@ -181,7 +181,7 @@ mod tests {
             ("node.a", "10.0.0.1:10000 node=a.lan preferred member"),
             ("node.b", "10.0.0.2:10000 lost left"),
             ("node.c", "10.0.0.3:10000"),
-            ("founding", "00000000000000ff"),
+            ("bootstrap", "00000000000000ff"),
             ("voters", "7 a,b,c"),
             ("secret", &"01".repeat(32)),
         ];
@@ -205,7 +205,7 @@ mod tests {
             data.insert(key.into(), text.into());
         }
         assert_eq!(FoundNodes::parse(&data), known);
-        for key in ["secret", "founding", "voters"] {
+        for key in ["secret", "bootstrap", "voters"] {
             let mut data = data.clone();
             data.insert(key.into(), "short".into());
             assert!(!FoundNodes::parse(&data).is_complete(), "{key}");

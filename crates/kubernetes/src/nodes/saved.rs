@@ -38,7 +38,7 @@ impl FoundNodes {
 }
 
 /// Tells the state of one Kubernetes cluster from that of the next one on the same machine. `kubeadm
-/// reset` leaves it behind, and a node with an old log would hold the addresses whatever the others do.
+/// reset` leaves it behind, and a node with an old log would hold the VIPs whatever the others do.
 ///
 /// Only the Secret proves that it is the same cluster. Until an API server answers, it is enough that
 /// the certificate authority is the same. All methods block.
@@ -102,7 +102,7 @@ mod tests {
                 };
                 FoundNodes {
                     nodes: [("n1".to_owned(), node)].into(),
-                    founding: Some(0xabc),
+                    bootstrap: Some(0xabc),
                     voters: Voters { index: 12, names: ["n1", "n2"].map(str::to_owned).into() },
                     secrets: vec![ClusterSecret::new([1; 32]), ClusterSecret::new([2; 32])],
                 }

@@ -69,7 +69,7 @@ pub enum NodesInput {
 pub enum NodesEvent {
     /// What the Secret says. It is in the state directory already.
     Found(FoundNodes),
-    /// True if the Go program kube-vip may hold the addresses.
+    /// True if the Go program kube-vip may hold the VIPs.
     GoProgram(bool),
     /// Why this node can't register or find others now.
     Problem(Option<String>),
@@ -324,7 +324,7 @@ impl Registry {
         writer.deleted.extend(obstacle.as_ref().map(|_| writer.me.clone()));
         writer.log = self.log.borrow().clone();
         let unchanged = if may_found { now() - seen.since } else { Duration::ZERO };
-        let fresh = Fresh { founding: runtime::random_u64(), secret: ClusterSecret::new(secret) };
+        let fresh = Fresh { bootstrap: runtime::random_u64(), secret: ClusterSecret::new(secret) };
         let pause = match writer.next_content(&seen.found, unchanged, fresh) {
             // The watch shows the result earlier.
             Ok(new) => write_secret(client, &seen, &new).await.map(|_| RESPONSE_TIMEOUT)?,
@@ -356,7 +356,7 @@ impl Registry {
             let (found, version) =
                 object.ok_or_else(|| ApiError::from_response(&response))?.into_nodes();
             let seen = SeenSecret { found, version: Some(version), since: now() };
-            let unused = Fresh { founding: 0, secret: ClusterSecret::new([0; 32]) };
+            let unused = Fresh { bootstrap: 0, secret: ClusterSecret::new([0; 32]) };
             let Ok(new) = writer.next_content(&seen.found, Duration::ZERO, unused) else {
                 return Ok(());
             };
@@ -403,7 +403,7 @@ async fn rest_after(error: &ApiError) {
     runtime::sleep(pause + runtime::random_jitter(RETRY_INTERVAL)).await;
 }
 
-/// Regular checks of the Lease with which the Go program kube-vip has the addresses of Services.
+/// Regular checks of the Lease with which the Go program kube-vip has the VIPs of Services.
 #[derive(Default)]
 struct LeaseChecks {
     observer: Option<LeaseObserver>,

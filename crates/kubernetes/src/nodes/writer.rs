@@ -2,21 +2,21 @@
 //!
 //! Each write names the version that it replaces. So a node with an outdated view changes nothing.
 //!
-//! # Founding anew
+//! # Bootstrap anew
 //!
 //! A voter is *gone* if it has left, has lost its log, or has no entry because its Node was deleted.
-//! It only returns by a write of its own. If the others are no majority, one node writes a new
-//! founding, in which it is the only voter. The old one can't have a holder then:
+//! It only returns by a write of its own. If the others are no quorum, one node writes a new
+//! bootstrap, in which it is the only voter. The old one can't have a holder then:
 //!
 //! 1. The Secret was the same for longer than any lease, so no grant of a gone voter is left.
 //! 2. The real voters differ from those in the Secret by one at most. Less than half of the latter
-//!    are no majority of such a list.
-//! 3. Exactly half can be one, but only all of them together. So the founder has to be among them:
+//!    are no quorum of such a list.
+//! 3. Exactly half can be one, but only all of them together. So the bootstrap node has to be among them:
 //!    it remembers its grants, and grants nothing to the others again, because the secret is new.
 //!
-//! While the voters change, a majority of the old and of the new list is needed. If the new one has
-//! lost it, one node more than half may be left of the old one. Rule 3 covers that: without the founder,
-//! they are no majority of any list that differs by one.
+//! While the voters change, a quorum of the old and of the new list is needed. If the new one has
+//! lost it, one node more than half may be left of the old one. Rule 3 covers that: without the bootstrap node,
+//! they are no quorum of any list that differs by one.
 //!
 //! This believes the administrator: a machine whose Node is deleted, and that can't reach the API
 //! server to learn that, has to be off.
@@ -40,7 +40,7 @@ const FORGET_DELAY: Duration = Duration::from_secs(60);
 /// The log on this node's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnLog {
-    pub founding: Option<u64>,
+    pub bootstrap: Option<u64>,
     /// `None` until it has caught up. While the voters change, `names` is empty.
     pub voters: Option<Voters>,
     /// The voters after the last change in the log, which may never be committed.
@@ -49,10 +49,10 @@ pub struct OwnLog {
     pub longest_lease: Duration,
 }
 
-/// Random values for a new founding.
+/// Random values for a new bootstrap.
 #[derive(Clone, Debug)]
 pub struct Fresh {
-    pub founding: u64,
+    pub bootstrap: u64,
     pub secret: ClusterSecret,
 }
 
@@ -65,7 +65,7 @@ pub struct SecretWriter {
     pub log: OwnLog,
     /// The nodes that Kubernetes has deleted or taken out of service. This one may be among them.
     pub deleted: BTreeSet<String>,
-    /// This process has had an entry. It doesn't remove that of another one with its address again.
+    /// This process has had an entry. It doesn't remove that of another one with its VIP again.
     pub was_registered: bool,
     /// What this node has found last. It is written again if somebody deletes the Secret.
     pub last: FoundNodes,
@@ -94,10 +94,10 @@ impl SecretWriter {
         let delay = if found.nodes.get(&self.me).is_none_or(|own| own.has_left) {
             Duration::MAX
         } else if !found.is_complete() {
-            found_with(&mut new, choose_founders(found), fresh);
+            found_with(&mut new, choose_bootstrap_nodes(found), fresh);
             let has_preferred = found.nodes.values().any(|node| node.is_preferred);
             if has_preferred { FOUNDING_DELAY } else { LONG_FOUNDING_DELAY }
-        } else if let Some(delay) = self.delay_before_founding_anew(found) {
+        } else if let Some(delay) = self.delay_before_new_bootstrap(found) {
             found_with(&mut new, [self.me.clone()].into(), fresh);
             delay
         } else {
@@ -117,12 +117,12 @@ impl SecretWriter {
 
     fn update_entries(&self, new: &mut FoundNodes) {
         let known = new.nodes.get(&self.me).map(|own| own.log);
-        // Only a founder votes without the log, and a single one has it before anybody else.
+        // Only a bootstrap node votes without the log, and a single one has it before anybody else.
         let Voters { index, names } = &new.voters;
         let is_shared = new.nodes.values().any(|node| node.log == LogState::Kept);
         let had_log = known == Some(LogState::Kept)
             || names.contains(&self.me) && (*index > 0 || names.len() == 1 && is_shared);
-        let log = match (self.has_this_founding(new), &self.log.voters) {
+        let log = match (self.has_this_bootstrap(new), &self.log.voters) {
             (true, Some(_)) => LogState::Kept,
             (true, None) if had_log => LogState::Lost,
             _ => known.unwrap_or_default(),
@@ -135,37 +135,37 @@ impl SecretWriter {
         new.nodes.retain(|id, _| !self.deleted.contains(id));
     }
 
-    fn has_this_founding(&self, found: &FoundNodes) -> bool {
-        found.founding.is_some() && self.log.founding == found.founding
+    fn has_this_bootstrap(&self, found: &FoundNodes) -> bool {
+        found.bootstrap.is_some() && self.log.bootstrap == found.bootstrap
     }
 
     /// Only voters copy the list, so that fewer writes conflict.
     fn update_voters(&self, new: &mut FoundNodes) {
         let is_news = |own: &&Voters| own.index > new.voters.index && own.names.contains(&self.me);
         if let Some(own) = self.log.voters.as_ref().filter(is_news)
-            && self.has_this_founding(new)
+            && self.has_this_bootstrap(new)
         {
             new.voters = own.clone();
         }
     }
 
-    /// Returns `None` if a majority of the voters may still be there, or may return.
-    fn delay_before_founding_anew(&self, found: &FoundNodes) -> Option<Duration> {
+    /// Returns `None` if a quorum of the voters may still be there, or may return.
+    fn delay_before_new_bootstrap(&self, found: &FoundNodes) -> Option<Duration> {
         let voters = &found.voters.names;
         let remaining: Vec<&String> = voters.iter().filter(|id| found.can_vote(id)).collect();
         let is_remaining = remaining.contains(&&self.me);
-        let is_majority_lost = remaining.len() * 2 < voters.len() + usize::from(is_remaining);
+        let is_quorum_lost = remaining.len() * 2 < voters.len() + usize::from(is_remaining);
         let is_needed = is_remaining && remaining.len() * 2 <= voters.len() + 1;
-        let is_stuck = is_majority_lost || is_needed && self.is_change_stuck(found);
+        let is_stuck = is_quorum_lost || is_needed && self.is_change_stuck(found);
         // A voter goes first: it can keep its addresses. A node that never got the log goes last: the
         // others may not reach it.
         let turn =
             FOUNDING_DELAY * (u32::from(!is_remaining) + u32::from(self.log.voters.is_none()));
-        (is_stuck && self.has_this_founding(found))
+        (is_stuck && self.has_this_bootstrap(found))
             .then(|| self.log.longest_lease * 5 / 4 + NOTICE_TIME + turn)
     }
 
-    /// Returns true if the voters that this node's log leads to have no majority. A new voter only
+    /// Returns true if the voters that this node's log leads to have no quorum. A new voter only
     /// counts with the log: without it, it would accept no leader.
     fn is_change_stuck(&self, found: &FoundNodes) -> bool {
         let has_log = |id| found.voters.names.contains(id) || found.nodes[id].log == LogState::Kept;
@@ -175,18 +175,22 @@ impl SecretWriter {
     }
 }
 
-fn found_with(new: &mut FoundNodes, founders: BTreeSet<String>, Fresh { founding, secret }: Fresh) {
+fn found_with(
+    new: &mut FoundNodes,
+    bootstrap_nodes: BTreeSet<String>,
+    Fresh { bootstrap, secret }: Fresh,
+) {
     // An administrator may have chosen the first secret.
     if new.is_complete() || new.secrets.is_empty() {
         new.secrets = vec![secret];
     }
-    (new.founding, new.voters) = (Some(founding), Voters { index: 0, names: founders });
+    (new.bootstrap, new.voters) = (Some(bootstrap), Voters { index: 0, names: bootstrap_nodes });
     new.nodes.retain(|_, node| !node.has_left);
     new.nodes.values_mut().for_each(|node| node.log = LogState::Never);
 }
 
 /// Chooses an odd number of voters for a new cluster, preferred ones first.
-fn choose_founders(found: &FoundNodes) -> BTreeSet<String> {
+fn choose_bootstrap_nodes(found: &FoundNodes) -> BTreeSet<String> {
     let mut ids: Vec<&String> =
         found.nodes.keys().filter(|id| !found.nodes[*id].has_left).collect();
     ids.sort_by_key(|id| !found.nodes[*id].is_preferred);
@@ -211,7 +215,7 @@ mod tests {
                 format!("10.0.0.{}:10000 {preferred} {words}", name.as_bytes()[0]),
             )
         };
-        let rest = [("voters", voters), ("founding", "1"), ("secret", &"01".repeat(32))];
+        let rest = [("voters", voters), ("bootstrap", "1"), ("secret", &"01".repeat(32))];
         let rest = rest.iter().filter(|_| !voters.is_empty());
         let rest = rest.map(|(key, text)| (key.to_string(), text.to_string()));
         FoundNodes::parse(&nodes.split_whitespace().map(entry).chain(rest).collect())
@@ -225,7 +229,7 @@ mod tests {
             own: found(own).nodes["a"].clone(),
             was_registered: false,
             log: OwnLog {
-                founding: Some(1),
+                bootstrap: Some(1),
                 voters,
                 longest_lease: Duration::from_secs(4),
                 ..OwnLog::default()
@@ -238,7 +242,7 @@ mod tests {
     /// Checks what is written, and after how many seconds.
     #[track_caller]
     fn check(writer: &SecretWriter, old: &str, expected: Option<(u64, &str)>) {
-        let fresh = Fresh { founding: 1, secret: ClusterSecret::new([1; 32]) };
+        let fresh = Fresh { bootstrap: 1, secret: ClusterSecret::new([1; 32]) };
         let next = |unchanged| writer.next_content(&found(old), unchanged, fresh.clone());
         let delay = next(Duration::ZERO).err().unwrap_or_default();
         let result = (delay < Duration::MAX).then(|| (delay.as_secs(), next(delay)));
@@ -273,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_is_founded_anew_if_no_majority_can_return() {
+    fn the_cluster_is_founded_anew_if_no_quorum_can_return() {
         let voter = writer("a", Some("0 a"));
         check(&voter, "a,member b,left c,lost / 5 a,b,c", Some((10, "a c / 0 a")));
         check(&voter, "a,member / 5 a,b", Some((10, "a / 0 a")));
@@ -323,7 +327,7 @@ mod tests {
     fn a_machine_replaces_the_one_that_had_its_address() {
         let mut writer = writer("a", None);
         writer.me = "z".into();
-        let fresh = Fresh { founding: 2, secret: ClusterSecret::new([2; 32]) };
+        let fresh = Fresh { bootstrap: 2, secret: ClusterSecret::new([2; 32]) };
         for (was_registered, expected) in [(false, "bz"), (true, "abz")] {
             writer.was_registered = was_registered;
             let new = writer.next_content(&found("a b / 0 b"), Duration::ZERO, fresh.clone());

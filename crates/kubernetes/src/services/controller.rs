@@ -70,7 +70,7 @@ pub enum ServiceControllerInput {
     /// How many addresses the nodes can hold, and the names of the other ones.
     Nodes(usize, Vec<String>),
     /// Another machine, described by the text, uses an address that belongs to this node.
-    Claimed(IpAddr, String),
+    Conflict(IpAddr, String),
     /// This node has got these addresses.
     Arrived(Vec<IpAddr>),
     /// If any node has a ready Pod for these addresses. Contains all for which none had one.
@@ -137,7 +137,7 @@ fn run_service_thread(
                         controller.inventory.borrow_mut().capacity = capacity;
                         controller.peers.replace(peers);
                     }
-                    ServiceControllerInput::Claimed(address, machine) => {
+                    ServiceControllerInput::Conflict(address, machine) => {
                         let mut inventory = controller.inventory.borrow_mut();
                         inventory.last_choices.insert(address, LastChoice::InUse);
                         drop(inventory);

@@ -90,7 +90,7 @@ impl Machines {
         }
     }
 
-    /// Returns the machines' own addresses, and the further ones that they report.
+    /// Returns the machines' node addresses, and the further ones that they report.
     pub fn addresses(&self) -> [BTreeSet<IpAddr>; 2] {
         let own = self.0.values().flat_map(|machine| &machine.own);
         let further = self.0.values().flat_map(|machine| &machine.further);

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 const COUNT: usize = 150;
 
-/// Starts a server with Services that have no address yet. `can_patch`: clients may patch their
+/// Starts a server with Services that have no VIP yet. `can_patch`: clients may patch their
 /// status, and not only replace it.
 fn start_server(name: &str, can_patch: bool) -> Server {
     let mut version = 1;
@@ -65,7 +65,7 @@ fn start_server(name: &str, can_patch: bool) -> Server {
     })
 }
 
-/// Runs the thread until all Services have an address. Returns the number of these addresses.
+/// Runs the thread until all Services have a VIP. Returns the number of these addresses.
 fn allocate(server: &Server) -> usize {
     let settings = ServiceControllerSettings {
         source: ApiAccessSource::Kubeconfig(server.kubeconfig()),

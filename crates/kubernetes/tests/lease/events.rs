@@ -122,7 +122,7 @@ fn an_expired_hold_is_not_extended_while_any_address_is_left() {
     let renewal = pair.nodes[A].take_requests().pop().expect("a renewal");
     pair.now = deadline.until;
     pair.answer(A, renewal);
-    assert_eq!(pair.turn(A), [FIRST, SECOND].map(|address| release(address, Reason::NoMajority)));
+    assert_eq!(pair.turn(A), [FIRST, SECOND].map(|address| release(address, Reason::NoQuorum)));
     pair.tell(A, &[HoldInput::Removed(FIRST)]);
     assert_eq!(pair.turn(A), []);
     pair.tell(A, &[HoldInput::Removed(SECOND)]);
@@ -210,7 +210,7 @@ fn a_write_never_names_less_than_the_running_hold_needs() {
     assert_eq!(pair.store.lease.expect("a Lease").1.duration, LEASE, "it shrinks again");
 }
 
-/// Otherwise the next node would take the address from the other machine, without asking.
+/// Otherwise the next node would take the VIP from the other machine, without asking.
 #[test]
 fn a_node_that_found_an_address_in_use_is_not_its_last_holder() {
     let (mut pair, _) = Pair::start();

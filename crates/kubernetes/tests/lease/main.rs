@@ -4,7 +4,7 @@
 mod events; // what a node is told about its addresses
 mod node; // a machine: its clock, the rules and its keeper
 mod store; // the API server and its database
-mod world; // all faults, and the check for two holders
+mod world; // all faults, and the check for split brain
 
 use world::{Outcome, Scene, run};
 
@@ -24,7 +24,7 @@ fn no_fault_makes_two_holders() {
         held += share / hours() as f64;
     }
     println!(
-        "{} h without two holders; there was one for {:.1} % of the time",
+        "{} h without split brain; there was one for {:.1} % of the time",
         hours(),
         held * 100.0
     );

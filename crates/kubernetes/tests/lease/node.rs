@@ -93,7 +93,7 @@ impl Node {
     }
 
     /// Does what is due. Returns requests for the API server, and addresses that were added or
-    /// renewed. A node probes for an address without a last holder.
+    /// renewed. A node probes for a VIP without a last holder.
     pub fn turn(&mut self, now: u64, is_probe_answered: bool) -> (Vec<LeaseRequest>, Vec<IpAddr>) {
         self.keep(now);
         if now < self.frozen {
@@ -146,7 +146,7 @@ impl Node {
         Vec::new()
     }
 
-    /// The keeper removes an address at its deadline, whatever the daemon does. The daemon is
+    /// The keeper removes a VIP at its deadline, whatever the daemon does. The daemon is
     /// notified when it runs.
     fn keep(&mut self, now: u64) {
         if now < self.frozen {

@@ -34,7 +34,7 @@ pub enum Scene {
 
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// When two nodes answered for the address.
+    /// When two nodes answered for the VIP.
     pub two_holders: Option<String>,
     /// Fraction of the time in which a node answered.
     pub held: f64,
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Checks the only thing that must never happen: two holders.
+    /// Checks the only thing that must never happen: split brain.
     fn holds(&mut self, index: usize) {
         let answers = |node: &Node| node.answers_until(VIP).is_some_and(|until| until > self.now);
         if let Some(other) = (0..3).find(|other| *other != index && answers(&self.nodes[*other])) {
@@ -298,7 +298,7 @@ impl World {
         self.after(next, 0, Event::Fault);
     }
 
-    /// Restarts the machine or only the daemon. In the second case its keeper removes the addresses
+    /// Restarts the machine or only the daemon. In the second case its keeper removes the VIPs
     /// first.
     fn restart(&mut self, index: usize) {
         let old = &self.nodes[index];

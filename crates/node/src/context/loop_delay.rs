@@ -20,7 +20,7 @@ pub struct LoopDelay {
 }
 
 impl LoopDelay {
-    /// Returns true if a delay comes close to `margin`, with which a node loses its addresses.
+    /// Returns true if a delay comes close to `margin`, with which a node loses its VIPs.
     pub fn is_risky(delay: Duration, margin: Duration) -> bool {
         delay > margin / 2
     }
@@ -37,7 +37,7 @@ impl LoopDelay {
         if self.stalled_at == now && now >= self.next_warning {
             self.next_warning = now + DELAY_WINDOW;
             warn!(
-                "this node reacted {} ms late. With a delay of {} ms it loses its addresses. Is \
+                "this node reacted {} ms late. With a delay of {} ms it loses its VIPs. Is \
                  the machine overloaded, or was its clock changed? A longer `lease` tolerates \
                  longer delays",
                 delay.as_millis(),

@@ -31,7 +31,7 @@ pub(crate) const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct NodeParts {
     /// Identifies this process.
     pub run: RunId,
-    /// Without a keeper, this node never holds an address.
+    /// Without a keeper, this node never holds a VIP.
     pub keeper: Option<Rc<dyn KeeperClient>>,
     pub balancer: ForwarderHandle,
     pub run_program: ProgramRunner,
@@ -45,7 +45,7 @@ pub struct Context {
     pub(crate) me: NodeId,
     pub(crate) run: RunId,
     pub(crate) parts: NodeParts,
-    /// The running configuration, with the addresses of Services.
+    /// The running configuration, with the VIPs of Services.
     pub(crate) config: RefCell<Rc<Config>>,
     pub(crate) core: RefCell<Core>,
     /// Wakes the driver after an input.
@@ -135,7 +135,7 @@ impl Context {
         }
     }
 
-    /// A spare has no orders for its keeper, so nothing else would show that it is frozen.
+    /// A standby has no orders for its keeper, so nothing else would show that it is frozen.
     pub(crate) fn ping_keeper(&self) {
         if self.parts.keeper.is_some() {
             self.keeper_pinged_at.update(|at| at.or(Some(now())));
@@ -155,15 +155,15 @@ impl Context {
         self.keeper_pinged_at.get().is_some_and(|at| now() >= at + KEEPER_REPLY_TIMEOUT)
     }
 
-    /// Returns true if this node can reach a majority of the members. Until they have agreed on a list
+    /// Returns true if this node can reach a quorum of the members. Until they have agreed on a list
     /// of members, half of the listed peers are enough.
-    pub(crate) fn has_majority(&self) -> bool {
+    pub(crate) fn has_quorum(&self) -> bool {
         let peers = self.peers();
         let present = || peers.iter().filter(|peer| peer.is_present);
         match self.cluster().map(|it| it.consensus.members()).filter(|members| !members.is_empty())
         {
             Some(members) => {
-                members.has_majority(|id| *id == self.me || present().any(|peer| peer.id == *id))
+                members.has_quorum(|id| *id == self.me || present().any(|peer| peer.id == *id))
             }
             None if self.config().voter_names().is_some() => false,
             None => present().count() * 2 >= peers.len(),

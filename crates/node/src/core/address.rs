@@ -1,10 +1,10 @@
-//! The life of one address on this node. Pure.
+//! The life of one VIP on this node. Pure.
 //!
 //! ```text
 //! Idle ─▶ Probing ─▶ Gaining ─▶ Adding ─▶ Held ─▶ Losing ─▶ StoppingUnit ─▶ Resetting ─▶ Removing
 //! ```
 //!
-//! Stages that aren't needed are left out. Without a majority, the next one is always `Removing`.
+//! Stages that aren't needed are left out. Without a quorum, the next one is always `Removing`.
 
 use crate::core::event::LogEvent;
 use crate::core::fitness::{Obstacle, Obstacles, Scope};
@@ -20,8 +20,8 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// How long after a hold or an unanswered probe no other machine is expected to use the address. So
-/// a takeover never waits for a probe, and after any longer gap the network is asked first.
+/// How long after a hold or an unanswered probe no other machine is expected to use the VIP. So
+/// a failover never waits for a probe, and after any longer gap the network is asked first.
 const FREE_TIME: Duration = Duration::from_secs(3);
 /// How long other hosts may take to answer a probe. The keeper asks twice in this time, because a
 /// frame can get lost and a host can be asleep.
@@ -32,30 +32,30 @@ const LONG_PROBE_TIME: Duration = Duration::from_secs(3);
 const IN_USE_PAUSE: Duration = Duration::from_secs(10);
 
 /// How long a release waits until the clients' connections are reset. The resets are sent from the
-/// address, so they have to leave first. On an idle machine that takes less than a millisecond.
+/// VIP, so they have to leave first. On an idle machine that takes less than a millisecond.
 const CLIENT_RESET_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Shortest and longest pause after the keeper refused to add the address. It doubles each time.
+/// Shortest and longest pause after the keeper refused to add the VIP. It doubles each time.
 const REFUSAL_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(60);
 /// How long this process may take to apply a new configuration after the keeper has applied it.
 const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
-/// How long after its start a node leaves an address with a unit to its last holder.
+/// How long after its start a node leaves a VIP with a unit to its last holder.
 const LAST_HOLDER_WAIT: Duration = Duration::from_secs(10);
-/// How often the log repeats that a host claims the address.
+/// How often the log repeats that a host claims the VIP.
 const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What the configuration says about an address.
+/// What the configuration says about a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressSettings {
     pub address: IpAddr,
     pub source: HoldSource,
     /// For which [`Hook`]s a program is configured.
     pub hooks: [bool; 5],
-    /// A systemd unit runs only where the address is.
+    /// A systemd unit runs only where the VIP is.
     pub has_unit: bool,
     /// It belongs to a Kubernetes Service.
     pub is_service: bool,
-    /// The first address of its group.
+    /// The first VIP of its group.
     pub anchor: Option<IpAddr>,
     /// Greater the earlier this node comes in `prefer`, and 0 if it isn't listed.
     pub preference: u8,
@@ -75,7 +75,7 @@ pub enum Stage {
     /// The `losing` program runs.
     Losing,
     StoppingUnit,
-    /// The balancer resets its clients.
+    /// The load balancer resets its clients.
     Resetting,
     Removing,
 }
@@ -83,27 +83,27 @@ pub enum Stage {
 /// When a configured program runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// This node may hold the address. It is added after the program has ended.
+    /// This node may hold the VIP. It is added after the program has ended.
     Gaining,
     Gained,
-    /// The address has to go. It is removed after the program has ended, or when the hold ends.
+    /// The VIP has to go. It is removed after the program has ended, or when the hold ends.
     Losing,
-    /// The address was removed, or was never added after `Gaining`.
+    /// The VIP was removed, or was never added after `Gaining`.
     Lost,
-    /// A fault prevents this node from having the address, which it could have before.
+    /// A fault prevents this node from having the VIP, which it could have before.
     Unable,
 }
 
-/// Something that happened to an address.
+/// Something that happened to a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressInput {
-    /// With the longest lease: a holder that is lost may have had the address that much longer.
+    /// With the longest lease: a holder that is lost may have had the VIP that much longer.
     Acquire(HoldId, Option<Departure>, Duration),
     Release(Release),
-    /// Which other node has the address, as far as this one knows.
+    /// Which other node has the VIP, as far as this one knows.
     Holder(Option<NodeId>),
     Keeper(KeeperReport),
-    /// The balancer has reset the connections to the address.
+    /// The load balancer has reset the connections to the VIP.
     ClientsReset,
     HookEnded(Hook, HoldId),
     UnitStopped(HoldId),
@@ -116,26 +116,26 @@ pub enum AddressInput {
     Timeout,
 }
 
-/// What has to be done for an address, in order.
+/// What has to be done for a VIP, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     Keeper(KeeperOrder),
-    /// True: let the balancer serve clients of the address. False: reset these clients, and report
+    /// True: let the load balancer serve clients of the VIP. False: reset these clients, and report
     /// [`AddressInput::ClientsReset`] when that is done.
     Serve(bool),
     /// Run the program, and report [`AddressInput::HookEnded`].
     RunHook(Hook, Box<Hold>),
     /// For the source of its holds.
     Source(HoldSource, HoldInput),
-    /// The address is on its interface. The history has to know that. With the time since its last
+    /// The VIP is on its interface. The history has to know that. With the time since its last
     /// hold here, unless another node is known to have had it.
     Record(Box<Hold>, Option<(Duration, Silence)>),
-    /// The address was silent for this time during its hold.
+    /// The VIP was silent for this time during its hold.
     RecordSilence(Duration, Silence),
     Log(LogEvent),
 }
 
-/// Why an address was silent without a move.
+/// Why a VIP was silent without a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Silence {
     /// The daemon or the keeper didn't run in time.
@@ -153,7 +153,7 @@ impl Silence {
     pub fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Stall => ("stall", "kube-vip or its machine was paused or overloaded"),
-            Self::NoQuorum => ("no_quorum", "no majority of the nodes answered in time"),
+            Self::NoQuorum => ("no_quorum", "no quorum of the nodes answered in time"),
             Self::NoLink => ("no_link", "its interface had no link"),
             Self::Removed => ("removed", "another program removed it"),
             Self::Released => ("released", "its node released it, and no other took it"),
@@ -161,7 +161,7 @@ impl Silence {
     }
 }
 
-/// One stay of the address on this node.
+/// One stay of the VIP on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hold {
     pub id: HoldId,
@@ -171,23 +171,23 @@ pub struct Hold {
     pub release: Option<Release>,
 }
 
-/// The newest question whether another machine uses the address.
+/// The newest question whether another machine uses the VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Probe {
     /// The keeper hasn't replied yet. Silence means nothing while it doesn't run.
     Ordered,
-    /// Nobody has answered. If that stays so until this time, the address is free.
+    /// Nobody has answered. If that stays so until this time, the VIP is free.
     Unanswered(Instant),
     /// It was answered, or the link failed.
     Void,
 }
 
-/// The connections of the balancer's clients.
+/// The connections of the load balancer's clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Clients {
     None,
     Served,
-    /// The address was lost. They continue if it returns before another node has had it.
+    /// The VIP was lost. They continue if it returns before another node has had it.
     Waiting,
 }
 
@@ -199,35 +199,35 @@ enum Timer {
     Obstacle(Obstacle),
 }
 
-/// What has happened to an address since the start.
+/// What has happened to a VIP since the start.
 #[derive(Debug, Default)]
 pub struct Tally {
     pub gains: u64,
-    /// How often other hosts claimed the address while this node held it, and when last.
-    pub claims: (u64, Option<Instant>),
+    /// How often other hosts claimed the VIP while this node held it, and when last.
+    pub conflicts: (u64, Option<Instant>),
     /// The last of them, or the machine that has answered a probe instead of a holder.
-    pub stranger: Option<MacAddress>,
+    pub conflicting_mac: Option<MacAddress>,
     /// For how long it was silent on this node without a move.
     pub silences: BTreeMap<Silence, Duration>,
-    /// Refusals by the keeper since the address was last held.
+    /// Refusals by the keeper since the VIP was last held.
     refusals: u32,
-    /// Another node was seen with the address.
+    /// Another node was seen with the VIP.
     knows_holder: bool,
 }
 
-/// What this node knows and has decided about one address.
+/// What this node knows and has decided about one VIP.
 #[derive(Debug)]
 pub struct Address {
     pub settings: AddressSettings,
     pub stage: Stage,
     /// The current hold, or the last one.
     pub hold: Hold,
-    /// Those that only concern this address.
+    /// Those that only concern this VIP.
     pub obstacles: Obstacles,
     /// The other node that has it as far as this one knows, and since when that is so.
     pub holder: (Option<NodeId>, Instant),
     pub tally: Tally,
-    /// When and why the last hold ended. `None` if another node has had the address since.
+    /// When and why the last hold ended. `None` if another node has had the VIP since.
     pub silent_since: Option<(Instant, Silence)>,
     probe: Probe,
     /// The last holder that the voters know may not have stopped.
@@ -292,7 +292,7 @@ impl Address {
                 self.actions.push(Action::Log(LogEvent::Silent(time, why)));
             }
             (AddressInput::Probe, _) => {
-                self.tally.stranger = None;
+                self.tally.conflicting_mac = None;
                 self.actions.push(Action::Keeper(KeeperOrder::Probe));
             }
             (AddressInput::Timeout, _) => self.on_timeout(now),
@@ -300,7 +300,7 @@ impl Address {
         }
     }
 
-    /// Makes this node ask the network before it takes the address, until that has had a new holder.
+    /// Makes this node ask the network before it takes the VIP, until that has had a new holder.
     pub fn require_probe(&mut self) {
         self.must_probe = self.stage == Stage::Idle && !self.is_leased();
     }
@@ -309,7 +309,7 @@ impl Address {
         self.timers.values().copied().min()
     }
 
-    /// Returns the node that has the address as far as this one knows, and since when.
+    /// Returns the node that has the VIP as far as this one knows, and since when.
     pub fn known_holder(&self, me: &NodeId) -> Option<(NodeId, Instant)> {
         match (self.held_since(), &self.holder) {
             (Some(since), _) => Some((me.clone(), since)),
@@ -317,7 +317,7 @@ impl Address {
         }
     }
 
-    /// Returns when the address was added to this machine, if it is there.
+    /// Returns when the VIP was added to this machine, if it is there.
     pub fn held_since(&self) -> Option<Instant> {
         self.hold.added_at.filter(|_| self.stage != Stage::Idle)
     }
@@ -339,7 +339,7 @@ impl Address {
         is_configured
     }
 
-    /// Closes the connections that a lost address has left open.
+    /// Closes the connections that a lost VIP has left open.
     pub fn close_old_connections(&mut self) {
         if self.clients == Clients::Waiting {
             self.stop_serving();
@@ -367,12 +367,12 @@ impl Address {
 
     fn begin(&mut self) {
         self.must_probe = false;
-        self.tally.stranger = None;
+        self.tally.conflicting_mac = None;
         self.actions.push(Action::Log(LogEvent::Taking(self.hold.clone().into())));
         if self.run_hook(Hook::Gaining) { self.enter(Stage::Gaining, None) } else { self.add() }
     }
 
-    /// The balancer serves first, so that clients that arrive with the first announcement are served.
+    /// The load balancer serves first, so that clients that arrive with the first announcement are served.
     fn add(&mut self) {
         if std::mem::replace(&mut self.clients, Clients::Served) == Clients::None {
             self.actions.push(Action::Serve(true));
@@ -394,11 +394,11 @@ impl Address {
         self.actions.push(Action::Record(self.hold.clone().into(), silence));
     }
 
-    // The way out. The hold continues until the address is gone.
+    // The way out. The hold continues until the VIP is gone.
 
-    /// Without a link, the `losing` program is skipped: no client reaches the address anyway.
+    /// Without a link, the `losing` program is skipped: no client reaches the VIP anyway.
     fn release(&mut self, release: Release, now: Instant) {
-        let is_urgent = release.reason == Reason::NoMajority;
+        let is_urgent = release.reason == Reason::NoQuorum;
         if self.stage < Stage::Removing {
             self.actions.push(Action::Log(LogEvent::Releasing(release.clone())));
             self.hold.release = Some(release);
@@ -432,7 +432,7 @@ impl Address {
         }
     }
 
-    /// Returns false if the balancer wasn't serving the address.
+    /// Returns false if the load balancer wasn't serving the VIP.
     fn stop_serving(&mut self) -> bool {
         let was_serving = std::mem::replace(&mut self.clients, Clients::None) != Clients::None;
         self.actions.extend(was_serving.then_some(Action::Serve(false)));
@@ -442,24 +442,23 @@ impl Address {
     fn remove(&mut self) {
         let hold = self.hold.id;
         let order = match self.hold.release {
-            Some(Release { reason: Reason::NoMajority, .. }) => KeeperOrder::Expire { hold },
+            Some(Release { reason: Reason::NoQuorum, .. }) => KeeperOrder::Expire { hold },
             _ => KeeperOrder::Release { hold },
         };
         self.actions.push(Action::Keeper(order));
         self.enter(Stage::Removing, None);
     }
 
-    /// The keeper may be first: at the deadline, or if it can't keep the address.
+    /// The keeper may be first: at the deadline, or if it can't keep the VIP.
     fn on_removed(&mut self, why: RemovalReason, took: Duration, now: Instant) {
-        let reason =
-            if why == RemovalReason::Deadline { Reason::NoMajority } else { Reason::Unable };
+        let reason = if why == RemovalReason::Deadline { Reason::NoQuorum } else { Reason::Unable };
         self.hold.release.get_or_insert(Release { reason, to: None });
         if let Some(since) = self.hold.added_at {
             self.actions.push(Action::Log(LogEvent::Released { why, took, held_for: now - since }));
             let silence = match (why, self.hold.release.as_ref().map(|it| it.reason)) {
                 (RemovalReason::KeeperUnresponsive, _) => Silence::Stall,
                 _ if !self.has_link() => Silence::NoLink,
-                (_, Some(Reason::NoMajority)) => Silence::NoQuorum,
+                (_, Some(Reason::NoQuorum)) => Silence::NoQuorum,
                 _ => Silence::Released,
             };
             self.silent_since = Some((now - took, silence));
@@ -493,8 +492,8 @@ impl Address {
 
     fn on_holder(&mut self, holder: Option<NodeId>, now: Instant) {
         if holder.is_some() && self.stage == Stage::Idle {
-            (self.tally.stranger, self.silent_since) = (None, None);
-            self.obstacles.remove(&Obstacle::InUse);
+            (self.tally.conflicting_mac, self.silent_since) = (None, None);
+            self.obstacles.remove(&Obstacle::AddressConflict);
             self.close_old_connections();
         }
         if holder.is_some() {
@@ -527,7 +526,7 @@ impl Address {
                 return self.on_refused(why, now);
             }
             KeeperReport::Probing if self.probe == Probe::Ordered => return self.on_probing(now),
-            KeeperReport::Claimed { mac } => return self.on_claimed(mac, now),
+            KeeperReport::Conflict { mac } => return self.on_claimed(mac, now),
             KeeperReport::Link { up }
                 if self.set_obstacle(Obstacle::NoLink, (!up).then_some(Scope::Always)) =>
             {
@@ -550,7 +549,7 @@ impl Address {
         self.actions.push(Action::Log(event));
     }
 
-    /// This doesn't end the hold: the address may be on this machine until its removal is reported.
+    /// This doesn't end the hold: the VIP may be on this machine until its removal is reported.
     fn on_refused(&mut self, why: RefusalReason, now: Instant) {
         self.actions.push(Action::Log(LogEvent::Refused(why)));
         let pause = match why {
@@ -562,29 +561,30 @@ impl Address {
     }
 
     fn on_probing(&mut self, now: Instant) {
-        let end = now + if self.tally.stranger.is_some() { LONG_PROBE_TIME } else { PROBE_TIME };
+        let end =
+            now + if self.tally.conflicting_mac.is_some() { LONG_PROBE_TIME } else { PROBE_TIME };
         self.probe = if self.has_link() { Probe::Unanswered(end) } else { Probe::Void };
         if self.stage == Stage::Probing {
             self.enter(Stage::Probing, Some(end));
         }
     }
 
-    /// While this node may hold the address, no other node does. So whoever answers is a stranger.
+    /// While this node may hold the VIP, no other node does. So whoever answers is a stranger.
     fn on_claimed(&mut self, mac: MacAddress, now: Instant) {
         if self.probe != Probe::Ordered {
             self.probe = Probe::Void;
         }
         if self.stage == Stage::Probing && self.probe == Probe::Void {
-            self.tally.stranger = Some(mac);
-            self.obstruct_until(Obstacle::InUse, now + IN_USE_PAUSE);
+            self.tally.conflicting_mac = Some(mac);
+            self.obstruct_until(Obstacle::AddressConflict, now + IN_USE_PAUSE);
         } else if self.held_since().is_some() {
-            self.tally.claims = (self.tally.claims.0 + 1, Some(now));
-            self.tally.stranger = Some(mac);
+            self.tally.conflicts = (self.tally.conflicts.0 + 1, Some(now));
+            self.tally.conflicting_mac = Some(mac);
             if self.claim_log.should_log(now, mac) {
-                self.actions.push(Action::Log(LogEvent::Claimed(mac)));
+                self.actions.push(Action::Log(LogEvent::Conflict(mac)));
             }
         } else if self.holder.0.is_none() {
-            self.tally.stranger = Some(mac);
+            self.tally.conflicting_mac = Some(mac);
         }
     }
 

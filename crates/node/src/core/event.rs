@@ -6,36 +6,36 @@ use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{KernelTask, RefusalReason, RemovalReason};
 use std::time::Duration;
 
-/// Something about an address that is worth a log line.
+/// Something about a VIP that is worth a log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogEvent {
-    /// This node may add the address.
+    /// This node may add the VIP.
     Taking(Box<Hold>),
     Releasing(Release),
-    /// Another node has the address.
+    /// Another node has the VIP.
     HeldBy(NodeId),
-    /// The address is on its interface.
+    /// The VIP is on its interface.
     Held {
         /// Time since the keeper got the order.
         took: Duration,
     },
     Released {
         why: RemovalReason,
-        /// Time from the decision until the kernel confirmed that the address is gone.
+        /// Time from the decision until the kernel confirmed that the VIP is gone.
         took: Duration,
         held_for: Duration,
     },
-    /// The keeper refused to add the address.
+    /// The keeper refused to add the VIP.
     Refused(RefusalReason),
-    /// The address didn't answer for this time, although it hasn't moved.
+    /// The VIP didn't answer for this time, although it hasn't moved.
     Silent(Duration, Silence),
     /// The interface went up or down.
     Link {
         up: bool,
     },
-    /// Another host answers for the address while this node holds it.
-    Claimed(MacAddress),
-    /// Another program added the address to this machine, or it was removed again.
+    /// Another host answers for the VIP while this node holds it.
+    Conflict(MacAddress),
+    /// Another program added the VIP to this machine, or it was removed again.
     Foreign {
         present: bool,
     },

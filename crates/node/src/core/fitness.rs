@@ -1,4 +1,4 @@
-//! Why a node can't serve an address, or not well. The worst obstacle gives both its [`Fitness`]
+//! Why a node can't serve a VIP, or not well. The worst obstacle gives both its [`Fitness`]
 //! and the reason that people read.
 
 use kube_vip_holds::Fitness;
@@ -13,28 +13,28 @@ pub enum Obstacle {
     /// Its interface is missing, is turned off or has no carrier.
     NoLink,
     FrozenKeeper,
-    /// Another program added the address to this machine.
+    /// Another program added the VIP to this machine.
     Foreign,
-    /// The keeper refused to add the address a moment ago.
+    /// The keeper refused to add the VIP a moment ago.
     Refused,
     /// The Go program kube-vip may hold it.
     GoProgram,
-    /// A service fails without which no node may have the address (`strict`).
+    /// A service fails without which no node may have the VIP (`strict`).
     RequiredService,
     /// This machine belongs to the control plane, and its API server refuses connections.
     NoApiServer,
     /// A machine outside the cluster answered for it a moment ago.
-    InUse,
-    /// It belongs to a Kubernetes Service, and this node has too many addresses.
+    AddressConflict,
+    /// It belongs to a Kubernetes Service, and this node has too many VIPs.
     Full,
     /// This node has just started, and the node on which the unit ran last may be about to.
     LastHolder,
     Witness,
-    /// The address is the control plane's, and this machine has never had an API server.
+    /// The VIP is the control plane's, and this machine has never had an API server.
     Worker,
     Cordoned,
     Service,
-    /// A balancer has no working backend here, but on another node.
+    /// A load balancer has no working backend here, but on another node.
     NoBackend,
     /// The Kubernetes Service only uses Pods on the holder, and this node has none.
     NoPod,
@@ -45,16 +45,16 @@ pub enum Obstacle {
     /// It is cordoned, or has the label `exclude-from-external-load-balancers`.
     NodeExcluded,
     Unit,
-    /// Another machine claims this node's own address, so it needs more grants than others.
-    Copy,
-    /// Another address of the group has an obstacle.
+    /// Another machine claims this node's address, so it needs more grants than others.
+    DuplicateNode,
+    /// Another VIP of the group has an obstacle.
     Group,
 }
 
 /// When an obstacle counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// It is a reason not to take the address, but none to give it up: a doubt, for example.
+    /// It is a reason not to take the VIP, but none to give it up: a doubt, for example.
     Taking,
     Always,
 }
@@ -69,7 +69,7 @@ impl Obstacle {
             Self::NoKeeper | Self::Witness => "witness",
             Self::NoLink => "no-link",
             Self::FrozenKeeper => "keeper-unresponsive",
-            Self::Foreign | Self::InUse => "address-conflict",
+            Self::Foreign | Self::AddressConflict => "address-conflict",
             Self::Refused => "kernel-error",
             Self::GoProgram => "go-program",
             Self::RequiredService | Self::Service => "health-check",
@@ -80,7 +80,7 @@ impl Obstacle {
             Self::NoBackend => "no-backend",
             Self::NoPod | Self::EndingPod => "no-pod",
             Self::NodeNotReady => "node-not-ready",
-            Self::Copy => "duplicate-node",
+            Self::DuplicateNode => "duplicate-node",
             Self::Group => "group",
         }
     }
@@ -122,15 +122,13 @@ impl fmt::Display for Obstacle {
             Self::Foreign => {
                 "another program added the address there. Remove it, or stop a second kube-vip"
             }
-            Self::Refused => "it couldn't add the address, and its log says why",
+            Self::Refused => "it couldn't add the VIP, and its log says why",
             Self::GoProgram => "the Go program kube-vip still has a Lease for it",
-            Self::RequiredService | Self::Service => {
-                "the service that the address follows fails there"
-            }
-            Self::NoBackend => "its balancer reaches no backend",
+            Self::RequiredService | Self::Service => "the service that the VIP follows fails there",
+            Self::NoBackend => "its load balancer reaches no backend",
             Self::NoApiServer => "its API server refuses connections",
             Self::Worker => "it has no API server",
-            Self::InUse => "another machine uses the address",
+            Self::AddressConflict => "another machine uses the VIP",
             Self::Full => "it has as many other addresses as a node can have",
             Self::LastHolder => "it waits a few seconds for the node on which the unit ran last",
             Self::Witness => "it only votes",
@@ -139,7 +137,7 @@ impl fmt::Display for Obstacle {
             Self::NodeNotReady => "its Node isn't ready",
             Self::NodeExcluded => "its Node is cordoned, or excluded from load balancers",
             Self::Unit => "the unit of the address doesn't work there",
-            Self::Copy => "another machine claims its own address",
+            Self::DuplicateNode => "another machine claims its node address",
             Self::Group => "it can't serve another address of the group",
         })
     }

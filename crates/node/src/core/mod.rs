@@ -1,8 +1,8 @@
-//! Everything that a node decides about its addresses. Pure: inputs and the time go in, outputs come
+//! Everything that a node decides about its VIPs. Pure: inputs and the time go in, outputs come
 //! out.
 //!
 //! ```text
-//! peers ◀─▶ Sessions ── acquire, release ──▶ Address ◀─▶ keeper, balancer, hooks
+//! peers ◀─▶ Sessions ── acquire, release ──▶ VIP ◀─▶ keeper, balancer, hooks
 //!              ▲                               │
 //!              └─── offer ◀── obstacles ◀──────┘
 //! ```
@@ -29,13 +29,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// How long a claim of this node's own address counts. The keeper checks for claims every 10 s.
-const COPY_LIFETIME: Duration = Duration::from_secs(30);
+/// How long a claim of this node's address counts. The keeper checks for claims every 10 s.
+const DUPLICATE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// How long after the start of an address there may be no results of health checks yet.
+/// How long after the start of a VIP there may be no results of health checks yet.
 const FIRST_CHECKS_TIME: Duration = Duration::from_millis(500);
 
-/// How long a preferred node must be ready before an address moves there from another node.
+/// How long a preferred node must be ready before a VIP moves there from another node.
 const PROBATION: Duration = Duration::from_secs(10);
 
 pub enum Input {
@@ -47,22 +47,22 @@ pub enum Input {
     Saved(bool),
     Timing(Timings),
     Fence(FenceState),
-    /// Another machine claims this node's own address. It may be a copy of this one: an SD card or
+    /// Another machine claims this node's address. It may be a copy of this one: an SD card or
     /// a disk image that was used twice.
-    OwnAddressClaimed(MacAddress),
-    /// Replaces the addresses. One that is missing stays until it is released.
+    NodeAddressConflict(MacAddress),
+    /// Replaces the VIPs. One that is missing stays until it is released.
     Addresses(Vec<AddressSettings>),
     /// Replaces all wishes.
-    Wishes(BTreeMap<IpAddr, Wish>),
+    Placements(BTreeMap<IpAddr, Placement>),
     /// Replaces what the checks of services have found.
     Services(BTreeMap<IpAddr, Obstacles>),
-    /// Sets or removes an obstacle for all addresses, including those that are added later.
+    /// Sets or removes an obstacle for all VIPs, including those that are added later.
     Obstacle(Obstacle, bool),
     Address(IpAddr, AddressInput),
     /// News about the tiebreaker of a pair.
     Tiebreaker(CandidateInput),
-    /// The cluster was founded anew. A holder of the old one may still answer.
-    Founded,
+    /// The cluster was bootstrapped again. A holder of the old one may still answer.
+    Bootstrapped,
     Lease(HoldSource, HoldEvent),
     Timeout,
 }
@@ -76,14 +76,14 @@ pub enum Output {
     Address(IpAddr, Action),
 }
 
-/// What the log and the history say about an address on this node.
+/// What the log and the history say about a VIP on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wish {
+pub struct Placement {
     /// Number of the handover that names this process, or 0.
     pub handover: u64,
-    /// How often in a row this node has failed with the address.
+    /// How often in a row this node has failed with the VIP.
     pub failures: u32,
-    /// Another node had the address last.
+    /// Another node had the VIP last.
     pub was_elsewhere: bool,
 }
 
@@ -95,7 +95,7 @@ pub enum FenceState {
     Unavailable { errno: i32 },
 }
 
-/// Without a fence, an address takes longer to go, so the node needs a longer lease.
+/// Without a fence, a VIP takes longer to go, so the node needs a longer lease.
 #[derive(Clone, Copy, Debug)]
 pub struct Timings {
     pub fenced: Timing,
@@ -108,20 +108,20 @@ pub struct CoreSettings {
     pub timing: Timings,
     /// What the voter has saved. `None` if Leases choose the holders.
     pub saved_lease: Option<Duration>,
-    /// With this many addresses, the node takes no more of Services.
+    /// With this many VIPs, the node takes no more of Services.
     pub max_addresses: usize,
 }
 
-/// A machine that claims this node's own address.
+/// A machine that claims this node's address.
 #[derive(Clone, Copy)]
-struct Twin {
+struct DuplicateNode {
     mac: MacAddress,
     until: Instant,
-    /// It has also claimed an address that this node holds.
+    /// It has also claimed a VIP that this node holds.
     holds_too: bool,
 }
 
-/// An address, and what was last concluded from its obstacles.
+/// A VIP, and what was last concluded from its obstacles.
 struct Entry {
     address: Address,
     is_configured: bool,
@@ -134,34 +134,34 @@ struct Entry {
     last_lease: Duration,
 }
 
-/// The state of all addresses on this node.
+/// The state of all VIPs on this node.
 pub struct Core {
     sessions: Option<Sessions>,
     timing: Timings,
     max_addresses: usize,
     entries: BTreeMap<IpAddr, Entry>,
-    /// The addresses of each group, by its anchor.
+    /// The VIPs of each group, by its anchor.
     groups: BTreeMap<IpAddr, Vec<IpAddr>>,
-    /// The addresses that aren't idle.
+    /// The VIPs that aren't idle.
     active: BTreeSet<IpAddr>,
-    /// Those that concern all addresses.
+    /// Those that concern all VIPs.
     obstacles: Obstacles,
     services: BTreeMap<IpAddr, Obstacles>,
-    wishes: BTreeMap<IpAddr, Wish>,
+    placements: BTreeMap<IpAddr, Placement>,
     pub fence: FenceState,
-    twin: Option<Twin>,
+    duplicate: Option<DuplicateNode>,
     /// When [`Core::can_acquire`] last became true.
-    pub majority_since: Instant,
+    pub quorum_since: Instant,
     last_hold: HoldId,
     deadlines: BTreeMap<HoldSource, Instant>,
     timers: BTreeSet<(Instant, IpAddr)>,
-    /// Addresses whose offer may have changed.
+    /// VIPs whose offer may have changed.
     changed: BTreeSet<IpAddr>,
     /// News for the sources of holds. It waits for the offers.
     news: VecDeque<(HoldSource, HoldInput)>,
     /// Increases whenever something has changed, but not with each heartbeat.
     pub version: u64,
-    /// These overtake the others, so that a thousand addresses can't delay a heartbeat.
+    /// These overtake the others, so that a thousand VIPs can't delay a heartbeat.
     urgent_outputs: VecDeque<Output>,
     outputs: VecDeque<Output>,
 }
@@ -183,10 +183,10 @@ impl Core {
             active: BTreeSet::new(),
             obstacles: Obstacles::new(),
             services: BTreeMap::new(),
-            wishes: BTreeMap::new(),
+            placements: BTreeMap::new(),
             fence: FenceState::Untried,
-            twin: None,
-            majority_since: now,
+            duplicate: None,
+            quorum_since: now,
             last_hold: HoldId::default(),
             deadlines: Default::default(),
             timers: BTreeSet::new(),
@@ -213,7 +213,7 @@ impl Core {
             }
         }
         if !before.1 && self.can_acquire() {
-            self.majority_since = now;
+            self.quorum_since = now;
         }
         self.version += u64::from(before != (self.is_quiet(), self.can_acquire()));
     }
@@ -225,7 +225,7 @@ impl Core {
     pub fn next_deadline(&self) -> Instant {
         let sessions = self.sessions.as_ref().map(Sessions::next_deadline);
         let timers =
-            [sessions, self.timers.first().map(|(at, _)| *at), self.twin.map(|it| it.until)];
+            [sessions, self.timers.first().map(|(at, _)| *at), self.duplicate.map(|it| it.until)];
         timers.into_iter().flatten().min().unwrap_or(Instant::NEVER)
     }
 
@@ -237,12 +237,12 @@ impl Core {
         self.entries.values().map(|entry| &entry.address)
     }
 
-    /// Returns true if no address is held or being released.
+    /// Returns true if no VIP is held or being released.
     pub fn is_idle(&self) -> bool {
         self.active.is_empty()
     }
 
-    /// Returns until when this node may have an address that it has.
+    /// Returns until when this node may have a VIP that it has.
     pub fn deadline(&self, address: &Address) -> Instant {
         self.deadlines.get(&address.settings.source).copied().unwrap_or_default()
     }
@@ -251,12 +251,12 @@ impl Core {
         self.sessions.as_ref().map(|sessions| &sessions.voter)
     }
 
-    /// Returns true if a majority of the voters has answered within the last lease.
+    /// Returns true if a quorum of the voters has answered within the last lease.
     pub fn can_acquire(&self) -> bool {
         self.sessions.as_ref().is_some_and(|sessions| sessions.candidate.can_acquire())
     }
 
-    /// Returns true if this obstacle concerns all addresses.
+    /// Returns true if this obstacle concerns all VIPs.
     pub fn has_obstacle(&self, obstacle: Obstacle) -> bool {
         self.obstacles.contains_key(&obstacle)
     }
@@ -265,17 +265,17 @@ impl Core {
         self.voter().is_some_and(Voter::is_quiet)
     }
 
-    /// Returns the processes that hold the address or could get it. Only voters know them.
+    /// Returns the processes that hold the VIP or could get it. Only voters know them.
     pub fn bidders(&self, address: IpAddr) -> Vec<Bidder<'_>> {
         self.voter().map_or(Vec::new(), |voter| voter.bidders(address))
     }
 
-    /// Returns the MAC address of the machine that claims this node's own address.
-    pub fn twin(&self) -> Option<MacAddress> {
-        self.twin.map(|twin| twin.mac)
+    /// Returns the MAC address of the machine that claims this node's address.
+    pub fn duplicate(&self) -> Option<MacAddress> {
+        self.duplicate.map(|duplicate| duplicate.mac)
     }
 
-    /// Returns what keeps this node from taking the address, or from keeping it, without regard to
+    /// Returns what keeps this node from taking the VIP, or from keeping it, without regard to
     /// its group.
     pub fn obstacles<'a>(
         &'a self,
@@ -288,7 +288,8 @@ impl Core {
             .iter()
             .chain(&address.obstacles)
             .chain(self.services.get(&ip).into_iter().flatten());
-        let was_elsewhere = self.wishes.get(&ip).is_some_and(|wish| wish.was_elsewhere);
+        let was_elsewhere =
+            self.placements.get(&ip).is_some_and(|placement| placement.was_elsewhere);
         let is_full = is_service && address.stage == Stage::Idle && self.is_full();
         all.filter(move |(_, own)| **own >= scope)
             .map(|(obstacle, _)| *obstacle)
@@ -310,15 +311,15 @@ impl Core {
         self.obstacles(address, scope).min()
     }
 
-    /// Returns another address of the group that has an obstacle. The others don't move because of
+    /// Returns another VIP of the group that has an obstacle. The others don't move because of
     /// one that no node can have.
     pub fn group_obstacle(&self, address: &Address) -> Option<(IpAddr, Obstacle)> {
         let group = self.groups.get(&address.settings.anchor?)?;
         let found = group.iter().filter_map(|ip| Some((*ip, self.obstacle(self.address(*ip)?)?)));
-        found.filter(|(_, it)| *it != Obstacle::InUse).min_by_key(|(_, it)| *it)
+        found.filter(|(_, it)| *it != Obstacle::AddressConflict).min_by_key(|(_, it)| *it)
     }
 
-    /// Returns what is broken on this machine, so that another node should have the address.
+    /// Returns what is broken on this machine, so that another node should have the VIP.
     pub fn fault(&self, address: &Address) -> Option<Obstacle> {
         let foreign = self.obstacle(address).filter(|it| *it == Obstacle::Foreign);
         self.obstacles(address, Scope::Always).chain(foreign).filter(|it| it.is_fault()).min()
@@ -346,12 +347,17 @@ impl Core {
             (Input::Peer(..) | Input::Exited(_) | Input::Members(_) | Input::Saved(_), None) => {}
             (Input::Timing(timing), _) => self.set_timing(timing, self.fence, now),
             (Input::Fence(fence), _) => self.set_timing(self.timing, fence, now),
-            (Input::OwnAddressClaimed(mac), _) => {
-                let holds_too = self.twin.is_some_and(|twin| twin.holds_too);
-                self.set_twin(Some(Twin { mac, until: now + COPY_LIFETIME, holds_too }), now);
+            (Input::NodeAddressConflict(mac), _) => {
+                let holds_too = self.duplicate.is_some_and(|duplicate| duplicate.holds_too);
+                self.set_duplicate(
+                    Some(DuplicateNode { mac, until: now + DUPLICATE_LIFETIME, holds_too }),
+                    now,
+                );
             }
             (Input::Addresses(all), _) => self.set_addresses(&all, now),
-            (Input::Wishes(wishes), _) => replace_map(&mut self.wishes, wishes, &mut self.changed),
+            (Input::Placements(placements), _) => {
+                replace_map(&mut self.placements, placements, &mut self.changed)
+            }
             (Input::Services(found), _) => {
                 replace_map(&mut self.services, found, &mut self.changed)
             }
@@ -365,7 +371,7 @@ impl Core {
                 self.tell_address(address, input, now);
             }
             (Input::Tiebreaker(input), _) => self.tell_candidate(input, now),
-            (Input::Founded, _) => {
+            (Input::Bootstrapped, _) => {
                 self.entries.values_mut().for_each(|it| it.address.require_probe())
             }
             (Input::Lease(source, event), _) => self.on_hold_event(source, event, now),
@@ -374,10 +380,10 @@ impl Core {
     }
 
     fn on_timeout(&mut self, now: Instant) {
-        if self.twin.is_some_and(|twin| twin.until <= now) {
-            self.set_twin(None, now);
+        if self.duplicate.is_some_and(|duplicate| duplicate.until <= now) {
+            self.set_duplicate(None, now);
         }
-        // Holds that have expired end first, so that no address goes on to its next stage.
+        // Holds that have expired end first, so that no VIP goes on to its next stage.
         self.sessions.iter_mut().for_each(|sessions| sessions.handle_timeout(now));
         while let Some(output) = self.sessions.as_mut().and_then(Sessions::poll_output) {
             self.on_session_output(output, now);
@@ -388,7 +394,7 @@ impl Core {
         }
     }
 
-    /// Until the keeper has tried it, the fence is expected to work. The keeper adds no address
+    /// Until the keeper has tried it, the fence is expected to work. The keeper adds no VIP
     /// that depends on a fence which it doesn't have.
     fn set_timing(&mut self, timing: Timings, fence: FenceState, now: Instant) {
         (self.timing, self.fence, self.version) = (timing, fence, self.version + 1);
@@ -400,13 +406,13 @@ impl Core {
         self.tell_candidate(CandidateInput::Timing(timing), now);
     }
 
-    fn set_twin(&mut self, twin: Option<Twin>, now: Instant) {
-        self.twin = twin;
-        self.set_obstacle(Obstacle::Copy, twin.map(|_| Scope::Taking));
-        let own_vote = match twin {
+    fn set_duplicate(&mut self, duplicate: Option<DuplicateNode>, now: Instant) {
+        self.duplicate = duplicate;
+        self.set_obstacle(Obstacle::DuplicateNode, duplicate.map(|_| Scope::Taking));
+        let own_vote = match duplicate {
             None => OwnVote::Counts,
-            Some(Twin { holds_too: false, .. }) => OwnVote::OnlyKeeps,
-            Some(Twin { holds_too: true, .. }) => OwnVote::Void,
+            Some(DuplicateNode { holds_too: false, .. }) => OwnVote::OnlyKeeps,
+            Some(DuplicateNode { holds_too: true, .. }) => OwnVote::Void,
         };
         self.tell_candidate(CandidateInput::OwnVote(own_vote), now);
     }
@@ -418,7 +424,7 @@ impl Core {
         self.obstacles.extend(scope.map(|scope| (obstacle, scope)));
     }
 
-    /// Handles what a report about one address means for all of them.
+    /// Handles what a report about one VIP means for all of them.
     fn on_keeper_report(&mut self, address: IpAddr, report: KeeperReport, now: Instant) {
         let is_frozen =
             matches!(report, KeeperReport::Removed { why: RemovalReason::KeeperUnresponsive, .. });
@@ -431,10 +437,11 @@ impl Core {
         self.outputs.extend(action.map(|action| Output::Address(address, action)));
         self.set_obstacle(Obstacle::FrozenKeeper, is_frozen.then_some(Scope::Always));
         let is_held = self.address(address).is_some_and(|it| it.held_since().is_some());
-        if let Some(twin) =
-            self.twin.filter(|twin| is_held && report == KeeperReport::Claimed { mac: twin.mac })
+        if let Some(duplicate) = self
+            .duplicate
+            .filter(|duplicate| is_held && report == KeeperReport::Conflict { mac: duplicate.mac })
         {
-            self.set_twin(Some(Twin { holds_too: true, ..twin }), now);
+            self.set_duplicate(Some(DuplicateNode { holds_too: true, ..duplicate }), now);
         }
     }
 
@@ -521,7 +528,7 @@ impl Core {
         }
     }
 
-    /// Passes on what an address has decided.
+    /// Passes on what a VIP has decided.
     fn collect_actions(&mut self, ip: IpAddr) {
         let was_full = self.is_full();
         let Some(Entry { address, .. }) = self.entries.get_mut(&ip) else { return };
@@ -555,7 +562,7 @@ impl Core {
         self.obstacle(&entry.address).map_or(Fitness::Fit, Obstacle::fitness)
     }
 
-    /// Tells the source of an address what this node offers for it, and forgets one that is gone.
+    /// Tells the source of a VIP what this node offers for it, and forgets one that is gone.
     fn update_offer(&mut self, ip: IpAddr, now: Instant) {
         let Some(entry) = self.entries.get(&ip) else { return };
         let AddressSettings { source, anchor, preference, needs_partner, .. } =
@@ -569,7 +576,8 @@ impl Core {
         }
         let limit = self.group_obstacle(&entry.address).map(|_| Obstacle::Group);
         let fitness = self.own_fitness(entry).min(limit.map_or(Fitness::Fit, Obstacle::fitness));
-        let Wish { handover, failures, .. } = self.wishes.get(&ip).copied().unwrap_or_default();
+        let Placement { handover, failures, .. } =
+            self.placements.get(&ip).copied().unwrap_or_default();
         let probation = probation(failures);
         let offer = Offer { fitness, anchor, handover, preference, probation, needs_partner };
 
@@ -613,7 +621,7 @@ impl Core {
     }
 }
 
-/// Replaces a map, and adds the addresses whose values differ to `changed`.
+/// Replaces a map, and adds the VIPs whose values differ to `changed`.
 fn replace_map<T: PartialEq>(
     old: &mut BTreeMap<IpAddr, T>,
     new: BTreeMap<IpAddr, T>,

@@ -14,7 +14,7 @@ pub enum SessionOutput {
     Hold(HoldEvent),
     Save(Duration),
     ToRouter(Router, RouterFrame),
-    /// The other node that has the address.
+    /// The other node that has the VIP.
     Holder(IpAddr, Option<NodeId>),
 }
 

@@ -52,7 +52,7 @@ fn service(found: Option<(Obstacle, Scope)>) -> Input {
 struct Scene {
     cores: Vec<Core>,
     now: Instant,
-    /// Another machine answers for this address.
+    /// Another machine answers for this VIP.
     in_use: Option<IpAddr>,
     are_keepers_frozen: bool,
     /// Messages from the first node to the second one are lost.
@@ -62,7 +62,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Starts nodes that can have three addresses each. No time has passed yet.
+    /// Starts nodes that can have three VIPs each. No time has passed yet.
     fn new(count: usize, addresses: &[AddressSettings]) -> Self {
         let now = Instant::from_nanos(1 << 50);
         let voter_sets = vec![(0..count).map(id).collect()];
@@ -158,21 +158,21 @@ impl Scene {
         };
         self.tell(node, report(address, reply));
         if order == KeeperOrder::Probe && self.in_use == Some(address) {
-            self.tell(node, report(address, KeeperReport::Claimed { mac: HOST }));
+            self.tell(node, report(address, KeeperReport::Conflict { mac: HOST }));
         }
     }
 
     fn holder(&self, last: u8) -> Option<usize> {
         let holds = |core: &Core| core.address(ip(last)).and_then(Address::held_since).is_some();
         let mut holders = (0..self.cores.len()).filter(|node| holds(&self.cores[*node]));
-        holders.next().inspect(|_| assert_eq!(holders.next(), None, "two holders"))
+        holders.next().inspect(|_| assert_eq!(holders.next(), None, "split brain"))
     }
 
     fn fitness(&self, node: usize, last: u8) -> Fitness {
         self.cores[node].entries[&ip(last)].offer.unwrap().fitness
     }
 
-    /// Lets the keeper of the only node remove the first address by itself.
+    /// Lets the keeper of the only node remove the first VIP by itself.
     fn lose(&mut self, why: RemovalReason) -> &mut Self {
         let hold = self.cores[0].address(ip(1)).unwrap().hold.id;
         self.tell(0, report(ip(1), KeeperReport::Removed { hold, why, took: Duration::ZERO }))
@@ -187,12 +187,12 @@ fn a_single_node_does_not_take_an_address_that_another_machine_uses() {
     assert!(scene.probe_count <= 8, "{} probes", scene.probe_count);
     scene.in_use = None;
     assert_eq!(scene.after(14_000).holder(1), Some(0));
-    scene.tell(0, report(ip(1), KeeperReport::Claimed { mac: HOST }));
+    scene.tell(0, report(ip(1), KeeperReport::Conflict { mac: HOST }));
     assert_eq!(scene.after(1000).holder(1), Some(0), "a claim doesn't end a hold");
 }
 
 #[test]
-fn a_takeover_does_not_wait_for_a_probe() {
+fn a_failover_does_not_wait_for_a_probe() {
     let mut scene = Scene::settled(3, &[plain(1)]);
     let first = scene.after(10_000).holder(1).unwrap();
     let next = scene.tell(first, link(1, false)).after(1).holder(1);
@@ -202,12 +202,16 @@ fn a_takeover_does_not_wait_for_a_probe() {
 
 /// A node without a fence has such a lease. Its session ends earlier on one voter than on the other.
 #[test]
-fn a_takeover_from_the_only_node_with_a_long_lease_does_not_wait_for_a_probe() {
+fn a_failover_from_the_only_node_with_a_long_lease_does_not_wait_for_a_probe() {
     for order in [[1, 2], [2, 1]] {
         let mut scene = Scene::settled(3, &[plain(1)]);
         let first = scene.holder(1).unwrap();
-        (0..3).for_each(|node| _ = scene.tell(node, Input::Timing([TIMING, LONG_TIMING])));
-        scene.tell(first, Input::Timing([LONG_TIMING; 2])).after(10_000);
+        (0..3).for_each(|node| {
+            _ = scene.tell(node, Input::Timing(Timings { fenced: TIMING, unfenced: LONG_TIMING }))
+        });
+        scene
+            .tell(first, Input::Timing(Timings { fenced: LONG_TIMING, unfenced: LONG_TIMING }))
+            .after(10_000);
         for step in order {
             scene.after(300).cuts.push((first, id((first + step) % 3)));
         }
@@ -220,7 +224,9 @@ fn a_takeover_from_the_only_node_with_a_long_lease_does_not_wait_for_a_probe() {
 fn a_voter_grants_no_longer_lease_than_its_own_file_has() {
     let mut scene = Scene::settled(3, &[plain(1)]);
     let holder = scene.holder(1).unwrap();
-    scene.tell(holder, Input::Timing([LONG_TIMING; 2])).after(10_000);
+    scene
+        .tell(holder, Input::Timing(Timings { fenced: LONG_TIMING, unfenced: LONG_TIMING }))
+        .after(10_000);
     let core = &scene.cores[holder];
     let deadline = core.deadline(core.address(ip(1)).unwrap());
     assert!(deadline <= scene.now + TIMING.lease, "it relies on the lease of its own file");
@@ -230,7 +236,7 @@ fn a_voter_grants_no_longer_lease_than_its_own_file_has() {
 fn a_cluster_that_was_founded_anew_leaves_alone_what_still_answers() {
     let mut scene = Scene::settled(3, &[plain(1)]);
     let first = scene.after(10_000).holder(1).unwrap();
-    (0..3).for_each(|node| _ = scene.tell(node, Input::Founded));
+    (0..3).for_each(|node| _ = scene.tell(node, Input::Bootstrapped));
     scene.in_use = Some(ip(1));
     assert_eq!(scene.tell(first, link(1, false)).after(5000).holder(1), None);
 }
@@ -375,8 +381,9 @@ fn an_address_with_a_unit_waits_a_while_for_its_last_holder() {
     let start = |last_holder| {
         let mut scene = Scene::new(3, &[AddressSettings { has_unit: true, ..plain(1) }]);
         for node in 0..3 {
-            let wish = Wish { was_elsewhere: node != last_holder, ..Wish::default() };
-            scene.tell(node, Input::Wishes([(ip(1), wish)].into()));
+            let placement =
+                Placement { was_elsewhere: node != last_holder, ..Placement::default() };
+            scene.tell(node, Input::Placements([(ip(1), placement)].into()));
         }
         assert_eq!(scene.tell(last_holder, link(1, false)).after(5000).holder(1), None);
         scene
@@ -392,19 +399,19 @@ fn an_address_with_a_unit_waits_a_while_for_its_last_holder() {
 
 /// One of the other two voters grants nothing, so the node needs its own vote.
 #[test]
-fn a_node_with_a_twin_does_not_count_on_its_own_vote() {
+fn a_node_with_a_duplicate_does_not_count_on_its_own_vote() {
     let mut scene = Scene::settled(3, &[plain(1)]);
     let holder = scene.holder(1).unwrap();
     let (other, absent) = ((holder + 1) % 3, (holder + 2) % 3);
     scene.tell(other, link(1, false)).tell(absent, link(1, false));
     scene.tell(absent, Input::Members(Members::default()));
-    scene.tell(holder, Input::OwnAddressClaimed(HOST));
-    scene.tell(holder, report(ip(1), KeeperReport::Claimed { mac: [4; 6] }));
+    scene.tell(holder, Input::NodeAddressConflict(HOST));
+    scene.tell(holder, report(ip(1), KeeperReport::Conflict { mac: [4; 6] }));
     assert_eq!(scene.after(2000).holder(1), Some(holder), "it keeps what it has");
-    scene.tell(holder, report(ip(1), KeeperReport::Claimed { mac: HOST }));
-    assert_eq!(scene.after(27_000).holder(1), None, "the twin has the address too");
+    scene.tell(holder, report(ip(1), KeeperReport::Conflict { mac: HOST }));
+    assert_eq!(scene.after(27_000).holder(1), None, "the twin has the VIP too");
     assert_eq!(scene.after(4000).holder(1), Some(holder), "the twin is gone");
-    scene.tell(holder, Input::OwnAddressClaimed(HOST)).tell(holder, link(1, false)).after(1);
+    scene.tell(holder, Input::NodeAddressConflict(HOST)).tell(holder, link(1, false)).after(1);
     assert_eq!(scene.tell(holder, link(1, true)).after(5000).holder(1), None, "it takes nothing");
 }
 

@@ -1,4 +1,4 @@
-//! Commands that users send to the running node over the control socket: hand over an address,
+//! Commands that users send to the running node over the control socket: hand over a VIP,
 //! cordon a node, apply a configuration and others.
 
 use crate::context::cluster::Cluster;
@@ -104,7 +104,7 @@ impl Daemon {
 
     async fn execute_command(&self, command: ControlCommand) -> Result<String, CommandError> {
         match command {
-            ControlCommand::HandOver { address, to } => {
+            ControlCommand::Handover { address, to } => {
                 self.hand_over(address, to.as_deref()).await
             }
             ControlCommand::Cordon { node, force } => {
@@ -127,7 +127,7 @@ impl Daemon {
     ) -> Result<String, CommandError> {
         let started = now();
         let to = to.map(|id| self.find_node_id(id));
-        // All addresses of a Lease move together.
+        // All VIPs of a Lease move together.
         let first = self.config().vips.first().map(|vip| vip.address);
         let first = first.filter(|_| !self.config().has_cluster() && self.config().has_lease());
         let address = self.choose_address(address.or(first))?;
@@ -148,7 +148,7 @@ impl Daemon {
         })
     }
 
-    /// Returns the address that the user means. It can be omitted if there is only one.
+    /// Returns the VIP that the user means. It can be omitted if there is only one.
     fn choose_address(&self, address: Option<IpAddr>) -> Result<IpAddr, CommandError> {
         let config = self.node.config();
         let addresses: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
@@ -200,11 +200,11 @@ impl Daemon {
 }
 
 /// Returns the cluster if commands can be written to its log now.
-pub(crate) fn cluster_with_majority(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
+pub(crate) fn cluster_with_quorum(node: &Rc<Node>) -> Result<&Cluster, CommandError> {
     let cluster = node.cluster().ok_or(CommandError::NoCluster)?;
-    if !node.has_majority() {
-        let why = explanation::explain_no_majority(&report::node_status(node, None));
-        return Err(CommandError::NoMajority(why));
+    if !node.has_quorum() {
+        let why = explanation::explain_no_quorum(&report::node_status(node, None));
+        return Err(CommandError::NoQuorum(why));
     }
     Ok(cluster)
 }
@@ -220,7 +220,7 @@ pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, Comma
             .iter()
             .for_each(|it| node.handle_address(it.address, AddressInput::Probe));
         runtime::sleep(PROBE_TIME).await;
-        let find_claim = |it: &Address| Some((it.settings.address, it.tally.stranger?));
+        let find_claim = |it: &Address| Some((it.settings.address, it.tally.conflicting_mac?));
         if let Some((address, mac)) = node.core().addresses().find_map(find_claim) {
             return Err(CommandError::AnswersElsewhere(address, format_mac(mac)));
         } else if !is_promised {
@@ -230,14 +230,14 @@ pub async fn recover(node: &Rc<Node>, is_promised: bool) -> Result<String, Comma
     Ok(consensus.recover(plan).await?)
 }
 
-/// Moves an address and its group to the given node, or to the best other one. Returns the new
-/// holder once it has added the addresses to its interfaces. Callers need a timeout.
+/// Moves a VIP and its group to the given node, or to the best other one. Returns the new
+/// holder once it has added the VIPs to its interfaces. Callers need a timeout.
 pub async fn hand_over(
     node: &Rc<Node>,
     address: IpAddr,
     to: Option<&NodeId>,
 ) -> Result<NodeId, CommandError> {
-    let cluster = cluster_with_majority(node)?;
+    let cluster = cluster_with_quorum(node)?;
     if cluster.consensus.is_permanent_learner() {
         let leader = cluster.consensus.raft_status().leader;
         return Err(HandoverError::NoVote { me: node.me.clone(), leader }.into());
@@ -258,7 +258,7 @@ pub async fn hand_over(
     let can_take = |address: &IpAddr| node.core().bidders(*address).iter().any(|it| it.run == run);
     let moving: Vec<IpAddr> = group.map(|vip| vip.address).filter(can_take).collect();
     let (address, ordered_by) = (anchor.unwrap_or(address), node.me.clone());
-    let command = ClusterCommand::HandOver { address, to: run, node: to.clone(), ordered_by };
+    let command = ClusterCommand::Handover { address, to: run, node: to.clone(), ordered_by };
     cluster.consensus.write_with_retry(command).await?;
     node.wait_for(|| {
         moving.iter().all(|it| holder_of(node, *it).as_ref() == Some(&to)).then_some(())
@@ -267,7 +267,7 @@ pub async fn hand_over(
     Ok(to)
 }
 
-/// Returns the process of the node `to`, or the best other one, if it bids for the address.
+/// Returns the process of the node `to`, or the best other one, if it bids for the VIP.
 fn choose_successor(
     node: &Node,
     address: IpAddr,
@@ -303,7 +303,7 @@ async fn explain_missing_bid(
     }
 }
 
-/// Cordons or uncordons the node `id`. A cordon waits until it holds no address, unless no other
+/// Cordons or uncordons the node `id`. A cordon waits until it holds no VIP, unless no other
 /// node could take one of them. Callers need a timeout.
 pub async fn cordon(
     node: &Rc<Node>,
@@ -311,7 +311,7 @@ pub async fn cordon(
     is_cordoned: bool,
     force: bool,
 ) -> Result<(), CommandError> {
-    let consensus = &cluster_with_majority(node)?.consensus;
+    let consensus = &cluster_with_quorum(node)?.consensus;
     // A node without a vote gets no bids, so it can't know.
     let find_unmovable = |must_serve| {
         let is_known = |it: &IpAddr| is_leased(node, *it) || !consensus.is_permanent_learner();
@@ -337,7 +337,7 @@ pub async fn cordon(
     Ok(())
 }
 
-/// Returns true if another node than `holder` bids for the address. With `must_serve`, it must be
+/// Returns true if another node than `holder` bids for the VIP. With `must_serve`, it must be
 /// as fit.
 fn can_leave(node: &Rc<Node>, address: IpAddr, holder: &NodeId, must_serve: bool) -> bool {
     // Nobody bids for a Lease.
@@ -360,7 +360,7 @@ fn holder_of(node: &Node, address: IpAddr) -> Option<NodeId> {
     Some(node.core().address(address)?.known_holder(&node.me)?.0)
 }
 
-/// Returns the addresses that the node `id` holds, as far as this one knows.
+/// Returns the VIPs that the node `id` holds, as far as this one knows.
 fn addresses_held_by(node: &Node, id: &NodeId) -> Vec<IpAddr> {
     let config = node.config();
     let all = config.vips.iter().map(|vip| vip.address);

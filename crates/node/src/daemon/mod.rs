@@ -1,4 +1,4 @@
-//! The daemon process: starts the node, the balancer and the control socket, and stops them on a
+//! The daemon process: starts the node, the load balancer and the control socket, and stops them on a
 //! signal.
 
 pub mod commands; // `kube-vip handover`, `cordon`, `recover` and others
@@ -27,7 +27,7 @@ use kube_vip_holds::{Instant, RunId};
 use kube_vip_keeper::{MAX_ADDRESS_LIFETIME, ToKeeper};
 use kube_vip_keeper_client::{KeeperClient, KeeperLink};
 use kube_vip_status::NodeStatus;
-use kube_vip_status::picture::{Health, Problem, Severity};
+use kube_vip_status::cluster_status::{Health, Problem, Severity};
 use kube_vip_sys::host;
 use kube_vip_sys::process::{self, SignalReader};
 use kube_vip_sys::programs::launcher;
@@ -46,7 +46,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the daemon may take to stop. After this time, the kernel has removed all addresses,
+/// How long the daemon may take to stop. After this time, the kernel has removed all VIPs,
 /// even if the keeper is dead.
 const STOP_TIMEOUT: Duration = MAX_ADDRESS_LIFETIME.saturating_add(Duration::from_secs(1));
 
@@ -60,7 +60,7 @@ const TASK_TURN: Duration = Duration::from_millis(1);
 
 /// What the daemon needs besides its configuration.
 pub struct DaemonParts {
-    /// The connection to the keeper. Without a keeper, this node never holds an address.
+    /// The connection to the keeper. Without a keeper, this node never holds a VIP.
     pub keeper_link: Option<KeeperLink>,
     pub signals: SignalReader,
     /// Identifies this process. The keeper can prove that it has ended.
@@ -125,14 +125,14 @@ async fn run_tasks<T>(executor: &LocalExecutor<'_>) -> T {
 
 /// The node and everything else in this process.
 pub struct Daemon {
-    /// The running configuration, without the addresses of Services.
+    /// The running configuration, without the VIPs of Services.
     pub config: RefCell<Rc<Config>>,
     pub started: Instant,
-    /// The machine once had the node's own address. Behind NAT, it never has.
-    pub had_own_address: bool,
+    /// The machine once had the node's address. Behind NAT, it never has.
+    pub had_node_address: bool,
     pub node: Rc<Node>,
     pub balancer: ForwarderHandle,
-    /// The services that addresses depend on and that don't work well on this node.
+    /// The services that VIPs depend on and that don't work well on this node.
     pub failing_services: RefCell<FailingServices>,
 
     pub systemd_notifier: Rc<SystemdNotifier>,
@@ -189,7 +189,7 @@ impl Daemon {
             });
         }
         Ok(Self {
-            had_own_address: config.is_shared
+            had_node_address: config.is_shared
                 || host::list_addresses().contains(&config.local.address.ip()),
             config: RefCell::new(Rc::new(config)),
             started: now(),
@@ -220,7 +220,8 @@ impl Daemon {
                 let listeners = socket.clone_listeners()?;
                 Ok::<_, NodeError>((socket, listeners))
             };
-            let (socket, listeners) = self.node.off_parts.start("the control socket", start).await;
+            let (socket, listeners) =
+                self.node.failed_components.start("the control socket", start).await;
             for listener in listeners {
                 let daemon = self.clone();
                 runtime::spawn(async move { socket::serve_clients(listener, &*daemon).await });
@@ -236,21 +237,21 @@ impl Daemon {
     async fn serve_page(self: Rc<Self>) {
         const PART: &str = "the status page";
         loop {
-            let wanted = self.node.config().page;
+            let wanted = self.node.config().status_page;
             let serve = async {
                 let start =
                     || wanted.map(|at| page::start(at, &self.config().control_socket)).transpose();
-                let _page = self.node.off_parts.start(PART, start).await;
+                let _page = self.node.failed_components.start(PART, start).await;
                 std::future::pending().await
             };
             self.node
-                .wait_for(|| (self.node.config().page != wanted).then_some(()))
+                .wait_for(|| (self.node.config().status_page != wanted).then_some(()))
                 .or(serve)
                 .await;
         }
     }
 
-    /// Watches the services that addresses depend on.
+    /// Watches the services that VIPs depend on.
     async fn follow_services(self: Rc<Self>) {
         loop {
             let known = self.failing_services.borrow().clone();
@@ -276,7 +277,7 @@ impl Daemon {
         if let Some(text) = self.explain_unapplied_edit().await {
             let problem = Problem { severity: Severity::Error, topic: "config".to_owned(), text };
             status.machine.problems.insert(0, problem);
-            status.health = status.health.max(Health::Weak);
+            status.health = status.health.max(Health::Degraded);
         }
         status
     }
@@ -284,14 +285,14 @@ impl Daemon {
     /// Returns the status without waiting for anything.
     pub fn node_snapshot(&self) -> NodeStatus {
         let is_lost = |address: &IpAddr| {
-            self.had_own_address
-                && !self.node.has_majority()
+            self.had_node_address
+                && !self.node.has_quorum()
                 && !host::list_addresses().contains(address)
         };
         report::node_status(&self.node, Some(self.config().local.address.ip()).filter(is_lost))
     }
 
-    /// Reports each change to systemd, and logs if an address has no holder.
+    /// Reports each change to systemd, and logs if a VIP has no holder.
     async fn keep_reporting(self: Rc<Self>) {
         loop {
             let (changed, status) = (self.node.next_change(), self.node_snapshot());
@@ -303,7 +304,7 @@ impl Daemon {
     }
 
     /// Runs until a signal asks the daemon to stop or until a part fails. Then releases all
-    /// addresses.
+    /// VIPs.
     async fn run_until_stopped(&self, signals: SignalReader) -> Result<(), NodeError> {
         let signals = AsyncFd::new(signals).map_err(|e| OsError::new("read signals", e))?;
         let result = self

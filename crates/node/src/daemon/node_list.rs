@@ -3,7 +3,7 @@
 //! The leader adapts the voters, one at a time, when a quorum has the same `nodes`.
 
 use super::Daemon;
-use super::commands::cluster_with_majority;
+use super::commands::cluster_with_quorum;
 use crate::error::{CommandError, NodeChangeError};
 use crate::{report, settings};
 use kube_vip_config::Config;
@@ -44,7 +44,7 @@ impl Daemon {
         let (status, peers) = (self.node_snapshot(), self.node.peers());
         for peer in peers.iter().filter(|peer| peer.problem.is_none()) {
             let id = peer.id.as_str();
-            let served = status.addresses.iter().find(|address| {
+            let served = status.vips.iter().find(|address| {
                 address.holder.as_deref() == Some(id)
                     || address.servers.iter().any(|it| it.node == id && it.percent > 0)
             });
@@ -58,9 +58,9 @@ impl Daemon {
                 _ => {}
             }
         }
-        match cluster_with_majority(&self.node) {
+        match cluster_with_quorum(&self.node) {
             // A node without a log may be refused because of a mistake in its list.
-            Err(CommandError::NoMajority(why)) if !status.voters.is_empty() => {
+            Err(CommandError::NoQuorum(why)) if !status.voters.is_empty() => {
                 Err(NodeChangeError::NoQuorum(why))
             }
             _ => Ok(()),

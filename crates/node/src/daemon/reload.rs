@@ -142,11 +142,11 @@ impl Daemon {
         let running = self.config();
         check_page_port(&running, &new)?;
         self.balancer.apply_config((&new).into()).await?;
-        // It is always asked: after an earlier timeout, it may have other addresses than the daemon.
+        // It is always asked: after an earlier timeout, it may have other VIPs than the daemon.
         if let Err(why) = self.node.reload_keeper(request).await
             && self.node.concerns_keeper(&self.with_service_addresses(&new))
         {
-            // This works: the balancer used the same ports a moment ago.
+            // This works: the load balancer used the same ports a moment ago.
             let _ = self.balancer.apply_config((&*running).into()).await;
             return Err(why);
         }
@@ -220,10 +220,10 @@ fn load_config(running: &Config) -> Result<ResolvedConfig, ReloadError> {
 /// Refuses to move the page to a port that another program uses.
 fn check_page_port(running: &Config, new: &Config) -> Result<(), PageError> {
     let is_own = |port| {
-        running.page.is_some_and(|it| it.port() == port)
+        running.status_page.is_some_and(|it| it.port() == port)
             || running.balancers.iter().any(|it| it.port == port)
     };
-    new.page.filter(|it| !is_own(it.port())).map_or(Ok(()), |it| page::listen(it).map(drop))
+    new.status_page.filter(|it| !is_own(it.port())).map_or(Ok(()), |it| page::listen(it).map(drop))
 }
 
 /// Joins the first lines of a text to one line for the log.

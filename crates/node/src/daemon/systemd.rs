@@ -1,11 +1,11 @@
-//! Reports to systemd that the daemon is ready, alive or stopping, and what its addresses do.
+//! Reports to systemd that the daemon is ready, alive or stopping, and what its VIPs do.
 //!
 //! Only the daemon's event loop sends these reports. If it hangs, the
 //! reports stop, and systemd's watchdog restarts the daemon.
 
 use kube_vip_status::alarm::HolderAlarm;
 use kube_vip_status::explanation;
-use kube_vip_status::{NodeRole, NodeStatus};
+use kube_vip_status::{NodeStatus, RaftRole};
 use kube_vip_sys::clock::{Instant, monotonic_usec, now};
 use kube_vip_sys::service_manager::ServiceManager;
 use log::log;
@@ -21,17 +21,17 @@ const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time between two checks. Some reports only depend on the time.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A status with thousands of addresses is checked less often, because it takes a while.
+/// A status with thousands of VIPs is checked less often, because it takes a while.
 const CHECK_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(1);
 
 /// Returns true if this node votes, so that the next one may be restarted, or if it needs no other.
 fn is_settled(node: &NodeStatus) -> bool {
-    let is_held = node.addresses.iter().any(|address| address.held);
-    let can_hold = node.addresses.iter().any(|address| address.fit);
-    let goes_on_alone = is_held && !node.majority;
-    node.leader.is_some() && node.role != NodeRole::Quiet
+    let is_held = node.vips.iter().any(|address| address.held);
+    let can_hold = node.vips.iter().any(|address| address.fit);
+    let goes_on_alone = is_held && !node.quorum;
+    node.leader.is_some() && node.raft_role != RaftRole::Quiet
         || goes_on_alone
-        || node.role == NodeRole::Single && (is_held || !can_hold)
+        || node.raft_role == RaftRole::Single && (is_held || !can_hold)
 }
 
 /// What was reported so far.
@@ -101,7 +101,7 @@ impl SystemdNotifier {
         Self { manager, state: RefCell::new(NotifierState::new(now())), alarm: RefCell::default() }
     }
 
-    /// Reports what has changed to systemd, and logs if an address has no holder. Returns when to do
+    /// Reports what has changed to systemd, and logs if a VIP has no holder. Returns when to do
     /// that again at the earliest, and when even if nothing changes.
     pub fn report(&self, is_stopping: bool, node: &NodeStatus) -> std::ops::Range<Instant> {
         let now = now();
@@ -120,7 +120,7 @@ impl SystemdNotifier {
         {
             *state = before; // the next check sends them again
         }
-        let needed = CHECK_INTERVAL_PER_ADDRESS * node.addresses.len() as u32;
+        let needed = CHECK_INTERVAL_PER_ADDRESS * node.vips.len() as u32;
         let pause =
             |time: Duration| time.max(needed).min(watchdog_interval.unwrap_or(Duration::MAX));
         now + pause(STATUS_CHECK_INTERVAL)..now + pause(IDLE_CHECK_INTERVAL)
@@ -162,8 +162,8 @@ impl Drop for ReloadNotice<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kube_vip_status::AddressStatus;
-    use kube_vip_status::picture::MachineStatus;
+    use kube_vip_status::VipStatus;
+    use kube_vip_status::cluster_status::MachineStatus;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
     fn at(ms: u64) -> Instant {
@@ -173,32 +173,31 @@ mod tests {
     const NOBODY: &str = "STATUS=NOBODY HOLDS 10.0.0.9. A node is about to take it";
 
     fn node() -> NodeStatus {
-        let address =
-            AddressStatus { address: "10.0.0.9".into(), fit: true, ..AddressStatus::default() };
+        let address = VipStatus { address: "10.0.0.9".into(), fit: true, ..VipStatus::default() };
         NodeStatus {
             id: "n1".into(),
             machine: MachineStatus { is_running: true, ..MachineStatus::default() },
-            majority: true,
-            addresses: vec![address],
+            quorum: true,
+            vips: vec![address],
             ..NodeStatus::default()
         }
     }
 
-    /// The leader also holds the address.
+    /// The leader also holds the VIP.
     fn led_by(id: &str) -> NodeStatus {
         let mut node = NodeStatus { leader: Some(id.into()), ..node() };
-        node.addresses[0].holder = node.leader.clone();
+        node.vips[0].holder = node.leader.clone();
         node
     }
 
     #[test]
     fn a_single_node_is_settled_when_it_holds_an_address_or_can_not() {
-        let mut s = NodeStatus { role: NodeRole::Single, ..node() };
+        let mut s = NodeStatus { raft_role: RaftRole::Single, ..node() };
         assert!(!is_settled(&s) && !is_settled(&node()) && is_settled(&led_by("n2")));
-        assert!(!is_settled(&NodeStatus { role: NodeRole::Quiet, ..led_by("n2") }));
-        s.addresses[0].fit = false;
+        assert!(!is_settled(&NodeStatus { raft_role: RaftRole::Quiet, ..led_by("n2") }));
+        s.vips[0].fit = false;
         assert!(is_settled(&s));
-        (s.addresses[0].fit, s.addresses[0].held) = (true, true);
+        (s.vips[0].fit, s.vips[0].held) = (true, true);
         assert!(is_settled(&s));
     }
 
@@ -288,7 +287,7 @@ mod tests {
         let notifier = SystemdNotifier::new(Some(manager));
         drop(listener);
         std::fs::remove_file(&path).expect("removed");
-        let [_, latest] = notifier.report(false, &led_by("n2"));
+        let latest = notifier.report(false, &led_by("n2")).end;
         assert!(latest <= now() + watchdog / 4);
         let (listener, mut buffer) = (listen(), [0; 256]);
         listener.set_nonblocking(true).expect("a socket");

@@ -3,7 +3,7 @@
 
 pub mod peers; // messages of other nodes, and the Raft log
 
-use crate::components::OffParts;
+use crate::components::FailedComponents;
 use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};
 use crate::core::address::{Action, Address, AddressInput, Silence};
 use crate::core::fitness::{Obstacle, Obstacles, Scope};
@@ -69,7 +69,7 @@ impl Node {
             units: Rc::default(),
             spread: Rc::default(),
             services: Services::default(),
-            off_parts: OffParts::default(),
+            failed_components: FailedComponents::default(),
             keeper_reloaded: Cell::new(None),
             keeper_reload_lock: Mutex::new(()),
             end: Cell::new(None),
@@ -96,9 +96,9 @@ impl Node {
         Ok(node)
     }
 
-    /// Releases all addresses and returns when none is left on this machine.
+    /// Releases all VIPs and returns when none is left on this machine.
     ///
-    /// If this takes too long, the keeper removes the addresses without the daemon.
+    /// If this takes too long, the keeper removes the VIPs without the daemon.
     pub async fn stop(&self) {
         self.handle(Input::Obstacle(Obstacle::Stopping, true));
         let is_done = || self.core().is_idle() && self.hooks.is_idle() && self.units.is_idle();
@@ -151,9 +151,9 @@ impl Node {
         let old = self.config();
         self.use_config(new);
         if let Some(cluster) = self.cluster() {
-            let founding = |config: &Config| config.voter_names()?.founding;
-            if founding(&old) != founding(new) {
-                self.handle(Input::Founded);
+            let bootstrap = |config: &Config| config.voter_names()?.bootstrap;
+            if bootstrap(&old) != bootstrap(new) {
+                self.handle(Input::Bootstrapped);
             }
             peers::configure_network(self, cluster);
             cluster.consensus.set_configured_members(settings::configured_nodes(new));
@@ -165,12 +165,12 @@ impl Node {
         self.hooks.configure(&new.vips);
         self.handle(Input::Obstacle(Obstacle::Witness, new.witness));
         self.handle(Input::Timing(settings::timing(new)));
-        self.history.update_wishes(self);
+        self.history.update_placements(self);
         self.handle(Input::Addresses(settings::address_settings(new)));
         self.units.manage_new_units(&self.context, &old.vips);
     }
 
-    /// Replaces the services that fail on this node, and the obstacles for addresses of Kubernetes
+    /// Replaces the services that fail on this node, and the obstacles for VIPs of Kubernetes
     /// Services. A service without a reason is only in doubt.
     pub fn set_failing_services(
         &self,
@@ -241,7 +241,7 @@ impl Node {
                 }
                 Action::Source(source, input) => self.leases.handle(source, input),
                 Action::Record(hold, silence) => {
-                    if self.hooks.has_follow(address) {
+                    if self.hooks.has_health_check(address) {
                         let balancer = self.parts.balancer.clone();
                         runtime::spawn(async move { balancer.check_services().await });
                     }
@@ -288,17 +288,17 @@ impl Node {
     /// Handles the keeper's messages until its process has ended.
     async fn listen_to_keeper(self: Rc<Self>) {
         let Some(keeper) = &self.parts.keeper else { return };
-        let copy_log = log_lines::copy_log();
+        let duplicate_log = log_lines::duplicate_log();
         for count in 1.. {
             match keeper.receive().await {
                 Ok(FromKeeper::Address(address, report)) => {
                     self.handle_address(address, AddressInput::Keeper(report));
                 }
-                Ok(FromKeeper::OwnAddressClaimed { mac }) => {
-                    if copy_log.should_log(now(), mac) {
-                        log_lines::log_copy(mac, self.config().local.address.ip());
+                Ok(FromKeeper::NodeAddressConflict { mac }) => {
+                    if duplicate_log.should_log(now(), mac) {
+                        log_lines::log_duplicate(mac, self.config().local.address.ip());
                     }
-                    self.handle(Input::OwnAddressClaimed(mac));
+                    self.handle(Input::NodeAddressConflict(mac));
                 }
                 Ok(FromKeeper::Fence { errno }) => {
                     log_lines::log_fence_change(errno);

@@ -77,7 +77,7 @@ async fn follow_log(node: Rc<Node>, cluster: Rc<Cluster>) {
     loop {
         let is_cordoned = cluster.consensus.state().cordoned.contains(&node.me);
         node.handle(Input::Obstacle(Obstacle::Cordoned, is_cordoned));
-        node.history.update_wishes(&node);
+        node.history.update_placements(&node);
         let members = cluster.consensus.members();
         // Otherwise, 50 nodes would have 1,225 connections. One or two voters soon become more,
         // and then the holders need the new one at once.
@@ -103,7 +103,7 @@ async fn follow_reports(node: Rc<Node>, cluster: Rc<Cluster>) {
         pause = (pause * 2).min(*REPORT_INTERVAL.end());
         let config = node.config();
         node.ping_keeper();
-        if !node.has_majority() {
+        if !node.has_quorum() {
             cluster.no_quorum_at.set(now());
         }
         update_reports(&node).await;

@@ -25,7 +25,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// For a node that returns to Leases.
-const CLOSED_LEASE_ADVICE: &str = "this node takes no address of a Service, because the nodes agreed \
+const CLOSED_LEASE_ADVICE: &str = "this node takes no VIP of a Service, because the nodes agreed \
     to decide without a Lease. Remove `election: lease`. Or stop kube-vip on all nodes, run `kubectl \
     -n kube-system delete lease plndr-svcs-lock`, and start it again";
 
@@ -36,17 +36,17 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the other nodes may take to acquire a Lease that this node hands over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The third vote of two nodes that have found each other.
-const TIE_BREAKER_NAME: &str = "kube-vip-tie-breaker";
+/// The tiebreaker of two nodes that have found each other.
+const TIEBREAKER_NAME: &str = "kube-vip-tiebreaker";
 /// How long a node may rely on that Lease after it has last needed it.
-const TIE_BREAKER_SPAN: Duration = Duration::from_secs(3);
+const TIEBREAKER_SPAN: Duration = Duration::from_secs(3);
 
-/// The Lease for the addresses of the configuration, and the one for those of Services. Each is
+/// The Lease for the VIPs of the configuration, and the one for those of Services. Each is
 /// missing if these holders are chosen in another way.
 pub struct Leases {
     sources: Vec<Rc<Lease>>,
     /// Only after the nodes have been a pair.
-    tie_breaker: OnceCell<Rc<Lease>>,
+    tiebreaker: OnceCell<Rc<Lease>>,
 }
 
 struct Lease {
@@ -64,12 +64,12 @@ impl Leases {
             [(HoldSource::Lease, config.has_lease()), (HoldSource::ServicesLease, has_services)];
         let lease = |(source, _)| {
             let lease = Lease::new(source, config, run);
-            // Its holder chooses the addresses.
+            // Its holder chooses the VIPs.
             lease.holds.borrow_mut().is_always_wanted = source == HoldSource::ServicesLease;
             lease
         };
         let sources = sources.into_iter().filter(|(_, is_used)| *is_used).map(lease).collect();
-        Self { sources, tie_breaker: OnceCell::new() }
+        Self { sources, tiebreaker: OnceCell::new() }
     }
 
     /// Starts the threads that talk to the API server.
@@ -89,14 +89,13 @@ impl Leases {
     pub async fn break_ties(&self, node: Rc<Context>) -> Result<(), NodeError> {
         node.wait_for(|| is_pair(&node).then_some(())).await;
         let lease = Lease::new(HoldSource::Sessions, &node.config(), node.run);
-        lease.start_thread(&node, TIE_BREAKER_NAME, &node.config())?;
-        let (lease, mut needed_until) =
-            (self.tie_breaker.get_or_init(|| lease), Instant::default());
+        lease.start_thread(&node, TIEBREAKER_NAME, &node.config())?;
+        let (lease, mut needed_until) = (self.tiebreaker.get_or_init(|| lease), Instant::default());
         let mut was_mine = false;
         loop {
             let is_stopping = node.core().has_obstacle(Obstacle::Stopping);
             if is_pair(&node) && !node.core().can_acquire() && !is_stopping {
-                needed_until = now() + TIE_BREAKER_SPAN;
+                needed_until = now() + TIEBREAKER_SPAN;
             }
             let is_unused = is_stopping && node.core().is_idle();
             let is_wanted = !is_unused && now() < needed_until + MAX_UNFENCED_ADDRESS_LIFETIME;
@@ -107,16 +106,16 @@ impl Leases {
                 node.notify_change();
             }
             if is_wanted {
-                next = next.min(now() + TIE_BREAKER_SPAN / 3);
+                next = next.min(now() + TIEBREAKER_SPAN / 3);
             }
             runtime::sleep_until(next).or(lease.changed.wait()).or(node.next_change()).await;
         }
     }
 
-    /// Returns true if this node is one of two, and could get the Lease that is their third vote.
+    /// Returns true if this node is one of two, and could get the Lease that is their tiebreaker.
     pub fn could_break_ties(&self, node: &Context) -> bool {
         let has_api_server = |lease: &Rc<Lease>| lease.holds.borrow().has_api_server(now());
-        self.tie_breaker.get().is_some_and(has_api_server) && is_pair(node)
+        self.tiebreaker.get().is_some_and(has_api_server) && is_pair(node)
     }
 
     fn all(&self) -> impl Iterator<Item = &Rc<Lease>> {
@@ -133,7 +132,7 @@ impl Leases {
         }
     }
 
-    /// Returns the node that has the Lease of the first address.
+    /// Returns the node that has the Lease of the first VIP.
     pub fn first_holder(&self) -> Option<NodeId> {
         self.all().find_map(|lease| lease.holder())
     }
@@ -149,7 +148,7 @@ impl Leases {
         self.find(HoldSource::ServicesLease).is_some_and(|lease| lease.holds.borrow().is_mine())
     }
 
-    /// Hands over an address, with all others of its Lease, to the first node that acquires the
+    /// Hands over a VIP, with all others of its Lease, to the first node that acquires the
     /// Lease. Returns that node.
     pub async fn hand_over(
         &self,
@@ -173,7 +172,7 @@ impl Leases {
     /// expire.
     pub async fn wait_for_release(&self, node: &Context) {
         self.all().for_each(|lease| lease.update(|holds| holds.is_always_wanted = false));
-        let all = || self.all().chain(self.tie_breaker.get());
+        let all = || self.all().chain(self.tiebreaker.get());
         let is_released = || all().all(|lease| !lease.holds.borrow().is_mine()).then_some(());
         let _ = runtime::timeout(RELEASE_TIMEOUT, node.wait_for(is_released)).await;
     }
@@ -264,7 +263,7 @@ impl Lease {
             let (deadline, is_mine) = self.pass_on(&node);
             let holder = self.holder().filter(|id| *id != node.me);
             let state = Some((is_mine, holder.clone()));
-            // This runs after each change of any address, and there may be thousands.
+            // This runs after each change of any VIP, and there may be thousands.
             if known != state || !Rc::ptr_eq(&config, &node.config()) {
                 (known, config) = (state, node.config());
                 self.set_holder(&node, holder);
@@ -315,7 +314,7 @@ impl Lease {
     }
 }
 
-/// Sets why this machine's API server can't serve the addresses of the control plane.
+/// Sets why this machine's API server can't serve the VIPs of the control plane.
 fn set_api_obstacle(node: &Context, new: Option<Obstacle>) {
     for obstacle in [Obstacle::NoApiServer, Obstacle::Worker] {
         node.handle(Input::Obstacle(obstacle, new == Some(obstacle)));

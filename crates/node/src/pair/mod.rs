@@ -12,7 +12,7 @@ use kube_vip_cluster::consensus::{
     ConsensusRequest, ConsensusResponse, ConsensusTransport, PairReport, RouterCounts,
     RouterSettings,
 };
-use kube_vip_config::{HolderChoice, RouterChoice};
+use kube_vip_config::{HolderChoice, TiebreakerChoice};
 use kube_vip_holds::{
     Agreement, CandidateInput, EntryId, Epoch, Negotiator, NodeId, Router, RouterFrame,
     RouterProblem, Tiebreaker,
@@ -58,7 +58,7 @@ fn members_version(node: &Context) -> Option<EntryId> {
 
 fn router_settings(node: &Context) -> RouterSettings {
     let config = node.config();
-    let (is_off, host) = (config.router == RouterChoice::Off, config.router.named());
+    let (is_off, host) = (config.tiebreaker == TiebreakerChoice::Off, config.tiebreaker.named());
     RouterSettings { is_off, host, lock_address: config.lock_address }
 }
 
@@ -91,7 +91,7 @@ impl Pair {
             if revised.as_ref() != self.negotiator.borrow().saved() {
                 if revised.is_none() {
                     warn!(
-                        "{partner} has gone on without this node, which takes no address alone any more"
+                        "{partner} has gone on without this node, which takes no VIP alone any more"
                     );
                     let _ = std::fs::remove_file(&path); // that works even on a full disk
                 }
@@ -106,7 +106,7 @@ impl Pair {
         }
     }
 
-    /// For a node that stops: waits until its partner has the addresses and an epoch in force. It needs
+    /// For a node that stops: waits until its partner has the VIPs and an epoch in force. It needs
     /// this node for both.
     pub async fn wait_for_partner(&self, node: &Context) {
         let is_done = || {

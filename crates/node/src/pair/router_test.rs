@@ -90,7 +90,7 @@ impl Pair {
 
     /// Returns the router on the disk, if the configuration still allows it.
     pub(super) fn allowed_router(&self, node: &Context) -> Option<Router> {
-        let named = node.config().router.named();
+        let named = node.config().tiebreaker.named();
         let is_allowed = |it: &Router| {
             named.is_none_or(|host| host == it.host) && it.entry.lock == lock_address(node)
         };
@@ -100,7 +100,8 @@ impl Pair {
     /// Returns the first router that passes, or else the problem of the first one. That is the one which
     /// votes, if there is any.
     async fn test_routers(&self, node: &Context, partner: &NodeId) -> Outcome<Router> {
-        let (mut hosts, lock) = (Vec::from_iter(node.config().router.named()), lock_address(node));
+        let (mut hosts, lock) =
+            (Vec::from_iter(node.config().tiebreaker.named()), lock_address(node));
         if hosts.is_empty() {
             let defaults = runtime::run_blocking(list_default_routers).await.map_err(|_| None)?;
             let current = self.allowed_router(node).map(|it| it.host);

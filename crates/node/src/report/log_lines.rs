@@ -1,4 +1,4 @@
-//! Log lines about addresses and holds. Administrators read them every day.
+//! Log lines about VIPs and holds. Administrators read them every day.
 
 use crate::Node;
 use crate::core::event::LogEvent;
@@ -14,7 +14,7 @@ use std::io::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Maximum number of lines in [`LINE_WINDOW`]: about the addresses of the configuration, and about
+/// Maximum number of lines in [`LINE_WINDOW`]: about the VIPs of the configuration, and about
 /// those of Services.
 const MAX_LINES: [u32; 2] = [200, 20];
 const LINE_WINDOW: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ impl LogEvent {
             | Self::KeeperError { .. }
             | Self::Released { why: RemovalReason::KeeperUnresponsive, .. } => Level::Error,
             Self::Silent(..)
-            | Self::Claimed { .. }
+            | Self::Conflict { .. }
             | Self::Link { up: false }
             | Self::Foreign { present: true } => Level::Warn,
             _ => Level::Info,
@@ -66,7 +66,7 @@ impl LogEvent {
             }
             Self::Link { up: true } => format!("link is up: this node can hold {name} again"),
             Self::Link { up: false } => format!("link is down: this node can't hold {name}"),
-            Self::Claimed(mac) => format!(
+            Self::Conflict(mac) => format!(
                 "another host ({}) claims {name}: find the machine with this MAC address and \
                  remove the address there, or configure another one. `kube-vip status` counts the \
                  claims",
@@ -97,13 +97,13 @@ fn to_millis(duration: Duration) -> String {
     format!("{:.1}", duration.as_secs_f64() * 1000.0)
 }
 
-/// Says why this node gives up an address.
+/// Says why this node gives up a VIP.
 pub fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &Release) -> String {
     let obstacle = machine::find_obstacle(node, address)
         .map(|it| it.reason)
         .filter(|_| matches!(reason, Reason::Unable | Reason::Fitter));
     let why = match reason {
-        Reason::Lost | Reason::NoMajority => "no majority of the members acknowledged in time",
+        Reason::Lost | Reason::NoQuorum => "no quorum of the members acknowledged in time",
         Reason::Stopped => "this node is stopping",
         Reason::Unable => "this node can't have it now",
         Reason::Removed => "it was removed from the configuration",
@@ -117,7 +117,7 @@ pub fn describe_release(node: &Node, address: IpAddr, Release { reason, to }: &R
     to.as_ref().map_or(why.clone(), |to| format!("it moves to {to}: {why}"))
 }
 
-/// Returns the address as the log shows it: `10.0.0.100/32 on eth0`.
+/// Returns the VIP as the log shows it: `10.0.0.100/32 on eth0`.
 fn name_with_interface(node: &Node, address: IpAddr) -> String {
     let prefix = if address.is_ipv4() { 32 } else { 128 };
     match node.config().vips.iter().find(|vip| vip.address == address) {
@@ -128,7 +128,7 @@ fn name_with_interface(node: &Node, address: IpAddr) -> String {
     }
 }
 
-/// Writes the lines about addresses, but not thousands of them.
+/// Writes the lines about VIPs, but not thousands of them.
 #[derive(Default)]
 pub struct AddressLog {
     /// The events of both kinds since the window began.
@@ -168,25 +168,25 @@ pub fn log_fence_change(errno: i32) {
     if errno == 0 {
         info!(
             "there is a kernel fence: if kube-vip crashes or hangs here, the kernel stops \
-                 answering for the shared addresses in time"
+                 answering for the VIPs in time"
         );
     } else {
         warn!(
-            "there is no kernel fence ({}): if kube-vip crashes here, the shared addresses stay for \
+            "there is no kernel fence ({}): if kube-vip crashes here, the VIPs stay for \
                  some seconds, and the other nodes wait that much longer before they take them over",
             Error::from_raw_os_error(errno)
         );
     }
 }
 
-/// Limits how often the log repeats that a machine claims this node's own address.
-pub fn copy_log() -> LogOnce<MacAddress> {
+/// Limits how often the log repeats that a machine claims this node's address.
+pub fn duplicate_log() -> LogOnce<MacAddress> {
     LogOnce::new(Duration::from_secs(3600), 16)
 }
 
-pub fn log_copy(mac: MacAddress, own_address: IpAddr) {
+pub fn log_duplicate(mac: MacAddress, node_address: IpAddr) {
     warn!(
-        "another machine ({}) has the same address as this node, {own_address}. If it is a copy of \
+        "another machine ({}) has the same address as this node, {node_address}. If it is a copy of \
          this machine (an SD card or disk image used twice), give the copy another address and id",
         format_mac(mac),
     );

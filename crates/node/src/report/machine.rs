@@ -1,4 +1,4 @@
-//! This machine's row in the picture of the cluster: what it can't serve and why, and what else is
+//! This machine's row in the status of the cluster: what it can't serve and why, and what else is
 //! wrong with it. The other nodes show it as it is.
 
 use super::to_millis;
@@ -9,7 +9,7 @@ use crate::{Node, settings};
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Fitness, NodeId};
 use kube_vip_keeper::frames::format_mac;
-use kube_vip_status::picture::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
+use kube_vip_status::cluster_status::{Impact, MachineStatus, ObstacleStatus, Problem, Severity};
 use kube_vip_status::{BalancerStatus, explanation};
 use kube_vip_sys::host;
 use kube_vip_sys::runtime::now;
@@ -18,9 +18,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long another machine's claim of an address is a problem.
-const CLAIM_LIFETIME: Duration = Duration::from_secs(600);
-/// Maximum number of problems in a row of the picture.
+/// How long another machine's claim of a VIP is a problem.
+const CONFLICT_LIFETIME: Duration = Duration::from_secs(600);
+/// Maximum number of problems in a row of the status.
 const MAX_PROBLEMS: usize = 20;
 
 fn list_own_backends(balancers: &[BalancerStatus]) -> Vec<String> {
@@ -51,7 +51,7 @@ pub fn describe(node: &Rc<Node>) -> MachineStatus {
     }
 }
 
-/// Returns why this node can't serve the address, or not well.
+/// Returns why this node can't serve the VIP, or not well.
 pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
     let core = node.core();
     let local = core.address(address)?;
@@ -64,7 +64,7 @@ pub fn find_obstacle(node: &Node, address: IpAddr) -> Option<ObstacleStatus> {
     let is_frozen = local.held_since().is_none() && node.is_keeper_silent();
     if let Some(obstacle) = is_frozen.then_some(Obstacle::FrozenKeeper).or(own) {
         let mut status = describe_obstacle(node, address, obstacle);
-        // A spare may get a Pod when the holder's is gone. That is up to Kubernetes.
+        // A standby may get a Pod when the holder's is gone. That is up to Kubernetes.
         if obstacle == Obstacle::NoPod && local.held_since().is_some() {
             status.impact = Impact::Failing;
         }
@@ -112,7 +112,7 @@ pub fn is_interface_missing(name: &str) -> bool {
     !name.is_empty() && host::find_interface_name(name).is_none()
 }
 
-/// Returns why the kernel can't disable the addresses if this program crashes.
+/// Returns why the kernel can't disable the VIPs if this program crashes.
 pub fn find_fence_problem(node: &Node) -> Option<String> {
     let FenceState::Unavailable { errno } = node.core().fence else { return None };
     Some(std::io::Error::from_raw_os_error(errno).to_string())
@@ -141,8 +141,8 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
             add(Error, "log", explanation::STUCK_ADVICE.into());
         }
     }
-    node.off_parts.describe().into_iter().for_each(|part| add(Error, "off", part));
-    if let Some(mac) = core.twin().map(format_mac) {
+    node.failed_components.describe().into_iter().for_each(|part| add(Error, "off", part));
+    if let Some(mac) = core.duplicate().map(format_mac) {
         let text = format!(
             "another machine ({mac}) has the same address as {}. Give that machine another one",
             node.me
@@ -158,17 +158,13 @@ fn list_problems(node: &Rc<Node>) -> Vec<Problem> {
         add(Note, "delay", text);
     }
     if let Some(reason) = find_fence_problem(node) {
-        add(
-            Note,
-            "fence",
-            format!("the kernel can't disable an address if kube-vip crashes: {reason}"),
-        );
+        add(Note, "fence", format!("the kernel can't disable a VIP if kube-vip crashes: {reason}"));
     }
     for vip in &config.vips {
         let Some(local) = core.address(vip.address) else { continue };
-        if let (Some(mac), (count, Some(at))) = (local.tally.stranger, local.tally.claims)
+        if let (Some(mac), (count, Some(at))) = (local.tally.conflicting_mac, local.tally.conflicts)
             && local.held_since().is_some()
-            && now() < at + CLAIM_LIFETIME
+            && now() < at + CONFLICT_LIFETIME
         {
             let (mac, address) = (format_mac(mac), vip.address);
             add(

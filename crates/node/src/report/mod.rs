@@ -15,9 +15,11 @@ use kube_vip_cluster::peers::PeerView;
 use kube_vip_config::{Config, VipConfig};
 use kube_vip_holds::{Bidder, Instant, NodeId};
 use kube_vip_keeper::frames::format_mac;
+use kube_vip_status::cluster_status::{
+    self, Impact, MachineStatus, ObstacleStatus, Problem, Severity,
+};
 use kube_vip_status::explanation::{self, format_elapsed};
-use kube_vip_status::picture::{self, Impact, MachineStatus, ObstacleStatus, Problem, Severity};
-use kube_vip_status::{AddressStatus, MoveStatus, NodeRole, NodeStatus};
+use kube_vip_status::{MoveStatus, NodeStatus, RaftRole, VipStatus};
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::runtime::now;
 use peers::explain_other_settings;
@@ -25,21 +27,21 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Returns the status of a node and its addresses, without their moves. `lost_address` is the
-/// node's own address, if its machine doesn't have it any more.
+/// Returns the status of a node and its VIPs, without their moves. `lost_address` is the
+/// node's address, if its machine doesn't have it any more.
 pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus {
     let (now, config, core) = (now(), node.config(), node.core());
     let loop_delay = node.loop_delay.borrow();
     let mut status = NodeStatus {
         id: node.me.to_string(),
         at: wall_time().as_secs(),
-        role: NodeRole::Single,
-        majority: node.has_majority(),
+        raft_role: RaftRole::Single,
+        quorum: node.has_quorum(),
         disk_ok: true,
         witness: config.witness,
         lost_address: lost_address.map(|address| address.to_string()),
-        copy: core.twin().map(format_mac),
-        off_parts: node.off_parts.describe(),
+        duplicate_node: core.duplicate().map(format_mac),
+        failed_components: node.failed_components.describe(),
         machine: machine::describe(node),
         loop_delay_ms: Some(to_millis(loop_delay.longest(now))),
         last_delay_us: Some(loop_delay.last.as_micros() as u64),
@@ -50,17 +52,16 @@ pub fn node_status(node: &Rc<Node>, lost_address: Option<IpAddr>) -> NodeStatus 
         add_cluster(&mut status, node, cluster);
     } else if let Some(holder) = node.leases.first_holder() {
         // With a Kubernetes Lease, its holder counts as the leader.
-        status.role = if holder == node.me { NodeRole::Leader } else { NodeRole::Follower };
+        status.raft_role = if holder == node.me { RaftRole::Leader } else { RaftRole::Follower };
         status.leader = Some(holder.to_string());
     }
     let address_status = |vip| Some(address_status(node, vip, core.address(vip.address)?, &status));
-    status.addresses =
-        config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
-    picture::judge(&mut status, &|address| core.bidders(address));
+    status.vips = config.vips.iter().filter_map(|vip: &VipConfig| address_status(vip)).collect();
+    cluster_status::judge(&mut status, &|address| core.bidders(address));
     status
 }
 
-/// Adds the last moves of each address to a [`node_status`].
+/// Adds the last moves of each VIP to a [`node_status`].
 pub fn add_moves(node: &Node, status: &mut NodeStatus) {
     let to_move = |(change, arrival): (&Change, &Arrival)| MoveStatus {
         at: change.unix_secs,
@@ -69,7 +70,7 @@ pub fn add_moves(node: &Node, status: &mut NodeStatus) {
         why: arrival.describe(&change.node),
         outage_ms: arrival.outage_ms,
     };
-    for (status, vip) in status.addresses.iter_mut().zip(&node.config().vips) {
+    for (status, vip) in status.vips.iter_mut().zip(&node.config().vips) {
         status.moves = node.history.log.borrow().moves(vip.address).map(to_move).collect();
     }
 }
@@ -91,7 +92,7 @@ pub(crate) fn own_report(node: &Rc<Node>, cluster: &Cluster) -> NodeReport {
 
 /// Returns true if the node waits for the log of its peers, or for a vote that it should get.
 fn is_joining(cluster: &Cluster) -> bool {
-    cluster.consensus.raft_status().role == NodeRole::Joining
+    cluster.consensus.raft_status().role == RaftRole::Joining
         && cluster.reports.borrow().values().any(|(report, _)| report.has_log)
         && !cluster.consensus.is_permanent_learner()
 }
@@ -102,7 +103,7 @@ pub(crate) fn is_stuck(node: &Node, cluster: &Cluster) -> bool {
     let reports = cluster.reports.borrow();
     let mut problems = reports.values().flat_map(|(report, _)| &report.machine.problems);
     cluster.consensus.is_stuck(cluster.no_quorum_at.get())
-        && node.has_majority()
+        && node.has_quorum()
         && !is_joining(cluster)
         && cluster.consensus.raft_status().is_disk_ok
         && !problems.any(|problem| problem.topic == "disk")
@@ -117,16 +118,16 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     }
     let members = cluster.consensus.members();
     let is_quiet = node.core().is_quiet() && !members.others.contains(&node.me);
-    status.role = if is_joining(cluster) {
-        NodeRole::Joining
+    status.raft_role = if is_joining(cluster) {
+        RaftRole::Joining
     } else if is_quiet {
-        NodeRole::Quiet
+        RaftRole::Quiet
     } else {
         raft.role
     };
     status.term = raft.term;
     // After a restart, raft names the last leader, even if nobody follows that one.
-    let has_leader = status.majority && cluster.consensus.has_leader();
+    let has_leader = status.quorum && cluster.consensus.has_leader();
     status.leader = raft.leader.filter(|_| has_leader).map(|id| id.to_string());
     status.disk_ok = raft.is_disk_ok;
     status.stuck = is_stuck(node, cluster);
@@ -137,12 +138,7 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
     status.cordoned = cluster.consensus.state().cordoned.contains(&node.me);
 }
 
-fn address_status(
-    node: &Rc<Node>,
-    vip: &VipConfig,
-    local: &Address,
-    of: &NodeStatus,
-) -> AddressStatus {
+fn address_status(node: &Rc<Node>, vip: &VipConfig, local: &Address, of: &NodeStatus) -> VipStatus {
     let (now, core, holder) = (now(), node.core(), local.known_holder(&node.me));
     let to_unix_secs = |at: Instant| of.at.saturating_sub((now - at).as_secs());
     // The holder's own measure is right even if this node has started later.
@@ -163,7 +159,7 @@ fn address_status(
         .iter()
         .filter(|it| it.bind.includes(vip.address) && !vip.spread.is_service);
     let to_silent_ms = |(why, time): (&Silence, &_)| (why.names().0.to_owned(), to_millis(*time));
-    let mut status = AddressStatus {
+    let mut status = VipStatus {
         address,
         balancers: balancers.map(|it| it.name.clone()).collect(),
         service_problem: own.filter(is_service).map(|it| it.reason.clone()),
@@ -187,16 +183,16 @@ fn address_status(
         link_down: !local.has_link(),
         interface_missing: !local.has_link() && machine::is_interface_missing(&vip.interface),
         foreign: local.obstacles.contains_key(&Obstacle::Foreign),
-        fenced: core.fence == core::FenceState::Armed,
+        fence_armed: core.fence == core::FenceState::Armed,
         fence_problem: machine::find_fence_problem(node),
-        claims: local.tally.claims.0,
-        last_claim: local
+        conflicts: local.tally.conflicts.0,
+        last_conflict: local
             .tally
-            .stranger
-            .filter(|_| is_nobodys || local.tally.claims.0 > 0)
+            .conflicting_mac
+            .filter(|_| is_nobodys || local.tally.conflicts.0 > 0)
             .map(format_mac),
         hook_failures: node.hooks.failure_count(vip.address),
-        ..AddressStatus::default()
+        ..VipStatus::default()
     };
     // Without a holder, no client reaches any of the servers.
     if let Some(spread) = node.spread().filter(|_| !vip.spread.ports.is_empty() && holder.is_some())
@@ -207,7 +203,7 @@ fn address_status(
     status
 }
 
-/// Describes until when and why the address doesn't return to a preferred node that failed
+/// Describes until when and why the VIP doesn't return to a preferred node that failed
 /// repeatedly.
 fn describe_return_delay(
     node: &Node,

@@ -9,7 +9,7 @@ use kube_vip_holds::NodeId;
 use kube_vip_sys::runtime::{self, now};
 use std::collections::BTreeMap;
 
-/// Asks all peers for their reports. Of a peer that doesn't answer, it keeps the addresses.
+/// Asks all peers for their reports. Of a peer that doesn't answer, it keeps the VIPs.
 pub async fn update_reports(node: &Node) {
     let Some(cluster) = node.cluster() else { return node.services.refresh(node).await };
     let peers: Vec<NodeId> = cluster.network.peers().into_iter().map(|peer| peer.id).collect();

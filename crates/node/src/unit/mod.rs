@@ -1,11 +1,11 @@
-//! `runs`: a systemd unit that runs only on the node with the address.
+//! `systemdUnit`: a systemd unit that runs only on the node with the VIP.
 //!
 //! ```text
-//! kill ─▶ wait for the address ─▶ start ─▶ watch ─▶ stop or kill ─┐
+//! kill ─▶ wait for the VIP ─▶ start ─▶ watch ─▶ stop or kill ─┐
 //!                 ▲───────────────────────────────────────────────┘
 //! ```
 //!
-//! The [`Stage`] of its address says when it should run, and the [`Supervisor`] decides what to do.
+//! The [`Stage`] of its VIP says when it should run, and the [`Supervisor`] decides what to do.
 //! If this process is killed, systemd runs `kube-vip node cleanup`, which kills the unit.
 
 mod supervisor; // when the unit starts and stops, and whether it works
@@ -33,8 +33,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The unit starts this much later than the address arrives. By then, an old holder that has lost
-/// the address has killed its own, unless it is frozen. That can happen during a planned move, too.
+/// The unit starts this much later than the VIP arrives. By then, an old holder that has lost
+/// the VIP has killed its own, unless it is frozen. That can happen during a handover, too.
 const OLD_HOLDER_KILL_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl Units {
         self.running_count.get() == 0
     }
 
-    /// Manages the units that `old`, the addresses before, didn't have.
+    /// Manages the units that `old`, the VIPs before, didn't have.
     pub fn manage_new_units(self: &Rc<Self>, node: &Rc<Context>, old: &[VipConfig]) {
         for vip in node.config().vips.iter().filter(|_| node.parts.keeper.is_some()) {
             let is_same = |old: &VipConfig| (old.address, &old.unit) == (vip.address, &vip.unit);
@@ -73,8 +73,8 @@ impl Units {
         }
     }
 
-    /// Returns what is wrong with the address's unit on this node, and what to do. Unless the unit is
-    /// only starting or restarting, the address also has [`Obstacle::Unit`].
+    /// Returns what is wrong with the VIP's unit on this node, and what to do. Unless the unit is
+    /// only starting or restarting, the VIP also has [`Obstacle::Unit`].
     pub fn find_problem(&self, node: &Context, address: IpAddr) -> Option<String> {
         let problem = self.problems.borrow().get(&address).cloned()?;
         let core = node.core();
@@ -129,7 +129,7 @@ impl Manager<'_> {
         loop {
             if let UnitAction::StopStray(name) = &action {
                 warn!(
-                    "{address}: {name} was started on this node, which doesn't have the address. Killing it"
+                    "{address}: {name} was started on this node, which doesn't have the VIP. Killing it"
                 );
             }
             let input = match (action, self.known_order.get()) {
@@ -184,7 +184,7 @@ impl Manager<'_> {
         node.handle_address(address, AddressInput::Obstacle(Obstacle::Unit, scope));
     }
 
-    /// Returns `None` if the unit doesn't belong to the address any more.
+    /// Returns `None` if the unit doesn't belong to the VIP any more.
     fn hooks(&self) -> Option<Hooks> {
         let is_it = |vip: &&VipConfig| {
             vip.address == self.address && vip.unit.as_deref() == Some(self.unit)
@@ -192,7 +192,7 @@ impl Manager<'_> {
         self.node.config().vips.iter().find(is_it).map(|vip| vip.hooks.clone())
     }
 
-    /// Returns the stage of the address while this node may have it. After a freeze, the core may
+    /// Returns the stage of the VIP while this node may have it. After a freeze, the core may
     /// not have noticed yet that the deadline has passed.
     fn stage(&self) -> Option<(Stage, HoldId)> {
         let core = self.node.core();
@@ -221,7 +221,7 @@ impl Manager<'_> {
         UnitInput::Hold(if let Order::Run(hold) = order { Some(hold) } else { None })
     }
 
-    /// Starts the unit, unless the address leaves first.
+    /// Starts the unit, unless the VIP leaves first.
     async fn start(&self, whole: &mut WholeUnit<'_>, hold: HoldId) -> UnitInput {
         let Self { address, unit, .. } = *self;
         let mut result = whole.prepare().await;
@@ -237,7 +237,7 @@ impl Manager<'_> {
         UnitInput::Started(result.map_err(|why| self.name_cause(whole, UnitError::CantStart, why)))
     }
 
-    /// Stops the unit in order while the address stays. If that takes too long, or if the address
+    /// Stops the unit in order while the VIP stays. If that takes too long, or if the VIP
     /// isn't here, the unit is killed, because it may run on another node.
     async fn stop(&self, whole: &mut WholeUnit<'_>) -> Result<(), UnitError> {
         let is_here =
@@ -284,7 +284,7 @@ impl Manager<'_> {
 pub struct UnitFacts {
     /// The unit, followed by its parts.
     pub names: Vec<String>,
-    /// Those of them that also start without the address, usually at boot.
+    /// Those of them that also start without the VIP, usually at boot.
     pub enabled: Vec<String>,
     /// One of them that is a slice, a scope or transient, or has no unit file.
     pub without_file: Option<String>,

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A failure makes other nodes a better choice. Time alone doesn't end it, because each move stops
-//! the unit on another node. So if it fails everywhere, the address stays on the last node, and
+//! the unit on another node. So if it fails everywhere, the VIP stays on the last node, and
 //! only that one tries again.
 
 use crate::core::address::backoff;
@@ -44,7 +44,7 @@ pub(super) enum UnitInput {
 pub(super) enum UnitAction {
     Start,
     Stop,
-    /// Like `Stop`: somebody else has started this part, and the address isn't here.
+    /// Like `Stop`: somebody else has started this part, and the VIP isn't here.
     StopStray(String),
     /// Look at the unit after this time, unless the hold changes first.
     Look(Duration),
@@ -82,7 +82,7 @@ impl Streak {
 pub(super) struct Supervisor {
     state: State,
     hold: Option<HoldId>,
-    /// Why another node should have the address.
+    /// Why another node should have the VIP.
     pub failure: Option<UnitError>,
     /// Why clients get no answer at the moment, although that is no failure yet.
     pub delay: Option<UnitError>,

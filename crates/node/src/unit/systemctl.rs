@@ -46,13 +46,13 @@ pub enum UnitError {
     Ended(String),
     #[error("{0} keeps restarting")]
     KeepsRestarting(String),
-    #[error("{0} doesn't run. The address moves unless it is back within {1:?}")]
+    #[error("{0} doesn't run. The VIP moves unless it is back within {1:?}")]
     Down(String, Duration),
     #[error("{0} is still starting")]
     StillStarts(String),
     #[error("{0} still runs after {1:?}")]
     StillRuns(String, Duration),
-    #[error("the address is lost")]
+    #[error("the VIP is lost")]
     AddressLost,
 }
 
@@ -66,9 +66,11 @@ impl UnitError {
         };
         let remedy = match self {
             _ if self.is_denied() => "run `sudo kube-vip allow`".to_owned(),
-            Self::Unusable(..) => "install or repair it, or correct the name in `runs`".to_owned(),
+            Self::Unusable(..) => {
+                "install or repair it, or correct the name in `systemdUnit`".to_owned()
+            }
             Self::EmptyShell { unit, service } => {
-                format!("write `runs: {service}`, or add `PartOf={unit}` to that unit")
+                format!("write `systemdUnit: {service}`, or add `PartOf={unit}` to that unit")
             }
             Self::Failed { name, all } => repair(name, &format!("reset-failed {all}")),
             Self::Ended(name) | Self::KeepsRestarting(name) | Self::CantStart(name, _) => {
@@ -290,7 +292,7 @@ impl<'a> WholeUnit<'a> {
         loaded.map(|member| member.get("Id").to_owned()).collect()
     }
 
-    /// Returns those of them that also start without the address.
+    /// Returns those of them that also start without the VIP.
     pub fn find_enabled(&self) -> Vec<String> {
         self.graph.find_enabled()
     }
@@ -430,9 +432,9 @@ mod tests {
     fn a_shell_that_can_stop_nothing_is_refused() {
         let server = "db.service;WantedBy=app.service multi-user.target";
         let defect = graph(&["app.service;Type=oneshot;Wants=db.service", server]).find_defect();
-        assert!(defect.is_some_and(|it| it.explain("n1").contains("`runs: db.service`")));
+        assert!(defect.is_some_and(|it| it.explain("n1").contains("`systemdUnit: db.service`")));
         let defect = graph(&["app.target;Wants=db.target"]).find_defect();
-        assert!(defect.is_some_and(|it| it.explain("n1").contains("`runs: db.target`")));
+        assert!(defect.is_some_and(|it| it.explain("n1").contains("`systemdUnit: db.target`")));
         let stops_itself = "app.service;Type=oneshot;ExecStop={ path=/bin/x };Wants=db.service";
         assert_eq!(graph(&[stops_itself, server]).find_defect(), None);
     }

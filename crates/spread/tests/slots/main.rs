@@ -1,4 +1,4 @@
-//! A simulation of nodes that serve an address together. The slots change by the rules in
+//! A simulation of nodes that serve a VIP together. The slots change by the rules in
 //! `crates/common/src/spread`, while the log, the kernels and the clients are late by random times.
 
 use kube_vip_holds::NodeId;
@@ -88,7 +88,7 @@ impl Rng {
     }
 }
 
-fn own_address(node: usize) -> IpAddr {
+fn node_address(node: usize) -> IpAddr {
     [10, 0, 0, node as u8].into()
 }
 
@@ -219,11 +219,11 @@ impl World {
         if n == self.holder && now.is_multiple_of(PROBE_INTERVAL) {
             node.probes.iter_mut().zip(answers).for_each(|(probe, answers)| probe.record(answers));
         }
-        let contact = |m: usize| Some((own_address(m), node.probes[m].contact(30)?));
+        let contact = |m: usize| Some((node_address(m), node.probes[m].contact(30)?));
         let contacts: Vec<_> = (0..NODES).filter_map(contact).collect();
         let facts = AddressFacts {
             address: ADDRESS,
-            own_address: Some(own_address(n)),
+            node_address: Some(node_address(n)),
             weight: node.weight,
             has_service: true,
             is_holder: n == self.holder,

@@ -1,23 +1,23 @@
 use super::*;
-use crate::NodeRole;
-use crate::picture::Impact;
-use crate::picture::tests::{healthy, judged, obstruct, stop};
+use crate::RaftRole;
+use crate::cluster_status::Impact;
+use crate::cluster_status::tests::{healthy, judged, obstruct, stop};
 
 const UNKNOWN: &str = "10.0.0.100: this node has no quorum, so it doesn't know the holder. ";
 const NOBODY: &str = "10.0.0.100: NOBODY HOLDS IT for 20 s. ";
 
-/// Returns the status of `a` while nobody has the address, and the nodes in `stopped` are off.
+/// Returns the status of `a` while nobody has the VIP, and the nodes in `stopped` are off.
 fn without_holder(nodes: &str, stopped: &str) -> NodeStatus {
     let mut s = healthy(nodes);
     stopped.chars().for_each(|id| stop(&mut s, &id.to_string()));
-    s.majority = stopped.len() * 2 < nodes.len();
-    (s.addresses[0].holder, s.addresses[0].nobody_since) = (None, Some(1000));
+    s.quorum = stopped.len() * 2 < nodes.len();
+    (s.vips[0].holder, s.vips[0].nobody_since) = (None, Some(1000));
     s
 }
 
 fn first_line(s: &NodeStatus) -> String {
     let s = judged(s);
-    describe_address(&s, &s.addresses[0])
+    describe_address(&s, &s.vips[0])
 }
 
 #[test]
@@ -46,9 +46,9 @@ fn describes_where_an_address_is_or_what_to_do() {
     let expected = format!("{NOBODY}A node is about to take it");
     assert_eq!(first_line(&without_holder("abc", "c")), expected);
     let mut s = without_holder("abc", "bc");
-    (s.addresses[0].link_down, s.addresses[0].interface) = (true, "eth0".into());
-    for (majority, start) in [(false, UNKNOWN), (true, NOBODY)] {
-        s.majority = majority;
+    (s.vips[0].link_down, s.vips[0].interface) = (true, "eth0".into());
+    for (quorum, start) in [(false, UNKNOWN), (true, NOBODY)] {
+        s.quorum = quorum;
         assert!(first_line(&s).starts_with(&format!("{start}eth0 has no link here. Check its")));
     }
     assert_eq!(first_line(&healthy("abc")), "10.0.0.100 has been on a for 20 s");
@@ -61,7 +61,7 @@ fn the_first_line_says_if_clients_get_no_answer() {
     obstruct(&mut s, "b", Impact::Failing, "port 80 is closed");
     assert_eq!(first_line(&s), "10.0.0.100 has been on a for 20 s", "b has no clients");
     let server = |node: &str| ServerStatus { node: node.into(), percent: 50, ..Default::default() };
-    s.addresses[0].servers = vec![server("a"), server("b")];
+    s.vips[0].servers = vec![server("a"), server("b")];
     assert_eq!(
         first_line(&s),
         "10.0.0.100 has been on a for 20 s. CLIENTS GET NO ANSWER: it fails on b (port 80 is closed), \
@@ -78,12 +78,12 @@ fn nodes_without_a_vote_or_connection_raise_no_alarm() {
     (s.peers[1].refuses, s.peers[1].problem) = (true, Some("it has another secret".into()));
     let expected = "10.0.0.100: c refuses this node: it has another secret";
     assert_eq!([first_line(&s), summarize_addresses(&s)], [expected; 2]);
-    s.majority = true;
-    assert!(first_line(&s).starts_with(NOBODY), "the other nodes are a majority");
+    s.quorum = true;
+    assert!(first_line(&s).starts_with(NOBODY), "the other nodes are a quorum");
 
     let mut s = without_holder("abc", "");
-    s.role = NodeRole::Joining;
-    s.addresses[0].last_claim = Some("02:99:00:00:00:07".into());
+    s.raft_role = RaftRole::Joining;
+    s.vips[0].last_conflict = Some("02:99:00:00:00:07".into());
     for text in [first_line(&s), summarize_addresses(&s)] {
         assert!(text.starts_with("10.0.0.100: this node has no vote yet"), "{text}");
     }
@@ -92,18 +92,18 @@ fn nodes_without_a_vote_or_connection_raise_no_alarm() {
 #[test]
 fn explains_what_to_do_after_changes_of_the_machine() {
     let mut s = without_holder("abc", "bc");
-    s.addresses[0].interface = "eth0".into();
-    (s.addresses[0].link_down, s.addresses[0].interface_missing) = (true, true);
+    s.vips[0].interface = "eth0".into();
+    (s.vips[0].link_down, s.vips[0].interface_missing) = (true, true);
     let text = first_line(&s);
     assert!(text.contains("There is no eth0 here. If it was renamed, restart"), "{text}");
     s.lost_address = Some("10.0.0.2".into());
     let text = first_line(&s);
     assert!(
-        text.starts_with("10.0.0.100: this machine has lost its own address, 10.0.0.2")
+        text.starts_with("10.0.0.100: this machine has lost its node address, 10.0.0.2")
             && text.contains("write the new one into `nodes`"),
         "{text}"
     );
-    s.addresses[0].interface_missing = false;
+    s.vips[0].interface_missing = false;
     let text = first_line(&s);
     assert!(text.contains("no link") && !text.contains("replace"), "{text}");
 }
@@ -123,7 +123,7 @@ fn explains_if_no_connected_node_can_have_the_address() {
 
 #[test]
 fn a_drill_needs_all_nodes_and_names_those_that_cannot_serve() {
-    let plan = |s: &NodeStatus| plan_drill(&judged(s), &s.addresses[0]);
+    let plan = |s: &NodeStatus| plan_drill(&judged(s), &s.vips[0]);
     let mut s = healthy("abc");
     assert_eq!(plan(&s).map(|it| it.others), Ok(vec!["b".into(), "c".into()]));
     obstruct(&mut s, "b", Impact::Failing, "port 80 is closed");

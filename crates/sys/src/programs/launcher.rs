@@ -1,4 +1,4 @@
-//! A process that starts programs as other users, which the daemon can't do without root's rights.
+//! A process that starts programs as other users, which the daemon can't do without root's permissions.
 //!
 //! ```text
 //!   daemon ── user, command, variables ──▶ launcher: does the configuration allow it? ──▶ program

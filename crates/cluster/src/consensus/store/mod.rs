@@ -86,7 +86,7 @@ impl RaftStore {
         drop(self.0.change(SavedRaftState::forget));
     }
 
-    /// Starts a log with these members. The founders vote.
+    /// Starts a log with these members. The bootstrap nodes vote.
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
     pub fn create_log(&self, members: &ConfiguredNodes) {
@@ -103,17 +103,17 @@ impl RaftStore {
         let _ = self.0.change_durably(|saved| saved.continue_log(members, term_step)).await;
     }
 
-    /// Makes the log one of this founding: by continuing it alone, or by deleting it.
+    /// Makes the log one of this bootstrap: by continuing it alone, or by deleting it.
     ///
     /// Only while raft isn't running. [`RaftStore::save_all`] has to follow.
-    pub async fn enter_founding(&self, founding: Option<u64>, continues: bool) {
+    pub async fn enter_bootstrap(&self, bootstrap: Option<u64>, continues: bool) {
         self.0.borrowed.take();
         let enter = |saved: &mut SavedRaftState| {
             match continues && saved.caught_up {
                 true => saved.continue_log(&[saved.node.clone()].into(), 1),
                 false => saved.forget(),
             }
-            saved.founding = founding;
+            saved.bootstrap = bootstrap;
         };
         let result = self.0.change_durably(enter).await;
         let _ = self.0.log_write_error(result);
@@ -190,7 +190,7 @@ impl RaftStore {
             return Members::default();
         };
         Members {
-            // Each founder may have written the first list itself.
+            // Each bootstrap node may have written the first list itself.
             version: (id.index > 0).then(|| entry_id(id)),
             voter_sets: newest.membership().get_joint_config().clone(),
             others: newest.membership().non_write_voter_ids().collect(),
@@ -207,7 +207,7 @@ impl RaftStore {
             list.as_ref().is_some_and(|list| list.membership().get_node(id).is_some())
         };
         let mut state = self.saved().newest_state();
-        if let ClusterCommand::HandOver { node: id, .. }
+        if let ClusterCommand::Handover { node: id, .. }
         | ClusterCommand::SetCordon { node: id, is_cordoned: true } = command
             && !is_member(id)
         {

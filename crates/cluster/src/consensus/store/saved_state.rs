@@ -98,8 +98,8 @@ impl RaftLog {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedRaftState {
     pub node: NodeId,
-    /// The founding that the log belongs to, if the nodes find each other.
-    pub founding: Option<u64>,
+    /// The bootstrap that the log belongs to, if the nodes find each other.
+    pub bootstrap: Option<u64>,
     /// The log has contained all committed entries at least once. Before that, the lists of members
     /// in it are outdated.
     pub caught_up: bool,
@@ -148,12 +148,12 @@ impl SavedRaftState {
     /// Creates the state of a node that has never run.
     pub fn new(node: NodeId) -> Self {
         let (vote, log, applied) = Default::default();
-        Self { node, founding: None, caught_up: false, vote, log, applied }
+        Self { node, bootstrap: None, caught_up: false, vote, log, applied }
     }
 
     /// Deletes everything, as if the disk were new.
     pub fn forget(&mut self) {
-        *self = Self { founding: self.founding, ..Self::new(self.node.clone()) };
+        *self = Self { bootstrap: self.bootstrap, ..Self::new(self.node.clone()) };
     }
 
     /// Returns the entries that may not be committed yet.
@@ -189,7 +189,7 @@ impl SavedRaftState {
         self.applied.last.clone().max(before_last)
     }
 
-    /// Starts a log with these members, of which the founders vote. A leader still has to commit it.
+    /// Starts a log with these members, of which the bootstrap nodes vote. A leader still has to commit it.
     ///
     /// The term of the first election comes from the clock, and its last digits are random. Raft
     /// takes entries with the same term and index for the same entry, and a node that kept its disk
@@ -200,7 +200,7 @@ impl SavedRaftState {
         let term = next_term.max(from_clock);
         let log_id =
             LogId { leader_id: LeaderId { term: 0, node_id: self.node.clone() }, index: 0 };
-        let list = membership_of(members.founders(), &members.ids);
+        let list = membership_of(members.bootstrap_nodes(), &members.ids);
         self.log.append([LogEntry { log_id, payload: EntryPayload::Membership(list) }]);
         self.vote = Some(Vote::new(term, self.node.clone()));
     }
@@ -248,12 +248,12 @@ impl SavedRaftState {
     /// openraft does so only after many new entries, and a node may restart each time before there
     /// are enough.
     fn purge_old_entries(&mut self) {
-        let spare = self
+        let standby = self
             .applied
             .last
             .as_ref()
             .and_then(|last| last.index.checked_sub(RETAINED_LOG_ENTRIES));
-        if let Some(upto) = spare.and_then(|index| self.log.id_at(index)).cloned() {
+        if let Some(upto) = standby.and_then(|index| self.log.id_at(index)).cloned() {
             self.log.purge(upto);
         }
     }
@@ -291,7 +291,7 @@ mod tests {
         let first =
             LogEntry { log_id: id(0, 0), payload: EntryPayload::Membership(members(&["a", "b"])) };
         let mut saved = SavedRaftState {
-            founding: None,
+            bootstrap: None,
             node: node("a"),
             caught_up: true,
             vote: Some(Vote::new(3, node("b"))),

@@ -27,7 +27,8 @@ impl Chaos {
             self.world.fail(complaint);
         }
         self.world.released.clear();
-        self.world.advance(2 * SECOND + if self.wishes.prefer == 0 { 0 } else { self.probation });
+        self.world
+            .advance(2 * SECOND + if self.placements.prefer == 0 { 0 } else { self.probation });
         if let Some(released) = self.world.released.iter().find(|it| !self.is_due(it)) {
             self.world.fail(format!("needless move: {released:?}"));
         }
@@ -59,7 +60,7 @@ impl Chaos {
             released.iter().filter(|it| (it.node, it.address) == (*node, *address)).count() == 1;
         match (release.reason, &release.to) {
             (Reason::Preferred, Some(to)) => is_only && rank(number(to)) > rank(*node),
-            (Reason::Together, _) => is_only && self.wishes.prefer != 0,
+            (Reason::Together, _) => is_only && self.placements.prefer != 0,
             _ => false,
         }
     }
@@ -82,7 +83,7 @@ impl Chaos {
     /// Returns an address whose holder is missing, or (if `is_strict`) not the best one.
     fn find_neglected(&self, is_strict: bool) -> Option<(IpAddr, usize)> {
         self.world.machines.iter().enumerate().find_map(|(node, machine)| {
-            if !machine.members.has_majority(|voter| self.can_vote_for(number(voter), node)) {
+            if !machine.members.has_quorum(|voter| self.can_vote_for(number(voter), node)) {
                 return None;
             }
             let mut offers = machine.offers.iter().filter(|(_, it)| it.fitness >= Fitness::Poor);
@@ -106,7 +107,7 @@ impl Chaos {
     /// A voter reports each holder that it has a session with, and no node that isn't the holder.
     fn find_wrong_report(&self) -> Option<String> {
         let World { machines, .. } = &self.world;
-        let most = self.copies.iter().map(|wishes| wishes.addresses).max()?;
+        let most = self.copies.iter().map(|placements| placements.addresses).max()?;
         machines.iter().enumerate().find_map(|(voter, machine)| {
             let reports = &machine.process.as_ref()?.holders;
             let hears = |holder: usize| {

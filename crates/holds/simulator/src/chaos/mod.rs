@@ -23,12 +23,12 @@ pub enum Fault {
     Break,
     Loss,
     Health,
-    /// A keeper removes its addresses unasked.
+    /// A keeper removes its VIPs unasked.
     Expire,
     Fence,
     /// A node suspects that it has a copy.
     Doubt,
-    Wish,
+    Placement,
     Lease,
     Members,
 }
@@ -36,7 +36,7 @@ pub enum Fault {
 use Fault::*;
 pub const FAULTS: [Fault; 18] = [
     Kill, PowerCut, AllRestart, LostDisk, FullDisk, Freeze, Cut, Isolate, Slow, Break, Loss,
-    Health, Expire, Fence, Doubt, Wish, Lease, Members,
+    Health, Expire, Fence, Doubt, Placement, Lease, Members,
 ];
 
 /// Restricts the random worlds.
@@ -51,7 +51,7 @@ pub struct Plan {
 
 /// What the administrator has decided. Each node has its own copy, which may be outdated for ever.
 #[derive(Clone, Default)]
-struct Wishes {
+struct Placements {
     addresses: u32,
     /// How many addresses follow each anchor.
     followers: u32,
@@ -70,9 +70,9 @@ pub struct Chaos {
     pub recovery: Time,
     random: Random,
     raft: Raft,
-    wishes: Wishes,
-    copies: Vec<Wishes>,
-    /// Seed for the fitness of each node, or 0 if it is fit for all addresses.
+    placements: Placements,
+    copies: Vec<Placements>,
+    /// Seed for the fitness of each node, or 0 if it is fit for all VIPs.
     health: Vec<u64>,
     is_fenced: Vec<bool>,
     /// One bit for each node that offers nothing.
@@ -113,18 +113,18 @@ impl Chaos {
         world.removal = random.pick(&[MS, 10 * MS, 10 * MS, 300 * MS]);
         world.slow_stop = random.pick(&[0, 0, 0, 600 * MS]);
         world.refusals = random.pick(&[0, 0, 20]);
-        let wishes = Wishes {
+        let placements = Placements {
             addresses: plan.addresses.unwrap_or(random.pick(&[1, 1, 2, 3, 8, 30])),
             followers: random.pick(&[0, 0, 1, 3]),
             lease_ms: 250,
-            ..Wishes::default()
+            ..Placements::default()
         };
         let mut chaos = Self {
             world,
             recovery: 0,
             raft: Raft::new(nodes, voters),
-            copies: vec![wishes.clone(); nodes],
-            wishes,
+            copies: vec![placements.clone(); nodes],
+            placements,
             health: vec![0; nodes],
             is_fenced: vec![true; nodes],
             witnesses: random.pick(&[0, 0, 1, 0b110]),
@@ -193,8 +193,8 @@ impl Chaos {
                 let all = [OwnVote::Counts, OwnVote::OnlyKeeps, OwnVote::Void];
                 world.set_own_vote(node, random.pick(&all));
             }
-            Wish => self.change_wishes(node, other),
-            Lease => self.wishes.lease_ms = random.pick(&[150, 250, 500, 1000, 2000]),
+            Placement => self.change_placements(node, other),
+            Lease => self.placements.lease_ms = random.pick(&[150, 250, 500, 1000, 2000]),
             Members => self.raft.change(other, world),
             Cut | Slow | Expire | Fence | Doubt => {}
         }
@@ -222,14 +222,14 @@ impl Chaos {
         }
     }
 
-    fn change_wishes(&mut self, node: usize, other: usize) {
-        let (wishes, random) = (&mut self.wishes, &mut self.random);
+    fn change_placements(&mut self, node: usize, other: usize) {
+        let (placements, random) = (&mut self.placements, &mut self.random);
         match random.below(5) {
-            0 => wishes.prefer = random.number(),
-            1 => wishes.cordoned ^= 1 << node,
-            2 => wishes.handover = (wishes.handover.0 + 1, other),
-            3 => wishes.followers = random.below(3) as u32,
-            _ => wishes.addresses = (wishes.addresses + random.pick(&[0, 2])).max(2) - 1,
+            0 => placements.prefer = random.number(),
+            1 => placements.cordoned ^= 1 << node,
+            2 => placements.handover = (placements.handover.0 + 1, other),
+            3 => placements.followers = random.below(3) as u32,
+            _ => placements.addresses = (placements.addresses + random.pick(&[0, 2])).max(2) - 1,
         }
     }
 
@@ -247,7 +247,7 @@ impl Chaos {
             let can_store = !machine.is_disk_full && machine.frozen_until <= self.world.now;
             if can_store && self.random.percent(if cuts * 2 < nodes { 50 } else { 2 }) {
                 self.raft.replicate_to(node, &mut self.world);
-                self.copies[node] = self.wishes.clone();
+                self.copies[node] = self.placements.clone();
                 self.update_timing(node);
                 self.update_offers(node);
             }
@@ -273,8 +273,8 @@ impl Chaos {
     }
 
     fn make_offer(&self, node: usize, number: u32) -> Option<Offer> {
-        let (wishes, health) = (&self.copies[node], self.health[node]);
-        let anchor = number - number % (wishes.followers + 1);
+        let (placements, health) = (&self.copies[node], self.health[node]);
+        let anchor = number - number % (placements.followers + 1);
         let draw = |seed: u64| Random::new(seed ^ u64::from(anchor) << 20 ^ node as u64);
         let all = [
             Fitness::Fit,
@@ -285,15 +285,23 @@ impl Chaos {
             Fitness::Stopping,
         ];
         let fitness = if health == 0 { Fitness::Fit } else { draw(health).pick(&all) };
-        let is_cordoned = wishes.cordoned >> node & 1 == 1;
+        let is_cordoned = placements.cordoned >> node & 1 == 1;
         let offer = Offer {
             fitness: if is_cordoned { fitness.min(Fitness::Cordoned) } else { fitness },
             anchor: Some(address(anchor)),
-            handover: if (anchor, node) == (0, wishes.handover.1) { wishes.handover.0 } else { 0 },
-            preference: if wishes.prefer == 0 { 0 } else { draw(wishes.prefer).below(3) as u8 },
+            handover: if (anchor, node) == (0, placements.handover.1) {
+                placements.handover.0
+            } else {
+                0
+            },
+            preference: if placements.prefer == 0 {
+                0
+            } else {
+                draw(placements.prefer).below(3) as u8
+            },
             probation: Duration::from_micros(self.probation),
             needs_partner: false,
         };
-        (number < wishes.addresses && self.witnesses >> node & 1 == 0).then_some(offer)
+        (number < placements.addresses && self.witnesses >> node & 1 == 0).then_some(offer)
     }
 }

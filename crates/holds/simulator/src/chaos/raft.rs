@@ -13,7 +13,7 @@ pub(super) struct Raft {
 }
 
 enum Phase {
-    /// A majority has had the list since then.
+    /// A quorum has had the list since then.
     Stored(Time),
     Joint {
         old: Members,
@@ -49,8 +49,7 @@ impl Raft {
     }
 
     pub fn advance(&mut self, world: &World, random: &mut Random) {
-        let is_stored =
-            self.list.has_majority(|it| world.machines[number(it)].members == self.list);
+        let is_stored = self.list.has_quorum(|it| world.machines[number(it)].members == self.list);
         match &self.phase {
             Phase::Joint { new_voters, .. } if is_stored => {
                 (self.voters, self.version) = (new_voters.clone(), self.version + 1);

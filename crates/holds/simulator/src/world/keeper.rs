@@ -57,7 +57,7 @@ impl World {
         self.machines.iter().position(|it| it.kernel.answers(address, self.now))
     }
 
-    /// The keeper removes all addresses unasked, as if a renewal had reached it too late.
+    /// The keeper removes all VIPs unasked, as if a renewal had reached it too late.
     pub fn expire(&mut self, node: usize) {
         let addresses = &self.machines[node].kernel.addresses;
         for (address, serial) in Vec::from_iter(addresses.iter().map(|(at, it)| (*at, it.serial))) {
@@ -155,7 +155,7 @@ impl World {
         };
         slot.is_released = true;
         let removed = OwnEvent::Removed(address, slot.serial);
-        let stop = if release.reason == Reason::NoMajority { 0 } else { self.slow_stop };
+        let stop = if release.reason == Reason::NoQuorum { 0 } else { self.slow_stop };
         let delay = self.random.below(self.removal) + self.random.below(stop);
         self.schedule_own(delay, node, removed);
         self.released.push(Released { node, address, release });
@@ -163,12 +163,12 @@ impl World {
 
     fn check_alone(&mut self, node: usize, address: IpAddr) {
         if self.machines.iter().filter(|it| it.kernel.answers(address, self.now)).count() > 1 {
-            self.fail(format!("two holders: {node} and another one have {address}"));
+            self.fail(format!("split brain: {node} and another one have {address}"));
         }
     }
 
     /// A voter that was frozen can't know how long a message has waited. If that says that a node
-    /// holds an address, the voter may believe that the hold has lasted until now.
+    /// holds a VIP, the voter may believe that the hold has lasted until now.
     pub(super) fn allow_for_delayed_bids(&mut self, input: &VoterInput, due: Time) {
         let (from, bids) = match input {
             _ if self.now <= due + LONGEST_DELAY => return,
@@ -188,7 +188,7 @@ impl World {
         *latest = at.max(*latest);
     }
 
-    /// The named node has had the address, and not much longer ago than it says.
+    /// The named node has had the VIP, and not much longer ago than it says.
     fn check_departure(&mut self, node: usize, address: IpAddr, departure: &Departure) {
         let named = number(&departure.node);
         let lingering = self.machines.iter().filter(|it| it.node == named).filter_map(|it| {

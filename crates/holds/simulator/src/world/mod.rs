@@ -91,7 +91,7 @@ pub struct World {
     pub echoes: u64,
     /// Repeated heartbeats also go over the connection.
     pub repeats_over_streams: bool,
-    /// How long a keeper needs at most to add an address, to remove it, and to stop its unit.
+    /// How long a keeper needs at most to add a VIP, to remove it, and to stop its unit.
     pub probe: Time,
     pub removal: Time,
     pub slow_stop: Time,
@@ -316,7 +316,7 @@ impl World {
         (0..self.machines.len()).for_each(|to| self.schedule_own(0, node, OwnEvent::Dial(to)));
     }
 
-    /// Kills the daemon. Its keeper removes the addresses, and tells the other nodes.
+    /// Kills the daemon. Its keeper removes the VIPs, and tells the other nodes.
     pub fn kill_daemon(&mut self, node: usize) {
         let Some(run) = self.end_process(node, MS) else { return };
         self.clear_kernel(node);

@@ -1,4 +1,4 @@
-//! Claims of other hosts while this node holds the address.
+//! Claims of other hosts while this node holds the VIP.
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn hold(w: &mut World, from: u64, to: u64, mut each: impl FnMut(&mut World, u64)
 fn claims(w: &mut World) -> Vec<frames::MacAddress> {
     w.take_reports()
         .iter()
-        .filter_map(|r| if let KeeperReport::Claimed { mac, .. } = r { Some(*mac) } else { None })
+        .filter_map(|r| if let KeeperReport::Conflict { mac, .. } = r { Some(*mac) } else { None })
         .collect()
 }
 

@@ -104,7 +104,7 @@ fn a_fence_that_never_worked_delays_no_hold_and_is_retried_once_a_minute() {
     assert_eq!((w.take_reports(), w.lifetime), (vec![held(A)], ADDRESS_LIFETIME));
 }
 
-/// Returns a keeper that holds the address until 190 ms, and whose fence fails before that.
+/// Returns a keeper that holds the VIP until 190 ms, and whose fence fails before that.
 fn failing_fence() -> World {
     let mut w = World::new(false);
     w.order(A, 190);
@@ -153,7 +153,7 @@ fn a_hold_that_loses_its_fence_keeps_its_deadline_until_the_peers_know() {
     }
 }
 
-/// Without a fence, the kernel must remove the address before the peers stop waiting.
+/// Without a fence, the kernel must remove the VIP before the peers stop waiting.
 #[test]
 fn a_hold_that_loses_its_fence_is_only_extended_with_a_short_lifetime() {
     for errno in [0, libc::ENOMEM] {

@@ -139,7 +139,7 @@ impl World {
             wake: None,
         };
         if config.has_peers {
-            w.lifecycle.defend_own_address(at(3_600_000)); // no frames during the test
+            w.lifecycle.defend_node_address(at(3_600_000)); // no frames during the test
         }
         w.input(KeeperInput::Link { present: true, up: true });
         assert_eq!(w.take_reports(), [KeeperReport::Link { up: true }]);
@@ -176,8 +176,8 @@ impl World {
             self.followed = self.deadlines.follow(SOURCE, self.deadline, self.withdrawn, self.now);
             self.deadlines.renew(SOURCE, self.now, |renewal| self.fence.renew(renewal, self.now));
         }
-        if self.keeper.terms != self.deadlines.terms() {
-            self.keeper.handle_input(KeeperInput::Terms(self.deadlines.terms()), self.now);
+        if self.keeper.limits != self.deadlines.limits() {
+            self.keeper.handle_input(KeeperInput::Limits(self.deadlines.limits()), self.now);
         }
     }
 

@@ -4,7 +4,7 @@ use super::*;
 const HOST: MacAddress = [2; 6];
 const TOOK: Duration = Duration::ZERO;
 const PROBING: AddressInput = Keeper(KeeperReport::Probing);
-const CLAIMED: AddressInput = Keeper(KeeperReport::Claimed { mac: HOST });
+const CLAIMED: AddressInput = Keeper(KeeperReport::Conflict { mac: HOST });
 const PLAIN: AddressSettings = AddressSettings {
     address: IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100)),
     source: HoldSource::Sessions,
@@ -72,7 +72,7 @@ fn describe(action: Action) -> Option<String> {
         Action::Source(_, HoldInput::Added(_)) => "is here".into(),
         Action::Source(_, HoldInput::Removed(_)) => "is gone".into(),
         Action::Source(_, offer) => format!("{offer:?}"),
-        Action::Log(LogEvent::Claimed(_)) => "warn".into(),
+        Action::Log(LogEvent::Conflict(_)) => "warn".into(),
         Action::Log(_) | Action::Record(..) | Action::RecordSilence(..) => return None,
     })
 }
@@ -119,7 +119,7 @@ fn clients_are_served_before_the_address_is_added_and_reset_before_it_is_removed
         (60, release(Reason::Handover), "reset"),
         (62, ClientsReset, "remove 1"),
         (63, ClientsReset, ""),
-        (63, release(Reason::NoMajority), ""),
+        (63, release(Reason::NoQuorum), ""),
     ]);
     assert_eq!(address.held_since(), Some(at(2)));
     address.expect([(64, removed(1, RemovalReason::Released), "is gone")]);
@@ -139,14 +139,14 @@ fn a_slow_balancer_does_not_delay_the_release_for_long() {
 fn connections_continue_after_a_loss_until_another_node_has_the_address() {
     let other = || AddressInput::Holder(Some(2.into()));
     Address::holding(PLAIN).expect([
-        (200, release(Reason::NoMajority), "expire 1"),
+        (200, release(Reason::NoQuorum), "expire 1"),
         (201, removed(1, RemovalReason::Deadline), "is gone"),
         (300, take_over(2, 100), "add 2"),
         (301, held(2), "is here"),
         (302, other(), ""), // outdated
         (303, AddressInput::Holder(None), ""),
         (499, removed(2, RemovalReason::Deadline), "is gone"),
-        (499, release(Reason::NoMajority), ""), // the keeper was first
+        (499, release(Reason::NoQuorum), ""), // the keeper was first
         (600, other(), "reset, close"),
         (601, other(), ""),
     ]);
@@ -199,12 +199,12 @@ fn an_address_that_only_the_keeper_has_dropped_is_not_requested_at_once() {
 fn only_a_holder_counts_claims() {
     let mut idle = Address::started(PLAIN);
     idle.expect([(1, PROBING, ""), (2, CLAIMED, "")]);
-    assert_eq!((idle.tally.claims.0, idle.tally.stranger), (0, Some(HOST)));
+    assert_eq!((idle.tally.conflicts.0, idle.tally.conflicting_mac), (0, Some(HOST)));
     idle.expect([(3, AddressInput::Holder(Some(2.into())), "")]);
-    assert_eq!(idle.tally.stranger, None, "it was another node");
+    assert_eq!(idle.tally.conflicting_mac, None, "it was another node");
     let mut holder = Address::holding(PLAIN);
     holder.expect([(3, CLAIMED, "warn"), (4, CLAIMED, "")]);
-    assert_eq!((holder.tally.claims.0, holder.tally.stranger), (2, Some(HOST)));
+    assert_eq!((holder.tally.conflicts.0, holder.tally.conflicting_mac), (2, Some(HOST)));
     assert_eq!((holder.stage, holder.obstacles.len()), (Stage::Held, 0));
 }
 
@@ -221,15 +221,15 @@ fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
         (163, removed(1, RemovalReason::Released), "Lost 1, is gone"),
         // The keeper doesn't get a hold that ends before its `gaining` program.
         (200, take_over(2, 0), "Gaining 2"),
-        (300, release(Reason::NoMajority), "Lost 2, is gone"),
+        (300, release(Reason::NoQuorum), "Lost 2, is gone"),
         (301, take_over(3, 0), "Gaining 3"),
         (302, ended(Hook::Gaining, 2), ""),
         (303, ended(Hook::Gaining, 3), "serve, add 3"),
         (304, held(3), "is here, Gained 3"),
-        // Without a majority, nothing waits for `losing`.
+        // Without a quorum, nothing waits for `losing`.
         (305, release(Reason::Handover), "Losing 3"),
         (306, ended(Hook::Losing, 1), ""),
-        (307, release(Reason::NoMajority), "expire 3"),
+        (307, release(Reason::NoQuorum), "expire 3"),
         (308, ended(Hook::Losing, 3), ""),
     ]);
 }
@@ -258,7 +258,7 @@ fn a_unit_stops_before_the_address_leaves() {
         (60_005, held(2), "is here"),
         (60_006, release(Reason::Handover), ""),
         (60_007, stopped(1), ""),
-        (60_008, release(Reason::NoMajority), "expire 2"),
+        (60_008, release(Reason::NoQuorum), "expire 2"),
     ]);
 }
 
@@ -290,14 +290,17 @@ fn the_probe_at_the_start_counts_for_a_while() {
 fn a_stranger_keeps_the_address_until_it_is_silent_for_longer() {
     let mut address = Address::started(PLAIN);
     address.expect([(1, acquire(1), "probe"), (2, PROBING, ""), (100, CLAIMED, "")]);
-    assert_eq!(address.tally.stranger, Some(HOST));
-    address.expect([(902, Timeout, "is gone")]).expect_obstacle(Obstacle::InUse, 10_100).expect([
-        (10_100, acquire(2), "probe"),
-        (10_100, PROBING, ""),
-        (13_099, Timeout, ""),
-        (13_100, Timeout, "serve, add 2"),
-    ]);
-    assert_eq!(address.tally.stranger, None);
+    assert_eq!(address.tally.conflicting_mac, Some(HOST));
+    address
+        .expect([(902, Timeout, "is gone")])
+        .expect_obstacle(Obstacle::AddressConflict, 10_100)
+        .expect([
+            (10_100, acquire(2), "probe"),
+            (10_100, PROBING, ""),
+            (13_099, Timeout, ""),
+            (13_100, Timeout, "serve, add 2"),
+        ]);
+    assert_eq!(address.tally.conflicting_mac, None);
 }
 
 #[test]
@@ -310,7 +313,7 @@ fn news_of_a_holder_ends_a_conflict() {
         (4, release(Reason::Unable), "is gone"),
         (5, AddressInput::Holder(Some(2.into())), ""),
     ]);
-    assert_eq!((address.tally.stranger, address.obstacles.len()), (None, 0));
+    assert_eq!((address.tally.conflicting_mac, address.obstacles.len()), (None, 0));
 }
 
 #[test]

@@ -46,8 +46,11 @@ impl Daemon {
             return;
         }
         let open = || PeerSockets::open(self.config().local.address);
-        let sockets =
-            self.node.off_parts.start("the port for other nodes (`clusterPort`)", open).await;
+        let sockets = self
+            .node
+            .failed_components
+            .start("the port for other nodes (`clusterPort`)", open)
+            .await;
         let lock = self.command_lock.lock().await; // the configuration must not change meanwhile
         if let Err(e) = peers::join(&self.node, sockets).await {
             return self.node.finish(Err(e.into()));
@@ -72,7 +75,7 @@ impl Daemon {
             })
             .map_err(NodeError::ApiThread)
         };
-        let (outbox, mut inbox) = self.node.off_parts.start(PART_NAME, start).await;
+        let (outbox, mut inbox) = self.node.failed_components.start(PART_NAME, start).await;
         runtime::spawn(self.clone().report_log(outbox));
         let mut is_applied = true;
         loop {
@@ -87,7 +90,7 @@ impl Daemon {
                         self.node.handle(Input::Obstacle(Obstacle::GoProgram, may_hold))
                     }
                     NodesEvent::Problem(reason) => {
-                        self.node.off_parts.set_problem(PART_NAME, reason)
+                        self.node.failed_components.set_problem(PART_NAME, reason)
                     }
                 }
             }
@@ -110,12 +113,12 @@ impl Daemon {
     fn own_log(&self) -> Option<OwnLog> {
         let consensus = &self.node.cluster()?.consensus;
         let names = |ids: BTreeSet<NodeId>| ids.iter().map(NodeId::to_string).collect();
-        let (founding, voters) = consensus.log_summary();
+        let (bootstrap, voters) = consensus.log_summary();
         let voters = voters.map(|(index, ids)| Voters { index, names: names(ids) });
         let next_voters = names(consensus.members().voter_sets.pop().unwrap_or_default());
         let in_use = self.node.core().longest_lease();
         let longest_lease = in_use.max(settings::longest_lease(&self.config()));
-        Some(OwnLog { founding, voters, next_voters, longest_lease })
+        Some(OwnLog { bootstrap, voters, next_voters, longest_lease })
     }
 
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.
@@ -127,7 +130,7 @@ impl Daemon {
         }
     }
 
-    /// If no majority is possible without this node's vote, gives it up before this node stops. The
+    /// If no quorum is possible without this node's vote, gives it up before this node stops. The
     /// Lease of a pair would only help while an API server runs, which may stop with this machine.
     pub async fn pass_on_only_vote(&self) {
         let Some(consensus) = self.node.cluster().map(|it| &it.consensus) else { return };
@@ -166,13 +169,13 @@ impl Daemon {
         let mut names: Vec<&str> = settings::all_nodes(&new).map(|node| &*node.id).collect();
         names.sort_unstable();
         let text = format!("the nodes are now {}", join_first(&names, ", "));
-        let founding = |config: &Config| config.voter_names()?.founding;
-        let is_anew = founding(&running).zip(founding(&new)).is_some_and(|(old, new)| old != new);
+        let bootstrap = |config: &Config| config.voter_names()?.bootstrap;
+        let is_anew = bootstrap(&running).zip(bootstrap(&new)).is_some_and(|(old, new)| old != new);
         let has_same_nodes = new.remotes == running.remotes;
         let result = self.apply_config(new, ToKeeper::ReloadLists).await;
         match &result {
             Ok(()) if is_anew => warn!(
-                "no majority of the voters could return, so the cluster was founded anew: {text}"
+                "no quorum of the voters could return, so the cluster was bootstrapped again: {text}"
             ),
             Ok(()) if has_same_nodes => {}
             Ok(()) => info!("{text}"),

@@ -45,7 +45,7 @@ const OBSTACLES: [(ServiceObstacle, Obstacle, &str); 4] = [
     (ServiceObstacle::NoPod, Obstacle::NoPod, "no-pod"),
 ];
 
-/// Returns the file with the addresses of Services, one on each line, for the keeper.
+/// Returns the file with the VIPs of Services, one on each line, for the keeper.
 fn service_list_path(config: &Config) -> PathBuf {
     config.control_socket.with_extension("services")
 }
@@ -55,7 +55,7 @@ fn saved_list_path(config: &Config) -> PathBuf {
     config.state_dir.join("services")
 }
 
-/// Returns the content of these files. A line has the address, this node's obstacle or `fit`, and the
+/// Returns the content of these files. A line has the VIP, this node's obstacle or `fit`, and the
 /// ports that all nodes serve: `10.0.0.9 fit 80 53/udp`.
 fn format_service_list(addresses: &ServiceAddresses) -> String {
     let mut text = String::new();
@@ -98,7 +98,7 @@ pub fn allowed_service_vips(config: &Config) -> Vec<VipConfig> {
     service_vips(config, &read_service_list(config, &service_list_path(config)))
 }
 
-/// The same for the addresses that the last run has saved.
+/// The same for the VIPs that the last run has saved.
 pub fn saved_service_vips(config: &Config) -> Vec<VipConfig> {
     service_vips(config, &read_service_list(config, &saved_list_path(config)))
 }
@@ -138,7 +138,7 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
             interface: find_interface(*address).cloned().unwrap_or_default(),
             prefer: PreferredNodes::default(),
             group: None,
-            follow: None,
+            health_check: None,
             hooks: Hooks::default(),
             unit: None,
             spread: spread_ports(&service.spread),
@@ -148,7 +148,7 @@ fn service_vips(config: &Config, addresses: &ServiceAddresses) -> Vec<VipConfig>
 }
 
 impl Daemon {
-    /// Returns the configuration with the addresses of Services added.
+    /// Returns the configuration with the VIPs of Services added.
     pub fn with_service_addresses(&self, config: &Config) -> Config {
         let mut config = config.clone();
         let services = service_vips(&config, &self.kubernetes.service_addresses.borrow());
@@ -181,7 +181,7 @@ impl Daemon {
             })
             .map_err(NodeError::ApiThread)
         };
-        let (outbox, mut inbox) = self.node.off_parts.start("`services`", start).await;
+        let (outbox, mut inbox) = self.node.failed_components.start("`services`", start).await;
         runtime::spawn(self.clone().update_service_controller(outbox));
         while let Some(newest) =
             receive_or_retry(&mut inbox, failed.clone()).await.and_then(|mut all| all.pop())
@@ -248,7 +248,7 @@ impl Daemon {
 
     /// Returns the addresses that other nodes should have, each with the reason.
     pub fn service_obstacles(&self) -> Vec<(IpAddr, Obstacle)> {
-        // With a Lease, one node holds all addresses.
+        // With a Lease, one node holds all VIPs.
         if self.config().holder_choice == HolderChoice::Lease {
             return Vec::new();
         }
@@ -272,7 +272,7 @@ impl Daemon {
         let port = self.config().local.address.port();
         if self.config().has_cluster() && self.node.cluster().is_none() {
             return (now() >= self.started + FIRST_CONTACT_TIME).then(|| {
-                format!("kube-vip can't use port {port}, so this node has no addresses of Services. Choose another `clusterPort`")
+                format!("kube-vip can't use port {port}, so this node has no VIPs of Services. Choose another `clusterPort`")
             });
         }
         let silent = self.node.peers().into_iter().filter(|peer| peer.last_contact.is_none());
@@ -283,14 +283,14 @@ impl Daemon {
         let late: Vec<&NodeId> = late.map(|(id, _)| id).collect();
         (!late.is_empty()).then(|| {
             format!(
-                "kube-vip can't reach {}. If it runs there, open TCP and UDP port {port} between the nodes. Otherwise Services may lose their addresses when a node fails",
+                "kube-vip can't reach {}. If it runs there, open TCP and UDP port {port} between the nodes. Otherwise Services may lose their VIPs when a node fails",
                 join_first(&late, ", ")
             )
         })
     }
 
     /// Returns what to do if most voters don't answer. `since` remembers when that began.
-    fn find_majority_problem(&self, since: &mut Option<Instant>) -> Option<String> {
+    fn find_quorum_problem(&self, since: &mut Option<Instant>) -> Option<String> {
         let (peers, found) = (self.node.peers(), self.kubernetes.registration.found.borrow());
         let silent = peers.iter().filter(|peer| !peer.is_present);
         let silent = silent
@@ -298,15 +298,15 @@ impl Daemon {
             .filter(|id| found.voters.names.contains(*id) && found.can_vote(id));
         let silent: Vec<&str> =
             silent.map(|id| found.nodes[id].node_name.as_deref().unwrap_or(id)).collect();
-        let is_lost = !silent.is_empty() && !self.node.has_majority();
+        let is_lost = !silent.is_empty() && !self.node.has_quorum();
         *since = is_lost.then(|| since.unwrap_or_else(now));
         let consequence = match self.node.leases.could_break_ties(&self.node) {
             true => "so Services depend on the API server",
-            false => "so this node can have no addresses of Services",
+            false => "so this node can have no VIPs of Services",
         };
         (now() >= (*since)? + FIRST_CONTACT_TIME).then(|| {
             format!(
-                "kube-vip has no majority, {consequence}. Start {}. Only for machines that are off and stay off: kubectl delete node {}",
+                "kube-vip has no quorum, {consequence}. Start {}. Only for machines that are off and stay off: kubectl delete node {}",
                 join_with(&silent, "or"),
                 silent.join(" ")
             )
@@ -319,7 +319,8 @@ impl Daemon {
         self: Rc<Self>,
         outbox: Rc<ThreadOutbox<ServiceControllerInput>>,
     ) {
-        let (mut is_allocator, mut claims, mut has_pod) = (false, BTreeMap::new(), BTreeMap::new());
+        let (mut is_allocator, mut conflicts, mut has_pod) =
+            (false, BTreeMap::new(), BTreeMap::new());
         let (mut nodes, mut silent_since, mut minority_since) = (None, BTreeMap::new(), None);
         let (mut known_problems, mut held) = (Vec::new(), BTreeSet::new());
         loop {
@@ -338,7 +339,7 @@ impl Daemon {
             }
             let problems = vec![
                 ("PeerPort", self.find_port_problem(&mut silent_since)),
-                ("NoMajority", self.find_majority_problem(&mut minority_since)),
+                ("NoQuorum", self.find_quorum_problem(&mut minority_since)),
             ];
             for (reason, text) in problems.iter().filter(|it| !known_problems.contains(*it)) {
                 text.iter().for_each(|text| {
@@ -354,11 +355,11 @@ impl Daemon {
             held = now_held;
             let new_claims = self.claimed_addresses();
             for (address, mac) in &new_claims {
-                if claims.get(address) != Some(mac) {
-                    outbox.push(ServiceControllerInput::Claimed(*address, format_mac(*mac)));
+                if conflicts.get(address) != Some(mac) {
+                    outbox.push(ServiceControllerInput::Conflict(*address, format_mac(*mac)));
                 }
             }
-            claims = new_claims;
+            conflicts = new_claims;
             let mut new_has_pod = BTreeMap::new();
             if is_allocator {
                 new_has_pod.extend(has_pod.keys().map(|address| (*address, true)));
@@ -411,7 +412,7 @@ impl Daemon {
     fn claimed_addresses(&self) -> BTreeMap<IpAddr, MacAddress> {
         let (is_allocator, core) = (self.is_service_allocator(), self.node.core());
         let known = core.addresses().filter(|it| is_allocator || it.held_since().is_some());
-        known.filter_map(|it| Some((it.settings.address, it.tally.stranger?))).collect()
+        known.filter_map(|it| Some((it.settings.address, it.tally.conflicting_mac?))).collect()
     }
 }
 

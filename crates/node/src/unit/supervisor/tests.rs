@@ -51,7 +51,7 @@ impl Supervisor {
         self.at(secs, UnitInput::Seen(Some(seen)))
     }
 
-    /// Completes the stop after a failure, and lets the address move.
+    /// Completes the stop after a failure, and lets the VIP move.
     fn leave(&mut self, secs: u64) {
         assert_eq!(self.at(secs, Stopped(Ok(()))), IDLE);
         assert_eq!(self.at(secs, Hold(None)), IDLE);
@@ -135,11 +135,11 @@ fn the_last_holder_tries_again_ever_later() {
 }
 
 #[test]
-fn a_unit_that_somebody_starts_is_stopped_on_a_spare_and_kept_on_the_holder() {
-    let mut spare = Supervisor::default();
-    assert_eq!(spare.sees(2, starting()), StopStray(db()));
-    assert_eq!((spare.at(3, Stopped(Ok(()))), &spare.failure), (IDLE, &None));
-    assert_eq!((spare.sees(5, crashed()), spare.failure), (IDLE, None), "it was killed");
+fn a_unit_that_somebody_starts_is_stopped_on_a_standby_and_kept_on_the_holder() {
+    let mut standby = Supervisor::default();
+    assert_eq!(standby.sees(2, starting()), StopStray(db()));
+    assert_eq!((standby.at(3, Stopped(Ok(()))), &standby.failure), (IDLE, &None));
+    assert_eq!((standby.sees(5, crashed()), standby.failure), (IDLE, None), "it was killed");
 
     let mut holder = Supervisor::running();
     holder.sees(2, crashed());

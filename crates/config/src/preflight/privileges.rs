@@ -30,14 +30,14 @@ pub enum UntrustedFile {
 /// # Errors
 /// kube-vip was started as root, and another user can change the file.
 pub fn check_file_owner(file: &Path) -> Result<(), UntrustedFile> {
-    match find_untrusted(file).filter(|_| super::StartRights::get().can_change_user) {
+    match find_untrusted(file).filter(|_| super::StartPrivileges::get().can_change_user) {
         None => Ok(()),
         Some(place) if !place.path.exists() => Err(UntrustedFile::Missing(file.to_owned())),
         Some(place) => Err(UntrustedFile::Open(place)),
     }
 }
 
-/// Like [`find_open_place`]. Whoever has typed `sudo` is trusted, having root's rights anyway.
+/// Like [`find_open_place`]. Whoever has typed `sudo` is trusted, having root's permissions anyway.
 fn find_untrusted(path: &Path) -> Option<OpenPlace> {
     let number = |name| std::env::var(name).ok()?.parse().ok();
     let ids = number("SUDO_UID").zip(number("SUDO_GID"));

@@ -1,11 +1,11 @@
-//! The picture of the cluster: for each address and machine, whether it could serve now, and if not,
+//! The status of the cluster: for each VIP and machine, whether it could serve now, and if not,
 //! why. Pure.
 //!
 //! Each machine describes itself as a [`MachineStatus`], and sends that to the others. So all nodes
 //! have the same rows, and [`judge`] draws the same conclusions from them everywhere.
 
-use crate::outlook::{self, Bids};
-use crate::{AddressStatus, BackendState, BackendStatus, BalancerStatus, NodeStatus, explanation};
+use crate::redundancy::{self, Bids};
+use crate::{BackendState, BackendStatus, BalancerStatus, NodeStatus, VipStatus, explanation};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ const LONG_SILENCE_MS: u64 = 6000;
 #[serde(rename_all = "camelCase")]
 pub struct MachineStatus {
     pub id: String,
-    /// Its own address, with the port for other nodes.
+    /// Its node address, with the port for other nodes.
     pub address: String,
     /// Time since its last message, in ms. `None` if there was none.
     pub last_contact_ms: Option<u64>,
@@ -34,7 +34,7 @@ pub struct MachineStatus {
     pub connected: Option<BTreeSet<String>>,
     /// True if it has just started, and doesn't vote until its earlier grants have expired.
     pub quiet: bool,
-    /// The addresses that it couldn't serve now, or only as the last choice. It can serve all others.
+    /// The VIPs that it couldn't serve now, or only as the last choice. It can serve all others.
     pub obstacles: BTreeMap<String, ObstacleStatus>,
     /// What else is wrong with it.
     pub problems: Vec<Problem>,
@@ -45,7 +45,7 @@ pub struct MachineStatus {
     pub drain: Option<DrainStatus>,
 }
 
-/// Why a machine can't serve an address.
+/// Why a machine can't serve a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ObstacleStatus {
@@ -59,15 +59,15 @@ pub struct ObstacleStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Impact {
-    /// The machine doesn't take the address, and an administrator wants it so.
+    /// The machine doesn't take the VIP, and an administrator wants it so.
     Excluded,
-    /// It takes the address when its `strict` check passes, like the replica of a database.
+    /// It takes the VIP when its `strict` check passes, like the replica of a database.
     Waiting,
-    /// It can't take the address.
+    /// It can't take the VIP.
     Unable,
-    /// It may take the address, but clients would get no answer.
+    /// It may take the VIP, but clients would get no answer.
     Failing,
-    /// It only takes the address if no other one can, and would answer.
+    /// It only takes the VIP if no other one can, and would answer.
     LastChoice,
 }
 
@@ -105,12 +105,12 @@ pub struct DrainStatus {
 #[serde(rename_all = "camelCase")]
 pub enum Health {
     /// Clients get answers, and nothing is wrong.
-    Good,
+    Healthy,
     /// Clients get answers, but something needs an administrator.
-    Weak,
-    /// Clients of an address get no answer, or this node can't know.
+    Degraded,
+    /// Clients of a VIP get no answer, or this node can't know.
     #[default]
-    Failing,
+    Down,
 }
 
 impl ObstacleStatus {
@@ -118,7 +118,7 @@ impl ObstacleStatus {
         Self { impact, reason: reason.into(), failing_ms: None }
     }
 
-    /// Returns true if the machine doesn't bid for the address.
+    /// Returns true if the machine doesn't bid for the VIP.
     pub fn keeps_away(&self) -> bool {
         matches!(self.impact, Impact::Excluded | Impact::Waiting | Impact::Unable)
     }
@@ -130,23 +130,19 @@ impl ObstacleStatus {
 }
 
 impl MachineStatus {
-    /// Returns true if it runs and bids for the address.
+    /// Returns true if it runs and bids for the VIP.
     pub fn can_hold(&self, address: &str) -> bool {
         self.is_running && !self.obstacles.get(address).is_some_and(ObstacleStatus::keeps_away)
     }
 
-    /// Returns what is broken on it for the address.
+    /// Returns what is broken on it for the VIP.
     pub fn fault(&self, address: &str) -> Option<&str> {
         self.obstacles.get(address).filter(|it| it.is_fault()).map(|it| it.reason.as_str())
     }
 
-    /// Returns why a balancer of the address has no backend here, or would have none without the
+    /// Returns why a load balancer of the VIP has no backend here, or would have none without the
     /// machine `lost`.
-    pub(crate) fn explain_no_backend(
-        &self,
-        a: &AddressStatus,
-        lost: Option<&Self>,
-    ) -> Option<String> {
+    pub(crate) fn explain_no_backend(&self, a: &VipStatus, lost: Option<&Self>) -> Option<String> {
         let is_lost = |backend: &BackendStatus| {
             // Each machine has its own 127.0.0.1.
             let runs_on = |machine: &Self| machine.own_backends.contains(&backend.address);
@@ -165,7 +161,7 @@ impl MachineStatus {
             format!("{} ({state})", backend.host.as_ref().unwrap_or(&backend.address))
         };
         let backends: Vec<String> = backends.iter().take(3).map(describe).collect();
-        Some(format!("no backend of the balancer {name} works: {}", backends.join(", ")))
+        Some(format!("no backend of the load balancer {name} works: {}", backends.join(", ")))
     }
 
     fn needs_attention(&self) -> bool {
@@ -189,14 +185,14 @@ impl NodeStatus {
     }
 }
 
-/// Draws all conclusions from the machines' rows: which of them run, which addresses get no answer,
+/// Draws all conclusions from the machines' rows: which of them run, which VIPs get no answer,
 /// what happens if a machine fails, and the health of the whole.
 pub fn judge(s: &mut NodeStatus, bids: Bids) {
     let running: Vec<bool> = s.peers.iter().map(|peer| is_running(s, peer)).collect();
     s.peers.iter_mut().zip(running).for_each(|(peer, runs)| peer.is_running = runs);
     s.machine.is_running = true;
     for machine in s.peers.iter_mut().chain([&mut s.machine]) {
-        for a in &s.addresses {
+        for a in &s.vips {
             if let Some(reason) =
                 machine.explain_no_backend(a, None).filter(|_| machine.can_hold(&a.address))
             {
@@ -206,20 +202,20 @@ pub fn judge(s: &mut NodeStatus, bids: Bids) {
             }
         }
     }
-    for n in 0..s.addresses.len() {
-        s.addresses[n].problem = explanation::explain_no_answer(s, &s.addresses[n]);
+    for n in 0..s.vips.len() {
+        s.vips[n].problem = explanation::explain_no_answer(s, &s.vips[n]);
     }
-    s.outlook = outlook::predict(s, bids);
-    s.health = if s.addresses.iter().any(|a| a.problem.is_some()) {
-        Health::Failing
-    } else if s.outlook.as_ref().is_some_and(|outlook| !outlook.is_safe)
+    s.redundancy = redundancy::predict(s, bids);
+    s.health = if s.vips.iter().any(|a| a.problem.is_some()) {
+        Health::Down
+    } else if s.redundancy.as_ref().is_some_and(|redundancy| !redundancy.is_safe)
         || s.machines().any(MachineStatus::needs_attention)
-        || s.addresses.iter().flat_map(|a| &a.servers).any(|server| server.is_cut_off())
-        || !outlook::broken_links(s).is_empty()
+        || s.vips.iter().flat_map(|a| &a.servers).any(|server| server.is_cut_off())
+        || !redundancy::broken_links(s).is_empty()
     {
-        Health::Weak
+        Health::Degraded
     } else {
-        Health::Good
+        Health::Healthy
     };
 }
 

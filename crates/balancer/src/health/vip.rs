@@ -2,7 +2,7 @@
 
 use super::checker::{CheckSubject, RequestedCheck};
 use super::probe::{HealthProbe, ProbeOutcome};
-use kube_vip_config::{BackendTarget, Config, FollowConfig, HealthCheckKind};
+use kube_vip_config::{BackendTarget, Config, HealthCheckKind, VipHealthCheck};
 use kube_vip_sys::clock::now;
 use kube_vip_sys::reactor;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,9 +11,9 @@ use std::time::Duration;
 /// Returns the checks of the services that `address` follows on this node.
 ///
 /// `was_up` returns true if the service with this key has worked so far.
-pub fn build_follow_checks(
+pub fn build_vip_checks(
     address: IpAddr,
-    follow: &FollowConfig,
+    health_check: &VipHealthCheck,
     node_address: IpAddr,
     mut was_up: impl FnMut(&'static str) -> bool,
 ) -> Vec<RequestedCheck> {
@@ -22,21 +22,23 @@ pub fn build_follow_checks(
         probes: vec![probe],
         was_up: was_up(key),
         // If a service recovers on all nodes at once, the holder must not be the last to notice.
-        extra_rise: if follow.strict { 0 } else { 2 },
+        extra_rise: if health_check.strict { 0 } else { 2 },
     };
-    build_follow_probes(address, follow, node_address).map(request_check).collect()
+    build_vip_probes(address, health_check, node_address).map(request_check).collect()
 }
 
 /// Checks once each service that an address follows, and returns the problems.
 ///
-/// Skips programs, because the caller may have more rights than they should run with. Stops after a
+/// Skips programs, because the caller may have more permissions than they should run with. Stops after a
 /// few seconds, because the user waits.
 pub fn probe_services_once(config: &Config) -> Vec<String> {
     let node_address = config.local.address.ip();
     let deadline = now() + Duration::from_secs(5);
     let mut problems = Vec::new();
-    for (vip, follow) in config.vips.iter().filter_map(|vip| Some((vip, vip.follow.as_ref()?))) {
-        for (key, mut probe) in build_follow_probes(vip.address, follow, node_address) {
+    for (vip, health_check) in
+        config.vips.iter().filter_map(|vip| Some((vip, vip.health_check.as_ref()?)))
+    {
+        for (key, mut probe) in build_vip_probes(vip.address, health_check, node_address) {
             if key == "command" || now() > deadline {
                 continue;
             }
@@ -45,21 +47,22 @@ pub fn probe_services_once(config: &Config) -> Vec<String> {
                 reactor::block_on(probe.run_probe())
             {
                 let address = vip.address;
-                problems
-                    .push(format!("{address}: follow: {key} fails on this machine now: {reason}"));
+                problems.push(format!(
+                    "{address}: healthCheck: {key} fails on this machine now: {reason}"
+                ));
             }
         }
     }
     problems
 }
 
-/// Returns the probe for each check of `follow`, and its key.
-fn build_follow_probes(
+/// Returns the probe for each check of `healthCheck`, and its key.
+fn build_vip_probes(
     address: IpAddr,
-    follow: &FollowConfig,
+    health_check: &VipHealthCheck,
     node_address: IpAddr,
 ) -> impl Iterator<Item = (&'static str, HealthProbe)> {
-    follow.checks.iter().map(move |(key, check)| {
+    health_check.checks.iter().map(move |(key, check)| {
         let port = check.port.unwrap_or_default();
         let is_program = matches!(check.kind, HealthCheckKind::Command { .. });
         let to = (if check.is_private { Ipv4Addr::LOCALHOST.into() } else { address }, port).into();
@@ -80,10 +83,11 @@ mod tests {
         let port = Some(listener.local_addr().expect("bound").port());
         let check =
             HealthCheck { port, timeout: Duration::from_secs(60), ..HealthCheck::default() };
-        let follow = FollowConfig { checks: vec![("tcp", check)], strict: false };
+        let health_check = VipHealthCheck { checks: vec![("tcp", check)], strict: false };
         let run_probe = || {
-            let (_, probe) =
-                build_follow_probes(node_address, &follow, node_address).next().expect("a check");
+            let (_, probe) = build_vip_probes(node_address, &health_check, node_address)
+                .next()
+                .expect("a check");
             reactor::block_on(probe.run_probe()).expect("epoll works")
         };
         assert_eq!(run_probe(), ProbeOutcome::Good);

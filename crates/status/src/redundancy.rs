@@ -1,31 +1,31 @@
-//! Predicts what happens to the addresses if one machine fails now. Finds weaknesses that nobody
-//! notices while all machines run: a firewall between two of them, or a dead service on a spare.
+//! Predicts what happens to the VIPs if one machine fails now. Finds weaknesses that nobody
+//! notices while all machines run: a firewall between two of them, or a dead service on a standby.
 //! Pure.
 //!
-//! For each machine, it asks [`Bidder::choose`] who gets an address without it, and then the picture
+//! For each machine, it asks [`Bidder::choose`] who gets a VIP without it, and then the status
 //! whether clients would get an answer there.
 
-use crate::picture::{Impact, MachineStatus};
-use crate::{AddressStatus, NodeStatus, pair};
+use crate::cluster_status::{Impact, MachineStatus};
+use crate::{NodeStatus, VipStatus, pair};
 use kube_vip_common::text::{join_first, join_with};
 use kube_vip_holds::{Bid, Bidder, Fitness, NodeId, RunId, Stance};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// Returns the bids for an address that this node knows.
+/// Returns the bids for a VIP that this node knows.
 pub type Bids<'a> = &'a dyn Fn(IpAddr) -> Vec<Bidder<'a>>;
 
-/// What happens to the addresses if one machine fails now.
+/// What happens to the VIPs if one machine fails now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Outlook {
-    /// True if clients get an answer at each address, now and whichever machine fails.
+pub struct Redundancy {
+    /// True if clients get an answer at each VIP, now and whichever machine fails.
     pub is_safe: bool,
     /// The same in one sentence, with the reason and what to do.
     pub text: String,
 }
 
-impl Outlook {
+impl Redundancy {
     /// Returns the text as a sentence about this cluster.
     pub fn to_sentence(&self) -> String {
         if self.is_safe {
@@ -36,45 +36,43 @@ impl Outlook {
     }
 }
 
-/// Why clients of an address get no answer after the loss of a machine.
+/// Why clients of a VIP get no answer after the loss of a machine.
 #[derive(Clone, PartialEq)]
 enum Loss {
     NoHolder(String),
     NoAnswer(String),
 }
 
-/// A machine that is left, and a voter that it can't reach if it finds no majority because of that.
+/// A machine that is left, and a voter that it can't reach if it finds no quorum because of that.
 type Survivor<'a> = (&'a MachineStatus, Option<&'a MachineStatus>);
 
-/// Returns the outlook. `None` for a node without a cluster, for one that is cut off from it, and
-/// while no address has a holder.
-pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Outlook> {
-    let has_cluster = pair::partner(s).is_some() || !s.voters.is_empty() && s.majority;
-    if !has_cluster || s.addresses.iter().all(|a| a.holder.is_none()) {
+/// Returns the redundancy. `None` for a node without a cluster, for one that is cut off from it, and
+/// while no VIP has a holder.
+pub(crate) fn predict(s: &NodeStatus, bids: Bids) -> Option<Redundancy> {
+    let has_cluster = pair::partner(s).is_some() || !s.voters.is_empty() && s.quorum;
+    if !has_cluster || s.vips.iter().all(|a| a.holder.is_none()) {
         return None;
     }
-    let failing = s.addresses.iter().filter(|a| a.problem.is_some()).map(|a| &a.address);
+    let failing = s.vips.iter().filter(|a| a.problem.is_some()).map(|a| &a.address);
     let weakness = match &failing.collect::<Vec<_>>()[..] {
         [] => pair::explain_missing_vote(s).or_else(|| describe_first_loss(s, bids)),
         failing => Some(format!("clients of {} get no answer", join_first(failing, ", "))),
     };
     let is_safe = weakness.is_none();
     let text = weakness.unwrap_or_else(|| "survives the loss of any one machine".to_owned());
-    Some(Outlook { is_safe, text })
+    Some(Redundancy { is_safe, text })
 }
 
-/// Describes the first loss that it finds, with all machines and addresses that have the same reason.
+/// Describes the first loss that it finds, with all machines and VIPs that have the same reason.
 fn describe_first_loss(s: &NodeStatus, bids: Bids) -> Option<String> {
     // The loss of a holder is the most interesting one.
-    let is_holder =
-        |it: &&MachineStatus| s.addresses.iter().any(|a| a.holder.as_ref() == Some(&it.id));
+    let is_holder = |it: &&MachineStatus| s.vips.iter().any(|a| a.holder.as_ref() == Some(&it.id));
     let (holders, others): (Vec<_>, Vec<_>) =
         s.machines().filter(|it| it.is_running).partition(is_holder);
-    let (mut first, mut machines, mut is_affected) =
-        (None, Vec::new(), vec![false; s.addresses.len()]);
+    let (mut first, mut machines, mut is_affected) = (None, Vec::new(), vec![false; s.vips.len()]);
     for failing in holders.into_iter().chain(others) {
         let survivors = find_survivors(s, failing);
-        for (a, is_affected) in s.addresses.iter().zip(&mut is_affected) {
+        for (a, is_affected) in s.vips.iter().zip(&mut is_affected) {
             let loss = match &survivors {
                 _ if a.lease.is_some() => {
                     let left = s.machines().filter(|it| it.is_running && it.id != failing.id);
@@ -90,7 +88,7 @@ fn describe_first_loss(s: &NodeStatus, bids: Bids) -> Option<String> {
         }
     }
     let machines = s.machines().map(|it| &it.id).filter(|id| machines.contains(id));
-    let addresses = s.addresses.iter().zip(is_affected).filter(|(_, is_affected)| *is_affected);
+    let addresses = s.vips.iter().zip(is_affected).filter(|(_, is_affected)| *is_affected);
     let addresses: Vec<&String> = addresses.map(|(a, _)| &a.address).collect();
     let (machines, addresses) = (join_with(machines, "or"), join_first(&addresses, ", "));
     Some(match first? {
@@ -102,7 +100,7 @@ fn describe_first_loss(s: &NodeStatus, bids: Bids) -> Option<String> {
 }
 
 fn find_loss(
-    a: &AddressStatus,
+    a: &VipStatus,
     failing: &MachineStatus,
     survivors: &[Survivor],
     bids: Bids,
@@ -123,7 +121,7 @@ fn find_loss(
 /// Returns the machine that the voters would choose. If its bid isn't known here, a plain one stands
 /// in for it.
 fn choose_successor<'a>(
-    a: &AddressStatus,
+    a: &VipStatus,
     machines: impl Iterator<Item = &'a MachineStatus>,
     bids: Bids,
 ) -> Option<&'a MachineStatus> {
@@ -150,7 +148,7 @@ fn choose_successor<'a>(
     named.iter().find(|(_, node)| node == best.node).map(|(machine, _)| *machine)
 }
 
-fn explain_no_successor(a: &AddressStatus, survivors: &[Survivor]) -> String {
+fn explain_no_successor(a: &VipStatus, survivors: &[Survivor]) -> String {
     match survivors.iter().find(|(machine, _)| machine.can_hold(&a.address)) {
         Some((machine, Some(voter))) => describe_broken_link(machine, voter),
         _ => list_obstacles(a, survivors.iter().map(|(machine, _)| *machine)),
@@ -159,7 +157,7 @@ fn explain_no_successor(a: &AddressStatus, survivors: &[Survivor]) -> String {
 
 /// Returns e.g. `pi2 can't have it (it is cordoned), nas can't have it (it only votes)`.
 pub(crate) fn list_obstacles<'a>(
-    a: &AddressStatus,
+    a: &VipStatus,
     machines: impl Iterator<Item = &'a MachineStatus>,
 ) -> String {
     let explain = |it: &MachineStatus| {

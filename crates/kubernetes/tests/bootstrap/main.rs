@@ -1,8 +1,8 @@
 //! Nodes that come and go, with the real [`SecretWriter`] and outdated views of the Secret. Two
-//! foundings must never have a holder at once, and one of them must have one in the end.
+//! bootstraps must never have a holder at once, and one of them must have one in the end.
 //!
 //! Raft and the sessions are reduced to what they promise: a list changes by one voter, which needs a
-//! majority of the old and of the new list, and a voter grants to one founding at a time.
+//! quorum of the old and of the new list, and a voter grants to one bootstrap at a time.
 
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_kubernetes::nodes::{
@@ -25,11 +25,11 @@ struct Node {
     view: (usize, u64),
     /// Its watch brings nothing until then, while its writes still arrive.
     stale_until: u64,
-    /// The founding that it has granted the address to, and until when. `None`: it doesn't know.
+    /// The bootstrap that it has granted the address to, and until when. `None`: it doesn't know.
     grant: (Option<u64>, u64),
 }
 
-/// What the nodes of one founding have agreed on.
+/// What the nodes of one bootstrap have agreed on.
 struct Log {
     voters: Voters,
     /// The voters after the change that has begun.
@@ -38,8 +38,8 @@ struct Log {
 }
 
 impl Log {
-    fn has_majority<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> bool {
-        self.next.iter().chain([&self.voters.names]).all(|it| is_majority(nodes.clone(), it))
+    fn has_quorum<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> bool {
+        self.next.iter().chain([&self.voters.names]).all(|it| is_quorum(nodes.clone(), it))
     }
 
     fn has_vote(&self, id: &String) -> bool {
@@ -78,29 +78,29 @@ impl Node {
         Self { writer, runs: false, is_dead: false, reaches_api: true, view, stale_until: 0, grant }
     }
 
-    /// Returns the founding in which it takes part.
-    fn founding(&self) -> Option<u64> {
+    /// Returns the bootstrap in which it takes part.
+    fn bootstrap(&self) -> Option<u64> {
         self.writer
             .last
-            .founding
+            .bootstrap
             .filter(|_| self.runs && self.writer.last.takes_part(&self.writer.me))
     }
 
-    fn forget_log(&mut self, founding: Option<u64>) {
+    fn forget_log(&mut self, bootstrap: Option<u64>) {
         let log = &mut self.writer.log;
-        *log = OwnLog { founding, longest_lease: log.longest_lease, ..OwnLog::default() };
+        *log = OwnLog { bootstrap, longest_lease: log.longest_lease, ..OwnLog::default() };
     }
 
-    fn has_log_of(&self, founding: u64) -> bool {
-        self.founding() == Some(founding) && self.writer.log.voters.is_some()
+    fn has_log_of(&self, bootstrap: u64) -> bool {
+        self.bootstrap() == Some(bootstrap) && self.writer.log.voters.is_some()
     }
 
-    fn may_grant(&self, founding: u64, now: u64) -> bool {
-        self.has_log_of(founding) && (self.grant.0 == Some(founding) || self.grant.1 <= now)
+    fn may_grant(&self, bootstrap: u64, now: u64) -> bool {
+        self.has_log_of(bootstrap) && (self.grant.0 == Some(bootstrap) || self.grant.1 <= now)
     }
 }
 
-fn is_majority<'a>(nodes: impl Iterator<Item = &'a Node>, voters: &BTreeSet<String>) -> bool {
+fn is_quorum<'a>(nodes: impl Iterator<Item = &'a Node>, voters: &BTreeSet<String>) -> bool {
     nodes.filter(|node| voters.contains(&node.writer.me)).count() * 2 > voters.len()
 }
 
@@ -153,7 +153,7 @@ impl World {
     }
 
     fn fresh(&mut self) -> Fresh {
-        Fresh { founding: self.below(u64::MAX), secret: ClusterSecret::new([1; 32]) }
+        Fresh { bootstrap: self.below(u64::MAX), secret: ClusterSecret::new([1; 32]) }
     }
 
     fn use_secret(&mut self, index: usize) {
@@ -178,43 +178,44 @@ impl World {
         }
     }
 
-    /// A node discards the log of another founding, and starts the new one with the other founders.
-    fn enter_founding(&mut self, index: usize) {
-        let Some(founding) = self.nodes[index].founding() else { return };
-        if self.nodes[index].writer.log.founding != Some(founding) {
-            self.nodes[index].forget_log(Some(founding));
+    /// A node discards the log of another bootstrap, and starts the new one with the other bootstrap nodes.
+    fn enter_bootstrap(&mut self, index: usize) {
+        let Some(bootstrap) = self.nodes[index].bootstrap() else { return };
+        if self.nodes[index].writer.log.bootstrap != Some(bootstrap) {
+            self.nodes[index].forget_log(Some(bootstrap));
         }
         let writer = &self.nodes[index].writer;
-        let founders = writer.last.founders_for(&writer.me);
+        let bootstrap_nodes = writer.last.bootstrap_nodes_for(&writer.me);
         let agrees = |node: &&Node| {
-            node.founding() == Some(founding)
-                && node.writer.last.founders_for(&node.writer.me) == founders
+            node.bootstrap() == Some(bootstrap)
+                && node.writer.last.bootstrap_nodes_for(&node.writer.me) == bootstrap_nodes
         };
-        if is_majority(self.nodes.iter().filter(agrees), &founders) {
-            let voters = Voters { index: 0, names: founders.clone() };
+        if is_quorum(self.nodes.iter().filter(agrees), &bootstrap_nodes) {
+            let voters = Voters { index: 0, names: bootstrap_nodes.clone() };
             let log =
-                self.logs.entry(founding).or_insert(Log { voters, next: None, held_until: 0 });
-            if !self.nodes.iter().any(|node| node.has_log_of(founding)) {
-                (log.voters, log.next) = (Voters { index: 0, names: founders.clone() }, None);
+                self.logs.entry(bootstrap).or_insert(Log { voters, next: None, held_until: 0 });
+            if !self.nodes.iter().any(|node| node.has_log_of(bootstrap)) {
+                (log.voters, log.next) =
+                    (Voters { index: 0, names: bootstrap_nodes.clone() }, None);
             }
-            if log.voters.names == founders && agrees(&&self.nodes[index]) {
+            if log.voters.names == bootstrap_nodes && agrees(&&self.nodes[index]) {
                 self.nodes[index].writer.log.voters = Some(log.voters.clone());
             }
         }
     }
 
     /// Replicates the log, and changes the list like a leader that wants this node to vote or not.
-    fn run_raft(&mut self, founding: u64) {
+    fn run_raft(&mut self, bootstrap: u64) {
         let [leader, other] = [(); 2].map(|()| self.below(NODES as u64) as usize);
         let wants_change = self.below(3) == 0;
-        let Some(log) = self.logs.get_mut(&founding) else { return };
-        let has_log = |node: &&Node| node.has_log_of(founding);
+        let Some(log) = self.logs.get_mut(&bootstrap) else { return };
+        let has_log = |node: &&Node| node.has_log_of(bootstrap);
         let lacks_change = |node: &&Node| Some(&node.writer.log.next_voters) != log.next.as_ref();
         // They elect a leader that overwrites the change.
-        if is_majority(self.nodes.iter().filter(has_log).filter(lacks_change), &log.voters.names) {
+        if is_quorum(self.nodes.iter().filter(has_log).filter(lacks_change), &log.voters.names) {
             log.next = None;
         }
-        if !log.has_majority(self.nodes.iter().filter(has_log)) {
+        if !log.has_quorum(self.nodes.iter().filter(has_log)) {
             return;
         }
         let Log { voters, next, .. } = log;
@@ -223,56 +224,57 @@ impl World {
         }
         let (view, id) = (&self.nodes[leader].writer.last, &self.nodes[other].writer.me);
         let mut names = voters.names.clone();
-        if !names.remove(id) && self.nodes[other].has_log_of(founding) && view.can_vote(id) {
+        if !names.remove(id) && self.nodes[other].has_log_of(bootstrap) && view.can_vote(id) {
             names.insert(id.clone());
         }
         if wants_change
-            && self.nodes[leader].has_log_of(founding)
+            && self.nodes[leader].has_log_of(bootstrap)
             && view.voters.index == voters.index
-            && is_majority(self.nodes.iter().filter(has_log), &names)
+            && is_quorum(self.nodes.iter().filter(has_log), &names)
         {
             *next = Some(names);
         }
-        for node in self.nodes.iter_mut().filter(|node| node.founding() == Some(founding)) {
+        for node in self.nodes.iter_mut().filter(|node| node.bootstrap() == Some(bootstrap)) {
             let SecretWriter { me, log, last, .. } = &mut node.writer;
-            let accepts = !voters.names.contains(me) || last.founders_for(me) == voters.names;
-            if log.founding == Some(founding) && (accepts || log.voters.is_some()) {
+            let accepts =
+                !voters.names.contains(me) || last.bootstrap_nodes_for(me) == voters.names;
+            if log.bootstrap == Some(bootstrap) && (accepts || log.voters.is_some()) {
                 log.voters = Some(voters.clone());
                 log.next_voters.clone_from(next.as_ref().unwrap_or(&voters.names));
             }
         }
     }
 
-    fn renew_hold(&mut self, founding: u64) {
-        let Some(log) = self.logs.get_mut(&founding) else { return };
+    fn renew_hold(&mut self, bootstrap: u64) {
+        let Some(log) = self.logs.get_mut(&bootstrap) else { return };
         let now = self.now;
-        let may_grant = |node: &Node| node.may_grant(founding, now);
-        if log.has_majority(self.nodes.iter().filter(|node| may_grant(node))) {
+        let may_grant = |node: &Node| node.may_grant(bootstrap, now);
+        if log.has_quorum(self.nodes.iter().filter(|node| may_grant(node))) {
             log.held_until = now + LEASE;
             let is_asked = |node: &Node| may_grant(node) && log.has_vote(&node.writer.me);
             let asked = self.nodes.iter_mut().filter(|node| is_asked(node));
-            asked.for_each(|node| node.grant = (Some(founding), now + LEASE));
+            asked.for_each(|node| node.grant = (Some(bootstrap), now + LEASE));
         }
     }
 
-    /// Lets a second pass. Returns how many foundings have a holder.
+    /// Lets a second pass. Returns how many bootstraps have a holder.
     fn step(&mut self) -> usize {
         self.now += 1;
         let first = self.below(NODES as u64) as usize;
         for index in (0..NODES).map(|offset| (first + offset) % NODES) {
             self.use_secret(index);
-            self.enter_founding(index);
+            self.enter_bootstrap(index);
         }
-        let foundings: BTreeSet<u64> = self.nodes.iter().filter_map(Node::founding).collect();
-        for founding in foundings {
-            self.run_raft(founding);
-            self.renew_hold(founding);
+        let bootstraps: BTreeSet<u64> = self.nodes.iter().filter_map(Node::bootstrap).collect();
+        for bootstrap in bootstraps {
+            self.run_raft(bootstrap);
+            self.renew_hold(bootstrap);
         }
         self.logs.values().filter(|log| log.held_until > self.now).count()
     }
 }
 
-/// Returns how often the cluster was founded.
+/// Returns how often the cluster was bootstrapped.
 fn simulate(seed: u64) -> usize {
     let nodes = (1..=NODES).map(Node::new).collect();
     let (secret, deleted, logs) = (vec![FoundNodes::default()], BTreeSet::new(), BTreeMap::new());
@@ -283,14 +285,14 @@ fn simulate(seed: u64) -> usize {
         if world.below(pace) == 0 {
             world.inject_fault();
         }
-        assert!(world.step() < 2, "seed {seed}: two holders at {} s", world.now);
+        assert!(world.step() < 2, "seed {seed}: split brain at {} s", world.now);
     }
     for index in 0..NODES {
         world.start(index);
         (world.nodes[index].reaches_api, world.nodes[index].stale_until) = (true, 0);
     }
     let counts: Vec<usize> = (0..90).map(|_| world.step()).collect();
-    assert!(!counts.contains(&2), "seed {seed}: two holders after the faults");
+    assert!(!counts.contains(&2), "seed {seed}: split brain after the faults");
     assert!(counts[60..].contains(&1), "seed {seed}: no holder with {:?}", world.secret.last());
     world.logs.len()
 }
@@ -298,6 +300,6 @@ fn simulate(seed: u64) -> usize {
 #[test]
 fn no_fault_makes_two_holders_or_none() {
     let worlds = std::env::var("WORLDS").map_or(300, |count| count.parse().expect("a number"));
-    let foundings: usize = (0..worlds).map(simulate).sum();
-    assert!(foundings as u64 > worlds * 2, "only {foundings} foundings");
+    let bootstraps: usize = (0..worlds).map(simulate).sum();
+    assert!(bootstraps as u64 > worlds * 2, "only {bootstraps} bootstraps");
 }

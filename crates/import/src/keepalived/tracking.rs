@@ -1,15 +1,15 @@
-//! Makes one `follow` of everything that the instances of a group tracked on all machines.
+//! Makes one `healthCheck` of everything that the instances of a group tracked on all machines.
 //!
 //! First the result is decided. Then each statement is compared with it, and gets a message if it differs.
 
 use super::addresses::Instance;
 use super::programs::{self, LOCAL_HOSTS};
 use super::{default_user, parse_seconds};
-use crate::output::{Check, Follow, Pace, SECOND, Vip, format_value};
+use crate::output::{Check, Pace, SECOND, Tracking, Vip, format_value};
 use crate::replaced::OldBalancer;
 use crate::source::{Statement, find_all, find_named};
 
-const NO_REVERSE: &str = "An address can't go where a check fails. Write a program that succeeds where the address may be, under `follow: {command: …}`.";
+const NO_REVERSE: &str = "An address can't go where a check fails. Write a program that succeeds where the address may be, under `healthCheck: {command: …}`.";
 
 /// One thing that had to work on a machine.
 struct Tracked<'a> {
@@ -27,7 +27,7 @@ pub fn read(
     instances: &[&Instance<'_>],
     vips: &[&Vip],
     replaced: &[&OldBalancer],
-) -> Option<Follow> {
+) -> Option<Tracking> {
     let mut tracked: Vec<_> = instances.iter().flat_map(|one| list_tracked(one, vips)).collect();
     tracked.retain(|Tracked { definition, check, .. }| {
         let is_own_unit = |vip: &&Vip| check.kind == "unit" && vip.unit == check.host;
@@ -35,7 +35,7 @@ pub fn read(
         old.inspect(|old| {
             definition.changed(&format!("It was left out: kube-vip replaces {}.", old.name))
         });
-        // The address also moves if the unit in `runs` fails.
+        // The address also moves if the unit in `systemdUnit` fails.
         old.is_none() && !vips.iter().any(is_own_unit)
     });
     // Other machines can have the same checks with other names for their interfaces or programs.
@@ -46,11 +46,11 @@ pub fn read(
     let command = programs::join(programs.iter().map(|check| &check.command).collect(), " && ");
     let command = (!command.is_empty()).then(|| Check { command, ..Check::new("command") });
     let checks = built_in.iter().copied().cloned().chain(command).collect();
-    let follow = Follow { checks, user, pace: common_pace(used, &programs) };
+    let follow = Tracking { checks, user, pace: common_pace(used, &programs) };
     for Tracked { instance, definition, is_strict, check } in &tracked {
         let is_in = |list: &[&Check]| list.iter().any(|other| other.describe() == check.describe());
         if is_in(&built_in) {
-            definition.changed(&format!("`follow` checks {} instead.", check.describe()));
+            definition.changed(&format!("`healthCheck` checks {} instead.", check.describe()));
         } else if is_in(&programs) {
             programs::report_changes(
                 definition,
@@ -64,12 +64,12 @@ pub fn read(
         }
         if check.pace != follow.pace {
             definition.changed(&format!(
-                "`follow` checks it with {}.",
+                "`healthCheck` checks it with {}.",
                 format_value(&follow.pace.keys())
             ));
         }
         if *is_strict {
-            definition.changed("If it fails on all machines, the address stays where it is. To remove it then, add `strict: true` to `follow`.");
+            definition.changed("If it fails on all machines, the VIP stays where it is. To remove it then, add `strict: true` to `healthCheck`.");
         }
     }
     Some(follow)
@@ -137,7 +137,7 @@ fn list_tracked<'a>(instance: &'a Instance<'a>, vips: &[&Vip]) -> Vec<Tracked<'a
             for check in read_definition(kind, definition, instance) {
                 match check {
                     Some(check) => tracked.push(Tracked { instance, definition, is_strict, check }),
-                    None => definition.lost("It looks for a process. Write `follow: {unit: NAME}` or `follow: {tcp: PORT}` instead."),
+                    None => definition.lost("It looks for a process. Write `healthCheck: {unit: NAME}` or `healthCheck: {tcp: PORT}` instead."),
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Finds out whether this machine's name server needs `redirect` to answer at a shared address.
+//! Finds out whether this machine's DNS server needs `redirect` to answer at a VIP.
 
 use kube_vip_spread::SpreadPort;
 use kube_vip_sys::host;
@@ -6,14 +6,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 const DNS_PORT: u16 = 53;
-/// Asks for the name servers of the root zone, without recursion.
+/// Asks for the DNS servers of the root zone, without recursion.
 const DNS_QUESTION: &[u8] = b"kv\0\0\0\x01\0\0\0\0\0\0\0\0\x02\0\x01";
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the ports that the name server certainly needs in `redirect` for this address: it only
-/// listens on the machine's own address, or answers from there.
-pub fn name_server_redirects(vip: IpAddr) -> Vec<SpreadPort> {
-    let own = host::own_addresses_near(vip);
+/// Returns the ports that the DNS server certainly needs in `redirect` for this address: it only
+/// listens on the machine's address, or answers from there.
+pub fn dns_server_redirects(vip: IpAddr) -> Vec<SpreadPort> {
+    let own = host::node_addresses_near(vip);
     let is_needed = |&SpreadPort { port, is_udp }: &SpreadPort| {
         let listeners = host::list_listeners(is_udp);
         let has = |address: IpAddr| listeners.contains(&(address, port).into());
@@ -29,7 +29,7 @@ pub fn name_server_redirects(vip: IpAddr) -> Vec<SpreadPort> {
     ports.into_iter().filter(is_needed).collect()
 }
 
-/// Asks the name server at a second loopback address, and looks where the answer comes from.
+/// Asks the DNS server at a second loopback address, and looks where the answer comes from.
 fn answers_from_another_address() -> bool {
     let server = SocketAddr::from(([127, 0, 0, 2], DNS_PORT));
     let answer = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|socket| {

@@ -1,6 +1,6 @@
 vip: 192.168.0.100
 interface: eth0
-router: 192.168.0.2
+tiebreaker: 192.168.0.2
 nodes:
   - {id: a, address: 192.168.0.1}
   - {id: b, address: 192.168.0.2}

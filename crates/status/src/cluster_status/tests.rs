@@ -5,7 +5,7 @@ pub const ADDRESS: &str = "10.0.0.100";
 const SAFE: &str = "survives the loss of any one machine";
 
 /// Returns the status of `a` in a healthy cluster, whose nodes are named by letters. `a` has the
-/// address. It isn't judged yet.
+/// VIP. It isn't judged yet.
 pub fn healthy(nodes: &str) -> NodeStatus {
     let names = || nodes.chars().map(String::from);
     let machine = |(id, n): (String, u8)| MachineStatus {
@@ -18,20 +18,20 @@ pub fn healthy(nodes: &str) -> NodeStatus {
         ..MachineStatus::default()
     };
     let mut peers: Vec<MachineStatus> = names().zip(1..).map(machine).collect();
-    let address = AddressStatus {
+    let address = VipStatus {
         address: ADDRESS.into(),
         holder: Some("a".into()),
         held_since: Some(1000),
-        ..AddressStatus::default()
+        ..VipStatus::default()
     };
     NodeStatus {
         id: "a".into(),
         at: 1020,
-        majority: true,
+        quorum: true,
         machine: peers.remove(0),
         peers,
         voters: names().collect(),
-        addresses: vec![address],
+        vips: vec![address],
         ..NodeStatus::default()
     }
 }
@@ -66,10 +66,10 @@ pub fn stop(s: &mut NodeStatus, id: &str) {
 }
 
 fn text(s: &NodeStatus) -> String {
-    judged(s).outlook.map(|outlook| outlook.text).unwrap_or_default()
+    judged(s).redundancy.map(|redundancy| redundancy.text).unwrap_or_default()
 }
 
-/// Gives each machine a balancer for the address. `backends` are addresses with their states.
+/// Gives each machine a load balancer for the VIP. `backends` are VIPs with their states.
 fn balance(s: &mut NodeStatus, backends: &[(&str, &str)]) {
     let backend = |(address, state): &(&str, &str)| BackendStatus {
         address: (*address).into(),
@@ -79,7 +79,7 @@ fn balance(s: &mut NodeStatus, backends: &[(&str, &str)]) {
     };
     let backends = backends.iter().map(backend).collect();
     let balancer = BalancerStatus { name: "web".into(), backends, ..BalancerStatus::default() };
-    s.addresses[0].balancers = vec!["web".into()];
+    s.vips[0].balancers = vec!["web".into()];
     s.voters.clone().iter().for_each(|id| row(s, id).balancers = vec![balancer.clone()]);
 }
 
@@ -87,7 +87,7 @@ fn balance(s: &mut NodeStatus, backends: &[(&str, &str)]) {
 fn three_healthy_nodes_survive_a_loss_and_two_do_not() {
     assert_eq!(
         (text(&healthy("abc")), judged(&healthy("abc")).health),
-        (SAFE.into(), Health::Good)
+        (SAFE.into(), Health::Healthy)
     );
     assert_eq!(
         text(&healthy("ab")),
@@ -104,21 +104,25 @@ fn finds_a_firewall_between_two_nodes() {
     let mut s = healthy("abc");
     disconnect(&mut s, "b", "c");
     assert_eq!(text(&s), format!("if a fails, nobody has 10.0.0.100: {reason}"));
-    assert_eq!(outlook::broken_links(&judged(&s)), [reason]);
+    assert_eq!(redundancy::broken_links(&judged(&s)), [reason]);
     let mut s = healthy("abcde");
     disconnect(&mut s, "b", "c");
-    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Weak), "others are left");
+    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Degraded), "others are left");
     let mut s = healthy("abc");
     disconnect(&mut s, "a", "c");
-    s.addresses[0].holder = Some("b".into());
+    s.vips[0].holder = Some("b".into());
     assert!(text(&s).starts_with("if b fails"), "this node is one of the two: {}", text(&s));
 }
 
 #[test]
-fn finds_a_spare_that_cannot_take_the_address() {
+fn finds_a_standby_that_cannot_take_the_address() {
     let mut s = healthy("abc");
     obstruct(&mut s, "b", Impact::Unable, "there is no interface eth0");
-    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Weak), "another one is left");
+    assert_eq!(
+        (text(&s), judged(&s).health),
+        (SAFE.into(), Health::Degraded),
+        "another one is left"
+    );
     obstruct(&mut s, "c", Impact::Excluded, "it only votes");
     assert_eq!(
         text(&s),
@@ -127,11 +131,11 @@ fn finds_a_spare_that_cannot_take_the_address() {
 }
 
 #[test]
-fn finds_a_spare_that_would_take_the_address_but_not_answer() {
+fn finds_a_standby_that_would_take_the_address_but_not_answer() {
     let mut s = healthy("abc");
     obstruct(&mut s, "c", Impact::Excluded, "it only votes");
     obstruct(&mut s, "b", Impact::LastChoice, "its Node isn't ready");
-    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Good));
+    assert_eq!((text(&s), judged(&s).health), (SAFE.into(), Health::Healthy));
     obstruct(&mut s, "b", Impact::Failing, "dns: SERVFAIL");
     assert_eq!(
         text(&s),
@@ -141,7 +145,7 @@ fn finds_a_spare_that_would_take_the_address_but_not_answer() {
 
 /// A unit that restarts doesn't lower a bid, so it matters whom the voters would really choose.
 #[test]
-fn asks_the_bids_which_spare_is_next() {
+fn asks_the_bids_which_standby_is_next() {
     let mut s = healthy("abc");
     obstruct(&mut s, "b", Impact::Failing, "its unit restarts");
     let nodes = ["b", "c"].map(|id| NodeId::new(id).expect("a name"));
@@ -158,7 +162,7 @@ fn asks_the_bids_which_spare_is_next() {
         judge(&mut s, &|ip| {
             nodes.iter().map(|node| Bidder { node, run, bid: bid(ip, node) }).collect()
         });
-        assert_eq!(s.outlook.as_ref().map(|it| it.is_safe), Some(is_safe), "{preferred}");
+        assert_eq!(s.redundancy.as_ref().map(|it| it.is_safe), Some(is_safe), "{preferred}");
     }
 }
 
@@ -167,9 +171,9 @@ fn nothing_is_safe_while_clients_get_no_answer() {
     let mut s = healthy("abc");
     obstruct(&mut s, "a", Impact::Failing, "dns: SERVFAIL");
     assert_eq!(text(&s), "clients of 10.0.0.100 get no answer");
-    assert_eq!(judged(&s).health, Health::Failing);
+    assert_eq!(judged(&s).health, Health::Down);
     let mut s = healthy("abc");
-    s.addresses.push(AddressStatus { address: "10.0.0.101".into(), ..AddressStatus::default() });
+    s.vips.push(VipStatus { address: "10.0.0.101".into(), ..VipStatus::default() });
     assert_eq!(text(&s), "clients of 10.0.0.101 get no answer", "the other one is no excuse");
 }
 
@@ -181,15 +185,15 @@ fn a_machine_takes_its_backends_with_it() {
     balance(&mut s, &[("127.0.0.1:80", "up")]);
     assert_eq!(text(&s), SAFE);
     s.machine.balancers[0].backends[0].weight = 0;
-    assert_eq!(judged(&s).health, Health::Failing);
+    assert_eq!(judged(&s).health, Health::Down);
     balance(&mut s, &[("10.0.0.2:80", "up"), ("10.0.0.3:80", "down")]);
     assert_eq!(
         text(&s),
-        "if b fails, clients of 10.0.0.100 get no answer: no backend of the balancer web works: \
+        "if b fails, clients of 10.0.0.100 get no answer: no backend of the load balancer web works: \
          10.0.0.2:80 (on that machine), 10.0.0.3:80 (down)"
     );
     balance(&mut s, &[("10.0.0.3:80", "down")]);
-    assert_eq!(judged(&s).health, Health::Failing);
+    assert_eq!(judged(&s).health, Health::Down);
 }
 
 #[test]
@@ -220,7 +224,7 @@ fn a_node_that_has_just_started_is_no_help_yet() {
 #[test]
 fn predicts_nothing_without_a_holder_or_a_cluster() {
     let mut s = healthy("abc");
-    s.addresses[0].holder = None;
+    s.vips[0].holder = None;
     assert_eq!(text(&s), "", "the line about the address explains why nobody has it");
     assert_eq!(text(&NodeStatus::default()), "");
 }

@@ -1,4 +1,4 @@
 nodes: [pi1:192.168.0.1, pi2:192.168.0.2, pi3:192.168.0.3]
 interface: eth0
 vip: 192.168.0.100
-page: pi1:8080
+statusPage: pi1:8080
